@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"log/slog"
+	"net/http"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/task"
@@ -65,6 +66,12 @@ type Services struct {
 	Downloader  *Downloader
 	Cores       *CorePool
 	Certifier   *Certifier // nil without TLS
+
+	// IdentityToken returns a currently valid token of a task's named identity, from a cache or from the servers.
+	IdentityToken func(ctx context.Context, allocID, task, name string) (string, error)
+	// API sends a request to the servers' HTTP API. The URL's host is ignored, and authority comes only from the
+	// request's X-Nomad-Token.
+	API http.RoundTripper
 }
 
 // base is embedded in every hook. It provides access to the task and to persisted state, and a no-op default for each
