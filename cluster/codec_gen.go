@@ -206,6 +206,12 @@ var (
 		Step  int
 		Waits string
 	}{})
+	_ = ChangeScript(struct {
+		Command     string
+		Args        []string
+		Timeout     time.Duration
+		FailOnError bool
+	}{})
 	_ = CheckRestart(struct {
 		Limit          int
 		Grace          time.Duration
@@ -1036,6 +1042,12 @@ var (
 		CreateIndex                   uint64
 		ModifyIndex                   uint64
 	}{})
+	_ = Secret(struct {
+		Name     string
+		Provider string
+		Path     string
+		Config   map[string]string
+	}{})
 	_ = Server(struct {
 		ID          string
 		Name        string
@@ -1181,6 +1193,8 @@ var (
 		LogConfig       *LogConfig
 		Artifacts       []*Artifact
 		Templates       []*Template
+		Vault           *Vault
+		Secrets         []*Secret
 		Leader          bool
 		ShutdownDelay   time.Duration
 		Model           *ModelRef
@@ -1259,15 +1273,22 @@ var (
 		TokenHash   string
 	}{})
 	_ = Template(struct {
-		SourcePath   string
-		DestPath     string
-		EmbeddedTmpl string
-		ChangeMode   string
-		ChangeSignal string
-		Perms        string
-		LeftDelim    string
-		RightDelim   string
-		Envvars      bool
+		SourcePath    string
+		DestPath      string
+		EmbeddedTmpl  string
+		ChangeMode    string
+		ChangeSignal  string
+		Perms         string
+		LeftDelim     string
+		RightDelim    string
+		Envvars       bool
+		ChangeScript  *ChangeScript
+		Once          bool
+		ErrMissingKey bool
+		Wait          *WaitConfig
+		Splay         *time.Duration
+		Uid           *int
+		Gid           *int
 	}{})
 	_ = TensorSpec(struct {
 		Name     string
@@ -1356,6 +1377,17 @@ var (
 		NodeName   string
 		KeyHash    string
 	}{})
+	_ = Vault(struct {
+		Policies             []string
+		Role                 string
+		Namespace            string
+		Cluster              string
+		Env                  bool
+		DisableFile          bool
+		ChangeMode           string
+		ChangeSignal         string
+		AllowTokenExpiration bool
+	}{})
 	_ = VolumeClaim(struct {
 		ID            string
 		Namespace     string
@@ -1385,6 +1417,10 @@ var (
 		AccessMode     string
 		AttachmentMode string
 		PerAlloc       bool
+	}{})
+	_ = WaitConfig(struct {
+		Min time.Duration
+		Max time.Duration
 	}{})
 )
 
@@ -1437,6 +1473,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendCanaryAnalysisStep(b, v), true
 	case *CanaryAnalysisUpdate:
 		return appendCanaryAnalysisUpdate(b, v), true
+	case *ChangeScript:
+		return appendChangeScript(b, v), true
 	case *CheckRestart:
 		return appendCheckRestart(b, v), true
 	case *Checkpoint:
@@ -1659,6 +1697,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendScalingPolicy(b, v), true
 	case *SchedulerConfiguration:
 		return appendSchedulerConfiguration(b, v), true
+	case *Secret:
+		return appendSecret(b, v), true
 	case *Server:
 		return appendServer(b, v), true
 	case *Service:
@@ -1741,12 +1781,16 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendUpsertQuotas(b, v), true
 	case *UseIntroToken:
 		return appendUseIntroToken(b, v), true
+	case *Vault:
+		return appendVault(b, v), true
 	case *VolumeClaim:
 		return appendVolumeClaim(b, v), true
 	case *VolumeMount:
 		return appendVolumeMount(b, v), true
 	case *VolumeRequest:
 		return appendVolumeRequest(b, v), true
+	case *WaitConfig:
+		return appendWaitConfig(b, v), true
 	}
 	return b, false
 }
@@ -1800,6 +1844,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeCanaryAnalysisStep(d, v)
 	case *CanaryAnalysisUpdate:
 		decodeCanaryAnalysisUpdate(d, v)
+	case *ChangeScript:
+		decodeChangeScript(d, v)
 	case *CheckRestart:
 		decodeCheckRestart(d, v)
 	case *Checkpoint:
@@ -2022,6 +2068,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeScalingPolicy(d, v)
 	case *SchedulerConfiguration:
 		decodeSchedulerConfiguration(d, v)
+	case *Secret:
+		decodeSecret(d, v)
 	case *Server:
 		decodeServer(d, v)
 	case *Service:
@@ -2104,12 +2152,16 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeUpsertQuotas(d, v)
 	case *UseIntroToken:
 		decodeUseIntroToken(d, v)
+	case *Vault:
+		decodeVault(d, v)
 	case *VolumeClaim:
 		decodeVolumeClaim(d, v)
 	case *VolumeMount:
 		decodeVolumeMount(d, v)
 	case *VolumeRequest:
 		decodeVolumeRequest(d, v)
+	case *WaitConfig:
+		decodeWaitConfig(d, v)
 	default:
 		return false
 	}
@@ -2165,6 +2217,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyCanaryAnalysisStep)
 	case *CanaryAnalysisUpdate:
 		return codec.CopyPtr(v, copyCanaryAnalysisUpdate)
+	case *ChangeScript:
+		return codec.CopyPtr(v, copyChangeScript)
 	case *CheckRestart:
 		return codec.CopyPtr(v, copyCheckRestart)
 	case *Checkpoint:
@@ -2387,6 +2441,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyScalingPolicy)
 	case *SchedulerConfiguration:
 		return codec.CopyPtr(v, copySchedulerConfiguration)
+	case *Secret:
+		return codec.CopyPtr(v, copySecret)
 	case *Server:
 		return codec.CopyPtr(v, copyServer)
 	case *Service:
@@ -2469,12 +2525,16 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyUpsertQuotas)
 	case *UseIntroToken:
 		return codec.CopyPtr(v, copyUseIntroToken)
+	case *Vault:
+		return codec.CopyPtr(v, copyVault)
 	case *VolumeClaim:
 		return codec.CopyPtr(v, copyVolumeClaim)
 	case *VolumeMount:
 		return codec.CopyPtr(v, copyVolumeMount)
 	case *VolumeRequest:
 		return codec.CopyPtr(v, copyVolumeRequest)
+	case *WaitConfig:
+		return codec.CopyPtr(v, copyWaitConfig)
 	}
 	return nil
 }
@@ -4358,6 +4418,47 @@ func decodeCanaryAnalysisUpdate(d *codec.Decoder, v *CanaryAnalysisUpdate) {
 }
 
 func copyCanaryAnalysisUpdate(v *CanaryAnalysisUpdate) {
+}
+
+func appendChangeScript(b []byte, v *ChangeScript) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendList(append(b, "\xa4"+"Args"...), v.Args, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa7"+"Command"...), v.Command)
+	b = codec.AppendBool(append(b, "\xab"+"FailOnError"...), v.FailOnError)
+	b = codec.AppendInt(append(b, "\xa7"+"Timeout"...), int64(v.Timeout))
+	return b
+}
+
+var keysOfChangeScript = []string{
+	"Args",
+	"Command",
+	"FailOnError",
+	"Timeout",
+}
+
+func decodeChangeScript(d *codec.Decoder, v *ChangeScript) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfChangeScript, &next) {
+		case 0: // Args
+			v.Args = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // Command
+			v.Command = d.Str()
+		case 2: // FailOnError
+			v.FailOnError = d.Bool()
+		case 3: // Timeout
+			v.Timeout = time.Duration(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyChangeScript(v *ChangeScript) {
+	v.Args = codec.CopyList(v.Args, nil)
 }
 
 func appendCheckRestart(b []byte, v *CheckRestart) []byte {
@@ -10965,6 +11066,47 @@ func decodeSchedulerConfiguration(d *codec.Decoder, v *SchedulerConfiguration) {
 func copySchedulerConfiguration(v *SchedulerConfiguration) {
 }
 
+func appendSecret(b []byte, v *Secret) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendMap(append(b, "\xa6"+"Config"...), v.Config, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xa4"+"Path"...), v.Path)
+	b = codec.AppendStr(append(b, "\xa8"+"Provider"...), v.Provider)
+	return b
+}
+
+var keysOfSecret = []string{
+	"Config",
+	"Name",
+	"Path",
+	"Provider",
+}
+
+func decodeSecret(d *codec.Decoder, v *Secret) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfSecret, &next) {
+		case 0: // Config
+			v.Config = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // Name
+			v.Name = d.Str()
+		case 2: // Path
+			v.Path = d.Str()
+		case 3: // Provider
+			v.Provider = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copySecret(v *Secret) {
+	v.Config = codec.CopyMap(v.Config, nil)
+}
+
 func appendServer(b []byte, v *Server) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -11956,7 +12098,13 @@ func appendTask(b []byte, v *Task) []byte {
 	if v.Model != nil {
 		n++
 	}
+	if len(v.Secrets) > 0 {
+		n++
+	}
 	if len(v.Services) > 0 {
+		n++
+	}
+	if v.Vault != nil {
 		n++
 	}
 	if len(v.VolumeMounts) > 0 {
@@ -11991,12 +12139,18 @@ func appendTask(b []byte, v *Task) []byte {
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = appendResources(append(b, "\xa9"+"Resources"...), v.Resources)
 	b = appendRestartPolicy(append(b, "\xad"+"RestartPolicy"...), v.RestartPolicy)
+	if len(v.Secrets) > 0 {
+		b = codec.AppendList(append(b, "\xa7"+"Secrets"...), v.Secrets, appendSecret)
+	}
 	if len(v.Services) > 0 {
 		b = codec.AppendList(append(b, "\xa8"+"Services"...), v.Services, appendService)
 	}
 	b = codec.AppendInt(append(b, "\xad"+"ShutdownDelay"...), int64(v.ShutdownDelay))
 	b = codec.AppendList(append(b, "\xa9"+"Templates"...), v.Templates, appendTemplate)
 	b = codec.AppendStr(append(b, "\xa4"+"User"...), v.User)
+	if v.Vault != nil {
+		b = appendVault(append(b, "\xa5"+"Vault"...), v.Vault)
+	}
 	if len(v.VolumeMounts) > 0 {
 		b = codec.AppendList(append(b, "\xac"+"VolumeMounts"...), v.VolumeMounts, appendVolumeMount)
 	}
@@ -12022,10 +12176,12 @@ var keysOfTask = []string{
 	"Name",
 	"Resources",
 	"RestartPolicy",
+	"Secrets",
 	"Services",
 	"ShutdownDelay",
 	"Templates",
 	"User",
+	"Vault",
 	"VolumeMounts",
 }
 
@@ -12073,15 +12229,19 @@ func decodeTask(d *codec.Decoder, v *Task) {
 			v.Resources = codec.DecodeShared(d, func(d *codec.Decoder) *Resources { return codec.DecodePtr(d, decodeResources) })
 		case 17: // RestartPolicy
 			v.RestartPolicy = codec.DecodeShared(d, func(d *codec.Decoder) *RestartPolicy { return codec.DecodePtr(d, decodeRestartPolicy) })
-		case 18: // Services
+		case 18: // Secrets
+			v.Secrets = codec.DecodeBlock(d, decodeSecret)
+		case 19: // Services
 			v.Services = codec.DecodeBlock(d, decodeService)
-		case 19: // ShutdownDelay
+		case 20: // ShutdownDelay
 			v.ShutdownDelay = time.Duration(d.Int())
-		case 20: // Templates
+		case 21: // Templates
 			v.Templates = codec.DecodeBlock(d, decodeTemplate)
-		case 21: // User
+		case 22: // User
 			v.User = d.Str()
-		case 22: // VolumeMounts
+		case 23: // Vault
+			v.Vault = codec.DecodePtr(d, decodeVault)
+		case 24: // VolumeMounts
 			v.VolumeMounts = codec.DecodeBlock(d, decodeVolumeMount)
 		default:
 			d.Skip()
@@ -12103,8 +12263,10 @@ func copyTask(v *Task) {
 	v.Model = codec.CopyPtr(v.Model, nil)
 	v.Resources = codec.CopyPtr(v.Resources, copyResources)
 	v.RestartPolicy = codec.CopyPtr(v.RestartPolicy, nil)
+	v.Secrets = codec.CopyList(v.Secrets, func(v **Secret) { *v = codec.CopyPtr(*v, copySecret) })
 	v.Services = codec.CopyList(v.Services, func(v **Service) { *v = codec.CopyPtr(*v, copyService) })
-	v.Templates = codec.CopyList(v.Templates, func(v **Template) { *v = codec.CopyPtr(*v, nil) })
+	v.Templates = codec.CopyList(v.Templates, func(v **Template) { *v = codec.CopyPtr(*v, copyTemplate) })
+	v.Vault = codec.CopyPtr(v.Vault, copyVault)
 	v.VolumeMounts = codec.CopyList(v.VolumeMounts, func(v **VolumeMount) { *v = codec.CopyPtr(*v, nil) })
 }
 
@@ -12707,29 +12869,79 @@ func appendTemplate(b []byte, v *Template) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 9)
+	n := 9
+	if v.ChangeScript != nil {
+		n++
+	}
+	if v.ErrMissingKey {
+		n++
+	}
+	if v.Gid != nil {
+		n++
+	}
+	if v.Once {
+		n++
+	}
+	if v.Splay != nil {
+		n++
+	}
+	if v.Uid != nil {
+		n++
+	}
+	if v.Wait != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xaa"+"ChangeMode"...), v.ChangeMode)
+	if v.ChangeScript != nil {
+		b = appendChangeScript(append(b, "\xac"+"ChangeScript"...), v.ChangeScript)
+	}
 	b = codec.AppendStr(append(b, "\xac"+"ChangeSignal"...), v.ChangeSignal)
 	b = codec.AppendStr(append(b, "\xa8"+"DestPath"...), v.DestPath)
 	b = codec.AppendStr(append(b, "\xac"+"EmbeddedTmpl"...), v.EmbeddedTmpl)
 	b = codec.AppendBool(append(b, "\xa7"+"Envvars"...), v.Envvars)
+	if v.ErrMissingKey {
+		b = codec.AppendBool(append(b, "\xad"+"ErrMissingKey"...), v.ErrMissingKey)
+	}
+	if v.Gid != nil {
+		b = codec.AppendPtr(append(b, "\xa3"+"Gid"...), v.Gid, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
+	}
 	b = codec.AppendStr(append(b, "\xa9"+"LeftDelim"...), v.LeftDelim)
+	if v.Once {
+		b = codec.AppendBool(append(b, "\xa4"+"Once"...), v.Once)
+	}
 	b = codec.AppendStr(append(b, "\xa5"+"Perms"...), v.Perms)
 	b = codec.AppendStr(append(b, "\xaa"+"RightDelim"...), v.RightDelim)
 	b = codec.AppendStr(append(b, "\xaa"+"SourcePath"...), v.SourcePath)
+	if v.Splay != nil {
+		b = codec.AppendPtr(append(b, "\xa5"+"Splay"...), v.Splay, func(b []byte, v time.Duration) []byte { return codec.AppendInt(b, int64(v)) })
+	}
+	if v.Uid != nil {
+		b = codec.AppendPtr(append(b, "\xa3"+"Uid"...), v.Uid, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
+	}
+	if v.Wait != nil {
+		b = appendWaitConfig(append(b, "\xa4"+"Wait"...), v.Wait)
+	}
 	return b
 }
 
 var keysOfTemplate = []string{
 	"ChangeMode",
+	"ChangeScript",
 	"ChangeSignal",
 	"DestPath",
 	"EmbeddedTmpl",
 	"Envvars",
+	"ErrMissingKey",
+	"Gid",
 	"LeftDelim",
+	"Once",
 	"Perms",
 	"RightDelim",
 	"SourcePath",
+	"Splay",
+	"Uid",
+	"Wait",
 }
 
 func decodeTemplate(d *codec.Decoder, v *Template) {
@@ -12738,22 +12950,36 @@ func decodeTemplate(d *codec.Decoder, v *Template) {
 		switch d.Field(keysOfTemplate, &next) {
 		case 0: // ChangeMode
 			v.ChangeMode = d.Str()
-		case 1: // ChangeSignal
+		case 1: // ChangeScript
+			v.ChangeScript = codec.DecodePtr(d, decodeChangeScript)
+		case 2: // ChangeSignal
 			v.ChangeSignal = d.Str()
-		case 2: // DestPath
+		case 3: // DestPath
 			v.DestPath = d.Str()
-		case 3: // EmbeddedTmpl
+		case 4: // EmbeddedTmpl
 			v.EmbeddedTmpl = d.Text()
-		case 4: // Envvars
+		case 5: // Envvars
 			v.Envvars = d.Bool()
-		case 5: // LeftDelim
+		case 6: // ErrMissingKey
+			v.ErrMissingKey = d.Bool()
+		case 7: // Gid
+			v.Gid = codec.DecodePtr(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
+		case 8: // LeftDelim
 			v.LeftDelim = d.Str()
-		case 6: // Perms
+		case 9: // Once
+			v.Once = d.Bool()
+		case 10: // Perms
 			v.Perms = d.Str()
-		case 7: // RightDelim
+		case 11: // RightDelim
 			v.RightDelim = d.Str()
-		case 8: // SourcePath
+		case 12: // SourcePath
 			v.SourcePath = d.Str()
+		case 13: // Splay
+			v.Splay = codec.DecodePtr(d, func(d *codec.Decoder, v *time.Duration) { *v = time.Duration(d.Int()) })
+		case 14: // Uid
+			v.Uid = codec.DecodePtr(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
+		case 15: // Wait
+			v.Wait = codec.DecodePtr(d, decodeWaitConfig)
 		default:
 			d.Skip()
 		}
@@ -12761,6 +12987,11 @@ func decodeTemplate(d *codec.Decoder, v *Template) {
 }
 
 func copyTemplate(v *Template) {
+	v.ChangeScript = codec.CopyPtr(v.ChangeScript, copyChangeScript)
+	v.Gid = codec.CopyPtr(v.Gid, nil)
+	v.Splay = codec.CopyPtr(v.Splay, nil)
+	v.Uid = codec.CopyPtr(v.Uid, nil)
+	v.Wait = codec.CopyPtr(v.Wait, nil)
 }
 
 func appendTensorSpec(b []byte, v *TensorSpec) []byte {
@@ -13545,6 +13776,67 @@ func decodeUseIntroToken(d *codec.Decoder, v *UseIntroToken) {
 func copyUseIntroToken(v *UseIntroToken) {
 }
 
+func appendVault(b []byte, v *Vault) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 9)
+	b = codec.AppendBool(append(b, "\xb4"+"AllowTokenExpiration"...), v.AllowTokenExpiration)
+	b = codec.AppendStr(append(b, "\xaa"+"ChangeMode"...), v.ChangeMode)
+	b = codec.AppendStr(append(b, "\xac"+"ChangeSignal"...), v.ChangeSignal)
+	b = codec.AppendStr(append(b, "\xa7"+"Cluster"...), v.Cluster)
+	b = codec.AppendBool(append(b, "\xab"+"DisableFile"...), v.DisableFile)
+	b = codec.AppendBool(append(b, "\xa3"+"Env"...), v.Env)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendList(append(b, "\xa8"+"Policies"...), v.Policies, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa4"+"Role"...), v.Role)
+	return b
+}
+
+var keysOfVault = []string{
+	"AllowTokenExpiration",
+	"ChangeMode",
+	"ChangeSignal",
+	"Cluster",
+	"DisableFile",
+	"Env",
+	"Namespace",
+	"Policies",
+	"Role",
+}
+
+func decodeVault(d *codec.Decoder, v *Vault) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfVault, &next) {
+		case 0: // AllowTokenExpiration
+			v.AllowTokenExpiration = d.Bool()
+		case 1: // ChangeMode
+			v.ChangeMode = d.Str()
+		case 2: // ChangeSignal
+			v.ChangeSignal = d.Str()
+		case 3: // Cluster
+			v.Cluster = d.Str()
+		case 4: // DisableFile
+			v.DisableFile = d.Bool()
+		case 5: // Env
+			v.Env = codec.DecodeShared(d, func(d *codec.Decoder) bool { return d.Bool() })
+		case 6: // Namespace
+			v.Namespace = d.Str()
+		case 7: // Policies
+			v.Policies = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 8: // Role
+			v.Role = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyVault(v *Vault) {
+	v.Policies = codec.CopyList(v.Policies, nil)
+}
+
 func appendVolumeClaim(b []byte, v *VolumeClaim) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -13711,4 +14003,36 @@ func decodeVolumeRequest(d *codec.Decoder, v *VolumeRequest) {
 }
 
 func copyVolumeRequest(v *VolumeRequest) {
+}
+
+func appendWaitConfig(b []byte, v *WaitConfig) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendInt(append(b, "\xa3"+"Max"...), int64(v.Max))
+	b = codec.AppendInt(append(b, "\xa3"+"Min"...), int64(v.Min))
+	return b
+}
+
+var keysOfWaitConfig = []string{
+	"Max",
+	"Min",
+}
+
+func decodeWaitConfig(d *codec.Decoder, v *WaitConfig) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfWaitConfig, &next) {
+		case 0: // Max
+			v.Max = time.Duration(d.Int())
+		case 1: // Min
+			v.Min = time.Duration(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyWaitConfig(v *WaitConfig) {
 }

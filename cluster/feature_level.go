@@ -60,6 +60,7 @@ var features = []struct {
 	{"identity", func(g *TaskGroup) bool {
 		return slices.ContainsFunc(g.Tasks, func(t *Task) bool { return t != nil && t.Identity != nil })
 	}},
+	{"vault, secret or template", (*TaskGroup).usesLiveData},
 }
 
 func (a FeatureLevel) String() string { return features[a-1].name }

@@ -181,6 +181,8 @@ type Task struct {
 	LogConfig     *LogConfig
 	Artifacts     []*Artifact
 	Templates     []*Template
+	Vault         *Vault    `json:",omitempty"`
+	Secrets       []*Secret `json:",omitempty"`
 	Leader        bool
 	ShutdownDelay time.Duration
 	// Model is the model that an onnx task serves; nil for other drivers.
@@ -394,19 +396,6 @@ type Artifact struct {
 	GetterMode     string
 	GetterInsecure bool
 	RelativeDest   string
-}
-
-// Template is a file rendered into the task directory (Nomad: template block).
-type Template struct {
-	SourcePath   string
-	DestPath     string
-	EmbeddedTmpl string
-	ChangeMode   string
-	ChangeSignal string
-	Perms        string
-	LeftDelim    string
-	RightDelim   string
-	Envvars      bool
 }
 
 // JobSubmission is the original source text of a job version. It is kept so that `nomad job inspect -hcl` and Terraform

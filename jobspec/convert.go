@@ -273,6 +273,8 @@ func (c *checker) task(
 		KillSignal:    c.signal(in.KillSignal, join(path, "kill_signal")),
 		LogConfig:     c.logs(in.LogConfig, join(path, "logs")),
 		Leader:        in.Leader,
+		Vault:         c.vault(in.Vault, join(path, "vault")),
+		Secrets:       c.secrets(in, path),
 		Lifecycle:     c.lifecycle(in, path),
 		VolumeMounts:  c.volumeMounts(g, in, path),
 		ShutdownDelay: in.ShutdownDelay,

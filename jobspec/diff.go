@@ -198,7 +198,12 @@ var (
 			{field: "RestartPolicy", name: "RestartPolicy"},
 			{field: "LogConfig", name: "LogConfig"},
 			{field: "Artifacts", name: "Artifact", key: fieldKey("GetterSource", "RelativeDest")},
-			{field: "Templates", name: "Template", key: fieldKey("DestPath")},
+			{field: "Templates", name: "Template", key: fieldKey("DestPath"), block: block{children: []child{
+				{field: "ChangeScript", name: "ChangeScript", block: block{children: []child{{field: "Args", name: "Args"}}}},
+				{field: "Wait", name: "Wait"},
+			}}},
+			{field: "Vault", name: "Vault", block: block{children: []child{{field: "Policies", name: "Policies"}}}},
+			{field: "Secrets", name: "Secret", key: fieldKey("Name")},
 			{field: "DispatchPayload", name: "DispatchPayload"},
 			{field: "Identity", name: "Identity"},
 			{field: "Lifecycle", name: "Lifecycle"},

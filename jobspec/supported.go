@@ -31,6 +31,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.ScalingPolicy]():  `Type Min Max Enabled Policy`,
 	reflect.TypeFor[api.Task](): `Name Driver User Config Constraints Env Resources RestartPolicy Meta KillTimeout
 		LogConfig Artifacts Templates Leader ShutdownDelay KillSignal Affinities DispatchPayload Identity
+		Vault Secrets
 		Lifecycle Services VolumeMounts`,
 	reflect.TypeFor[api.Constraint]():   `LTarget RTarget Operand`,
 	reflect.TypeFor[api.Affinity]():     `LTarget RTarget Operand Weight`,
@@ -50,10 +51,13 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.RequestedDevice](): `Name Count Constraints Affinities`,
 	reflect.TypeFor[api.LogConfig]():       `MaxFiles MaxFileSizeMB Disabled Enabled`,
 	reflect.TypeFor[api.TaskArtifact]():    `GetterSource GetterOptions GetterHeaders GetterMode RelativeDest`,
-	// Templates can only use values that are fixed at task start, so they are never re-rendered while the task runs.
-	// The change mode, signal and splay are accepted but have no effect.
-	reflect.TypeFor[api.Template](): `SourcePath DestPath EmbeddedTmpl ChangeMode ChangeSignal Once Splay Perms
-		LeftDelim RightDelim Envvars VaultGrace`,
+	reflect.TypeFor[api.Template](): `SourcePath DestPath EmbeddedTmpl ChangeMode ChangeSignal ChangeScript Once Splay
+		Perms Uid Gid LeftDelim RightDelim Envvars VaultGrace Wait ErrMissingKey`,
+	reflect.TypeFor[api.ChangeScript](): `Command Args Timeout FailOnError`,
+	reflect.TypeFor[api.WaitConfig]():   `Min Max`,
+	reflect.TypeFor[api.Vault](): `Policies Role Namespace Cluster Env DisableFile ChangeMode ChangeSignal
+		AllowTokenExpiration`,
+	reflect.TypeFor[api.Secret](): `Name Provider Path Config`,
 
 	reflect.TypeFor[api.TaskLifecycle](): `Hook Sidecar`,
 	reflect.TypeFor[api.VolumeRequest](): `Name Type Source ReadOnly Sticky AccessMode AttachmentMode PerAlloc`,

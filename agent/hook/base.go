@@ -52,6 +52,10 @@ type Control interface {
 	Running() task.Handle
 	// Kill asks the runner to stop the task permanently. It does not wait for the exit.
 	Kill()
+	// Fail is like Kill, but also records the event and marks the task as failed.
+	Fail(*cluster.TaskEvent)
+	// Restart asks the runner to restart the current process, if any. The restart policy does not count the restart.
+	Restart(reason string)
 	// DisableRestart prevents any further restart, regardless of the restart policy. This setting is not persisted.
 	DisableRestart()
 }
@@ -88,6 +92,7 @@ func (base) WhileRunning(context.Context, task.Handle)       {}
 func (base) Drain() time.Time                                { return time.Time{} }
 func (base) AfterDrain()                                     {}
 func (base) BeforeKill(context.Context)                      {}
+func (base) Close(bool)                                      {}
 func (base) AfterExit()                                      {}
 
 // load decodes the hook's persisted state into its argument. If no state was saved, the argument is unchanged.

@@ -14,8 +14,8 @@ import (
 	"github.com/rxvision/rxvision/agent/task"
 )
 
-// hooks lists all hooks in order. AfterExit runs from bottom to top; every other step runs from top to bottom. A
-// hook's state is stored under its name, so names must not change.
+// hooks lists all hooks in order. AfterExit and Close run from bottom to top; the other steps run from top to bottom.
+// A hook's state is stored under its name, so names must not change.
 var hooks = []entry{
 	{"user", newUser},
 	{"dirs", newDirs},
@@ -69,6 +69,10 @@ type Hook interface {
 	// AfterExit runs after the process has exited, even if no agent was running at the time, and before the exit
 	// is reported. It also runs after a start that failed or was skipped.
 	AfterExit()
+
+	// Close runs last, once per agent process, and must stop the hook's goroutines. If finished is false, the agent is
+	// shutting down and the next agent takes over the task.
+	Close(finished bool)
 }
 
 // A Chain holds the hooks of one task.
@@ -141,5 +145,12 @@ func (c Chain) BeforeKill(ctx context.Context) {
 func (c Chain) AfterExit() {
 	for _, h := range slices.Backward(c) {
 		h.AfterExit()
+	}
+}
+
+// Close calls Close on every hook, in reverse order.
+func (c Chain) Close(finished bool) {
+	for _, h := range slices.Backward(c) {
+		h.Close(finished)
 	}
 }

@@ -204,6 +204,7 @@ func (r *Alloc) fail(text string) {
 	if !r.untouched() {
 		for _, t := range r.tasks {
 			t.hooks.AfterExit()
+			t.hooks.Close(true)
 		}
 	}
 	r.update(func() {

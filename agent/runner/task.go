@@ -143,6 +143,7 @@ const reasonLost = "Task was lost while the agent was down"
 func (t *taskRunner) run(ctx context.Context) {
 	defer close(t.done)
 	defer t.killNow()
+	defer func() { t.hooks.Close(t.dead()) }()
 	h, finished := t.recover(ctx)
 	for recovered := h != nil; !finished; recovered = false {
 		cause := exited
@@ -225,7 +226,7 @@ func (t *taskRunner) conclude(cause stopCause, result outcome, last *cluster.Tas
 		switch cause {
 		case killed:
 			addEvent(s, task.NewEvent(task.EventKilled, "Task successfully killed"))
-			v.failed = overrun && spec.Task.Lifecycle == nil
+			v.failed = l.Failing || overrun && spec.Task.Lifecycle == nil
 		case restarted:
 			v = decision{restart: true}
 		case lost:
@@ -354,6 +355,9 @@ func (t *taskRunner) start(ctx context.Context) (task.Handle, outcome) {
 		Notice:     func(text string) { t.Emit(task.MessageEvent(task.EventDriver, text)) },
 	}
 	if failure := t.hooks.BeforeStart(ctx, c); failure != nil {
+		if ctx.Err() != nil { // the hook was interrupted
+			return nil, retryable
+		}
 		t.log.Warn("task did not start", "error", failure)
 		t.Emit(failure.Event)
 		if failure.Retryable {

@@ -19,6 +19,22 @@ func (t *taskRunner) Dir() task.Dir   { return t.owner.Dir().Task(t.name) }
 func (t *taskRunner) Kill()           { t.requestKill(nil) }
 func (t *taskRunner) DisableRestart() { t.noRestart.Store(true) }
 
+func (t *taskRunner) Fail(e *cluster.TaskEvent) {
+	e.FailsTask = true
+	t.update(func(l *store.Task) { l.Failing = l.Failing || !l.Stopping })
+	t.requestKill(e)
+}
+
+func (t *taskRunner) Restart(reason string) {
+	if t.Running() == nil || t.terminating.Load() {
+		return
+	}
+	select {
+	case t.restart <- reason:
+	default: // a restart is already pending
+	}
+}
+
 func (t *taskRunner) PrivateDir() string {
 	return filepath.Join(t.env.statusDir(t.Spec().Alloc.ID), t.name)
 }

@@ -83,6 +83,7 @@ type Task struct {
 	Count    int              // restarts in that interval
 	Prepared bool             // every BeforeStart hook has succeeded at least once
 	Stopping bool             // a stop was requested
+	Failing  bool             `json:",omitempty"` // a hook requested the stop and wants the task to fail
 
 	Checkpoint *cluster.Checkpoint `json:",omitempty"` // latest reported checkpoint; replaced, never modified
 

@@ -31,8 +31,11 @@ const (
 	EventUnhealthy      = "Alloc Unhealthy"
 	EventDiskExceeded   = "Disk Resources Exceeded"
 	EventDevice         = "Device Unhealthy" // rxvision extension
-	EventDisconnected   = "Disconnected"     // rxvision extension
-	EventCheckpoint     = "Checkpoint"       // rxvision extension
+	EventTemplate       = "Template"
+	EventVault          = "Vault"
+	EventSecret         = "Secret"
+	EventDisconnected   = "Disconnected" // rxvision extension
+	EventCheckpoint     = "Checkpoint"   // rxvision extension
 )
 
 // NewEvent returns an event with the current time. The details are alternating keys and values.

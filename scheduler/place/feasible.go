@@ -29,6 +29,7 @@ type demand struct {
 	volumes           []*volumeNeed // set by View.demandOf
 	matcher           constraint.Matcher
 	consul            bool // the group has services in Consul
+	vault             bool // the group has a task with a vault block
 	oversubscribe     bool // memory_max is honored
 	assigner          device.Assigner
 }
@@ -36,7 +37,7 @@ type demand struct {
 func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
 	d := &demand{
 		job: job, group: g, ports: portRequests(g), matcher: constraint.Matcher{}, spot: job.Spot(g),
-		features: g.RequiredFeatures(), consul: g.UsesConsul(),
+		features: g.RequiredFeatures(), consul: g.UsesConsul(), vault: g.UsesVault(),
 	}
 	if g.EphemeralDisk != nil {
 		d.disk = int64(g.EphemeralDisk.SizeMB)
@@ -108,6 +109,7 @@ const (
 	filterDisk   = "the node's disk is nearly full"
 
 	filterNoConsul   = "no Consul agent on the node: start one, or use the service provider nomad"
+	filterNoVault    = "no Vault address on the node: start its agent with --vault-addr"
 	filterConsulDown = "the node's Consul agent is unavailable"
 )
 
@@ -155,6 +157,9 @@ func (d *demand) infeasible(n *cluster.Node) string {
 	}
 	if d.consul && n.Attributes[cluster.AttrConsulVersion] == "" {
 		return filterNoConsul
+	}
+	if d.vault && n.Attributes[cluster.AttrVault] == "" {
+		return filterNoVault
 	}
 	for _, c := range d.constraints {
 		if !d.matcher.Node(c, n) {

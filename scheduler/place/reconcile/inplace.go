@@ -63,6 +63,8 @@ type taskSpec struct {
 	LogConfig                  *cluster.LogConfig
 	Artifacts                  []*cluster.Artifact
 	Templates                  []*cluster.Template
+	Vault                      *cluster.Vault
+	Secrets                    []*cluster.Secret
 	Leader                     bool
 	Model                      *cluster.ModelRef
 	DispatchPayload            *cluster.DispatchPayloadConfig
@@ -84,7 +86,7 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 		tf := taskSpec{
 			Name: t.Name, Driver: t.Driver, User: t.User, Config: config,
 			Env: t.Env, Meta: t.Meta, Resources: withoutAffinities(t.Resources), LogConfig: t.LogConfig,
-			Artifacts: t.Artifacts, Templates: t.Templates, Leader: t.Leader,
+			Artifacts: t.Artifacts, Templates: t.Templates, Vault: t.Vault, Secrets: t.Secrets, Leader: t.Leader,
 			Model: model, DispatchPayload: t.DispatchPayload, Identity: t.Identity,
 			Lifecycle: t.Lifecycle, VolumeMounts: t.VolumeMounts,
 		}

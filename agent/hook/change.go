@@ -1,0 +1,91 @@
+package hook
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"syscall"
+
+	"github.com/rxvision/rxvision/agent/task"
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// A change describes how to tell a running task that one of its files or tokens has been replaced.
+type change struct {
+	Reason string // such as "Template with change_mode restart re-rendered"
+	Mode   string // a change_mode value; "" means noop
+	Signal string
+	Script *cluster.ChangeScript
+}
+
+// applyChange restarts the task, signals it or runs a script inside it. It reports the outcome as a task event. It does
+// not wait for a restart.
+func (b base) applyChange(ctx context.Context, run task.Handle, c change) {
+	switch c.Mode {
+	case cluster.ChangeRestart:
+		b.task.Restart(c.Reason)
+	case cluster.ChangeSignal:
+		sig, err := task.ParseSignal(c.Signal, syscall.SIGHUP)
+		if err == nil {
+			err = run.Signal(sig)
+		}
+		text := fmt.Sprintf("Task being sent signal %s: %s", c.Signal, c.Reason)
+		if err != nil {
+			text = fmt.Sprintf("%s, but the task did not get signal %s: %v", c.Reason, c.Signal, err)
+		}
+		b.task.Emit(task.NewEvent(task.EventSignaling, text, "signal", c.Signal))
+	case cluster.ChangeRun:
+		b.runChangeScript(ctx, run, c)
+	}
+}
+
+func (b base) runChangeScript(ctx context.Context, run task.Handle, c change) {
+	s := c.Script
+	limited, cancel := context.WithTimeout(ctx, s.Timeout)
+	defer cancel()
+	var output headBuffer
+	code, err := run.Exec(limited, task.Command{Args: append([]string{s.Command}, s.Args...), Stderr: &output})
+	var text string
+	switch {
+	case err == nil && code == 0:
+		b.task.Emit(task.MessageEvent(task.EventTemplate, fmt.Sprintf("%s: change_script %s succeeded", c.Reason, s.Command)))
+		return
+	case ctx.Err() != nil: // the task has exited, and its next run reads the new file
+		return
+	case limited.Err() != nil:
+		text = fmt.Sprintf("did not finish within %v: raise its timeout", s.Timeout)
+	case err != nil:
+		text = fmt.Sprintf("could not run: %v", err)
+	default:
+		text = fmt.Sprintf("exited with code %d: %s", code, output.String())
+	}
+	event := task.MessageEvent(task.EventTemplate, fmt.Sprintf("%s: change_script %s %s", c.Reason, s.Command, text))
+	if s.FailOnError {
+		b.task.Fail(event)
+	} else {
+		b.task.Emit(event)
+	}
+}
+
+// maxScriptOutput is how many bytes of a failed script's standard error appear in the task event.
+const maxScriptOutput = 256
+
+// headBuffer keeps the first maxScriptOutput bytes written to it.
+type headBuffer struct {
+	mu   sync.Mutex
+	data []byte
+}
+
+func (b *headBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.data = append(b.data, p[:min(len(p), maxScriptOutput-len(b.data))]...)
+	return len(p), nil
+}
+
+func (b *headBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return strings.TrimSpace(string(b.data))
+}
