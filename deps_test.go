@@ -81,6 +81,7 @@ var imports = []rule{
 		[]string{"cluster", "cron", "scheduler/place"},
 		"it sees the store and the metrics through interfaces that it declares",
 	},
+	{"identity", []string{"cluster"}, "it sees the store through an interface that it declares"},
 	{"pki", nil, "it handles certificates and identities for any caller"},
 	{"raftstore/pb", nil, "generated from the protos"},
 	{"raftstore/datadir", nil, "errors and file operations that the log and the snapshots share"},
@@ -116,7 +117,7 @@ var imports = []rule{
 		[]string{"cluster", "proc", "agent/gpu", "agent/spot", "agent/store"},
 		"it is independent of allocations",
 	},
-	{"agent/hook", []string{"cluster", "pki", "taskfs", "agent/task"}, "a hook sees its task through an interface"},
+	{"agent/hook", []string{"cluster", "fleet/pb", "pki", "taskfs", "agent/task"}, "a hook sees its task through an interface"},
 	{
 		"agent/discovery",
 		[]string{"cluster", "consul", "agent/egress", "agent/task"},
@@ -164,14 +165,14 @@ var imports = []rule{
 	},
 	{"api/apitype", []string{"cluster"}, "server and client share it, so it depends on neither"},
 	{"api/apiclient", []string{"cluster", "api/apitype"}, "a client must not link the server"},
-	{"api/internal/auth", []string{"cluster", "acl"}, "it identifies callers and is independent of routes"},
+	{"api/internal/auth", []string{"cluster", "acl", "identity"}, "it identifies callers and is independent of routes"},
 	{"api/internal/limit", []string{"cluster"}, "it counts slots and is independent of routes"},
 	{"api/internal/query", []string{"cluster"}, "the rules for reads are the same on every route"},
 	{
 		"api", []string{
 			"errtext", "api/apitype", "api/internal/auth", "api/internal/limit", "api/internal/query", "cluster", "cron",
 			"scheduler/place/constraint",
-			"jobspec", "acl", "registry", "features", "ui",
+			"jobspec", "acl", "identity", "registry", "features", "ui",
 		}, "it sees store, scheduler and fleet through interfaces that it declares",
 	},
 	{"sim", []string{"*"}, "it runs the real logic but must not import a command"},

@@ -11,6 +11,7 @@ import (
 type ACL struct {
 	all   bool
 	rules map[*kind]*rules
+	own   []string // variables of the calling task, each joined to its namespace; see ForTask
 }
 
 // All is the ACL of a management token. It allows everything.
@@ -50,6 +51,24 @@ func Compile(policies ...*Policy) *ACL {
 	return a
 }
 
+// ForTask returns an ACL that may also read and list a task's own variables: nomad/jobs, and the paths below it that
+// are named after the job, the group and the task. As in Nomad, a rule for exactly such a path overrides this
+// permission, and the permission overrides rules with wildcards.
+func (a *ACL) ForTask(namespace, job, group, task string) *ACL {
+	path := namespace + pathSeparator + "nomad/jobs"
+	own := []string{path}
+	for _, name := range []string{job, group, task} {
+		path += "/" + name
+		own = append(own, path)
+	}
+	return &ACL{all: a.all, rules: a.rules, own: own}
+}
+
+var (
+	ownVariables = variablesKind.bit("read") | variablesKind.bit("list")
+	noRules      = new(rules)
+)
+
 // pathSeparator joins a namespace and a variable path. Neither can contain it.
 const pathSeparator = "\x00"
 
@@ -85,11 +104,11 @@ func (a *ACL) Allow(c Capability, namespace, name string) bool {
 	case req.kind.name == nil:
 		name = ""
 	}
-	r := a.rules[req.kind]
-	if r == nil {
-		return false
-	}
+	r := cmp.Or(a.rules[req.kind], noRules)
 	s := r.find(name)
+	if _, exact := r.byName[name]; req.kind == variablesKind && !exact && slices.Contains(a.own, name) {
+		s = ownVariables
+	}
 	return s&denied == 0 && s&req.bits != 0
 }
 

@@ -43,9 +43,10 @@ const (
 	MountReadOnly      Capability = "host_volume:mount-readonly"
 	MountReadWrite     Capability = "host_volume:mount-readwrite"
 
-	VariablesList  Capability = "variables:list"
-	VariablesRead  Capability = "variables:read"
-	VariablesWrite Capability = "variables:write"
+	VariablesList    Capability = "variables:list"
+	VariablesRead    Capability = "variables:read"
+	VariablesWrite   Capability = "variables:write"
+	VariablesDestroy Capability = "variables:destroy"
 
 	NodePoolRead   Capability = "node_pool:read"
 	NodePoolWrite  Capability = "node_pool:write"

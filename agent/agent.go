@@ -223,6 +223,9 @@ func (a *Agent) createManager(host node.Host) {
 			Client:    egress.ArtifactClient(cfg.ArtifactNetworks),
 		},
 	}
+	a.hooks.API = a.uplink.API()
+	a.hooks.Tokens = &hook.Tokens{Dir: a.runRoot, Sign: a.uplink.SignIdentity, API: a.hooks.API, Log: a.log}
+	a.hooks.IdentityToken = a.hooks.Tokens.Token
 	if a.holder != nil {
 		a.hooks.Certifier = &hook.Certifier{NodeID: a.nodeID, Holder: a.holder, Sign: a.uplink.SignWorker, Log: a.log}
 	}

@@ -154,12 +154,12 @@ func filterVisible[T any](r *request, c acl.Capability, items []T, namespaceOf f
 func (r *request) allowIn(namespace string) error {
 	r.bodyChecked = true
 	r.bodyNamespace = namespace
-	return r.allow(namespace, "")
+	return r.allow(namespace, r.params["path"]) // only variables have a path
 }
 
 // allow returns errDenied unless the caller satisfies the route's access rule.
 func (r *request) allow(namespace, name string) error {
-	if r.access.tasks && namespace != "" && namespace == r.caller.TaskNamespace {
+	if task := r.caller.Task; r.access.tasks && task != nil && namespace == task.Namespace {
 		return nil
 	}
 	return r.satisfied(func(c acl.Capability) bool { return r.may(c, namespace, name) })
@@ -179,7 +179,7 @@ func (r *request) satisfied(holds func(acl.Capability) bool) error {
 func (s *Server) authorize(r *request) (err error) {
 	r.caller = auth.Identity{ACL: acl.All}
 	if !s.cfg.ACL.Enabled || r.access.scope == scopeOpen {
-		return nil
+		return s.checkTaskAPI(r)
 	}
 	if r.caller, err = s.identify(r); err != nil {
 		return err
@@ -220,6 +220,16 @@ func (s *Server) authorize(r *request) (err error) {
 	case scopeInvalid, scopeOpen:
 	}
 	return fmt.Errorf("route %s has no access decision", r.URL.Path)
+}
+
+// checkTaskAPI requires a valid token for a request from a task's API socket, even if the route or the region would
+// accept any caller.
+func (s *Server) checkTaskAPI(r *request) error {
+	if r.Header.Get(cluster.TaskAPIHeader) == "" {
+		return nil
+	}
+	_, err := s.identify(r)
+	return err
 }
 
 // targetNamespace returns the namespace in which the caller needs the route's capability. It returns "" unless the
@@ -296,7 +306,11 @@ func isNamespaced(a access) bool {
 // identify authenticates the caller. A new token may not have been replicated to this server yet, so the server
 // catches up with the leader before rejecting an unknown token.
 func (s *Server) identify(r *request) (auth.Identity, error) {
-	return s.auth.Authenticate(acl.Secret(r.Header), func() error { return s.catchUp(r) })
+	secret := acl.Secret(r.Header)
+	if secret == "" && r.Header.Get(cluster.TaskAPIHeader) != "" {
+		return auth.Identity{}, errDenied
+	}
+	return s.auth.Authenticate(secret, func() error { return s.catchUp(r) })
 }
 
 // checkServe rejects a job unless the caller may serve all of its models. The check matters because the job's

@@ -33,14 +33,18 @@ func ifACL(handle func(*Server, *request) (any, error)) func(*Server, *request) 
 // policyStub is a policy in a list.
 type policyStub struct {
 	Name, Description        string
-	JobACL                   *struct{}
+	JobACL                   *cluster.JobACL
 	Hash                     string
 	CreateIndex, ModifyIndex uint64
 }
 
 func stubOfPolicy(p *cluster.ACLPolicy) *policyStub {
+	content := []string{p.Name, p.Description, p.Rules}
+	if j := p.JobACL; j != nil {
+		content = append(content, j.Namespace, j.JobID, j.Group, j.Task)
+	}
 	return &policyStub{
-		Name: p.Name, Description: p.Description, Hash: digest(p.Name, p.Description, p.Rules),
+		Name: p.Name, Description: p.Description, JobACL: p.JobACL, Hash: digest(content...),
 		CreateIndex: p.CreateIndex, ModifyIndex: p.ModifyIndex,
 	}
 }
@@ -67,19 +71,11 @@ type rulesJSON struct {
 	Raw          string
 }
 
-// heldPolicies returns the names of the caller's policies.
-func (r *request) heldPolicies() []string {
-	if r.caller.Token == nil {
-		return []string{cluster.ACLAnonymousPolicy}
-	}
-	return r.caller.Token.Policies
-}
-
 func (s *Server) listPolicies(r *request) (any, error) {
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		list := snap.ACLPolicies(ws, r.opts.Prefix)
 		if !r.caller.ACL.IsManagement() {
-			list = filter(list, func(p *cluster.ACLPolicy) bool { return slices.Contains(r.heldPolicies(), p.Name) })
+			list = filter(list, func(p *cluster.ACLPolicy) bool { return slices.Contains(r.caller.Policies, p.Name) })
 		}
 		at := func(p *cluster.ACLPolicy) query.Position { return query.ByName(p.Name) }
 		stub := func(p *cluster.ACLPolicy) any { return stubOfPolicy(p) }
@@ -88,7 +84,8 @@ func (s *Server) listPolicies(r *request) (any, error) {
 }
 
 func (s *Server) ownPolicies(r *request) (any, error) {
-	if r.caller.Token == nil && s.cfg.Store.State().Snapshot().ACLPolicy(nil, cluster.ACLAnonymousPolicy) == nil {
+	anonymous := r.caller.Token == nil && r.caller.Task == nil
+	if anonymous && s.cfg.Store.State().Snapshot().ACLPolicy(nil, cluster.ACLAnonymousPolicy) == nil {
 		return nil, errDenied
 	}
 	return s.listPolicies(r)
@@ -96,7 +93,7 @@ func (s *Server) ownPolicies(r *request) (any, error) {
 
 func (s *Server) readPolicy(r *request) (any, error) {
 	name := r.params["name"]
-	if !r.caller.ACL.IsManagement() && !slices.Contains(r.heldPolicies(), name) {
+	if !r.caller.ACL.IsManagement() && !slices.Contains(r.caller.Policies, name) {
 		return nil, errDenied
 	}
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
@@ -126,10 +123,10 @@ func (s *Server) putPolicy(r *request) (any, error) {
 	if req.Name != r.params["name"] {
 		return nil, badRequest("ACL policy name does not match request path")
 	}
-	if req.JobACL != nil {
-		return nil, notImplemented("this version of rxvision does not support workload identity policies (JobACL)")
-	}
 	p := &cluster.ACLPolicy{Name: req.Name, Description: req.Description, Rules: req.Rules}
+	if req.JobACL != nil && *req.JobACL != (nomad.JobACL{}) {
+		p.JobACL = (*cluster.JobACL)(req.JobACL)
+	}
 	var problems []string
 	if _, err := acl.Parse(p.Rules); err != nil {
 		problems = append(problems, "failed to parse rules: "+strings.ReplaceAll(err.Error(), "\n", "\n\t  "))
@@ -224,6 +221,9 @@ var anonymous = &cluster.ACLToken{
 }
 
 func (s *Server) ownToken(r *request) (any, error) {
+	if r.caller.Task != nil {
+		return nil, notFound("a workload identity is not an ACL token: read /v1/acl/policy/self for its policies")
+	}
 	if r.caller.Token == nil {
 		return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 			return query.Result{Body: showToken(anonymous, ""), Index: snap.Index(ws, cluster.TableACLTokens)}

@@ -136,6 +136,9 @@ func (s *Server) requester(r *request) limit.Caller {
 	if token != nil {
 		caller.Client = "token " + token.AccessorID
 	}
+	if task := r.caller.Task; task != nil {
+		caller.Client = "allocation " + task.AllocID
+	}
 	switch {
 	case token != nil && token.Type == cluster.ACLTokenManagement:
 	case namespace != "":

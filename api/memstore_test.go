@@ -19,6 +19,7 @@ import (
 
 	"github.com/rxvision/rxvision/api"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/identity"
 	"github.com/rxvision/rxvision/jobspec"
 	"github.com/rxvision/rxvision/jobspec/evaluator"
 )
@@ -164,6 +165,7 @@ func newServer(t *testing.T, change ...func(*api.Config)) *testServer {
 		Logger: slog.New(slog.NewTextHandler(t.Output(), nil)), Registry: prometheus.NewRegistry(),
 		LeaderWait: 100 * time.Millisecond,
 	}
+	cfg.Keyring = newKeyring(t, store, identity.NewKEKText())
 	for _, c := range change {
 		c(&cfg)
 	}

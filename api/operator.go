@@ -1,6 +1,7 @@
 package api
 
 import (
+	"fmt"
 	"io"
 	"net/http"
 	"strconv"
@@ -51,8 +52,15 @@ func (s *Server) restoreSnapshot(r *request) (any, error) {
 		// Read the rest of the body. Otherwise a client that is still uploading could see a connection reset instead of
 		// the error.
 		_, _ = io.CopyN(io.Discard, body, maxDiscardedArchive)
+		return nil, err
 	}
-	return nil, err
+	if s.cfg.Keyring != nil {
+		if err := s.cfg.Keyring.Adopt(r.Context()); err != nil {
+			return nil, fmt.Errorf("the snapshot was restored, but its root key could not be replaced: %w; "+
+				"run `nomad operator root keyring rotate`", err)
+		}
+	}
+	return nil, nil
 }
 
 // maxDiscardedArchive limits how many more bytes the server reads after it has rejected an archive.

@@ -16,9 +16,10 @@ const (
 // routes is the server's route table.
 var routes = []route{
 	{method: get, pattern: "/", access: need(scopeOpen), handle: (*Server).frontPage},
+	{method: get, pattern: jwksPath, access: need(scopeOpen), handle: (*Server).publicKeys},
 	{
-		method: get, pattern: "/.well-known/jwks.json", access: need(scopeOpen),
-		handle: unsupported("workload identities and their keys"),
+		method: get, pattern: "/.well-known/openid-configuration", access: need(scopeOpen),
+		handle: ifKeyring((*Server).oidcDiscovery),
 	},
 
 	// Jobs.
@@ -344,8 +345,16 @@ var routes = []route{
 		handle: (*Server).autopilotHealth,
 	},
 	{
-		method: anyMethod, pattern: "/v1/operator/keyring/*op", access: need(scopeRegion, acl.Management),
-		handle: unsupported("the keyring"),
+		method: get, pattern: "/v1/operator/keyring/keys", access: need(scopeRegion, acl.Management),
+		handle: (*Server).listRootKeys,
+	},
+	{
+		method: put, pattern: "/v1/operator/keyring/rotate", access: need(scopeRegion, acl.Management),
+		handle: ifKeyring((*Server).rotateRootKey),
+	},
+	{
+		method: del, pattern: "/v1/operator/keyring/key/:id", access: need(scopeRegion, acl.Management),
+		handle: (*Server).deleteRootKey,
 	},
 	{
 		method: anyMethod, pattern: "/v1/operator/utilization", access: need(scopeRegion, acl.OperatorWrite),
@@ -443,11 +452,18 @@ var routes = []route{
 		method: del, pattern: "/v1/service/:name/:id", access: need(scopeRequest, acl.SubmitJob),
 		handle: (*Server).deregisterService,
 	},
-	{method: get, pattern: "/v1/vars", access: need(scopeVisible, acl.VariablesList), handle: emptyList},
-	{method: get, pattern: "/v1/var/*path", access: need(scopeVariable, acl.VariablesRead), handle: noVariable},
+	{method: get, pattern: "/v1/vars", access: need(scopeVisible, acl.VariablesList), handle: (*Server).listVariables},
 	{
-		method: anyMethod, pattern: "/v1/var/*path", access: need(scopeVariable, acl.VariablesWrite),
-		handle: unsupported("variables"),
+		method: get, pattern: "/v1/var/*path", access: need(scopeVariable, acl.VariablesRead),
+		handle: ifKeyring((*Server).readVariable),
+	},
+	{
+		method: put, pattern: "/v1/var/*path", access: need(scopeBody, acl.VariablesWrite),
+		handle: ifKeyring((*Server).putVariable),
+	},
+	{
+		method: del, pattern: "/v1/var/*path", access: need(scopeVariable, acl.VariablesDestroy),
+		handle: ifKeyring((*Server).deleteVariable),
 	},
 	{
 		method: get, pattern: "/v1/volumes", access: need(scopeAnywhere, acl.HostVolumeRead, acl.CSIListVolume),
@@ -604,8 +620,4 @@ func emptyList(s *Server, r *request) (any, error) {
 		return nil, err
 	}
 	return &response{body: []any{}, read: true}, nil
-}
-
-func noVariable(*Server, *request) (any, error) {
-	return &response{read: true, err: notFound("variable not found")}, nil
 }

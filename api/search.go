@@ -68,7 +68,7 @@ var contexts = []struct {
 	{"plugins", nil},
 	{"volumes", nil},
 	{"scaling_policy", nil},
-	{"vars", nil},
+	{"vars", searchVariables},
 	{"namespaces", func(r *request, snap *cluster.Snapshot, prefix string) (out []string) {
 		for _, n := range snap.Namespaces(nil, prefix) {
 			if r.may(acl.AnyInNamespace, n.Name, "") {

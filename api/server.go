@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/api/internal/limit"
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/identity"
 	"github.com/rxvision/rxvision/registry"
 )
 
@@ -130,6 +131,7 @@ type Config struct {
 	Servers    Servers
 	// Collector runs garbage collection at an operator's request.
 	Collector Collector
+	Keyring   *identity.Keyring
 
 	ID         string // this server's ID, as reported by Servers
 	Name       string

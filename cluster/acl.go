@@ -24,6 +24,7 @@ type ACLPolicy struct {
 	Name        string
 	Description string
 	Rules       string
+	JobACL      *JobACL `json:",omitempty"` // the workloads that hold the policy; nil: none
 	CreateIndex uint64
 	ModifyIndex uint64
 }
@@ -92,6 +93,14 @@ func (*DeleteACLTokens) kind() Kind   { return KindDeleteACLTokens }
 var aclPolicyTable = &Table{
 	Name: TableACLPolicies, Record: 11, New: func() any { return new(ACLPolicy) },
 	key: func(v any) string { return v.(*ACLPolicy).Name },
+	by: map[string]func(any) string{
+		"workload": func(v any) string {
+			if j := v.(*ACLPolicy).JobACL; j != nil {
+				return j.Namespace
+			}
+			return ""
+		},
+	},
 }
 
 var aclTokenTable = &Table{

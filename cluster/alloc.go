@@ -205,7 +205,6 @@ type TaskState struct {
 	FinishedAt  Time
 	Events      []*TaskEvent // at most MaxTaskEvents
 	Network     *TaskNetwork `json:",omitempty"` // from the latest run; nil if the task uses the node's address
-	TokenHash   string       `json:",omitempty"` // hash of the latest run's TaskToken, if any
 }
 
 // MaxTaskEvents limits TaskState.Events; the oldest are dropped first.

@@ -294,6 +294,20 @@ func (t *tx) apply(cmd Command) (res Result, rejected *Error) {
 		rejected = t.tagVersion(c)
 	case *OrderDevice:
 		rejected = t.orderDevice(c)
+	case *AddRootKey:
+		rejected = t.addRootKey(c)
+	case *UpdateRootKey:
+		rejected = t.updateRootKey(c)
+	case *DeleteRootKey:
+		rejected = t.deleteRootKey(c)
+	case *PutVariable:
+		rejected = t.putVariable(c)
+	case *DeleteVariable:
+		rejected = t.deleteVariable(c)
+	case *UpdateVariableLock:
+		rejected = t.updateVariableLock(c)
+	case *RekeyVariables:
+		t.rekeyVariables(c)
 	case *UpsertNodePools:
 		rejected = t.upsertNodePools(c)
 	case *DeleteNodePools:

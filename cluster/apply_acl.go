@@ -33,6 +33,9 @@ func (p *ACLPolicy) Problems() []string {
 	if len(p.Rules) > MaxACLRules {
 		problems = append(problems, fmt.Sprintf("rules longer than %d", MaxACLRules))
 	}
+	if problem := p.JobACL.problem(); problem != "" {
+		problems = append(problems, problem)
+	}
 	return problems
 }
 

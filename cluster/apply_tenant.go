@@ -88,6 +88,9 @@ func (t *tx) deleteNamespaces(c *DeleteNamespaces) *Error {
 		if volumes := t.countHostVolumes(name); volumes > 0 {
 			return Errorf(CodeInvalid, "namespace %q has %d host volumes: delete them first", name, volumes)
 		}
+		if variables := len(t.Variables(nil, name, "")); variables > 0 {
+			return Errorf(CodeInvalid, "namespace %q has %d variables: purge them first", name, variables)
+		}
 		var live []string
 		jobs := t.Jobs(nil, name, "")
 		for _, j := range jobs {

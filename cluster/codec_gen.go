@@ -15,6 +15,7 @@ var (
 		Name        string
 		Description string
 		Rules       string
+		JobACL      *JobACL
 		CreateIndex uint64
 		ModifyIndex uint64
 	}{})
@@ -30,6 +31,11 @@ var (
 		ExpirationTTL  int64
 		CreateIndex    uint64
 		ModifyIndex    uint64
+	}{})
+	_ = AddRootKey(struct {
+		Stamp
+		Key   *RootKey
+		First bool
 	}{})
 	_ = Affinity(struct {
 		LTarget string
@@ -289,6 +295,17 @@ var (
 	_ = DeleteQuotas(struct {
 		Stamp
 		Names []string
+	}{})
+	_ = DeleteRootKey(struct {
+		Stamp
+		KeyID string
+		Force bool
+	}{})
+	_ = DeleteVariable(struct {
+		Stamp
+		Namespace  string
+		Path       string
+		CheckIndex *uint64
 	}{})
 	_ = DeleteVolumeClaim(struct {
 		Stamp
@@ -552,6 +569,12 @@ var (
 		CreateIndex              uint64
 		ModifyIndex              uint64
 		JobModifyIndex           uint64
+	}{})
+	_ = JobACL(struct {
+		Namespace string
+		JobID     string
+		Group     string
+		Task      string
 	}{})
 	_ = JobKey(struct {
 		Namespace string
@@ -878,6 +901,12 @@ var (
 		Groups       []string
 		EvalID       string
 	}{})
+	_ = PutVariable(struct {
+		Stamp
+		Variable   *Variable
+		LockID     string
+		CheckIndex *uint64
+	}{})
 	_ = Quota(struct {
 		Name        string
 		Description string
@@ -924,6 +953,10 @@ var (
 	_ = RegisterServer(struct {
 		Stamp
 		Server *Server
+	}{})
+	_ = RekeyVariables(struct {
+		Stamp
+		Variables []*Variable
 	}{})
 	_ = RemoveServer(struct {
 		Stamp
@@ -986,6 +1019,19 @@ var (
 		RequestID string
 		Seq       uint64
 		Result    Result
+	}{})
+	_ = RootKey(struct {
+		KeyID       string
+		State       string
+		PublicKey   []uint8
+		Wrapped     []uint8
+		WrappedBy   string
+		CreateTime  int64
+		PublishTime int64
+		StateTime   int64
+		StateIndex  uint64
+		CreateIndex uint64
+		ModifyIndex uint64
 	}{})
 	_ = ScaleJob(struct {
 		Stamp
@@ -1203,7 +1249,8 @@ var (
 		Lifecycle       *TaskLifecycle
 		Services        []*Service
 		VolumeMounts    []*VolumeMount
-		Identity        *TaskIdentity
+		Identity        *WorkloadIdentity
+		Identities      []*WorkloadIdentity
 	}{})
 	_ = TaskEvent(struct {
 		Type           string
@@ -1248,10 +1295,6 @@ var (
 		Lost     int
 		Unknown  int
 	}{})
-	_ = TaskIdentity(struct {
-		Env  bool
-		File bool
-	}{})
 	_ = TaskLifecycle(struct {
 		Hook    string
 		Sidecar bool
@@ -1270,7 +1313,6 @@ var (
 		FinishedAt  Time
 		Events      []*TaskEvent
 		Network     *TaskNetwork
-		TokenHash   string
 	}{})
 	_ = Template(struct {
 		SourcePath    string
@@ -1329,6 +1371,13 @@ var (
 		Stamp
 		Updates []NodeStatusUpdate
 	}{})
+	_ = UpdateRootKey(struct {
+		Stamp
+		KeyID     string
+		Activate  bool
+		Wrapped   []uint8
+		WrappedBy string
+	}{})
 	_ = UpdateStrategy(struct {
 		Stagger          time.Duration
 		MaxParallel      int
@@ -1344,6 +1393,14 @@ var (
 		Stamp
 		Transitions map[string]DesiredTransition
 		Evals       []*Evaluation
+	}{})
+	_ = UpdateVariableLock(struct {
+		Stamp
+		Namespace  string
+		Path       string
+		LockID     string
+		Release    bool
+		RenewIndex uint64
 	}{})
 	_ = UpsertACLPolicies(struct {
 		Stamp
@@ -1376,6 +1433,23 @@ var (
 		Name       string
 		NodeName   string
 		KeyHash    string
+	}{})
+	_ = Variable(struct {
+		Namespace   string
+		Path        string
+		KeyID       string
+		Data        []uint8
+		Lock        *VariableLock
+		CreateTime  int64
+		ModifyTime  int64
+		CreateIndex uint64
+		ModifyIndex uint64
+	}{})
+	_ = VariableLock(struct {
+		ID         string
+		TTL        time.Duration
+		Delay      time.Duration
+		RenewIndex uint64
 	}{})
 	_ = Vault(struct {
 		Policies             []string
@@ -1422,6 +1496,16 @@ var (
 		Min time.Duration
 		Max time.Duration
 	}{})
+	_ = WorkloadIdentity(struct {
+		Name         string
+		Audience     []string
+		TTL          time.Duration
+		Env          bool
+		File         bool
+		Filepath     string
+		ChangeMode   string
+		ChangeSignal string
+	}{})
 )
 
 // appendRecord appends the encoding of v. It returns false if v's type has no generated code.
@@ -1431,6 +1515,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendACLPolicy(b, v), true
 	case *ACLToken:
 		return appendACLToken(b, v), true
+	case *AddRootKey:
+		return appendAddRootKey(b, v), true
 	case *Affinity:
 		return appendAffinity(b, v), true
 	case *AllocDeploymentStatus:
@@ -1505,6 +1591,10 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendDeleteNodePools(b, v), true
 	case *DeleteQuotas:
 		return appendDeleteQuotas(b, v), true
+	case *DeleteRootKey:
+		return appendDeleteRootKey(b, v), true
+	case *DeleteVariable:
+		return appendDeleteVariable(b, v), true
 	case *DeleteVolumeClaim:
 		return appendDeleteVolumeClaim(b, v), true
 	case *Deployment:
@@ -1563,6 +1653,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendIntroToken(b, v), true
 	case *Job:
 		return appendJob(b, v), true
+	case *JobACL:
+		return appendJobACL(b, v), true
 	case *JobKey:
 		return appendJobKey(b, v), true
 	case *JobScaling:
@@ -1655,6 +1747,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendPreemptionConfig(b, v), true
 	case *PromoteDeployment:
 		return appendPromoteDeployment(b, v), true
+	case *PutVariable:
+		return appendPutVariable(b, v), true
 	case *Quota:
 		return appendQuota(b, v), true
 	case *QuotaDevice:
@@ -1669,6 +1763,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendRegisterNode(b, v), true
 	case *RegisterServer:
 		return appendRegisterServer(b, v), true
+	case *RekeyVariables:
+		return appendRekeyVariables(b, v), true
 	case *RemoveServer:
 		return appendRemoveServer(b, v), true
 	case *RequestedDevice:
@@ -1687,6 +1783,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendResult(b, v), true
 	case *resultEntry:
 		return appendResultEntry(b, v), true
+	case *RootKey:
+		return appendRootKey(b, v), true
 	case *ScaleJob:
 		return appendScaleJob(b, v), true
 	case *ScalingCheck:
@@ -1739,8 +1837,6 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendTaskGroup(b, v), true
 	case *TaskGroupSummary:
 		return appendTaskGroupSummary(b, v), true
-	case *TaskIdentity:
-		return appendTaskIdentity(b, v), true
 	case *TaskLifecycle:
 		return appendTaskLifecycle(b, v), true
 	case *TaskNetwork:
@@ -1763,10 +1859,14 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendUpdateEvals(b, v), true
 	case *UpdateNodeStatus:
 		return appendUpdateNodeStatus(b, v), true
+	case *UpdateRootKey:
+		return appendUpdateRootKey(b, v), true
 	case *UpdateStrategy:
 		return appendUpdateStrategy(b, v), true
 	case *UpdateTransitions:
 		return appendUpdateTransitions(b, v), true
+	case *UpdateVariableLock:
+		return appendUpdateVariableLock(b, v), true
 	case *UpsertACLPolicies:
 		return appendUpsertACLPolicies(b, v), true
 	case *UpsertACLTokens:
@@ -1781,6 +1881,10 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendUpsertQuotas(b, v), true
 	case *UseIntroToken:
 		return appendUseIntroToken(b, v), true
+	case *Variable:
+		return appendVariable(b, v), true
+	case *VariableLock:
+		return appendVariableLock(b, v), true
 	case *Vault:
 		return appendVault(b, v), true
 	case *VolumeClaim:
@@ -1791,6 +1895,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendVolumeRequest(b, v), true
 	case *WaitConfig:
 		return appendWaitConfig(b, v), true
+	case *WorkloadIdentity:
+		return appendWorkloadIdentity(b, v), true
 	}
 	return b, false
 }
@@ -1802,6 +1908,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeACLPolicy(d, v)
 	case *ACLToken:
 		decodeACLToken(d, v)
+	case *AddRootKey:
+		decodeAddRootKey(d, v)
 	case *Affinity:
 		decodeAffinity(d, v)
 	case *AllocDeploymentStatus:
@@ -1876,6 +1984,10 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeDeleteNodePools(d, v)
 	case *DeleteQuotas:
 		decodeDeleteQuotas(d, v)
+	case *DeleteRootKey:
+		decodeDeleteRootKey(d, v)
+	case *DeleteVariable:
+		decodeDeleteVariable(d, v)
 	case *DeleteVolumeClaim:
 		decodeDeleteVolumeClaim(d, v)
 	case *Deployment:
@@ -1934,6 +2046,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeIntroToken(d, v)
 	case *Job:
 		decodeJob(d, v)
+	case *JobACL:
+		decodeJobACL(d, v)
 	case *JobKey:
 		decodeJobKey(d, v)
 	case *JobScaling:
@@ -2026,6 +2140,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodePreemptionConfig(d, v)
 	case *PromoteDeployment:
 		decodePromoteDeployment(d, v)
+	case *PutVariable:
+		decodePutVariable(d, v)
 	case *Quota:
 		decodeQuota(d, v)
 	case *QuotaDevice:
@@ -2040,6 +2156,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeRegisterNode(d, v)
 	case *RegisterServer:
 		decodeRegisterServer(d, v)
+	case *RekeyVariables:
+		decodeRekeyVariables(d, v)
 	case *RemoveServer:
 		decodeRemoveServer(d, v)
 	case *RequestedDevice:
@@ -2058,6 +2176,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeResult(d, v)
 	case *resultEntry:
 		decodeResultEntry(d, v)
+	case *RootKey:
+		decodeRootKey(d, v)
 	case *ScaleJob:
 		decodeScaleJob(d, v)
 	case *ScalingCheck:
@@ -2110,8 +2230,6 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeTaskGroup(d, v)
 	case *TaskGroupSummary:
 		decodeTaskGroupSummary(d, v)
-	case *TaskIdentity:
-		decodeTaskIdentity(d, v)
 	case *TaskLifecycle:
 		decodeTaskLifecycle(d, v)
 	case *TaskNetwork:
@@ -2134,10 +2252,14 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeUpdateEvals(d, v)
 	case *UpdateNodeStatus:
 		decodeUpdateNodeStatus(d, v)
+	case *UpdateRootKey:
+		decodeUpdateRootKey(d, v)
 	case *UpdateStrategy:
 		decodeUpdateStrategy(d, v)
 	case *UpdateTransitions:
 		decodeUpdateTransitions(d, v)
+	case *UpdateVariableLock:
+		decodeUpdateVariableLock(d, v)
 	case *UpsertACLPolicies:
 		decodeUpsertACLPolicies(d, v)
 	case *UpsertACLTokens:
@@ -2152,6 +2274,10 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeUpsertQuotas(d, v)
 	case *UseIntroToken:
 		decodeUseIntroToken(d, v)
+	case *Variable:
+		decodeVariable(d, v)
+	case *VariableLock:
+		decodeVariableLock(d, v)
 	case *Vault:
 		decodeVault(d, v)
 	case *VolumeClaim:
@@ -2162,6 +2288,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeVolumeRequest(d, v)
 	case *WaitConfig:
 		decodeWaitConfig(d, v)
+	case *WorkloadIdentity:
+		decodeWorkloadIdentity(d, v)
 	default:
 		return false
 	}
@@ -2175,6 +2303,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyACLPolicy)
 	case *ACLToken:
 		return codec.CopyPtr(v, copyACLToken)
+	case *AddRootKey:
+		return codec.CopyPtr(v, copyAddRootKey)
 	case *Affinity:
 		return codec.CopyPtr(v, copyAffinity)
 	case *AllocDeploymentStatus:
@@ -2249,6 +2379,10 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyDeleteNodePools)
 	case *DeleteQuotas:
 		return codec.CopyPtr(v, copyDeleteQuotas)
+	case *DeleteRootKey:
+		return codec.CopyPtr(v, copyDeleteRootKey)
+	case *DeleteVariable:
+		return codec.CopyPtr(v, copyDeleteVariable)
 	case *DeleteVolumeClaim:
 		return codec.CopyPtr(v, copyDeleteVolumeClaim)
 	case *Deployment:
@@ -2307,6 +2441,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyIntroToken)
 	case *Job:
 		return codec.CopyPtr(v, copyJob)
+	case *JobACL:
+		return codec.CopyPtr(v, copyJobACL)
 	case *JobKey:
 		return codec.CopyPtr(v, copyJobKey)
 	case *JobScaling:
@@ -2399,6 +2535,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyPreemptionConfig)
 	case *PromoteDeployment:
 		return codec.CopyPtr(v, copyPromoteDeployment)
+	case *PutVariable:
+		return codec.CopyPtr(v, copyPutVariable)
 	case *Quota:
 		return codec.CopyPtr(v, copyQuota)
 	case *QuotaDevice:
@@ -2413,6 +2551,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyRegisterNode)
 	case *RegisterServer:
 		return codec.CopyPtr(v, copyRegisterServer)
+	case *RekeyVariables:
+		return codec.CopyPtr(v, copyRekeyVariables)
 	case *RemoveServer:
 		return codec.CopyPtr(v, copyRemoveServer)
 	case *RequestedDevice:
@@ -2431,6 +2571,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyResult)
 	case *resultEntry:
 		return codec.CopyPtr(v, copyResultEntry)
+	case *RootKey:
+		return codec.CopyPtr(v, copyRootKey)
 	case *ScaleJob:
 		return codec.CopyPtr(v, copyScaleJob)
 	case *ScalingCheck:
@@ -2483,8 +2625,6 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyTaskGroup)
 	case *TaskGroupSummary:
 		return codec.CopyPtr(v, copyTaskGroupSummary)
-	case *TaskIdentity:
-		return codec.CopyPtr(v, copyTaskIdentity)
 	case *TaskLifecycle:
 		return codec.CopyPtr(v, copyTaskLifecycle)
 	case *TaskNetwork:
@@ -2507,10 +2647,14 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyUpdateEvals)
 	case *UpdateNodeStatus:
 		return codec.CopyPtr(v, copyUpdateNodeStatus)
+	case *UpdateRootKey:
+		return codec.CopyPtr(v, copyUpdateRootKey)
 	case *UpdateStrategy:
 		return codec.CopyPtr(v, copyUpdateStrategy)
 	case *UpdateTransitions:
 		return codec.CopyPtr(v, copyUpdateTransitions)
+	case *UpdateVariableLock:
+		return codec.CopyPtr(v, copyUpdateVariableLock)
 	case *UpsertACLPolicies:
 		return codec.CopyPtr(v, copyUpsertACLPolicies)
 	case *UpsertACLTokens:
@@ -2525,6 +2669,10 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyUpsertQuotas)
 	case *UseIntroToken:
 		return codec.CopyPtr(v, copyUseIntroToken)
+	case *Variable:
+		return codec.CopyPtr(v, copyVariable)
+	case *VariableLock:
+		return codec.CopyPtr(v, copyVariableLock)
 	case *Vault:
 		return codec.CopyPtr(v, copyVault)
 	case *VolumeClaim:
@@ -2535,6 +2683,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyVolumeRequest)
 	case *WaitConfig:
 		return codec.CopyPtr(v, copyWaitConfig)
+	case *WorkloadIdentity:
+		return codec.CopyPtr(v, copyWorkloadIdentity)
 	}
 	return nil
 }
@@ -2543,9 +2693,16 @@ func appendACLPolicy(b []byte, v *ACLPolicy) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 5)
+	n := 5
+	if v.JobACL != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendStr(append(b, "\xab"+"Description"...), v.Description)
+	if v.JobACL != nil {
+		b = appendJobACL(append(b, "\xa6"+"JobACL"...), v.JobACL)
+	}
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendStr(append(b, "\xa5"+"Rules"...), v.Rules)
@@ -2555,6 +2712,7 @@ func appendACLPolicy(b []byte, v *ACLPolicy) []byte {
 var keysOfACLPolicy = []string{
 	"CreateIndex",
 	"Description",
+	"JobACL",
 	"ModifyIndex",
 	"Name",
 	"Rules",
@@ -2568,11 +2726,13 @@ func decodeACLPolicy(d *codec.Decoder, v *ACLPolicy) {
 			v.CreateIndex = d.Uint()
 		case 1: // Description
 			v.Description = d.Str()
-		case 2: // ModifyIndex
+		case 2: // JobACL
+			v.JobACL = codec.DecodePtr(d, decodeJobACL)
+		case 3: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 3: // Name
+		case 4: // Name
 			v.Name = d.Str()
-		case 4: // Rules
+		case 5: // Rules
 			v.Rules = d.Str()
 		default:
 			d.Skip()
@@ -2581,6 +2741,7 @@ func decodeACLPolicy(d *codec.Decoder, v *ACLPolicy) {
 }
 
 func copyACLPolicy(v *ACLPolicy) {
+	v.JobACL = codec.CopyPtr(v.JobACL, nil)
 }
 
 func appendACLToken(b []byte, v *ACLToken) []byte {
@@ -2650,6 +2811,51 @@ func decodeACLToken(d *codec.Decoder, v *ACLToken) {
 
 func copyACLToken(v *ACLToken) {
 	v.Policies = codec.CopyList(v.Policies, nil)
+}
+
+func appendAddRootKey(b []byte, v *AddRootKey) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendBool(append(b, "\xa5"+"First"...), v.First)
+	b = appendRootKey(append(b, "\xa3"+"Key"...), v.Key)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfAddRootKey = []string{
+	"First",
+	"Key",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeAddRootKey(d *codec.Decoder, v *AddRootKey) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfAddRootKey, &next) {
+		case 0: // First
+			v.First = d.Bool()
+		case 1: // Key
+			v.Key = codec.DecodePtr(d, decodeRootKey)
+		case 2: // RequestID
+			v.RequestID = d.Text()
+		case 3: // Rules
+			v.Rules = d.Uint()
+		case 4: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyAddRootKey(v *AddRootKey) {
+	v.Key = codec.CopyPtr(v.Key, copyRootKey)
 }
 
 func appendAffinity(b []byte, v *Affinity) []byte {
@@ -5169,6 +5375,99 @@ func copyDeleteQuotas(v *DeleteQuotas) {
 	v.Names = codec.CopyList(v.Names, nil)
 }
 
+func appendDeleteRootKey(b []byte, v *DeleteRootKey) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendBool(append(b, "\xa5"+"Force"...), v.Force)
+	b = codec.AppendStr(append(b, "\xa5"+"KeyID"...), v.KeyID)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteRootKey = []string{
+	"Force",
+	"KeyID",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeDeleteRootKey(d *codec.Decoder, v *DeleteRootKey) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteRootKey, &next) {
+		case 0: // Force
+			v.Force = d.Bool()
+		case 1: // KeyID
+			v.KeyID = d.Str()
+		case 2: // RequestID
+			v.RequestID = d.Text()
+		case 3: // Rules
+			v.Rules = d.Uint()
+		case 4: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteRootKey(v *DeleteRootKey) {
+}
+
+func appendDeleteVariable(b []byte, v *DeleteVariable) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 6)
+	b = codec.AppendPtr(append(b, "\xaa"+"CheckIndex"...), v.CheckIndex, codec.AppendUint)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa4"+"Path"...), v.Path)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteVariable = []string{
+	"CheckIndex",
+	"Namespace",
+	"Path",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeDeleteVariable(d *codec.Decoder, v *DeleteVariable) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteVariable, &next) {
+		case 0: // CheckIndex
+			v.CheckIndex = codec.DecodePtr(d, func(d *codec.Decoder, v *uint64) { *v = d.Uint() })
+		case 1: // Namespace
+			v.Namespace = d.Str()
+		case 2: // Path
+			v.Path = d.Str()
+		case 3: // RequestID
+			v.RequestID = d.Text()
+		case 4: // Rules
+			v.Rules = d.Uint()
+		case 5: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteVariable(v *DeleteVariable) {
+	v.CheckIndex = codec.CopyPtr(v.CheckIndex, nil)
+}
+
 func appendDeleteVolumeClaim(b []byte, v *DeleteVolumeClaim) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -7186,6 +7485,46 @@ func copyJob(v *Job) {
 	v.Spreads = codec.CopyList(v.Spreads, func(v **Spread) { *v = codec.CopyPtr(*v, copySpread) })
 	v.TaskGroups = codec.CopyList(v.TaskGroups, func(v **TaskGroup) { *v = codec.CopyPtr(*v, copyTaskGroup) })
 	v.VersionTag = codec.CopyPtr(v.VersionTag, nil)
+}
+
+func appendJobACL(b []byte, v *JobACL) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa5"+"Group"...), v.Group)
+	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa4"+"Task"...), v.Task)
+	return b
+}
+
+var keysOfJobACL = []string{
+	"Group",
+	"JobID",
+	"Namespace",
+	"Task",
+}
+
+func decodeJobACL(d *codec.Decoder, v *JobACL) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfJobACL, &next) {
+		case 0: // Group
+			v.Group = d.Str()
+		case 1: // JobID
+			v.JobID = d.Str()
+		case 2: // Namespace
+			v.Namespace = d.Str()
+		case 3: // Task
+			v.Task = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyJobACL(v *JobACL) {
 }
 
 func appendJobKey(b []byte, v *JobKey) []byte {
@@ -9837,6 +10176,56 @@ func copyPromoteDeployment(v *PromoteDeployment) {
 	v.Groups = codec.CopyList(v.Groups, nil)
 }
 
+func appendPutVariable(b []byte, v *PutVariable) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 6)
+	b = codec.AppendPtr(append(b, "\xaa"+"CheckIndex"...), v.CheckIndex, codec.AppendUint)
+	b = codec.AppendStr(append(b, "\xa6"+"LockID"...), v.LockID)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = appendVariable(append(b, "\xa8"+"Variable"...), v.Variable)
+	return b
+}
+
+var keysOfPutVariable = []string{
+	"CheckIndex",
+	"LockID",
+	"RequestID",
+	"Rules",
+	"Time",
+	"Variable",
+}
+
+func decodePutVariable(d *codec.Decoder, v *PutVariable) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfPutVariable, &next) {
+		case 0: // CheckIndex
+			v.CheckIndex = codec.DecodePtr(d, func(d *codec.Decoder, v *uint64) { *v = d.Uint() })
+		case 1: // LockID
+			v.LockID = d.Str()
+		case 2: // RequestID
+			v.RequestID = d.Text()
+		case 3: // Rules
+			v.Rules = d.Uint()
+		case 4: // Time
+			v.Time = d.Int()
+		case 5: // Variable
+			v.Variable = codec.DecodePtr(d, decodeVariable)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyPutVariable(v *PutVariable) {
+	v.CheckIndex = codec.CopyPtr(v.CheckIndex, nil)
+	v.Variable = codec.CopyPtr(v.Variable, copyVariable)
+}
+
 func appendQuota(b []byte, v *Quota) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -10189,6 +10578,47 @@ func decodeRegisterServer(d *codec.Decoder, v *RegisterServer) {
 
 func copyRegisterServer(v *RegisterServer) {
 	v.Server = codec.CopyPtr(v.Server, nil)
+}
+
+func appendRekeyVariables(b []byte, v *RekeyVariables) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendList(append(b, "\xa9"+"Variables"...), v.Variables, appendVariable)
+	return b
+}
+
+var keysOfRekeyVariables = []string{
+	"RequestID",
+	"Rules",
+	"Time",
+	"Variables",
+}
+
+func decodeRekeyVariables(d *codec.Decoder, v *RekeyVariables) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfRekeyVariables, &next) {
+		case 0: // RequestID
+			v.RequestID = d.Text()
+		case 1: // Rules
+			v.Rules = d.Uint()
+		case 2: // Time
+			v.Time = d.Int()
+		case 3: // Variables
+			v.Variables = codec.DecodeEach(d, decodeVariable)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyRekeyVariables(v *RekeyVariables) {
+	v.Variables = codec.CopyList(v.Variables, func(v **Variable) { *v = codec.CopyPtr(*v, copyVariable) })
 }
 
 func appendRemoveServer(b []byte, v *RemoveServer) []byte {
@@ -10661,6 +11091,76 @@ func decodeResultEntry(d *codec.Decoder, v *resultEntry) {
 
 func copyResultEntry(v *resultEntry) {
 	copyResult(&v.Result)
+}
+
+func appendRootKey(b []byte, v *RootKey) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 11)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
+	b = codec.AppendStr(append(b, "\xa5"+"KeyID"...), v.KeyID)
+	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
+	b = codec.AppendBin(append(b, "\xa9"+"PublicKey"...), v.PublicKey)
+	b = codec.AppendInt(append(b, "\xab"+"PublishTime"...), v.PublishTime)
+	b = codec.AppendStr(append(b, "\xa5"+"State"...), v.State)
+	b = codec.AppendUint(append(b, "\xaa"+"StateIndex"...), v.StateIndex)
+	b = codec.AppendInt(append(b, "\xa9"+"StateTime"...), v.StateTime)
+	b = codec.AppendBin(append(b, "\xa7"+"Wrapped"...), v.Wrapped)
+	b = codec.AppendStr(append(b, "\xa9"+"WrappedBy"...), v.WrappedBy)
+	return b
+}
+
+var keysOfRootKey = []string{
+	"CreateIndex",
+	"CreateTime",
+	"KeyID",
+	"ModifyIndex",
+	"PublicKey",
+	"PublishTime",
+	"State",
+	"StateIndex",
+	"StateTime",
+	"Wrapped",
+	"WrappedBy",
+}
+
+func decodeRootKey(d *codec.Decoder, v *RootKey) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfRootKey, &next) {
+		case 0: // CreateIndex
+			v.CreateIndex = d.Uint()
+		case 1: // CreateTime
+			v.CreateTime = d.Int()
+		case 2: // KeyID
+			v.KeyID = d.Str()
+		case 3: // ModifyIndex
+			v.ModifyIndex = d.Uint()
+		case 4: // PublicKey
+			v.PublicKey = d.Bin()
+		case 5: // PublishTime
+			v.PublishTime = d.Int()
+		case 6: // State
+			v.State = d.Str()
+		case 7: // StateIndex
+			v.StateIndex = d.Uint()
+		case 8: // StateTime
+			v.StateTime = d.Int()
+		case 9: // Wrapped
+			v.Wrapped = d.Bin()
+		case 10: // WrappedBy
+			v.WrappedBy = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyRootKey(v *RootKey) {
+	v.PublicKey = codec.CopyList(v.PublicKey, nil)
+	v.Wrapped = codec.CopyList(v.Wrapped, nil)
 }
 
 func appendScaleJob(b []byte, v *ScaleJob) []byte {
@@ -12089,6 +12589,9 @@ func appendTask(b []byte, v *Task) []byte {
 	if v.DispatchPayload != nil {
 		n++
 	}
+	if len(v.Identities) > 0 {
+		n++
+	}
 	if v.Identity != nil {
 		n++
 	}
@@ -12122,8 +12625,11 @@ func appendTask(b []byte, v *Task) []byte {
 	}
 	b = codec.AppendStr(append(b, "\xa6"+"Driver"...), v.Driver)
 	b = codec.AppendMap(append(b, "\xa3"+"Env"...), v.Env, codec.AppendStr)
+	if len(v.Identities) > 0 {
+		b = codec.AppendList(append(b, "\xaa"+"Identities"...), v.Identities, appendWorkloadIdentity)
+	}
 	if v.Identity != nil {
-		b = appendTaskIdentity(append(b, "\xa8"+"Identity"...), v.Identity)
+		b = appendWorkloadIdentity(append(b, "\xa8"+"Identity"...), v.Identity)
 	}
 	b = codec.AppendStr(append(b, "\xaa"+"KillSignal"...), v.KillSignal)
 	b = codec.AppendInt(append(b, "\xab"+"KillTimeout"...), int64(v.KillTimeout))
@@ -12165,6 +12671,7 @@ var keysOfTask = []string{
 	"DispatchPayload",
 	"Driver",
 	"Env",
+	"Identities",
 	"Identity",
 	"KillSignal",
 	"KillTimeout",
@@ -12205,43 +12712,45 @@ func decodeTask(d *codec.Decoder, v *Task) {
 			v.Env = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 7: // Identity
-			v.Identity = codec.DecodePtr(d, decodeTaskIdentity)
-		case 8: // KillSignal
+		case 7: // Identities
+			v.Identities = codec.DecodeBlock(d, decodeWorkloadIdentity)
+		case 8: // Identity
+			v.Identity = codec.DecodePtr(d, decodeWorkloadIdentity)
+		case 9: // KillSignal
 			v.KillSignal = d.Str()
-		case 9: // KillTimeout
+		case 10: // KillTimeout
 			v.KillTimeout = time.Duration(d.Int())
-		case 10: // Leader
+		case 11: // Leader
 			v.Leader = d.Bool()
-		case 11: // Lifecycle
+		case 12: // Lifecycle
 			v.Lifecycle = codec.DecodePtr(d, decodeTaskLifecycle)
-		case 12: // LogConfig
+		case 13: // LogConfig
 			v.LogConfig = codec.DecodeShared(d, func(d *codec.Decoder) *LogConfig { return codec.DecodePtr(d, decodeLogConfig) })
-		case 13: // Meta
+		case 14: // Meta
 			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 14: // Model
+		case 15: // Model
 			v.Model = codec.DecodePtr(d, decodeModelRef)
-		case 15: // Name
+		case 16: // Name
 			v.Name = d.Str()
-		case 16: // Resources
+		case 17: // Resources
 			v.Resources = codec.DecodeShared(d, func(d *codec.Decoder) *Resources { return codec.DecodePtr(d, decodeResources) })
-		case 17: // RestartPolicy
+		case 18: // RestartPolicy
 			v.RestartPolicy = codec.DecodeShared(d, func(d *codec.Decoder) *RestartPolicy { return codec.DecodePtr(d, decodeRestartPolicy) })
-		case 18: // Secrets
+		case 19: // Secrets
 			v.Secrets = codec.DecodeBlock(d, decodeSecret)
-		case 19: // Services
+		case 20: // Services
 			v.Services = codec.DecodeBlock(d, decodeService)
-		case 20: // ShutdownDelay
+		case 21: // ShutdownDelay
 			v.ShutdownDelay = time.Duration(d.Int())
-		case 21: // Templates
+		case 22: // Templates
 			v.Templates = codec.DecodeBlock(d, decodeTemplate)
-		case 22: // User
+		case 23: // User
 			v.User = d.Str()
-		case 23: // Vault
+		case 24: // Vault
 			v.Vault = codec.DecodePtr(d, decodeVault)
-		case 24: // VolumeMounts
+		case 25: // VolumeMounts
 			v.VolumeMounts = codec.DecodeBlock(d, decodeVolumeMount)
 		default:
 			d.Skip()
@@ -12256,7 +12765,8 @@ func copyTask(v *Task) {
 	v.Constraints = codec.CopyList(v.Constraints, func(v **Constraint) { *v = codec.CopyPtr(*v, nil) })
 	v.DispatchPayload = codec.CopyPtr(v.DispatchPayload, nil)
 	v.Env = codec.CopyMap(v.Env, nil)
-	v.Identity = codec.CopyPtr(v.Identity, nil)
+	v.Identities = codec.CopyList(v.Identities, func(v **WorkloadIdentity) { *v = codec.CopyPtr(*v, copyWorkloadIdentity) })
+	v.Identity = codec.CopyPtr(v.Identity, copyWorkloadIdentity)
 	v.Lifecycle = codec.CopyPtr(v.Lifecycle, nil)
 	v.LogConfig = codec.CopyPtr(v.LogConfig, nil)
 	v.Meta = codec.CopyMap(v.Meta, nil)
@@ -12599,38 +13109,6 @@ func decodeTaskGroupSummary(d *codec.Decoder, v *TaskGroupSummary) {
 func copyTaskGroupSummary(v *TaskGroupSummary) {
 }
 
-func appendTaskIdentity(b []byte, v *TaskIdentity) []byte {
-	if v == nil {
-		return append(b, 0xc0)
-	}
-	b = codec.AppendMapLen(b, 2)
-	b = codec.AppendBool(append(b, "\xa3"+"Env"...), v.Env)
-	b = codec.AppendBool(append(b, "\xa4"+"File"...), v.File)
-	return b
-}
-
-var keysOfTaskIdentity = []string{
-	"Env",
-	"File",
-}
-
-func decodeTaskIdentity(d *codec.Decoder, v *TaskIdentity) {
-	next := 0
-	for n := d.MapLen(); n > 0; n-- {
-		switch d.Field(keysOfTaskIdentity, &next) {
-		case 0: // Env
-			v.Env = codec.DecodeShared(d, func(d *codec.Decoder) bool { return d.Bool() })
-		case 1: // File
-			v.File = d.Bool()
-		default:
-			d.Skip()
-		}
-	}
-}
-
-func copyTaskIdentity(v *TaskIdentity) {
-}
-
 func appendTaskLifecycle(b []byte, v *TaskLifecycle) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -12745,9 +13223,6 @@ func appendTaskState(b []byte, v *TaskState) []byte {
 	if v.Network != nil {
 		n++
 	}
-	if v.TokenHash != "" {
-		n++
-	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendList(append(b, "\xa6"+"Events"...), v.Events, appendTaskEvent)
 	b = codec.AppendBool(append(b, "\xa6"+"Failed"...), v.Failed)
@@ -12759,9 +13234,6 @@ func appendTaskState(b []byte, v *TaskState) []byte {
 	b = codec.AppendUint(append(b, "\xa8"+"Restarts"...), v.Restarts)
 	b = codec.AppendInt(append(b, "\xa9"+"StartedAt"...), int64(v.StartedAt))
 	b = codec.AppendStr(append(b, "\xa5"+"State"...), v.State)
-	if v.TokenHash != "" {
-		b = codec.AppendStr(append(b, "\xa9"+"TokenHash"...), v.TokenHash)
-	}
 	return b
 }
 
@@ -12774,7 +13246,6 @@ var keysOfTaskState = []string{
 	"Restarts",
 	"StartedAt",
 	"State",
-	"TokenHash",
 }
 
 func decodeTaskState(d *codec.Decoder, v *TaskState) {
@@ -12797,8 +13268,6 @@ func decodeTaskState(d *codec.Decoder, v *TaskState) {
 			v.StartedAt = Time(d.Int())
 		case 7: // State
 			v.State = d.Str()
-		case 8: // TokenHash
-			v.TokenHash = d.Str()
 		default:
 			d.Skip()
 		}
@@ -12815,9 +13284,6 @@ func packTaskState(p *codec.Packer, v *TaskState) {
 	if v.Network != nil {
 		n = 8
 	}
-	if v.TokenHash != "" {
-		n = 9
-	}
 	p.Uint(n)
 	p.Str(v.State)
 	p.Bool(v.Failed)
@@ -12828,9 +13294,6 @@ func packTaskState(p *codec.Packer, v *TaskState) {
 	codec.PackList(p, v.Events, func(p *codec.Packer, v *TaskEvent) { codec.PackPtr(p, v, packTaskEvent) })
 	if n > 7 {
 		codec.PackPtr(p, v.Network, packTaskNetwork)
-	}
-	if n > 8 {
-		p.Str(v.TokenHash)
 	}
 }
 
@@ -12859,9 +13322,6 @@ func unpackTaskState(u *codec.Unpacker, v *TaskState) {
 	}
 	if n > 7 {
 		v.Network = codec.UnpackPtr(u, unpackTaskNetwork)
-	}
-	if n > 8 {
-		v.TokenHash = u.Str()
 	}
 }
 
@@ -13368,6 +13828,59 @@ func copyUpdateNodeStatus(v *UpdateNodeStatus) {
 	v.Updates = codec.CopyList(v.Updates, nil)
 }
 
+func appendUpdateRootKey(b []byte, v *UpdateRootKey) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 7)
+	b = codec.AppendBool(append(b, "\xa8"+"Activate"...), v.Activate)
+	b = codec.AppendStr(append(b, "\xa5"+"KeyID"...), v.KeyID)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendBin(append(b, "\xa7"+"Wrapped"...), v.Wrapped)
+	b = codec.AppendStr(append(b, "\xa9"+"WrappedBy"...), v.WrappedBy)
+	return b
+}
+
+var keysOfUpdateRootKey = []string{
+	"Activate",
+	"KeyID",
+	"RequestID",
+	"Rules",
+	"Time",
+	"Wrapped",
+	"WrappedBy",
+}
+
+func decodeUpdateRootKey(d *codec.Decoder, v *UpdateRootKey) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpdateRootKey, &next) {
+		case 0: // Activate
+			v.Activate = d.Bool()
+		case 1: // KeyID
+			v.KeyID = d.Str()
+		case 2: // RequestID
+			v.RequestID = d.Text()
+		case 3: // Rules
+			v.Rules = d.Uint()
+		case 4: // Time
+			v.Time = d.Int()
+		case 5: // Wrapped
+			v.Wrapped = d.Bin()
+		case 6: // WrappedBy
+			v.WrappedBy = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpdateRootKey(v *UpdateRootKey) {
+	v.Wrapped = codec.CopyList(v.Wrapped, nil)
+}
+
 func appendUpdateStrategy(b []byte, v *UpdateStrategy) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -13474,6 +13987,62 @@ func copyUpdateTransitions(v *UpdateTransitions) {
 	v.Transitions = codec.CopyMap(v.Transitions, copyDesiredTransition)
 }
 
+func appendUpdateVariableLock(b []byte, v *UpdateVariableLock) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 8)
+	b = codec.AppendStr(append(b, "\xa6"+"LockID"...), v.LockID)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa4"+"Path"...), v.Path)
+	b = codec.AppendBool(append(b, "\xa7"+"Release"...), v.Release)
+	b = codec.AppendUint(append(b, "\xaa"+"RenewIndex"...), v.RenewIndex)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfUpdateVariableLock = []string{
+	"LockID",
+	"Namespace",
+	"Path",
+	"Release",
+	"RenewIndex",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeUpdateVariableLock(d *codec.Decoder, v *UpdateVariableLock) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpdateVariableLock, &next) {
+		case 0: // LockID
+			v.LockID = d.Str()
+		case 1: // Namespace
+			v.Namespace = d.Str()
+		case 2: // Path
+			v.Path = d.Str()
+		case 3: // Release
+			v.Release = d.Bool()
+		case 4: // RenewIndex
+			v.RenewIndex = d.Uint()
+		case 5: // RequestID
+			v.RequestID = d.Text()
+		case 6: // Rules
+			v.Rules = d.Uint()
+		case 7: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpdateVariableLock(v *UpdateVariableLock) {
+}
+
 func appendUpsertACLPolicies(b []byte, v *UpsertACLPolicies) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -13512,7 +14081,7 @@ func decodeUpsertACLPolicies(d *codec.Decoder, v *UpsertACLPolicies) {
 }
 
 func copyUpsertACLPolicies(v *UpsertACLPolicies) {
-	v.Policies = codec.CopyList(v.Policies, func(v **ACLPolicy) { *v = codec.CopyPtr(*v, nil) })
+	v.Policies = codec.CopyList(v.Policies, func(v **ACLPolicy) { *v = codec.CopyPtr(*v, copyACLPolicy) })
 }
 
 func appendUpsertACLTokens(b []byte, v *UpsertACLTokens) []byte {
@@ -13776,6 +14345,108 @@ func decodeUseIntroToken(d *codec.Decoder, v *UseIntroToken) {
 func copyUseIntroToken(v *UseIntroToken) {
 }
 
+func appendVariable(b []byte, v *Variable) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 9)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
+	b = codec.AppendBin(append(b, "\xa4"+"Data"...), v.Data)
+	b = codec.AppendStr(append(b, "\xa5"+"KeyID"...), v.KeyID)
+	b = appendVariableLock(append(b, "\xa4"+"Lock"...), v.Lock)
+	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"ModifyTime"...), v.ModifyTime)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa4"+"Path"...), v.Path)
+	return b
+}
+
+var keysOfVariable = []string{
+	"CreateIndex",
+	"CreateTime",
+	"Data",
+	"KeyID",
+	"Lock",
+	"ModifyIndex",
+	"ModifyTime",
+	"Namespace",
+	"Path",
+}
+
+func decodeVariable(d *codec.Decoder, v *Variable) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfVariable, &next) {
+		case 0: // CreateIndex
+			v.CreateIndex = d.Uint()
+		case 1: // CreateTime
+			v.CreateTime = d.Int()
+		case 2: // Data
+			v.Data = d.Bin()
+		case 3: // KeyID
+			v.KeyID = d.Str()
+		case 4: // Lock
+			v.Lock = codec.DecodePtr(d, decodeVariableLock)
+		case 5: // ModifyIndex
+			v.ModifyIndex = d.Uint()
+		case 6: // ModifyTime
+			v.ModifyTime = d.Int()
+		case 7: // Namespace
+			v.Namespace = d.Str()
+		case 8: // Path
+			v.Path = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyVariable(v *Variable) {
+	v.Data = codec.CopyList(v.Data, nil)
+	v.Lock = codec.CopyPtr(v.Lock, nil)
+}
+
+func appendVariableLock(b []byte, v *VariableLock) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendInt(append(b, "\xa5"+"Delay"...), int64(v.Delay))
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendUint(append(b, "\xaa"+"RenewIndex"...), v.RenewIndex)
+	b = codec.AppendInt(append(b, "\xa3"+"TTL"...), int64(v.TTL))
+	return b
+}
+
+var keysOfVariableLock = []string{
+	"Delay",
+	"ID",
+	"RenewIndex",
+	"TTL",
+}
+
+func decodeVariableLock(d *codec.Decoder, v *VariableLock) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfVariableLock, &next) {
+		case 0: // Delay
+			v.Delay = time.Duration(d.Int())
+		case 1: // ID
+			v.ID = d.Str()
+		case 2: // RenewIndex
+			v.RenewIndex = d.Uint()
+		case 3: // TTL
+			v.TTL = time.Duration(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyVariableLock(v *VariableLock) {
+}
+
 func appendVault(b []byte, v *Vault) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -14035,4 +14706,61 @@ func decodeWaitConfig(d *codec.Decoder, v *WaitConfig) {
 }
 
 func copyWaitConfig(v *WaitConfig) {
+}
+
+func appendWorkloadIdentity(b []byte, v *WorkloadIdentity) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 8)
+	b = codec.AppendList(append(b, "\xa8"+"Audience"...), v.Audience, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xaa"+"ChangeMode"...), v.ChangeMode)
+	b = codec.AppendStr(append(b, "\xac"+"ChangeSignal"...), v.ChangeSignal)
+	b = codec.AppendBool(append(b, "\xa3"+"Env"...), v.Env)
+	b = codec.AppendBool(append(b, "\xa4"+"File"...), v.File)
+	b = codec.AppendStr(append(b, "\xa8"+"Filepath"...), v.Filepath)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendInt(append(b, "\xa3"+"TTL"...), int64(v.TTL))
+	return b
+}
+
+var keysOfWorkloadIdentity = []string{
+	"Audience",
+	"ChangeMode",
+	"ChangeSignal",
+	"Env",
+	"File",
+	"Filepath",
+	"Name",
+	"TTL",
+}
+
+func decodeWorkloadIdentity(d *codec.Decoder, v *WorkloadIdentity) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfWorkloadIdentity, &next) {
+		case 0: // Audience
+			v.Audience = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // ChangeMode
+			v.ChangeMode = d.Str()
+		case 2: // ChangeSignal
+			v.ChangeSignal = d.Str()
+		case 3: // Env
+			v.Env = codec.DecodeShared(d, func(d *codec.Decoder) bool { return d.Bool() })
+		case 4: // File
+			v.File = d.Bool()
+		case 5: // Filepath
+			v.Filepath = d.Str()
+		case 6: // Name
+			v.Name = d.Str()
+		case 7: // TTL
+			v.TTL = time.Duration(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyWorkloadIdentity(v *WorkloadIdentity) {
+	v.Audience = codec.CopyList(v.Audience, nil)
 }

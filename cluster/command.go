@@ -64,6 +64,14 @@ const (
 	KindUpsertHostVolume  Kind = 52
 	KindDeleteHostVolume  Kind = 53
 	KindDeleteVolumeClaim Kind = 54
+
+	KindAddRootKey         Kind = 80
+	KindUpdateRootKey      Kind = 81
+	KindDeleteRootKey      Kind = 82
+	KindPutVariable        Kind = 83
+	KindDeleteVariable     Kind = 84
+	KindUpdateVariableLock Kind = 85
+	KindRekeyVariables     Kind = 86
 )
 
 // Command is a change to the State. The proposer fills in its Stamp.
@@ -380,6 +388,20 @@ func newCommand(k Kind) Command {
 		return new(PromoteDeployment)
 	case KindOrderDevice:
 		return new(OrderDevice)
+	case KindAddRootKey:
+		return new(AddRootKey)
+	case KindUpdateRootKey:
+		return new(UpdateRootKey)
+	case KindDeleteRootKey:
+		return new(DeleteRootKey)
+	case KindPutVariable:
+		return new(PutVariable)
+	case KindDeleteVariable:
+		return new(DeleteVariable)
+	case KindUpdateVariableLock:
+		return new(UpdateVariableLock)
+	case KindRekeyVariables:
+		return new(RekeyVariables)
 	case KindUpsertNodePools:
 		return new(UpsertNodePools)
 	case KindDeleteNodePools:

@@ -57,10 +57,10 @@ var features = []struct {
 	{"a group without a main task", func(g *TaskGroup) bool { return len(g.Tasks) > 0 && !g.HasMainTask() }},
 	{"sticky or migrate in ephemeral_disk", (*TaskGroup).StickyDisk},
 	FeatureServiceOptions - 1: {"Consul services or newer service and check options", (*TaskGroup).usesServiceOptions},
-	{"identity", func(g *TaskGroup) bool {
-		return slices.ContainsFunc(g.Tasks, func(t *Task) bool { return t != nil && t.Identity != nil })
-	}},
+	// The level "identity" has replaced the next one.
+	{"opaque task tokens", func(*TaskGroup) bool { return false }},
 	{"vault, secret or template", (*TaskGroup).usesLiveData},
+	{"identity", (*TaskGroup).declaresIdentities},
 }
 
 func (a FeatureLevel) String() string { return features[a-1].name }

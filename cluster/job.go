@@ -194,7 +194,8 @@ type Task struct {
 	Lifecycle       *TaskLifecycle         `json:",omitempty"` // nil: one of the main tasks
 	Services        []*Service             `json:",omitempty"`
 	VolumeMounts    []*VolumeMount         `json:",omitempty"`
-	Identity        *TaskIdentity          `json:",omitempty"` // nil: the task gets no token
+	Identity        *WorkloadIdentity      `json:",omitempty"` // settings of the default identity; see LookupIdentity
+	Identities      []*WorkloadIdentity    `json:",omitempty"` // named identities
 }
 
 // ModelRef identifies the model that an onnx task serves. Reference is the text from the task's `config { model }`:

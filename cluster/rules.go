@@ -34,6 +34,12 @@ func minRules(c Command) uint64 {
 		return 0 // it must always be possible to upgrade or remove an outdated server
 	case *UpsertHostVolume, *DeleteHostVolume, *DeleteVolumeClaim:
 		return containerRules
+	case *AddRootKey, *UpdateRootKey, *DeleteRootKey, *PutVariable, *DeleteVariable, *UpdateVariableLock, *RekeyVariables:
+		return containerRules
+	case *UpsertACLPolicies:
+		if slices.ContainsFunc(c.Policies, func(p *ACLPolicy) bool { return p != nil && p.JobACL != nil }) {
+			return containerRules
+		}
 	case *RegisterJob:
 		if c.Job != nil && slices.ContainsFunc(c.Job.TaskGroups, (*TaskGroup).needsContainerRules) {
 			return containerRules

@@ -291,6 +291,8 @@ var Tables = []*Table{
 	},
 	namespaceTable,
 	quotaTable,
+	rootKeyTable,
+	variableTable,
 	nodePoolTable,
 	hostVolumeTable,
 	volumeClaimTable,

@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"crypto/sha256"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -37,7 +36,6 @@ func TestExampleContainerJob(t *testing.T) {
 
 	var allocs []struct {
 		ID, NodeID, ClientStatus string
-		TaskStates               map[string]struct{ TokenHash string }
 	}
 	p.await("the job is running", func() bool {
 		p.get("/v1/job/example/allocations", &allocs)
@@ -49,8 +47,8 @@ func TestExampleContainerJob(t *testing.T) {
 		token, _ = e.Command("curl", "-sf", p.serviceAddress("redis-cache")+"/nomad_token").Output()
 		return len(token) > 0
 	})
-	if got, want := alloc.TaskStates["redis"].TokenHash, fmt.Sprintf("%x", sha256.Sum256(token)); got != want {
-		t.Errorf("the server has the token hash %q, want %q", got, want)
+	if claims := jwtClaims(t, string(token)); claims["nomad_allocation_id"] != alloc.ID {
+		t.Errorf("the task's token has the claims %v", claims)
 	}
 
 	containers := e.Containers(t)

@@ -68,6 +68,7 @@ func newRegionOn(t testing.TB, on network, program string, env []string, n, expe
 	t.Helper()
 	r := &region{t: t, dir: t.TempDir(), program: program, env: env, net: on}
 	r.run("tls", "ca", "create")
+	r.run("keyring", "create-key")
 	for i := range n {
 		name := fmt.Sprintf("s%d", i+1)
 		r.run("tls", "cert", "create", "--server", "--name", name, "--additional-ip", r.net.ip(i), "--additional-ip",
@@ -81,6 +82,7 @@ func newRegionOn(t testing.TB, on network, program string, env []string, n, expe
 			"--raft-advertise", r.net.advertised(i) + ":" + strconv.Itoa(regionRaft),
 			"--tls-ca", r.path("ca.pem"), "--tls-cert", r.path(name + ".pem"), "--tls-key", r.path(name + "-key.pem"),
 			"--node-ca-cert", r.path("node-ca.pem"), "--node-ca-key", r.path("node-ca-key.pem"),
+			"--keyring-key-file", r.path("keyring.key"),
 		}, flags...)
 		for j := range n {
 			s.flags = append(s.flags, "--retry-join", r.net.advertised(j)+":"+strconv.Itoa(regionRaft))

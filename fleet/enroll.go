@@ -45,6 +45,8 @@ var callers = map[string][]pki.Role{
 	"Artifact":     {pki.RoleNode},
 	"PreviousDisk": {pki.RoleNode},
 	"SignWorker":   {pki.RoleNode},
+	"SignIdentity": {pki.RoleNode},
+	"Tunnel":       {pki.RoleNode},
 	"Routes":       {pki.RoleGateway},
 	"Report":       {pki.RoleGateway},
 	"ResolveToken": {pki.RoleGateway},

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -93,6 +94,7 @@ type Config struct {
 	// RequireIdentity is false, and all callers are trusted.
 	RequireIdentity bool
 	Issuer          Issuer // signs node, gateway and worker certificates; nil disables signing
+	Signer          Signer // signs workload identities; nil disables them
 
 	TTL             time.Duration // minimum TTL; the actual TTL grows with the region
 	Rate            int           // scales the TTL with the number of nodes; see DefaultRate
@@ -130,6 +132,7 @@ type Server struct {
 	monitor   monitor      // owned by Run's goroutine
 	metrics   *metrics
 	enrolling chan struct{} // semaphore for concurrent enrollments
+	tunnels   *tunnelListener
 
 	mu       sync.Mutex
 	sessions map[string]*session  // by node ID
@@ -162,6 +165,7 @@ func NewServer(cfg Config) *Server {
 		sessions: map[string]*session{}, gone: map[string]time.Time{}, pendingCalls: map[string]*call{},
 		views: map[string]*view{}, peers: map[string]*peer{},
 		attached: make(chan struct{}), samples: newWindow(), enrolling: make(chan struct{}, maxEnrolling),
+		tunnels: &tunnelListener{conns: make(chan net.Conn), closed: make(chan struct{})},
 	}
 	s.ttl.Store(int64(cfg.TTL))
 	s.monitor = monitor{server: s, ttl: cfg.TTL, absent: map[string]time.Time{}, recentlyDown: map[string]time.Time{}}

@@ -279,9 +279,7 @@ func (c *checker) task(
 		VolumeMounts:  c.volumeMounts(g, in, path),
 		ShutdownDelay: in.ShutdownDelay,
 	}
-	if id := in.Identity; id != nil && (id.Env || id.File) {
-		t.Identity = &cluster.TaskIdentity{Env: id.Env, File: id.File}
-	}
+	c.identities(t, in, path)
 	if in.RestartPolicy != nil {
 		t.RestartPolicy = c.restart(longRunning, groupRestart, in.RestartPolicy, join(path, "restart"))
 	}

@@ -205,16 +205,18 @@ var (
 			{field: "Vault", name: "Vault", block: block{children: []child{{field: "Policies", name: "Policies"}}}},
 			{field: "Secrets", name: "Secret", key: fieldKey("Name")},
 			{field: "DispatchPayload", name: "DispatchPayload"},
-			{field: "Identity", name: "Identity"},
+			{field: "Identity", name: "Identity", block: identityBlock},
+			{field: "Identities", name: "Identity", key: fieldKey("Name"), block: identityBlock},
 			{field: "Lifecycle", name: "Lifecycle"},
 			{field: "VolumeMounts", name: "VolumeMount", key: fieldKey("Destination")},
 			{field: "Services", name: "Service", key: fieldKey("Name"), block: serviceBlock},
 		},
 	}
-	modelBlock  = block{children: []child{{field: "Model", name: "Model"}}}
-	constraints = child{field: "Constraints", name: "Constraint", key: fieldKey("LTarget", "Operand", "RTarget")}
-	affinities  = child{field: "Affinities", name: "Affinity", key: fieldKey("LTarget", "Operand", "RTarget")}
-	spreads     = child{field: "Spreads", name: "Spread", key: fieldKey("Attribute"), block: block{children: []child{
+	identityBlock = block{children: []child{{field: "Audience", name: "Audience"}}}
+	modelBlock    = block{children: []child{{field: "Model", name: "Model"}}}
+	constraints   = child{field: "Constraints", name: "Constraint", key: fieldKey("LTarget", "Operand", "RTarget")}
+	affinities    = child{field: "Affinities", name: "Affinity", key: fieldKey("LTarget", "Operand", "RTarget")}
+	spreads       = child{field: "Spreads", name: "Spread", key: fieldKey("Attribute"), block: block{children: []child{
 		{field: "SpreadTarget", name: "SpreadTarget", key: fieldKey("Value")},
 	}}}
 )

@@ -232,7 +232,7 @@ func moveDefaultIdentity(job *api.Job) {
 			own := func(id *api.WorkloadIdentity) bool { return id.Name == "" || id.Name == "default" }
 			if i := slices.IndexFunc(t.Identities, own); i >= 0 {
 				t.Identity = t.Identities[i]
-				t.Identities = slices.DeleteFunc(t.Identities, own)
+				t.Identities = slices.Delete(t.Identities, i, i+1)
 			}
 		}
 	}

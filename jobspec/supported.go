@@ -30,7 +30,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.ServiceWeights](): `Passing Warning`,
 	reflect.TypeFor[api.ScalingPolicy]():  `Type Min Max Enabled Policy`,
 	reflect.TypeFor[api.Task](): `Name Driver User Config Constraints Env Resources RestartPolicy Meta KillTimeout
-		LogConfig Artifacts Templates Leader ShutdownDelay KillSignal Affinities DispatchPayload Identity
+		LogConfig Artifacts Templates Leader ShutdownDelay KillSignal Affinities DispatchPayload Identity Identities
 		Vault Secrets
 		Lifecycle Services VolumeMounts`,
 	reflect.TypeFor[api.Constraint]():   `LTarget RTarget Operand`,
@@ -63,7 +63,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.VolumeRequest](): `Name Type Source ReadOnly Sticky AccessMode AttachmentMode PerAlloc`,
 	reflect.TypeFor[api.VolumeMount]():   `Volume Destination ReadOnly PropagationMode SELinuxLabel`,
 
-	reflect.TypeFor[api.WorkloadIdentity]():       `Env File`,
+	reflect.TypeFor[api.WorkloadIdentity]():       `Name Audience TTL Env File Filepath ChangeMode ChangeSignal`,
 	reflect.TypeFor[api.PeriodicConfig]():         `Enabled Spec Specs SpecType ProhibitOverlap TimeZone`,
 	reflect.TypeFor[api.ParameterizedJobConfig](): `Payload MetaRequired MetaOptional`,
 	reflect.TypeFor[api.DispatchPayloadConfig]():  `File`,
@@ -77,10 +77,6 @@ const serverManaged = `Stop Status StatusDescription Stable Version SubmitTime C
 // isDefault holds predicates for unsupported fields. Each predicate reports whether a value is equivalent to leaving
 // the field unset. Nomad servers fill in such defaults, and jobs exported from Nomad must be accepted.
 var isDefault = map[string]func(v any) bool{
-	"WorkloadIdentity.Name":       func(v any) bool { return v.(string) == "default" },
-	"WorkloadIdentity.Audience":   func(v any) bool { return slices.Equal(v.([]string), []string{"nomadproject.io"}) },
-	"WorkloadIdentity.ChangeMode": func(v any) bool { return v.(string) == "noop" },
-
 	"TaskGroup.Consul": func(v any) bool { return defaultConsul(v.(*api.Consul)) },
 	"Task.Consul":      func(v any) bool { return defaultConsul(v.(*api.Consul)) },
 	"Service.Cluster":  func(v any) bool { return v.(string) == "" || v.(string) == "default" },

@@ -75,6 +75,11 @@ func (s *Store) restoreLocal(ctx context.Context, r io.Reader) (*snapshot.Info, 
 		return nil, err
 	}
 	defer made.Remove() //nolint:errcheck // leftovers are removed at startup
+	if check := s.cfg.CheckRestore; check != nil {
+		if err := check(made.Snapshot()); err != nil {
+			return nil, err
+		}
+	}
 	if err := ctx.Err(); err != nil {
 		return nil, err // last chance to cancel
 	}

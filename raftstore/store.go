@@ -78,6 +78,8 @@ type Config struct {
 	TLS        *transport.TLS // nil: plain text, on loopback only
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: no metrics
+	// CheckRestore may reject the state in an archive before RestoreArchive changes anything. It is optional.
+	CheckRestore func(*cluster.Snapshot) error
 	Tuning
 	segment int                   // log segment size in bytes; default logstore.DefaultSegmentSize
 	commit  time.Duration         // for tests: overrides commitTimeout

@@ -41,7 +41,6 @@ type Status interface {
 	SetServing(*cluster.Serving)
 	Checkpoint() *cluster.Checkpoint
 	SetCheckpoint(*cluster.Checkpoint)
-	SetTokenHash(string)
 	// Flush waits up to timeout for a server to acknowledge the status. Without a server it returns immediately.
 	Flush(ctx context.Context, timeout time.Duration)
 }
@@ -71,6 +70,7 @@ type Services struct {
 	Cores       *CorePool
 	Certifier   *Certifier // nil without TLS
 
+	Tokens *Tokens
 	// IdentityToken returns a currently valid token of a task's named identity, from a cache or from the servers.
 	IdentityToken func(ctx context.Context, allocID, task, name string) (string, error)
 	// API sends a request to the servers' HTTP API. The URL's host is ignored, and authority comes only from the

@@ -22,6 +22,7 @@ var hooks = []entry{
 	{"checkpoint", newCheckpoint},
 	{"env", newEnv},
 	{"identity", newIdentity},
+	{"taskapi", newTaskAPI},
 	{"payload", newPayload},
 	{"artifacts", newArtifacts},
 	{"templates", newTemplates},

@@ -63,10 +63,6 @@ func (t *taskRunner) SetCheckpoint(c *cluster.Checkpoint) {
 	t.update(func(l *store.Task) { l.Checkpoint = c })
 }
 
-func (t *taskRunner) SetTokenHash(hash string) {
-	t.update(func(l *store.Task) { l.State.TokenHash = hash })
-}
-
 func (t *taskRunner) Serving() *cluster.Serving { return t.state().Serving }
 
 // SetServing publishes the task's endpoint. No endpoint is published while the allocation is stopping.

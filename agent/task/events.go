@@ -34,8 +34,9 @@ const (
 	EventTemplate       = "Template"
 	EventVault          = "Vault"
 	EventSecret         = "Secret"
-	EventDisconnected   = "Disconnected" // rxvision extension
-	EventCheckpoint     = "Checkpoint"   // rxvision extension
+	EventDisconnected   = "Disconnected"      // rxvision extension
+	EventIdentity       = "Workload Identity" // rxvision extension
+	EventCheckpoint     = "Checkpoint"        // rxvision extension
 )
 
 // NewEvent returns an event with the current time. The details are alternating keys and values.

@@ -85,9 +85,10 @@ type Client struct {
 	heartbeats   heartbeatTracker
 	lastReenroll time.Time // last attempt to enroll again; only used by Run
 
-	mu     sync.Mutex
-	client pb.FleetClient // the current session's client, or nil
-	conns  map[string]*grpc.ClientConn
+	mu      sync.Mutex
+	client  pb.FleetClient  // the current session's client, or nil
+	session context.Context // canceled when that session ends
+	conns   map[string]*grpc.ClientConn
 }
 
 // New returns a client that is not connected yet.
@@ -228,8 +229,9 @@ func (c *Client) dial(address string) (*grpc.ClientConn, error) {
 }
 
 // setAttached records the client of the current session, or nil.
-func (c *Client) setAttached(client pb.FleetClient) {
+func (c *Client) setAttached(session context.Context, client pb.FleetClient) {
 	c.mu.Lock()
+	c.session = session
 	c.client = client
 	c.mu.Unlock()
 	v := 0.0

@@ -60,8 +60,8 @@ func (c *Client) runSession(ctx context.Context, local Local, address string, at
 		return 0, sessionError(ctx, err)
 	}
 	c.cfg.Log.Info("attached to server", "server", welcome.Server, "address", address, "ttl", at.ttl)
-	c.setAttached(client)
-	defer c.setAttached(nil)
+	c.setAttached(ctx, client)
+	defer c.setAttached(ctx, nil)
 	return s.serve(ctx, cancel)
 }
 

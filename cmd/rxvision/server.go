@@ -59,6 +59,7 @@ type serverConfig struct {
 	heartbeatTTL                               time.Duration
 	prometheus                                 string
 	limits                                     api.Limits
+	keyring                                    keyringConfig
 }
 
 // maxHeartbeatTTL is the longest TTL that agents accept.
@@ -125,6 +126,7 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 			"or s3://BUCKET?region=REGION with credentials from the environment (default: "+
 			"a directory in --data-dir for a single server, otherwise none)")
 	f.Int64Var(&c.maxModel, "max-model-bytes", registry.DefaultMaxModel, "maximum size of a model artifact, in bytes")
+	c.keyring.addFlags(f)
 	r := &c.retention
 	f.DurationVar(&r.JobGCInterval, "job-gc-interval", 5*time.Minute,
 		"interval between garbage collection runs on the leader")
@@ -212,6 +214,7 @@ func (c serverConfig) check() error {
 		addError("--min-heartbeat-ttl %s: want a duration from 1s to %s", d, maxHeartbeatTTL)
 	}
 	errs = append(errs, c.limits.Problems()...)
+	errs = append(errs, c.keyring.check())
 	if c.prometheus != "" {
 		if _, err := newPrometheus(c.prometheus); err != nil {
 			addError("--prometheus-address: %w", err)
@@ -364,6 +367,9 @@ func runServer(ctx context.Context, c serverConfig, log *slog.Logger, reload *re
 		defer stop()
 		wg.Go(func() { runGC(until) })
 	}
+	if err := c.keyring.load(c.dataDir, c.expect == 1); err != nil {
+		return err
+	}
 	for {
 		reg := newMetrics()
 		keys, err := loadServerKeys(c, log, reg)
@@ -375,7 +381,7 @@ func runServer(ctx context.Context, c serverConfig, log *slog.Logger, reload *re
 			Dir: filepath.Join(c.dataDir, raftSubdir), Bind: c.raft, Advertise: c.raftAdvertise, Name: c.name,
 			Version: cli.Version,
 			Region:  c.region, Datacenter: c.datacenter, HTTPAddr: c.httpAdvertise, RPCAddr: c.rpcAdvertise,
-			BootstrapExpect: c.expect, RetryJoin: c.join, TLS: keys.raft(),
+			BootstrapExpect: c.expect, RetryJoin: c.join, TLS: keys.raft(), CheckRestore: c.keyring.checkRestore,
 			Logger: log.With("part", "raftstore"), Registerer: reg,
 		}
 		store, err := raftstore.Open(conf)
@@ -444,7 +450,7 @@ func serveReadOnly(
 	}
 	handler := c.handler(api.Config{
 		Store: store, Servers: readOnlyServers{store, c}, ACL: api.ACL{Enabled: c.acl}, ID: store.ID(),
-		Logger: log.With("part", "api"), Registry: reg,
+		Keyring: c.newKeyring(store, log), Logger: log.With("part", "api"), Registry: reg,
 	})
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -542,8 +548,9 @@ func serveStore(
 	// the registry uses the fleet server to check models. Create the fleet server first, with a placeholder for the
 	// registry.
 	artifacts := &lateBlobs{noBlobs{}}
+	keyring := c.newKeyring(store, log)
 	fleetConf := fleet.Config{
-		Name: c.name, Store: store, Peers: peerNet{store}, ReadIndex: store.ReadIndex, Blobs: artifacts,
+		Name: c.name, Store: store, Peers: peerNet{store}, ReadIndex: store.ReadIndex, Blobs: artifacts, Signer: keyring,
 		RequireIdentity: keys != nil, Logger: log.With("part", "fleet"), Registerer: reg, TTL: c.heartbeatTTL,
 	}
 	if keys != nil {
@@ -567,7 +574,7 @@ func serveStore(
 	apiConf := api.Config{
 		Store: store, Nodes: nodeCaller{nodes}, Planner: plans, Autoscaler: plans, Archives: archives{store},
 		Volumes: nodeCaller{nodes},
-		Servers: servers{store, stop}, Collector: sched,
+		Servers: servers{store, stop}, Collector: sched, Keyring: keyring,
 		ACL: api.ACL{
 			Enabled: c.acl, BootstrapReset: bootstrapReset(filepath.Join(c.dataDir, local.BootstrapResetFile), log),
 		}, ID: store.ID(), Logger: log.With("part", "api"), Registry: reg,
@@ -603,11 +610,14 @@ func serveStore(
 	g.Go(func() error { return reload.run(ctx) })
 	g.Go(func() error { return nodes.Run(ctx) })
 	g.Go(func() error { return sched.Run(ctx) })
+	g.Go(func() error { return scheduler.ExpireLocks(ctx, store, schedConf.Logger) })
+	g.Go(func() error { return keyring.Run(ctx) })
 	if models != nil {
 		g.Go(func() error { return sweep(ctx, store, models, log) })
 	}
 	g.Go(func() error { return rpc.Serve(rpcListener) })
 	g.Go(func() error { return api.Serve(ctx, keys.https(httpListener), handler, c.limits) })
+	g.Go(func() error { return api.Serve(ctx, nodes.Tunnels(), handler, c.limits) })
 	g.Go(func() error {
 		<-ctx.Done()
 		rpc.Stop() // agents and gateways keep running and reconnect

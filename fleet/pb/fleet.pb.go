@@ -26,6 +26,170 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type SignIdentityRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AllocId       string                 `protobuf:"bytes,1,opt,name=alloc_id,json=allocId,proto3" json:"alloc_id,omitempty"`
+	Task          string                 `protobuf:"bytes,2,opt,name=task,proto3" json:"task,omitempty"` // "" for the identity of a group's service
+	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"` // of the identity
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignIdentityRequest) Reset() {
+	*x = SignIdentityRequest{}
+	mi := &file_fleet_pb_fleet_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignIdentityRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignIdentityRequest) ProtoMessage() {}
+
+func (x *SignIdentityRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fleet_pb_fleet_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignIdentityRequest.ProtoReflect.Descriptor instead.
+func (*SignIdentityRequest) Descriptor() ([]byte, []int) {
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *SignIdentityRequest) GetAllocId() string {
+	if x != nil {
+		return x.AllocId
+	}
+	return ""
+}
+
+func (x *SignIdentityRequest) GetTask() string {
+	if x != nil {
+		return x.Task
+	}
+	return ""
+}
+
+func (x *SignIdentityRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type SignedIdentity struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Jwt           string                 `protobuf:"bytes,1,opt,name=jwt,proto3" json:"jwt,omitempty"`
+	KeyId         string                 `protobuf:"bytes,2,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	TtlMs         int64                  `protobuf:"varint,3,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // 0 if the token does not expire; a duration needs no synchronized clocks
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignedIdentity) Reset() {
+	*x = SignedIdentity{}
+	mi := &file_fleet_pb_fleet_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignedIdentity) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignedIdentity) ProtoMessage() {}
+
+func (x *SignedIdentity) ProtoReflect() protoreflect.Message {
+	mi := &file_fleet_pb_fleet_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignedIdentity.ProtoReflect.Descriptor instead.
+func (*SignedIdentity) Descriptor() ([]byte, []int) {
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *SignedIdentity) GetJwt() string {
+	if x != nil {
+		return x.Jwt
+	}
+	return ""
+}
+
+func (x *SignedIdentity) GetKeyId() string {
+	if x != nil {
+		return x.KeyId
+	}
+	return ""
+}
+
+func (x *SignedIdentity) GetTtlMs() int64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+type TunnelData struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TunnelData) Reset() {
+	*x = TunnelData{}
+	mi := &file_fleet_pb_fleet_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TunnelData) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TunnelData) ProtoMessage() {}
+
+func (x *TunnelData) ProtoReflect() protoreflect.Message {
+	mi := &file_fleet_pb_fleet_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TunnelData.ProtoReflect.Descriptor instead.
+func (*TunnelData) Descriptor() ([]byte, []int) {
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *TunnelData) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
 type SessionsReport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Server        string                 `protobuf:"bytes,1,opt,name=server,proto3" json:"server,omitempty"` // the caller's ID, in the first report
@@ -40,7 +204,7 @@ type SessionsReport struct {
 
 func (x *SessionsReport) Reset() {
 	*x = SessionsReport{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[0]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -52,7 +216,7 @@ func (x *SessionsReport) String() string {
 func (*SessionsReport) ProtoMessage() {}
 
 func (x *SessionsReport) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[0]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -65,7 +229,7 @@ func (x *SessionsReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionsReport.ProtoReflect.Descriptor instead.
 func (*SessionsReport) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{0}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SessionsReport) GetServer() string {
@@ -121,7 +285,7 @@ type NodeHeard struct {
 
 func (x *NodeHeard) Reset() {
 	*x = NodeHeard{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[1]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -133,7 +297,7 @@ func (x *NodeHeard) String() string {
 func (*NodeHeard) ProtoMessage() {}
 
 func (x *NodeHeard) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[1]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -146,7 +310,7 @@ func (x *NodeHeard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHeard.ProtoReflect.Descriptor instead.
 func (*NodeHeard) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{1}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *NodeHeard) GetNode() string {
@@ -172,7 +336,7 @@ type SessionsReply struct {
 
 func (x *SessionsReply) Reset() {
 	*x = SessionsReply{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[2]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -184,7 +348,7 @@ func (x *SessionsReply) String() string {
 func (*SessionsReply) ProtoMessage() {}
 
 func (x *SessionsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[2]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -197,7 +361,7 @@ func (x *SessionsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionsReply.ProtoReflect.Descriptor instead.
 func (*SessionsReply) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{2}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SessionsReply) GetSeq() uint64 {
@@ -218,7 +382,7 @@ type PeerCall struct {
 
 func (x *PeerCall) Reset() {
 	*x = PeerCall{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[3]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -230,7 +394,7 @@ func (x *PeerCall) String() string {
 func (*PeerCall) ProtoMessage() {}
 
 func (x *PeerCall) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[3]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -243,7 +407,7 @@ func (x *PeerCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerCall.ProtoReflect.Descriptor instead.
 func (*PeerCall) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{3}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PeerCall) GetNode() string {
@@ -283,7 +447,7 @@ type NodeMessage struct {
 
 func (x *NodeMessage) Reset() {
 	*x = NodeMessage{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[4]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -295,7 +459,7 @@ func (x *NodeMessage) String() string {
 func (*NodeMessage) ProtoMessage() {}
 
 func (x *NodeMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[4]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -308,7 +472,7 @@ func (x *NodeMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeMessage.ProtoReflect.Descriptor instead.
 func (*NodeMessage) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{4}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *NodeMessage) GetMessage() isNodeMessage_Message {
@@ -408,7 +572,7 @@ type Samples struct {
 
 func (x *Samples) Reset() {
 	*x = Samples{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[5]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -420,7 +584,7 @@ func (x *Samples) String() string {
 func (*Samples) ProtoMessage() {}
 
 func (x *Samples) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[5]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -433,7 +597,7 @@ func (x *Samples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Samples.ProtoReflect.Descriptor instead.
 func (*Samples) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{5}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Samples) GetSamples() []*Sample {
@@ -463,7 +627,7 @@ type Sample struct {
 
 func (x *Sample) Reset() {
 	*x = Sample{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[6]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -475,7 +639,7 @@ func (x *Sample) String() string {
 func (*Sample) ProtoMessage() {}
 
 func (x *Sample) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[6]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -488,7 +652,7 @@ func (x *Sample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sample.ProtoReflect.Descriptor instead.
 func (*Sample) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{6}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Sample) GetOf() string {
@@ -534,7 +698,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[7]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -546,7 +710,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[7]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -559,7 +723,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{7}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Hello) GetProtocol() uint32 {
@@ -615,7 +779,7 @@ type KnownAlloc struct {
 
 func (x *KnownAlloc) Reset() {
 	*x = KnownAlloc{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[8]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -627,7 +791,7 @@ func (x *KnownAlloc) String() string {
 func (*KnownAlloc) ProtoMessage() {}
 
 func (x *KnownAlloc) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[8]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -640,7 +804,7 @@ func (x *KnownAlloc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KnownAlloc.ProtoReflect.Descriptor instead.
 func (*KnownAlloc) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{8}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *KnownAlloc) GetId() string {
@@ -667,7 +831,7 @@ type NodeChanged struct {
 
 func (x *NodeChanged) Reset() {
 	*x = NodeChanged{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[9]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -679,7 +843,7 @@ func (x *NodeChanged) String() string {
 func (*NodeChanged) ProtoMessage() {}
 
 func (x *NodeChanged) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[9]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -692,7 +856,7 @@ func (x *NodeChanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeChanged.ProtoReflect.Descriptor instead.
 func (*NodeChanged) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{9}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeChanged) GetNode() []byte {
@@ -713,7 +877,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[10]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -725,7 +889,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[10]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -738,7 +902,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{10}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Heartbeat) GetAlone() bool {
@@ -760,7 +924,7 @@ type AllocUpdates struct {
 
 func (x *AllocUpdates) Reset() {
 	*x = AllocUpdates{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[11]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -772,7 +936,7 @@ func (x *AllocUpdates) String() string {
 func (*AllocUpdates) ProtoMessage() {}
 
 func (x *AllocUpdates) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[11]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -785,7 +949,7 @@ func (x *AllocUpdates) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocUpdates.ProtoReflect.Descriptor instead.
 func (*AllocUpdates) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{11}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AllocUpdates) GetSeq() uint64 {
@@ -818,7 +982,7 @@ type ServerMessage struct {
 
 func (x *ServerMessage) Reset() {
 	*x = ServerMessage{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[12]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +994,7 @@ func (x *ServerMessage) String() string {
 func (*ServerMessage) ProtoMessage() {}
 
 func (x *ServerMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[12]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +1007,7 @@ func (x *ServerMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerMessage.ProtoReflect.Descriptor instead.
 func (*ServerMessage) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{12}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ServerMessage) GetMessage() isServerMessage_Message {
@@ -945,7 +1109,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[13]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -957,7 +1121,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[13]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -970,7 +1134,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{13}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Welcome) GetTtlMs() int64 {
@@ -1010,7 +1174,7 @@ type Ack struct {
 
 func (x *Ack) Reset() {
 	*x = Ack{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[14]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1022,7 +1186,7 @@ func (x *Ack) String() string {
 func (*Ack) ProtoMessage() {}
 
 func (x *Ack) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[14]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1035,7 +1199,7 @@ func (x *Ack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack.ProtoReflect.Descriptor instead.
 func (*Ack) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{14}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Ack) GetSeq() uint64 {
@@ -1063,7 +1227,7 @@ type Desired struct {
 
 func (x *Desired) Reset() {
 	*x = Desired{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[15]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1075,7 +1239,7 @@ func (x *Desired) String() string {
 func (*Desired) ProtoMessage() {}
 
 func (x *Desired) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[15]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1088,7 +1252,7 @@ func (x *Desired) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Desired.ProtoReflect.Descriptor instead.
 func (*Desired) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{15}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Desired) GetIndex() uint64 {
@@ -1164,7 +1328,7 @@ type Call struct {
 
 func (x *Call) Reset() {
 	*x = Call{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[16]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1176,7 +1340,7 @@ func (x *Call) String() string {
 func (*Call) ProtoMessage() {}
 
 func (x *Call) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[16]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1189,7 +1353,7 @@ func (x *Call) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Call.ProtoReflect.Descriptor instead.
 func (*Call) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{16}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Call) GetId() string {
@@ -1390,7 +1554,7 @@ type LogsRequest struct {
 
 func (x *LogsRequest) Reset() {
 	*x = LogsRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[17]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1402,7 +1566,7 @@ func (x *LogsRequest) String() string {
 func (*LogsRequest) ProtoMessage() {}
 
 func (x *LogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[17]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1415,7 +1579,7 @@ func (x *LogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogsRequest.ProtoReflect.Descriptor instead.
 func (*LogsRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{17}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LogsRequest) GetAllocId() string {
@@ -1481,7 +1645,7 @@ type ExecRequest struct {
 
 func (x *ExecRequest) Reset() {
 	*x = ExecRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[18]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1493,7 +1657,7 @@ func (x *ExecRequest) String() string {
 func (*ExecRequest) ProtoMessage() {}
 
 func (x *ExecRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[18]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1506,7 +1670,7 @@ func (x *ExecRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExecRequest.ProtoReflect.Descriptor instead.
 func (*ExecRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{18}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ExecRequest) GetAllocId() string {
@@ -1554,7 +1718,7 @@ type FileRequest struct {
 
 func (x *FileRequest) Reset() {
 	*x = FileRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[19]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1566,7 +1730,7 @@ func (x *FileRequest) String() string {
 func (*FileRequest) ProtoMessage() {}
 
 func (x *FileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[19]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1579,7 +1743,7 @@ func (x *FileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileRequest.ProtoReflect.Descriptor instead.
 func (*FileRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{19}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FileRequest) GetAllocId() string {
@@ -1640,7 +1804,7 @@ type NodeStatsRequest struct {
 
 func (x *NodeStatsRequest) Reset() {
 	*x = NodeStatsRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[20]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1816,7 @@ func (x *NodeStatsRequest) String() string {
 func (*NodeStatsRequest) ProtoMessage() {}
 
 func (x *NodeStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[20]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1829,7 @@ func (x *NodeStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatsRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatsRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{20}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{23}
 }
 
 // AllocStatsRequest returns one chunk of JSON in the format of /v1/client/allocation/:id/stats.
@@ -1679,7 +1843,7 @@ type AllocStatsRequest struct {
 
 func (x *AllocStatsRequest) Reset() {
 	*x = AllocStatsRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[21]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1691,7 +1855,7 @@ func (x *AllocStatsRequest) String() string {
 func (*AllocStatsRequest) ProtoMessage() {}
 
 func (x *AllocStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[21]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1704,7 +1868,7 @@ func (x *AllocStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocStatsRequest.ProtoReflect.Descriptor instead.
 func (*AllocStatsRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{21}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *AllocStatsRequest) GetAllocId() string {
@@ -1731,7 +1895,7 @@ type ChecksRequest struct {
 
 func (x *ChecksRequest) Reset() {
 	*x = ChecksRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[22]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1907,7 @@ func (x *ChecksRequest) String() string {
 func (*ChecksRequest) ProtoMessage() {}
 
 func (x *ChecksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[22]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1920,7 @@ func (x *ChecksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksRequest.ProtoReflect.Descriptor instead.
 func (*ChecksRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{22}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ChecksRequest) GetAllocId() string {
@@ -1778,7 +1942,7 @@ type VolumeRequest struct {
 
 func (x *VolumeRequest) Reset() {
 	*x = VolumeRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[23]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1790,7 +1954,7 @@ func (x *VolumeRequest) String() string {
 func (*VolumeRequest) ProtoMessage() {}
 
 func (x *VolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[23]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1803,7 +1967,7 @@ func (x *VolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeRequest.ProtoReflect.Descriptor instead.
 func (*VolumeRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{23}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *VolumeRequest) GetVolume() []byte {
@@ -1832,7 +1996,7 @@ type DiskRequest struct {
 
 func (x *DiskRequest) Reset() {
 	*x = DiskRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[24]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1844,7 +2008,7 @@ func (x *DiskRequest) String() string {
 func (*DiskRequest) ProtoMessage() {}
 
 func (x *DiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[24]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1857,7 +2021,7 @@ func (x *DiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskRequest.ProtoReflect.Descriptor instead.
 func (*DiskRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{24}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DiskRequest) GetAllocId() string {
@@ -1885,7 +2049,7 @@ type RestartRequest struct {
 
 func (x *RestartRequest) Reset() {
 	*x = RestartRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[25]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1897,7 +2061,7 @@ func (x *RestartRequest) String() string {
 func (*RestartRequest) ProtoMessage() {}
 
 func (x *RestartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[25]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1910,7 +2074,7 @@ func (x *RestartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestartRequest.ProtoReflect.Descriptor instead.
 func (*RestartRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{25}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RestartRequest) GetAllocId() string {
@@ -1945,7 +2109,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[26]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2121,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[26]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2134,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{26}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SignalRequest) GetAllocId() string {
@@ -2009,7 +2173,7 @@ type CheckModelRequest struct {
 
 func (x *CheckModelRequest) Reset() {
 	*x = CheckModelRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[27]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2185,7 @@ func (x *CheckModelRequest) String() string {
 func (*CheckModelRequest) ProtoMessage() {}
 
 func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[27]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2198,7 @@ func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckModelRequest.ProtoReflect.Descriptor instead.
 func (*CheckModelRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{27}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CheckModelRequest) GetDigest() string {
@@ -2083,7 +2247,7 @@ type AnswerChunk struct {
 
 func (x *AnswerChunk) Reset() {
 	*x = AnswerChunk{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2095,7 +2259,7 @@ func (x *AnswerChunk) String() string {
 func (*AnswerChunk) ProtoMessage() {}
 
 func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2108,7 +2272,7 @@ func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerChunk.ProtoReflect.Descriptor instead.
 func (*AnswerChunk) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{28}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AnswerChunk) GetCallId() string {
@@ -2192,7 +2356,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2204,7 +2368,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2217,7 +2381,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{29}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Error) GetCode() string {
@@ -2246,7 +2410,7 @@ type AnswerInput struct {
 
 func (x *AnswerInput) Reset() {
 	*x = AnswerInput{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2258,7 +2422,7 @@ func (x *AnswerInput) String() string {
 func (*AnswerInput) ProtoMessage() {}
 
 func (x *AnswerInput) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2271,7 +2435,7 @@ func (x *AnswerInput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerInput.ProtoReflect.Descriptor instead.
 func (*AnswerInput) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AnswerInput) GetData() []byte {
@@ -2311,7 +2475,7 @@ type RoutesRequest struct {
 
 func (x *RoutesRequest) Reset() {
 	*x = RoutesRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2323,7 +2487,7 @@ func (x *RoutesRequest) String() string {
 func (*RoutesRequest) ProtoMessage() {}
 
 func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2336,7 +2500,7 @@ func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
 func (*RoutesRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RoutesRequest) GetGateway() string {
@@ -2362,7 +2526,7 @@ type RoutesUpdate struct {
 
 func (x *RoutesUpdate) Reset() {
 	*x = RoutesUpdate{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2374,7 +2538,7 @@ func (x *RoutesUpdate) String() string {
 func (*RoutesUpdate) ProtoMessage() {}
 
 func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2387,7 +2551,7 @@ func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesUpdate.ProtoReflect.Descriptor instead.
 func (*RoutesUpdate) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RoutesUpdate) GetIndex() uint64 {
@@ -2433,7 +2597,7 @@ type ReportReply struct {
 
 func (x *ReportReply) Reset() {
 	*x = ReportReply{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2609,7 @@ func (x *ReportReply) String() string {
 func (*ReportReply) ProtoMessage() {}
 
 func (x *ReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2622,7 @@ func (x *ReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReply.ProtoReflect.Descriptor instead.
 func (*ReportReply) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
 }
 
 type ModelRoute struct {
@@ -2473,7 +2637,7 @@ type ModelRoute struct {
 
 func (x *ModelRoute) Reset() {
 	*x = ModelRoute{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2485,7 +2649,7 @@ func (x *ModelRoute) String() string {
 func (*ModelRoute) ProtoMessage() {}
 
 func (x *ModelRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2498,7 +2662,7 @@ func (x *ModelRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelRoute.ProtoReflect.Descriptor instead.
 func (*ModelRoute) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ModelRoute) GetName() string {
@@ -2548,7 +2712,7 @@ type Trial struct {
 
 func (x *Trial) Reset() {
 	*x = Trial{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2560,7 +2724,7 @@ func (x *Trial) String() string {
 func (*Trial) ProtoMessage() {}
 
 func (x *Trial) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2573,7 +2737,7 @@ func (x *Trial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trial.ProtoReflect.Descriptor instead.
 func (*Trial) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Trial) GetId() string {
@@ -2646,7 +2810,7 @@ type VersionRoute struct {
 
 func (x *VersionRoute) Reset() {
 	*x = VersionRoute{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2658,7 +2822,7 @@ func (x *VersionRoute) String() string {
 func (*VersionRoute) ProtoMessage() {}
 
 func (x *VersionRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2671,7 +2835,7 @@ func (x *VersionRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRoute.ProtoReflect.Descriptor instead.
 func (*VersionRoute) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *VersionRoute) GetVersion() uint64 {
@@ -2729,7 +2893,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2741,7 +2905,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2754,7 +2918,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Endpoint) GetAllocId() string {
@@ -2802,7 +2966,7 @@ type ArtifactRequest struct {
 
 func (x *ArtifactRequest) Reset() {
 	*x = ArtifactRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2814,7 +2978,7 @@ func (x *ArtifactRequest) String() string {
 func (*ArtifactRequest) ProtoMessage() {}
 
 func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2827,7 +2991,7 @@ func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactRequest.ProtoReflect.Descriptor instead.
 func (*ArtifactRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ArtifactRequest) GetDigest() string {
@@ -2855,7 +3019,7 @@ type ArtifactChunk struct {
 
 func (x *ArtifactChunk) Reset() {
 	*x = ArtifactChunk{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2867,7 +3031,7 @@ func (x *ArtifactChunk) String() string {
 func (*ArtifactChunk) ProtoMessage() {}
 
 func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2880,7 +3044,7 @@ func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactChunk.ProtoReflect.Descriptor instead.
 func (*ArtifactChunk) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ArtifactChunk) GetData() []byte {
@@ -2910,7 +3074,7 @@ type EnrollRequest struct {
 
 func (x *EnrollRequest) Reset() {
 	*x = EnrollRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2922,7 +3086,7 @@ func (x *EnrollRequest) String() string {
 func (*EnrollRequest) ProtoMessage() {}
 
 func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2935,7 +3099,7 @@ func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnrollRequest.ProtoReflect.Descriptor instead.
 func (*EnrollRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *EnrollRequest) GetToken() string {
@@ -2985,7 +3149,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2997,7 +3161,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3010,7 +3174,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -3037,7 +3201,7 @@ type SignWorkerRequest struct {
 
 func (x *SignWorkerRequest) Reset() {
 	*x = SignWorkerRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3049,7 +3213,7 @@ func (x *SignWorkerRequest) String() string {
 func (*SignWorkerRequest) ProtoMessage() {}
 
 func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3062,7 +3226,7 @@ func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignWorkerRequest.ProtoReflect.Descriptor instead.
 func (*SignWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SignWorkerRequest) GetCsr() []byte {
@@ -3089,7 +3253,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3101,7 +3265,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3114,7 +3278,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Certificate) GetChain() [][]byte {
@@ -3135,7 +3299,7 @@ type ResolveTokenRequest struct {
 
 func (x *ResolveTokenRequest) Reset() {
 	*x = ResolveTokenRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3147,7 +3311,7 @@ func (x *ResolveTokenRequest) String() string {
 func (*ResolveTokenRequest) ProtoMessage() {}
 
 func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3160,7 +3324,7 @@ func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenRequest.ProtoReflect.Descriptor instead.
 func (*ResolveTokenRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ResolveTokenRequest) GetSecretHash() string {
@@ -3184,7 +3348,7 @@ type ResolveTokenReply struct {
 
 func (x *ResolveTokenReply) Reset() {
 	*x = ResolveTokenReply{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3196,7 +3360,7 @@ func (x *ResolveTokenReply) String() string {
 func (*ResolveTokenReply) ProtoMessage() {}
 
 func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3209,7 +3373,7 @@ func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenReply.ProtoReflect.Descriptor instead.
 func (*ResolveTokenReply) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ResolveTokenReply) GetFound() bool {
@@ -3251,7 +3415,18 @@ var File_fleet_pb_fleet_proto protoreflect.FileDescriptor
 
 const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\n" +
-	"\x14fleet/pb/fleet.proto\x12\x11rxvision.fleet.v1\"\xe7\x01\n" +
+	"\x14fleet/pb/fleet.proto\x12\x11rxvision.fleet.v1\"X\n" +
+	"\x13SignIdentityRequest\x12\x19\n" +
+	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
+	"\x04task\x18\x02 \x01(\tR\x04task\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\"P\n" +
+	"\x0eSignedIdentity\x12\x10\n" +
+	"\x03jwt\x18\x01 \x01(\tR\x03jwt\x12\x15\n" +
+	"\x06key_id\x18\x02 \x01(\tR\x05keyId\x12\x15\n" +
+	"\x06ttl_ms\x18\x03 \x01(\x03R\x05ttlMs\" \n" +
+	"\n" +
+	"TunnelData\x12\x12\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\"\xe7\x01\n" +
 	"\x0eSessionsReport\x12\x16\n" +
 	"\x06server\x18\x01 \x01(\tR\x06server\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x12\n" +
@@ -3478,7 +3653,7 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"management\x12\x14\n" +
 	"\x05rules\x18\x03 \x03(\tR\x05rules\x12\x18\n" +
 	"\aexpires\x18\x04 \x01(\x03R\aexpires\x12\x1a\n" +
-	"\baccessor\x18\x05 \x01(\tR\baccessor2\xaa\x06\n" +
+	"\baccessor\x18\x05 \x01(\tR\baccessor2\xd1\a\n" +
 	"\x05Fleet\x12N\n" +
 	"\x06Attach\x12\x1e.rxvision.fleet.v1.NodeMessage\x1a .rxvision.fleet.v1.ServerMessage(\x010\x01\x12L\n" +
 	"\x06Answer\x12\x1e.rxvision.fleet.v1.AnswerChunk\x1a\x1e.rxvision.fleet.v1.AnswerInput(\x010\x01\x12M\n" +
@@ -3490,7 +3665,9 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x05Renew\x12\x1f.rxvision.fleet.v1.RenewRequest\x1a\x1e.rxvision.fleet.v1.Certificate\x12R\n" +
 	"\n" +
 	"SignWorker\x12$.rxvision.fleet.v1.SignWorkerRequest\x1a\x1e.rxvision.fleet.v1.Certificate\x12\\\n" +
-	"\fResolveToken\x12&.rxvision.fleet.v1.ResolveTokenRequest\x1a$.rxvision.fleet.v1.ResolveTokenReply2\xf9\x01\n" +
+	"\fResolveToken\x12&.rxvision.fleet.v1.ResolveTokenRequest\x1a$.rxvision.fleet.v1.ResolveTokenReply\x12Y\n" +
+	"\fSignIdentity\x12&.rxvision.fleet.v1.SignIdentityRequest\x1a!.rxvision.fleet.v1.SignedIdentity\x12J\n" +
+	"\x06Tunnel\x12\x1d.rxvision.fleet.v1.TunnelData\x1a\x1d.rxvision.fleet.v1.TunnelData(\x010\x012\xf9\x01\n" +
 	"\x05Peers\x12S\n" +
 	"\bSessions\x12!.rxvision.fleet.v1.SessionsReport\x1a .rxvision.fleet.v1.SessionsReply(\x010\x01\x12G\n" +
 	"\x04Call\x12\x1b.rxvision.fleet.v1.PeerCall\x1a\x1e.rxvision.fleet.v1.AnswerChunk(\x010\x01\x12R\n" +
@@ -3508,119 +3685,126 @@ func file_fleet_pb_fleet_proto_rawDescGZIP() []byte {
 	return file_fleet_pb_fleet_proto_rawDescData
 }
 
-var file_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_fleet_pb_fleet_proto_goTypes = []any{
-	(*SessionsReport)(nil),      // 0: rxvision.fleet.v1.SessionsReport
-	(*NodeHeard)(nil),           // 1: rxvision.fleet.v1.NodeHeard
-	(*SessionsReply)(nil),       // 2: rxvision.fleet.v1.SessionsReply
-	(*PeerCall)(nil),            // 3: rxvision.fleet.v1.PeerCall
-	(*NodeMessage)(nil),         // 4: rxvision.fleet.v1.NodeMessage
-	(*Samples)(nil),             // 5: rxvision.fleet.v1.Samples
-	(*Sample)(nil),              // 6: rxvision.fleet.v1.Sample
-	(*Hello)(nil),               // 7: rxvision.fleet.v1.Hello
-	(*KnownAlloc)(nil),          // 8: rxvision.fleet.v1.KnownAlloc
-	(*NodeChanged)(nil),         // 9: rxvision.fleet.v1.NodeChanged
-	(*Heartbeat)(nil),           // 10: rxvision.fleet.v1.Heartbeat
-	(*AllocUpdates)(nil),        // 11: rxvision.fleet.v1.AllocUpdates
-	(*ServerMessage)(nil),       // 12: rxvision.fleet.v1.ServerMessage
-	(*Welcome)(nil),             // 13: rxvision.fleet.v1.Welcome
-	(*Ack)(nil),                 // 14: rxvision.fleet.v1.Ack
-	(*Desired)(nil),             // 15: rxvision.fleet.v1.Desired
-	(*Call)(nil),                // 16: rxvision.fleet.v1.Call
-	(*LogsRequest)(nil),         // 17: rxvision.fleet.v1.LogsRequest
-	(*ExecRequest)(nil),         // 18: rxvision.fleet.v1.ExecRequest
-	(*FileRequest)(nil),         // 19: rxvision.fleet.v1.FileRequest
-	(*NodeStatsRequest)(nil),    // 20: rxvision.fleet.v1.NodeStatsRequest
-	(*AllocStatsRequest)(nil),   // 21: rxvision.fleet.v1.AllocStatsRequest
-	(*ChecksRequest)(nil),       // 22: rxvision.fleet.v1.ChecksRequest
-	(*VolumeRequest)(nil),       // 23: rxvision.fleet.v1.VolumeRequest
-	(*DiskRequest)(nil),         // 24: rxvision.fleet.v1.DiskRequest
-	(*RestartRequest)(nil),      // 25: rxvision.fleet.v1.RestartRequest
-	(*SignalRequest)(nil),       // 26: rxvision.fleet.v1.SignalRequest
-	(*CheckModelRequest)(nil),   // 27: rxvision.fleet.v1.CheckModelRequest
-	(*AnswerChunk)(nil),         // 28: rxvision.fleet.v1.AnswerChunk
-	(*Error)(nil),               // 29: rxvision.fleet.v1.Error
-	(*AnswerInput)(nil),         // 30: rxvision.fleet.v1.AnswerInput
-	(*RoutesRequest)(nil),       // 31: rxvision.fleet.v1.RoutesRequest
-	(*RoutesUpdate)(nil),        // 32: rxvision.fleet.v1.RoutesUpdate
-	(*ReportReply)(nil),         // 33: rxvision.fleet.v1.ReportReply
-	(*ModelRoute)(nil),          // 34: rxvision.fleet.v1.ModelRoute
-	(*Trial)(nil),               // 35: rxvision.fleet.v1.Trial
-	(*VersionRoute)(nil),        // 36: rxvision.fleet.v1.VersionRoute
-	(*Endpoint)(nil),            // 37: rxvision.fleet.v1.Endpoint
-	(*ArtifactRequest)(nil),     // 38: rxvision.fleet.v1.ArtifactRequest
-	(*ArtifactChunk)(nil),       // 39: rxvision.fleet.v1.ArtifactChunk
-	(*EnrollRequest)(nil),       // 40: rxvision.fleet.v1.EnrollRequest
-	(*RenewRequest)(nil),        // 41: rxvision.fleet.v1.RenewRequest
-	(*SignWorkerRequest)(nil),   // 42: rxvision.fleet.v1.SignWorkerRequest
-	(*Certificate)(nil),         // 43: rxvision.fleet.v1.Certificate
-	(*ResolveTokenRequest)(nil), // 44: rxvision.fleet.v1.ResolveTokenRequest
-	(*ResolveTokenReply)(nil),   // 45: rxvision.fleet.v1.ResolveTokenReply
-	nil,                         // 46: rxvision.fleet.v1.ModelRoute.AliasesEntry
+	(*SignIdentityRequest)(nil), // 0: rxvision.fleet.v1.SignIdentityRequest
+	(*SignedIdentity)(nil),      // 1: rxvision.fleet.v1.SignedIdentity
+	(*TunnelData)(nil),          // 2: rxvision.fleet.v1.TunnelData
+	(*SessionsReport)(nil),      // 3: rxvision.fleet.v1.SessionsReport
+	(*NodeHeard)(nil),           // 4: rxvision.fleet.v1.NodeHeard
+	(*SessionsReply)(nil),       // 5: rxvision.fleet.v1.SessionsReply
+	(*PeerCall)(nil),            // 6: rxvision.fleet.v1.PeerCall
+	(*NodeMessage)(nil),         // 7: rxvision.fleet.v1.NodeMessage
+	(*Samples)(nil),             // 8: rxvision.fleet.v1.Samples
+	(*Sample)(nil),              // 9: rxvision.fleet.v1.Sample
+	(*Hello)(nil),               // 10: rxvision.fleet.v1.Hello
+	(*KnownAlloc)(nil),          // 11: rxvision.fleet.v1.KnownAlloc
+	(*NodeChanged)(nil),         // 12: rxvision.fleet.v1.NodeChanged
+	(*Heartbeat)(nil),           // 13: rxvision.fleet.v1.Heartbeat
+	(*AllocUpdates)(nil),        // 14: rxvision.fleet.v1.AllocUpdates
+	(*ServerMessage)(nil),       // 15: rxvision.fleet.v1.ServerMessage
+	(*Welcome)(nil),             // 16: rxvision.fleet.v1.Welcome
+	(*Ack)(nil),                 // 17: rxvision.fleet.v1.Ack
+	(*Desired)(nil),             // 18: rxvision.fleet.v1.Desired
+	(*Call)(nil),                // 19: rxvision.fleet.v1.Call
+	(*LogsRequest)(nil),         // 20: rxvision.fleet.v1.LogsRequest
+	(*ExecRequest)(nil),         // 21: rxvision.fleet.v1.ExecRequest
+	(*FileRequest)(nil),         // 22: rxvision.fleet.v1.FileRequest
+	(*NodeStatsRequest)(nil),    // 23: rxvision.fleet.v1.NodeStatsRequest
+	(*AllocStatsRequest)(nil),   // 24: rxvision.fleet.v1.AllocStatsRequest
+	(*ChecksRequest)(nil),       // 25: rxvision.fleet.v1.ChecksRequest
+	(*VolumeRequest)(nil),       // 26: rxvision.fleet.v1.VolumeRequest
+	(*DiskRequest)(nil),         // 27: rxvision.fleet.v1.DiskRequest
+	(*RestartRequest)(nil),      // 28: rxvision.fleet.v1.RestartRequest
+	(*SignalRequest)(nil),       // 29: rxvision.fleet.v1.SignalRequest
+	(*CheckModelRequest)(nil),   // 30: rxvision.fleet.v1.CheckModelRequest
+	(*AnswerChunk)(nil),         // 31: rxvision.fleet.v1.AnswerChunk
+	(*Error)(nil),               // 32: rxvision.fleet.v1.Error
+	(*AnswerInput)(nil),         // 33: rxvision.fleet.v1.AnswerInput
+	(*RoutesRequest)(nil),       // 34: rxvision.fleet.v1.RoutesRequest
+	(*RoutesUpdate)(nil),        // 35: rxvision.fleet.v1.RoutesUpdate
+	(*ReportReply)(nil),         // 36: rxvision.fleet.v1.ReportReply
+	(*ModelRoute)(nil),          // 37: rxvision.fleet.v1.ModelRoute
+	(*Trial)(nil),               // 38: rxvision.fleet.v1.Trial
+	(*VersionRoute)(nil),        // 39: rxvision.fleet.v1.VersionRoute
+	(*Endpoint)(nil),            // 40: rxvision.fleet.v1.Endpoint
+	(*ArtifactRequest)(nil),     // 41: rxvision.fleet.v1.ArtifactRequest
+	(*ArtifactChunk)(nil),       // 42: rxvision.fleet.v1.ArtifactChunk
+	(*EnrollRequest)(nil),       // 43: rxvision.fleet.v1.EnrollRequest
+	(*RenewRequest)(nil),        // 44: rxvision.fleet.v1.RenewRequest
+	(*SignWorkerRequest)(nil),   // 45: rxvision.fleet.v1.SignWorkerRequest
+	(*Certificate)(nil),         // 46: rxvision.fleet.v1.Certificate
+	(*ResolveTokenRequest)(nil), // 47: rxvision.fleet.v1.ResolveTokenRequest
+	(*ResolveTokenReply)(nil),   // 48: rxvision.fleet.v1.ResolveTokenReply
+	nil,                         // 49: rxvision.fleet.v1.ModelRoute.AliasesEntry
 }
 var file_fleet_pb_fleet_proto_depIdxs = []int32{
-	1,  // 0: rxvision.fleet.v1.SessionsReport.held:type_name -> rxvision.fleet.v1.NodeHeard
-	1,  // 1: rxvision.fleet.v1.SessionsReport.gone:type_name -> rxvision.fleet.v1.NodeHeard
-	6,  // 2: rxvision.fleet.v1.SessionsReport.samples:type_name -> rxvision.fleet.v1.Sample
-	16, // 3: rxvision.fleet.v1.PeerCall.call:type_name -> rxvision.fleet.v1.Call
-	30, // 4: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
-	7,  // 5: rxvision.fleet.v1.NodeMessage.hello:type_name -> rxvision.fleet.v1.Hello
-	11, // 6: rxvision.fleet.v1.NodeMessage.allocs:type_name -> rxvision.fleet.v1.AllocUpdates
-	10, // 7: rxvision.fleet.v1.NodeMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
-	9,  // 8: rxvision.fleet.v1.NodeMessage.node:type_name -> rxvision.fleet.v1.NodeChanged
-	5,  // 9: rxvision.fleet.v1.NodeMessage.samples:type_name -> rxvision.fleet.v1.Samples
-	6,  // 10: rxvision.fleet.v1.Samples.samples:type_name -> rxvision.fleet.v1.Sample
-	8,  // 11: rxvision.fleet.v1.Hello.known:type_name -> rxvision.fleet.v1.KnownAlloc
-	13, // 12: rxvision.fleet.v1.ServerMessage.welcome:type_name -> rxvision.fleet.v1.Welcome
-	15, // 13: rxvision.fleet.v1.ServerMessage.desired:type_name -> rxvision.fleet.v1.Desired
-	14, // 14: rxvision.fleet.v1.ServerMessage.ack:type_name -> rxvision.fleet.v1.Ack
-	16, // 15: rxvision.fleet.v1.ServerMessage.call:type_name -> rxvision.fleet.v1.Call
-	10, // 16: rxvision.fleet.v1.ServerMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
-	17, // 17: rxvision.fleet.v1.Call.logs:type_name -> rxvision.fleet.v1.LogsRequest
-	19, // 18: rxvision.fleet.v1.Call.file:type_name -> rxvision.fleet.v1.FileRequest
-	20, // 19: rxvision.fleet.v1.Call.node_stats:type_name -> rxvision.fleet.v1.NodeStatsRequest
-	21, // 20: rxvision.fleet.v1.Call.alloc_stats:type_name -> rxvision.fleet.v1.AllocStatsRequest
-	25, // 21: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
-	26, // 22: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
-	27, // 23: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
-	22, // 24: rxvision.fleet.v1.Call.checks:type_name -> rxvision.fleet.v1.ChecksRequest
-	18, // 25: rxvision.fleet.v1.Call.exec:type_name -> rxvision.fleet.v1.ExecRequest
-	23, // 26: rxvision.fleet.v1.Call.volume:type_name -> rxvision.fleet.v1.VolumeRequest
-	24, // 27: rxvision.fleet.v1.Call.disk:type_name -> rxvision.fleet.v1.DiskRequest
-	29, // 28: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
-	34, // 29: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
-	46, // 30: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
-	36, // 31: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
-	35, // 32: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
-	37, // 33: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
-	4,  // 34: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
-	28, // 35: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
-	31, // 36: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
-	5,  // 37: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
-	38, // 38: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	24, // 39: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
-	40, // 40: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
-	41, // 41: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
-	42, // 42: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
-	44, // 43: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
-	0,  // 44: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
-	3,  // 45: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
-	38, // 46: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	12, // 47: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
-	30, // 48: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
-	32, // 49: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
-	33, // 50: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
-	39, // 51: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	39, // 52: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
-	43, // 53: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
-	43, // 54: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
-	43, // 55: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
-	45, // 56: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
-	2,  // 57: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
-	28, // 58: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
-	39, // 59: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	47, // [47:60] is the sub-list for method output_type
-	34, // [34:47] is the sub-list for method input_type
+	4,  // 0: rxvision.fleet.v1.SessionsReport.held:type_name -> rxvision.fleet.v1.NodeHeard
+	4,  // 1: rxvision.fleet.v1.SessionsReport.gone:type_name -> rxvision.fleet.v1.NodeHeard
+	9,  // 2: rxvision.fleet.v1.SessionsReport.samples:type_name -> rxvision.fleet.v1.Sample
+	19, // 3: rxvision.fleet.v1.PeerCall.call:type_name -> rxvision.fleet.v1.Call
+	33, // 4: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
+	10, // 5: rxvision.fleet.v1.NodeMessage.hello:type_name -> rxvision.fleet.v1.Hello
+	14, // 6: rxvision.fleet.v1.NodeMessage.allocs:type_name -> rxvision.fleet.v1.AllocUpdates
+	13, // 7: rxvision.fleet.v1.NodeMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
+	12, // 8: rxvision.fleet.v1.NodeMessage.node:type_name -> rxvision.fleet.v1.NodeChanged
+	8,  // 9: rxvision.fleet.v1.NodeMessage.samples:type_name -> rxvision.fleet.v1.Samples
+	9,  // 10: rxvision.fleet.v1.Samples.samples:type_name -> rxvision.fleet.v1.Sample
+	11, // 11: rxvision.fleet.v1.Hello.known:type_name -> rxvision.fleet.v1.KnownAlloc
+	16, // 12: rxvision.fleet.v1.ServerMessage.welcome:type_name -> rxvision.fleet.v1.Welcome
+	18, // 13: rxvision.fleet.v1.ServerMessage.desired:type_name -> rxvision.fleet.v1.Desired
+	17, // 14: rxvision.fleet.v1.ServerMessage.ack:type_name -> rxvision.fleet.v1.Ack
+	19, // 15: rxvision.fleet.v1.ServerMessage.call:type_name -> rxvision.fleet.v1.Call
+	13, // 16: rxvision.fleet.v1.ServerMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
+	20, // 17: rxvision.fleet.v1.Call.logs:type_name -> rxvision.fleet.v1.LogsRequest
+	22, // 18: rxvision.fleet.v1.Call.file:type_name -> rxvision.fleet.v1.FileRequest
+	23, // 19: rxvision.fleet.v1.Call.node_stats:type_name -> rxvision.fleet.v1.NodeStatsRequest
+	24, // 20: rxvision.fleet.v1.Call.alloc_stats:type_name -> rxvision.fleet.v1.AllocStatsRequest
+	28, // 21: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
+	29, // 22: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
+	30, // 23: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
+	25, // 24: rxvision.fleet.v1.Call.checks:type_name -> rxvision.fleet.v1.ChecksRequest
+	21, // 25: rxvision.fleet.v1.Call.exec:type_name -> rxvision.fleet.v1.ExecRequest
+	26, // 26: rxvision.fleet.v1.Call.volume:type_name -> rxvision.fleet.v1.VolumeRequest
+	27, // 27: rxvision.fleet.v1.Call.disk:type_name -> rxvision.fleet.v1.DiskRequest
+	32, // 28: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
+	37, // 29: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
+	49, // 30: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
+	39, // 31: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
+	38, // 32: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
+	40, // 33: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
+	7,  // 34: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
+	31, // 35: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
+	34, // 36: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
+	8,  // 37: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
+	41, // 38: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	27, // 39: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
+	43, // 40: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
+	44, // 41: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
+	45, // 42: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
+	47, // 43: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
+	0,  // 44: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
+	2,  // 45: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
+	3,  // 46: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
+	6,  // 47: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
+	41, // 48: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	15, // 49: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
+	33, // 50: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
+	35, // 51: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
+	36, // 52: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
+	42, // 53: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	42, // 54: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
+	46, // 55: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
+	46, // 56: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
+	46, // 57: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
+	48, // 58: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
+	1,  // 59: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
+	2,  // 60: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
+	5,  // 61: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
+	31, // 62: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
+	42, // 63: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	49, // [49:64] is the sub-list for method output_type
+	34, // [34:49] is the sub-list for method input_type
 	34, // [34:34] is the sub-list for extension type_name
 	34, // [34:34] is the sub-list for extension extendee
 	0,  // [0:34] is the sub-list for field type_name
@@ -3631,21 +3815,21 @@ func file_fleet_pb_fleet_proto_init() {
 	if File_fleet_pb_fleet_proto != nil {
 		return
 	}
-	file_fleet_pb_fleet_proto_msgTypes[4].OneofWrappers = []any{
+	file_fleet_pb_fleet_proto_msgTypes[7].OneofWrappers = []any{
 		(*NodeMessage_Hello)(nil),
 		(*NodeMessage_Allocs)(nil),
 		(*NodeMessage_Heartbeat)(nil),
 		(*NodeMessage_Node)(nil),
 		(*NodeMessage_Samples)(nil),
 	}
-	file_fleet_pb_fleet_proto_msgTypes[12].OneofWrappers = []any{
+	file_fleet_pb_fleet_proto_msgTypes[15].OneofWrappers = []any{
 		(*ServerMessage_Welcome)(nil),
 		(*ServerMessage_Desired)(nil),
 		(*ServerMessage_Ack)(nil),
 		(*ServerMessage_Call)(nil),
 		(*ServerMessage_Heartbeat)(nil),
 	}
-	file_fleet_pb_fleet_proto_msgTypes[16].OneofWrappers = []any{
+	file_fleet_pb_fleet_proto_msgTypes[19].OneofWrappers = []any{
 		(*Call_Logs)(nil),
 		(*Call_File)(nil),
 		(*Call_NodeStats)(nil),
@@ -3664,7 +3848,7 @@ func file_fleet_pb_fleet_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fleet_pb_fleet_proto_rawDesc), len(file_fleet_pb_fleet_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   47,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -34,6 +34,8 @@ const (
 	Fleet_Renew_FullMethodName        = "/rxvision.fleet.v1.Fleet/Renew"
 	Fleet_SignWorker_FullMethodName   = "/rxvision.fleet.v1.Fleet/SignWorker"
 	Fleet_ResolveToken_FullMethodName = "/rxvision.fleet.v1.Fleet/ResolveToken"
+	Fleet_SignIdentity_FullMethodName = "/rxvision.fleet.v1.Fleet/SignIdentity"
+	Fleet_Tunnel_FullMethodName       = "/rxvision.fleet.v1.Fleet/Tunnel"
 )
 
 // FleetClient is the client API for Fleet service.
@@ -67,6 +69,11 @@ type FleetClient interface {
 	SignWorker(ctx context.Context, in *SignWorkerRequest, opts ...grpc.CallOption) (*Certificate, error)
 	// ResolveToken returns a token's permissions to a gateway.
 	ResolveToken(ctx context.Context, in *ResolveTokenRequest, opts ...grpc.CallOption) (*ResolveTokenReply, error)
+	// SignIdentity issues a workload identity token for one of the calling node's live allocations.
+	SignIdentity(ctx context.Context, in *SignIdentityRequest, opts ...grpc.CallOption) (*SignedIdentity, error)
+	// Tunnel carries one HTTP/1.1 connection to the server's API. The node's certificate admits the
+	// connection, but grants no permission in the API.
+	Tunnel(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[TunnelData, TunnelData], error)
 }
 
 type fleetClient struct {
@@ -210,6 +217,29 @@ func (c *fleetClient) ResolveToken(ctx context.Context, in *ResolveTokenRequest,
 	return out, nil
 }
 
+func (c *fleetClient) SignIdentity(ctx context.Context, in *SignIdentityRequest, opts ...grpc.CallOption) (*SignedIdentity, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SignedIdentity)
+	err := c.cc.Invoke(ctx, Fleet_SignIdentity_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fleetClient) Tunnel(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[TunnelData, TunnelData], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[5], Fleet_Tunnel_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[TunnelData, TunnelData]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Fleet_TunnelClient = grpc.BidiStreamingClient[TunnelData, TunnelData]
+
 // FleetServer is the server API for Fleet service.
 // All implementations must embed UnimplementedFleetServer
 // for forward compatibility.
@@ -241,6 +271,11 @@ type FleetServer interface {
 	SignWorker(context.Context, *SignWorkerRequest) (*Certificate, error)
 	// ResolveToken returns a token's permissions to a gateway.
 	ResolveToken(context.Context, *ResolveTokenRequest) (*ResolveTokenReply, error)
+	// SignIdentity issues a workload identity token for one of the calling node's live allocations.
+	SignIdentity(context.Context, *SignIdentityRequest) (*SignedIdentity, error)
+	// Tunnel carries one HTTP/1.1 connection to the server's API. The node's certificate admits the
+	// connection, but grants no permission in the API.
+	Tunnel(grpc.BidiStreamingServer[TunnelData, TunnelData]) error
 	mustEmbedUnimplementedFleetServer()
 }
 
@@ -280,6 +315,12 @@ func (UnimplementedFleetServer) SignWorker(context.Context, *SignWorkerRequest) 
 }
 func (UnimplementedFleetServer) ResolveToken(context.Context, *ResolveTokenRequest) (*ResolveTokenReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResolveToken not implemented")
+}
+func (UnimplementedFleetServer) SignIdentity(context.Context, *SignIdentityRequest) (*SignedIdentity, error) {
+	return nil, status.Error(codes.Unimplemented, "method SignIdentity not implemented")
+}
+func (UnimplementedFleetServer) Tunnel(grpc.BidiStreamingServer[TunnelData, TunnelData]) error {
+	return status.Error(codes.Unimplemented, "method Tunnel not implemented")
 }
 func (UnimplementedFleetServer) mustEmbedUnimplementedFleetServer() {}
 func (UnimplementedFleetServer) testEmbeddedByValue()               {}
@@ -439,6 +480,31 @@ func _Fleet_ResolveToken_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Fleet_SignIdentity_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SignIdentityRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FleetServer).SignIdentity(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Fleet_SignIdentity_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FleetServer).SignIdentity(ctx, req.(*SignIdentityRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Fleet_Tunnel_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(FleetServer).Tunnel(&grpc.GenericServerStream[TunnelData, TunnelData]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Fleet_TunnelServer = grpc.BidiStreamingServer[TunnelData, TunnelData]
+
 // Fleet_ServiceDesc is the grpc.ServiceDesc for Fleet service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -465,6 +531,10 @@ var Fleet_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ResolveToken",
 			Handler:    _Fleet_ResolveToken_Handler,
+		},
+		{
+			MethodName: "SignIdentity",
+			Handler:    _Fleet_SignIdentity_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{
@@ -494,6 +564,12 @@ var Fleet_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "PreviousDisk",
 			Handler:       _Fleet_PreviousDisk_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "Tunnel",
+			Handler:       _Fleet_Tunnel_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "fleet/pb/fleet.proto",

@@ -46,6 +46,9 @@ func (p *Prepared) Read([]byte) (int, error) { return 0, errors.ErrUnsupported }
 // Info describes the archive.
 func (p *Prepared) Info() *Info { return p.info }
 
+// Snapshot returns the state in the archive.
+func (p *Prepared) Snapshot() *cluster.Snapshot { return p.state.Snapshot() }
+
 // Meta returns the description to pass to raft.Restore.
 func (p *Prepared) Meta() *raft.SnapshotMeta {
 	return &raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Index: p.head.Index, Term: p.head.Term, Size: p.size}

@@ -1,5 +1,5 @@
-// Package auth turns the secret of an ACL token into the caller's identity and permissions. What each route
-// requires is decided in package api.
+// Package auth turns an ACL token or a workload identity token into the caller's identity and permissions. What each
+// route requires is decided in package api.
 package auth
 
 import (
@@ -12,6 +12,7 @@ import (
 
 	"github.com/rxvision/rxvision/acl"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/identity"
 )
 
 // ErrTokenNotFound is returned for an unknown or expired token.
@@ -25,12 +26,11 @@ type Store interface {
 
 // Identity is the sender of a request.
 type Identity struct {
-	Token *cluster.ACLToken // nil if the caller is anonymous or access control is off
+	Token *cluster.ACLToken // nil if the caller is anonymous or a task, or access control is off
 	ACL   *acl.ACL
 
-	// TaskNamespace is the namespace of the calling task, or "" if the caller is not a task. A task has the permissions
-	// of an anonymous caller. Within its own namespace, it may also use the routes that accept task tokens.
-	TaskNamespace string
+	Policies []string         // names of the policies in ACL
+	Task     *identity.Claims // nil unless the caller is a task
 }
 
 // Authenticator looks up tokens and caches their compiled policies. It is safe for concurrent use.
@@ -55,17 +55,15 @@ func (a *Authenticator) Authenticate(secret string, catchUp func() error) (Ident
 	if secret == "" {
 		return a.identity(nil, []string{cluster.ACLAnonymousPolicy})
 	}
-	token, alloc := a.lookup(secret)
-	if token == nil && alloc == nil {
+	if identity.IsToken(secret) {
+		return a.task(secret, catchUp)
+	}
+	token := a.lookup(secret)
+	if token == nil {
 		if err := catchUp(); err != nil {
 			return Identity{}, err
 		}
-		token, alloc = a.lookup(secret)
-	}
-	if alloc != nil {
-		id, err := a.identity(nil, []string{cluster.ACLAnonymousPolicy})
-		id.TaskNamespace = alloc.Namespace
-		return id, err
+		token = a.lookup(secret)
 	}
 	if token == nil || token.Expired(time.Now().UnixNano()) {
 		return Identity{}, ErrTokenNotFound
@@ -76,10 +74,30 @@ func (a *Authenticator) Authenticate(secret string, catchUp func() error) (Ident
 	return a.identity(token, token.Policies)
 }
 
-// lookup returns the ACL token or the allocation that a secret belongs to.
-func (a *Authenticator) lookup(secret string) (*cluster.ACLToken, *cluster.Allocation) {
-	snap := a.store.State().Snapshot()
-	return snap.ACLTokenBySecret(nil, acl.HashSecret(secret)), snap.AllocByToken(cluster.TaskToken(secret))
+func (a *Authenticator) lookup(secret string) *cluster.ACLToken {
+	return a.store.State().Snapshot().ACLTokenBySecret(nil, acl.HashSecret(secret))
+}
+
+// task returns the identity for a workload identity token. A task holds the policies that are attached to it, and may
+// read its own variables.
+func (a *Authenticator) task(token string, catchUp func() error) (Identity, error) {
+	claims, alloc, err := identity.Verify(a.store.State().Snapshot(), token, time.Now())
+	if err != nil { // this server may not know the key or the allocation yet
+		if err := catchUp(); err != nil {
+			return Identity{}, err
+		}
+		if claims, alloc, err = identity.Verify(a.store.State().Snapshot(), token, time.Now()); err != nil {
+			return Identity{}, err
+		}
+	}
+	task := cluster.JobACL{Namespace: claims.Namespace, JobID: claims.JobID, Group: alloc.TaskGroup, Task: claims.Task}
+	id, err := a.identity(nil, a.store.State().Snapshot().WorkloadPolicies(task))
+	if err != nil {
+		return Identity{}, err
+	}
+	id.Task = claims
+	id.ACL = id.ACL.ForTask(task.Namespace, task.JobID, task.Group, task.Task)
+	return id, nil
 }
 
 // identity returns an Identity with the permissions of the named policies.
@@ -97,7 +115,7 @@ func (a *Authenticator) identity(token *cluster.ACLToken, names []string) (Ident
 		key = append(key, ' ')
 	}
 	compiled, err := cache.acls.Get(string(key), func() (*acl.ACL, error) { return compile(policies) })
-	return Identity{Token: token, ACL: compiled}, err
+	return Identity{Token: token, ACL: compiled, Policies: names}, err
 }
 
 func compile(policies []*cluster.ACLPolicy) (*acl.ACL, error) {

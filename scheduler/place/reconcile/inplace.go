@@ -68,7 +68,7 @@ type taskSpec struct {
 	Leader                     bool
 	Model                      *cluster.ModelRef
 	DispatchPayload            *cluster.DispatchPayloadConfig
-	Identity                   *cluster.TaskIdentity
+	Identities                 []*cluster.WorkloadIdentity
 	Lifecycle                  *cluster.TaskLifecycle
 	VolumeMounts               []*cluster.VolumeMount
 }
@@ -87,7 +87,7 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 			Name: t.Name, Driver: t.Driver, User: t.User, Config: config,
 			Env: t.Env, Meta: t.Meta, Resources: withoutAffinities(t.Resources), LogConfig: t.LogConfig,
 			Artifacts: t.Artifacts, Templates: t.Templates, Vault: t.Vault, Secrets: t.Secrets, Leader: t.Leader,
-			Model: model, DispatchPayload: t.DispatchPayload, Identity: t.Identity,
+			Model: model, DispatchPayload: t.DispatchPayload, Identities: t.DeclaredIdentities(),
 			Lifecycle: t.Lifecycle, VolumeMounts: t.VolumeMounts,
 		}
 		f.Tasks = append(f.Tasks, tf)

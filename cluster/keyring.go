@@ -1,0 +1,179 @@
+package cluster
+
+// TableRootKeys holds the keyring.
+const TableRootKeys = "root_keys"
+
+// MaxRootKeys limits the size of the keyring, all of which is published.
+const MaxRootKeys = 100
+
+// States of a root key, as Nomad's API names them.
+const (
+	RootKeyPrepublished = "prepublished" // published, but not used before its PublishTime
+	RootKeyActive       = "active"       // signs tokens and encrypts variables
+	RootKeyInactive     = "inactive"     // only verifies and decrypts
+)
+
+// RootKey is one generation of the keys that sign workload identities and encrypt variables. Package identity creates
+// and interprets the key material.
+type RootKey struct {
+	KeyID     string // UUID
+	State     string
+	PublicKey []byte // PKCS #1
+	Wrapped   []byte // the private keys, encrypted with a key-encryption key that is not part of the state
+	WrappedBy string // fingerprint of the key-encryption key
+
+	CreateTime  int64  // unix nanoseconds
+	PublishTime int64  // when a prepublished key is due to become active
+	StateTime   int64  // when the key entered its State
+	StateIndex  uint64 // log index at which the key entered its State
+	CreateIndex uint64
+	ModifyIndex uint64
+}
+
+// AddRootKey adds a key. A key with a PublishTime is prepublished; any other key becomes active at once. Either way it
+// replaces an earlier prepublished key.
+type AddRootKey struct {
+	Stamp
+	Key   *RootKey
+	First bool // do nothing if there is already an active key
+}
+
+// UpdateRootKey activates a prepublished key, or replaces the encryption of a key's material.
+type UpdateRootKey struct {
+	Stamp
+	KeyID     string
+	Activate  bool
+	Wrapped   []byte // nil: unchanged
+	WrappedBy string
+}
+
+// DeleteRootKey removes a key that is not active and encrypts no variable. Unless Force is set, the command is also
+// rejected if a running allocation may hold a token that the key signed.
+type DeleteRootKey struct {
+	Stamp
+	KeyID string
+	Force bool
+}
+
+func (*AddRootKey) kind() Kind    { return KindAddRootKey }
+func (*UpdateRootKey) kind() Kind { return KindUpdateRootKey }
+func (*DeleteRootKey) kind() Kind { return KindDeleteRootKey }
+
+var rootKeyTable = &Table{
+	Name: TableRootKeys, Record: 24, New: func() any { return new(RootKey) },
+	key: func(v any) string { return v.(*RootKey).KeyID },
+}
+
+// RootKey returns a key by its ID.
+func (s *Snapshot) RootKey(ws WatchSet, id string) *RootKey {
+	return first[RootKey](s.txn, ws, TableRootKeys, "id", id)
+}
+
+// RootKeys returns all keys, sorted by ID.
+func (s *Snapshot) RootKeys(ws WatchSet) []*RootKey {
+	return list[RootKey](s.txn, ws, TableRootKeys, "id_prefix", "")
+}
+
+// RootKeyIn returns the active or the prepublished key, or nil. There is at most one of each.
+func (s *Snapshot) RootKeyIn(state string) *RootKey {
+	for _, k := range s.RootKeys(nil) {
+		if k.State == state {
+			return k
+		}
+	}
+	return nil
+}
+
+// RootKeyInUse returns the reason why DeleteRootKey would be rejected, or nil.
+func (s *Snapshot) RootKeyInUse(k *RootKey, force bool) *Error {
+	if k.State == RootKeyActive {
+		return Errorf(CodeInvalid, "active root key cannot be deleted: rotate the keyring first")
+	}
+	if held := s.VariablesEncryptedBy(k.KeyID, 1); len(held) > 0 {
+		return Errorf(CodeInvalid, "root key %s still encrypts variables, such as %q in namespace %q: "+
+			"wait until the leader has encrypted them with the active key, or purge them",
+			k.KeyID, held[0].Path, held[0].Namespace)
+	}
+	if force || k.State == RootKeyPrepublished {
+		return nil
+	}
+	var inUse *Error
+	each(s.txn, func(a *Allocation) bool {
+		if a.CreateIndex <= k.StateIndex {
+			inUse = Errorf(CodeInvalid, "root key in use, cannot delete: allocation %s may hold a token signed by key %s; "+
+				"replace the allocations that are older than the rotation, or force the removal", a.ID, k.KeyID)
+		}
+		return inUse == nil
+	}, TableAllocs, "holds_prefix", "")
+	return inUse
+}
+
+func (t *tx) addRootKey(c *AddRootKey) *Error {
+	k := c.Key
+	if k == nil || !uuidRe.MatchString(k.KeyID) || t.RootKey(nil, k.KeyID) != nil {
+		return Errorf(CodeInvalid, "a root key needs a new UUID")
+	}
+	if c.First && t.RootKeyIn(RootKeyActive) != nil {
+		return nil
+	}
+	if unused := t.RootKeyIn(RootKeyPrepublished); unused != nil {
+		t.delete(TableRootKeys, unused)
+	}
+	if len(t.RootKeys(nil)) >= MaxRootKeys {
+		return Errorf(CodeInvalid, "the keyring has %d keys, which is the limit: remove an inactive key first", MaxRootKeys)
+	}
+	k.CreateTime = t.stamp.Time
+	k.CreateIndex = t.index
+	if k.PublishTime != 0 {
+		t.setRootKeyState(*k, RootKeyPrepublished)
+		return nil
+	}
+	t.activateRootKey(*k)
+	return nil
+}
+
+func (t *tx) activateRootKey(k RootKey) {
+	if old := t.RootKeyIn(RootKeyActive); old != nil {
+		t.setRootKeyState(*old, RootKeyInactive)
+	}
+	t.setRootKeyState(k, RootKeyActive)
+}
+
+func (t *tx) setRootKeyState(k RootKey, state string) {
+	k.State = state
+	k.StateTime = t.stamp.Time
+	k.StateIndex = t.index
+	k.ModifyIndex = t.index
+	t.put(TableRootKeys, &k)
+}
+
+func (t *tx) updateRootKey(c *UpdateRootKey) *Error {
+	old := t.RootKey(nil, c.KeyID)
+	if old == nil {
+		return Errorf(CodeNotFound, "root key %.40q not found", c.KeyID)
+	}
+	k := *old
+	k.ModifyIndex = t.index
+	if len(c.Wrapped) > 0 {
+		k.Wrapped = c.Wrapped
+		k.WrappedBy = c.WrappedBy
+	}
+	if c.Activate && k.State == RootKeyPrepublished {
+		t.activateRootKey(k)
+		return nil
+	}
+	t.put(TableRootKeys, &k)
+	return nil
+}
+
+func (t *tx) deleteRootKey(c *DeleteRootKey) *Error {
+	k := t.RootKey(nil, c.KeyID)
+	if k == nil {
+		return Errorf(CodeNotFound, "root key %.40q not found", c.KeyID)
+	}
+	if inUse := t.RootKeyInUse(k, c.Force); inUse != nil {
+		return inUse
+	}
+	t.delete(TableRootKeys, k)
+	return nil
+}
