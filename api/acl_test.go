@@ -40,8 +40,8 @@ func TestPolicyCalls(t *testing.T) {
 			"policy 0 invalid: 1 error occurred:\n\t* description longer than 256\n\n",
 		},
 		{
-			"PUT", "/v1/acl/policy/a", `{"Name":"a","JobACL":{"Namespace":"default"}}`, 501,
-			"this version of rxvision does not support workload identity policies (JobACL)",
+			"PUT", "/v1/acl/policy/a", `{"Name":"a","JobACL":{"JobID":"web"}}`, 400,
+			"policy 0 invalid: 1 error occurred:\n\t* namespace must be set to attach the policy to workloads\n\n",
 		},
 		{
 			"PUT", "/v1/acl/policy/readers",

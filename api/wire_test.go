@@ -180,10 +180,7 @@ func TestErrorTexts(t *testing.T) {
 func TestNotSupported(t *testing.T) {
 	w := newTestServer(t)
 	for _, c := range [][2]string{
-		{"GET", "/.well-known/jwks.json"},
 		{"GET", "/v1/event/stream"},
-		{"PUT", "/v1/var/a/b"},
-		{"GET", "/v1/operator/keyring/keys"},
 		{"PUT", "/v1/system/gc"},
 		{"GET", "/v1/agent/monitor"},
 		{"PUT", "/v1/client/metadata"},

@@ -241,7 +241,6 @@ func TestNomadCommandLine(t *testing.T) {
 
 	// Disabled and unimplemented features return a clear error.
 	p.nomad(1, "acl", "bootstrap").has(t, "ACL support disabled")
-	p.nomad(1, "var", "put", "secret", "key=value").has(t, "501")
 }
 
 func gpuJob(name string, count int) string {
