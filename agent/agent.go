@@ -51,6 +51,8 @@ type Agent struct {
 	allocs   *runner.Manager
 	metrics  *metrics
 	listener net.Listener
+
+	consulReader *consul.Reader // nil if Consul is disabled
 }
 
 // New opens the data directory, probes the host and listens on HTTPAddr. It fails if the data directory or the port
@@ -93,6 +95,9 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		return nil, err
 	}
 	a.createManager(host)
+	if err := a.openTemplates(); err != nil {
+		return nil, err
+	}
 	collector := &nodeCollector{allocs: a.allocs, node: a.node, gpus: a.gpus}
 	if err := a.metrics.register(cfg.Metrics, collector, a.uplink.Pending); err != nil {
 		return nil, err
@@ -184,8 +189,8 @@ func (a *Agent) openNode(ctx context.Context, host node.Host, revision uint64) (
 		Meta: cfg.Meta, Address: cfg.Address, Interface: cfg.Interface, HostNetworks: cfg.HostNetworks, Version: cfg.Version,
 		ReservedCPU: cfg.ReservedCPU, ReservedMemoryMB: cfg.ReservedMemoryMB, ReservedDiskMB: cfg.ReservedDiskMB,
 		Spot: cfg.Spot, Notices: cfg.Notices, Revision: revision, AllocDir: a.allocRoot, HostVolumes: a.volumes.Static(),
-		Consul: cfg.Consul != nil,
-		Host:   host, Devices: a.devices, Drivers: a.drivers, Store: a.store, Log: a.log,
+		Consul: cfg.Consul != nil, Vault: cfg.Vault != nil,
+		Host: host, Devices: a.devices, Drivers: a.drivers, Store: a.store, Log: a.log,
 	})
 	return err
 }
@@ -279,6 +284,9 @@ func (a *Agent) Run(ctx context.Context) error {
 		disableExec: a.cfg.DisableRemoteExec,
 	}
 	wg.Go(func() { a.uplink.Run(streaming, uplink.Local{Node: a.node, Allocs: a.allocs, Handle: calls.handle}) })
+	if v := a.hooks.Sources.Vault; v != nil {
+		wg.Go(func() { v.Run(streaming, a.node.SetVault) })
+	}
 	if a.consul != nil {
 		wg.Go(func() { a.consul.Run(streaming) })
 	}
@@ -309,6 +317,7 @@ func (a *Agent) close() error {
 	if a.allocs != nil {
 		a.allocs.Close()
 	}
+	a.closeTemplates()
 	var errs []error
 	if a.listener != nil {
 		if err := a.listener.Close(); !errors.Is(err, net.ErrClosed) {

@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/consul"
 	"github.com/rxvision/rxvision/pki"
+	"github.com/rxvision/rxvision/vault"
 )
 
 // Default values for Config.
@@ -90,6 +91,7 @@ type Config struct {
 	Volumes    volume.Config
 
 	Consul        *consul.Config // nil disables Consul
+	Vault         *vault.Config  // nil disables Vault
 	CheckNetworks []netip.Prefix // networks that service checks may reach, in addition to their allocation's ports
 
 	Engines task.EngineOptions // the zero value disables containers

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.uber.org/goleak"
 
+	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/proc"
 )
 
@@ -23,6 +24,7 @@ import (
 // ("agent-child").
 func TestMain(m *testing.M) {
 	proc.Main()
+	render.Main()
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
 		case "worker":

@@ -28,13 +28,15 @@ const (
 // Config locates a Consul agent. Empty fields fall back to the variables that the consul CLI reads, such as
 // CONSUL_HTTP_ADDR and CONSUL_HTTP_TOKEN.
 type Config struct {
-	Address    string // HOST:PORT, or an http, https or unix URL; the default is 127.0.0.1:8500
-	TokenFile  string // read for every request, so that the token can be rotated
-	CAFile     string
-	CertFile   string
-	KeyFile    string
-	ServerName string        // name in the Consul agent's certificate
-	CheckTTL   time.Duration // how long Consul trusts a check result; 0 means DefaultCheckTTL
+	Address   string // HOST:PORT, or an http, https or unix URL; the default is 127.0.0.1:8500
+	TokenFile string // read for every request, so that the token can be rotated
+	// TemplateTokenFile holds the token for the reads of templates. It defaults to the agent's own token.
+	TemplateTokenFile string
+	CAFile            string
+	CertFile          string
+	KeyFile           string
+	ServerName        string        // name in the Consul agent's certificate
+	CheckTTL          time.Duration // how long Consul trusts a check result; 0 means DefaultCheckTTL
 }
 
 // Validate reports invalid settings and unreadable files. It does not contact Consul.
@@ -46,6 +48,7 @@ func (c Config) Validate() error {
 // client is a Consul client with limits on time and size.
 type client struct {
 	*api.Client
+	config    *api.Config // with all defaults filled in
 	closeIdle func()
 }
 
@@ -69,7 +72,7 @@ func newClient(c Config) (*client, error) {
 	cfg.HttpClient.Timeout = requestTimeout
 	// Following a redirect would send the token to another server.
 	cfg.HttpClient.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	return &client{Client: inner, closeIdle: original.CloseIdleConnections}, nil
+	return &client{Client: inner, config: cfg, closeIdle: original.CloseIdleConnections}, nil
 }
 
 // transport adds the current token to requests and limits the size of responses.

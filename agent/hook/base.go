@@ -7,6 +7,8 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/render"
+	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -68,6 +70,8 @@ type Services struct {
 	Drivers     *task.Drivers
 	Downloader  *Downloader
 	Cores       *CorePool
+	Sources     *source.Node
+	Renderer    *render.Pool
 	Certifier   *Certifier // nil without TLS
 
 	Tokens *Tokens
@@ -81,12 +85,14 @@ type Services struct {
 // base is embedded in every hook. It provides access to the task and to persisted state, and a no-op default for each
 // Hook method.
 type base struct {
-	name string
-	task Task
-	node *Services
-	log  *slog.Logger
+	name    string
+	task    Task
+	node    *Services
+	sources *source.Set // shared by the hooks of the task
+	log     *slog.Logger
 }
 
+func (base) Open()                                           {}
 func (base) BeforeStart(context.Context, *task.Config) error { return nil }
 func (base) WhileRunning(context.Context, task.Handle)       {}
 func (base) Drain() time.Time                                { return time.Time{} }

@@ -22,11 +22,16 @@ func readFile(dir task.Dir, path string, limit int64) ([]byte, error) {
 
 // writeFile writes a file to a path that a job supplied, and creates missing directories.
 func writeFile(dir task.Dir, path string, data []byte, perm fs.FileMode, owner task.Owner) error {
+	return writeFileAs(dir, path, data, perm, owner, owner)
+}
+
+// writeFileAs is like writeFile, but the file may have another owner than the directories.
+func writeFileAs(dir task.Dir, path string, data []byte, perm fs.FileMode, dirOwner, owner task.Owner) error {
 	host, err := dir.Resolve(path)
 	if err != nil {
 		return err
 	}
-	parent, name, err := dir.OpenParent(host, owner)
+	parent, name, err := dir.OpenParent(host, dirOwner)
 	if err != nil {
 		return err
 	}

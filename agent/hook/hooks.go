@@ -23,6 +23,9 @@ var hooks = []entry{
 	{"env", newEnv},
 	{"identity", newIdentity},
 	{"taskapi", newTaskAPI},
+	{"sources", newSourcesHook},
+	{"vault", newVault},
+	{"secrets", newSecrets},
 	{"payload", newPayload},
 	{"artifacts", newArtifacts},
 	{"templates", newTemplates},
@@ -48,6 +51,10 @@ type entry struct {
 // The agent can die at any point, so every step must be safe to repeat. Drain and AfterDrain may run concurrently
 // with any other step, and BeforeKill runs concurrently with WhileRunning. The remaining steps never overlap.
 type Hook interface {
+	// Open runs first, once per agent process, unless the task has already finished. It resumes background work that a
+	// previous agent began, and must not block.
+	Open()
+
 	// BeforeStart runs before every start and restart, and may change c. It does not run for a process that is
 	// recovered from a previous agent. An error fails the task permanently unless it was created by retryable().
 	BeforeStart(ctx context.Context, c *task.Config) error
@@ -82,10 +89,18 @@ type Chain []Hook
 // NewChain creates the hooks for a task.
 func NewChain(t Task, node *Services, log *slog.Logger) Chain {
 	chain := make(Chain, len(hooks))
+	sources := newSources(t, node)
 	for i, e := range hooks {
-		chain[i] = e.create(base{name: e.name, task: t, node: node, log: log})
+		chain[i] = e.create(base{name: e.name, task: t, node: node, sources: sources, log: log})
 	}
 	return chain
+}
+
+// Open calls Open on every hook.
+func (c Chain) Open() {
+	for _, h := range c {
+		h.Open()
+	}
 }
 
 // BeforeStart prepares a start. It stops at the first failure and returns it, or returns nil.

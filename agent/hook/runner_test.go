@@ -18,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/rxvision/rxvision/agent/hook"
+	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/agent/task"
@@ -28,6 +29,7 @@ import (
 
 func TestMain(m *testing.M) {
 	proc.Main()
+	render.Main()
 	goleak.VerifyTestMain(m)
 }
 

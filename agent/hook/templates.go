@@ -2,180 +2,284 @@ package hook
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
-	"os"
+	"io/fs"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
-	"text/template"
-	"text/template/parse"
+	"time"
 
+	"github.com/hashicorp/go-envparse"
+
+	"github.com/rxvision/rxvision/agent/render"
+	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// templatesHook renders the task's templates. It does so before every start, because they may set variables.
-type templatesHook struct{ base }
-
-func newTemplates(b base) Hook { return &templatesHook{base: b} }
-
-func (h *templatesHook) BeforeStart(_ context.Context, c *task.Config) error {
-	return renderTemplates(c.Task.Templates, c.Dir, c.Owner, c.Env)
+// templatesHook renders the task's templates before every start. While the task runs, it renders them again when their
+// data changes; see templates_watch.go.
+type templatesHook struct {
+	base
+	state  templatesState
+	blocks []*templateBlock
 }
 
-// maxTemplate is the size limit in bytes for a template's source and for its output.
-const maxTemplate = 1 << 20
-
-const templateFuncs = "env, mustEnv, envOrDefault, toLower, toUpper and trimSpace"
-
-// renderTemplates renders a task's template blocks to files in the task's directory. The files belong to the given
-// owner. Templates with `env = true` also add their NAME=value lines to e.
-func renderTemplates(templates []*cluster.Template, dir task.Dir, owner task.Owner, e *task.Env) error {
-	for i, t := range templates {
-		if err := renderTemplate(t, dir, owner, e); err != nil {
-			name := t.DestPath
-			if name == "" {
-				name = strconv.Itoa(i)
-			}
-			return fmt.Errorf("template %s: %w", name, err)
-		}
-	}
-	return nil
+// templatesState holds what the next agent needs to keep the files up to date. It contains secrets.
+type templatesState struct {
+	Env     map[string]string // before any template has added to it
+	Secrets []string          // values in Env that must not appear in events
+	Owner   task.Owner
+	Blocks  []*templateRecord
 }
 
-func renderTemplate(t *cluster.Template, dir task.Dir, owner task.Owner, e *task.Env) error {
-	source := t.EmbeddedTmpl
-	if t.SourcePath != "" {
-		text, err := readFile(dir, e.Expand(t.SourcePath), maxTemplate)
-		if err != nil {
-			return fmt.Errorf("source: %w", err)
+// A templateRecord describes the file that a template has produced.
+type templateRecord struct {
+	Text   string
+	Dest   string            // with variables expanded
+	Live   bool              // the output depends on data that can change
+	Inputs string            // version of the data that was used
+	Output string            // digest of the output; "" if nothing was written yet
+	Vars   map[string]string // set by a template with env = true
+}
+
+// A templateBlock is one template of the task.
+type templateBlock struct {
+	rendering
+	*templateRecord
+	spec *cluster.Template
+
+	tried    string    // version of the data at the last attempt; "" forces an attempt
+	failing  bool      // the last attempt did not update the file
+	observed string    // latest version of the data
+	first    time.Time // when the data first differed from tried; zero if it does not
+	latest   time.Time // when observed last changed
+}
+
+func newTemplates(b base) Hook {
+	h := &templatesHook{base: b}
+	specs := b.task.Spec().Task.Templates
+	if len(specs) > 0 {
+		h.loadPrivate(&h.state)
+	}
+	for i, spec := range specs {
+		if i == len(h.state.Blocks) {
+			h.state.Blocks = append(h.state.Blocks, &templateRecord{})
 		}
-		source = string(text)
+		events := notifier{task: b.task, kind: task.EventTemplate, block: fmt.Sprintf("template %q", spec.DestPath)}
+		h.blocks = append(h.blocks, &templateBlock{
+			rendering: rendering{notifier: events}, templateRecord: h.state.Blocks[i], spec: spec,
+		})
 	}
-	text, err := render(source, t.LeftDelim, t.RightDelim, e)
-	if err != nil {
-		return err
-	}
-	perm := os.FileMode(0o644)
-	if t.Perms != "" {
-		p, err := strconv.ParseUint(t.Perms, 8, 12)
-		if err != nil || p > 0o777 {
-			return fmt.Errorf("perms %q is not an octal file mode such as 0644", t.Perms)
-		}
-		perm = os.FileMode(p)
-	}
-	if t.DestPath == "" {
-		return errors.New("no destination given")
-	}
-	if err := writeFile(dir, e.Expand(t.DestPath), text, perm, owner); err != nil {
-		return err
-	}
-	if !t.Envvars {
+	return h
+}
+
+func (h *templatesHook) BeforeStart(ctx context.Context, c *task.Config) error {
+	defer h.retain()
+	if len(h.blocks) == 0 {
 		return nil
 	}
-	vars, err := parseVariables(text)
+	h.state.Env = c.Env.All()
+	h.state.Secrets = c.Env.Secrets()
+	h.state.Owner = c.Owner
+	// A template may read the file that a later one writes. So at first, wait only for those that set variables.
+	var postponed []*templateBlock
+	for _, b := range h.blocks {
+		if err := h.load(b, c.Env); err != nil {
+			return fmt.Errorf("%s: %w", b.block, err)
+		}
+		done, err := h.renderAtStart(ctx, b, b.spec.Envvars)
+		if err != nil {
+			return err
+		}
+		if !done {
+			postponed = append(postponed, b)
+		}
+		if b.Live {
+			c.Env.AddSecrets(b.Vars)
+		} else {
+			c.Env.Add(b.Vars)
+		}
+	}
+	for _, b := range postponed {
+		if _, err := h.renderAtStart(ctx, b, true); err != nil {
+			return err
+		}
+	}
+	if !slices.ContainsFunc(h.blocks, func(b *templateBlock) bool { return b.Live }) {
+		return nil
+	}
+	if err := h.savePrivate(h.state); err != nil {
+		return retryable(task.EventSetupFailure, "setup_error", err)
+	}
+	return nil
+}
+
+// load reads a template's text and expands its destination.
+func (h *templatesHook) load(b *templateBlock, env *task.Env) error {
+	b.Dest = env.Expand(b.spec.DestPath)
+	b.Text = b.spec.EmbeddedTmpl
+	if b.spec.SourcePath == "" {
+		return nil
+	}
+	text, err := readFile(h.task.Dir(), env.Expand(b.spec.SourcePath), render.MaxBytes)
+	if err != nil {
+		return fmt.Errorf("source: %w", err)
+	}
+	b.Text = string(text)
+	return nil
+}
+
+// renderAtStart writes a template's file. If data is lacking, a restart uses the file from the previous run. A first
+// start waits for the data if patient is set, and otherwise returns false.
+func (h *templatesHook) renderAtStart(ctx context.Context, b *templateBlock, patient bool) (done bool, err error) {
+	hasFile := h.hasFile(b)
+	in := h.input(b)
+	out, err := h.await(ctx, &b.rendering, in, patient && !hasFile)
+	b.tried = version(b.seen, in)
+	b.failing = err != nil
+	b.first = time.Time{}
+	switch {
+	case b.lacksData(err) && hasFile:
+		b.keepFile(err)
+		return true, nil
+	case b.lacksData(err) && !patient:
+		return false, nil
+	case err != nil:
+		b.seen = nil // the next start reads the data afresh
+		return false, b.startFailure(err)
+	}
+	b.last = ""
+	if err := h.write(b, out); err != nil {
+		return false, fmt.Errorf("%s: %w", b.block, err)
+	}
+	b.Inputs = b.tried
+	b.Live = len(b.seen) > 0 || usesVaultToken(in)
+	return true, nil
+}
+
+// hasFile reports whether the file from an earlier run still exists.
+func (h *templatesHook) hasFile(b *templateBlock) bool {
+	if b.Output == "" {
+		return false
+	}
+	_, err := readFile(h.task.Dir(), b.Dest, render.MaxBytes)
+	return err == nil
+}
+
+// input returns the renderer's input. A template sees the variables that earlier templates have set.
+func (h *templatesHook) input(b *templateBlock) render.Input {
+	in := render.Input{
+		Text: b.Text, LeftDelim: b.spec.LeftDelim, RightDelim: b.spec.RightDelim, ErrMissingKey: b.spec.ErrMissingKey,
+		Namespace: h.task.Spec().Alloc.Namespace, Env: maps.Clone(h.state.Env), Secrets: slices.Clone(h.state.Secrets),
+	}
+	for _, earlier := range h.blocks[:slices.Index(h.blocks, b)] {
+		maps.Copy(in.Env, earlier.Vars)
+		if earlier.Live {
+			in.Secrets = slices.AppendSeq(in.Secrets, maps.Values(earlier.Vars))
+		}
+	}
+	if token := h.sources.VaultToken(); token != "" && h.task.Spec().Task.Vault.Env {
+		in.Env["VAULT_TOKEN"] = token
+		in.Secrets = append(in.Secrets, token)
+	}
+	return in
+}
+
+// usesVaultToken reports whether a template may depend on the only variable that can change while the task runs.
+func usesVaultToken(in render.Input) bool {
+	return in.Env["VAULT_TOKEN"] != "" && strings.Contains(in.Text, "VAULT_TOKEN")
+}
+
+// version returns a string that changes whenever the data that a template depends on does.
+func version(data source.Snapshot, in render.Input) string {
+	if usesVaultToken(in) {
+		return data.Version() + in.Env["VAULT_TOKEN"]
+	}
+	return data.Version()
+}
+
+// retain stops watching the data that no template needs anymore.
+func (h *templatesHook) retain() {
+	var used []source.Snapshot
+	for _, b := range h.blocks {
+		if !b.spec.Once {
+			used = append(used, b.seen)
+		}
+	}
+	h.sources.Retain(used...)
+}
+
+func digest(out *render.Output) string {
+	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%q %q", out.Text, out.Files)))
+}
+
+// write stores the output of a template in the task's directory.
+func (h *templatesHook) write(b *templateBlock, out *render.Output) (err error) {
+	var vars map[string]string
+	if b.spec.Envvars {
+		if vars, err = envparse.Parse(bytes.NewReader(out.Text)); err != nil {
+			return fmt.Errorf("the result is not a list of NAME=value lines: %w; quote values with toJSON", err)
+		}
+	}
+	for _, f := range out.Files {
+		if err := h.writeExtra(f); err != nil {
+			return fmt.Errorf("writeToFile %q: %w", f.Path, err)
+		}
+	}
+	perm, err := parsePerms(b.spec.Perms)
 	if err != nil {
 		return err
 	}
-	e.Add(vars)
+	if b.Dest == "" {
+		return errors.New("no destination given")
+	}
+	owner := h.state.Owner
+	if b.spec.Uid != nil {
+		owner.UID = *b.spec.Uid
+	}
+	if b.spec.Gid != nil {
+		owner.GID = *b.spec.Gid
+	}
+	if err := writeFileAs(h.task.Dir(), b.Dest, out.Text, perm, h.state.Owner, owner); err != nil {
+		return err
+	}
+	b.Vars = vars
+	b.Output = digest(out)
 	return nil
 }
 
-// render executes a template with the variables in e. It rejects loops and recursion, so that a job cannot stall the
-// agent.
-func render(source, left, right string, e *task.Env) ([]byte, error) {
-	if len(source) > maxTemplate {
-		return nil, fmt.Errorf("source is over %d bytes", maxTemplate)
-	}
-	t, err := template.New("").Delims(left, right).Option("missingkey=error").Funcs(template.FuncMap{
-		"env": func(name string) string { v, _ := e.Get(name); return v },
-		"mustEnv": func(name string) (string, error) {
-			v, ok := e.Get(name)
-			if !ok {
-				return "", fmt.Errorf("variable %q is not set", name)
-			}
-			return v, nil
-		},
-		"envOrDefault": func(name, fallback string) string {
-			if v, ok := e.Get(name); ok && v != "" {
-				return v
-			}
-			return fallback
-		},
-		"toLower": strings.ToLower, "toUpper": strings.ToUpper, "trimSpace": strings.TrimSpace,
-	}).Parse(source)
+// writeExtra stores a file from writeToFile. User names mean nothing outside the task, so only IDs set the owner.
+func (h *templatesHook) writeExtra(f render.File) error {
+	perm, err := parsePerms(f.Perms)
 	if err != nil {
-		return nil, fmt.Errorf("%s (supported functions are %s)", templateError(err), templateFuncs)
+		return err
 	}
-	if len(t.Templates()) > 1 {
-		return nil, errors.New("define and block are not supported")
+	owner := h.state.Owner
+	if id, err := strconv.ParseUint(f.User, 10, 31); err == nil {
+		owner.UID = int(id)
 	}
-	if t.Tree == nil {
-		return nil, nil
+	if id, err := strconv.ParseUint(f.Group, 10, 31); err == nil {
+		owner.GID = int(id)
 	}
-	if err := checkNodes(t.Root); err != nil {
-		return nil, err
-	}
-	var out limitedBuffer
-	if err := t.Execute(&out, nil); err != nil {
-		return nil, errors.New(templateError(err))
-	}
-	return out.Bytes(), nil
+	return writeFileAs(h.task.Dir(), f.Path, f.Data, perm, h.state.Owner, owner)
 }
 
-// templateError returns the error's text without the prefix that text/template adds.
-func templateError(err error) string { return strings.TrimPrefix(err.Error(), "template: :") }
-
-func checkNodes(n parse.Node) error {
-	switch n := n.(type) {
-	case *parse.ListNode:
-		if n == nil {
-			return nil
-		}
-		for _, child := range n.Nodes {
-			if err := checkNodes(child); err != nil {
-				return err
-			}
-		}
-	case *parse.IfNode:
-		return errors.Join(checkNodes(n.List), checkNodes(n.ElseList))
-	case *parse.WithNode:
-		return errors.Join(checkNodes(n.List), checkNodes(n.ElseList))
-	case *parse.RangeNode, *parse.TemplateNode:
-		return fmt.Errorf("%q is not supported: use only \"if\", \"with\" and the functions %s", n, templateFuncs)
+func parsePerms(text string) (fs.FileMode, error) {
+	perm, err := strconv.ParseUint(cmp.Or(text, "0644"), 8, 9)
+	if err != nil {
+		return 0, fmt.Errorf("perms %q is not an octal file mode such as 0644", text)
 	}
-	return nil
+	return fs.FileMode(perm), nil
 }
 
-type limitedBuffer struct{ bytes.Buffer }
-
-func (b *limitedBuffer) Write(p []byte) (int, error) {
-	if b.Len()+len(p) > maxTemplate {
-		return 0, fmt.Errorf("result is over %d bytes", maxTemplate)
+func (h *templatesHook) Close(finished bool) {
+	if finished && len(h.blocks) > 0 {
+		h.removePrivate(h.name)
 	}
-	return b.Buffer.Write(p)
-}
-
-// parseVariables reads NAME=value lines; blank lines and # comments are skipped,
-// and a value may be quoted.
-func parseVariables(text []byte) (map[string]string, error) {
-	vars := map[string]string{}
-	for i, line := range strings.Split(string(text), "\n") {
-		line = strings.TrimSpace(line)
-		if line == "" || line[0] == '#' {
-			continue
-		}
-		name, value, ok := strings.Cut(strings.TrimPrefix(line, "export "), "=")
-		if name = strings.TrimSpace(name); !ok || name == "" {
-			return nil, fmt.Errorf("line %d is not NAME=value", i+1)
-		}
-		value = strings.TrimSpace(value)
-		opensQuote := len(value) >= 2 && (value[0] == '"' || value[0] == '\'')
-		if n := len(value); opensQuote && value[n-1] == value[0] {
-			value = value[1 : n-1]
-		}
-		vars[name] = value
-	}
-	return vars, nil
 }

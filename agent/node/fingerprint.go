@@ -69,6 +69,7 @@ func (m *Monitor) fingerprint() *cluster.Node {
 	m.addGPUs(n)
 	m.addSpot(n)
 	m.addConsul(n)
+	m.addVault(n)
 	m.addHostNetworks(n)
 	for k, v := range n.Attributes {
 		if v == "" {

@@ -33,6 +33,7 @@ type Config struct {
 	Spot    bool
 	Notices spot.Provider // may be nil
 	Consul  bool          // the agent uses Consul, if there is one
+	Vault   bool          // the agent has a Vault address
 
 	Revision uint64 // revision of the first record
 	AllocDir string
@@ -63,6 +64,7 @@ type Monitor struct {
 	low          string                // see LowDisk
 	consul       map[string]string     // see SetConsul
 	consulDown   bool
+	vault        map[string]string // see SetVault
 }
 
 // NewMonitor builds the first node record.
@@ -75,6 +77,9 @@ func NewMonitor(ctx context.Context, cfg Config) (*Monitor, error) {
 		if err := cfg.Store.Note(consulNote, &m.consul); err != nil {
 			return nil, err
 		}
+	}
+	if err := cfg.Store.Note(vaultNote, &m.vault); err != nil {
+		return nil, err
 	}
 	m.record = m.fingerprint()
 	m.record.Revision = cfg.Revision

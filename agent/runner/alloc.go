@@ -171,6 +171,9 @@ func (r *Alloc) run(ctx context.Context) {
 // setUp creates the allocation's directories and reports whether there is anything to run.
 func (r *Alloc) setUp() bool {
 	if r.terminal() {
+		for _, t := range r.tasks {
+			t.hooks.Close(true) // the previous agent may have died before it could do so
+		}
 		r.mu.Lock()
 		r.ended = true
 		r.mu.Unlock()

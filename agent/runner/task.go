@@ -144,6 +144,9 @@ func (t *taskRunner) run(ctx context.Context) {
 	defer close(t.done)
 	defer t.killNow()
 	defer func() { t.hooks.Close(t.dead()) }()
+	if !t.dead() {
+		t.hooks.Open()
+	}
 	h, finished := t.recover(ctx)
 	for recovered := h != nil; !finished; recovered = false {
 		cause := exited
@@ -352,14 +355,14 @@ func (t *taskRunner) start(ctx context.Context) (task.Handle, outcome) {
 		Private:    t.PrivateDir(),
 		StatusFile: filepath.Join(statusDir, t.name+"."+uuid.NewString()[:8]),
 		Save:       func(s task.State) error { return t.owner.saveRun(t.name, s) },
-		Notice:     func(text string) { t.Emit(task.MessageEvent(task.EventDriver, text)) },
 	}
+	c.Notice = func(text string) { t.Emit(c.Env.Redact(task.MessageEvent(task.EventDriver, text))) }
 	if failure := t.hooks.BeforeStart(ctx, c); failure != nil {
 		if ctx.Err() != nil { // the hook was interrupted
 			return nil, retryable
 		}
+		t.Emit(c.Env.Redact(failure.Event))
 		t.log.Warn("task did not start", "error", failure)
-		t.Emit(failure.Event)
 		if failure.Retryable {
 			return nil, retryable
 		}
@@ -373,10 +376,11 @@ func (t *taskRunner) start(ctx context.Context) (task.Handle, outcome) {
 	}
 	h, err := driver.Start(ctx, c)
 	if err != nil {
-		t.log.Warn("task did not start", "error", err)
+		event := c.Env.Redact(task.FailureEvent(task.EventDriverFailure, "driver_error", err))
+		t.log.Warn("task did not start", "error", event.Message)
 		t.update(func(l *store.Task) {
 			l.Run = nil
-			addEvent(l.State, task.FailureEvent(task.EventDriverFailure, "driver_error", err))
+			addEvent(l.State, event)
 		})
 		if task.Transient(err) {
 			return nil, retryable

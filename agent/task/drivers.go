@@ -92,6 +92,9 @@ func NewDrivers(ctx context.Context, o Options) *Drivers {
 // Add adds or replaces a driver. It must be called before any task starts.
 func (d *Drivers) Add(name string, driver Driver) { d.byName[name] = driver }
 
+// Host returns the features that this machine supports.
+func (d *Drivers) Host() proc.Capabilities { return d.host }
+
 // Get returns the named driver.
 func (d *Drivers) Get(name string) (Driver, error) {
 	driver := d.byName[name]

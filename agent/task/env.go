@@ -19,8 +19,9 @@ var hostVariables = []string{"PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG",
 // Env holds a task's environment and the values available for interpolation. A job refers to variables as ${NAME} or
 // ${env["NAME"]}, and to node properties as ${node.…}, ${attr.…} and ${meta.…}.
 type Env struct {
-	vars map[string]string
-	node map[string]string
+	vars    map[string]string
+	node    map[string]string
+	secrets []string // see Secrets
 }
 
 // NewEnv builds the environment of a task as Nomad documents it

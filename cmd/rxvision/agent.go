@@ -21,6 +21,7 @@ import (
 	"github.com/rxvision/rxvision/consul"
 	"github.com/rxvision/rxvision/pki"
 	"github.com/rxvision/rxvision/tracing"
+	"github.com/rxvision/rxvision/vault"
 )
 
 const hostNetworkHelp = "host address that a job's ports can select with host_network, as " +
@@ -48,6 +49,7 @@ func newAgent() *cobra.Command {
 		hostNets             []string
 		checks               []string
 		catalog              consul.Config
+		secrets              vault.Config
 	)
 	cmd := &cobra.Command{
 		Use:   "agent",
@@ -172,6 +174,7 @@ SIGHUP reloads the CA file and the log level.`,
 	f.StringArrayVar(&checks, "allow-check-network", nil,
 		"network that service checks may reach in addition to their allocation's ports, such as 10.0.0.0/8; repeatable")
 	f.AddFlagSet(consulFlags(&catalog))
+	f.AddFlagSet(vaultFlags(&secrets))
 	f.BoolVar(&c.Spot, "spot", false,
 		"mark this node as a spot instance, which only runs jobs that opt in with the rx_spot meta key")
 	f.StringVar(&notices.Provider, "spot-provider", "",
@@ -210,6 +213,8 @@ SIGHUP reloads the CA file and the log level.`,
 			c.Consul = &catalog
 			errs = append(errs, catalog.Validate())
 		}
+		c.Vault, err = vaultConfig(secrets)
+		errs = append(errs, err)
 		c.Engines, err = engines.options()
 		errs = append(errs, err)
 		for _, path := range c.HostPaths {

@@ -16,6 +16,8 @@ func consulFlags(c *consul.Config) *pflag.FlagSet {
 			"(default: $CONSUL_HTTP_ADDR or 127.0.0.1:8500)")
 	f.StringVar(&c.TokenFile, "consul-token-file", "",
 		"file with the ACL token for Consul (default: $CONSUL_HTTP_TOKEN_FILE, or the token in $CONSUL_HTTP_TOKEN)")
+	f.StringVar(&c.TemplateTokenFile, "consul-template-token-file", "",
+		"file with the Consul ACL token for the reads of templates (default: the agent's own token)")
 	f.StringVar(&c.CAFile, "consul-ca", "", "CA certificate file for HTTPS to Consul (default: $CONSUL_CACERT)")
 	f.StringVar(&c.CertFile, "consul-cert", "", "client certificate file for Consul (default: $CONSUL_CLIENT_CERT)")
 	f.StringVar(&c.KeyFile, "consul-key", "", "private key file for --consul-cert (default: $CONSUL_CLIENT_KEY)")
@@ -26,10 +28,10 @@ func consulFlags(c *consul.Config) *pflag.FlagSet {
 	return f
 }
 
-// consulArgs returns the settings that f has parsed into c as command-line arguments for the agent.
-// It makes the file paths absolute, because the agent runs in a different working directory.
-func consulArgs(c *consul.Config, f *pflag.FlagSet) (args []string, err error) {
-	for _, path := range []*string{&c.TokenFile, &c.CAFile, &c.CertFile, &c.KeyFile} {
+// changedArgs returns the settings that f has parsed as command-line arguments for the agent. It first makes the given
+// file paths absolute, because the agent runs in a different working directory.
+func changedArgs(f *pflag.FlagSet, paths ...*string) (args []string, err error) {
+	for _, path := range paths {
 		if *path == "" {
 			continue
 		}
@@ -39,7 +41,7 @@ func consulArgs(c *consul.Config, f *pflag.FlagSet) (args []string, err error) {
 	}
 	f.VisitAll(func(flag *pflag.Flag) {
 		if value := flag.Value.String(); value != flag.DefValue {
-			args = append(args, "--"+flag.Name, value)
+			args = append(args, "--"+flag.Name+"="+value)
 		}
 	})
 	return args, nil

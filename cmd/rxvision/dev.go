@@ -25,6 +25,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/local"
 	"github.com/rxvision/rxvision/consul"
 	"github.com/rxvision/rxvision/proc"
+	"github.com/rxvision/rxvision/vault"
 )
 
 // devConfig holds the settings of the dev command.
@@ -50,6 +51,8 @@ func newDev() *cobra.Command {
 	engines.add(policy)
 	var catalog consul.Config
 	catalogFlags := consulFlags(&catalog)
+	var secrets vault.Config
+	catalogFlags.AddFlagSet(vaultFlags(&secrets))
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run the whole platform on this machine",
@@ -66,7 +69,8 @@ over, or "rxvision dev --stop" to stop them.`,
 			}
 			c.dataDir = dir
 			c.agentArgs = listArgs(policy)
-			args, err := consulArgs(&catalog, catalogFlags)
+			args, err := changedArgs(catalogFlags, &catalog.TokenFile, &catalog.TemplateTokenFile, &catalog.CAFile,
+				&catalog.CertFile, &catalog.KeyFile, &secrets.CAFile, &secrets.CertFile, &secrets.KeyFile)
 			if err != nil {
 				return err
 			}

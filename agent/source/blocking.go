@@ -1,0 +1,238 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/rxvision/rxvision/errtext"
+	"github.com/rxvision/rxvision/vault"
+)
+
+const (
+	firstTimeout     = 10 * time.Second // of a request that does not block
+	blockingWait     = 5 * time.Minute
+	blockingTimeout  = 6 * time.Minute        // the server adds jitter to blockingWait
+	querySpacing     = 100 * time.Millisecond // least time between the starts of two queries
+	unindexedPoll    = 5 * time.Second        // for endpoints without blocking queries
+	maxResponseBytes = 16 << 20
+)
+
+// A Node holds a node's connections to the backends, and the queries that its tasks share. Do not change the exported
+// fields after the first use.
+type Node struct {
+	Consul  http.RoundTripper // nil if Consul is disabled
+	Servers http.RoundTripper
+	Vault   *vault.Client // nil if the agent has no Vault address
+
+	mu      sync.Mutex // acquired before Set.mu
+	queries map[queryKey]*query
+}
+
+// queryKey identifies the tasks that share a query. All tasks read from Consul with the same token, so their scope is
+// empty.
+type queryKey struct {
+	request Request
+	scope   string
+}
+
+// A query is a series of blocking queries for one request. Node.mu guards its mutable fields.
+type query struct {
+	request Request
+	stop    context.CancelFunc
+	done    chan struct{}
+
+	subscribers map[*subscriber]bool
+	latest      State // unlike in a Set, a failure clears the response, so that new tasks wait
+}
+
+type subscriber struct {
+	task   Task
+	report func(*Response, error)
+}
+
+// subscribe passes the results of a request to report until ctx is canceled.
+func (n *Node) subscribe(ctx context.Context, t Task, r Request, report func(*Response, error)) {
+	key := queryKey{request: r}
+	if r.Backend == Servers {
+		key.scope = t.Scope
+	}
+	sub := &subscriber{t, report}
+
+	n.mu.Lock()
+	q := n.queries[key]
+	if q == nil {
+		running, stop := context.WithCancel(context.Background())
+		q = &query{request: r, stop: stop, done: make(chan struct{}), subscribers: map[*subscriber]bool{}}
+		if n.queries == nil {
+			n.queries = map[queryKey]*query{}
+		}
+		n.queries[key] = q
+		go n.run(running, q)
+	}
+	q.subscribers[sub] = true
+	if !q.latest.Pending() {
+		report(q.latest.Response, q.latest.Err)
+	}
+	n.mu.Unlock()
+
+	<-ctx.Done()
+
+	n.mu.Lock()
+	delete(q.subscribers, sub)
+	last := len(q.subscribers) == 0
+	if last {
+		delete(n.queries, key)
+	}
+	n.mu.Unlock()
+	if last {
+		q.stop()
+		<-q.done
+	}
+}
+
+// run repeats a blocking query until ctx is canceled.
+func (n *Node) run(ctx context.Context, q *query) {
+	defer close(q.done)
+	var index uint64
+	var backoff time.Duration
+	for {
+		began := time.Now()
+		sub := n.anySubscriber(q)
+		if sub == nil {
+			return
+		}
+		resp, next, err := n.fetch(ctx, sub.task, q.request, index)
+		// Retry a failed blocking query once before reporting it. The connection may have moved to another server, or
+		// the task whose identity was used may have ended.
+		if err == nil || index == 0 {
+			n.publish(q, resp, err)
+		}
+		pause := querySpacing - time.Since(began)
+		switch {
+		case err != nil:
+			backoff = Backoff(backoff)
+			pause = backoff
+		case next == 0:
+			pause = unindexedPoll
+		default:
+			backoff = 0
+		}
+		if next < index { // after a restore, the index can go backwards
+			next = 0
+		}
+		index = next
+		if !sleep(ctx, pause) {
+			return
+		}
+	}
+}
+
+func (n *Node) anySubscriber(q *query) *subscriber {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for sub := range q.subscribers {
+		return sub
+	}
+	return nil
+}
+
+func (n *Node) publish(q *query, resp *Response, err error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	q.latest = State{Response: resp, Err: err}
+	for sub := range q.subscribers {
+		sub.report(resp, err)
+	}
+}
+
+// fetch sends one query. If index is not 0, the server responds once its data is newer than that index.
+func (n *Node) fetch(ctx context.Context, t Task, r Request, index uint64) (_ *Response, next uint64, _ error) {
+	timeout := firstTimeout
+	if index != 0 {
+		timeout = blockingTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	resp, err := n.send(ctx, t, r, index)
+	var body []byte
+	if err == nil {
+		defer resp.Body.Close()
+		body, err = io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
+	}
+	switch {
+	case Rejected(err):
+		return nil, 0, err
+	case errors.Is(err, context.DeadlineExceeded):
+		return nil, 0, fmt.Errorf("cannot read %s: no response within %v", r, timeout)
+	case err != nil:
+		return nil, 0, fmt.Errorf("cannot read %s: %w", r, err)
+	case len(body) > maxResponseBytes:
+		return nil, 0, rejectf("cannot read %s: the response is larger than %d MiB", r, maxResponseBytes>>20)
+	case resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusNotFound:
+		return nil, 0, statusError(r, resp.StatusCode, body)
+	}
+	header := cmp.Or(resp.Header.Get("X-Nomad-Index"), resp.Header.Get("X-Consul-Index"))
+	next, _ = strconv.ParseUint(header, 10, 64) // 0 if the endpoint does not block
+	return newResponse(resp.StatusCode, body), next, nil
+}
+
+func (n *Node) send(ctx context.Context, t Task, r Request, index uint64) (*http.Response, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/v1/"+r.Target, nil)
+	if err != nil {
+		return nil, rejectf("cannot read %s: %w", r, err)
+	}
+	params := req.URL.Query()
+	if index != 0 {
+		params.Set("index", strconv.FormatUint(index, 10))
+		params.Set("wait", blockingWait.String())
+	}
+	transport := n.Consul
+	if r.Backend == Servers {
+		transport = n.Servers
+		if err := authorize(req, params, t); err != nil {
+			return nil, err
+		}
+	}
+	if transport == nil {
+		return nil, rejectf("cannot read %s: Consul is disabled on this node; set the agent's --consul-addr", r)
+	}
+	req.URL.RawQuery = params.Encode()
+	return transport.RoundTrip(req)
+}
+
+// authorize adds a task's identity and default namespace to a request for the servers.
+func authorize(req *http.Request, params url.Values, t Task) error {
+	token, err := t.Identity(req.Context())
+	if err != nil {
+		return fmt.Errorf("no workload identity: %w", err)
+	}
+	req.Header.Set("X-Nomad-Token", token)
+	if params.Get("namespace") == "" {
+		params.Set("namespace", t.Namespace)
+	}
+	return nil
+}
+
+func statusError(r Request, status int, body []byte) error {
+	text := errtext.Clip(strings.TrimSpace(string(body)))
+	switch {
+	case status == http.StatusForbidden && r.Backend == Servers:
+		return rejectf("permission denied for %s: a task may read the variables at nomad/jobs/JOB/GROUP/TASK and its "+
+			"parents; grant more with `nomad acl policy apply -job`", r)
+	case status == http.StatusForbidden:
+		return rejectf("permission denied for %s: extend the policy of the agent's Consul token, or of the one in "+
+			"--consul-template-token-file", r)
+	case status/100 == 4 && status != http.StatusTooManyRequests:
+		return rejectf("cannot read %s: status %d: %s", r, status, text)
+	}
+	return fmt.Errorf("cannot read %s: status %d: %s", r, status, text)
+}
