@@ -170,7 +170,8 @@ linters:
         vault:
           list-mode: lax
           files: ["**/vault/*.go", "!$test"]
-          deny: [{pkg: "github.com/rxvision/rxvision", desc: "an adapter behind interfaces that its users declare"}]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it hides Vault's client and knows nothing about jobs"}]
+          allow: ["github.com/rxvision/rxvision/errtext$"]
         fleet-pb:
           list-mode: lax
           files: ["**/fleet/pb/*.go", "!$test"]
@@ -232,6 +233,11 @@ linters:
           files: ["**/scheduler/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees the store and the metrics through interfaces that it declares"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place$"]
+        identity:
+          list-mode: lax
+          files: ["**/identity/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees the store through an interface that it declares"}]
+          allow: ["github.com/rxvision/rxvision/cluster$"]
         pki:
           list-mode: lax
           files: ["**/pki/*.go", "!$test"]
@@ -298,7 +304,7 @@ linters:
           list-mode: lax
           files: ["**/agent/task/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "a driver starts one task and is independent of the servers"}]
-          allow: ["github.com/rxvision/rxvision/agent/engine$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/containerconfig$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/taskfs$"]
+          allow: ["github.com/rxvision/rxvision/agent/engine$", "github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/containerconfig$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/taskfs$"]
         agent-volume:
           list-mode: lax
           files: ["**/agent/volume/*.go", "!$test"]
@@ -329,11 +335,21 @@ linters:
           files: ["**/agent/node/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it is independent of allocations"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$"]
+        agent-source:
+          list-mode: lax
+          files: ["**/agent/source/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it watches data and is independent of templates"}]
+          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/vault$"]
+        agent-render:
+          list-mode: lax
+          files: ["**/agent/render/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it executes one template and is independent of tasks"}]
+          allow: ["github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/proc$"]
         agent-hook:
           list-mode: lax
           files: ["**/agent/hook/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "a hook sees its task through an interface"}]
-          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/agent/task$"]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/agent/task$"]
         agent-discovery:
           list-mode: lax
           files: ["**/agent/discovery/*.go", "!$test"]
@@ -348,7 +364,7 @@ linters:
           list-mode: lax
           files: ["**/agent/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it wires its parts together and knows the servers only by their protocol"}]
-          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/egress$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$"]
+          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/egress$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$"]
         registry:
           list-mode: lax
           files: ["**/registry/*.go", "!$test"]
@@ -402,7 +418,7 @@ linters:
           list-mode: lax
           files: ["**/api/internal/auth/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it identifies callers and is independent of routes"}]
-          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/acl$"]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/identity$"]
         api-internal-limit:
           list-mode: lax
           files: ["**/api/internal/limit/*.go", "!$test"]
@@ -417,7 +433,7 @@ linters:
           list-mode: lax
           files: ["**/api/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees store, scheduler and fleet through interfaces that it declares"}]
-          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$"]
+          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$"]
         sim:
           list-mode: lax
           files: ["**/sim/*.go", "!$test"]
@@ -504,6 +520,10 @@ linters:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/vault/*.go"]
           deny: [{pkg: "github.com/hashicorp/vault", desc: "the platform runs without Vault"}]
+        fence-consul-template:
+          list-mode: lax
+          files: ["$all", "!$test", "!**/*test/*.go", "!**/agent/render/*.go"]
+          deny: [{pkg: "github.com/hashicorp/consul-template", desc: "templates run only in a limited process"}]
         fence-go-opentelemetry-io:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/tracing/*.go"]

@@ -57,7 +57,7 @@ var imports = []rule{
 	{"oip", []string{"errtext", "oip/pb"}, "clients must be able to use the protocol on its own"},
 	{"ui", nil, "embedded files"},
 	{"consul", nil, "it hides Consul's client and knows nothing about jobs"},
-	{"vault", nil, "an adapter behind interfaces that its users declare"},
+	{"vault", []string{"errtext"}, "it hides Vault's client and knows nothing about jobs"},
 	{"fleet/pb", nil, "generated from the protos"},
 	{"agent/gpu", nil, "it manages local devices and is independent of workloads"},
 	{"agent/spot", nil, "it watches for interruption notices and is independent of workloads"},
@@ -104,7 +104,7 @@ var imports = []rule{
 	{"agent/engine", []string{"proc"}, "it manages a container engine's images and is independent of tasks"},
 	{
 		"agent/task",
-		[]string{"agent/engine", "cluster", "containerconfig", "proc", "blob", "taskfs"},
+		[]string{"agent/engine", "errtext", "cluster", "containerconfig", "proc", "blob", "taskfs"},
 		"a driver starts one task and is independent of the servers",
 	},
 	{"agent/volume", []string{"cluster", "taskfs"}, "it manages host paths and is independent of tasks"},
@@ -117,7 +117,15 @@ var imports = []rule{
 		[]string{"cluster", "proc", "agent/gpu", "agent/spot", "agent/store"},
 		"it is independent of allocations",
 	},
-	{"agent/hook", []string{"cluster", "fleet/pb", "pki", "taskfs", "agent/task"}, "a hook sees its task through an interface"},
+	{"agent/source", []string{"errtext", "proc", "vault"}, "it watches data and is independent of templates"},
+	{
+		"agent/render",
+		[]string{"agent/source", "cluster", "errtext", "proc"},
+		"it executes one template and is independent of tasks",
+	},
+	{"agent/hook", []string{
+		"cluster", "fleet/pb", "pki", "proc", "taskfs", "vault", "agent/render", "agent/source", "agent/task",
+	}, "a hook sees its task through an interface"},
 	{
 		"agent/discovery",
 		[]string{"cluster", "consul", "agent/egress", "agent/task"},
@@ -128,7 +136,7 @@ var imports = []rule{
 		"agent/files", "agent/gpu", "agent/hook", "agent/node", "agent/discovery", "agent/store", "agent/task",
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
-		"consul", "agent/discovery",
+		"consul", "vault", "agent/discovery", "agent/render", "agent/source",
 		"cluster", "fleet/pb", "blob", "http1", "pki", "proc", "agent/egress", "agent/files", "agent/gpu",
 		"agent/hook", "agent/node", "agent/runner", "agent/spot", "agent/store", "agent/task", "agent/uplink",
 		"agent/volume",
@@ -222,6 +230,7 @@ var fences = []fence{
 	},
 	{"github.com/hashicorp/consul", []string{"consul"}, "the platform runs without Consul"},
 	{"github.com/hashicorp/vault", []string{"vault"}, "the platform runs without Vault"},
+	{"github.com/hashicorp/consul-template", []string{"agent/render"}, "templates run only in a limited process"},
 	{"go.opentelemetry.io", []string{"tracing"}, "only one package exports traces"},
 	{
 		"github.com/spf13",

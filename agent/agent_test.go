@@ -343,8 +343,8 @@ func TestSetupFailures(t *testing.T) {
 			"no such driver", "Driver Failure", `driver "qemu" is not available on this node`,
 			func(x *cluster.Task) { x.Driver = "qemu" },
 		},
-		{"template", "Setup Failure", `function "key" not defined`, func(x *cluster.Task) {
-			x.Templates = []*cluster.Template{{EmbeddedTmpl: `{{ key "a" }}`, DestPath: "local/x"}}
+		{"template", "Setup Failure", `function "nope" not defined`, func(x *cluster.Task) {
+			x.Templates = []*cluster.Template{{EmbeddedTmpl: `{{ nope "a" }}`, DestPath: "local/x"}}
 		}},
 		{"checksum", "Failed Artifact Download", "expected sha256:" + zeros + ", got sha256:", func(x *cluster.Task) {
 			x.Artifacts = []*cluster.Artifact{

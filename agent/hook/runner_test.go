@@ -20,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/agent/hook"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/runner"
+	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
@@ -80,7 +81,8 @@ func (n *testNode) start() {
 		Users: task.IDRange{First: 80000, Last: 80009}, Store: db, Drivers: drivers, Node: n, Reporter: n,
 		Restarts: prometheus.NewCounter(prometheus.CounterOpts{Name: "restarts"}), Log: slog.New(slog.DiscardHandler),
 		Hooks: &hook.Services{
-			Record: n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil), Downloader: &hook.Downloader{},
+			Sources: &source.Node{},
+			Record:  n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil), Downloader: &hook.Downloader{},
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
 		},
 	})

@@ -8,8 +8,11 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/rxvision/rxvision/agent/render"
+	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/proc"
 	"github.com/rxvision/rxvision/taskfs"
 )
 
@@ -24,33 +27,50 @@ func exampleEnv(t *testing.T, spec *cluster.Task) (*task.Env, task.Dir) {
 	return task.NewEnv(&cluster.Node{}, "global", &cluster.Job{}, &cluster.Allocation{}, spec, dir), dir
 }
 
-func TestTemplates(t *testing.T) {
-	spec := &cluster.Task{Name: "t", Env: map[string]string{"COLOUR": "blue"}}
-	for _, c := range []struct{ source, want, wantErr string }{
-		{source: `c={{ env "COLOUR" }} {{env "NOPE"}}`, want: "c=blue "},
-		{source: `{{ if env "NOPE" }}a{{ else }}{{ env "COLOUR" | toUpper }}{{ end }}`, want: "BLUE"},
-		{source: `{{ envOrDefault "NOPE" "d" }}`, want: "d"},
-		{source: `{{ mustEnv "NOPE" }}`, wantErr: `"NOPE" is not set`},
-		{source: `{{ key "a/b" }}`, wantErr: `function "key" not defined (supported functions are env`},
-		{source: `{{ range 1000000000 }}{{ end }}`, wantErr: "not supported"},
-		{source: `{{ if true }}{{ range 9 }}x{{ end }}{{ end }}`, wantErr: "not supported"},
-		{source: `{{ define "x" }}{{ end }}`, wantErr: "not supported"},
-		{source: `{{ env "COLOUR" `, wantErr: "unclosed action"},
-		{source: strings.Repeat("x", maxTemplate+1), wantErr: "over"},
-	} {
-		e, dir := exampleEnv(t, spec)
-		err := renderTemplates([]*cluster.Template{{EmbeddedTmpl: c.source, DestPath: "local/out/x.conf", Perms: "0600"}},
-			dir, task.AgentUser, e)
-		name := c.source[:min(40, len(c.source))]
-		if c.wantErr != "" {
-			if err == nil || !strings.Contains(err.Error(), c.wantErr) {
-				t.Errorf("%s: got error %v, want it to contain %q", name, err, c.wantErr)
-			}
-			continue
-		}
-		got, readErr := os.ReadFile(filepath.Join(dir.Local(), "out/x.conf"))
-		if err != nil || readErr != nil || string(got) != c.want {
-			t.Errorf("%s: got %q, %v, %v, want %q", name, got, err, readErr, c.want)
+// fakeTask is the part of a task that the templates hook needs before a start.
+type fakeTask struct {
+	Task // nil; supplies the methods that the hook does not call
+	spec Spec
+	dir  task.Dir
+}
+
+func (f fakeTask) Spec() Spec              { return f.spec }
+func (f fakeTask) Dir() task.Dir           { return f.dir }
+func (f fakeTask) PrivateDir() string      { return filepath.Join(f.dir.Root(), "../private") }
+func (f fakeTask) Emit(*cluster.TaskEvent) {}
+
+// renderTemplates runs the templates hook for the first start of a task.
+func renderTemplates(t *testing.T, templates []*cluster.Template, dir task.Dir, owner task.Owner, e *task.Env) error {
+	t.Helper()
+	pool, err := render.NewPool(t.TempDir(), proc.Capabilities{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer pool.Close()
+	node := &Services{Renderer: pool, Sources: &source.Node{}}
+	f := fakeTask{dir: dir, spec: Spec{
+		Alloc: &cluster.Allocation{}, Job: &cluster.Job{}, Group: &cluster.TaskGroup{},
+		Task: &cluster.Task{Templates: templates},
+	}}
+	sources := newSources(f, node)
+	defer sources.Close()
+	h := newTemplates(base{name: "templates", task: f, node: node, sources: sources})
+	return h.BeforeStart(t.Context(), &task.Config{Dir: dir, Owner: owner, Env: e})
+}
+
+func TestTemplateFiles(t *testing.T) {
+	e, dir := exampleEnv(t, &cluster.Task{Name: "t"})
+	err := renderTemplates(t, []*cluster.Template{
+		{EmbeddedTmpl: `{{ file "local/later" }} {{ file "secrets/extra" }}`, DestPath: "local/out"},
+		{EmbeddedTmpl: `a{{ "b" | writeToFile "secrets/extra" "" "" "0600" }}`, DestPath: "local/later"},
+	}, dir, task.AgentUser, e)
+	if got, _ := os.ReadFile(filepath.Join(dir.Local(), "out")); string(got) != "a b" || err != nil {
+		t.Errorf("a template that reads the files of a later one rendered %q, %v", got, err)
+	}
+	for _, text := range []string{`{{ file "../other/secrets/x" }}`, `{{ "x" | writeToFile "../../x" "" "" "0600" }}`} {
+		err := renderTemplates(t, []*cluster.Template{{EmbeddedTmpl: text, DestPath: "local/x"}}, dir, task.AgentUser, e)
+		if err == nil || !strings.Contains(err.Error(), "escapes the task's directories") {
+			t.Errorf("%s: got error %v", text, err)
 		}
 	}
 }
@@ -65,7 +85,7 @@ func TestTemplateVariablesAndDestinations(t *testing.T) {
 		{EmbeddedTmpl: `[[ env "B" ]]`, LeftDelim: "[[", RightDelim: "]]", DestPath: "/local/b"},
 	}
 	for range 2 { // a restart must overwrite the read-only files
-		if err := renderTemplates(templates, dir, task.AgentUser, e); err != nil {
+		if err := renderTemplates(t, templates, dir, task.AgentUser, e); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -79,14 +99,14 @@ func TestTemplateVariablesAndDestinations(t *testing.T) {
 		t.Errorf("A = %q", v)
 	}
 	for _, dest := range []string{"../x", "local/../../x", ""} {
-		if err := renderTemplates([]*cluster.Template{{DestPath: dest}}, dir, task.AgentUser, e); err == nil {
+		if err := renderTemplates(t, []*cluster.Template{{DestPath: dest}}, dir, task.AgentUser, e); err == nil {
 			t.Errorf("destination %q was accepted", dest)
 		}
 	}
 	if err := os.Symlink("/tmp", filepath.Join(dir.Local(), "out")); err != nil {
 		t.Fatal(err)
 	}
-	if err := renderTemplates([]*cluster.Template{{DestPath: "local/out/x"}}, dir, task.AgentUser, e); err == nil {
+	if err := renderTemplates(t, []*cluster.Template{{DestPath: "local/out/x"}}, dir, task.AgentUser, e); err == nil {
 		t.Error("a template was written outside the directory through a symbolic link")
 	}
 }
@@ -97,10 +117,14 @@ func TestTemplateBelongsToTask(t *testing.T) {
 	}
 	e, dir := exampleEnv(t, &cluster.Task{Name: "t"})
 	block := &cluster.Template{EmbeddedTmpl: "secret", DestPath: "local/new/out", Perms: "0600"}
-	if err := renderTemplates([]*cluster.Template{block}, dir, task.Owner{UID: 1234, GID: 1235}, e); err != nil {
+	if err := renderTemplates(t, []*cluster.Template{block}, dir, task.Owner{UID: 1234, GID: 1235}, e); err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range []string{"new", "new/out"} {
+	block = &cluster.Template{DestPath: "local/chosen", Uid: new(1234), Gid: new(1235)}
+	if err := renderTemplates(t, []*cluster.Template{block}, dir, task.AgentUser, e); err != nil {
+		t.Fatal(err)
+	}
+	for _, name := range []string{"new", "new/out", "chosen"} {
 		var s syscall.Stat_t
 		if err := syscall.Lstat(filepath.Join(dir.Local(), name), &s); err != nil || s.Uid != 1234 || s.Gid != 1235 {
 			t.Errorf("%s belongs to %d:%d, %v; want 1234:1235", name, s.Uid, s.Gid, err)
@@ -123,7 +147,7 @@ func TestTemplateSource(t *testing.T) {
 	}
 	for source, want := range map[string]error{"file": nil, "link": taskfs.ErrOutside, "fifo": taskfs.ErrNotRegular} {
 		block := &cluster.Template{SourcePath: "local/" + source, DestPath: "local/out"}
-		if err := renderTemplates([]*cluster.Template{block}, dir, task.AgentUser, e); !errors.Is(err, want) {
+		if err := renderTemplates(t, []*cluster.Template{block}, dir, task.AgentUser, e); !errors.Is(err, want) {
 			t.Errorf("source %s: %v; want %v", source, err, want)
 		}
 	}

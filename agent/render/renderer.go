@@ -205,7 +205,7 @@ func (r *renderer) get(ctx context.Context, request source.Request) *source.Resp
 	if state, ok := r.seen[request]; ok {
 		return state.Response
 	}
-	if r.set == nil || len(r.seen) > source.MaxRequests {
+	if r.set == nil || len(r.seen) > source.MaxRequests { // the Set has rejected the last request
 		return nil
 	}
 	// If the mount lookup fails, consul-template guesses the secret's path. Do not send that guess to Vault.
