@@ -65,7 +65,9 @@ func serve() error {
 		if err := inputs.Decode(&in); err != nil {
 			return nil //nolint:nilerr // the agent has hung up
 		}
-		if err := results.Encode(execute(&in, clients)); err != nil {
+		r := execute(&in, clients)
+		r.Spent = proc.MappedMemory() > maxMemory/2
+		if err := results.Encode(r); err != nil {
 			return err
 		}
 	}
@@ -106,6 +108,7 @@ type result struct {
 	Output
 	Missing []string `json:",omitempty"` // data that does not exist or could not be read
 	Error   string   `json:",omitempty"`
+	Spent   bool     `json:",omitempty"` // the renderer has too little memory left for another template
 }
 
 // An execution is the state of one Input.

@@ -132,11 +132,14 @@ func (p *Pool) Render(ctx context.Context, in Input, set *source.Set) (*Output, 
 		return nil, nil, fmt.Errorf("cannot start a renderer: %w", err)
 	}
 	res, seen, err := r.run(ctx, p.timeout, in, set)
-	if err != nil {
+	if err != nil || res.Spent {
 		r.stop()
+	} else {
+		p.put(r)
+	}
+	if err != nil {
 		return nil, seen, err
 	}
-	p.put(r)
 	_, pending := seen.Pending()
 	switch {
 	case res.Error == "" && len(res.Missing) == 0:

@@ -105,7 +105,7 @@ func TestLanguage(t *testing.T) {
 		`{{ file "local/none" }}`, "error: Missing: file(local/none)",
 		`{{ "a" | writeToFile "local/f" "" "" "0600" }}{{ "b" | writeToFile "local/f" "" "" "0600" "append,newline" }}`,
 		`<local/f 0600 "ab\n">`,
-		`{{ sockaddr "GetAllInterfaces | include \"network\" \"127.0.0.1/32\" | attr \"address\"" }}`, "127.0.0.1",
+		`{{ sockaddr "GetAllInterfaces | include \"address\" \"^127.0.0.1$\" | attr \"address\"" }}`, "127.0.0.1",
 		`{{ sockaddr "printf \"%9d\" 1" }}`, "error: invalid argument of sockaddr",
 		`{{ sockaddr "1 }}{{ range 9 }}{{ end" }}`, "error: must be a single pipeline",
 		`{{ key "a" }}`, "error: Consul is disabled on this node",
@@ -119,7 +119,7 @@ func TestLimits(t *testing.T) {
 	f.check(
 		strings.Repeat("x", MaxBytes+1), "error: the template is larger than 4 MiB",
 		`{{ sprig_repeat 5000000 "x" }}`, "error: the result is larger than 4 MiB",
-		`{{ len (sprig_repeat 1000000000 "x") }}`, "error: needs more than 256 MiB of memory",
+		`{{ $big := sprig_repeat 1000000000 "x" }}{{ range 1000000000000 }}{{ end }}`, "error: needs more than 256 MiB of memory",
 		`{{ "still works" }}`, "still works",
 	)
 	f.pool.timeout = 500 * time.Millisecond
