@@ -100,7 +100,7 @@ type allocation struct {
 	Resources       legacyResources
 	SharedResources legacyResources
 	TaskResources   map[string]legacyResources
-	NetworkStatus   networkStatus
+	NetworkStatus   cluster.NetworkStatus // empty instead of null
 }
 
 // legacyResources holds CPU in MHz, and memory and disk in MiB.
@@ -110,16 +110,13 @@ type legacyResources struct {
 	Devices                                         []*cluster.RequestedDevice
 }
 
-// networkStatus is always empty because this version supports only host networking.
-type networkStatus struct {
-	InterfaceName, Address, AddressIPv6 string
-	DNS                                 *struct{}
-}
-
 func showAlloc(snap *cluster.Snapshot, a *cluster.Allocation) *allocation {
 	a = a.Unpacked()
 	out := &allocation{
 		Allocation: a, Job: jobOf(snap, a), Metrics: showMetric(a.Metrics), TaskResources: map[string]legacyResources{},
+	}
+	if a.NetworkStatus != nil {
+		out.NetworkStatus = *a.NetworkStatus
 	}
 	if a.AllocatedResources == nil {
 		return out

@@ -63,12 +63,7 @@ func (s *Server) putNamespace(r *request) (any, error) {
 	if c := req.Capabilities; c != nil {
 		n.Capabilities = &cluster.NamespaceCapabilities{
 			EnabledTaskDrivers: c.EnabledTaskDrivers, DisabledTaskDrivers: c.DisabledTaskDrivers,
-		}
-		if len(c.EnabledNetworkModes) > 0 {
-			unsupportedField("capabilities.enabled_network_modes")
-		}
-		if len(c.DisabledNetworkModes) > 0 {
-			unsupportedField("capabilities.disabled_network_modes")
+			EnabledNetworkModes: c.EnabledNetworkModes, DisabledNetworkModes: c.DisabledNetworkModes,
 		}
 	}
 	if p := req.NodePoolConfiguration; p != nil && (p.Default != "" || len(p.Allowed)+len(p.Denied) > 0) {

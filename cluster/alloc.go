@@ -57,6 +57,8 @@ type Allocation struct {
 	// Checkpoints holds each task's latest checkpoint. Until a task reports one, the map holds the checkpoint that the
 	// task resumed from.
 	Checkpoints map[string]*Checkpoint `json:",omitempty"`
+	// NetworkStatus is nil until the node reports that it has set up the allocation's own network.
+	NetworkStatus *NetworkStatus `json:",omitempty"`
 	// Serving describes the model that an onnx task serves. The agent fills in the address and readiness.
 	Serving      *Serving
 	UnknownSince Time // when ClientStatus became unknown; 0 for any other status

@@ -277,6 +277,7 @@ func (t *tx) placeAlloc(a *Allocation, job *Job) {
 		a.Revision = 0
 		a.ClientStatus = AllocClientPending
 		a.Serving = initialServing(job, a.TaskGroup)
+		a.NetworkStatus = nil
 		a.TaskStates = nil
 		a.packedStates = ""
 		t.claimVolumes(a, job)
@@ -295,6 +296,7 @@ func (t *tx) placeAlloc(a *Allocation, job *Job) {
 		a.TaskStates = old.TaskStates
 		a.packedStates = old.packedStates
 		a.Serving = old.Serving
+		a.NetworkStatus = old.NetworkStatus
 		a.UnknownSince = old.UnknownSince
 		a.Checkpoints = old.Checkpoints
 		// Keep the stored transition, because it may have been requested after the plan was made.
@@ -354,6 +356,9 @@ func (t *tx) updateAllocs(c *UpdateAllocs) {
 		a.TaskStates = trimTaskStates(u.TaskStates)
 		a.packedStates = u.packedStates
 		a.Serving = mergeServing(old.Serving, u.Serving)
+		if u.NetworkStatus != nil && len(Marshal(u.NetworkStatus)) <= maxNetworkStatus {
+			a.NetworkStatus = u.NetworkStatus
+		}
 		if len(u.Checkpoints) > 0 && len(u.Checkpoints) <= MaxCheckpoints {
 			a.Checkpoints = u.Checkpoints
 		}

@@ -61,6 +61,7 @@ var features = []struct {
 	{"opaque task tokens", func(*TaskGroup) bool { return false }},
 	{"vault, secret or template", (*TaskGroup).usesLiveData},
 	{"identity", (*TaskGroup).declaresIdentities},
+	{"network modes, dns or connect", (*TaskGroup).usesNetworkOptions},
 }
 
 func (a FeatureLevel) String() string { return features[a-1].name }

@@ -185,6 +185,8 @@ type Task struct {
 	Secrets       []*Secret `json:",omitempty"`
 	Leader        bool
 	ShutdownDelay time.Duration
+	// Kind links the task to a service of the mesh; see KindConnectProxy.
+	Kind string `json:",omitempty"`
 	// Model is the model that an onnx task serves; nil for other drivers.
 	Model *ModelRef `json:",omitempty"`
 	// Affinities apply to the whole group.

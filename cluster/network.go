@@ -24,7 +24,7 @@ type HostNetwork struct {
 }
 
 // NetworkResource describes a network. In a group or task, it holds the job's network block. In a node or allocation,
-// it describes an actual network. The only supported mode is "host". Ports without a Value are assigned dynamically.
+// it describes an actual network. Ports without a Value are assigned dynamically.
 type NetworkResource struct {
 	Mode          string
 	Device        string `json:",omitempty"`
@@ -33,6 +33,11 @@ type NetworkResource struct {
 	MBits         int    `json:",omitempty"`
 	ReservedPorts []Port
 	DynamicPorts  []Port
+
+	// The remaining fields apply only to a group.
+	Hostname string     `json:",omitempty"` // of the group's containers
+	DNS      *DNSConfig `json:",omitempty"`
+	CNI      *CNIConfig `json:",omitempty"`
 }
 
 // Port is a labeled port.

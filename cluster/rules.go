@@ -44,6 +44,10 @@ func minRules(c Command) uint64 {
 		if c.Job != nil && slices.ContainsFunc(c.Job.TaskGroups, (*TaskGroup).needsContainerRules) {
 			return containerRules
 		}
+	case *UpsertNamespaces:
+		if slices.ContainsFunc(c.Namespaces, (*Namespace).hasNetworkSettings) {
+			return containerRules
+		}
 	case *RegisterNode:
 		if c.Node != nil && c.Node.needsContainerRules() {
 			return containerRules

@@ -29,7 +29,15 @@ const (
 	AddressModeAuto   = "auto"   // like "driver" if TaskNetwork.Advertise is set, otherwise like "host"
 	AddressModeHost   = "host"   // the node's address and port
 	AddressModeDriver = "driver" // the container's address and port
+
+	AddressModeAlloc     = "alloc"      // the address and port in the group's own network
+	AddressModeAllocIPv6 = "alloc_ipv6" // the same with the IPv6 address
 )
+
+// IsAllocAddressMode reports whether an address mode selects the group's own network.
+func IsAllocAddressMode(mode string) bool {
+	return mode == AddressModeAlloc || mode == AddressModeAllocIPv6
+}
 
 // Check types, and policies for checks that fail during an update.
 const (
@@ -62,6 +70,7 @@ type Service struct {
 	TaggedAddresses   map[string]string `json:",omitempty"` // HOST or HOST:PORT, by tag
 	EnableTagOverride bool              `json:",omitempty"` // tags may be changed in Consul's catalog
 	Weights           *ServiceWeights   `json:",omitempty"`
+	Connect           *Connect          `json:",omitempty"`
 }
 
 // ServiceWeights holds an instance's weight in DNS SRV responses, by health.
@@ -104,6 +113,7 @@ type ServiceCheck struct {
 	GRPCUseTLS    bool     `json:",omitempty"`
 	InitialStatus string   `json:",omitempty"` // status in Consul until the first result
 	Notes         string   `json:",omitempty"`
+	Expose        bool     `json:",omitempty"` // the service's proxy forwards the check from PortLabel
 
 	// These fields set how many consecutive successes or failures it takes to change the check's status.
 	SuccessBeforePassing   int `json:",omitempty"`

@@ -110,10 +110,10 @@ func (s *ServiceScope) Tags(svc *Service) []string {
 
 // Endpoint returns the host and port number of a service or check. The port argument is a label, a number or "".
 //
-// The address mode selects either the node's or the task's IP address. A task without its own IP address always uses
-// the node's address. A non-empty address argument overrides the mode.
+// The address mode selects the IP address of the node, the allocation or the task. A task without its own IP address
+// uses the allocation's, or else the node's. A non-empty address argument overrides the mode.
 //
-// If the port cannot be resolved, Endpoint returns an error together with a valid host.
+// If the address or port cannot be resolved, Endpoint returns an error together with a valid host.
 func (s *ServiceScope) Endpoint(mode, address, port string) (host string, number int, err error) {
 	address = s.Expand(address)
 	port = s.Expand(port)
@@ -126,6 +126,16 @@ func (s *ServiceScope) Endpoint(mode, address, port string) (host string, number
 			number = cmp.Or(n.PortMap[port], mapping.Inside())
 		}
 	}
+	own := s.allocAddress(mode)
+	switch {
+	case address != "":
+	case own != "":
+		host = own
+		number = mapping.Inside()
+	case IsAllocAddressMode(mode):
+		return host, number, fmt.Errorf("address_mode is %q, but the allocation has no such address: "+
+			"use a bridge or CNI network that assigns one", mode)
+	}
 	if labeled || port == "" {
 		return host, number, nil
 	}
@@ -134,4 +144,17 @@ func (s *ServiceScope) Endpoint(mode, address, port string) (host string, number
 		return host, 0, fmt.Errorf("the allocation has no port %q: add it to the group's network block", port)
 	}
 	return host, int(parsed), nil
+}
+
+// allocAddress returns the address in the allocation's own network that an address mode selects, or "".
+func (s *ServiceScope) allocAddress(mode string) string {
+	switch status := s.Alloc.NetworkStatus; {
+	case status == nil:
+		return ""
+	case mode == AddressModeAllocIPv6:
+		return status.AddressIPv6
+	case mode == AddressModeAlloc, mode == AddressModeDriver && s.Network == nil:
+		return status.Address
+	}
+	return ""
 }

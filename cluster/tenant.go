@@ -62,6 +62,10 @@ type Namespace struct {
 type NamespaceCapabilities struct {
 	EnabledTaskDrivers  []string
 	DisabledTaskDrivers []string
+
+	// The network modes of groups are restricted in the same way.
+	EnabledNetworkModes  []string `json:",omitempty"`
+	DisabledNetworkModes []string `json:",omitempty"`
 }
 
 // NamespaceNodePools restricts a namespace's node pools with glob patterns. Only one of the Allowed and Denied lists
@@ -279,6 +283,7 @@ func (n *Namespace) Problems() (problems []string) {
 	if c := n.Capabilities; c != nil && len(c.EnabledTaskDrivers)+len(c.DisabledTaskDrivers) > maxTenantList {
 		report("capabilities name more than %d task drivers", maxTenantList)
 	}
+	n.checkNetworkSettings(report)
 	if p := n.NodePoolConfiguration; p != nil {
 		if len(p.Allowed) > 0 && len(p.Denied) > 0 {
 			report("node_pool_config: allowed and denied are mutually exclusive")
@@ -302,7 +307,7 @@ func matchesAny(globs []string, name string) bool {
 	return slices.ContainsFunc(globs, func(glob string) bool { ok, _ := path.Match(glob, name); return ok })
 }
 
-// jobProblems returns a problem for each of the job's drivers or node pools that the namespace forbids.
+// jobProblems returns a problem for each of the job's drivers, network modes or node pools that the namespace forbids.
 func (n *Namespace) jobProblems(j *Job) (problems []string) {
 	if c := n.Capabilities; c != nil {
 		for _, g := range j.TaskGroups {
@@ -315,6 +320,9 @@ func (n *Namespace) jobProblems(j *Job) (problems []string) {
 				}
 			}
 		}
+	}
+	for _, g := range j.TaskGroups {
+		problems = append(problems, n.networkProblems(g)...)
 	}
 	if pool := poolOrDefault(j.NodePool); !n.allowsPool(pool) {
 		problems = append(problems, fmt.Sprintf("node_pool: node pool %q is not allowed in namespace %q", pool, n.Name))

@@ -75,6 +75,14 @@ func AllocVariables(node *Node, region string, job *Job, alloc *Allocation, task
 	}
 	for _, p := range alloc.Ports(task) {
 		e.port(p)
+		if n := alloc.NetworkStatus; n != nil && n.Address != "" {
+			e.set("NOMAD_ALLOC_INTERFACE_"+p.Label, n.InterfaceName)
+			e.set("NOMAD_ALLOC_IP_"+p.Label, n.Address)
+			e.set("NOMAD_ALLOC_ADDR_"+p.Label, joinHostPort(n.Address, strconv.Itoa(p.Inside())))
+		}
+	}
+	if g := job.Group(alloc.TaskGroup); g != nil {
+		e.upstreams(g)
 	}
 	return e
 }
@@ -84,11 +92,10 @@ func (e variables) port(p PortMapping) {
 	ip := p.HostIP
 	port := strconv.Itoa(p.Value)
 	inside := strconv.Itoa(p.Inside())
-	addr := ip + ":" + port
+	addr := joinHostPort(ip, port)
 	family := "NOMAD_IPv4_"
 	if strings.Contains(ip, ":") {
 		family = "NOMAD_IPv6_"
-		addr = "[" + ip + "]:" + port
 	}
 	for prefix, value := range map[string]string{
 		"NOMAD_IP_": ip, "NOMAD_HOST_IP_": ip, family: ip,

@@ -126,6 +126,7 @@ type Server struct {
 	started   time.Time // monotonic base for contact times
 	updates   *batcher
 	routes    *routeTable
+	policy    policyCache
 	catchUp   *barrier
 	ttl       atomic.Int64 // TTL announced to nodes, in nanoseconds
 	lag       atomic.Int64 // recent timer lag, in nanoseconds
@@ -241,6 +242,7 @@ func (s *Server) Run(ctx context.Context) error {
 	defer s.catchUp.close()
 	defer cancel(nil)
 	wg.Go(func() { s.updates.run(ctx) })
+	wg.Go(func() { s.policy.run(ctx, s.cfg.Store) })
 	if s.cfg.Peers != nil {
 		wg.Go(func() {
 			if err := s.servePeers(ctx); err != nil {

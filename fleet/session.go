@@ -238,6 +238,7 @@ func (c *session) registration(snap *cluster.Snapshot, ws cluster.WatchSet) (kno
 func (c *session) streamDesired(onFirst func()) error {
 	var stateID <-chan struct{} // identifies the state; changes on restore
 	var known *desired
+	var sentPolicy *policyVersion
 	for {
 		snap := c.server.cfg.Store.State().Snapshot()
 		ws := cluster.WatchSet{}
@@ -265,7 +266,14 @@ func (c *session) streamDesired(onFirst func()) error {
 		}
 		d := known.diff(snap, allocs)
 		d.Full = full
-		if newState || len(d.Allocs) > 0 || len(d.Gone) > 0 {
+		if policy := c.server.policy.get(c.server.cfg.Store, snap, allocs); policy != nil {
+			ws.Add(policy.replaced)
+			if policy != sentPolicy {
+				d.NetworkPolicy = policy.encoded
+				sentPolicy = policy
+			}
+		}
+		if newState || len(d.Allocs)+len(d.Gone)+len(d.NetworkPolicy) > 0 {
 			for _, part := range split(d, desiredPart, known.ids()) {
 				if !c.push(&pb.ServerMessage{Message: &pb.ServerMessage_Desired{Desired: part}}) {
 					return c.ctx.Err()
@@ -431,8 +439,8 @@ func (k *desired) diff(snap *cluster.Snapshot, allocs []*cluster.Allocation) *pb
 // field.
 func split(d *pb.Desired, limit int, all iter.Seq[string]) []*pb.Desired {
 	var parts []*pb.Desired
-	size := 0
-	p := &pb.Desired{Index: d.Index, Timeline: d.Timeline}
+	size := len(d.NetworkPolicy)
+	p := &pb.Desired{Index: d.Index, Timeline: d.Timeline, NetworkPolicy: d.NetworkPolicy}
 	next := func(b []byte) {
 		if size += len(b); size > limit && size > len(b) {
 			parts = append(parts, p)

@@ -32,6 +32,10 @@ func (c *checker) containerConfig(g *cluster.TaskGroup, t *cluster.Task, config 
 			c.warnf(path, "port %s cannot be published: declare it in the group's network block", quote(label))
 		}
 	}
+	if n := g.Network(); n.Private() && parsed.NetworkMode != "" {
+		c.warnf(join(path, "network_mode"), "overrides the group's network mode %s: remove it to use the group's "+
+			"network and ports", quote(n.Mode))
+	}
 	asksForGPUs := parsed.Runtime == "nvidia" || t.Env["NVIDIA_VISIBLE_DEVICES"] != ""
 	if asksForGPUs && t.GPUs() == 0 {
 		c.warnf(path, `the container will see no GPU: request one with resources { device "nvidia/gpu" {} }`)

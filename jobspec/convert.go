@@ -154,6 +154,7 @@ func (c *checker) checkAutoPromote(j *cluster.Job) {
 
 func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path string) *cluster.TaskGroup {
 	longRunning := out.Type == cluster.JobTypeService || out.Type == cluster.JobTypeSystem
+	in = c.withMeshTasks(out, in, path)
 	g := &cluster.TaskGroup{
 		Name:             or(in.Name, ""),
 		Count:            groupCount(in),
@@ -219,10 +220,11 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 	c.fitLogs(g, join(path, "ephemeral_disk.size"))
 	c.checkMainTask(g, path)
 	c.servingPorts(g, path)
-	c.checkPorts(g, path)
 	c.checkScalingMetrics(g, join(path, "scaling"))
 	g.Trial = c.canaryAnalysis(out, g, join(path, "meta"))
 	c.services(out, g, in, path)
+	c.checkPorts(g, path)
+	c.checkNetworkUsers(g, path)
 	return g
 }
 
@@ -263,6 +265,7 @@ func (c *checker) task(
 		Name:          in.Name,
 		Driver:        in.Driver,
 		User:          in.User,
+		Kind:          in.Kind,
 		Env:           c.env(in.Env, join(path, "env")),
 		Constraints:   c.constraints(in.Constraints, path, levelTask),
 		Affinities:    c.affinities(in.Affinities, path, levelTask),

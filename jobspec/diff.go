@@ -172,19 +172,37 @@ var (
 		children: []child{
 			{field: "ReservedPorts", name: "Static Port", key: fieldKey("Label")},
 			{field: "DynamicPorts", name: "Dynamic Port", key: fieldKey("Label"), block: block{skip: []string{"Value"}}},
+			{field: "DNS", name: "DNS", block: block{children: []child{
+				{field: "Servers", name: "Servers"}, {field: "Searches", name: "Searches"}, {field: "Options", name: "Options"},
+			}}},
+			{field: "CNI", name: "CNIConfig"},
 		},
 	}
 	serviceBlock = block{children: []child{
 		{field: "Tags", name: "Tags"},
 		{field: "CanaryTags", name: "CanaryTags"},
 		{field: "Weights", name: "Weights"},
+		{field: "Connect", name: "ConsulConnect", block: block{children: []child{
+			{field: "SidecarService", name: "SidecarService", block: block{children: []child{
+				{field: "Tags", name: "Tags"}, {field: "Proxy", name: "ConsulProxy", block: proxyBlock},
+			}}},
+		}}},
 		{
 			field: "Checks", name: "Check", key: fieldKey("Name"),
 			block: block{children: []child{{field: "Args", name: "Args"}, {field: "CheckRestart", name: "CheckRestart"}}},
 		},
 	}}
+	proxyBlock = block{children: []child{
+		{
+			field: "Upstreams", name: "ConsulUpstreams", key: fieldKey("DestinationName", "Datacenter", "DestinationPeer"),
+			block: block{children: []child{{field: "MeshGateway", name: "MeshGateway"}}},
+		},
+		{field: "Expose", name: "Expose", block: block{children: []child{
+			{field: "Paths", name: "Paths", key: fieldKey("Path", "ListenerPort")},
+		}}},
+	}}
 	taskBlock = block{
-		skip: []string{"Name"},
+		skip: []string{"Name", "Config"},
 		children: []child{
 			constraints,
 			affinities,
@@ -430,7 +448,12 @@ func flatten(v reflect.Value, skip []string) map[string]string {
 			if d, ok := f.Interface().(*time.Duration); ok && d != nil {
 				out[name] = fmt.Sprint(int64(*d))
 			}
-		case reflect.Struct, reflect.Slice:
+		case reflect.Struct:
+		case reflect.Slice:
+			var config map[string]any
+			if raw, ok := f.Interface().(json.RawMessage); ok && name == "Config" && json.Unmarshal(raw, &config) == nil {
+				flattenJSON(out, name, config)
+			}
 		case reflect.Int64:
 			out[name] = fmt.Sprint(f.Int())
 		default:

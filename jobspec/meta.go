@@ -61,6 +61,8 @@ var metaKeys = map[string]level{
 	cluster.MetaBorrowPercent: levelNamespace,  // percent by which the quota may be exceeded, default unlimited
 	cluster.MetaLendPercent:   levelNamespace,  // percent of the quota that may be lent, default 100
 	cluster.MetaMaxPriority:   levelNamespace,  // highest allowed job priority, default 100
+	cluster.MetaNetwork:       levelNamespace,  // "closed": other namespaces' allocations cannot connect
+	cluster.MetaNetworkAllow:  levelNamespace,  // "a, b": namespaces that may connect to a closed one
 	cluster.MetaSpot:          levelJobOrGroup, // use of spot nodes: never (default), allow or require
 }
 

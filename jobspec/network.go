@@ -3,6 +3,7 @@ package jobspec
 import (
 	"cmp"
 	"math"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -17,13 +18,13 @@ func (c *checker) networks(in []*api.NetworkResource, path string, owner level) 
 	if len(list) == 0 {
 		return nil
 	}
-	out := &cluster.NetworkResource{Mode: "host"}
+	out := &cluster.NetworkResource{Mode: cluster.NetworkHost}
 	for i, n := range list {
 		at := element(join(path, "network"), i, len(list))
 		if owner == levelTask {
 			c.warnf(at, "is deprecated; move the ports to the group's network block")
 		}
-		c.networkMode(n.Mode, join(at, "mode"), owner)
+		c.networkSettings(out, n, at, owner)
 		c.deprecated(or(n.MBits, 0) != 0, join(at, "mbits"))
 		ports := slices.Concat(n.ReservedPorts, n.DynamicPorts)
 		if len(out.ReservedPorts)+len(out.DynamicPorts)+len(ports) > MaxPorts {
@@ -45,15 +46,69 @@ func (c *checker) networks(in []*api.NetworkResource, path string, owner level) 
 	return []*cluster.NetworkResource{out}
 }
 
-func (c *checker) networkMode(mode, path string, owner level) {
-	switch {
-	case mode == "", mode == "host":
-	case owner == levelTask:
-		c.warnf(path, "has no effect in a task, as in Nomad")
-	case mode == "bridge", mode == "none", strings.HasPrefix(mode, "cni/"):
-		c.errorf(path, "network mode %s %s; known: host", quote(mode), notSupported)
+// networkSettings merges all fields but the ports into out.
+func (c *checker) networkSettings(out *cluster.NetworkResource, in *api.NetworkResource, path string, owner level) {
+	c.warnUnused(path, "in a job, as in Nomad",
+		map[string]bool{"device": in.Device != "", "cidr": in.CIDR != "", "ip": in.IP != ""})
+	private := in.Mode != "" && in.Mode != cluster.NetworkHost
+	if owner == levelTask {
+		c.warnUnused(path, "in a task, as in Nomad",
+			map[string]bool{"mode": private, "hostname": in.Hostname != "", "dns": in.DNS != nil, "cni": in.CNI != nil})
+		return
+	}
+	switch at := join(path, "mode"); {
+	case !private:
+	case !cluster.IsNetworkMode(in.Mode) || len(in.Mode) > maxName || hasControl(in.Mode):
+		c.errorf(at, "unknown network mode %s; known: host, bridge, none, cni/NAME", quote(in.Mode))
+	case out.Private() && out.Mode != in.Mode:
+		c.errorf(at, "is %s, but another network block of the group has %s: use one mode", quote(in.Mode), quote(out.Mode))
 	default:
-		c.errorf(path, "unknown network mode %s; known: host", quote(mode))
+		out.Mode = in.Mode
+	}
+	if in.Hostname != "" {
+		out.Hostname = in.Hostname
+		sample := cluster.Expand(in.Hostname, func(string) (string, bool) { return "x", true })
+		if !hostname.MatchString(sample) {
+			c.errorf(join(path, "hostname"), "%s is not a valid host name", quote(in.Hostname))
+		}
+	}
+	if d := in.DNS; d != nil && len(d.Servers)+len(d.Searches)+len(d.Options) > 0 {
+		out.DNS = &cluster.DNSConfig{Servers: d.Servers, Searches: d.Searches, Options: d.Options}
+		if text := strings.Join(slices.Concat(d.Servers, d.Searches, d.Options), " "); len(text) > maxDNSBytes {
+			c.errorf(join(path, "dns"), "has %d bytes; at most %d are allowed", len(text), maxDNSBytes)
+		}
+	}
+	if in.CNI != nil && len(in.CNI.Args) > 0 {
+		out.CNI = &cluster.CNIConfig{Args: in.CNI.Args}
+		for _, key := range sortedKeys(in.CNI.Args) {
+			if strings.Contains(key+in.CNI.Args[key], ";") || strings.HasPrefix(key, "NOMAD_") {
+				c.errorf(join(path, "cni.args"), "argument %s must not start with NOMAD_ or contain a semicolon", quote(key))
+			}
+		}
+	}
+}
+
+// maxDNSBytes limits the total size of a dns block.
+const maxDNSBytes = 4 << 10
+
+var hostname = regexp.MustCompile(`^[^\s\x00-\x1f]{1,253}$`)
+
+// checkNetworkUsers checks the group's network block against its tasks.
+func (c *checker) checkNetworkUsers(g *cluster.TaskGroup, path string) {
+	n := g.Network()
+	at := join(path, "network")
+	c.warnUnused(at, "in network mode "+n.Mode, map[string]bool{
+		"hostname": n.Hostname != "" && !n.Private(),
+		"cni":      n.CNI != nil && !strings.HasPrefix(n.Mode, cluster.NetworkCNIPrefix),
+	})
+	for _, t := range g.Tasks {
+		if t.Driver == DriverONNX && n.Mode == cluster.NetworkNone {
+			c.errorf(join(at, "mode"), `is "none", so gateways could not reach the model of task %s: use "bridge"`,
+				quote(t.Name))
+		}
+		if t.Driver == DriverRawExec && n.DNS != nil {
+			c.warnf(join(at, "dns"), "has no effect on the raw_exec task %s, which reads the node's files", quote(t.Name))
+		}
 	}
 }
 

@@ -41,6 +41,8 @@ func (c *checker) services(job *cluster.Job, g *cluster.TaskGroup, in *api.TaskG
 	for i, t := range nonNil(in.Tasks) {
 		g.Tasks[i].Services = converted(t.Services, join(path, join("task", t.Name)), t.Name)
 	}
+	c.checkTaskKinds(g, path)
+	c.checkUpstreams(g, path)
 	all := g.AllServices()
 	if len(all) > MaxServices {
 		c.errorf(path, "has %d services; at most %d are allowed", len(all), MaxServices)
@@ -70,8 +72,11 @@ func (c *checker) service(job *cluster.Job, g *cluster.TaskGroup, in *api.Servic
 			s.Name = "${BASE}"
 		}
 	}
+	if in.Connect != nil && task == "" {
+		s.Name = meshServiceName(job, g.Name, g.Meta, in)
+	}
 	c.serviceName(cluster.ExpandServiceName(s.Name, job.Name, g.Name, task), join(path, "name"))
-	c.addressMode(s.AddressMode, join(path, "address_mode"))
+	c.addressMode(g, s, s.AddressMode, join(path, "address_mode"))
 	if s.AddressMode == cluster.AddressModeDriver && task == "" {
 		c.errorf(join(path, "address_mode"), `is "driver", which needs a task: move the service into the task block`)
 	}
@@ -81,6 +86,7 @@ func (c *checker) service(job *cluster.Job, g *cluster.TaskGroup, in *api.Servic
 	c.servicePort(g, task, s.PortLabel, join(path, "port"))
 	c.onUpdate(in.OnUpdate, join(path, "on_update"))
 	c.consulFields(s, in, path)
+	c.connect(g, s, in.Connect, join(path, "connect"))
 	if len(in.Checks) > MaxChecks {
 		c.errorf(path, "has %d checks; at most %d are allowed", len(in.Checks), MaxChecks)
 		return s
@@ -140,13 +146,17 @@ func isOtherTask(name string, s *cluster.Service) bool {
 	return name != "" && s.TaskName != "" && name != s.TaskName
 }
 
-func (c *checker) addressMode(mode, path string) {
-	switch mode {
-	case "":
-	case "alloc", "alloc_ipv6":
-		c.errorf(path, "%s %s: it needs a bridge or CNI network", quote(mode), notSupported)
-	default:
-		c.oneOf(mode, path, cluster.AddressModeAuto, cluster.AddressModeHost, cluster.AddressModeDriver)
+// addressMode checks the address mode of service s or of one of its checks.
+func (c *checker) addressMode(g *cluster.TaskGroup, s *cluster.Service, mode, path string) {
+	switch {
+	case mode == "":
+	case !cluster.IsAllocAddressMode(mode):
+		c.oneOf(mode, path, cluster.AddressModeAuto, cluster.AddressModeHost, cluster.AddressModeDriver,
+			cluster.AddressModeAlloc, cluster.AddressModeAllocIPv6)
+	case s.TaskName != "":
+		c.errorf(path, `%s is allowed only in a group's service: move the service, or use "driver"`, quote(mode))
+	case !g.Network().Addressable():
+		c.warnf(path, "is %s, but the group will have no address: use a bridge or CNI network", quote(mode))
 	}
 }
 
@@ -171,10 +181,13 @@ func (c *checker) check(
 		if in.PortLabel == "" && s.PortLabel == "" {
 			c.errorf(join(path, "port"), "is missing, and the service has none")
 		}
-		c.addressMode(in.AddressMode, join(path, "address_mode"))
-		if in.AddressMode == cluster.AddressModeDriver && s.TaskName == "" {
+		c.addressMode(g, s, in.AddressMode, join(path, "address_mode"))
+		if in.AddressMode == cluster.AddressModeDriver && s.TaskName == "" && !g.Network().Addressable() {
 			c.warnf(join(path, "address_mode"), "has no effect in a group's service: the check uses the node's address")
 		}
+	}
+	if in.Expose {
+		c.exposeCheck(g, s, out, join(path, "expose"))
 	}
 	if in.Interval < time.Second {
 		c.errorf(join(path, "interval"), "is %v; it must be at least 1s", in.Interval)

@@ -22,17 +22,17 @@ var supported = map[reflect.Type]string{
 		PreventRescheduleOnLost StopAfterClientDisconnect
 		Affinities Spreads Scaling Services Volumes`,
 	reflect.TypeFor[api.Service](): `Name Tags CanaryTags PortLabel AddressMode Address Checks CheckRestart TaskName
-		Provider OnUpdate Meta CanaryMeta TaggedAddresses EnableTagOverride Weights`,
+		Provider OnUpdate Meta CanaryMeta TaggedAddresses EnableTagOverride Weights Connect`,
 	reflect.TypeFor[api.ServiceCheck](): `Name Type Path Protocol PortLabel AddressMode Interval Timeout TLSServerName
 		TLSSkipVerify Header Method CheckRestart TaskName Body OnUpdate Command Args GRPCService GRPCUseTLS
-		InitialStatus Notes SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical`,
+		InitialStatus Notes SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical Expose`,
 	reflect.TypeFor[api.CheckRestart]():   `Limit Grace IgnoreWarnings`,
 	reflect.TypeFor[api.ServiceWeights](): `Passing Warning`,
 	reflect.TypeFor[api.ScalingPolicy]():  `Type Min Max Enabled Policy`,
 	reflect.TypeFor[api.Task](): `Name Driver User Config Constraints Env Resources RestartPolicy Meta KillTimeout
 		LogConfig Artifacts Templates Leader ShutdownDelay KillSignal Affinities DispatchPayload Identity Identities
 		Vault Secrets
-		Lifecycle Services VolumeMounts`,
+		Lifecycle Services VolumeMounts Kind`,
 	reflect.TypeFor[api.Constraint]():   `LTarget RTarget Operand`,
 	reflect.TypeFor[api.Affinity]():     `LTarget RTarget Operand Weight`,
 	reflect.TypeFor[api.Spread]():       `Attribute Weight SpreadTarget`,
@@ -45,7 +45,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.EphemeralDisk]():      `SizeMB Sticky Migrate`,
 	// RenderTemplates makes no difference, because templates are always rendered again on a restart.
 	reflect.TypeFor[api.RestartPolicy]():   `Interval Attempts Delay Mode RenderTemplates`,
-	reflect.TypeFor[api.NetworkResource](): `Mode MBits ReservedPorts DynamicPorts`,
+	reflect.TypeFor[api.NetworkResource](): `Mode MBits ReservedPorts DynamicPorts Hostname DNS CNI Device CIDR IP`,
 	reflect.TypeFor[api.Port]():            `Label Value To HostNetwork IgnoreCollision`,
 	reflect.TypeFor[api.Resources]():       `CPU Cores MemoryMB Devices Networks IOPS DiskMB`,
 	reflect.TypeFor[api.RequestedDevice](): `Name Count Constraints Affinities`,
@@ -58,6 +58,19 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.Vault](): `Policies Role Namespace Cluster Env DisableFile ChangeMode ChangeSignal
 		AllowTokenExpiration`,
 	reflect.TypeFor[api.Secret](): `Name Provider Path Config`,
+
+	reflect.TypeFor[api.DNSConfig]():            `Servers Searches Options`,
+	reflect.TypeFor[api.CNIConfig]():            `Args`,
+	reflect.TypeFor[api.ConsulConnect]():        `Native SidecarService SidecarTask`,
+	reflect.TypeFor[api.ConsulSidecarService](): `Tags Port Proxy DisableDefaultTCPCheck Meta`,
+	reflect.TypeFor[api.SidecarTask](): `Name Driver User Config Env Resources Meta KillTimeout LogConfig ShutdownDelay
+		KillSignal VolumeMounts`,
+	reflect.TypeFor[api.ConsulProxy](): `LocalServiceAddress LocalServicePort Expose ExposeConfig Upstreams Config`,
+	reflect.TypeFor[api.ConsulUpstream](): `DestinationName DestinationPeer DestinationType LocalBindPort Datacenter
+		LocalBindAddress LocalBindSocketPath LocalBindSocketMode MeshGateway Config`,
+	reflect.TypeFor[api.ConsulMeshGateway]():  `Mode`,
+	reflect.TypeFor[api.ConsulExposeConfig](): `Paths Path`,
+	reflect.TypeFor[api.ConsulExposePath]():   `Path Protocol LocalPathPort ListenerPort`,
 
 	reflect.TypeFor[api.TaskLifecycle](): `Hook Sidecar`,
 	reflect.TypeFor[api.VolumeRequest](): `Name Type Source ReadOnly Sticky AccessMode AttachmentMode PerAlloc`,
@@ -77,6 +90,10 @@ const serverManaged = `Stop Status StatusDescription Stable Version SubmitTime C
 // isDefault holds predicates for unsupported fields. Each predicate reports whether a value is equivalent to leaving
 // the field unset. Nomad servers fill in such defaults, and jobs exported from Nomad must be accepted.
 var isDefault = map[string]func(v any) bool{
+
+	"ConsulUpstream.DestinationNamespace": func(v any) bool { return v.(string) == "default" },
+	"ConsulUpstream.DestinationPartition": func(v any) bool { return v.(string) == "default" },
+
 	"TaskGroup.Consul": func(v any) bool { return defaultConsul(v.(*api.Consul)) },
 	"Task.Consul":      func(v any) bool { return defaultConsul(v.(*api.Consul)) },
 	"Service.Cluster":  func(v any) bool { return v.(string) == "" || v.(string) == "default" },

@@ -161,6 +161,9 @@ func (d *demand) infeasible(n *cluster.Node) string {
 	if d.vault && n.Attributes[cluster.AttrVault] == "" {
 		return filterNoVault
 	}
+	if reason := d.missingNetwork(n); reason != "" {
+		return reason
+	}
 	for _, c := range d.constraints {
 		if !d.matcher.Node(c, n) {
 			return c.String()

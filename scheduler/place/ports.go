@@ -145,6 +145,7 @@ func assignedNetworks(
 	out := make([]*cluster.NetworkResource, len(blocks))
 	for i, block := range blocks {
 		n := *block
+		n.CNI = nil // only the job needs the arguments
 		n.IP, n.Device = defaultAddress(node)
 		n.ReservedPorts = fill(block.ReservedPorts)
 		n.DynamicPorts = fill(block.DynamicPorts)

@@ -54,10 +54,12 @@ type launchSpec struct {
 	Payload  []byte
 	Gang     int // gang size passed to the tasks, or 0 if not a gang
 	Volumes  []*cluster.VolumeRequest
+	Proxies  []*cluster.SidecarProxy // the tasks' variables and Envoy's bootstrap file depend on them
 }
 
 type taskSpec struct {
 	Name, Driver, User, Config string
+	Kind                       string
 	Env, Meta                  map[string]string
 	Resources                  *cluster.Resources
 	LogConfig                  *cluster.LogConfig
@@ -78,6 +80,11 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 	f.Volumes = g.VolumeRequests()
 	// Canary settings configure the deployment, not the tasks.
 	maps.DeleteFunc(f.Meta, func(key, _ string) bool { return strings.HasPrefix(key, cluster.MetaCanary) })
+	for _, s := range g.Services {
+		if sidecar := s.Sidecar(); sidecar != nil {
+			f.Proxies = append(f.Proxies, sidecar.Proxy)
+		}
+	}
 	if g.Gang != nil {
 		f.Gang = g.Count
 	}
@@ -88,7 +95,7 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 			Env: t.Env, Meta: t.Meta, Resources: withoutAffinities(t.Resources), LogConfig: t.LogConfig,
 			Artifacts: t.Artifacts, Templates: t.Templates, Vault: t.Vault, Secrets: t.Secrets, Leader: t.Leader,
 			Model: model, DispatchPayload: t.DispatchPayload, Identities: t.DeclaredIdentities(),
-			Lifecycle: t.Lifecycle, VolumeMounts: t.VolumeMounts,
+			Kind: t.Kind, Lifecycle: t.Lifecycle, VolumeMounts: t.VolumeMounts,
 		}
 		f.Tasks = append(f.Tasks, tf)
 	}

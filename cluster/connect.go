@@ -1,0 +1,132 @@
+package cluster
+
+import (
+	"cmp"
+	"encoding/json"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Node attributes that describe the service mesh of the local Consul agent, under Nomad's names.
+const (
+	AttrConsulConnect = "consul.connect" // "true" if the service mesh is enabled
+	AttrConsulGRPC    = "consul.grpc"    // the port that configures Envoy, or -1
+)
+
+// Prefixes of Task.Kind. Each is followed by the name of a service of the task's group.
+const (
+	KindConnectProxy  = "connect-proxy:"
+	KindConnectNative = "connect-native:"
+)
+
+// Connect makes a service a member of Consul's service mesh (Nomad: connect block,
+// https://developer.hashicorp.com/nomad/docs/job-specification/connect). Exactly one field is set. The sidecar_task
+// block is not stored, because it has been merged into the task that runs the proxy.
+type Connect struct {
+	Native         bool // the task speaks the mesh's protocol itself
+	SidecarService *SidecarService
+}
+
+// SidecarService describes the registration of a service's proxy.
+type SidecarService struct {
+	Tags                   []string // nil: the tags of the service
+	Port                   string   // label of the proxy's public port
+	Proxy                  *SidecarProxy
+	DisableDefaultTCPCheck bool
+	Meta                   map[string]string // nil: the metadata of the service
+}
+
+// SidecarProxy configures a proxy.
+type SidecarProxy struct {
+	LocalServiceAddress string // "": 127.0.0.1
+	LocalServicePort    int    // 0: the port that the service listens on
+	Upstreams           []*Upstream
+	Expose              *ExposeConfig
+	Config              json.RawMessage `json:",omitempty"` // an object that is passed to Consul
+}
+
+// An Upstream is a service of the mesh that the proxy makes available on a local port or socket.
+type Upstream struct {
+	DestinationName     string
+	DestinationPeer     string
+	DestinationType     string
+	Datacenter          string
+	LocalBindAddress    string
+	LocalBindPort       int
+	LocalBindSocketPath string
+	LocalBindSocketMode string
+	MeshGateway         *MeshGateway
+	Config              json.RawMessage `json:",omitempty"`
+}
+
+// MeshGateway selects the gateway through which an upstream in another datacenter is reached.
+type MeshGateway struct{ Mode string }
+
+// ExposeConfig lists the HTTP paths that a proxy serves to clients outside the mesh.
+type ExposeConfig struct{ Paths []*ExposePath }
+
+// An ExposePath forwards one path from the port with the label ListenerPort to LocalPathPort.
+type ExposePath struct {
+	Path          string
+	Protocol      string
+	LocalPathPort int
+	ListenerPort  string
+}
+
+// Sidecar returns the service's sidecar_service block, or nil. The block's Proxy is never nil.
+func (s *Service) Sidecar() *SidecarService {
+	if s.Connect == nil {
+		return nil
+	}
+	return s.Connect.SidecarService
+}
+
+// UsesMesh reports whether one of the group's services is a member of the service mesh.
+func (g *TaskGroup) UsesMesh() bool {
+	return slices.ContainsFunc(g.Services, func(s *Service) bool { return s.Connect != nil })
+}
+
+// HasSidecar reports whether one of the group's services has a proxy.
+func (g *TaskGroup) HasSidecar() bool {
+	return slices.ContainsFunc(g.Services, func(s *Service) bool { return s.Sidecar() != nil })
+}
+
+// MeshService returns the service for which t is the proxy or the native task, or nil.
+func (g *TaskGroup) MeshService(t *Task) *Service {
+	for _, s := range g.Services {
+		proxy := s.Sidecar() != nil && t.Kind == KindConnectProxy+s.Name
+		native := s.Connect != nil && s.Connect.Native && t.Kind == KindConnectNative+s.Name
+		if proxy || native {
+			return s
+		}
+	}
+	return nil
+}
+
+// upstreams sets the variables that locate the group's upstreams.
+func (e variables) upstreams(g *TaskGroup) {
+	for _, s := range g.Services {
+		if s.Sidecar() == nil {
+			continue
+		}
+		for _, u := range s.Sidecar().Proxy.Upstreams {
+			if u.LocalBindPort == 0 {
+				continue // a Unix socket
+			}
+			ip := cmp.Or(u.LocalBindAddress, "127.0.0.1")
+			port := strconv.Itoa(u.LocalBindPort)
+			e.set("NOMAD_UPSTREAM_IP_"+u.DestinationName, ip)
+			e.set("NOMAD_UPSTREAM_PORT_"+u.DestinationName, port)
+			e.set("NOMAD_UPSTREAM_ADDR_"+u.DestinationName, joinHostPort(ip, port))
+		}
+	}
+}
+
+// joinHostPort replaces net.JoinHostPort, which this package must not import.
+func joinHostPort(ip, port string) string {
+	if strings.Contains(ip, ":") {
+		return "[" + ip + "]:" + port
+	}
+	return ip + ":" + port
+}

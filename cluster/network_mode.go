@@ -1,0 +1,92 @@
+package cluster
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+)
+
+// Network modes of a group. In every mode but NetworkHost, the group's tasks share a network namespace of their own.
+const (
+	NetworkHost      = "host"
+	NetworkBridge    = "bridge"
+	NetworkNone      = "none"
+	NetworkCNIPrefix = "cni/" // followed by the name of a CNI network
+)
+
+// Node attributes that describe the network modes.
+const (
+	// AttrNetworkMode, followed by a mode, is "true" if the node supports that mode.
+	AttrNetworkMode = "rx.network.mode."
+	// AttrNetworkProblem, followed by "bridge" or "none", explains why the node does not support that mode.
+	AttrNetworkProblem = "rx.network.problem."
+	// AttrBridgeIPv6 is "true" if allocations in bridge mode get an IPv6 address too.
+	AttrBridgeIPv6 = "rx.network.bridge_ipv6"
+	// AttrNetworkPolicy describes the NetworkPolicy that the node enforces.
+	AttrNetworkPolicy = "rx.network.policy"
+)
+
+// DNSConfig holds the resolver settings of a group's tasks (Nomad: dns block). An empty list keeps the node's setting.
+type DNSConfig struct{ Servers, Searches, Options []string }
+
+// CNIConfig holds the arguments for the plugins of a CNI network (Nomad: cni block).
+type CNIConfig struct{ Args map[string]string }
+
+// NetworkStatus describes an allocation's network namespace, as its node reports it.
+type NetworkStatus struct {
+	InterfaceName string
+	Address       string // the IPv4 address, or the IPv6 address if there is no other
+	AddressIPv6   string
+	DNS           *DNSConfig
+}
+
+// maxNetworkStatus limits the encoded size of a NetworkStatus, in bytes.
+const maxNetworkStatus = 16 << 10
+
+// Network returns the group's network block. A group without one gets an empty block in host mode.
+func (g *TaskGroup) Network() *NetworkResource { return firstNetwork(g.Networks) }
+
+// NetworkMode returns the network mode of the allocation's group.
+func (a *Allocation) NetworkMode() string {
+	if a.AllocatedResources == nil {
+		return NetworkHost
+	}
+	return firstNetwork(a.AllocatedResources.Shared.Networks).Mode
+}
+
+var hostNetwork = &NetworkResource{Mode: NetworkHost}
+
+func firstNetwork(list []*NetworkResource) *NetworkResource {
+	if len(list) == 0 || list[0] == nil {
+		return hostNetwork
+	}
+	return list[0]
+}
+
+// Private reports whether the tasks get a network namespace of their own.
+func (n *NetworkResource) Private() bool { return n.Mode != "" && n.Mode != NetworkHost }
+
+// Addressable reports whether the tasks get an IP address of their own.
+func (n *NetworkResource) Addressable() bool { return n.Private() && n.Mode != NetworkNone }
+
+// usesNetworkOptions reports whether the group needs an agent that knows network namespaces, DNS settings and the
+// service mesh.
+func (g *TaskGroup) usesNetworkOptions() bool {
+	n := g.Network()
+	return n.Private() || n.DNS != nil || slices.ContainsFunc(g.AllServices(), func(s *Service) bool {
+		return s.Connect != nil || IsAllocAddressMode(s.AddressMode) ||
+			slices.ContainsFunc(s.Checks, func(c *ServiceCheck) bool { return IsAllocAddressMode(c.AddressMode) })
+	})
+}
+
+// NetworkProblem returns the reason why the node does not support a private network mode, or "" if it does.
+func (n *Node) NetworkProblem(mode string) string {
+	if n.Attributes[AttrNetworkMode+mode] == "true" {
+		return ""
+	}
+	reason := n.Attributes[AttrNetworkProblem+mode]
+	if strings.HasPrefix(mode, NetworkCNIPrefix) {
+		reason = cmp.Or(n.Attributes[AttrNetworkProblem+NetworkNone], "no such network in the agent's --cni-config-dir")
+	}
+	return "network mode " + mode + " is unavailable: " + cmp.Or(reason, "the agent has disabled it")
+}

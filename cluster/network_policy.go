@@ -1,0 +1,169 @@
+package cluster
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Namespace meta keys for the network policy.
+const (
+	MetaNetwork      = "rx_network"       // NetworkOpen (the default) or NetworkClosed
+	MetaNetworkAllow = "rx_network_allow" // comma-separated namespaces that may connect to a closed namespace
+)
+
+// Values of MetaNetwork.
+const (
+	NetworkOpen   = "open"
+	NetworkClosed = "closed"
+)
+
+// MaxPolicyPorts limits the ports that a NetworkPolicy lists one by one.
+const MaxPolicyPorts = 20_000
+
+// A NetworkPolicy lists the namespaces that are closed to the allocations of other namespaces. Each node enforces it on
+// the connections that its own allocations open, because only that node knows which tenant sent a packet.
+type NetworkPolicy struct {
+	Closed []*ClosedNamespace // sorted by name
+}
+
+// A ClosedNamespace accepts connections only from its own allocations and from those of the allowed namespaces.
+type ClosedNamespace struct {
+	Name  string
+	Allow []string
+	Ports []HostPort // the host ports of its allocations on all nodes, sorted
+}
+
+// A HostPort is a port on one of a node's addresses. Port 0 stands for all ports.
+type HostPort struct {
+	IP   string
+	Port int
+}
+
+// Admits reports whether the allocations of a namespace may connect to those of c.
+func (c *ClosedNamespace) Admits(namespace string) bool {
+	return namespace == c.Name || slices.Contains(c.Allow, namespace)
+}
+
+// NetworkPolicy returns the region's network policy. If the closed namespaces hold more than MaxPolicyPorts ports, the
+// policy closes whole node addresses for those that do not fit.
+func (s *Snapshot) NetworkPolicy(ws WatchSet) *NetworkPolicy {
+	policy := &NetworkPolicy{}
+	room := MaxPolicyPorts
+	for _, n := range s.Namespaces(ws, "") {
+		if !n.closed() {
+			continue
+		}
+		ports := s.hostPorts(ws, n.Name)
+		if len(ports) > room {
+			for i := range ports {
+				ports[i].Port = 0
+			}
+		}
+		slices.SortFunc(ports, func(a, b HostPort) int { return cmp.Or(strings.Compare(a.IP, b.IP), a.Port-b.Port) })
+		ports = slices.Compact(ports)
+		room -= len(ports)
+		policy.Closed = append(policy.Closed, &ClosedNamespace{Name: n.Name, Allow: n.networkAllow(), Ports: ports})
+	}
+	return policy
+}
+
+// hostPorts returns the ports that a namespace's allocations hold.
+func (s *Snapshot) hostPorts(ws WatchSet, namespace string) (ports []HostPort) {
+	for _, a := range list[Allocation](s.txn, ws, TableAllocs, "job_prefix", namespace, "") {
+		if !a.Occupies() || a.AllocatedResources == nil {
+			continue
+		}
+		for _, p := range a.AllocatedResources.Shared.Ports {
+			ports = append(ports, HostPort{p.HostIP, p.Value})
+		}
+	}
+	return ports
+}
+
+func (n *Namespace) closed() bool { return n.Meta[MetaNetwork] == NetworkClosed }
+
+func (n *Namespace) networkAllow() []string {
+	return strings.Fields(strings.ReplaceAll(n.Meta[MetaNetworkAllow], ",", " "))
+}
+
+// hasNetworkSettings reports whether the namespace has settings that servers with firstRules would not enforce.
+func (n *Namespace) hasNetworkSettings() bool {
+	return n != nil && (n.closed() || len(n.networkModes()) > 0)
+}
+
+// networkModes returns all network modes that the namespace's capabilities name.
+func (n *Namespace) networkModes() []string {
+	if n.Capabilities == nil {
+		return nil
+	}
+	return slices.Concat(n.Capabilities.EnabledNetworkModes, n.Capabilities.DisabledNetworkModes)
+}
+
+// checkNetworkSettings reports the faults in the namespace's network policy and network modes.
+func (n *Namespace) checkNetworkSettings(report func(format string, args ...any)) {
+	if text, found := n.Meta[MetaNetwork]; found && text != NetworkOpen && text != NetworkClosed {
+		report("meta.%s: unknown value %q: use %q or %q", MetaNetwork, text, NetworkOpen, NetworkClosed)
+	}
+	if _, found := n.Meta[MetaNetworkAllow]; found && !n.closed() {
+		report("meta.%s: requires %s = %q", MetaNetworkAllow, MetaNetwork, NetworkClosed)
+	}
+	for _, name := range n.networkAllow() {
+		if !tenantName.MatchString(name) {
+			report("meta.%s: %q is not the name of a namespace", MetaNetworkAllow, name)
+		}
+	}
+	modes := n.networkModes()
+	if len(modes) > maxTenantList {
+		report("capabilities name more than %d network modes", maxTenantList)
+		return
+	}
+	for _, mode := range modes {
+		if !IsNetworkMode(mode) {
+			report("capabilities: unknown network mode %q: use host, bridge, none or cni/NAME", mode)
+		}
+	}
+}
+
+// IsNetworkMode reports whether mode is a valid network mode.
+func IsNetworkMode(mode string) bool {
+	name, cni := strings.CutPrefix(mode, NetworkCNIPrefix)
+	return cni && name != "" || slices.Contains([]string{NetworkHost, NetworkBridge, NetworkNone}, mode)
+}
+
+// networkProblems returns a problem for each network mode of the group that the namespace forbids. A group without a
+// network block uses host mode. So does a container that leaves its group's network with network_mode.
+func (n *Namespace) networkProblems(g *TaskGroup) (problems []string) {
+	if !n.hasNetworkSettings() {
+		return nil
+	}
+	if reason := n.forbidsMode(cmp.Or(g.Network().Mode, NetworkHost)); reason != "" {
+		return []string{fmt.Sprintf("group.%s.network.mode: %s", g.Name, reason)}
+	}
+	reason := n.forbidsMode(NetworkHost)
+	for _, t := range g.Tasks {
+		var config map[string]json.RawMessage
+		_ = json.Unmarshal(t.Config, &config) // drivers reject a config that is not an object
+		if reason != "" && config["network_mode"] != nil {
+			problems = append(problems, fmt.Sprintf("group.%s.task.%s.config.network_mode: counts as host mode, and %s",
+				g.Name, t.Name, reason))
+		}
+	}
+	return problems
+}
+
+// forbidsMode returns the reason why the namespace's jobs must not use a network mode, or "".
+func (n *Namespace) forbidsMode(mode string) string {
+	if n.closed() && mode != NetworkBridge && mode != NetworkNone {
+		return fmt.Sprintf(`network mode %q cannot be protected in the closed namespace %q: use "bridge" or "none"`,
+			mode, n.Name)
+	}
+	c := cmp.Or(n.Capabilities, &NamespaceCapabilities{})
+	enabled := len(c.EnabledNetworkModes) == 0 || slices.Contains(c.EnabledNetworkModes, mode)
+	if !enabled || slices.Contains(c.DisabledNetworkModes, mode) {
+		return fmt.Sprintf("network mode %q is not allowed in namespace %q", mode, n.Name)
+	}
+	return ""
+}

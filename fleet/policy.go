@@ -1,0 +1,80 @@
+package fleet
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// policyPause is the minimum time between two updates of the network policy that allocations cause.
+const policyPause = 100 * time.Millisecond
+
+// A policyVersion is one version of the region's network policy. It is immutable.
+type policyVersion struct {
+	encoded  []byte
+	replaced chan struct{} // closed when there is a newer version
+}
+
+// policyCache computes the network policy once for all sessions.
+type policyCache struct {
+	mu         sync.Mutex
+	current    *policyVersion
+	stateID    <-chan struct{} // identifies the state that current was computed from
+	namespaces uint64          // index of the namespaces table in that state
+}
+
+// run keeps the policy up to date until ctx is canceled.
+func (p *policyCache) run(ctx context.Context, store Store) {
+	for {
+		ws := cluster.WatchSet{}
+		started := time.Now()
+		p.mu.Lock()
+		p.compute(store, ws)
+		p.mu.Unlock()
+		pause := max(policyPause, 4*time.Since(started))
+		if ws.WatchCtx(ctx) != nil {
+			return
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// compute derives the policy from the latest state. The caller must hold mu.
+func (p *policyCache) compute(store Store, ws cluster.WatchSet) {
+	snap := store.State().Snapshot()
+	p.stateID = snap.Abandoned()
+	p.namespaces = snap.Index(ws, cluster.TableNamespaces)
+	ws.Add(p.stateID)
+	encoded := cluster.Marshal(snap.NetworkPolicy(ws))
+	old := p.current
+	if old != nil && bytes.Equal(old.encoded, encoded) {
+		return
+	}
+	p.current = &policyVersion{encoded: encoded, replaced: make(chan struct{})}
+	if old != nil {
+		close(old.replaced)
+	}
+}
+
+// get returns the policy for a node with the given allocations, or nil if none of them is subject to it. The policy
+// includes all namespace changes in snap, so an allocation never reaches its node before its namespace is closed there.
+func (p *policyCache) get(store Store, snap *cluster.Snapshot, allocs []*cluster.Allocation) *policyVersion {
+	bridged := func(a *cluster.Allocation) bool { return a.Occupies() && a.NetworkMode() == cluster.NetworkBridge }
+	if !slices.ContainsFunc(allocs, bridged) {
+		return nil
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.stateID != snap.Abandoned() || p.namespaces < snap.Index(nil, cluster.TableNamespaces) {
+		p.compute(store, cluster.WatchSet{})
+	}
+	return p.current
+}
