@@ -24,6 +24,8 @@ FUZZTIME ?= 20s
 TEST_PACKAGES := gcc libc6-dev libvulkan1 chromium-common redis-server python3-grpcio python3-protobuf
 # The guides call curl, and their test sets up a network namespace.
 TEST_PACKAGES += curl iproute2
+# The network tests load firewall rules and run CNI plugins.
+TEST_PACKAGES += nftables containernetworking-plugins
 # The container tests start both engines and a registry, and build their images from BusyBox.
 TEST_PACKAGES += docker.io podman catatonit runc iptables busybox-static docker-registry
 MODEL_PACKAGES := python3-torch python3-onnx python3-pil dataset-fashion-mnist libopenblas0-pthread

@@ -108,6 +108,7 @@ var imports = []rule{
 		"a driver starts one task and is independent of the servers",
 	},
 	{"agent/volume", []string{"cluster", "taskfs"}, "it manages host paths and is independent of tasks"},
+	{"agent/network", []string{"cluster", "proc"}, "it manages network namespaces and is independent of tasks"},
 	{"agent/egress", []string{"cluster"}, "it only decides which addresses a job may reach"},
 	{"agent/store", []string{"cluster", "agent/task"}, "it persists state and acts on none of it"},
 	{"agent/files", []string{"cluster", "fleet/pb", "taskfs", "agent/task"}, "it sees allocations through an interface"},
@@ -134,9 +135,10 @@ var imports = []rule{
 	{"agent/runner", []string{
 		"cluster", "fleet/pb", "taskfs",
 		"agent/files", "agent/gpu", "agent/hook", "agent/node", "agent/discovery", "agent/store", "agent/task",
+		"agent/network",
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
-		"consul", "vault", "agent/discovery", "agent/render", "agent/source",
+		"consul", "vault", "agent/discovery", "agent/network", "agent/render", "agent/source",
 		"cluster", "fleet/pb", "blob", "http1", "pki", "proc", "agent/egress", "agent/files", "agent/gpu",
 		"agent/hook", "agent/node", "agent/runner", "agent/spot", "agent/store", "agent/task", "agent/uplink",
 		"agent/volume",
@@ -228,6 +230,8 @@ var fences = []fence{
 		[]string{"jobspec", "acl", "cmd/rxvision"},
 		"HCL is only for job files, policies and configuration",
 	},
+	{"github.com/containernetworking", []string{"agent/network"}, "only one package changes the host's network"},
+	{"github.com/vishvananda", []string{"agent/network"}, "only one package changes the host's network"},
 	{"github.com/hashicorp/consul", []string{"consul"}, "the platform runs without Consul"},
 	{"github.com/hashicorp/vault", []string{"vault"}, "the platform runs without Vault"},
 	{"github.com/hashicorp/consul-template", []string{"agent/render"}, "templates run only in a limited process"},

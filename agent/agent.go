@@ -16,6 +16,7 @@ import (
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/hook"
+	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/agent/store"
@@ -45,6 +46,7 @@ type Agent struct {
 	devices  *node.Devices
 	volumes  *volume.Manager
 	drivers  *task.Drivers
+	networks *network.Manager
 	node     *node.Monitor
 	consul   *consul.Registry // nil if Consul is disabled
 	hooks    *hook.Services
@@ -86,6 +88,9 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	}
 	host := node.ReadHost(cfg.DataDir)
 	if err := a.openDrivers(ctx, host); err != nil {
+		return nil, err
+	}
+	if err := a.openNetworks(ctx); err != nil {
 		return nil, err
 	}
 	if err := a.openNode(ctx, host, revision); err != nil {
@@ -170,6 +175,18 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 	return nil
 }
 
+func (a *Agent) openNetworks(ctx context.Context) (err error) {
+	o := network.Options{Config: a.cfg.Network, Dir: filepath.Join(a.cfg.DataDir, "network"), NodeID: a.nodeID, Log: a.log}
+	if a.cfg.Consul != nil { // openConsul sets a.consul later
+		o.Forwards = map[int]func(context.Context) (net.Conn, error){
+			hook.ConsulHTTPPort: func(ctx context.Context) (net.Conn, error) { return a.consul.DialHTTP(ctx) },
+			hook.ConsulGRPCPort: func(ctx context.Context) (net.Conn, error) { return a.consul.DialGRPC(ctx) },
+		}
+	}
+	a.networks, err = network.Open(ctx, o)
+	return err
+}
+
 func (a *Agent) openNode(ctx context.Context, host node.Host, revision uint64) (err error) {
 	cfg := &a.cfg
 	if a.gpus == nil {
@@ -191,6 +208,7 @@ func (a *Agent) openNode(ctx context.Context, host node.Host, revision uint64) (
 		Spot: cfg.Spot, Notices: cfg.Notices, Revision: revision, AllocDir: a.allocRoot, HostVolumes: a.volumes.Static(),
 		Consul: cfg.Consul != nil, Vault: cfg.Vault != nil,
 		Host: host, Devices: a.devices, Drivers: a.drivers, Store: a.store, Log: a.log,
+		Networks: a.networks.Attributes,
 	})
 	return err
 }
@@ -231,12 +249,15 @@ func (a *Agent) createManager(host node.Host) {
 	a.hooks.API = a.uplink.API()
 	a.hooks.Tokens = &hook.Tokens{Dir: a.runRoot, Sign: a.uplink.SignIdentity, API: a.hooks.API, Log: a.log}
 	a.hooks.IdentityToken = a.hooks.Tokens.Token
+	if a.consul != nil {
+		a.hooks.Mesh = a.consul
+	}
 	if a.holder != nil {
 		a.hooks.Certifier = &hook.Certifier{NodeID: a.nodeID, Holder: a.holder, Sign: a.uplink.SignWorker, Log: a.log}
 	}
 	a.allocs = runner.NewManager(runner.Config{
 		AllocDir: a.allocRoot, RunDir: a.runRoot, CoreMHz: host.CoreMHz(),
-		KeepAllocs: cfg.KeepAllocs, Users: cfg.Users,
+		KeepAllocs: cfg.KeepAllocs, Users: cfg.Users, Networks: a.networks,
 		Store: a.store, Drivers: a.drivers, Hooks: a.hooks, Node: a.node, GPUs: a.devices,
 		Services: discovery.Config{Consul: a.consul, Address: cfg.Address, AllowedNetworks: cfg.CheckNetworks},
 		Reporter: a.uplink, PreviousDisk: a.uplink.PreviousDisk, Restarts: a.metrics.restarts, Log: a.log,
@@ -274,6 +295,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	wg.Go(func() { disk.watchSpace(ctx) })
 	wg.Go(func() { a.node.Run(ctx, a.allocs) })
 	wg.Go(func() { a.allocs.RunGC(ctx) })
+	wg.Go(func() { a.networks.Run(ctx, a.node.Refresh) })
 	wg.Go(func() { a.drivers.KeepSpares(ctx, a.log) })
 	wg.Go(func() { a.drivers.WatchEngines(ctx, a.node.Refresh, a.allocs.Runs) })
 
@@ -318,6 +340,9 @@ func (a *Agent) close() error {
 		a.allocs.Close()
 	}
 	a.closeTemplates()
+	if a.networks != nil {
+		a.networks.Close()
+	}
 	var errs []error
 	if a.listener != nil {
 		if err := a.listener.Close(); !errors.Is(err, net.ErrClosed) {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/rxvision/rxvision/agent/gpu"
+	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/spot"
 	"github.com/rxvision/rxvision/agent/task"
@@ -89,6 +90,7 @@ type Config struct {
 	Containers task.ContainerPolicy
 	CDIDirs    []string // directories of the CDI specifications that describe GPUs for containers
 	Volumes    volume.Config
+	Network    network.Config
 
 	Consul        *consul.Config // nil disables Consul
 	Vault         *vault.Config  // nil disables Vault

@@ -3,6 +3,7 @@
 package consul
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/consul/api"
@@ -48,8 +50,10 @@ func (c Config) Validate() error {
 // client is a Consul client with limits on time and size.
 type client struct {
 	*api.Client
-	config    *api.Config // with all defaults filled in
 	closeIdle func()
+	config    *api.Config                  // with all defaults filled in
+	socket    string                       // path of the Unix socket, or ""
+	mesh      atomic.Pointer[meshSettings] // never nil
 }
 
 func newClient(c Config) (*client, error) {
@@ -72,7 +76,12 @@ func newClient(c Config) (*client, error) {
 	cfg.HttpClient.Timeout = requestTimeout
 	// Following a redirect would send the token to another server.
 	cfg.HttpClient.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	return &client{Client: inner, config: cfg, closeIdle: original.CloseIdleConnections}, nil
+	out := &client{Client: inner, closeIdle: original.CloseIdleConnections, config: cfg}
+	if path, ok := strings.CutPrefix(cmp.Or(c.Address, os.Getenv(api.HTTPAddrEnvName)), "unix://"); ok {
+		out.socket = path
+	}
+	out.mesh.Store(&meshSettings{})
+	return out, nil
 }
 
 // transport adds the current token to requests and limits the size of responses.
@@ -129,6 +138,11 @@ func (c *client) attributes(ctx context.Context) (map[string]string, error) {
 			Datacenter, NodeName, Revision, Version string
 			Server                                  bool
 		}
+		DebugConfig struct {
+			ConnectEnabled        bool
+			GRPCPort, GRPCTLSPort int
+		}
+		XDS struct{ SupportedProxies struct{ Envoy []string } }
 	}
 	_, err := c.Raw().Query("/v1/agent/self", &self, options(ctx)) // Agent.Self takes no context
 	if unreachable(err) {
@@ -142,6 +156,15 @@ func (c *client) attributes(ctx context.Context) (map[string]string, error) {
 	if self.Config.Version == "" || longest > maxAttributeBytes {
 		return nil, errors.New("the server at the Consul address is not a Consul agent")
 	}
+	mesh := &meshSettings{grpcPort: self.DebugConfig.GRPCPort}
+	if port := self.DebugConfig.GRPCTLSPort; port > 0 && (mesh.grpcPort <= 0 || c.config.Scheme == "https") {
+		mesh.grpcPort = port
+		mesh.grpcTLS = true
+	}
+	if versions := self.XDS.SupportedProxies.Envoy; len(versions) > 0 && len(versions[0]) <= maxAttributeBytes {
+		mesh.envoy = versions[0]
+	}
+	c.mesh.Store(mesh)
 	sku := "oss"
 	if strings.Contains(self.Config.Version, "+ent") {
 		sku = "ent"
@@ -151,6 +174,8 @@ func (c *client) attributes(ctx context.Context) (map[string]string, error) {
 		"consul.revision":    self.Config.Revision,
 		"consul.datacenter":  self.Config.Datacenter,
 		"consul.server":      fmt.Sprint(self.Config.Server),
+		"consul.connect":     fmt.Sprint(self.DebugConfig.ConnectEnabled),
+		"consul.grpc":        fmt.Sprint(mesh.grpcPort),
 		"consul.sku":         sku,
 		"unique.consul.name": self.Config.NodeName,
 	}, nil

@@ -45,6 +45,8 @@ type Service struct {
 	EnableTagOverride            bool
 	PassingWeight, WarningWeight int // 0 means 1
 	Checks                       []Check
+	Native                       bool   // the service speaks the protocol of the service mesh
+	Proxy                        *Proxy // nil unless the service is a sidecar
 }
 
 // A Check is the state of a health check that the caller runs.

@@ -121,6 +121,15 @@ func (r *Registry) syncService(ctx context.Context, s Service, current *api.Agen
 			CheckID: id, Name: c.Name, Notes: c.Notes, TTL: r.ttl.String(), Status: c.Status,
 		})
 	}
+	reported := want.Checks
+	if s.Proxy != nil { // the proxy is healthy only while its service is
+		alias := &api.AgentServiceCheck{
+			CheckID: want.ID + "-alias", Name: "Connect Sidecar Aliasing", AliasService: want.Proxy.DestinationServiceID,
+		}
+		want.Checks = append(slices.Clip(want.Checks), alias)
+		outputs[alias.CheckID] = ""
+		stale = stale || checks[alias.CheckID] == nil
+	}
 	if stale {
 		if err := agent.ServiceRegisterOpts(want, api.ServiceRegisterOpts{}.WithContext(ctx)); err != nil {
 			return err
@@ -128,7 +137,7 @@ func (r *Registry) syncService(ctx context.Context, s Service, current *api.Agen
 	}
 	// Remove old checks one by one, because Consul's replace-existing-checks option would also end maintenance mode.
 	// Keep them until all new checks are registered, because a service without checks counts as healthy.
-	complete := len(want.Checks) == len(s.Checks)
+	complete := len(reported) == len(s.Checks)
 	for id := range checks {
 		if _, wanted := outputs[id]; complete && !wanted && strings.HasPrefix(id, r.prefix) {
 			if err := agent.CheckDeregisterOpts(id, options(ctx)); err != nil {
@@ -136,7 +145,7 @@ func (r *Registry) syncService(ctx context.Context, s Service, current *api.Agen
 			}
 		}
 	}
-	for _, c := range want.Checks {
+	for _, c := range reported {
 		if err := r.refresh(ctx, c.CheckID, c.Status, outputs[c.CheckID], checks[c.CheckID]); err != nil {
 			return err
 		}
@@ -169,6 +178,13 @@ func (r *Registry) registration(s Service) *api.AgentServiceRegistration {
 	maps.Copy(reg.Meta, s.Meta)
 	for tag, address := range s.TaggedAddresses {
 		reg.TaggedAddresses[tag] = taggedAddress(address, s.Port)
+	}
+	if s.Native {
+		reg.Connect = &api.AgentServiceConnect{Native: true}
+	}
+	if s.Proxy != nil {
+		reg.Kind = api.ServiceKindConnectProxy
+		reg.Proxy = s.Proxy.registration(r.prefix)
 	}
 	definition := []any{reg, r.ttl}
 	for _, c := range s.Checks {

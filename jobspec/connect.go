@@ -29,11 +29,10 @@ func meshServiceName(job *cluster.Job, group string, groupMeta map[string]string
 	owner := &cluster.Job{Meta: job.Meta}
 	maps.Insert(vars, cluster.MetaVariables(owner, group, &cluster.Task{Meta: groupMeta}))
 	name := cluster.ExpandServiceName(cmp.Or(in.Name, "${JOB}-${TASKGROUP}"), job.Name, group, "")
-	expanded := cluster.Expand(name, func(variable string) (string, bool) {
+	return cluster.Expand(name, func(variable string) (string, bool) {
 		value, found := vars[variable]
 		return value, found && len(value) <= maxName
 	})
-	return expanded
 }
 
 // withMeshTasks returns a copy of the group in which each service of the mesh has its task: a proxy is added for a
@@ -82,6 +81,10 @@ func addSidecarTask(g *api.TaskGroup, service string, override *api.SidecarTask)
 	t.Meta = overlay(t.Meta, override.Meta)
 	if len(override.VolumeMounts) > 0 {
 		t.VolumeMounts = override.VolumeMounts
+	}
+	if len(override.Identities) > 0 {
+		t.Identity = nil
+		t.Identities = override.Identities
 	}
 	if override.Resources != nil {
 		r := *override.Resources

@@ -64,7 +64,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.ConsulConnect]():        `Native SidecarService SidecarTask`,
 	reflect.TypeFor[api.ConsulSidecarService](): `Tags Port Proxy DisableDefaultTCPCheck Meta`,
 	reflect.TypeFor[api.SidecarTask](): `Name Driver User Config Env Resources Meta KillTimeout LogConfig ShutdownDelay
-		KillSignal VolumeMounts`,
+		KillSignal VolumeMounts Identities`,
 	reflect.TypeFor[api.ConsulProxy](): `LocalServiceAddress LocalServicePort Expose ExposeConfig Upstreams Config`,
 	reflect.TypeFor[api.ConsulUpstream](): `DestinationName DestinationPeer DestinationType LocalBindPort Datacenter
 		LocalBindAddress LocalBindSocketPath LocalBindSocketMode MeshGateway Config`,

@@ -30,10 +30,14 @@ func (j *joinConfig) enter(spec *Spec) error {
 			return fmt.Errorf("enter the task's file system: %w", err)
 		}
 	}
-	if spec.namespaces() == 0 {
+	flags := spec.namespaces()
+	if spec.NetNamespace != "" {
+		flags |= unix.CLONE_NEWNET
+	}
+	if flags == 0 {
 		return nil
 	}
-	if err := unix.Setns(fdCommand, int(spec.namespaces())); err != nil {
+	if err := unix.Setns(fdCommand, int(flags)); err != nil {
 		return fmt.Errorf("enter the task's namespaces: %w", err)
 	}
 	return nil

@@ -95,7 +95,8 @@ func (s *Spare) Start(spec Spec) (*Process, error) {
 func (s *Spare) compatible(cfg shimConfig) bool {
 	spec := cfg.Spec
 	customLifetime := spec.DieWithParent || spec.LeaveOrphans
-	needsSetup := spec.CPUs != nil || spec.NoNetwork || spec.OOMScoreAdj != 0
+	ownNetwork := spec.NoNetwork || spec.NetNamespace != ""
+	needsSetup := spec.CPUs != nil || ownNetwork || spec.OOMScoreAdj != 0
 	if spec.Path != s.path || customLifetime || needsSetup {
 		return false
 	}

@@ -51,6 +51,8 @@ type Spec struct {
 
 	Isolation *Isolation // nil disables isolation
 	NoNetwork bool       // use a private network namespace with only a loopback interface
+	// NetNamespace is the path of an existing network namespace to run in. It requires root.
+	NetNamespace string
 }
 
 // LogFiles describes a series of rotated files named Dir/Name.0, Dir/Name.1, and so on, as in Nomad's alloc/logs.
@@ -104,6 +106,7 @@ func (s *Spec) validate() error {
 	need(filepath.IsAbs(s.Dir), "working directory %q is not absolute", s.Dir)
 	need(filepath.IsAbs(s.StatusFile), "status file %q is not absolute", s.StatusFile)
 	need(s.Cgroup == "" || filepath.IsAbs(s.Cgroup), "cgroup %q is not an absolute directory", s.Cgroup)
+	need(s.NetNamespace == "" || !s.NoNetwork, "NetNamespace cannot be combined with NoNetwork")
 	need(s.User != "" || len(s.Groups) == 0, "groups need a user (User)")
 	need(s.Limits == Limits{} || s.Cgroup != "", "limits need a cgroup (Cgroup)")
 	need(s.OOMScoreAdj >= -1000 && s.OOMScoreAdj <= 1000, "oom score adjustment %d is not within -1000..1000",
@@ -129,7 +132,7 @@ func (s *Spec) validate() error {
 // staged reports whether the command needs a stage process to do setup between fork and exec.
 func (s *Spec) staged(cred *credential) bool {
 	limits := s.Rlimits != Rlimits{} || s.OOMScoreAdj != 0
-	return s.namespaces() != 0 || limits || cred != nil
+	return s.namespaces() != 0 || s.NetNamespace != "" || limits || cred != nil
 }
 
 // namespaces returns the clone flags of the namespaces that the command does not share with its supervisor.

@@ -169,6 +169,11 @@ func (c *stageConfig) enter() error {
 	if c.Join != nil {
 		return c.Join.enter(&c.Spec)
 	}
+	if c.Spec.NetNamespace != "" {
+		if err := enterNetwork(c.Spec.NetNamespace); err != nil {
+			return fmt.Errorf("enter the network namespace: %w", err)
+		}
+	}
 	if c.Spec.NoNetwork {
 		if err := loopbackUp(); err != nil {
 			return fmt.Errorf("bring up loopback: %w", err)
@@ -231,6 +236,16 @@ func (r Rlimits) all() []rlimit {
 		{"processes", unix.RLIMIT_NPROC, r.Processes, r.Processes},
 	}
 	return slices.DeleteFunc(all, func(l rlimit) bool { return l.soft == 0 })
+}
+
+// enterNetwork moves this thread into the network namespace at path.
+func enterNetwork(path string) error {
+	ns, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer ns.Close()
+	return unix.Setns(int(ns.Fd()), unix.CLONE_NEWNET)
 }
 
 func loopbackUp() error {

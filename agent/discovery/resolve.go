@@ -42,6 +42,7 @@ type plan struct {
 	checks   map[string]definition // by ID
 	services []consul.Service      // without check results
 	problem  error                 // why a service cannot be registered
+	size     int                   // of all registrations, in bytes
 }
 
 func (st State) plan() plan {
@@ -49,30 +50,47 @@ func (st State) plan() plan {
 	if st.Group == nil {
 		return p
 	}
-	size := 0
 	for _, s := range st.Group.AllServices() {
 		scope := st.scope(s.TaskName)
+		advertised := s.Provider == cluster.ServiceProviderConsul && st.advertised(s)
 		reg, err := st.registration(s, scope)
-		seen := map[string]int{} // checks may share a name
-		for _, c := range s.Checks {
-			seen[c.Name]++
-			id := digest(reg.ID, c.Name, strconv.Itoa(seen[c.Name]))
-			d := st.definition(s, c, scope)
-			p.checks[id] = d
-			reg.Checks = append(reg.Checks, consul.Check{ID: id, Name: d.Name, Notes: d.Notes, InitialStatus: d.InitialStatus})
+		p.add(st, s, reg, err, advertised)
+		if s.Sidecar() == nil || st.Alloc.NetworkStatus == nil {
+			continue
 		}
-		if size += len(fmt.Sprint(reg)); size > maxRegisteredBytes {
-			err = fmt.Errorf("the allocation's services exceed %d bytes: shorten their tags and metadata", maxRegisteredBytes)
+		proxy := st.proxyService(s)
+		proxyReg, err := st.registration(proxy, scope)
+		proxyReg.ID = reg.ID + "-sidecar-proxy"
+		if err == nil {
+			proxyReg.Proxy, err = st.proxy(s, reg, scope)
 		}
-		switch {
-		case s.Provider != cluster.ServiceProviderConsul || !st.advertised(s.TaskName):
-		case err != nil:
-			p.problem = fmt.Errorf("cannot register service %q: %w", reg.Name, err)
-		default:
-			p.services = append(p.services, reg)
-		}
+		p.add(st, proxy, proxyReg, err, advertised)
 	}
 	return p
+}
+
+// add adds the checks of a service. If the service is advertised, add also adds its registration, or records err as the
+// reason why there is none.
+func (p *plan) add(st State, s *cluster.Service, reg consul.Service, err error, advertised bool) {
+	scope := st.scope(s.TaskName)
+	seen := map[string]int{} // checks may share a name
+	for _, c := range s.Checks {
+		seen[c.Name]++
+		id := digest(reg.ID, c.Name, strconv.Itoa(seen[c.Name]))
+		d := st.definition(s, c, scope)
+		p.checks[id] = d
+		reg.Checks = append(reg.Checks, consul.Check{ID: id, Name: d.Name, Notes: d.Notes, InitialStatus: d.InitialStatus})
+	}
+	if p.size += len(fmt.Sprint(reg, reg.Proxy)); p.size > maxRegisteredBytes {
+		err = fmt.Errorf("the allocation's services exceed %d bytes: shorten their tags and metadata", maxRegisteredBytes)
+	}
+	switch {
+	case !advertised:
+	case err != nil:
+		p.problem = fmt.Errorf("cannot register service %q: %w", reg.Name, err)
+	default:
+		p.services = append(p.services, reg)
+	}
 }
 
 func digest(parts ...string) string {
@@ -85,13 +103,15 @@ func (st State) scope(task string) *cluster.ServiceScope {
 	return &cluster.ServiceScope{Node: st.Node, Job: st.Job, Alloc: st.Alloc, Task: task, Network: t.Network, Env: t.Env}
 }
 
-// advertised reports whether the named task's services should currently be registered in Consul. An empty name selects
-// the group's services. A group's services appear when its first task starts, and stay while tasks restart.
-func (st State) advertised(name string) bool {
-	if name != "" || st.Stopping {
-		return st.runningSince(name) != 0
+// advertised reports whether a service should currently be registered in Consul. A group's services appear when its
+// first task starts, and stay while tasks restart. A service with a sidecar appears as soon as the network exists,
+// because the proxy reads its configuration from the registration.
+func (st State) advertised(s *cluster.Service) bool {
+	if s.TaskName != "" || st.Stopping {
+		return st.runningSince(s.TaskName) != 0
 	}
-	var started, unfinished bool
+	started := s.Sidecar() != nil && st.Alloc.NetworkStatus != nil
+	unfinished := false
 	for _, t := range st.Group.Tasks {
 		if !t.Lifecycle.Is(cluster.HookPoststop) {
 			started = started || st.Tasks[t.Name].StartedAt != 0
@@ -125,6 +145,7 @@ func (st State) registration(s *cluster.Service, scope *cluster.ServiceScope) (r
 		Name: scope.Name(s), Tags: scope.Tags(s), EnableTagOverride: s.EnableTagOverride,
 		Meta: expandMap(scope, meta), TaggedAddresses: expandMap(scope, s.TaggedAddresses),
 	}
+	reg.Native = s.Connect != nil && s.Connect.Native
 	if s.Weights != nil {
 		reg.PassingWeight = s.Weights.Passing
 		reg.WarningWeight = s.Weights.Warning
@@ -165,7 +186,7 @@ func (st State) definition(s *cluster.Service, c *cluster.ServiceCheck, scope *c
 		d.Header[scope.Expand(name)] = scope.ExpandAll(c.Header[name])
 	}
 	address := s.Address
-	if c.AddressMode == cluster.AddressModeHost || c.AddressMode == cluster.AddressModeDriver {
+	if c.AddressMode != "" && c.AddressMode != cluster.AddressModeAuto {
 		address = ""
 	}
 	mode := cmp.Or(c.AddressMode, cluster.AddressModeHost)
@@ -176,6 +197,9 @@ func (st State) definition(s *cluster.Service, c *cluster.ServiceCheck, scope *c
 	d.address = net.JoinHostPort(host, strconv.Itoa(port))
 	if scope.Network != nil {
 		d.taskIP = scope.Network.IP
+	}
+	if n := st.Alloc.NetworkStatus; n != nil && (host == n.Address || host == n.AddressIPv6) {
+		d.taskIP = host
 	}
 	return d
 }

@@ -73,6 +73,7 @@ type Services struct {
 	Sources     *source.Node
 	Renderer    *render.Pool
 	Certifier   *Certifier // nil without TLS
+	Mesh        Mesh       // nil if Consul is disabled
 
 	Tokens *Tokens
 	// IdentityToken returns a currently valid token of a task's named identity, from a cache or from the servers.

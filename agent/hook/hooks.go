@@ -21,6 +21,7 @@ var hooks = []entry{
 	{"dirs", newDirs},
 	{"checkpoint", newCheckpoint},
 	{"env", newEnv},
+	{"mesh", newMesh},
 	{"identity", newIdentity},
 	{"taskapi", newTaskAPI},
 	{"sources", newSourcesHook},

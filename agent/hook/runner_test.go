@@ -76,8 +76,10 @@ func (n *testNode) start() {
 	n.must(err)
 	drivers := task.NewDrivers(n.t.Context(), task.Options{RawExec: true})
 	n.status.Store(&cluster.Allocation{})
+	networks, err := network.Open(n.t.Context(), network.Options{Dir: filepath.Join(n.dir, "network")})
+	n.must(err)
 	n.manager = runner.NewManager(runner.Config{
-		AllocDir: filepath.Join(n.dir, "alloc"), RunDir: filepath.Join(n.dir, "run"),
+		AllocDir: filepath.Join(n.dir, "alloc"), RunDir: filepath.Join(n.dir, "run"), Networks: networks,
 		Users: task.IDRange{First: 80000, Last: 80009}, Store: db, Drivers: drivers, Node: n, Reporter: n,
 		Restarts: prometheus.NewCounter(prometheus.CounterOpts{Name: "restarts"}), Log: slog.New(slog.DiscardHandler),
 		Hooks: &hook.Services{

@@ -65,6 +65,7 @@ func (m *Monitor) fingerprint() *cluster.Node {
 	drivers, attrs := m.cfg.Drivers.Fingerprints()
 	n.Drivers = drivers
 	maps.Copy(n.Attributes, attrs)
+	maps.Copy(n.Attributes, m.cfg.Networks())
 	n.Attributes[cluster.AttrLowDisk] = m.LowDisk()
 	m.addGPUs(n)
 	m.addSpot(n)

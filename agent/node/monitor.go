@@ -40,6 +40,7 @@ type Config struct {
 	Host     Host
 	Devices  *Devices
 	Drivers  Fingerprinter
+	Networks func() map[string]string // returns the attributes of the network modes
 	Store    *store.DB
 	Log      *slog.Logger
 }

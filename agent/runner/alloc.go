@@ -154,6 +154,10 @@ func (r *Alloc) run(ctx context.Context) {
 			deadline := r.drain()
 			r.wg.Go(func() { r.shutDown(ctx, deadline) })
 		case <-ended:
+			// Remove the network before the allocation counts as ended, because the next one may get the same ports.
+			if r.allDead() || r.suspended() {
+				r.env.Networks.Remove(r.id)
+			}
 			if r.allDead() {
 				r.evaluate(time.Now())
 				var status string
@@ -210,6 +214,7 @@ func (r *Alloc) fail(text string) {
 			t.hooks.Close(true)
 		}
 	}
+	r.env.Networks.Remove(r.id)
 	r.update(func() {
 		for _, t := range r.local.Tasks {
 			t.State.State, t.State.Failed, t.State.FinishedAt = cluster.TaskStateDead, true, cluster.TimeOf(time.Now())
@@ -304,6 +309,9 @@ func (r *Alloc) allDead() bool {
 	}
 	return true
 }
+
+// suspended reports whether the tasks have stopped together with the agent.
+func (r *Alloc) suspended() bool { return r.env.suspend.Err() != nil }
 
 // requestStop asks the allocation to stop. It does not wait.
 func (r *Alloc) requestStop() { r.stopOnce.Do(func() { close(r.stop) }) }

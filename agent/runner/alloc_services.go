@@ -23,7 +23,7 @@ func (r serviceView) State() discovery.State {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	state := discovery.State{
-		Node: node, Job: r.job, Group: r.group(), Alloc: r.alloc, Tasks: map[string]discovery.Task{},
+		Node: node, Job: r.job, Group: r.group(), Alloc: r.withNetwork(), Tasks: map[string]discovery.Task{},
 		Stopping: stopping || r.alloc.ServerTerminal() || r.local.Gone,
 	}
 	for name, t := range r.tasks {

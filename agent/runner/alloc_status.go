@@ -97,6 +97,7 @@ func (r *Alloc) publish() {
 		ID: r.id, Namespace: r.alloc.Namespace, JobID: r.alloc.JobID, NodeID: r.alloc.NodeID, Epoch: r.alloc.Epoch,
 		ClientStatus: r.local.ClientStatus, ClientDescription: r.local.ClientDescription,
 		TaskStates: make(map[string]*cluster.TaskState, len(r.local.Tasks)), Checkpoints: r.checkpoints(),
+		NetworkStatus: r.local.Network,
 	}
 	for name, t := range r.local.Tasks {
 		s := *t.State

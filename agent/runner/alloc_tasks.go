@@ -95,7 +95,7 @@ func (r *Alloc) spec(name string) hook.Spec {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	g := r.group()
-	return hook.Spec{Alloc: r.alloc, Job: r.job, Group: g, Task: g.Task(name)}
+	return hook.Spec{Alloc: r.withNetwork(), Job: r.job, Group: g, Task: g.Task(name)}
 }
 
 func (r *Alloc) taskState(name string) store.Task {

@@ -12,6 +12,7 @@ import (
 	"github.com/rxvision/rxvision/agent/discovery"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/hook"
+	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/agent/task"
@@ -31,6 +32,7 @@ type Config struct {
 	Drivers  *task.Drivers
 	Services discovery.Config
 	Hooks    *hook.Services
+	Networks *network.Manager
 	Node     Node
 	GPUs     GPUs
 	Reporter Reporter

@@ -67,6 +67,11 @@ func (m *Manager) Start() error {
 		runners[i] = newAlloc(m.env, m, x.Alloc, job, x.Local)
 		m.env.users.restore(runners[i].local.User)
 	}
+	unfinished := map[string]bool{}
+	for _, r := range runners {
+		unfinished[r.id] = !r.terminal()
+	}
+	m.env.Networks.Prune(func(id string) bool { return unfinished[id] })
 	// Launch in a second loop, so that all hooks have restored their reservations (such as cores) before any task
 	// starts.
 	for _, r := range runners {

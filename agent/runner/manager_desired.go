@@ -12,6 +12,15 @@ import (
 // Apply stores the desired state and then starts, updates and stops allocations to match. It stops and deletes the
 // allocations in d.Gone. If d.Full is set, it also stops and deletes every allocation that d does not mention.
 func (m *Manager) Apply(d *pb.Desired) error {
+	if len(d.NetworkPolicy) > 0 { // first, because it applies to the allocations in d
+		policy := new(cluster.NetworkPolicy)
+		if err := cluster.Unmarshal(d.NetworkPolicy, policy); err != nil {
+			return fmt.Errorf("network policy from the server: %w", err)
+		}
+		if err := m.env.Networks.SetPolicy(policy); err != nil {
+			return fmt.Errorf("store the network policy: %w", err)
+		}
+	}
 	jobs := make([]*cluster.Job, len(d.Jobs))
 	for i, b := range d.Jobs {
 		jobs[i] = new(cluster.Job)

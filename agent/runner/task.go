@@ -35,6 +35,7 @@ type taskOwner interface {
 	User() int
 	spec(name string) hook.Spec
 	stopState() stopState
+	setUpNetwork(ctx context.Context) (task.Network, error)
 	// flushServices waits briefly until the registered services match the state of the tasks.
 	flushServices(ctx context.Context)
 
@@ -336,6 +337,11 @@ func (t *taskRunner) start(ctx context.Context) (task.Handle, outcome) {
 	defer cancel()
 	defer context.AfterFunc(t.env.suspend, cancel)()
 	defer context.AfterFunc(t.kill, cancel)() // a download must not delay stopping the task
+	network, err := t.owner.setUpNetwork(ctx)
+	if err != nil {
+		t.Emit(task.FailureEvent(task.EventSetupFailure, "setup_error", err))
+		return nil, retryable
+	}
 	spec := t.Spec()
 	driver, err := t.env.Drivers.Get(spec.Task.Driver)
 	if err != nil {
@@ -353,6 +359,7 @@ func (t *taskRunner) start(ctx context.Context) (task.Handle, outcome) {
 		Dir:        t.Dir(),
 		Group:      t.owner.User(),
 		Private:    t.PrivateDir(),
+		Network:    network,
 		StatusFile: filepath.Join(statusDir, t.name+"."+uuid.NewString()[:8]),
 		Save:       func(s task.State) error { return t.owner.saveRun(t.name, s) },
 	}

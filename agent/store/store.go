@@ -68,6 +68,8 @@ type Alloc struct {
 	Inherited         bool         `json:",omitempty"` // received the previous allocation's data
 	StartedEmpty      bool         `json:",omitempty"` // gave up on the previous allocation's data
 	DataGone          bool         `json:",omitempty"` // has no data to pass on to a replacement
+
+	Network *cluster.NetworkStatus `json:",omitempty"` // its latest network namespace; replaced, never modified
 }
 
 // OverLimit reports whether the allocation exceeded its run time or disk limit.

@@ -281,10 +281,16 @@ func (b *containerBuilder) namespaces() {
 
 func (b *containerBuilder) network() error {
 	cfg := b.cfg
+	if b.task.joinsGroup(cfg) {
+		return b.joinGroup()
+	}
 	b.host.DNS = cfg.DNSServers
 	b.host.DNSSearch = cfg.DNSSearchDomains
 	b.host.DNSOptions = cfg.DNSOptions
 	b.host.ExtraHosts = cfg.ExtraHosts
+	if err := b.groupDNS(); err != nil {
+		return err
+	}
 	if len(cfg.NetworkAliases)+len(cfg.Addresses)+len(cfg.MACAddress) == 0 {
 		return nil
 	}
@@ -310,11 +316,12 @@ func (b *containerBuilder) network() error {
 // ports publishes the container's ports on the host. A port is published if it appears in the "ports" option, the
 // "port_map" option or the task's own network block. As in Nomad, each port is published for both TCP and UDP.
 func (b *containerBuilder) ports() error {
+	c := b.task
 	mode := b.host.NetworkMode
-	if ownsNetwork := !mode.IsHost() && !mode.IsContainer(); !ownsNetwork || mode.IsNone() {
+	ownsNetwork := !mode.IsHost() && !mode.IsContainer() && !mode.IsNone()
+	if !ownsNetwork || c.Network.Namespace != "" { // the ports of a group with its own network lead there
 		return nil
 	}
-	c := b.task
 	var errs []error
 	for _, label := range b.cfg.Ports {
 		if _, ok := c.Alloc.LookupPort(c.Task.Name, label); !ok {

@@ -134,6 +134,7 @@ type Config struct {
 	Private    string            // agent-only directory for this task; may not exist yet
 	Devices    []string          // device nodes of the task's GPUs
 	Mounts     []Mount           // the task's volumes
+	Network    Network           // shared with the other tasks of the group
 	StatusFile string            // absolute path, new for each start
 	CPUs       []int             // CPUs that the task may run on; nil means all
 	Exclusive  bool              // the listed CPUs are reserved for this task

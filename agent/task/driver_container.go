@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -54,6 +55,11 @@ type ContainerState struct {
 // runLabel returns the value of the container's labelRun label, which is unique to each start of a task.
 func (s State) runLabel() string { return s.AllocID + "/" + filepath.Base(s.Identity.StatusFile) }
 
+// owns reports whether the container with the given run label belongs to this start of a task.
+func (s State) owns(label string) bool {
+	return label == s.runLabel() || s.Container.ID == "" && label == s.runLabel()+anchorSuffix
+}
+
 // containerDriver runs tasks in a Docker or Podman engine.
 type containerDriver struct {
 	d        *Drivers
@@ -62,6 +68,8 @@ type containerDriver struct {
 	disabled error         // why the driver is disabled; nil if it is enabled
 	starts   chan struct{} // semaphore that limits concurrent starts
 	log      *slog.Logger
+
+	importing sync.Mutex // held while the anchor image is created
 }
 
 func (x *containerDriver) Fingerprint() *cluster.DriverInfo {
@@ -129,6 +137,13 @@ func (x *containerDriver) Start(ctx context.Context, c *Config) (Handle, error) 
 	req.Config.Labels[labelRun] = s.runLabel()
 	if err := c.Save(s); err != nil {
 		return nil, transient{fmt.Errorf("save task state: %w", err)}
+	}
+	if c.joinsGroup(cfg) && !x.engine.Status().Podman {
+		release, err := x.throughAnchor(ctx, req, c.Network.Namespace)
+		if err != nil {
+			return nil, transient{fmt.Errorf("join the group's network: %w", err)}
+		}
+		defer release()
 	}
 	h := x.newHandle(s)
 	if err := h.launch(ctx, req, cmp.Or(int(cfg.ContainerExistsAttempts), defaultCreateAttempts)); err != nil {

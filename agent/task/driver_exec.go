@@ -54,7 +54,7 @@ func (x *isolatedExec) Start(_ context.Context, c *Config) (Handle, error) {
 	spec.Dir = cfg.WorkDir
 	spec.Isolation = x.d.isolation(c)
 	spec.Isolation.Tmp, spec.Isolation.Links = c.Dir.Tmp(), c.links()
-	if err := c.mountVolumes(spec.Isolation); err != nil {
+	if err := errors.Join(c.mountResolver(spec.Isolation), c.mountVolumes(spec.Isolation)); err != nil {
 		return nil, err
 	}
 	return handle(startProcess(proc.Start, spec, c.state(DriverExec), c.Save, nil))

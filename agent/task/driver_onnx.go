@@ -98,7 +98,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	address, err := c.address(cfg.port)
+	address, listen, err := c.address(cfg.port)
 	if err != nil {
 		return nil, err
 	}
@@ -118,7 +118,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 			return nil, err
 		}
 	}
-	args := []string{"worker", "-model", m.Name, "-version", strconv.FormatUint(m.Version, 10), "-listen", address}
+	args := []string{"worker", "-model", m.Name, "-version", strconv.FormatUint(m.Version, 10), "-listen", listen}
 	args = append(args, files.arguments(m, dir)...)
 	if n := c.plannedCPUs(o.d.opts.CoreMHz); n > 0 {
 		args = append(args, "-processors", strconv.Itoa(n))
@@ -159,7 +159,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 			spec.Isolation.Mounts = append(spec.Isolation.Mounts, proc.Mount{Source: tls.Dir})
 		}
 	}
-	if err := c.mountWorkerVolumes(spec.Isolation); err != nil {
+	if err := errors.Join(c.mountResolver(spec.Isolation), c.mountWorkerVolumes(spec.Isolation)); err != nil {
 		release()
 		return nil, err
 	}
@@ -239,17 +239,22 @@ func (o *onnx) Recover(_ context.Context, s State) (Handle, error) {
 	return p, nil
 }
 
-// address returns the worker's listen address, which is the allocation's port with the given label.
-func (c *Config) address(label string) (string, error) {
+// address returns the address at which the worker is reached, which is the allocation's port with the given label. It
+// also returns the worker's listen address, which differs in a network namespace.
+func (c *Config) address(label string) (address, listen string, err error) {
 	p, ok := c.Alloc.LookupPort(c.Task.Name, label)
 	if !ok {
-		return "", fmt.Errorf("config: the group has no port %q", label)
+		return "", "", fmt.Errorf("config: the group has no port %q", label)
 	}
 	if p.HostNetwork != "" && c.Certify == nil && !net.ParseIP(p.HostIP).IsLoopback() {
-		return "", fmt.Errorf("port %q is on host network %q, but workers use plaintext only on loopback addresses: "+
+		return "", "", fmt.Errorf("port %q is on host network %q, but workers use plaintext only on loopback addresses: "+
 			"configure TLS on the agent", label, p.HostNetwork)
 	}
-	return net.JoinHostPort(cmp.Or(p.HostIP, "127.0.0.1"), strconv.Itoa(p.Value)), nil
+	address = net.JoinHostPort(cmp.Or(p.HostIP, "127.0.0.1"), strconv.Itoa(p.Value))
+	if c.Network.Namespace != "" {
+		return address, ":" + strconv.Itoa(p.Inside()), nil
+	}
+	return address, address, nil
 }
 
 func (d *Drivers) executable() string {

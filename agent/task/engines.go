@@ -118,7 +118,7 @@ func (x *containerDriver) cleanUp(ctx context.Context, runs func() []State) erro
 	// that has just been created is never mistaken for an orphan.
 	known := runs()
 	for _, c := range list.Items {
-		if !slices.ContainsFunc(known, func(s State) bool { return s.runLabel() == c.Labels[labelRun] }) {
+		if !slices.ContainsFunc(known, func(s State) bool { return s.owns(c.Labels[labelRun]) }) {
 			x.log.Info("removing a container that belongs to no task", "container", c.ID, "alloc", c.Labels[labelAlloc])
 			err = errors.Join(err, x.remove(ctx, c.ID))
 		}

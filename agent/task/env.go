@@ -1,6 +1,7 @@
 package task
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -135,6 +136,22 @@ func (e *Env) Add(vars map[string]string) {
 		if _, exists := e.vars[k]; !exists || !slices.Contains(deviceVariables, k) {
 			e.vars[k] = v
 		}
+	}
+}
+
+// AddDefaults sets those variables that are not set yet.
+func (e *Env) AddDefaults(vars map[string]string) {
+	for k, v := range vars {
+		if _, exists := e.vars[k]; !exists {
+			e.vars[k] = v
+		}
+	}
+}
+
+// DefaultProperties sets those node properties that the node lacks. It then expands the variables in all given ones.
+func (e *Env) DefaultProperties(properties map[string]string) {
+	for k, v := range properties {
+		e.node[k] = e.Expand(cmp.Or(e.node[k], v))
 	}
 }
 

@@ -95,7 +95,7 @@ func (d *Drivers) startWorker(spec proc.Spec) (*proc.Process, error) {
 	early := func(kv string) bool {
 		return slices.ContainsFunc(startupVarPrefixes, func(name string) bool { return strings.HasPrefix(kv, name) })
 	}
-	if spec.CPUs == nil && !slices.ContainsFunc(spec.Env, early) {
+	if spec.CPUs == nil && spec.NetNamespace == "" && !slices.ContainsFunc(spec.Env, early) {
 		if s := d.spares.take(); s != nil {
 			if p, err := s.Start(spec); err == nil {
 				return p, nil

@@ -18,7 +18,7 @@ const maxProcesses = 8192
 func (d *Drivers) spec(c *Config, path string, args []string) proc.Spec {
 	s := proc.Spec{
 		Path: path, Args: args, Env: c.Env.List(), Dir: c.Dir.Root(),
-		StatusFile: c.StatusFile, CPUs: c.CPUs, AllowExec: true,
+		StatusFile: c.StatusFile, CPUs: c.CPUs, AllowExec: true, NetNamespace: c.Network.Namespace,
 	}
 	if c.Owner != AgentUser {
 		s.User = strconv.Itoa(c.Owner.UID)

@@ -42,6 +42,7 @@ func newAgent() *cobra.Command {
 		notices  spot.Options
 		logLevel string
 		engines  engineFlags
+		modes    networkFlags
 		users    string
 		networks []string
 
@@ -148,6 +149,7 @@ SIGHUP reloads the CA file and the log level.`,
 	f.StringArrayVar(&c.HostPaths, "host-path", nil,
 		"host file or directory that exec and onnx tasks may read, besides /bin, /etc, /lib, /sbin and /usr; repeatable")
 	engines.add(f)
+	modes.add(f)
 	f.AddFlagSet(containerPolicyFlags(&c))
 	f.StringArrayVar(&volumes, "host-volume", nil, hostVolumeHelp)
 	f.StringArrayVar(&volumePaths, "allow-volume-path", nil,
@@ -214,6 +216,8 @@ SIGHUP reloads the CA file and the log level.`,
 			errs = append(errs, catalog.Validate())
 		}
 		c.Vault, err = vaultConfig(secrets)
+		errs = append(errs, err)
+		c.Network, err = modes.config()
 		errs = append(errs, err)
 		c.Engines, err = engines.options()
 		errs = append(errs, err)

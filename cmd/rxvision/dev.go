@@ -49,6 +49,7 @@ func newDev() *cobra.Command {
 	policy := containerPolicyFlags(&node)
 	var engines engineFlags
 	engines.add(policy)
+	new(networkFlags).add(policy)
 	var catalog consul.Config
 	catalogFlags := consulFlags(&catalog)
 	var secrets vault.Config

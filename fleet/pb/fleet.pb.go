@@ -1216,11 +1216,12 @@ type Desired struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
 	Full          bool                   `protobuf:"varint,2,opt,name=full,proto3" json:"full,omitempty"`
-	Jobs          [][]byte               `protobuf:"bytes,3,rep,name=jobs,proto3" json:"jobs,omitempty"`         // cluster.Job
-	Allocs        [][]byte               `protobuf:"bytes,4,rep,name=allocs,proto3" json:"allocs,omitempty"`     // cluster.Allocation; includes those with desired status "stop"
-	Gone          []string               `protobuf:"bytes,5,rep,name=gone,proto3" json:"gone,omitempty"`         // IDs of allocations removed from the state
-	All           []string               `protobuf:"bytes,6,rep,name=all,proto3" json:"all,omitempty"`           // for a full update in several parts: the allocation IDs of all parts
-	Timeline      string                 `protobuf:"bytes,7,opt,name=timeline,proto3" json:"timeline,omitempty"` // the history that indexes refer to; a restore starts a new one with a full update
+	Jobs          [][]byte               `protobuf:"bytes,3,rep,name=jobs,proto3" json:"jobs,omitempty"`                                        // cluster.Job
+	Allocs        [][]byte               `protobuf:"bytes,4,rep,name=allocs,proto3" json:"allocs,omitempty"`                                    // cluster.Allocation; includes those with desired status "stop"
+	Gone          []string               `protobuf:"bytes,5,rep,name=gone,proto3" json:"gone,omitempty"`                                        // IDs of allocations removed from the state
+	All           []string               `protobuf:"bytes,6,rep,name=all,proto3" json:"all,omitempty"`                                          // for a full update in several parts: the allocation IDs of all parts
+	Timeline      string                 `protobuf:"bytes,7,opt,name=timeline,proto3" json:"timeline,omitempty"`                                // the history that indexes refer to; a restore starts a new one with a full update
+	NetworkPolicy []byte                 `protobuf:"bytes,8,opt,name=network_policy,json=networkPolicy,proto3" json:"network_policy,omitempty"` // cluster.NetworkPolicy; empty if unchanged, or if no allocation is in bridge mode
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1302,6 +1303,13 @@ func (x *Desired) GetTimeline() string {
 		return x.Timeline
 	}
 	return ""
+}
+
+func (x *Desired) GetNetworkPolicy() []byte {
+	if x != nil {
+		return x.NetworkPolicy
+	}
+	return nil
 }
 
 // Call is a request to the node on behalf of an API client.
@@ -3489,7 +3497,7 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\aanswers\x18\x03 \x01(\bR\aanswers\x12\x14\n" +
 	"\x05alone\x18\x04 \x01(\bR\x05alone\"\x17\n" +
 	"\x03Ack\x12\x10\n" +
-	"\x03seq\x18\x01 \x01(\x04R\x03seq\"\xa1\x01\n" +
+	"\x03seq\x18\x01 \x01(\x04R\x03seq\"\xc8\x01\n" +
 	"\aDesired\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12\x12\n" +
@@ -3497,7 +3505,8 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06allocs\x18\x04 \x03(\fR\x06allocs\x12\x12\n" +
 	"\x04gone\x18\x05 \x03(\tR\x04gone\x12\x10\n" +
 	"\x03all\x18\x06 \x03(\tR\x03all\x12\x1a\n" +
-	"\btimeline\x18\a \x01(\tR\btimeline\"\xc4\x05\n" +
+	"\btimeline\x18\a \x01(\tR\btimeline\x12%\n" +
+	"\x0enetwork_policy\x18\b \x01(\fR\rnetworkPolicy\"\xc4\x05\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x124\n" +
 	"\x04logs\x18\x02 \x01(\v2\x1e.rxvision.fleet.v1.LogsRequestH\x00R\x04logs\x124\n" +

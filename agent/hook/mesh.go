@@ -1,0 +1,166 @@
+package hook
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/google/uuid"
+
+	"github.com/rxvision/rxvision/agent/task"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/proc"
+)
+
+// The loopback ports on which tasks in a network namespace reach the node's Consul agent. They differ from Consul's
+// defaults, because TensorFlow Serving and others use those.
+const (
+	ConsulHTTPPort = 18500
+	ConsulGRPCPort = 18502
+)
+
+const (
+	meshTimeout    = time.Minute // limits the preparation of a task
+	revokeTimeout  = 5 * time.Second
+	bootstrapFile  = "envoy_bootstrap.json"
+	firstAdminPort = 19001 // of Envoy, as in Nomad
+)
+
+// Mesh provides access to Consul's service mesh. See consul.Registry.
+type Mesh interface {
+	Address() string
+	EnvoyVersion() string
+	AwaitProxy(ctx context.Context, owner, service string) (id string, err error)
+	CreateToken(ctx context.Context, accessor, service, description string) (secret string, err error)
+	DeleteToken(ctx context.Context, accessor string) error
+}
+
+// meshHook prepares the proxy or the native task of a service in the mesh. The task gets a Consul token that is valid
+// only for that service, and never the node's own token.
+type meshHook struct {
+	base
+	state struct{ Accessor string } // identifies the token of the current run
+}
+
+func newMesh(b base) Hook {
+	h := &meshHook{base: b}
+	h.load(&h.state)
+	return h
+}
+
+func (h *meshHook) BeforeStart(ctx context.Context, c *task.Config) error {
+	spec := h.task.Spec()
+	service := spec.Group.MeshService(c.Task)
+	if service == nil {
+		return nil
+	}
+	if h.node.Mesh == nil {
+		return errors.New("connect: Consul is disabled on this node")
+	}
+	ctx, cancel := context.WithTimeout(ctx, meshTimeout)
+	defer cancel()
+	scope := &cluster.ServiceScope{Node: h.node.Record(), Job: spec.Job, Alloc: c.Alloc}
+	name := scope.Name(service)
+	vars := map[string]string{"CONSUL_HTTP_ADDR": h.node.Mesh.Address()}
+	if c.Network.Namespace != "" {
+		vars["CONSUL_HTTP_ADDR"] = "127.0.0.1:" + strconv.Itoa(ConsulHTTPPort)
+	}
+	err := h.issueToken(ctx, c, name, vars)
+	if err == nil && service.Sidecar() != nil {
+		err = h.prepareProxy(ctx, c, name, slices.Index(spec.Group.Services, service), vars)
+	}
+	if err != nil {
+		return retryable(task.EventSetupFailure, "setup_error", fmt.Errorf("connect: service %q: %w", name, err))
+	}
+	c.Env.AddDefaults(vars)
+	return nil
+}
+
+// issueToken creates the task's token, if Consul has ACLs enabled.
+func (h *meshHook) issueToken(ctx context.Context, c *task.Config, service string, vars map[string]string) error {
+	if err := h.revoke(ctx); err != nil {
+		return err
+	}
+	h.state.Accessor = uuid.NewString()
+	h.save(h.state) // save first, so that the next agent can delete the token if this one dies
+	secret, err := h.node.Mesh.CreateToken(ctx, h.state.Accessor, service, "rxvision allocation "+c.Alloc.ID)
+	if err != nil {
+		return err
+	}
+	if secret == "" {
+		h.forgetToken()
+		return nil
+	}
+	vars["CONSUL_HTTP_TOKEN"] = secret
+	return writeFile(c.Dir, "secrets/si_token", []byte(secret), privateMode(c), c.Owner)
+}
+
+func (h *meshHook) forgetToken() {
+	h.state.Accessor = ""
+	h.save(h.state)
+}
+
+// revoke deletes the token of the last run, if any.
+func (h *meshHook) revoke(ctx context.Context) error {
+	if h.state.Accessor == "" || h.node.Mesh == nil {
+		return nil
+	}
+	if err := h.node.Mesh.DeleteToken(ctx, h.state.Accessor); err != nil {
+		return fmt.Errorf("delete the Consul token with the accessor %s: %w", h.state.Accessor, err)
+	}
+	h.forgetToken()
+	return nil
+}
+
+func (h *meshHook) AfterExit() {
+	ctx, cancel := context.WithTimeout(context.Background(), revokeTimeout)
+	defer cancel()
+	if err := h.revoke(ctx); err != nil {
+		h.task.Emit(task.MessageEvent(task.EventService,
+			fmt.Sprintf("connect: cannot %v; unless the task restarts, remove it with `consul acl token delete`", err)))
+	}
+}
+
+// prepareProxy waits for the proxy's registration and writes Envoy's bootstrap file. The index is the position of the
+// service in its group.
+func (h *meshHook) prepareProxy(
+	ctx context.Context, c *task.Config, service string, index int, vars map[string]string,
+) (err error) {
+	if vars["CONNECT_PROXY_ID"], err = h.node.Mesh.AwaitProxy(ctx, c.Alloc.ID, service); err != nil {
+		return err
+	}
+	admin := "127.0.0.2:" + strconv.Itoa(firstAdminPort+index)
+	vars["CONSUL_GRPC_ADDR"] = "127.0.0.1:" + strconv.Itoa(ConsulGRPCPort)
+	vars[cluster.PlainEnvName("NOMAD_ENVOY_ADMIN_ADDR_"+service)] = admin
+	c.Env.AddDefaults(map[string]string{"NOMAD_envoy_version": h.node.Mesh.EnvoyVersion()})
+	c.Env.DefaultProperties(map[string]string{
+		"meta.connect.sidecar_image":     "docker.io/envoyproxy/envoy:v${NOMAD_envoy_version}",
+		"meta.connect.log_level":         "info",
+		"meta.connect.proxy_concurrency": "1",
+	})
+
+	// Consul's own program translates the proxy's config block. That block is the job's, so the program runs in the
+	// job's network, without privileges and with only the task's token.
+	command := proc.Spec{
+		Path: "consul", Args: []string{"connect", "envoy", "-bootstrap", "-admin-bind", admin},
+		Env: []string{"PATH=" + os.Getenv("PATH")}, User: "nobody", NetNamespace: c.Network.Namespace,
+	}
+	for name, value := range vars {
+		command.Env = append(command.Env, name+"="+value)
+	}
+	bootstrap, err := proc.Output(ctx, command)
+	switch {
+	case err == nil:
+		return writeFile(c.Dir, filepath.Join("secrets", bootstrapFile), bootstrap, privateMode(c), c.Owner)
+	case bytes.Contains(c.Task.Config, []byte(bootstrapFile)):
+		return fmt.Errorf("create Envoy's bootstrap file, which needs the consul program in the agent's PATH: %w", err)
+	}
+	c.Notice("No " + bootstrapFile + " was written: " + err.Error()) // another proxy may not need it
+	return nil
+}

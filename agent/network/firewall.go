@@ -1,0 +1,237 @@
+package network
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/proc"
+)
+
+// maxNamesShown limits the namespaces that cluster.AttrNetworkPolicy lists.
+const maxNamesShown = 20
+
+// command runs a system program.
+func command(ctx context.Context, name string, args ...string) error {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	defer cancel()
+	env := []string{"PATH=" + os.Getenv("PATH") + ":/usr/sbin:/sbin"}
+	_, err := proc.Output(ctx, proc.Spec{Path: name, Args: args, Env: env})
+	return err
+}
+
+// probeFirewall returns an error if the host cannot load the kind of rules that bridge mode needs.
+func probeFirewall(ctx context.Context) error {
+	err := command(ctx, "nft", "--check", "table inet rxvision-probe { chain c { "+
+		"type filter hook prerouting priority 0; fib saddr . iif oif missing reject; }; }")
+	if errors.Is(err, os.ErrNotExist) {
+		return errors.New("the nft program is missing: install nftables and restart the agent")
+	}
+	if err != nil {
+		return fmt.Errorf("nftables does not work, or Linux is older than 5.11: %w", err)
+	}
+	return nil
+}
+
+func (l lease) table() string { return "inet rxvision-" + l.Name }
+
+// dropTable returns the commands that remove the table, whether or not it exists.
+func (l lease) dropTable() string {
+	return fmt.Sprintf("add table %s; delete table %[1]s\n", l.table())
+}
+
+// writeRules replaces the agent's table in one transaction. The caller must hold mu.
+func (b *bridge) writeRules(ctx context.Context) error {
+	policy := b.policy.Load()
+	members := slices.SortedFunc(maps.Values(b.members), func(a, b member) int { return a.Slot - b.Slot })
+	file := filepath.Join(b.opts.Dir, "rules.nft")
+	err := os.WriteFile(file, []byte(ruleset(*b.lease, members, policy)), 0o600)
+	if err == nil {
+		err = command(ctx, "nft", "--file", file)
+	}
+	if err != nil {
+		if ctx.Err() == nil {
+			b.report("failed: see the agent's log")
+		}
+		return fmt.Errorf("load the firewall rules in %s: %w", file, err)
+	}
+	b.report(describe(policy))
+	return nil
+}
+
+// describe returns the value of cluster.AttrNetworkPolicy for a policy that is in force.
+func describe(policy *cluster.NetworkPolicy) string {
+	var names []string
+	for _, c := range policy.Closed[:min(len(policy.Closed), maxNamesShown)] {
+		names = append(names, c.Name)
+	}
+	if more := len(policy.Closed) - len(names); more > 0 {
+		names = append(names, fmt.Sprintf("and %d more", more))
+	}
+	if names == nil {
+		return "enforced: all namespaces are open"
+	}
+	return "enforced: closed namespaces " + strings.Join(names, ", ")
+}
+
+// iptables runs an operation, such as -A, on the two rules that let the links pass the FORWARD chain. It runs only for
+// rules whose presence equals the present argument.
+func (l lease) iptables(ctx context.Context, program, operation string, present bool) error {
+	var errs []error
+	for _, direction := range []string{"-i", "-o"} {
+		run := func(operation string) error {
+			return command(ctx, program, "-w", operation, "FORWARD", direction, l.prefix()+"+", "-j", "ACCEPT")
+		}
+		if err := run("-C"); !errors.Is(err, os.ErrNotExist) && (err == nil) == present {
+			errs = append(errs, run(operation))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// allowForwarding exempts the links from the policy of iptables' FORWARD chain, which Docker sets to DROP. No rule in
+// our own table can do that. The caller must hold mu.
+func (b *bridge) allowForwarding(ctx context.Context) {
+	for _, program := range []string{"iptables", "ip6tables"}[:len(b.lease.Subnets)] {
+		if err := b.lease.iptables(ctx, program, "-A", false); err != nil && ctx.Err() == nil {
+			b.opts.Log.Warn("cannot allow forwarding in iptables; allocations may be unreachable", "error", err)
+		}
+	}
+}
+
+func removeRules(ctx context.Context, l lease) error {
+	return errors.Join(command(ctx, "nft", l.dropTable()),
+		l.iptables(ctx, "iptables", "-D", true), l.iptables(ctx, "ip6tables", "-D", true))
+}
+
+// family returns the keyword of an address's IP version.
+func family(ip netip.Addr) string {
+	if ip.Is4() {
+		return "ip"
+	}
+	return "ip6"
+}
+
+// A table collects the rules of each chain. Only numbers, parsed addresses and the names of our own interfaces go into
+// rules. Nothing that a tenant wrote does.
+type table map[string][]string
+
+func (t table) add(chain, format string, args ...any) {
+	t[chain] = append(t[chain], fmt.Sprintf(format, args...))
+}
+
+// ruleset returns the nft script that replaces the agent's table.
+func ruleset(l lease, members []member, policy *cluster.NetworkPolicy) string {
+	t := table{"ports": nil}
+	links := fmt.Sprintf("%q", l.prefix()+"*")
+
+	t.add("guard", "type filter hook prerouting priority raw; iifname != %s accept", links)
+	t.add("guard", "ip daddr 127.0.0.0/8 drop")
+	t.add("guard", "icmpv6 type { nd-router-advert, nd-redirect } drop")
+	t.add("guard", "fib saddr . iif oif missing drop") // a forged source address
+
+	// Destination NAT follows the "remote" chain, which therefore sees host ports, and precedes the "local" chain.
+	t.add("remote", "type filter hook prerouting priority mangle; iifname != %s accept", links)
+	t.add("local", "type filter hook forward priority filter; oifname != %s accept", links)
+	for _, chain := range []string{"remote", "local"} {
+		t.add(chain, "ct state related accept")
+		t.add(chain, "ct direction reply accept")
+	}
+	t.add("local", "iifname != %s ct status dnat accept", links)
+	t.add("refuse", "meta l4proto tcp reject with tcp reset")
+	t.add("refuse", "reject with icmpx type admin-prohibited")
+	t.addPolicy(members, policy)
+
+	t.add("inbound", "type nat hook prerouting priority dstnat; jump ports")
+	t.add("output", "type nat hook output priority -100; jump ports")
+	t.add("outbound", "type nat hook postrouting priority srcnat")
+	for _, subnet := range l.Subnets {
+		ip := family(subnet.Addr())
+		t.add("outbound", "%s saddr %s oifname != %s masquerade", ip, subnet, links)
+		// An allocation that connects to its own host port must not see its own address as the source.
+		t.add("outbound", "%s saddr %s oifname %s ct status dnat snat %[1]s to %[4]s", ip, subnet, links, gateway(subnet))
+	}
+	t.add("outbound", "ip saddr 127.0.0.0/8 oifname %s snat ip to %s", links, gateway(l.Subnets[0]))
+	for _, m := range members {
+		t.addPorts(m)
+	}
+
+	var script strings.Builder
+	fmt.Fprintf(&script, "%stable %s {\n", l.dropTable(), l.table())
+	for _, chain := range slices.Sorted(maps.Keys(t)) {
+		fmt.Fprintf(&script, "\tchain %s {\n\t\t%s\n\t}\n", chain, strings.Join(t[chain], "\n\t\t"))
+	}
+	return script.String() + "}\n"
+}
+
+// addPorts maps a member's host ports, for TCP and UDP.
+func (t table) addPorts(m member) {
+	for _, p := range m.Ports {
+		host, _ := netip.ParseAddr(p.HostIP) // attach has checked it
+		chain := "ports"
+		match := family(host) + " daddr " + host.WithZone("").String()
+		if host.IsLoopback() {
+			chain = "output" // the rule must not apply to packets from other hosts
+		} else if host.IsUnspecified() {
+			match = "fib daddr type local"
+		}
+		to := netip.AddrPortFrom(m.addressLike(host), uint16(p.Inside()))
+		t.add(chain, "%s meta l4proto { tcp, udp } th dport %d dnat %s to %s", match, p.Value, family(host), to)
+	}
+}
+
+// addPolicy adds a chain for each closed namespace, and sends the packets for that namespace's links and host ports to
+// it. The chain refuses all packets but those from the links that the namespace admits.
+func (t table) addPolicy(members []member, policy *cluster.NetworkPolicy) {
+	verdicts := map[[2]string]map[string]string{} // by chain and selector, then by value
+	route := func(chain, selector, value, target string) {
+		key := [2]string{chain, selector}
+		if verdicts[key] == nil {
+			verdicts[key] = map[string]string{}
+		}
+		if other := verdicts[key][value]; other != "" && other != target {
+			target = "refuse" // two closed namespaces share the address
+		}
+		verdicts[key][value] = target
+	}
+	for i, c := range policy.Closed {
+		name := fmt.Sprint("closed", i)
+		target := "refuse"
+		for _, m := range members {
+			if c.Admits(m.Namespace) {
+				target = name
+				t.add(name, "iifname %q return", m.name())
+			}
+			if m.Namespace == c.Name {
+				route("local", "oifname", fmt.Sprintf("%q", m.name()), name)
+			}
+		}
+		if target == name {
+			t.add(name, "goto refuse")
+		}
+		for _, p := range c.Ports {
+			switch ip, err := netip.ParseAddr(p.IP); {
+			case err != nil, ip.IsLoopback(), p.Port < 0, p.Port > 0xffff: // not reachable from a link
+			case p.Port == 0:
+				route("remote", family(ip)+" daddr", ip.WithZone("").String(), target)
+			default:
+				selector := "meta l4proto { tcp, udp } " + family(ip) + " daddr . th dport"
+				route("remote", selector, fmt.Sprint(ip.WithZone(""), " . ", p.Port), target)
+			}
+		}
+	}
+	for key, values := range verdicts {
+		var elements []string
+		for _, value := range slices.Sorted(maps.Keys(values)) {
+			elements = append(elements, value+" : jump "+values[value])
+		}
+		t.add(key[0], "%s vmap { %s }", key[1], strings.Join(elements, ", "))
+	}
+}

@@ -1,0 +1,78 @@
+package network
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/net/netutil"
+)
+
+const (
+	maxForwarded = 64 // concurrent connections per allocation and port
+	acceptRetry  = 100 * time.Millisecond
+)
+
+// forward starts to serve Options.Forwards inside a namespace, if the allocation has requested it.
+func (m *Manager) forward(s *sandbox) error {
+	if !s.Forward {
+		return nil
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var wg sync.WaitGroup
+	s.stopForwarding = func() {
+		cancel()
+		wg.Wait()
+	}
+	for port, dial := range m.opts.Forwards {
+		var l net.Listener
+		err := inside(s.path(), func() (err error) {
+			l, err = net.Listen("tcp4", "127.0.0.1:"+strconv.Itoa(port))
+			return err
+		})
+		if err != nil {
+			return fmt.Errorf("forward port %d: %w", port, err)
+		}
+		l = netutil.LimitListener(l, maxForwarded)
+		wg.Go(func() {
+			<-ctx.Done()
+			l.Close()
+		})
+		wg.Go(func() {
+			for ctx.Err() == nil {
+				if conn, err := l.Accept(); err == nil {
+					wg.Go(func() { relay(ctx, conn, dial) })
+				} else if ctx.Err() == nil {
+					time.Sleep(acceptRetry)
+				}
+			}
+		})
+	}
+	return nil
+}
+
+// relay copies bytes between a client and a new connection until one of them closes or ctx is canceled.
+func relay(ctx context.Context, client net.Conn, dial func(context.Context) (net.Conn, error)) {
+	defer client.Close()
+	server, err := dial(ctx)
+	if err != nil {
+		return // the client sees a closed connection
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var wg sync.WaitGroup
+	for _, ends := range [][2]net.Conn{{client, server}, {server, client}} {
+		wg.Go(func() {
+			_, _ = io.Copy(ends[0], ends[1])
+			cancel()
+		})
+	}
+	<-ctx.Done()
+	client.Close()
+	server.Close()
+	wg.Wait()
+}
