@@ -141,6 +141,7 @@ var (
 		PreemptedAllocations  []string
 		PreemptedByAllocation string
 		Checkpoints           map[string]*Checkpoint
+		NetworkStatus         *NetworkStatus
 		Serving               *Serving
 		UnknownSince          Time
 		Revision              uint64
@@ -185,6 +186,7 @@ var (
 		Token      *ACLToken
 		ResetIndex uint64
 	}{})
+	_ = CNIConfig(struct{ Args map[string]string }{})
 	_ = CanaryAnalysis(struct {
 		Steps        []*CanaryAnalysisStep
 		MaxErrors    int64
@@ -249,6 +251,10 @@ var (
 		CreateIndex uint64
 		ModifyIndex uint64
 	}{})
+	_ = Connect(struct {
+		Native         bool
+		SidecarService *SidecarService
+	}{})
 	_ = Constraint(struct {
 		LTarget string
 		RTarget string
@@ -263,6 +269,11 @@ var (
 		Version     *ModelVersion
 		Description string
 		Namespace   string
+	}{})
+	_ = DNSConfig(struct {
+		Servers  []string
+		Searches []string
+		Options  []string
 	}{})
 	_ = DeleteACLPolicies(struct {
 		Stamp
@@ -477,6 +488,13 @@ var (
 		ModifyTime        int64
 		QuotaLimitReached string
 	}{})
+	_ = ExposeConfig(struct{ Paths []*ExposePath }{})
+	_ = ExposePath(struct {
+		Path          string
+		Protocol      string
+		LocalPathPort int
+		ListenerPort  string
+	}{})
 	_ = FleetHold(struct {
 		Since       Time
 		Nodes       int
@@ -626,6 +644,7 @@ var (
 		MaxFileSizeMB int
 		Disabled      bool
 	}{})
+	_ = MeshGateway(struct{ Mode string }{})
 	_ = MigrateStrategy(struct {
 		MaxParallel     int
 		HealthCheck     string
@@ -694,8 +713,10 @@ var (
 		ModifyIndex           uint64
 	}{})
 	_ = NamespaceCapabilities(struct {
-		EnabledTaskDrivers  []string
-		DisabledTaskDrivers []string
+		EnabledTaskDrivers   []string
+		DisabledTaskDrivers  []string
+		EnabledNetworkModes  []string
+		DisabledNetworkModes []string
 	}{})
 	_ = NamespaceNodePools(struct {
 		Default string
@@ -710,6 +731,15 @@ var (
 		MBits         int
 		ReservedPorts []Port
 		DynamicPorts  []Port
+		Hostname      string
+		DNS           *DNSConfig
+		CNI           *CNIConfig
+	}{})
+	_ = NetworkStatus(struct {
+		InterfaceName string
+		Address       string
+		AddressIPv6   string
+		DNS           *DNSConfig
 	}{})
 	_ = Node(struct {
 		ID                    string
@@ -1124,6 +1154,7 @@ var (
 		TaggedAddresses   map[string]string
 		EnableTagOverride bool
 		Weights           *ServiceWeights
+		Connect           *Connect
 	}{})
 	_ = ServiceCheck(struct {
 		Name                   string
@@ -1148,6 +1179,7 @@ var (
 		GRPCUseTLS             bool
 		InitialStatus          string
 		Notes                  string
+		Expose                 bool
 		SuccessBeforePassing   int
 		FailuresBeforeWarning  int
 		FailuresBeforeCritical int
@@ -1202,6 +1234,20 @@ var (
 		CheckIndex bool
 		Index      uint64
 	}{})
+	_ = SidecarProxy(struct {
+		LocalServiceAddress string
+		LocalServicePort    int
+		Upstreams           []*Upstream
+		Expose              *ExposeConfig
+		Config              json.RawMessage
+	}{})
+	_ = SidecarService(struct {
+		Tags                   []string
+		Port                   string
+		Proxy                  *SidecarProxy
+		DisableDefaultTCPCheck bool
+		Meta                   map[string]string
+	}{})
 	_ = Spread(struct {
 		Attribute    string
 		Weight       int
@@ -1243,6 +1289,7 @@ var (
 		Secrets         []*Secret
 		Leader          bool
 		ShutdownDelay   time.Duration
+		Kind            string
 		Model           *ModelRef
 		Affinities      []*Affinity
 		DispatchPayload *DispatchPayloadConfig
@@ -1426,6 +1473,18 @@ var (
 		Stamp
 		Quotas []*Quota
 	}{})
+	_ = Upstream(struct {
+		DestinationName     string
+		DestinationPeer     string
+		DestinationType     string
+		Datacenter          string
+		LocalBindAddress    string
+		LocalBindPort       int
+		LocalBindSocketPath string
+		LocalBindSocketMode string
+		MeshGateway         *MeshGateway
+		Config              json.RawMessage
+	}{})
 	_ = UseIntroToken(struct {
 		Stamp
 		SecretHash string
@@ -1551,6 +1610,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendAutopilotConfig(b, v), true
 	case *BootstrapACL:
 		return appendBootstrapACL(b, v), true
+	case *CNIConfig:
+		return appendCNIConfig(b, v), true
 	case *CanaryAnalysis:
 		return appendCanaryAnalysis(b, v), true
 	case *CanaryAnalysisState:
@@ -1571,12 +1632,16 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendClaim(b, v), true
 	case *ClusterMeta:
 		return appendClusterMeta(b, v), true
+	case *Connect:
+		return appendConnect(b, v), true
 	case *Constraint:
 		return appendConstraint(b, v), true
 	case *CreateIntroToken:
 		return appendCreateIntroToken(b, v), true
 	case *CreateModelVersion:
 		return appendCreateModelVersion(b, v), true
+	case *DNSConfig:
+		return appendDNSConfig(b, v), true
 	case *DeleteACLPolicies:
 		return appendDeleteACLPolicies(b, v), true
 	case *DeleteACLTokens:
@@ -1635,6 +1700,10 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendError(b, v), true
 	case *Evaluation:
 		return appendEvaluation(b, v), true
+	case *ExposeConfig:
+		return appendExposeConfig(b, v), true
+	case *ExposePath:
+		return appendExposePath(b, v), true
 	case *FleetHold:
 		return appendFleetHold(b, v), true
 	case *Gang:
@@ -1671,6 +1740,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendLaunchJob(b, v), true
 	case *LogConfig:
 		return appendLogConfig(b, v), true
+	case *MeshGateway:
+		return appendMeshGateway(b, v), true
 	case *MigrateStrategy:
 		return appendMigrateStrategy(b, v), true
 	case *Model:
@@ -1693,6 +1764,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendNamespaceNodePools(b, v), true
 	case *NetworkResource:
 		return appendNetworkResource(b, v), true
+	case *NetworkStatus:
+		return appendNetworkStatus(b, v), true
 	case *Node:
 		return appendNode(b, v), true
 	case *NodeCPU:
@@ -1821,6 +1894,10 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendSetModelNamespaces(b, v), true
 	case *SetSchedulerConfig:
 		return appendSetSchedulerConfig(b, v), true
+	case *SidecarProxy:
+		return appendSidecarProxy(b, v), true
+	case *SidecarService:
+		return appendSidecarService(b, v), true
 	case *Spread:
 		return appendSpread(b, v), true
 	case *SpreadTarget:
@@ -1879,6 +1956,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendUpsertNodePools(b, v), true
 	case *UpsertQuotas:
 		return appendUpsertQuotas(b, v), true
+	case *Upstream:
+		return appendUpstream(b, v), true
 	case *UseIntroToken:
 		return appendUseIntroToken(b, v), true
 	case *Variable:
@@ -1944,6 +2023,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeAutopilotConfig(d, v)
 	case *BootstrapACL:
 		decodeBootstrapACL(d, v)
+	case *CNIConfig:
+		decodeCNIConfig(d, v)
 	case *CanaryAnalysis:
 		decodeCanaryAnalysis(d, v)
 	case *CanaryAnalysisState:
@@ -1964,12 +2045,16 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeClaim(d, v)
 	case *ClusterMeta:
 		decodeClusterMeta(d, v)
+	case *Connect:
+		decodeConnect(d, v)
 	case *Constraint:
 		decodeConstraint(d, v)
 	case *CreateIntroToken:
 		decodeCreateIntroToken(d, v)
 	case *CreateModelVersion:
 		decodeCreateModelVersion(d, v)
+	case *DNSConfig:
+		decodeDNSConfig(d, v)
 	case *DeleteACLPolicies:
 		decodeDeleteACLPolicies(d, v)
 	case *DeleteACLTokens:
@@ -2028,6 +2113,10 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeError(d, v)
 	case *Evaluation:
 		decodeEvaluation(d, v)
+	case *ExposeConfig:
+		decodeExposeConfig(d, v)
+	case *ExposePath:
+		decodeExposePath(d, v)
 	case *FleetHold:
 		decodeFleetHold(d, v)
 	case *Gang:
@@ -2064,6 +2153,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeLaunchJob(d, v)
 	case *LogConfig:
 		decodeLogConfig(d, v)
+	case *MeshGateway:
+		decodeMeshGateway(d, v)
 	case *MigrateStrategy:
 		decodeMigrateStrategy(d, v)
 	case *Model:
@@ -2086,6 +2177,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeNamespaceNodePools(d, v)
 	case *NetworkResource:
 		decodeNetworkResource(d, v)
+	case *NetworkStatus:
+		decodeNetworkStatus(d, v)
 	case *Node:
 		decodeNode(d, v)
 	case *NodeCPU:
@@ -2214,6 +2307,10 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeSetModelNamespaces(d, v)
 	case *SetSchedulerConfig:
 		decodeSetSchedulerConfig(d, v)
+	case *SidecarProxy:
+		decodeSidecarProxy(d, v)
+	case *SidecarService:
+		decodeSidecarService(d, v)
 	case *Spread:
 		decodeSpread(d, v)
 	case *SpreadTarget:
@@ -2272,6 +2369,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeUpsertNodePools(d, v)
 	case *UpsertQuotas:
 		decodeUpsertQuotas(d, v)
+	case *Upstream:
+		decodeUpstream(d, v)
 	case *UseIntroToken:
 		decodeUseIntroToken(d, v)
 	case *Variable:
@@ -2339,6 +2438,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyAutopilotConfig)
 	case *BootstrapACL:
 		return codec.CopyPtr(v, copyBootstrapACL)
+	case *CNIConfig:
+		return codec.CopyPtr(v, copyCNIConfig)
 	case *CanaryAnalysis:
 		return codec.CopyPtr(v, copyCanaryAnalysis)
 	case *CanaryAnalysisState:
@@ -2359,12 +2460,16 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyClaim)
 	case *ClusterMeta:
 		return codec.CopyPtr(v, copyClusterMeta)
+	case *Connect:
+		return codec.CopyPtr(v, copyConnect)
 	case *Constraint:
 		return codec.CopyPtr(v, copyConstraint)
 	case *CreateIntroToken:
 		return codec.CopyPtr(v, copyCreateIntroToken)
 	case *CreateModelVersion:
 		return codec.CopyPtr(v, copyCreateModelVersion)
+	case *DNSConfig:
+		return codec.CopyPtr(v, copyDNSConfig)
 	case *DeleteACLPolicies:
 		return codec.CopyPtr(v, copyDeleteACLPolicies)
 	case *DeleteACLTokens:
@@ -2423,6 +2528,10 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyError)
 	case *Evaluation:
 		return codec.CopyPtr(v, copyEvaluation)
+	case *ExposeConfig:
+		return codec.CopyPtr(v, copyExposeConfig)
+	case *ExposePath:
+		return codec.CopyPtr(v, copyExposePath)
 	case *FleetHold:
 		return codec.CopyPtr(v, copyFleetHold)
 	case *Gang:
@@ -2459,6 +2568,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyLaunchJob)
 	case *LogConfig:
 		return codec.CopyPtr(v, copyLogConfig)
+	case *MeshGateway:
+		return codec.CopyPtr(v, copyMeshGateway)
 	case *MigrateStrategy:
 		return codec.CopyPtr(v, copyMigrateStrategy)
 	case *Model:
@@ -2481,6 +2592,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyNamespaceNodePools)
 	case *NetworkResource:
 		return codec.CopyPtr(v, copyNetworkResource)
+	case *NetworkStatus:
+		return codec.CopyPtr(v, copyNetworkStatus)
 	case *Node:
 		return codec.CopyPtr(v, copyNode)
 	case *NodeCPU:
@@ -2609,6 +2722,10 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copySetModelNamespaces)
 	case *SetSchedulerConfig:
 		return codec.CopyPtr(v, copySetSchedulerConfig)
+	case *SidecarProxy:
+		return codec.CopyPtr(v, copySidecarProxy)
+	case *SidecarService:
+		return codec.CopyPtr(v, copySidecarService)
 	case *Spread:
 		return codec.CopyPtr(v, copySpread)
 	case *SpreadTarget:
@@ -2667,6 +2784,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyUpsertNodePools)
 	case *UpsertQuotas:
 		return codec.CopyPtr(v, copyUpsertQuotas)
+	case *Upstream:
+		return codec.CopyPtr(v, copyUpstream)
 	case *UseIntroToken:
 		return codec.CopyPtr(v, copyUseIntroToken)
 	case *Variable:
@@ -3705,6 +3824,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	if len(v.Checkpoints) > 0 {
 		n++
 	}
+	if v.NetworkStatus != nil {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xb0"+"AllocModifyIndex"...), v.AllocModifyIndex)
 	b = appendAllocatedResources(append(b, "\xb2"+"AllocatedResources"...), v.AllocatedResources)
@@ -3732,6 +3854,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	b = codec.AppendInt(append(b, "\xaa"+"ModifyTime"...), v.ModifyTime)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	if v.NetworkStatus != nil {
+		b = appendNetworkStatus(append(b, "\xad"+"NetworkStatus"...), v.NetworkStatus)
+	}
 	b = codec.AppendStr(append(b, "\xae"+"NextAllocation"...), v.NextAllocation)
 	b = codec.AppendStr(append(b, "\xa6"+"NodeID"...), v.NodeID)
 	b = codec.AppendStr(append(b, "\xa8"+"NodeName"...), v.NodeName)
@@ -3772,6 +3897,7 @@ var keysOfAllocation = []string{
 	"ModifyTime",
 	"Name",
 	"Namespace",
+	"NetworkStatus",
 	"NextAllocation",
 	"NodeID",
 	"NodeName",
@@ -3840,33 +3966,35 @@ func decodeAllocation(d *codec.Decoder, v *Allocation) {
 			v.Name = d.Str()
 		case 23: // Namespace
 			v.Namespace = d.Str()
-		case 24: // NextAllocation
+		case 24: // NetworkStatus
+			v.NetworkStatus = codec.DecodePtr(d, decodeNetworkStatus)
+		case 25: // NextAllocation
 			v.NextAllocation = d.Str()
-		case 25: // NodeID
+		case 26: // NodeID
 			v.NodeID = d.Str()
-		case 26: // NodeName
+		case 27: // NodeName
 			v.NodeName = d.Str()
-		case 27: // PackedMetrics
+		case 28: // PackedMetrics
 			v.packedMetrics = d.Packed(&packedMetricsShape, dictionary)
-		case 28: // PackedStates
+		case 29: // PackedStates
 			v.packedStates = d.Packed(&packedStatesShape, dictionary)
-		case 29: // PreemptedAllocations
+		case 30: // PreemptedAllocations
 			v.PreemptedAllocations = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 30: // PreemptedByAllocation
+		case 31: // PreemptedByAllocation
 			v.PreemptedByAllocation = d.Str()
-		case 31: // PreviousAllocation
+		case 32: // PreviousAllocation
 			v.PreviousAllocation = d.Str()
-		case 32: // RescheduleTracker
+		case 33: // RescheduleTracker
 			v.RescheduleTracker = codec.DecodePtr(d, decodeRescheduleTracker)
-		case 33: // Revision
+		case 34: // Revision
 			v.Revision = d.Uint()
-		case 34: // Serving
+		case 35: // Serving
 			v.Serving = codec.DecodePtr(d, decodeServing)
-		case 35: // TaskGroup
+		case 36: // TaskGroup
 			v.TaskGroup = d.Str()
-		case 36: // TaskStates
+		case 37: // TaskStates
 			v.TaskStates = codec.DecodeMap(d, func(d *codec.Decoder, v **TaskState) { *v = codec.DecodePtr(d, decodeTaskState) })
-		case 37: // UnknownSince
+		case 38: // UnknownSince
 			v.UnknownSince = Time(d.Int())
 		default:
 			d.Skip()
@@ -3880,6 +4008,7 @@ func copyAllocation(v *Allocation) {
 	v.DeploymentStatus = codec.CopyPtr(v.DeploymentStatus, copyAllocDeploymentStatus)
 	copyDesiredTransition(&v.DesiredTransition)
 	v.Metrics = codec.CopyPtr(v.Metrics, copyAllocMetric)
+	v.NetworkStatus = codec.CopyPtr(v.NetworkStatus, copyNetworkStatus)
 	v.PreemptedAllocations = codec.CopyList(v.PreemptedAllocations, nil)
 	v.RescheduleTracker = codec.CopyPtr(v.RescheduleTracker, copyRescheduleTracker)
 	v.Serving = codec.CopyPtr(v.Serving, nil)
@@ -3890,7 +4019,7 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 38)
+	b, at, n := codec.BeginMap(b, 39)
 	if v.AllocModifyIndex != 0 {
 		b = codec.AppendUint(append(b, "\xb0"+"AllocModifyIndex"...), v.AllocModifyIndex)
 		n++
@@ -3985,6 +4114,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	}
 	if v.Namespace != "" {
 		b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+		n++
+	}
+	if v.NetworkStatus != nil {
+		b = storeNetworkStatus(append(b, "\xad"+"NetworkStatus"...), v.NetworkStatus)
 		n++
 	}
 	if v.NextAllocation != "" {
@@ -4315,6 +4448,47 @@ func decodeBootstrapACL(d *codec.Decoder, v *BootstrapACL) {
 
 func copyBootstrapACL(v *BootstrapACL) {
 	v.Token = codec.CopyPtr(v.Token, copyACLToken)
+}
+
+func appendCNIConfig(b []byte, v *CNIConfig) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 1)
+	b = codec.AppendMap(append(b, "\xa4"+"Args"...), v.Args, codec.AppendStr)
+	return b
+}
+
+var keysOfCNIConfig = []string{
+	"Args",
+}
+
+func decodeCNIConfig(d *codec.Decoder, v *CNIConfig) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCNIConfig, &next) {
+		case 0: // Args
+			v.Args = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCNIConfig(v *CNIConfig) {
+	v.Args = codec.CopyMap(v.Args, nil)
+}
+
+func storeCNIConfig(b []byte, v *CNIConfig) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b, at, n := codec.BeginMap(b, 1)
+	if v.Args != nil {
+		b = codec.AppendMap(append(b, "\xa4"+"Args"...), v.Args, codec.AppendStr)
+		n++
+	}
+	return codec.EndMap(b, at, n)
 }
 
 func appendCanaryAnalysis(b []byte, v *CanaryAnalysis) []byte {
@@ -4940,6 +5114,39 @@ func decodeClusterMeta(d *codec.Decoder, v *ClusterMeta) {
 func copyClusterMeta(v *ClusterMeta) {
 }
 
+func appendConnect(b []byte, v *Connect) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendBool(append(b, "\xa6"+"Native"...), v.Native)
+	b = appendSidecarService(append(b, "\xae"+"SidecarService"...), v.SidecarService)
+	return b
+}
+
+var keysOfConnect = []string{
+	"Native",
+	"SidecarService",
+}
+
+func decodeConnect(d *codec.Decoder, v *Connect) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfConnect, &next) {
+		case 0: // Native
+			v.Native = d.Bool()
+		case 1: // SidecarService
+			v.SidecarService = codec.DecodePtr(d, decodeSidecarService)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyConnect(v *Connect) {
+	v.SidecarService = codec.CopyPtr(v.SidecarService, copySidecarService)
+}
+
 func appendConstraint(b []byte, v *Constraint) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -5070,6 +5277,65 @@ func decodeCreateModelVersion(d *codec.Decoder, v *CreateModelVersion) {
 
 func copyCreateModelVersion(v *CreateModelVersion) {
 	v.Version = codec.CopyPtr(v.Version, copyModelVersion)
+}
+
+func appendDNSConfig(b []byte, v *DNSConfig) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 3)
+	b = codec.AppendList(append(b, "\xa7"+"Options"...), v.Options, codec.AppendStr)
+	b = codec.AppendList(append(b, "\xa8"+"Searches"...), v.Searches, codec.AppendStr)
+	b = codec.AppendList(append(b, "\xa7"+"Servers"...), v.Servers, codec.AppendStr)
+	return b
+}
+
+var keysOfDNSConfig = []string{
+	"Options",
+	"Searches",
+	"Servers",
+}
+
+func decodeDNSConfig(d *codec.Decoder, v *DNSConfig) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDNSConfig, &next) {
+		case 0: // Options
+			v.Options = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // Searches
+			v.Searches = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 2: // Servers
+			v.Servers = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDNSConfig(v *DNSConfig) {
+	v.Options = codec.CopyList(v.Options, nil)
+	v.Searches = codec.CopyList(v.Searches, nil)
+	v.Servers = codec.CopyList(v.Servers, nil)
+}
+
+func storeDNSConfig(b []byte, v *DNSConfig) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b, at, n := codec.BeginMap(b, 3)
+	if v.Options != nil {
+		b = codec.AppendList(append(b, "\xa7"+"Options"...), v.Options, codec.AppendStr)
+		n++
+	}
+	if v.Searches != nil {
+		b = codec.AppendList(append(b, "\xa8"+"Searches"...), v.Searches, codec.AppendStr)
+		n++
+	}
+	if v.Servers != nil {
+		b = codec.AppendList(append(b, "\xa7"+"Servers"...), v.Servers, codec.AppendStr)
+		n++
+	}
+	return codec.EndMap(b, at, n)
 }
 
 func appendDeleteACLPolicies(b []byte, v *DeleteACLPolicies) []byte {
@@ -6887,6 +7153,75 @@ func storeEvaluation(b []byte, v *Evaluation) []byte {
 	return codec.EndMap(b, at, n)
 }
 
+func appendExposeConfig(b []byte, v *ExposeConfig) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 1)
+	b = codec.AppendList(append(b, "\xa5"+"Paths"...), v.Paths, appendExposePath)
+	return b
+}
+
+var keysOfExposeConfig = []string{
+	"Paths",
+}
+
+func decodeExposeConfig(d *codec.Decoder, v *ExposeConfig) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfExposeConfig, &next) {
+		case 0: // Paths
+			v.Paths = codec.DecodeBlock(d, decodeExposePath)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyExposeConfig(v *ExposeConfig) {
+	v.Paths = codec.CopyList(v.Paths, func(v **ExposePath) { *v = codec.CopyPtr(*v, nil) })
+}
+
+func appendExposePath(b []byte, v *ExposePath) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xac"+"ListenerPort"...), v.ListenerPort)
+	b = codec.AppendInt(append(b, "\xad"+"LocalPathPort"...), int64(v.LocalPathPort))
+	b = codec.AppendStr(append(b, "\xa4"+"Path"...), v.Path)
+	b = codec.AppendStr(append(b, "\xa8"+"Protocol"...), v.Protocol)
+	return b
+}
+
+var keysOfExposePath = []string{
+	"ListenerPort",
+	"LocalPathPort",
+	"Path",
+	"Protocol",
+}
+
+func decodeExposePath(d *codec.Decoder, v *ExposePath) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfExposePath, &next) {
+		case 0: // ListenerPort
+			v.ListenerPort = d.Str()
+		case 1: // LocalPathPort
+			v.LocalPathPort = int(d.Int())
+		case 2: // Path
+			v.Path = d.Str()
+		case 3: // Protocol
+			v.Protocol = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyExposePath(v *ExposePath) {
+}
+
 func appendFleetHold(b []byte, v *FleetHold) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -7867,6 +8202,34 @@ func decodeLogConfig(d *codec.Decoder, v *LogConfig) {
 func copyLogConfig(v *LogConfig) {
 }
 
+func appendMeshGateway(b []byte, v *MeshGateway) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 1)
+	b = codec.AppendStr(append(b, "\xa4"+"Mode"...), v.Mode)
+	return b
+}
+
+var keysOfMeshGateway = []string{
+	"Mode",
+}
+
+func decodeMeshGateway(d *codec.Decoder, v *MeshGateway) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfMeshGateway, &next) {
+		case 0: // Mode
+			v.Mode = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyMeshGateway(v *MeshGateway) {
+}
+
 func appendMigrateStrategy(b []byte, v *MigrateStrategy) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -8310,14 +8673,29 @@ func appendNamespaceCapabilities(b []byte, v *NamespaceCapabilities) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 2)
+	n := 2
+	if len(v.DisabledNetworkModes) > 0 {
+		n++
+	}
+	if len(v.EnabledNetworkModes) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if len(v.DisabledNetworkModes) > 0 {
+		b = codec.AppendList(append(b, "\xb4"+"DisabledNetworkModes"...), v.DisabledNetworkModes, codec.AppendStr)
+	}
 	b = codec.AppendList(append(b, "\xb3"+"DisabledTaskDrivers"...), v.DisabledTaskDrivers, codec.AppendStr)
+	if len(v.EnabledNetworkModes) > 0 {
+		b = codec.AppendList(append(b, "\xb3"+"EnabledNetworkModes"...), v.EnabledNetworkModes, codec.AppendStr)
+	}
 	b = codec.AppendList(append(b, "\xb2"+"EnabledTaskDrivers"...), v.EnabledTaskDrivers, codec.AppendStr)
 	return b
 }
 
 var keysOfNamespaceCapabilities = []string{
+	"DisabledNetworkModes",
 	"DisabledTaskDrivers",
+	"EnabledNetworkModes",
 	"EnabledTaskDrivers",
 }
 
@@ -8325,9 +8703,13 @@ func decodeNamespaceCapabilities(d *codec.Decoder, v *NamespaceCapabilities) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfNamespaceCapabilities, &next) {
-		case 0: // DisabledTaskDrivers
+		case 0: // DisabledNetworkModes
+			v.DisabledNetworkModes = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // DisabledTaskDrivers
 			v.DisabledTaskDrivers = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 1: // EnabledTaskDrivers
+		case 2: // EnabledNetworkModes
+			v.EnabledNetworkModes = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 3: // EnabledTaskDrivers
 			v.EnabledTaskDrivers = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 		default:
 			d.Skip()
@@ -8336,7 +8718,9 @@ func decodeNamespaceCapabilities(d *codec.Decoder, v *NamespaceCapabilities) {
 }
 
 func copyNamespaceCapabilities(v *NamespaceCapabilities) {
+	v.DisabledNetworkModes = codec.CopyList(v.DisabledNetworkModes, nil)
 	v.DisabledTaskDrivers = codec.CopyList(v.DisabledTaskDrivers, nil)
+	v.EnabledNetworkModes = codec.CopyList(v.EnabledNetworkModes, nil)
 	v.EnabledTaskDrivers = codec.CopyList(v.EnabledTaskDrivers, nil)
 }
 
@@ -8386,7 +8770,16 @@ func appendNetworkResource(b []byte, v *NetworkResource) []byte {
 	if v.CIDR != "" {
 		n++
 	}
+	if v.CNI != nil {
+		n++
+	}
+	if v.DNS != nil {
+		n++
+	}
 	if v.Device != "" {
+		n++
+	}
+	if v.Hostname != "" {
 		n++
 	}
 	if v.IP != "" {
@@ -8399,10 +8792,19 @@ func appendNetworkResource(b []byte, v *NetworkResource) []byte {
 	if v.CIDR != "" {
 		b = codec.AppendStr(append(b, "\xa4"+"CIDR"...), v.CIDR)
 	}
+	if v.CNI != nil {
+		b = appendCNIConfig(append(b, "\xa3"+"CNI"...), v.CNI)
+	}
+	if v.DNS != nil {
+		b = appendDNSConfig(append(b, "\xa3"+"DNS"...), v.DNS)
+	}
 	if v.Device != "" {
 		b = codec.AppendStr(append(b, "\xa6"+"Device"...), v.Device)
 	}
 	b = codec.AppendList(append(b, "\xac"+"DynamicPorts"...), v.DynamicPorts, func(b []byte, v Port) []byte { return appendPort(b, &v) })
+	if v.Hostname != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"Hostname"...), v.Hostname)
+	}
 	if v.IP != "" {
 		b = codec.AppendStr(append(b, "\xa2"+"IP"...), v.IP)
 	}
@@ -8416,8 +8818,11 @@ func appendNetworkResource(b []byte, v *NetworkResource) []byte {
 
 var keysOfNetworkResource = []string{
 	"CIDR",
+	"CNI",
+	"DNS",
 	"Device",
 	"DynamicPorts",
+	"Hostname",
 	"IP",
 	"MBits",
 	"Mode",
@@ -8430,17 +8835,23 @@ func decodeNetworkResource(d *codec.Decoder, v *NetworkResource) {
 		switch d.Field(keysOfNetworkResource, &next) {
 		case 0: // CIDR
 			v.CIDR = d.Str()
-		case 1: // Device
+		case 1: // CNI
+			v.CNI = codec.DecodePtr(d, decodeCNIConfig)
+		case 2: // DNS
+			v.DNS = codec.DecodePtr(d, decodeDNSConfig)
+		case 3: // Device
 			v.Device = d.Str()
-		case 2: // DynamicPorts
+		case 4: // DynamicPorts
 			v.DynamicPorts = codec.DecodeList(d, decodePort)
-		case 3: // IP
+		case 5: // Hostname
+			v.Hostname = d.Str()
+		case 6: // IP
 			v.IP = d.Str()
-		case 4: // MBits
+		case 7: // MBits
 			v.MBits = int(d.Int())
-		case 5: // Mode
+		case 8: // Mode
 			v.Mode = d.Str()
-		case 6: // ReservedPorts
+		case 9: // ReservedPorts
 			v.ReservedPorts = codec.DecodeList(d, decodePort)
 		default:
 			d.Skip()
@@ -8449,6 +8860,8 @@ func decodeNetworkResource(d *codec.Decoder, v *NetworkResource) {
 }
 
 func copyNetworkResource(v *NetworkResource) {
+	v.CNI = codec.CopyPtr(v.CNI, copyCNIConfig)
+	v.DNS = codec.CopyPtr(v.DNS, copyDNSConfig)
 	v.DynamicPorts = codec.CopyList(v.DynamicPorts, nil)
 	v.ReservedPorts = codec.CopyList(v.ReservedPorts, nil)
 }
@@ -8457,9 +8870,17 @@ func storeNetworkResource(b []byte, v *NetworkResource) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 7)
+	b, at, n := codec.BeginMap(b, 10)
 	if v.CIDR != "" {
 		b = codec.AppendStr(append(b, "\xa4"+"CIDR"...), v.CIDR)
+		n++
+	}
+	if v.CNI != nil {
+		b = storeCNIConfig(append(b, "\xa3"+"CNI"...), v.CNI)
+		n++
+	}
+	if v.DNS != nil {
+		b = storeDNSConfig(append(b, "\xa3"+"DNS"...), v.DNS)
 		n++
 	}
 	if v.Device != "" {
@@ -8468,6 +8889,10 @@ func storeNetworkResource(b []byte, v *NetworkResource) []byte {
 	}
 	if v.DynamicPorts != nil {
 		b = codec.AppendList(append(b, "\xac"+"DynamicPorts"...), v.DynamicPorts, func(b []byte, v Port) []byte { return storePort(b, &v) })
+		n++
+	}
+	if v.Hostname != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"Hostname"...), v.Hostname)
 		n++
 	}
 	if v.IP != "" {
@@ -8484,6 +8909,71 @@ func storeNetworkResource(b []byte, v *NetworkResource) []byte {
 	}
 	if v.ReservedPorts != nil {
 		b = codec.AppendList(append(b, "\xad"+"ReservedPorts"...), v.ReservedPorts, func(b []byte, v Port) []byte { return storePort(b, &v) })
+		n++
+	}
+	return codec.EndMap(b, at, n)
+}
+
+func appendNetworkStatus(b []byte, v *NetworkStatus) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa7"+"Address"...), v.Address)
+	b = codec.AppendStr(append(b, "\xab"+"AddressIPv6"...), v.AddressIPv6)
+	b = appendDNSConfig(append(b, "\xa3"+"DNS"...), v.DNS)
+	b = codec.AppendStr(append(b, "\xad"+"InterfaceName"...), v.InterfaceName)
+	return b
+}
+
+var keysOfNetworkStatus = []string{
+	"Address",
+	"AddressIPv6",
+	"DNS",
+	"InterfaceName",
+}
+
+func decodeNetworkStatus(d *codec.Decoder, v *NetworkStatus) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfNetworkStatus, &next) {
+		case 0: // Address
+			v.Address = d.Str()
+		case 1: // AddressIPv6
+			v.AddressIPv6 = d.Str()
+		case 2: // DNS
+			v.DNS = codec.DecodePtr(d, decodeDNSConfig)
+		case 3: // InterfaceName
+			v.InterfaceName = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyNetworkStatus(v *NetworkStatus) {
+	v.DNS = codec.CopyPtr(v.DNS, copyDNSConfig)
+}
+
+func storeNetworkStatus(b []byte, v *NetworkStatus) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b, at, n := codec.BeginMap(b, 4)
+	if v.Address != "" {
+		b = codec.AppendStr(append(b, "\xa7"+"Address"...), v.Address)
+		n++
+	}
+	if v.AddressIPv6 != "" {
+		b = codec.AppendStr(append(b, "\xab"+"AddressIPv6"...), v.AddressIPv6)
+		n++
+	}
+	if v.DNS != nil {
+		b = storeDNSConfig(append(b, "\xa3"+"DNS"...), v.DNS)
+		n++
+	}
+	if v.InterfaceName != "" {
+		b = codec.AppendStr(append(b, "\xad"+"InterfaceName"...), v.InterfaceName)
 		n++
 	}
 	return codec.EndMap(b, at, n)
@@ -11697,6 +12187,9 @@ func appendService(b []byte, v *Service) []byte {
 	if len(v.CanaryMeta) > 0 {
 		n++
 	}
+	if v.Connect != nil {
+		n++
+	}
 	if v.EnableTagOverride {
 		n++
 	}
@@ -11717,6 +12210,9 @@ func appendService(b []byte, v *Service) []byte {
 	}
 	b = codec.AppendList(append(b, "\xaa"+"CanaryTags"...), v.CanaryTags, codec.AppendStr)
 	b = codec.AppendList(append(b, "\xa6"+"Checks"...), v.Checks, appendServiceCheck)
+	if v.Connect != nil {
+		b = appendConnect(append(b, "\xa7"+"Connect"...), v.Connect)
+	}
 	if v.EnableTagOverride {
 		b = codec.AppendBool(append(b, "\xb1"+"EnableTagOverride"...), v.EnableTagOverride)
 	}
@@ -11743,6 +12239,7 @@ var keysOfService = []string{
 	"CanaryMeta",
 	"CanaryTags",
 	"Checks",
+	"Connect",
 	"EnableTagOverride",
 	"Meta",
 	"Name",
@@ -11768,25 +12265,27 @@ func decodeService(d *codec.Decoder, v *Service) {
 			v.CanaryTags = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 		case 4: // Checks
 			v.Checks = codec.DecodeBlock(d, decodeServiceCheck)
-		case 5: // EnableTagOverride
+		case 5: // Connect
+			v.Connect = codec.DecodePtr(d, decodeConnect)
+		case 6: // EnableTagOverride
 			v.EnableTagOverride = d.Bool()
-		case 6: // Meta
+		case 7: // Meta
 			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 7: // Name
+		case 8: // Name
 			v.Name = d.Str()
-		case 8: // PortLabel
+		case 9: // PortLabel
 			v.PortLabel = d.Str()
-		case 9: // Provider
+		case 10: // Provider
 			v.Provider = d.Str()
-		case 10: // TaggedAddresses
+		case 11: // TaggedAddresses
 			v.TaggedAddresses = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 11: // Tags
+		case 12: // Tags
 			v.Tags = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 12: // TaskName
+		case 13: // TaskName
 			v.TaskName = d.Str()
-		case 13: // Weights
+		case 14: // Weights
 			v.Weights = codec.DecodePtr(d, decodeServiceWeights)
 		default:
 			d.Skip()
@@ -11798,6 +12297,7 @@ func copyService(v *Service) {
 	v.CanaryMeta = codec.CopyMap(v.CanaryMeta, nil)
 	v.CanaryTags = codec.CopyList(v.CanaryTags, nil)
 	v.Checks = codec.CopyList(v.Checks, func(v **ServiceCheck) { *v = codec.CopyPtr(*v, copyServiceCheck) })
+	v.Connect = codec.CopyPtr(v.Connect, copyConnect)
 	v.Meta = codec.CopyMap(v.Meta, nil)
 	v.TaggedAddresses = codec.CopyMap(v.TaggedAddresses, nil)
 	v.Tags = codec.CopyList(v.Tags, nil)
@@ -11816,6 +12316,9 @@ func appendServiceCheck(b []byte, v *ServiceCheck) []byte {
 		n++
 	}
 	if v.Command != "" {
+		n++
+	}
+	if v.Expose {
 		n++
 	}
 	if v.FailuresBeforeCritical != 0 {
@@ -11850,6 +12353,9 @@ func appendServiceCheck(b []byte, v *ServiceCheck) []byte {
 	b = appendCheckRestart(append(b, "\xac"+"CheckRestart"...), v.CheckRestart)
 	if v.Command != "" {
 		b = codec.AppendStr(append(b, "\xa7"+"Command"...), v.Command)
+	}
+	if v.Expose {
+		b = codec.AppendBool(append(b, "\xa6"+"Expose"...), v.Expose)
 	}
 	if v.FailuresBeforeCritical != 0 {
 		b = codec.AppendInt(append(b, "\xb6"+"FailuresBeforeCritical"...), int64(v.FailuresBeforeCritical))
@@ -11894,6 +12400,7 @@ var keysOfServiceCheck = []string{
 	"Body",
 	"CheckRestart",
 	"Command",
+	"Expose",
 	"FailuresBeforeCritical",
 	"FailuresBeforeWarning",
 	"GRPCService",
@@ -11930,47 +12437,49 @@ func decodeServiceCheck(d *codec.Decoder, v *ServiceCheck) {
 			v.CheckRestart = codec.DecodePtr(d, decodeCheckRestart)
 		case 4: // Command
 			v.Command = d.Str()
-		case 5: // FailuresBeforeCritical
+		case 5: // Expose
+			v.Expose = d.Bool()
+		case 6: // FailuresBeforeCritical
 			v.FailuresBeforeCritical = int(d.Int())
-		case 6: // FailuresBeforeWarning
+		case 7: // FailuresBeforeWarning
 			v.FailuresBeforeWarning = int(d.Int())
-		case 7: // GRPCService
+		case 8: // GRPCService
 			v.GRPCService = d.Str()
-		case 8: // GRPCUseTLS
+		case 9: // GRPCUseTLS
 			v.GRPCUseTLS = d.Bool()
-		case 9: // Header
+		case 10: // Header
 			v.Header = codec.DecodeMap(d, func(d *codec.Decoder, v *[]string) {
 				*v = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 10: // InitialStatus
+		case 11: // InitialStatus
 			v.InitialStatus = d.Str()
-		case 11: // Interval
+		case 12: // Interval
 			v.Interval = time.Duration(d.Int())
-		case 12: // Method
+		case 13: // Method
 			v.Method = d.Str()
-		case 13: // Name
+		case 14: // Name
 			v.Name = d.Str()
-		case 14: // Notes
+		case 15: // Notes
 			v.Notes = d.Str()
-		case 15: // OnUpdate
+		case 16: // OnUpdate
 			v.OnUpdate = d.Str()
-		case 16: // Path
+		case 17: // Path
 			v.Path = d.Str()
-		case 17: // PortLabel
+		case 18: // PortLabel
 			v.PortLabel = d.Str()
-		case 18: // Protocol
+		case 19: // Protocol
 			v.Protocol = d.Str()
-		case 19: // SuccessBeforePassing
+		case 20: // SuccessBeforePassing
 			v.SuccessBeforePassing = int(d.Int())
-		case 20: // TLSServerName
+		case 21: // TLSServerName
 			v.TLSServerName = d.Str()
-		case 21: // TLSSkipVerify
+		case 22: // TLSSkipVerify
 			v.TLSSkipVerify = d.Bool()
-		case 22: // TaskName
+		case 23: // TaskName
 			v.TaskName = d.Str()
-		case 23: // Timeout
+		case 24: // Timeout
 			v.Timeout = time.Duration(d.Int())
-		case 24: // Type
+		case 25: // Type
 			v.Type = d.Str()
 		default:
 			d.Skip()
@@ -12416,6 +12925,108 @@ func copySetSchedulerConfig(v *SetSchedulerConfig) {
 	v.Config = codec.CopyPtr(v.Config, nil)
 }
 
+func appendSidecarProxy(b []byte, v *SidecarProxy) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 4
+	if len(v.Config) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if len(v.Config) > 0 {
+		b = codec.AppendBin(append(b, "\xa6"+"Config"...), v.Config)
+	}
+	b = appendExposeConfig(append(b, "\xa6"+"Expose"...), v.Expose)
+	b = codec.AppendStr(append(b, "\xb3"+"LocalServiceAddress"...), v.LocalServiceAddress)
+	b = codec.AppendInt(append(b, "\xb0"+"LocalServicePort"...), int64(v.LocalServicePort))
+	b = codec.AppendList(append(b, "\xa9"+"Upstreams"...), v.Upstreams, appendUpstream)
+	return b
+}
+
+var keysOfSidecarProxy = []string{
+	"Config",
+	"Expose",
+	"LocalServiceAddress",
+	"LocalServicePort",
+	"Upstreams",
+}
+
+func decodeSidecarProxy(d *codec.Decoder, v *SidecarProxy) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfSidecarProxy, &next) {
+		case 0: // Config
+			v.Config = d.Bin()
+		case 1: // Expose
+			v.Expose = codec.DecodePtr(d, decodeExposeConfig)
+		case 2: // LocalServiceAddress
+			v.LocalServiceAddress = d.Str()
+		case 3: // LocalServicePort
+			v.LocalServicePort = int(d.Int())
+		case 4: // Upstreams
+			v.Upstreams = codec.DecodeBlock(d, decodeUpstream)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copySidecarProxy(v *SidecarProxy) {
+	v.Config = codec.CopyList(v.Config, nil)
+	v.Expose = codec.CopyPtr(v.Expose, copyExposeConfig)
+	v.Upstreams = codec.CopyList(v.Upstreams, func(v **Upstream) { *v = codec.CopyPtr(*v, copyUpstream) })
+}
+
+func appendSidecarService(b []byte, v *SidecarService) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendBool(append(b, "\xb6"+"DisableDefaultTCPCheck"...), v.DisableDefaultTCPCheck)
+	b = codec.AppendMap(append(b, "\xa4"+"Meta"...), v.Meta, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa4"+"Port"...), v.Port)
+	b = appendSidecarProxy(append(b, "\xa5"+"Proxy"...), v.Proxy)
+	b = codec.AppendList(append(b, "\xa4"+"Tags"...), v.Tags, codec.AppendStr)
+	return b
+}
+
+var keysOfSidecarService = []string{
+	"DisableDefaultTCPCheck",
+	"Meta",
+	"Port",
+	"Proxy",
+	"Tags",
+}
+
+func decodeSidecarService(d *codec.Decoder, v *SidecarService) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfSidecarService, &next) {
+		case 0: // DisableDefaultTCPCheck
+			v.DisableDefaultTCPCheck = d.Bool()
+		case 1: // Meta
+			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
+				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+			})
+		case 2: // Port
+			v.Port = d.Str()
+		case 3: // Proxy
+			v.Proxy = codec.DecodePtr(d, decodeSidecarProxy)
+		case 4: // Tags
+			v.Tags = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copySidecarService(v *SidecarService) {
+	v.Meta = codec.CopyMap(v.Meta, nil)
+	v.Proxy = codec.CopyPtr(v.Proxy, copySidecarProxy)
+	v.Tags = codec.CopyList(v.Tags, nil)
+}
+
 func appendSpread(b []byte, v *Spread) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -12595,6 +13206,9 @@ func appendTask(b []byte, v *Task) []byte {
 	if v.Identity != nil {
 		n++
 	}
+	if v.Kind != "" {
+		n++
+	}
 	if v.Lifecycle != nil {
 		n++
 	}
@@ -12633,6 +13247,9 @@ func appendTask(b []byte, v *Task) []byte {
 	}
 	b = codec.AppendStr(append(b, "\xaa"+"KillSignal"...), v.KillSignal)
 	b = codec.AppendInt(append(b, "\xab"+"KillTimeout"...), int64(v.KillTimeout))
+	if v.Kind != "" {
+		b = codec.AppendStr(append(b, "\xa4"+"Kind"...), v.Kind)
+	}
 	b = codec.AppendBool(append(b, "\xa6"+"Leader"...), v.Leader)
 	if v.Lifecycle != nil {
 		b = appendTaskLifecycle(append(b, "\xa9"+"Lifecycle"...), v.Lifecycle)
@@ -12675,6 +13292,7 @@ var keysOfTask = []string{
 	"Identity",
 	"KillSignal",
 	"KillTimeout",
+	"Kind",
 	"Leader",
 	"Lifecycle",
 	"LogConfig",
@@ -12720,37 +13338,39 @@ func decodeTask(d *codec.Decoder, v *Task) {
 			v.KillSignal = d.Str()
 		case 10: // KillTimeout
 			v.KillTimeout = time.Duration(d.Int())
-		case 11: // Leader
+		case 11: // Kind
+			v.Kind = d.Str()
+		case 12: // Leader
 			v.Leader = d.Bool()
-		case 12: // Lifecycle
+		case 13: // Lifecycle
 			v.Lifecycle = codec.DecodePtr(d, decodeTaskLifecycle)
-		case 13: // LogConfig
+		case 14: // LogConfig
 			v.LogConfig = codec.DecodeShared(d, func(d *codec.Decoder) *LogConfig { return codec.DecodePtr(d, decodeLogConfig) })
-		case 14: // Meta
+		case 15: // Meta
 			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 15: // Model
+		case 16: // Model
 			v.Model = codec.DecodePtr(d, decodeModelRef)
-		case 16: // Name
+		case 17: // Name
 			v.Name = d.Str()
-		case 17: // Resources
+		case 18: // Resources
 			v.Resources = codec.DecodeShared(d, func(d *codec.Decoder) *Resources { return codec.DecodePtr(d, decodeResources) })
-		case 18: // RestartPolicy
+		case 19: // RestartPolicy
 			v.RestartPolicy = codec.DecodeShared(d, func(d *codec.Decoder) *RestartPolicy { return codec.DecodePtr(d, decodeRestartPolicy) })
-		case 19: // Secrets
+		case 20: // Secrets
 			v.Secrets = codec.DecodeBlock(d, decodeSecret)
-		case 20: // Services
+		case 21: // Services
 			v.Services = codec.DecodeBlock(d, decodeService)
-		case 21: // ShutdownDelay
+		case 22: // ShutdownDelay
 			v.ShutdownDelay = time.Duration(d.Int())
-		case 22: // Templates
+		case 23: // Templates
 			v.Templates = codec.DecodeBlock(d, decodeTemplate)
-		case 23: // User
+		case 24: // User
 			v.User = d.Str()
-		case 24: // Vault
+		case 25: // Vault
 			v.Vault = codec.DecodePtr(d, decodeVault)
-		case 25: // VolumeMounts
+		case 26: // VolumeMounts
 			v.VolumeMounts = codec.DecodeBlock(d, decodeVolumeMount)
 		default:
 			d.Skip()
@@ -14287,6 +14907,78 @@ func decodeUpsertQuotas(d *codec.Decoder, v *UpsertQuotas) {
 
 func copyUpsertQuotas(v *UpsertQuotas) {
 	v.Quotas = codec.CopyList(v.Quotas, func(v **Quota) { *v = codec.CopyPtr(*v, copyQuota) })
+}
+
+func appendUpstream(b []byte, v *Upstream) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 9
+	if len(v.Config) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if len(v.Config) > 0 {
+		b = codec.AppendBin(append(b, "\xa6"+"Config"...), v.Config)
+	}
+	b = codec.AppendStr(append(b, "\xaa"+"Datacenter"...), v.Datacenter)
+	b = codec.AppendStr(append(b, "\xaf"+"DestinationName"...), v.DestinationName)
+	b = codec.AppendStr(append(b, "\xaf"+"DestinationPeer"...), v.DestinationPeer)
+	b = codec.AppendStr(append(b, "\xaf"+"DestinationType"...), v.DestinationType)
+	b = codec.AppendStr(append(b, "\xb0"+"LocalBindAddress"...), v.LocalBindAddress)
+	b = codec.AppendInt(append(b, "\xad"+"LocalBindPort"...), int64(v.LocalBindPort))
+	b = codec.AppendStr(append(b, "\xb3"+"LocalBindSocketMode"...), v.LocalBindSocketMode)
+	b = codec.AppendStr(append(b, "\xb3"+"LocalBindSocketPath"...), v.LocalBindSocketPath)
+	b = appendMeshGateway(append(b, "\xab"+"MeshGateway"...), v.MeshGateway)
+	return b
+}
+
+var keysOfUpstream = []string{
+	"Config",
+	"Datacenter",
+	"DestinationName",
+	"DestinationPeer",
+	"DestinationType",
+	"LocalBindAddress",
+	"LocalBindPort",
+	"LocalBindSocketMode",
+	"LocalBindSocketPath",
+	"MeshGateway",
+}
+
+func decodeUpstream(d *codec.Decoder, v *Upstream) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpstream, &next) {
+		case 0: // Config
+			v.Config = d.Bin()
+		case 1: // Datacenter
+			v.Datacenter = d.Str()
+		case 2: // DestinationName
+			v.DestinationName = d.Str()
+		case 3: // DestinationPeer
+			v.DestinationPeer = d.Str()
+		case 4: // DestinationType
+			v.DestinationType = d.Str()
+		case 5: // LocalBindAddress
+			v.LocalBindAddress = d.Str()
+		case 6: // LocalBindPort
+			v.LocalBindPort = int(d.Int())
+		case 7: // LocalBindSocketMode
+			v.LocalBindSocketMode = d.Str()
+		case 8: // LocalBindSocketPath
+			v.LocalBindSocketPath = d.Str()
+		case 9: // MeshGateway
+			v.MeshGateway = codec.DecodePtr(d, decodeMeshGateway)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpstream(v *Upstream) {
+	v.Config = codec.CopyList(v.Config, nil)
+	v.MeshGateway = codec.CopyPtr(v.MeshGateway, nil)
 }
 
 func appendUseIntroToken(b []byte, v *UseIntroToken) []byte {
