@@ -73,10 +73,13 @@ func (n *NetworkResource) Addressable() bool { return n.Private() && n.Mode != N
 // service mesh.
 func (g *TaskGroup) usesNetworkOptions() bool {
 	n := g.Network()
-	return n.Private() || n.DNS != nil || slices.ContainsFunc(g.AllServices(), func(s *Service) bool {
-		return s.Connect != nil || IsAllocAddressMode(s.AddressMode) ||
-			slices.ContainsFunc(s.Checks, func(c *ServiceCheck) bool { return IsAllocAddressMode(c.AddressMode) })
-	})
+	hasSettings := n.DNS != nil || n.CNI != nil || n.Hostname != ""
+	return n.Private() || hasSettings || slices.ContainsFunc(g.AllServices(), (*Service).usesNetworkOptions)
+}
+
+func (s *Service) usesNetworkOptions() bool {
+	return s.Connect != nil || IsAllocAddressMode(s.AddressMode) ||
+		slices.ContainsFunc(s.Checks, func(c *ServiceCheck) bool { return c.Expose || IsAllocAddressMode(c.AddressMode) })
 }
 
 // NetworkProblem returns the reason why the node does not support a private network mode, or "" if it does.

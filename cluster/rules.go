@@ -74,6 +74,9 @@ func (t *Task) needsContainerRules() bool {
 	// Container tasks report TaskState.Network, a field that older servers would drop.
 	container := t.Driver == "docker" || t.Driver == "podman"
 	ownNetwork := t.Resources != nil && len(t.Resources.Networks) > 0
+	if t.Kind != "" {
+		return true
+	}
 	return container || ownNetwork || len(t.VolumeMounts) > 0
 }
 

@@ -120,8 +120,8 @@ func TestNewFieldsNeedNewRules(t *testing.T) {
 	}
 	var walk func(c Command, v reflect.Value, path string)
 	walk = func(c Command, v reflect.Value, path string) {
-		if strings.HasPrefix(path, "Node.NodeResources.Networks.") {
-			return // a node's networks have no ports
+		if strings.HasPrefix(path, "Node.NodeResources.Networks") {
+			return // a node's networks have no ports or job settings
 		}
 		defer v.SetZero()
 		inner := setNonZero(v)

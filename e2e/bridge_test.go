@@ -200,6 +200,7 @@ const nativeJob = `job "native" {
     network { mode = "bridge" }
     service {
       name = "native"
+      port = "9002"
       connect { native = true }
     }
     task "t" {

@@ -105,7 +105,7 @@ func (c *Config) writePrivate(name, text string) (string, error) {
 	return path, os.Chmod(path, 0o644) //nolint:gosec // any user in the task must be able to read it
 }
 
-// mountResolver gives an isolated task its own resolv.conf, if the node's does not suit it. The isolation may be nil.
+// mountResolver mounts a resolv.conf into an isolated task, if the node's does not suit it. The isolation may be nil.
 func (c *Config) mountResolver(i *proc.Isolation) error {
 	if i == nil || c.Network.Namespace == "" && c.Network.DNS == nil {
 		return nil
