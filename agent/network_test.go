@@ -180,13 +180,13 @@ func TestBridgeNetwork(t *testing.T) {
 		t.Errorf("got\n%s\nwant\n%s\nstatus: %+v", got, want, status)
 	}
 
-	// Other hosts see the node's address. The peer's own route to the subnet plays no part in that.
+	// Other hosts see the node's address, so they need no route to the subnet.
 	networktest.Shell(t, peer.Wrap("ip route del default"))
 	if out := inOther("busybox ping -c 1 -W 30 " + peer.IP); !strings.Contains(out, "1 packets received") {
 		t.Errorf("cannot reach another host: %s", out)
 	}
 
-	// Even a task that may change its own routes cannot reach the node's loopback interface.
+	// Even a task that may change its routes cannot reach the node's loopback interface.
 	gateway := inOther(`ip route | awk '/default/ {print $3}'`)
 	inOther("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet; ip route flush table local dev lo; " +
 		"ip route add 127.0.0.1 via " + gateway)
