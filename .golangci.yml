@@ -310,6 +310,11 @@ linters:
           files: ["**/agent/volume/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it manages host paths and is independent of tasks"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/taskfs$"]
+        agent-network:
+          list-mode: lax
+          files: ["**/agent/network/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it manages network namespaces and is independent of tasks"}]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/proc$"]
         agent-egress:
           list-mode: lax
           files: ["**/agent/egress/*.go", "!$test"]
@@ -359,12 +364,12 @@ linters:
           list-mode: lax
           files: ["**/agent/runner/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees the servers through an interface"}]
-          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$"]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/network$"]
         agent:
           list-mode: lax
           files: ["**/agent/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it wires its parts together and knows the servers only by their protocol"}]
-          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/egress$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$"]
+          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/network$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/egress$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$"]
         registry:
           list-mode: lax
           files: ["**/registry/*.go", "!$test"]
@@ -512,6 +517,14 @@ linters:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/jobspec/*.go", "!**/acl/*.go", "!**/cmd/rxvision/*.go"]
           deny: [{pkg: "github.com/hashicorp/hcl", desc: "HCL is only for job files, policies and configuration"}]
+        fence-containernetworking:
+          list-mode: lax
+          files: ["$all", "!$test", "!**/*test/*.go", "!**/agent/network/*.go"]
+          deny: [{pkg: "github.com/containernetworking", desc: "only one package changes the host's network"}]
+        fence-vishvananda:
+          list-mode: lax
+          files: ["$all", "!$test", "!**/*test/*.go", "!**/agent/network/*.go"]
+          deny: [{pkg: "github.com/vishvananda", desc: "only one package changes the host's network"}]
         fence-consul:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/consul/*.go"]

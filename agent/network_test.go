@@ -191,7 +191,7 @@ func TestBridgeNetwork(t *testing.T) {
 	inOther("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet; ip route flush table local dev lo; " +
 		"ip route add 127.0.0.1 via " + gateway)
 	agentPort := strings.Replace(a.HTTPAddr(), ":", " ", 1)
-	if out := inOther("busybox nc -w 1 " + agentPort + " </dev/null && echo connected"); strings.Contains(out, "connected") {
+	if strings.Contains(inOther("busybox nc -w 1 "+agentPort+" </dev/null && echo connected"), "connected") {
 		t.Error("a task reached the node's loopback interface")
 	}
 
