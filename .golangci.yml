@@ -320,6 +320,11 @@ linters:
           files: ["**/agent/egress/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it only decides which addresses a job may reach"}]
           allow: ["github.com/rxvision/rxvision/cluster$"]
+        agent-artifact:
+          list-mode: lax
+          files: ["**/agent/artifact/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it downloads into a scratch directory and is independent of tasks"}]
+          allow: ["github.com/rxvision/rxvision/agent/egress$", "github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/taskfs$"]
         agent-store:
           list-mode: lax
           files: ["**/agent/store/*.go", "!$test"]
@@ -354,7 +359,7 @@ linters:
           list-mode: lax
           files: ["**/agent/hook/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "a hook sees its task through an interface"}]
-          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/agent/task$"]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/agent/task$"]
         agent-discovery:
           list-mode: lax
           files: ["**/agent/discovery/*.go", "!$test"]
@@ -369,7 +374,7 @@ linters:
           list-mode: lax
           files: ["**/agent/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it wires its parts together and knows the servers only by their protocol"}]
-          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/network$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/egress$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$"]
+          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/network$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$"]
         registry:
           list-mode: lax
           files: ["**/registry/*.go", "!$test"]
@@ -545,10 +550,14 @@ linters:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/cmd/rxvision/*.go", "!**/cmd/rxlab/*.go", "!**/cmd/internal/cli/*.go", "!**/cmd/internal/bench/*.go"]
           deny: [{pkg: "github.com/spf13", desc: "flags belong to the programs; packages take plain structs"}]
+        fence-go-getter:
+          list-mode: lax
+          files: ["$all", "!$test", "!**/*test/*.go", "!**/agent/artifact/*.go"]
+          deny: [{pkg: "github.com/hashicorp/go-getter", desc: "it must run only in the download process"}]
         fence-exec:
           list-mode: lax
-          files: ["$all", "!$test", "!**/*test/*.go", "!**/proc/*.go"]
-          deny: [{pkg: "os/exec", desc: "only proc starts processes, so that each can be limited, recovered and stopped"}]
+          files: ["$all", "!$test", "!**/*test/*.go", "!**/proc/*.go", "!**/agent/artifact/*.go"]
+          deny: [{pkg: "os/exec", desc: "only proc starts process trees, so that each can be limited, recovered and stopped"}]
         fence-cgo:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/agent/gpu/*.go", "!**/serve/ort/*.go"]

@@ -28,6 +28,8 @@ TEST_PACKAGES += curl iproute2
 TEST_PACKAGES += nftables containernetworking-plugins
 # The container tests start both engines and a registry, and build their images from BusyBox.
 TEST_PACKAGES += docker.io podman catatonit runc iptables busybox-static docker-registry
+# The artifact tests clone repositories, and the test of the java driver compiles a program.
+TEST_PACKAGES += git openssh-client default-jdk-headless
 MODEL_PACKAGES := python3-torch python3-onnx python3-pil dataset-fashion-mnist libopenblas0-pthread
 
 ##@ Use
@@ -187,6 +189,7 @@ model: ## retrain the sample model with Debian's torch
 docs: ## generate docs/reference from the code
 	@mkdir -p docs/reference
 	go test ./cmd/rxvision -run '^TestReference$$' -update
+	go test ./jobspec -run '^TestCompatibilityPage$$' -update
 
 .PHONY: proto
 proto: ## regenerate the Go code for all .proto files

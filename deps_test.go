@@ -110,6 +110,11 @@ var imports = []rule{
 	{"agent/volume", []string{"cluster", "taskfs"}, "it manages host paths and is independent of tasks"},
 	{"agent/network", []string{"cluster", "proc"}, "it manages network namespaces and is independent of tasks"},
 	{"agent/egress", []string{"cluster"}, "it only decides which addresses a job may reach"},
+	{
+		"agent/artifact",
+		[]string{"agent/egress", "errtext", "proc", "taskfs"},
+		"it downloads into a scratch directory and is independent of tasks",
+	},
 	{"agent/store", []string{"cluster", "agent/task"}, "it persists state and acts on none of it"},
 	{"agent/files", []string{"cluster", "fleet/pb", "taskfs", "agent/task"}, "it sees allocations through an interface"},
 	{"agent/uplink", []string{"cluster", "fleet/pb", "blob", "pki"}, "it sees the agent through interfaces"},
@@ -125,7 +130,8 @@ var imports = []rule{
 		"it executes one template and is independent of tasks",
 	},
 	{"agent/hook", []string{
-		"cluster", "fleet/pb", "pki", "proc", "taskfs", "vault", "agent/render", "agent/source", "agent/task",
+		"cluster", "fleet/pb", "pki", "proc", "taskfs", "vault", "errtext",
+		"agent/artifact", "agent/render", "agent/source", "agent/task",
 	}, "a hook sees its task through an interface"},
 	{
 		"agent/discovery",
@@ -139,7 +145,7 @@ var imports = []rule{
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
 		"consul", "vault", "agent/discovery", "agent/network", "agent/render", "agent/source",
-		"cluster", "fleet/pb", "blob", "http1", "pki", "proc", "agent/egress", "agent/files", "agent/gpu",
+		"cluster", "fleet/pb", "blob", "http1", "pki", "proc", "agent/artifact", "agent/files", "agent/gpu",
 		"agent/hook", "agent/node", "agent/runner", "agent/spot", "agent/store", "agent/task", "agent/uplink",
 		"agent/volume",
 	}, "it wires its parts together and knows the servers only by their protocol"},
@@ -241,7 +247,12 @@ var fences = []fence{
 		[]string{"cmd/rxvision", "cmd/rxlab", "cmd/internal/cli", "cmd/internal/bench"},
 		"flags belong to the programs; packages take plain structs",
 	},
-	{"os/exec", []string{"proc"}, "only proc starts processes, so that each can be limited, recovered and stopped"},
+	{"github.com/hashicorp/go-getter", []string{"agent/artifact"}, "it must run only in the download process"},
+	{
+		"os/exec",
+		[]string{"proc", "agent/artifact"}, // the download process, which proc starts, runs git
+		"only proc starts process trees, so that each can be limited, recovered and stopped",
+	},
 	{"C", []string{"agent/gpu", "serve/ort"}, "cgo is kept to the two libraries that need it"},
 }
 

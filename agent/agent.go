@@ -12,8 +12,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/discovery"
-	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/hook"
 	"github.com/rxvision/rxvision/agent/network"
@@ -240,10 +240,9 @@ func (a *Agent) createManager(host node.Host) {
 		VolumePath:  a.volumes.Path,
 		Drivers:     a.drivers,
 		Cores:       hook.NewCorePool(node.CPUs()),
-		Downloader: &hook.Downloader{
-			MaxBytes:  cfg.MaxArtifactBytes,
-			AllowFile: cfg.RawExec,
-			Client:    egress.ArtifactClient(cfg.ArtifactNetworks),
+		Downloader: &artifact.Downloader{
+			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(),
+			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"),
 		},
 	}
 	a.hooks.API = a.uplink.API()

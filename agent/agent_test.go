@@ -346,7 +346,7 @@ func TestSetupFailures(t *testing.T) {
 		{"template", "Setup Failure", `function "nope" not defined`, func(x *cluster.Task) {
 			x.Templates = []*cluster.Template{{EmbeddedTmpl: `{{ nope "a" }}`, DestPath: "local/x"}}
 		}},
-		{"checksum", "Failed Artifact Download", "expected sha256:" + zeros + ", got sha256:", func(x *cluster.Task) {
+		{"checksum", "Failed Artifact Download", "expected " + zeros + ", got ", func(x *cluster.Task) {
 			x.Artifacts = []*cluster.Artifact{
 				{GetterSource: web.URL + "/a", GetterOptions: map[string]string{"checksum": "sha256:" + zeros}},
 			}

@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/node"
@@ -67,20 +68,20 @@ type Config struct {
 	ReservedDiskMB   int64
 	MinFreeDiskMB    int64 // free space required in DataDir for new allocations; 0 means min(1024, 5% of the disk)
 
-	RawExec          bool         // enable raw_exec
-	Cgroup           string       // "none" disables cgroups
-	HostPaths        []string     // host paths visible to isolated tasks, in addition to the system paths
-	Users            task.IDRange // user IDs to assign, one per allocation
-	Unisolated       bool         // run workers even if the host cannot isolate them
-	Executable       string       // worker executable; "" means this program
-	WorkerEnv        []string     // extra environment variables for workers, as NAME=value
-	ORTLibrary       string       // ONNX Runtime library for workers
-	SpareWorkers     int          // number of idle workers to start in advance
-	CacheBytes       int64        // size limit of the artifact cache
-	MaxArtifactBytes int64        // size limit of one job artifact; 0 means hook.DefaultMaxArtifact
-	KeepAllocs       int
+	RawExec      bool         // enable raw_exec
+	Cgroup       string       // "none" disables cgroups
+	HostPaths    []string     // host paths visible to isolated tasks, in addition to the system paths
+	Users        task.IDRange // user IDs to assign, one per allocation
+	Unisolated   bool         // run workers even if the host cannot isolate them
+	Executable   string       // worker executable; "" means this program
+	WorkerEnv    []string     // extra environment variables for workers, as NAME=value
+	ORTLibrary   string       // ONNX Runtime library for workers
+	SpareWorkers int          // number of idle workers to start in advance
+	CacheBytes   int64        // size limit of the artifact cache
+	KeepAllocs   int
 	// ArtifactNetworks lists loopback, link-local or multicast networks that are allowed as artifact sources.
 	ArtifactNetworks []netip.Prefix
+	ArtifactLimits   artifact.Limits
 	// StopTasksOnExit stops all tasks when Run's context is canceled; the next agent starts them again. By default they
 	// keep running.
 	StopTasksOnExit bool

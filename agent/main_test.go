@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.uber.org/goleak"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/proc"
 )
@@ -25,6 +26,7 @@ import (
 func TestMain(m *testing.M) {
 	proc.Main()
 	render.Main()
+	artifact.Main()
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
 		case "worker":

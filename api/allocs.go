@@ -95,7 +95,7 @@ func jobOf(snap *cluster.Snapshot, a *cluster.Allocation) *cluster.Job {
 // still read.
 type allocation struct {
 	*cluster.Allocation
-	Job             *cluster.Job
+	Job             *jobView
 	Metrics         *allocMetric
 	Resources       legacyResources
 	SharedResources legacyResources
@@ -113,7 +113,8 @@ type legacyResources struct {
 func showAlloc(snap *cluster.Snapshot, a *cluster.Allocation) *allocation {
 	a = a.Unpacked()
 	out := &allocation{
-		Allocation: a, Job: jobOf(snap, a), Metrics: showMetric(a.Metrics), TaskResources: map[string]legacyResources{},
+		Allocation: a, Job: showJob(jobOf(snap, a)), Metrics: showMetric(a.Metrics),
+		TaskResources: map[string]legacyResources{},
 	}
 	if a.NetworkStatus != nil {
 		out.NetworkStatus = *a.NetworkStatus

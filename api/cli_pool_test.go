@@ -55,7 +55,6 @@ func TestCommandLineNodePools(t *testing.T) {
 
 	c.token = manager.SecretID
 	for _, bad := range []struct{ old, new, want string }{
-		{"= false", "= true", "scheduler_config.memory_oversubscription_enabled: is not supported yet"},
 		{`"spread"`, `"random"`, `unknown algorithm "random": use binpack or spread`},
 		{"gpu-a", "all", `modifying node pool "all" is not allowed`},
 		{"gpu-a", "g p u", `invalid name "g p u"`},

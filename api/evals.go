@@ -67,8 +67,8 @@ func showMetric(m *cluster.AllocMetric) *allocMetric {
 }
 
 func metricsOf(failed map[string]*cluster.AllocMetric) map[string]*allocMetric {
-	if failed == nil {
-		return nil
+	if len(failed) == 0 {
+		return nil // clients such as nomad-pack treat an empty map as a failure
 	}
 	out := make(map[string]*allocMetric, len(failed))
 	for group, m := range failed {

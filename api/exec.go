@@ -62,7 +62,7 @@ type ExecResult struct {
 // drivers also require alloc-node-exec, because their commands have wider access. For example, a command in a raw_exec
 // task can access the whole node. A command in an onnx task can read the model's files and the worker's TLS key, which
 // are otherwise hidden even from the job's author.
-var confinedDrivers = []string{"docker", "exec", "podman"}
+var confinedDrivers = []string{"docker", "exec", "java", "podman"}
 
 // execAlloc runs a command in a task and connects it to the client's WebSocket.
 func (s *Server) execAlloc(r *request) (any, error) {

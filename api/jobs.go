@@ -87,7 +87,7 @@ func (s *Server) readJob(r *request) (any, error) {
 		if j == nil {
 			return missing(snap, ws, cluster.TableJobs, "job not found")
 		}
-		return query.Result{Body: j, Index: j.ModifyIndex}
+		return query.Result{Body: showJob(j), Index: j.ModifyIndex}
 	})
 }
 
@@ -104,7 +104,7 @@ func (s *Server) jobSummary(r *request) (any, error) {
 // jobVersionsReply lists the retained versions of a job, newest first. Diffs[i] compares Versions[i] with
 // Versions[i+1].
 type jobVersionsReply struct {
-	Versions []*cluster.Job
+	Versions []*jobView
 	Diffs    []*api.JobDiff
 	Index    uint64
 }
@@ -143,8 +143,9 @@ func (s *Server) jobVersions(r *request) (any, error) {
 			}
 			against = &v.Version
 		}
-		reply := &jobVersionsReply{Versions: versions}
+		reply := &jobVersionsReply{}
 		for i, v := range versions {
+			reply.Versions = append(reply.Versions, showJob(v))
 			reply.Index = max(reply.Index, v.ModifyIndex)
 			switch {
 			case !diffs:

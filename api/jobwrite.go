@@ -3,6 +3,7 @@ package api
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -66,7 +67,8 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 		}
 		return nil, "", rejected(err)
 	}
-	return j, warningText(append(warnings, emptyPoolWarning(s.cfg.Store.State().Snapshot(), j)...)), nil
+	snap := s.cfg.Store.State().Snapshot()
+	return j, warningText(slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j))), nil
 }
 
 // applyNamespaceDefaults fills in a job's unset fields from its namespace. It sets the default node pool and caps the
@@ -255,7 +257,7 @@ func (s *Server) planJob(r *request) (any, error) {
 	redact := r.redactor(snap)
 	reply := &planReply{
 		Annotations: redact.annotations(dry.Annotations), FailedTGAllocs: metricsOf(dry.Failed),
-		CreatedEvals: []*evaluation{}, Warnings: warnings, NextPeriodicLaunch: nextLaunch(j),
+		Warnings: warnings, NextPeriodicLaunch: nextLaunch(j),
 	}
 	if reply.Annotations == nil {
 		reply.Annotations = &cluster.PlanAnnotations{DesiredTGUpdates: map[string]*cluster.DesiredUpdates{}}

@@ -274,8 +274,8 @@ func TestSchedulerConfiguration(t *testing.T) {
 	}
 	for body, status := range map[string]int{
 		`{"SchedulerAlgorithm":"random"}`:                         400,
-		`{"PreemptionConfig":{"SystemSchedulerEnabled":true}}`:    501,
-		`{"MemoryOversubscriptionEnabled":true}`:                  501,
+		`{"PreemptionConfig":{"SystemSchedulerEnabled":true}}`:    200,
+		`{"MemoryOversubscriptionEnabled":true}`:                  200,
 		`{"SchedulerAlgorithm":"binpack","PauseEvalBroker":true}`: 200,
 	} {
 		if r := w.do("PUT", "/v1/operator/scheduler/configuration", body); r.status != status {

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"net/http"
@@ -93,8 +94,12 @@ func (s *Server) setSchedulerConfig(r *request) (any, error) {
 		cmd.CheckIndex = true
 		cmd.Index = index
 	}
-	if err := checkSchedulerConfig(&cfg); err != nil {
-		return nil, err
+	cfg.SchedulerAlgorithm = cmp.Or(cfg.SchedulerAlgorithm, "binpack")
+	if cfg.SchedulerAlgorithm != "binpack" && cfg.SchedulerAlgorithm != "spread" {
+		return nil, badRequest("invalid scheduler algorithm %q: use binpack or spread", cfg.SchedulerAlgorithm)
+	}
+	if err := s.cfg.Store.State().Snapshot().Supports(cmd); err != nil {
+		return nil, rejected(err)
 	}
 	res, err := s.cfg.Store.Apply(r.Context(), cmd)
 	if err != nil {
@@ -104,24 +109,4 @@ func (s *Server) setSchedulerConfig(r *request) (any, error) {
 		Updated bool
 		Index   uint64
 	}{res.Updated, res.Index}, index: res.Index}, nil
-}
-
-// checkSchedulerConfig fills in the default algorithm and rejects unsupported settings.
-func checkSchedulerConfig(cfg *cluster.SchedulerConfiguration) error {
-	const format = "this version of rxvision does not support %s"
-	p := cfg.PreemptionConfig
-	switch {
-	case cfg.SchedulerAlgorithm == "":
-		cfg.SchedulerAlgorithm = "binpack"
-	case cfg.SchedulerAlgorithm != "binpack" && cfg.SchedulerAlgorithm != "spread":
-		return badRequest("invalid scheduler algorithm %q: use binpack or spread", cfg.SchedulerAlgorithm)
-	}
-	switch {
-	case p.SystemSchedulerEnabled || p.SysBatchSchedulerEnabled:
-		return notImplemented(format,
-			"preemption for system and sysbatch jobs: set SystemSchedulerEnabled and SysBatchSchedulerEnabled to false")
-	case cfg.MemoryOversubscriptionEnabled:
-		return notImplemented(format, "memory oversubscription")
-	}
-	return nil
 }

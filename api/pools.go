@@ -22,6 +22,23 @@ func emptyPoolWarning(snap *cluster.Snapshot, j *cluster.Job) []string {
 	return []string{fmt.Sprintf("node pool %q has no nodes: the job will wait until one joins", j.NodePool)}
 }
 
+// memoryMaxWarnings warns about each memory_max that has no effect in the job's node pool.
+func memoryMaxWarnings(snap *cluster.Snapshot, j *cluster.Job) (warnings []string) {
+	if snap.NodePool(nil, j.NodePool).Oversubscribes(snap.SchedulerConfig(nil)) {
+		return nil
+	}
+	for _, g := range j.TaskGroups {
+		for _, t := range g.Tasks {
+			if t.Resources.MemoryMaxMB != 0 {
+				warnings = append(warnings, fmt.Sprintf("group.%s.task.%s.resources.memory_max: is ignored, because "+
+					"memory oversubscription is not enabled: enable it in the node pool, or with "+
+					"nomad operator scheduler set-config -memory-oversubscription=true", g.Name, t.Name))
+			}
+		}
+	}
+	return warnings
+}
+
 func (s *Server) listPools(r *request) (any, error) {
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		list := filter(snap.NodePools(ws, r.opts.Prefix), func(p *cluster.NodePool) bool {
@@ -85,10 +102,6 @@ func (s *Server) putPool(r *request) (any, error) {
 	if c := req.SchedulerConfiguration; c != nil {
 		p.SchedulerConfiguration = &cluster.NodePoolScheduler{
 			SchedulerAlgorithm: string(c.SchedulerAlgorithm), MemoryOversubscriptionEnabled: c.MemoryOversubscriptionEnabled,
-		}
-		if c.MemoryOversubscriptionEnabled != nil && *c.MemoryOversubscriptionEnabled {
-			problems = append(problems,
-				"scheduler_config.memory_oversubscription_enabled: is not supported yet by rxvision; leave it out")
 		}
 	}
 	if problems = append(problems, p.Problems()...); len(problems) > 0 {

@@ -36,6 +36,7 @@ func sameSpec(a, b *Job) bool {
 		maps.Equal(a.Meta, b.Meta) &&
 		slices.Equal(a.Affinities, b.Affinities) &&
 		slices.Equal(a.Spreads, b.Spreads) &&
+		a.UI == b.UI &&
 		a.Periodic == b.Periodic &&
 		a.ParameterizedJob == b.ParameterizedJob &&
 		a.ParentID == b.ParentID &&

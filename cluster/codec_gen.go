@@ -165,6 +165,7 @@ var (
 		GetterMode     string
 		GetterInsecure bool
 		RelativeDest   string
+		Chown          bool
 	}{})
 	_ = Attribute(struct {
 		Int    *int64
@@ -578,6 +579,7 @@ var (
 		DispatchIdempotencyToken string
 		Payload                  []uint8
 		VersionTag               *JobVersionTag
+		UI                       *JobUI
 		Stop                     bool
 		Status                   string
 		StatusDescription        string
@@ -597,6 +599,10 @@ var (
 	_ = JobKey(struct {
 		Namespace string
 		ID        string
+	}{})
+	_ = JobLink(struct {
+		Label string
+		URL   string
 	}{})
 	_ = JobScaling(struct {
 		Namespace   string
@@ -621,6 +627,10 @@ var (
 		Children    *ChildrenSummary
 		CreateIndex uint64
 		ModifyIndex uint64
+	}{})
+	_ = JobUI(struct {
+		Description string
+		Links       []*JobLink
 	}{})
 	_ = JobVersionKey(struct {
 		Namespace string
@@ -1726,12 +1736,16 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendJobACL(b, v), true
 	case *JobKey:
 		return appendJobKey(b, v), true
+	case *JobLink:
+		return appendJobLink(b, v), true
 	case *JobScaling:
 		return appendJobScaling(b, v), true
 	case *JobSubmission:
 		return appendJobSubmission(b, v), true
 	case *JobSummary:
 		return appendJobSummary(b, v), true
+	case *JobUI:
+		return appendJobUI(b, v), true
 	case *JobVersionKey:
 		return appendJobVersionKey(b, v), true
 	case *JobVersionTag:
@@ -2139,12 +2153,16 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeJobACL(d, v)
 	case *JobKey:
 		decodeJobKey(d, v)
+	case *JobLink:
+		decodeJobLink(d, v)
 	case *JobScaling:
 		decodeJobScaling(d, v)
 	case *JobSubmission:
 		decodeJobSubmission(d, v)
 	case *JobSummary:
 		decodeJobSummary(d, v)
+	case *JobUI:
+		decodeJobUI(d, v)
 	case *JobVersionKey:
 		decodeJobVersionKey(d, v)
 	case *JobVersionTag:
@@ -2554,12 +2572,16 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyJobACL)
 	case *JobKey:
 		return codec.CopyPtr(v, copyJobKey)
+	case *JobLink:
+		return codec.CopyPtr(v, copyJobLink)
 	case *JobScaling:
 		return codec.CopyPtr(v, copyJobScaling)
 	case *JobSubmission:
 		return codec.CopyPtr(v, copyJobSubmission)
 	case *JobSummary:
 		return codec.CopyPtr(v, copyJobSummary)
+	case *JobUI:
+		return codec.CopyPtr(v, copyJobUI)
 	case *JobVersionKey:
 		return codec.CopyPtr(v, copyJobVersionKey)
 	case *JobVersionTag:
@@ -4248,7 +4270,14 @@ func appendArtifact(b []byte, v *Artifact) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 6)
+	n := 6
+	if v.Chown {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.Chown {
+		b = codec.AppendBool(append(b, "\xa5"+"Chown"...), v.Chown)
+	}
 	b = codec.AppendMap(append(b, "\xad"+"GetterHeaders"...), v.GetterHeaders, codec.AppendStr)
 	b = codec.AppendBool(append(b, "\xae"+"GetterInsecure"...), v.GetterInsecure)
 	b = codec.AppendStr(append(b, "\xaa"+"GetterMode"...), v.GetterMode)
@@ -4259,6 +4288,7 @@ func appendArtifact(b []byte, v *Artifact) []byte {
 }
 
 var keysOfArtifact = []string{
+	"Chown",
 	"GetterHeaders",
 	"GetterInsecure",
 	"GetterMode",
@@ -4271,17 +4301,19 @@ func decodeArtifact(d *codec.Decoder, v *Artifact) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfArtifact, &next) {
-		case 0: // GetterHeaders
+		case 0: // Chown
+			v.Chown = d.Bool()
+		case 1: // GetterHeaders
 			v.GetterHeaders = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 1: // GetterInsecure
+		case 2: // GetterInsecure
 			v.GetterInsecure = d.Bool()
-		case 2: // GetterMode
+		case 3: // GetterMode
 			v.GetterMode = d.Str()
-		case 3: // GetterOptions
+		case 4: // GetterOptions
 			v.GetterOptions = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 4: // GetterSource
+		case 5: // GetterSource
 			v.GetterSource = d.Str()
-		case 5: // RelativeDest
+		case 6: // RelativeDest
 			v.RelativeDest = d.Str()
 		default:
 			d.Skip()
@@ -7647,6 +7679,9 @@ func appendJob(b []byte, v *Job) []byte {
 	if len(v.Spreads) > 0 {
 		n++
 	}
+	if v.UI != nil {
+		n++
+	}
 	if v.VersionTag != nil {
 		n++
 	}
@@ -7695,6 +7730,9 @@ func appendJob(b []byte, v *Job) []byte {
 	b = codec.AppendInt(append(b, "\xaa"+"SubmitTime"...), v.SubmitTime)
 	b = codec.AppendList(append(b, "\xaa"+"TaskGroups"...), v.TaskGroups, appendTaskGroup)
 	b = codec.AppendStr(append(b, "\xa4"+"Type"...), v.Type)
+	if v.UI != nil {
+		b = appendJobUI(append(b, "\xa2"+"UI"...), v.UI)
+	}
 	b = codec.AppendUint(append(b, "\xa7"+"Version"...), v.Version)
 	if v.VersionTag != nil {
 		b = appendJobVersionTag(append(b, "\xaa"+"VersionTag"...), v.VersionTag)
@@ -7731,6 +7769,7 @@ var keysOfJob = []string{
 	"SubmitTime",
 	"TaskGroups",
 	"Type",
+	"UI",
 	"Version",
 	"VersionTag",
 }
@@ -7799,9 +7838,11 @@ func decodeJob(d *codec.Decoder, v *Job) {
 			v.TaskGroups = codec.DecodeBlock(d, decodeTaskGroup)
 		case 27: // Type
 			v.Type = d.Str()
-		case 28: // Version
+		case 28: // UI
+			v.UI = codec.DecodePtr(d, decodeJobUI)
+		case 29: // Version
 			v.Version = d.Uint()
-		case 29: // VersionTag
+		case 30: // VersionTag
 			v.VersionTag = codec.DecodePtr(d, decodeJobVersionTag)
 		default:
 			d.Skip()
@@ -7819,6 +7860,7 @@ func copyJob(v *Job) {
 	v.Periodic = codec.CopyPtr(v.Periodic, copyPeriodicConfig)
 	v.Spreads = codec.CopyList(v.Spreads, func(v **Spread) { *v = codec.CopyPtr(*v, copySpread) })
 	v.TaskGroups = codec.CopyList(v.TaskGroups, func(v **TaskGroup) { *v = codec.CopyPtr(*v, copyTaskGroup) })
+	v.UI = codec.CopyPtr(v.UI, copyJobUI)
 	v.VersionTag = codec.CopyPtr(v.VersionTag, nil)
 }
 
@@ -7892,6 +7934,38 @@ func decodeJobKey(d *codec.Decoder, v *JobKey) {
 }
 
 func copyJobKey(v *JobKey) {
+}
+
+func appendJobLink(b []byte, v *JobLink) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xa5"+"Label"...), v.Label)
+	b = codec.AppendStr(append(b, "\xa3"+"URL"...), v.URL)
+	return b
+}
+
+var keysOfJobLink = []string{
+	"Label",
+	"URL",
+}
+
+func decodeJobLink(d *codec.Decoder, v *JobLink) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfJobLink, &next) {
+		case 0: // Label
+			v.Label = d.Str()
+		case 1: // URL
+			v.URL = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyJobLink(v *JobLink) {
 }
 
 func appendJobScaling(b []byte, v *JobScaling) []byte {
@@ -8040,6 +8114,39 @@ func decodeJobSummary(d *codec.Decoder, v *JobSummary) {
 func copyJobSummary(v *JobSummary) {
 	v.Children = codec.CopyPtr(v.Children, nil)
 	v.Summary = codec.CopyMap(v.Summary, nil)
+}
+
+func appendJobUI(b []byte, v *JobUI) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xab"+"Description"...), v.Description)
+	b = codec.AppendList(append(b, "\xa5"+"Links"...), v.Links, appendJobLink)
+	return b
+}
+
+var keysOfJobUI = []string{
+	"Description",
+	"Links",
+}
+
+func decodeJobUI(d *codec.Decoder, v *JobUI) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfJobUI, &next) {
+		case 0: // Description
+			v.Description = d.Str()
+		case 1: // Links
+			v.Links = codec.DecodeBlock(d, decodeJobLink)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyJobUI(v *JobUI) {
+	v.Links = codec.CopyList(v.Links, func(v **JobLink) { *v = codec.CopyPtr(*v, nil) })
 }
 
 func appendJobVersionKey(b []byte, v *JobVersionKey) []byte {

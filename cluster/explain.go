@@ -173,7 +173,6 @@ const (
 	ObstacleOwn        = "own"            // it belongs to the same job
 	ObstacleSwitch     = "switch"         // preemption is off for the job type; see Obstacle.What
 	ObstacleAllAtOnce  = "all_at_once"    // all_at_once jobs never preempt
-	ObstacleType       = "type"           // jobs of this type never preempt
 )
 
 // Obstacle is a reason why some allocations cannot be preempted.

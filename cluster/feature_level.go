@@ -62,6 +62,8 @@ var features = []struct {
 	{"vault, secret or template", (*TaskGroup).usesLiveData},
 	{"identity", (*TaskGroup).declaresIdentities},
 	{"network modes, dns or connect", (*TaskGroup).usesNetworkOptions},
+	{"artifact archives, git, S3 or options", (*TaskGroup).usesArtifactOptions},
+	{"newer options of exec and raw_exec", (*TaskGroup).usesProcessOptions},
 }
 
 func (a FeatureLevel) String() string { return features[a-1].name }

@@ -60,6 +60,8 @@ type Job struct {
 	Payload                  []byte                  `json:",omitempty"` // dispatch payload; at most MaxPayload bytes
 	VersionTag               *JobVersionTag          `json:",omitempty"` // set by TagVersion
 
+	UI *JobUI `json:",omitempty"`
+
 	// The remaining fields are set when commands are applied.
 	Stop              bool
 	Status            string
@@ -71,6 +73,15 @@ type Job struct {
 	ModifyIndex       uint64 // log index of the last change, including status
 	JobModifyIndex    uint64 // log index of the last specification change
 }
+
+// JobUI holds the text and links that user interfaces show for a job (Nomad: ui block).
+type JobUI struct {
+	Description string
+	Links       []*JobLink
+}
+
+// JobLink is a link in a JobUI.
+type JobLink struct{ Label, URL string }
 
 // Group returns the task group of that name, or nil.
 func (j *Job) Group(name string) *TaskGroup {
@@ -313,11 +324,14 @@ type Resources struct {
 	CPU         int // MHz
 	Cores       int
 	MemoryMB    int
-	MemoryMaxMB int
+	MemoryMaxMB int // hard limit if memory is oversubscribed; 0: MemoryMB; or MemoryNoLimit
 	DiskMB      int
 	Devices     []*RequestedDevice
 	Networks    []*NetworkResource `json:",omitempty"` // the task's own ports (deprecated in Nomad)
 }
+
+// MemoryNoLimit is the value of MemoryMaxMB that lets a task use all of its node's memory.
+const MemoryNoLimit = -1
 
 // RequestedDevice requests Count devices named TYPE, VENDOR/TYPE or VENDOR/TYPE/NAME (Nomad: device block). A TYPE that
 // ends in -milli or -mib requests a share of a single device, and Count is then in thousandths or MiB. For example,
@@ -388,17 +402,6 @@ type LogConfig struct {
 	MaxFiles      int
 	MaxFileSizeMB int
 	Disabled      bool
-}
-
-// Artifact is a file fetched into the task directory before the task starts
-// (Nomad: artifact block). GetterOptions["checksum"] is "sha256:<hex>".
-type Artifact struct {
-	GetterSource   string
-	GetterOptions  map[string]string
-	GetterHeaders  map[string]string
-	GetterMode     string
-	GetterInsecure bool
-	RelativeDest   string
 }
 
 // JobSubmission is the original source text of a job version. It is kept so that `nomad job inspect -hcl` and Terraform

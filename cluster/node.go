@@ -188,8 +188,7 @@ type DrainMetadata struct {
 	Meta       map[string]string
 }
 
-// SchedulerConfiguration holds the operator's scheduler settings (Nomad: operator scheduler). The API rejects
-// unsupported settings.
+// SchedulerConfiguration holds the operator's scheduler settings (Nomad: operator scheduler).
 type SchedulerConfiguration struct {
 	SchedulerAlgorithm            string // binpack or spread
 	PreemptionConfig              PreemptionConfig

@@ -118,6 +118,14 @@ func (s *Snapshot) PoolHasNodes(pool string) bool {
 	return first[Node](s.txn, nil, TableNodes, "pool", pool) != nil
 }
 
+// Oversubscribes reports whether memory_max applies to the pool's jobs, given the region's settings. p may be nil.
+func (p *NodePool) Oversubscribes(region *SchedulerConfiguration) bool {
+	if p == nil || p.SchedulerConfiguration == nil || p.SchedulerConfiguration.MemoryOversubscriptionEnabled == nil {
+		return region.MemoryOversubscriptionEnabled
+	}
+	return *p.SchedulerConfiguration.MemoryOversubscriptionEnabled
+}
+
 // Problems returns the node pool's validation errors.
 func (p *NodePool) Problems() (problems []string) {
 	report := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }

@@ -40,8 +40,19 @@ func minRules(c Command) uint64 {
 		if slices.ContainsFunc(c.Policies, func(p *ACLPolicy) bool { return p != nil && p.JobACL != nil }) {
 			return containerRules
 		}
+	case *SetSchedulerConfig:
+		if c.Config != nil && c.Config.needsContainerRules() {
+			return containerRules
+		}
+	case *UpsertNodePools:
+		if slices.ContainsFunc(c.Pools, func(p *NodePool) bool { return p.Oversubscribes(&SchedulerConfiguration{}) }) {
+			return containerRules
+		}
 	case *RegisterJob:
 		if c.Job != nil && slices.ContainsFunc(c.Job.TaskGroups, (*TaskGroup).needsContainerRules) {
+			return containerRules
+		}
+		if c.Job != nil && c.Job.UI != nil {
 			return containerRules
 		}
 	case *UpsertNamespaces:
@@ -86,6 +97,12 @@ func (s *Service) needsContainerRules() bool {
 	return hasOptions || slices.ContainsFunc(s.Checks, func(c *ServiceCheck) bool {
 		return c.Command+c.GRPCService+c.InitialStatus+c.Notes != "" || len(c.Args) > 0 || c.GRPCUseTLS
 	})
+}
+
+// needsContainerRules reports whether servers that support only firstRules would ignore any of the settings.
+func (c *SchedulerConfiguration) needsContainerRules() bool {
+	p := c.PreemptionConfig
+	return c.MemoryOversubscriptionEnabled || p.SystemSchedulerEnabled || p.SysBatchSchedulerEnabled
 }
 
 // needsContainerRules reports whether the node has fields that are unknown to servers that support only firstRules.

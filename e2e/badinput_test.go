@@ -156,7 +156,7 @@ func badJobs(t *testing.T, p *platform) {
 	}{
 		{"three errors", job(driver, device, model), []string{
 			`group.web.task.x.driver (line 4): unknown driver "dockr"; did you mean "docker"?; ` +
-				`known: onnx, raw_exec, exec, docker, podman`,
+				`known: onnx, raw_exec, exec, docker, podman, java`,
 			`group.web.task.y.resources.device.nvidia/gpuu (line 18): unknown device "nvidia/gpuu"; ` +
 				`did you mean "nvidia/gpu"?`,
 			"group.web.task.z.config.model (line 24): unknown model \"nosuch\": push it first with `rxvision model push " +

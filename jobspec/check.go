@@ -2,10 +2,7 @@ package jobspec
 
 import (
 	"cmp"
-	"encoding/hex"
 	"maps"
-	"net/textproto"
-	"net/url"
 	"path"
 	"regexp"
 	"slices"
@@ -331,6 +328,14 @@ func knownDevice(name string) bool {
 	return anyGPU || validModel || migDevice.MatchString(name)
 }
 
+// foreignDevice reports whether name could belong to one of Nomad's device plugins, such as those for USB or AMD GPUs.
+func foreignDevice(name string) bool {
+	device, _, _ := (&cluster.RequestedDevice{Name: name}).Share()
+	vendor, _, _ := strings.Cut(name, "/")
+	wellFormed := name != "" && len(name) <= maxName && !hasControl(name)
+	return wellFormed && device == name && !isTypo(vendor, []string{"nvidia", "gpu"})
+}
+
 func unknownDevice(name string) string {
 	return "unknown device " + quote(name) + errtext.DidYouMean(name, deviceForms) + known(deviceForms)
 }
@@ -350,7 +355,11 @@ func (c *checker) device(in *api.RequestedDevice, path string) *cluster.Requeste
 		Name: in.Name, Count: or(in.Count, 1), Constraints: c.constraints(in.Constraints, path, levelDevice),
 	}
 	d.Affinities = c.affinities(in.Affinities, path, levelDevice)
-	if !knownDevice(d.Name) {
+	switch {
+	case knownDevice(d.Name):
+	case foreignDevice(d.Name):
+		c.warnf(path, "no node has the device %s, so the group cannot be placed%s", quote(d.Name), known(deviceForms))
+	default:
 		c.errorf(path, "%s", unknownDevice(d.Name))
 	}
 	device, milli, mib := d.Share()
@@ -404,89 +413,6 @@ func (c *checker) checkShares(devices []*cluster.RequestedDevice, path string) {
 			"GPU shares are used for placement only; the GPU does not enforce them (see CUDA_MPS_ACTIVE_THREAD_PERCENTAGE "+
 				"and RX_GPU_MIB)")
 	}
-}
-
-// archives matches the file extensions that Nomad unpacks in mode "any".
-var archives = regexp.MustCompile(`\.(tar|tgz|tbz2|txz|zip|gz|bz2|xz|zst)$`)
-
-// runtimeReference matches a ${…} reference that the node resolves.
-var runtimeReference = regexp.MustCompile(`\$\{[^}]*\}`)
-
-// parseSource parses an artifact's URL, whose host and port may contain ${…} references.
-func parseSource(source string) (*url.URL, error) {
-	scheme, rest, hasHost := strings.Cut(source, "://")
-	host, _, _ := strings.Cut(rest, "/")
-	if hasHost {
-		source = scheme + "://" + runtimeReference.ReplaceAllString(host, "0") + rest[len(host):]
-	}
-	return url.Parse(source)
-}
-
-func (c *checker) artifact(in *api.TaskArtifact, at string) *cluster.Artifact {
-	a := &cluster.Artifact{
-		GetterSource:  or(in.GetterSource, ""),
-		GetterOptions: cloneMap(in.GetterOptions),
-		GetterHeaders: cloneMap(in.GetterHeaders),
-		GetterMode:    or(in.GetterMode, "any"),
-		RelativeDest:  or(in.RelativeDest, ""),
-	}
-	source := join(at, "source")
-	scheme, _, forced := strings.Cut(a.GetterSource, "::")
-	u, err := parseSource(a.GetterSource)
-	switch {
-	case a.GetterSource == "":
-		c.errorf(source, "is missing")
-	case forced && !strings.Contains(scheme, "/"): // otherwise the colons are part of an IPv6 address
-		c.errorf(source, "getter %s %s; use an http or https URL", quote(scheme), notSupported)
-	case strings.HasPrefix(a.GetterSource, "${"): // interpolated on the node
-	case err != nil:
-		c.errorf(source, "%s is not a valid URL: %v", quote(a.GetterSource), err)
-	case !slices.Contains([]string{"http", "https", "file", ""}, u.Scheme):
-		c.errorf(source, "scheme %s %s; known: http, https, file", quote(u.Scheme), notSupported)
-	}
-	archive := true
-	for _, k := range sortedKeys(a.GetterOptions) {
-		v := a.GetterOptions[k]
-		option := join(at, "options."+k)
-		switch k {
-		case "checksum":
-			sum, ok := strings.CutPrefix(v, "sha256:")
-			b, err := hex.DecodeString(sum)
-			valid := ok && err == nil && len(b) == 32
-			if !valid && !strings.Contains(v, "${") {
-				c.errorf(option, "%s must be sha256: followed by 64 hex digits", quote(v))
-			}
-		case "archive":
-			archive = v != "false" && v != "0"
-		default:
-			c.errorf(option, "option %s %s; known: archive, checksum", quote(k), notSupported)
-		}
-	}
-	switch a.GetterMode {
-	case "any", "file":
-	case "dir":
-		c.errorf(join(at, "mode"), `"dir" %s; known: any, file`, notSupported)
-	default:
-		c.oneOf(a.GetterMode, join(at, "mode"), "any", "file")
-	}
-	unpack := a.GetterMode == "any" && archive
-	if unpack && err == nil && archives.MatchString(u.Path) {
-		c.errorf(source, `unpacking an archive %s; set mode = "file" or options { archive = false }`, notSupported)
-	}
-	for k := range a.GetterHeaders {
-		badName := k == "" || textproto.TrimString(k) != k || strings.ContainsAny(k, " :\r\n")
-		if badName || strings.ContainsAny(a.GetterHeaders[k], "\r\n") {
-			c.errorf(join(at, "headers"), "%s is not a valid HTTP header", quote(k))
-		}
-	}
-	if a.RelativeDest == "" {
-		a.RelativeDest = "local/"
-		if a.GetterMode == "file" && err == nil {
-			a.RelativeDest = path.Join("local", path.Base(u.Path))
-		}
-	}
-	c.checkLocalPath(".", a.RelativeDest, join(at, "destination"))
-	return a
 }
 
 // checkLocalPath rejects a path unless it stays within the task's directory or the allocation's shared directory. A

@@ -45,13 +45,16 @@ func (c *checker) containerConfig(g *cluster.TaskGroup, t *cluster.Task, config 
 // hidePasswords masks registry passwords in the diff of a config block, because plans often end up in CI logs.
 func hidePasswords(config *api.ObjectDiff) {
 	for _, f := range config.Fields {
-		if !strings.HasPrefix(f.Name, "auth") || !strings.HasSuffix(f.Name, ".password") {
-			continue
+		if strings.HasPrefix(f.Name, "auth") && strings.HasSuffix(f.Name, ".password") {
+			redact(f)
 		}
-		for _, value := range []*string{&f.Old, &f.New} {
-			if *value != "" {
-				*value = "<redacted>"
-			}
+	}
+}
+
+func redact(f *api.FieldDiff) {
+	for _, value := range []*string{&f.Old, &f.New} {
+		if *value != "" {
+			*value = "<redacted>"
 		}
 	}
 }

@@ -105,6 +105,8 @@ func (c *checker) job(in *api.Job) *cluster.Job {
 	}
 	c.jobNames(out)
 	c.rejectChild(in)
+	c.consulNamespace(or(in.ConsulNamespace, ""), "ConsulNamespace")
+	out.UI = c.ui(in.UI)
 	out.Periodic = c.periodic(out.Type, in.Periodic)
 	out.ParameterizedJob = c.parameterized(out.Type, in.ParameterizedJob)
 	c.checkMaxParallel(out)
@@ -168,6 +170,7 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 		Affinities:       c.affinities(in.Affinities, path, levelGroup),
 		Spreads:          c.spreads(in.Spreads, path),
 	}
+	g.Constraints = c.consul(in.Consul, g.Constraints, path)
 	if g.Count < 0 {
 		c.errorf(join(path, "count"), "must not be negative")
 	}
@@ -209,6 +212,9 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 		c.taskName(t.Name, at, seen)
 		task := c.task(longRunning, g, t, in.RestartPolicy, at)
 		task.DispatchPayload = c.dispatchPayload(out, t.DispatchPayload, join(at, "dispatch_payload"))
+		if task.Vault != nil && task.Vault.Namespace == "" {
+			task.Vault.Namespace = or(job.VaultNamespace, "")
+		}
 		g.Tasks = append(g.Tasks, task)
 		if task.Leader {
 			if leader != "" {
@@ -283,6 +289,7 @@ func (c *checker) task(
 		ShutdownDelay: in.ShutdownDelay,
 	}
 	c.identities(t, in, path)
+	t.Constraints = c.consul(in.Consul, t.Constraints, path)
 	if in.RestartPolicy != nil {
 		t.RestartPolicy = c.restart(longRunning, groupRestart, in.RestartPolicy, join(path, "restart"))
 	}
@@ -606,6 +613,14 @@ func (c *checker) resources(in *api.Resources, path string) *cluster.Resources {
 	}
 	if r.MemoryMB > maxAmount {
 		c.errorf(join(path, "memory"), "is %d MB; at most %d are allowed", r.MemoryMB, maxAmount)
+	}
+	switch r.MemoryMaxMB = or(in.MemoryMaxMB, 0); {
+	case r.MemoryMaxMB == 0, r.MemoryMaxMB == cluster.MemoryNoLimit:
+	case r.MemoryMaxMB < r.MemoryMB:
+		c.errorf(join(path, "memory_max"), "is %d MB; it must not be less than memory, which is %d MB",
+			r.MemoryMaxMB, r.MemoryMB)
+	case r.MemoryMaxMB > maxAmount:
+		c.errorf(join(path, "memory_max"), "is %d MB; at most %d are allowed", r.MemoryMaxMB, maxAmount)
 	}
 	for _, d := range nonNil(in.Devices) {
 		r.Devices = append(r.Devices, c.device(d, join(path, join("device", d.Name))))

@@ -97,6 +97,11 @@ func (d differ) task(p pairOf[cluster.Task], g pairOf[cluster.TaskGroup]) *api.T
 		out.Objects = append(out.Objects, config)
 	}
 	out.Objects = append(out.Objects, d.objects(o, n, taskBlock)...)
+	for _, object := range out.Objects {
+		if object.Name == "Artifact" {
+			hideArtifactSecrets(object)
+		}
+	}
 	inBoth := old != nil && new != nil
 	if inBoth && pinned(old.Model) && pinned(new.Model) {
 		out.Objects = append(out.Objects, d.objects(o, n, modelBlock)...)
@@ -144,6 +149,7 @@ var (
 			affinities,
 			spreads,
 			{field: "Periodic", name: "Periodic", block: block{children: []child{{field: "Specs", name: "Specs"}}}},
+			{field: "UI", name: "UI", block: block{children: []child{{field: "Links", name: "Link", key: fieldKey("Label")}}}},
 			{field: "ParameterizedJob", name: "ParameterizedJob", block: block{children: []child{
 				{field: "MetaOptional", name: "MetaOptional"}, {field: "MetaRequired", name: "MetaRequired"},
 			}}},

@@ -21,27 +21,31 @@ const (
 	DriverONNX    = "onnx"
 	DriverRawExec = "raw_exec"
 	DriverExec    = "exec"
+	DriverJava    = "java"
 	DriverDocker  = "docker"
 	DriverPodman  = "podman"
 )
 
 // Drivers returns the supported drivers. It is the usual value of Options.Drivers.
 func Drivers() []string {
-	return []string{DriverONNX, DriverRawExec, DriverExec, DriverDocker, DriverPodman}
+	return []string{DriverONNX, DriverRawExec, DriverExec, DriverDocker, DriverPodman, DriverJava}
 }
 
-// unsupportedDrivers lists the Nomad drivers that rxvision does not implement.
-var unsupportedDrivers = []string{"java", "qemu", "exec2", "mock_driver"}
+// otherDrivers lists Nomad drivers whose names resemble those of supported ones, but are not typos.
+var otherDrivers = []string{"exec2"}
 
 // kind is the type of a config value.
 type kind int
 
 const (
-	kindString      kind = iota
-	kindCount            // an integer from 0 to maxThreads
-	kindSize             // in bytes, from 1 to maxBody
-	kindList             // a list of strings
-	kindUnsupported      // a Nomad key that rxvision does not support
+	kindString       kind = iota
+	kindCount             // an integer from 0 to maxThreads
+	kindSize              // in bytes, from 1 to maxBody
+	kindList              // a list of strings
+	kindOOMScore          // an integer from 0 to 1000
+	kindPrivate           // the mode of a namespace, which must be "private"
+	kindCapabilities      // a list of capabilities to add
+	kindUnsupported       // a Nomad key that rxvision does not support
 )
 
 type configKey struct {
@@ -60,12 +64,18 @@ var configKeys = map[string]map[string]configKey{
 	DriverRawExec: {
 		"command": {kindString, true}, "args": {kindList, false}, "work_dir": {kindString, false},
 		"cgroup_v1_override": {kindUnsupported, false}, "cgroup_v2_override": {kindUnsupported, false},
-		"oom_score_adj": {kindUnsupported, false}, "denied_envvars": {kindUnsupported, false},
+		"oom_score_adj": {kindOOMScore, false}, "denied_envvars": {kindList, false},
 	},
 	DriverExec: {
 		"command": {kindString, true}, "args": {kindList, false}, "work_dir": {kindString, false},
-		"pid_mode": {kindUnsupported, false}, "ipc_mode": {kindUnsupported, false}, "cap_add": {kindUnsupported, false},
-		"cap_drop": {kindUnsupported, false},
+		"pid_mode": {kindPrivate, false}, "ipc_mode": {kindPrivate, false},
+		"cap_add": {kindCapabilities, false}, "cap_drop": {kindList, false}, // a task has no capabilities to drop
+	},
+	DriverJava: {
+		"class": {kindString, false}, "class_path": {kindString, false}, "jar_path": {kindString, false},
+		"jvm_options": {kindList, false}, "args": {kindList, false}, "work_dir": {kindString, false},
+		"pid_mode": {kindPrivate, false}, "ipc_mode": {kindPrivate, false},
+		"cap_add": {kindCapabilities, false}, "cap_drop": {kindList, false},
 	},
 }
 
@@ -90,12 +100,22 @@ func (c *checker) driver(g *cluster.TaskGroup, t *cluster.Task, config map[strin
 		} else {
 			c.config(t, config, join(path, "config"))
 		}
-	case slices.Contains(unsupportedDrivers, t.Driver):
-		c.errorf(at, "driver %s %s%s", quote(t.Driver), notSupported, known(c.options.Drivers))
-	default:
+	case isTypo(t.Driver, c.options.Drivers) && !slices.Contains(otherDrivers, t.Driver),
+		!pluginName.MatchString(t.Driver):
 		c.errorf(at, "unknown driver %s%s%s",
 			quote(t.Driver), errtext.DidYouMean(t.Driver, c.options.Drivers), known(c.options.Drivers))
+	default: // as in Nomad, where the driver could be a plugin
+		c.warnf(at, "no node has the driver %s, so the group cannot be placed%s", quote(t.Driver), known(c.options.Drivers))
+		c.config(t, config, join(path, "config"))
 	}
+}
+
+var pluginName = regexp.MustCompile(`^[\w.-]{1,128}$`)
+
+// isTypo reports whether word is close to one of the known words.
+func isTypo(word string, known []string) bool {
+	_, edits := errtext.Nearest(word, known)
+	return edits <= min(2, len(word)/3)
 }
 
 func (c *checker) config(t *cluster.Task, config map[string]any, path string) {
@@ -130,8 +150,11 @@ func (c *checker) config(t *cluster.Task, config map[string]any, path string) {
 			c.errorf(path, "driver %s needs the key %s", t.Driver, quote(name))
 		}
 	}
+	if t.Driver == DriverJava && config["class"] == nil && config["jar_path"] == nil {
+		c.errorf(path, `driver java needs the key "class" or "jar_path"`)
+	}
 	if n, given := clean[maxBodyKey].(uint64); given && t.Resources != nil {
-		if memory := uint64(max(t.Resources.MemoryMB, t.Resources.MemoryMaxMB)) << 20; n > memory/2 {
+		if memory := uint64(t.Resources.MemoryMB) << 20; n > memory/2 {
 			c.errorf(join(path, maxBodyKey),
 				"a body of %d bytes would take more than half of the task's memory of %d MiB; give the task at least %d MiB",
 				n, memory>>20, (2*n+1<<20-1)>>20)
@@ -264,6 +287,27 @@ func (k kind) convert(v any) (any, error) {
 			return nil, fmt.Errorf("must be a number of bytes from 1 to %d, not %s", maxBody, describe(v))
 		}
 		return n, nil
+	case kindOOMScore:
+		s, _ := scalar(v)
+		n, err := strconv.ParseUint(s, 10, 31)
+		if err != nil || n > 1000 {
+			return nil, fmt.Errorf("must be a whole number from 0 to 1000, not %s", describe(v))
+		}
+		return n, nil
+	case kindPrivate:
+		if v != "private" && v != "" {
+			return nil, fmt.Errorf(`%s %s: use "private", or the raw_exec driver`, describe(v), notSupported)
+		}
+		return v, nil
+	case kindCapabilities:
+		list, err := kindList.convert(v)
+		names, _ := list.([]string)
+		for _, name := range names {
+			if strings.TrimPrefix(strings.ToLower(name), "cap_") != "net_bind_service" {
+				return nil, fmt.Errorf("capability %s %s: use net_bind_service, or a container", quote(name), notSupported)
+			}
+		}
+		return list, err
 	case kindList:
 		list, ok := v.([]any)
 		if !ok {

@@ -710,7 +710,7 @@ func TestBadJSON(t *testing.T) {
 		`set_contains_any, is_set, is_not_set, distinct_hosts, distinct_property
 	* group.web.network.port.a (line 14): is defined twice; port labels must be unique within a group
 	* group.web.task.x.driver (line 19): unknown driver "dokcer"; did you mean "docker"?; ` +
-		`known: onnx, raw_exec, exec, docker, podman
+		`known: onnx, raw_exec, exec, docker, podman, java
 
 `
 	if got := problems.At(positions).Error(); got != want {
@@ -1015,15 +1015,10 @@ func FuzzParse(f *testing.F) {
 // TestSupportedFieldsExist checks that the tables in supported.go name only existing fields.
 func TestSupportedFieldsExist(t *testing.T) {
 	for typ, names := range supported {
-		for _, name := range strings.Fields(names) {
+		for _, name := range strings.Fields(names + " " + serverManaged[typ]) {
 			if _, ok := typ.FieldByName(name); !ok {
 				t.Errorf("%s has no field %s", typ, name)
 			}
-		}
-	}
-	for _, name := range strings.Fields(serverManaged) {
-		if _, ok := reflect.TypeFor[api.Job]().FieldByName(name); !ok {
-			t.Errorf("api.Job has no field %s", name)
 		}
 	}
 	for path := range isDefault {

@@ -16,11 +16,12 @@ const notSupported = "is not supported yet by rxvision"
 // new field in the api package is rejected until it is added here.
 var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.Job](): `Region Namespace ID Name Type Priority AllAtOnce Datacenters NodePool Constraints
-		TaskGroups Update Reschedule Migrate Meta Affinities Spreads Periodic ParameterizedJob`,
+		TaskGroups Update Reschedule Migrate Meta Affinities Spreads Periodic ParameterizedJob UI
+		ConsulNamespace VaultNamespace`,
 	reflect.TypeFor[api.TaskGroup](): `Name Count Constraints Tasks RestartPolicy ReschedulePolicy EphemeralDisk
 		Update Migrate Networks Meta ShutdownDelay Disconnect MaxClientDisconnect
 		PreventRescheduleOnLost StopAfterClientDisconnect
-		Affinities Spreads Scaling Services Volumes`,
+		Affinities Spreads Scaling Services Volumes Consul`,
 	reflect.TypeFor[api.Service](): `Name Tags CanaryTags PortLabel AddressMode Address Checks CheckRestart TaskName
 		Provider OnUpdate Meta CanaryMeta TaggedAddresses EnableTagOverride Weights Connect`,
 	reflect.TypeFor[api.ServiceCheck](): `Name Type Path Protocol PortLabel AddressMode Interval Timeout TLSServerName
@@ -29,10 +30,13 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.CheckRestart]():   `Limit Grace IgnoreWarnings`,
 	reflect.TypeFor[api.ServiceWeights](): `Passing Warning`,
 	reflect.TypeFor[api.ScalingPolicy]():  `Type Min Max Enabled Policy`,
-	reflect.TypeFor[api.Task](): `Name Driver User Config Constraints Env Resources RestartPolicy Meta KillTimeout
+	reflect.TypeFor[api.Task](): `Name Driver User Config Constraints Env Resources RestartPolicy Meta KillTimeout Consul
 		LogConfig Artifacts Templates Leader ShutdownDelay KillSignal Affinities DispatchPayload Identity Identities
 		Vault Secrets
 		Lifecycle Services VolumeMounts Kind`,
+	reflect.TypeFor[api.Consul]():       `Namespace Cluster Partition`,
+	reflect.TypeFor[api.JobUIConfig]():  `Description Links`,
+	reflect.TypeFor[api.JobUILink]():    `Label URL`,
 	reflect.TypeFor[api.Constraint]():   `LTarget RTarget Operand`,
 	reflect.TypeFor[api.Affinity]():     `LTarget RTarget Operand Weight`,
 	reflect.TypeFor[api.Spread]():       `Attribute Weight SpreadTarget`,
@@ -47,10 +51,11 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.RestartPolicy]():   `Interval Attempts Delay Mode RenderTemplates`,
 	reflect.TypeFor[api.NetworkResource](): `Mode MBits ReservedPorts DynamicPorts Hostname DNS CNI Device CIDR IP`,
 	reflect.TypeFor[api.Port]():            `Label Value To HostNetwork IgnoreCollision`,
-	reflect.TypeFor[api.Resources]():       `CPU Cores MemoryMB Devices Networks IOPS DiskMB`,
+	reflect.TypeFor[api.Resources]():       `CPU Cores MemoryMB MemoryMaxMB Devices Networks IOPS DiskMB`,
 	reflect.TypeFor[api.RequestedDevice](): `Name Count Constraints Affinities`,
 	reflect.TypeFor[api.LogConfig]():       `MaxFiles MaxFileSizeMB Disabled Enabled`,
-	reflect.TypeFor[api.TaskArtifact]():    `GetterSource GetterOptions GetterHeaders GetterMode RelativeDest`,
+	reflect.TypeFor[api.TaskArtifact](): `GetterSource GetterOptions GetterHeaders GetterMode GetterInsecure
+		RelativeDest Chown`,
 	reflect.TypeFor[api.Template](): `SourcePath DestPath EmbeddedTmpl ChangeMode ChangeSignal ChangeScript Once Splay
 		Perms Uid Gid LeftDelim RightDelim Envvars VaultGrace Wait ErrMissingKey`,
 	reflect.TypeFor[api.ChangeScript](): `Command Args Timeout FailOnError`,
@@ -82,27 +87,21 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.DispatchPayloadConfig]():  `File`,
 }
 
-// serverManaged lists the job fields that the servers set. Users cannot set them, but they are present when a client
+// serverManaged lists the fields that the servers set. Users cannot set them, but they are present when a client
 // fetches a job and resubmits it.
-const serverManaged = `Stop Status StatusDescription Stable Version SubmitTime CreateIndex ModifyIndex JobModifyIndex
-	VersionTag NomadTokenID ParentID Dispatched DispatchIdempotencyToken Payload`
+var serverManaged = map[reflect.Type]string{
+	reflect.TypeFor[api.Job](): `Stop Status StatusDescription Stable Version SubmitTime CreateIndex ModifyIndex
+		JobModifyIndex VersionTag NomadTokenID ParentID Dispatched DispatchIdempotencyToken Payload`,
+	reflect.TypeFor[api.ScalingPolicy](): `ID Namespace Target CreateIndex ModifyIndex`,
+}
 
 // isDefault holds predicates for unsupported fields. Each predicate reports whether a value is equivalent to leaving
 // the field unset. Nomad servers fill in such defaults, and jobs exported from Nomad must be accepted.
 var isDefault = map[string]func(v any) bool{
-
 	"ConsulUpstream.DestinationNamespace": func(v any) bool { return v.(string) == "default" },
 	"ConsulUpstream.DestinationPartition": func(v any) bool { return v.(string) == "default" },
 
-	"TaskGroup.Consul": func(v any) bool { return defaultConsul(v.(*api.Consul)) },
-	"Task.Consul":      func(v any) bool { return defaultConsul(v.(*api.Consul)) },
-	"Service.Cluster":  func(v any) bool { return v.(string) == "" || v.(string) == "default" },
-}
-
-func defaultConsul(c *api.Consul) bool {
-	defaultCluster := c.Cluster == "" || c.Cluster == "default"
-	defaultNamespace := c.Namespace == "" || c.Namespace == "default"
-	return defaultNamespace && c.Partition == "" && defaultCluster
+	"Service.Cluster": func(v any) bool { return v.(string) == "" || v.(string) == "default" },
 }
 
 // fieldRule describes how rejectUnsupported treats one field of a block.
@@ -120,7 +119,7 @@ var rules = func() map[reflect.Type][]fieldRule {
 	all := map[reflect.Type][]fieldRule{}
 	for t, names := range supported {
 		fields := strings.Fields(names)
-		state := strings.Fields(serverManaged)
+		state := strings.Fields(serverManaged[t])
 		for i := range t.NumField() {
 			f := t.Field(i)
 			rule := fieldRule{index: i, step: hclName(f), label: -1, isDefault: isDefault[t.Name()+"."+f.Name]}
@@ -138,7 +137,7 @@ var rules = func() map[reflect.Type][]fieldRule {
 					f, _ := rule.elem.FieldByName(name) // the field exists, because labelField returned its name
 					rule.label = f.Index[0]
 				}
-			case t == reflect.TypeFor[api.Job]() && slices.Contains(state, f.Name):
+			case slices.Contains(state, f.Name):
 				continue
 			}
 			all[t] = append(all[t], rule)

@@ -55,8 +55,8 @@ func (c *checker) stagger(job, group *api.UpdateStrategy, path string) *cluster.
 		}
 		u.MaxParallel = or(in.MaxParallel, u.MaxParallel)
 		u.Stagger = or(in.Stagger, u.Stagger)
-		setsHealth := in.HealthCheck != nil || in.MinHealthyTime != nil
-		setsDeadline := in.HealthyDeadline != nil || in.ProgressDeadline != nil
+		setsHealth := or(in.HealthCheck, "") != "" || or(in.MinHealthyTime, 0) != 0
+		setsDeadline := or(in.HealthyDeadline, 0) != 0 || or(in.ProgressDeadline, 0) != 0
 		setsRollout := or(in.Canary, 0) > 0 || or(in.AutoRevert, false)
 		if setsHealth || setsDeadline || setsRollout {
 			c.warnf(path, "jobs that run on every node have no deployments: only max_parallel and stagger apply")

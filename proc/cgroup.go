@@ -192,6 +192,10 @@ func (l Limits) write(dir string) error {
 			setting{file: "memory.oom.group", value: "1"},
 			setting{file: "memory.swap.max", value: "0", optional: true}) // missing without swap accounting
 	}
+	if l.MemoryLow > 0 { // a cgroup's protection is bounded by its parent's
+		low := strconv.FormatInt(l.MemoryLow, 10)
+		set = append(set, setting{file: "memory.low", value: low}, setting{file: "../memory.low", value: low})
+	}
 	if l.CPUShares > 0 {
 		set = append(set, setting{file: "cpu.weight", value: strconv.FormatInt(weight(l.CPUShares), 10)})
 	}

@@ -139,13 +139,14 @@ func TestLimitFiles(t *testing.T) {
 	dir := t.TempDir()
 	files := map[string]string{
 		"memory.max": "1048576", "memory.oom.group": "1", "cpu.weight": "4", "cpu.max": "150000 100000", "pids.max": "64",
+		"memory.low": "4096", "../memory.low": "4096",
 	}
 	for f := range files {
 		if err := os.WriteFile(filepath.Join(dir, f), nil, 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
-	l := Limits{MemoryBytes: 1 << 20, CPUShares: 100, CPUMillis: 1500, PIDs: 64}
+	l := Limits{MemoryBytes: 1 << 20, MemoryLow: 4096, CPUShares: 100, CPUMillis: 1500, PIDs: 64}
 	if err := l.write(dir); err != nil { // memory.swap.max is missing, as on a kernel without swap accounting
 		t.Fatal(err)
 	}

@@ -26,6 +26,8 @@ type Isolation struct {
 	Tmp     string            // directory to mount at /tmp; "" means a 64 MiB tmpfs
 	Devices []string          // additional device nodes under /dev; missing nodes are skipped
 	Links   map[string]string // symbolic links to create, by absolute path
+
+	LowPorts bool // grant a single capability: CAP_NET_BIND_SERVICE, to listen on ports below 1024
 }
 
 // Mount exposes a host file or directory to an isolated command.

@@ -75,6 +75,7 @@ const (
 // Documentation/admin-guide/cgroup-v2.rst in the kernel sources.
 type Limits struct {
 	MemoryBytes int64 // memory.max, without swap; exceeding it kills the whole tree and sets OOMKilled
+	MemoryLow   int64 // memory.low; bytes that the kernel reclaims only after unprotected memory; needs MemoryBytes
 	CPUShares   int64 // relative weight under contention, in MHz as in Nomad (cpu.weight)
 	CPUMillis   int64 // hard limit in thousandths of a CPU (cpu.max)
 	PIDs        int64 // processes and threads (pids.max)

@@ -118,6 +118,11 @@ func (c *stageConfig) exec() error {
 			return err
 		}
 	}
+	if c.Spec.Isolation != nil && c.Spec.Isolation.LowPorts {
+		if err := keepOnly(unix.CAP_NET_BIND_SERVICE); err != nil {
+			return fmt.Errorf("allow low ports: %w", err)
+		}
+	}
 	// Set the parent-death signal again, because changing the user clears it.
 	if err := unix.Prctl(unix.PR_SET_PDEATHSIG, uintptr(unix.SIGKILL), 0, 0, 0); err != nil {
 		return fmt.Errorf("set parent death signal: %w", err)
@@ -194,6 +199,12 @@ func (c *stageConfig) dropPrivileges() error {
 	if c.Ahead {
 		keep = []uintptr{unix.CAP_SETGID, unix.CAP_SETUID}
 	}
+	if c.Spec.Isolation.LowPorts {
+		keep = append(keep, unix.CAP_NET_BIND_SERVICE)
+		if err := unix.Prctl(unix.PR_SET_KEEPCAPS, 1, 0, 0, 0); err != nil { // keepOnly drops the others
+			return fmt.Errorf("keep capabilities: %w", err)
+		}
+	}
 	if err := dropCapabilities(keep...); err != nil {
 		return err
 	}
@@ -201,6 +212,17 @@ func (c *stageConfig) dropPrivileges() error {
 		return fmt.Errorf("set no_new_privs: %w", err)
 	}
 	return nil
+}
+
+// keepOnly drops all of this thread's capabilities but one, which must be below 32, and passes that one on to the
+// command.
+func keepOnly(capability uintptr) error {
+	bit := uint32(1) << capability
+	sets := [2]unix.CapUserData{{Permitted: bit, Inheritable: bit}}
+	if err := unix.Capset(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &sets[0]); err != nil {
+		return err
+	}
+	return unix.Prctl(unix.PR_CAP_AMBIENT, unix.PR_CAP_AMBIENT_RAISE, capability, 0, 0)
 }
 
 // apply permanently switches this process to the user and groups in c.

@@ -6,12 +6,9 @@ package egress
 import (
 	"fmt"
 	"net"
-	"net/http"
 	"net/netip"
-	"net/url"
 	"slices"
 	"syscall"
-	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -79,26 +76,6 @@ func (l allowList) mayFetchFrom(to netip.AddrPort) error {
 	}
 	return fmt.Errorf("artifacts may not come from %s (%s); use the agent's --allow-artifact-network flag to allow it",
 		ip, kind)
-}
-
-// ArtifactClient returns the client that downloads artifacts. It rejects loopback, link-local and multicast addresses
-// outside the allowed networks.
-func ArtifactClient(allowed []netip.Prefix) *http.Client {
-	l := allowList(allowed)
-	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.DisableKeepAlives = true
-	transport.DialContext = guardDialer(&net.Dialer{Timeout: 30 * time.Second}, l.mayFetchFrom).DialContext
-	transport.Proxy = func(r *http.Request) (*url.URL, error) {
-		proxy, err := http.ProxyFromEnvironment(r)
-		if proxy == nil || err != nil {
-			return nil, err
-		}
-		if ip, err := netip.ParseAddr(r.URL.Hostname()); err == nil { // filtering hostnames is up to the proxy
-			return proxy, l.mayFetchFrom(netip.AddrPortFrom(normalizeAddr(ip), 0))
-		}
-		return proxy, nil
-	}
-	return &http.Client{Transport: transport}
 }
 
 // CheckDialer returns a dialer for service checks. It reaches the allocation's own ports on this node, and any port in

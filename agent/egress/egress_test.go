@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/netip"
+	"net/url"
 	"strings"
 	"testing"
 
@@ -28,37 +29,32 @@ func TestArtifactAddresses(t *testing.T) {
 	}
 }
 
-// TestArtifactRedirect checks that an allowed server cannot redirect the agent to a forbidden one.
-func TestArtifactRedirect(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.2:0")
+// TestOperatorProxy checks that tunnels pass through the proxy in the agent's environment, with its credentials.
+func TestOperatorProxy(t *testing.T) {
+	operator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		conn, _, err := http.NewResponseController(w).Hijack()
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		defer conn.Close()
+		_, _ = io.WriteString(conn, "HTTP/1.1 200 OK\r\n\r\n"+r.Host+" "+r.Header.Get("Proxy-Authorization"))
+	}))
+	defer operator.Close()
+	p := NewProxy(allowList{netip.MustParsePrefix("127.0.0.1/32")}, 1000)
+	p.upstream = http.ProxyURL(&url.URL{
+		Scheme: "http", Host: operator.Listener.Addr().String(), User: url.UserPassword("a", "b"),
+	})
+	conn, err := p.connect(t.Context(), "git.example:22")
 	if err != nil {
 		t.Fatal(err)
 	}
-	secret := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = io.WriteString(w, "secret")
-	}))
-	secret.Listener.Close()
-	secret.Listener = l
-	secret.Start()
-	defer secret.Close()
-	allowed := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path != "/file" {
-			http.Redirect(w, r, secret.URL, http.StatusFound)
-		}
-	}))
-	defer allowed.Close()
-	c := allowList{netip.MustParsePrefix("127.0.0.1/32")}
-	for url, want := range map[string]string{
-		allowed.URL + "/file": "", allowed.URL + "/redirect": "--allow-artifact-network",
-		secret.URL: "--allow-artifact-network",
-	} {
-		resp, err := ArtifactClient(c).Get(url)
-		if err == nil {
-			resp.Body.Close()
-		}
-		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: got error %v, want %q", url, err, want)
-		}
+	defer conn.Close()
+	if got, err := io.ReadAll(conn); string(got) != "git.example:22 Basic YTpi" {
+		t.Errorf("received %q, %v", got, err)
+	}
+	if _, err := p.connect(t.Context(), "169.254.169.254:80"); err == nil || !strings.Contains(err.Error(), "link-local") {
+		t.Errorf("got error %v, want the metadata service to be refused", err)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/task"
@@ -68,7 +69,7 @@ type Services struct {
 	DeviceNodes func(uuids []string) ([]string, error) // returns the device files of GPUs
 	VolumePath  func(namespace string, v cluster.AllocatedVolume) (string, error)
 	Drivers     *task.Drivers
-	Downloader  *Downloader
+	Downloader  *artifact.Downloader
 	Cores       *CorePool
 	Sources     *source.Node
 	Renderer    *render.Pool

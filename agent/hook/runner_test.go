@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/hook"
 	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/render"
@@ -32,6 +33,7 @@ import (
 func TestMain(m *testing.M) {
 	proc.Main()
 	render.Main()
+	artifact.Main()
 	goleak.VerifyTestMain(m)
 }
 
@@ -85,7 +87,7 @@ func (n *testNode) start() {
 		Restarts: prometheus.NewCounter(prometheus.CounterOpts{Name: "restarts"}), Log: slog.New(slog.DiscardHandler),
 		Hooks: &hook.Services{
 			Sources: &source.Node{},
-			Record:  n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil), Downloader: &hook.Downloader{},
+			Record:  n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil), Downloader: &artifact.Downloader{},
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
 		},
 	})

@@ -14,6 +14,15 @@ type commandConfig struct {
 	Command string   `json:"command"`
 	Args    []string `json:"args"`
 	WorkDir string   `json:"work_dir"`
+
+	CapAdd []string `json:"cap_add"` // exec only
+	// The driver exec always drops all other capabilities, and servers accept only the mode "private".
+	CapDrop []string `json:"cap_drop"`
+	PIDMode string   `json:"pid_mode"`
+	IPCMode string   `json:"ipc_mode"`
+
+	OOMScoreAdj   int      `json:"oom_score_adj"`  // raw_exec only
+	DeniedEnvVars []string `json:"denied_envvars"` // raw_exec only; patterns
 }
 
 // command parses the config block and converts paths in the task's directories to host paths.

@@ -21,6 +21,14 @@ func (x *isolatedExec) Fingerprint() *cluster.DriverInfo {
 }
 
 func (x *isolatedExec) Start(_ context.Context, c *Config) (Handle, error) {
+	return x.start(c, c.command)
+}
+
+// isolatesCommands reports whether a driver runs a job's own program through isolatedExec.
+func isolatesCommands(driver string) bool { return driver == DriverExec || driver == DriverJava }
+
+// start runs the command that parse returns. It calls parse once the environment is final.
+func (x *isolatedExec) start(c *Config, parse func() (commandConfig, error)) (Handle, error) {
 	if !x.d.host.Isolation {
 		return nil, errors.New("this host cannot isolate tasks: " + x.d.host.IsolateReason)
 	}
@@ -36,7 +44,7 @@ func (x *isolatedExec) Start(_ context.Context, c *Config) (Handle, error) {
 			delete(vars, name)
 		}
 	}
-	cfg, err := c.command()
+	cfg, err := parse()
 	if err != nil {
 		return nil, err
 	}
@@ -54,10 +62,11 @@ func (x *isolatedExec) Start(_ context.Context, c *Config) (Handle, error) {
 	spec.Dir = cfg.WorkDir
 	spec.Isolation = x.d.isolation(c)
 	spec.Isolation.Tmp, spec.Isolation.Links = c.Dir.Tmp(), c.links()
+	spec.Isolation.LowPorts = len(cfg.CapAdd) > 0 // servers accept no other capability
 	if err := errors.Join(c.mountResolver(spec.Isolation), c.mountVolumes(spec.Isolation)); err != nil {
 		return nil, err
 	}
-	return handle(startProcess(proc.Start, spec, c.state(DriverExec), c.Save, nil))
+	return handle(startProcess(proc.Start, spec, c.state(c.Task.Driver), c.Save, nil))
 }
 
 func (x *isolatedExec) Recover(_ context.Context, s State) (Handle, error) {

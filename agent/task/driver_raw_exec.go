@@ -3,6 +3,9 @@ package task
 import (
 	"context"
 	"errors"
+	"path"
+	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/proc"
@@ -31,6 +34,14 @@ func (r *rawExec) Start(_ context.Context, c *Config) (Handle, error) {
 	}
 	spec := r.d.spec(c, cfg.Command, cfg.Args)
 	spec.Dir = cfg.WorkDir
+	spec.OOMScoreAdj = cfg.OOMScoreAdj
+	spec.Env = slices.DeleteFunc(spec.Env, func(variable string) bool {
+		name, _, _ := strings.Cut(variable, "=")
+		return slices.ContainsFunc(cfg.DeniedEnvVars, func(pattern string) bool {
+			denied, _ := path.Match(pattern, name) // an invalid pattern matches nothing
+			return denied
+		})
+	})
 	return handle(startProcess(proc.Start, spec, c.state(DriverRawExec), c.Save, nil))
 }
 

@@ -18,6 +18,7 @@ func (d *Drivers) builtin() map[string]Driver {
 	return map[string]Driver{
 		DriverDocker:  d.containers[DriverDocker],
 		DriverExec:    &isolatedExec{d},
+		DriverJava:    &java{isolatedExec{d}, findJava()},
 		DriverONNX:    &onnx{d},
 		DriverPodman:  d.containers[DriverPodman],
 		DriverRawExec: &rawExec{d},
@@ -28,6 +29,7 @@ func (d *Drivers) builtin() map[string]Driver {
 const (
 	DriverRawExec = "raw_exec"
 	DriverExec    = "exec"
+	DriverJava    = "java"
 	DriverONNX    = "onnx"
 	DriverDocker  = "docker"
 	DriverPodman  = "podman"

@@ -58,7 +58,7 @@ func (d *Drivers) Owner(g *cluster.TaskGroup, t *cluster.Task, allocUID int) (Ow
 	if os.Geteuid() != 0 || t.Driver == DriverONNX && !d.host.Isolation {
 		return AgentUser, nil
 	}
-	private := t.Driver == DriverExec || t.Driver == DriverONNX
+	private := isolatesCommands(t.Driver) || t.Driver == DriverONNX
 	switch {
 	case IsContainer(t.Driver): // the engine looks the user up in the image
 		return AgentUser, nil

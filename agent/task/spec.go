@@ -43,6 +43,9 @@ func (d *Drivers) spec(c *Config, path string, args []string) proc.Spec {
 				CPUShares:   t.Cpu.CpuShares,
 				PIDs:        maxProcesses,
 			}
+			if reserved := t.Memory.MemoryMB << 20; reserved < s.Limits.MemoryBytes {
+				s.Limits.MemoryLow = reserved
+			}
 		}
 	}
 	return s

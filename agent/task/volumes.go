@@ -56,7 +56,7 @@ var nobody = Owner{65534, 65534}
 // runs as "nobody" by default if its task group requests a writable volume. Tasks that only read volumes can opt in
 // with user = "nobody".
 func runsAsNobody(g *cluster.TaskGroup, t *cluster.Task) bool {
-	return t.Driver == DriverExec && slices.ContainsFunc(g.VolumeRequests(), func(v *cluster.VolumeRequest) bool {
+	return isolatesCommands(t.Driver) && slices.ContainsFunc(g.VolumeRequests(), func(v *cluster.VolumeRequest) bool {
 		return t.User == "nobody" || t.User == "" && !v.ReadOnly
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/rxvision/rxvision/agent"
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/spot"
@@ -171,6 +172,12 @@ SIGHUP reloads the CA file and the log level.`,
 			"1024 or 5% of the disk, whichever is less)")
 	f.Int64Var(&c.CacheBytes, "artifact-cache-bytes", agent.DefaultCacheBytes,
 		"maximum size of the artifact cache, in bytes")
+	f.Int64Var(&c.ArtifactLimits.MaxBytes, "artifact-max-bytes", artifact.DefaultMaxBytes,
+		"maximum size of a job's artifact, both packed and unpacked, in bytes")
+	f.IntVar(&c.ArtifactLimits.MaxFiles, "artifact-max-files", artifact.DefaultMaxFiles,
+		"maximum number of files in a job's artifact")
+	f.DurationVar(&c.ArtifactLimits.Timeout, "artifact-timeout", artifact.DefaultTimeout,
+		"time limit for downloading and unpacking a job's artifact")
 	f.StringArrayVar(&networks, "allow-artifact-network", nil,
 		"loopback, link-local or multicast network that jobs may fetch artifacts from, such as 127.0.0.0/8; repeatable")
 	f.StringArrayVar(&checks, "allow-check-network", nil,
@@ -197,6 +204,10 @@ SIGHUP reloads the CA file and the log level.`,
 			plain["address"] = net.JoinHostPort(c.Address, "0") // workers listen here
 		}
 		errs := []error{identity.check(c.Servers), loopbackOnly(plain), c.Containers.Validate()}
+		if l := c.ArtifactLimits; l.MaxBytes <= 0 || l.MaxFiles <= 0 || l.Timeout <= 0 {
+			errs = append(errs,
+				errors.New("--artifact-max-bytes, --artifact-max-files and --artifact-timeout must be positive"))
+		}
 		if notices.Provider != "" {
 			_, err := spot.Open(notices)
 			errs = append(errs, err)

@@ -519,8 +519,6 @@ func obstacleText(o *cluster.Obstacle, priority int) string {
 			o.What, o.What)
 	case cluster.ObstacleAllAtOnce:
 		return "jobs with all_at_once cannot preempt"
-	case cluster.ObstacleType:
-		return "jobs of type " + o.What + " cannot preempt"
 	case cluster.ObstacleEnding:
 		return count(o.Allocs, "allocation") + " already stopping"
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/cmd/internal/cli"
 	"github.com/rxvision/rxvision/jobspec/evaluator"
@@ -21,6 +22,7 @@ const (
 
 func main() {
 	proc.Main()      // never returns if this process is a task supervisor
+	artifact.Main()  // never returns if this process downloads an artifact
 	evaluator.Main() // never returns if this process is a job file evaluator
 	render.Main()    // never returns if this process is a template renderer
 	os.Exit(cli.Main(newRoot, "server", "agent", "gateway"))

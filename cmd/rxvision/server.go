@@ -477,7 +477,7 @@ func (c serverConfig) handler(conf api.Config) http.Handler {
 	conf.Version = cli.Version
 	conf.Limits = c.limits
 	conf.JobParser = evaluator.New()
-	conf.Drivers = []string{"onnx", "raw_exec", "exec", "docker", "podman"}
+	conf.Drivers = []string{"onnx", "raw_exec", "exec", "docker", "podman", "java"}
 	if !c.dev {
 		// Only dev mode needs an origin check. In other modes, a malicious web page could call the API only if it had a
 		// token and the browser trusted the server's certificate.

@@ -11,11 +11,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync"
 	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/jobspec"
@@ -130,7 +127,7 @@ func evaluate(file string) error {
 	if err := json.Unmarshal(text, &t); err != nil {
 		return err
 	}
-	if err := limitMemory(); err != nil {
+	if err := proc.LimitMemory(maxMemory); err != nil {
 		return err
 	}
 	var r result
@@ -146,20 +143,4 @@ func evaluate(file string) error {
 		}
 	}
 	return json.NewEncoder(os.Stdout).Encode(r)
-}
-
-// limitMemory limits this process to its current memory usage plus maxMemory. The limit is relative because the
-// baseline depends on the build.
-func limitMemory() error {
-	status, err := os.ReadFile("/proc/self/status")
-	if err != nil {
-		return err
-	}
-	_, data, _ := strings.Cut(string(status), "\nVmData:")
-	var kilobytes uint64
-	if _, err := fmt.Sscan(data, &kilobytes); err != nil {
-		return fmt.Errorf("read process memory size: %w", err)
-	}
-	limit := kilobytes<<10 + maxMemory
-	return unix.Setrlimit(unix.RLIMIT_DATA, &unix.Rlimit{Cur: limit, Max: limit})
 }

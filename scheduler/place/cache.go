@@ -244,7 +244,7 @@ func (v *View) unplan(h *host, a *cluster.Allocation) {
 
 // candidatesFor returns the candidates for d, from the cache if possible.
 func (v *View) candidatesFor(d *demand) *candidates {
-	d.oversubscribe = v.config.MemoryOversubscriptionEnabled
+	d.oversubscribe = v.oversubscribes(d.job)
 	spread := v.algorithm(d.job) == "spread"
 	key := string(d.key(spread))
 	if c := v.scored[key]; c != nil {
@@ -261,6 +261,11 @@ func (v *View) candidatesFor(d *demand) *candidates {
 	v.scored[key] = c
 	v.order = append(v.order, key)
 	return c
+}
+
+// oversubscribes reports whether memory_max applies to j.
+func (v *View) oversubscribes(j *cluster.Job) bool {
+	return v.reader.NodePool(nil, nodePool(j.NodePool)).Oversubscribes(v.config)
 }
 
 // algorithm returns the scheduler algorithm of j's node pool, falling back to the region's.

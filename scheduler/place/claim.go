@@ -126,7 +126,7 @@ func sortedIDs(m map[string]cluster.DeviceUsage) []string {
 	return ids
 }
 
-// heldClaims returns the claims of the job's open evaluations, keyed by allocation name. It omits claims that are no
+// heldClaims returns the claims of the job's open evaluations, keyed by claimKey. It omits claims that are no
 // longer valid.
 func (p *planner) heldClaims() map[string]*cluster.Claim {
 	claims := map[string]*cluster.Claim{}
@@ -134,7 +134,7 @@ func (p *planner) heldClaims() map[string]*cluster.Claim {
 		for _, c := range e.Claims {
 			current := p.job != nil && c.JobVersion == p.job.Version
 			if h := p.byID[c.NodeID]; current && h != nil && h.node.Ready() {
-				claims[c.Name] = c
+				claims[p.claimKey(c.Name, c.NodeID)] = c
 			}
 		}
 	}
@@ -143,6 +143,14 @@ func (p *planner) heldClaims() map[string]*cluster.Claim {
 	}
 	take(p.in.Eval)
 	return claims
+}
+
+// claimKey identifies the allocation that a claim is for. A system job uses the same names on every node.
+func (p *planner) claimKey(name, nodeID string) string {
+	if p.job.PerNode() {
+		return name + " on " + nodeID
+	}
+	return name
 }
 
 // waiting reports whether c is still waiting for an allocation to exit.

@@ -452,14 +452,10 @@ func (p explainer) addUnfitDevices(s *cluster.GroupStatus, d *demand, h *host) {
 // forbid preempting, such as the victims' priority.
 func (p explainer) verdict(m unplaced) *cluster.PreemptVerdict {
 	v := &cluster.PreemptVerdict{}
-	switch c := p.config.PreemptionConfig; {
+	switch {
 	case p.job.AllAtOnce:
 		v.Obstacles = append(v.Obstacles, &cluster.Obstacle{Kind: cluster.ObstacleAllAtOnce})
-	case p.job.PerNode():
-		v.Obstacles = append(v.Obstacles, &cluster.Obstacle{Kind: cluster.ObstacleType, What: p.job.Type})
-		return v
-	case p.job.Type == cluster.JobTypeService && !c.ServiceSchedulerEnabled, p.job.Type == cluster.JobTypeBatch &&
-		!c.BatchSchedulerEnabled:
+	case !p.preemptionEnabled():
 		v.Obstacles = append(v.Obstacles, &cluster.Obstacle{Kind: cluster.ObstacleSwitch, What: p.job.Type})
 	}
 	if v.TooLarge = len(m.nodes.list) > maxVerdictNodes; v.TooLarge {

@@ -223,6 +223,9 @@ func (d *demand) take(h *host, allocID string, mix *Mix) (*cluster.AllocatedReso
 			if d.oversubscribe {
 				tr.Memory.MemoryMaxMB = int64(t.Resources.MemoryMaxMB)
 			}
+			if tr.Memory.MemoryMaxMB == cluster.MemoryNoLimit {
+				tr.Memory.MemoryMaxMB = h.node.NodeResources.Memory.MemoryMB
+			}
 		}
 		r.Tasks[t.Name] = tr
 		if t.Lifecycle != nil {

@@ -25,15 +25,20 @@ const (
 func evicted(a *cluster.Allocation) bool { return a.DesiredStatus == cluster.AllocDesiredEvict }
 
 // mayPreempt reports whether the job may preempt other jobs.
-func (p *planner) mayPreempt() bool {
+func (p *planner) mayPreempt() bool { return p.preemptionEnabled() && !p.job.AllAtOnce }
+
+// preemptionEnabled reports whether the operator lets jobs of this type preempt.
+func (p *planner) preemptionEnabled() bool {
 	c := p.config.PreemptionConfig
 	switch p.job.Type {
 	case cluster.JobTypeService:
-		return c.ServiceSchedulerEnabled && !p.job.AllAtOnce
+		return c.ServiceSchedulerEnabled
 	case cluster.JobTypeBatch:
-		return c.BatchSchedulerEnabled && !p.job.AllAtOnce
+		return c.BatchSchedulerEnabled
+	case cluster.JobTypeSystem:
+		return c.SystemSchedulerEnabled
 	}
-	return false
+	return c.SysBatchSchedulerEnabled
 }
 
 // unplaced describes an allocation or a gang that did not fit.
@@ -88,6 +93,11 @@ func (p *planner) preemptForUnplaced() {
 			m.CoalescedFailures += g.omitted
 		}
 	}
+	p.retryPreemption(protectedUntil)
+}
+
+// retryPreemption creates an evaluation for the time at which a minimum run time expires, unless that time is 0.
+func (p *planner) retryPreemption(protectedUntil cluster.Time) {
 	if protectedUntil != 0 && !p.retryScheduled() {
 		e := p.newEval(cluster.TriggerPreemption, DescProtect)
 		e.Status = cluster.EvalStatusPending

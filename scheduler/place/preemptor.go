@@ -184,7 +184,7 @@ func (t *preemptor) find(w reconcile.Want) bool {
 	var price cost
 	var norm int64
 	var tie uint64
-	for _, l := range t.estimates() {
+	for _, l := range t.hostsFor(w) {
 		if at != nil && l.minCost.compare(price) > 0 {
 			break
 		}
@@ -238,6 +238,18 @@ func (t *preemptor) find(w reconcile.Want) bool {
 	})
 	t.markModified(at)
 	return true
+}
+
+// hostsFor returns the hosts that w may run on, cheapest first.
+func (t *preemptor) hostsFor(w reconcile.Want) []estimate {
+	if w.Node == nil {
+		return t.estimates()
+	}
+	h := t.byID[w.Node.ID]
+	if t.counts.rejection(t.nodes, t.group.Name, h.index) != admitted {
+		return nil
+	}
+	return []estimate{{host: h}}
 }
 
 // markModified records that this plan changes h.

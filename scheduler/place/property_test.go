@@ -91,6 +91,7 @@ func (c *randomCluster) run(steps int) {
 	config := &cluster.SetSchedulerConfig{
 		Config: &cluster.SchedulerConfiguration{PreemptionConfig: cluster.PreemptionConfig{
 			ServiceSchedulerEnabled: c.rnd.IntN(3) > 0, BatchSchedulerEnabled: true,
+			SystemSchedulerEnabled: true, SysBatchSchedulerEnabled: true,
 		}},
 	}
 	c.apply(config, &config.Stamp)

@@ -283,12 +283,18 @@ func runScenario(t *testing.T, ar *txtar.Archive) string {
 						ServiceSchedulerEnabled: true, BatchSchedulerEnabled: true,
 					}
 				}
+				w.config.PreemptionConfig.SystemSchedulerEnabled = l.has("preempt_system")
+				w.config.PreemptionConfig.SysBatchSchedulerEnabled = l.has("preempt_sysbatch")
+				w.config.MemoryOversubscriptionEnabled = l.has("oversubscribe")
 			case "pools":
 				if w.pools == nil {
 					w.pools = map[string]*cluster.NodePool{}
 				}
 				w.pools[l.words[0]] = &cluster.NodePool{
 					SchedulerConfiguration: &cluster.NodePoolScheduler{SchedulerAlgorithm: l.words[1]},
+				}
+				if on := l.str("oversubscribe", ""); on != "" {
+					w.pools[l.words[0]].SchedulerConfiguration.MemoryOversubscriptionEnabled = new(on == "true")
 				}
 			case "quotas":
 				w.tenant(t, l)
@@ -639,6 +645,7 @@ func (w *world) version(l *line, version uint64) *cluster.Job {
 			Config: []byte(`{"command":"` + l.str("command", "true") + `"}`),
 			Resources: &cluster.Resources{
 				CPU: int(l.num("cpu", 100)), Cores: int(l.num("cores", 0)), MemoryMB: int(l.num("memory", 256)),
+				MemoryMaxMB: int(l.num("memory_max", 0)),
 			},
 		}
 		if hook := l.str("hook", ""); hook != "" {
@@ -901,6 +908,9 @@ func describe(r *Result) string {
 			}
 		}
 		for _, name := range slices.Sorted(maps.Keys(a.AllocatedResources.Tasks)) {
+			if limit := a.AllocatedResources.Tasks[name].Memory.MemoryMaxMB; limit != 0 {
+				fmt.Fprintf(&b, " %s:memory_max=%d", name, limit)
+			}
 			for _, d := range a.AllocatedResources.Tasks[name].Devices {
 				fmt.Fprintf(&b, " %s:%s", name, strings.Join(d.DeviceIDs, ","))
 				if d.Shared() {

@@ -12,7 +12,7 @@ import (
 // System and sysbatch jobs run one allocation of each group on every eligible node (Nomad:
 // https://developer.hashicorp.com/nomad/docs/concepts/scheduling/schedulers). Each node has one of three outcomes:
 //   - It is filtered out, which is reported as a failure only if all nodes are.
-//   - It is full, and the evaluation blocks until it has capacity.
+//   - It is full. If preemption cannot make room, the evaluation blocks until the node has capacity.
 //   - It gets an allocation.
 //
 // Allocations on an ineligible node keep running until the node is drained or lost.
@@ -39,13 +39,72 @@ func (p *planner) planSystem(g *group) {
 		})
 	}
 	p.result.Queued[g.Name] = 0
+	var crowded []unplaced
 	for _, w := range g.Wants {
 		if p.full() {
 			p.result.Queued[g.Name]++
 			continue
 		}
-		p.placeOn(g, w)
+		if p.useClaim(g, w) {
+			continue
+		}
+		if metric := p.placeOn(g, w); metric != nil {
+			crowded = append(crowded, unplaced{g, g.nodes, []reconcile.Want{w}, metric})
+		}
 	}
+	if len(crowded) > 0 && p.mayPreempt() && !p.full() {
+		crowded = p.preemptOnNodes(crowded)
+	}
+	for _, m := range crowded {
+		p.recordFull(m)
+	}
+}
+
+// useClaim reports whether an earlier preemption has made room for w, or is still doing so. It places w or keeps its
+// claim.
+func (p *planner) useClaim(g *group, w reconcile.Want) bool {
+	c := p.held[p.claimKey(w.Name, w.Node.ID)]
+	if c == nil {
+		return false
+	}
+	if p.waiting(c) {
+		p.result.Queued[g.Name]++
+		p.keepClaims(g, c)
+		return true
+	}
+	if w.Stop != "" {
+		p.adjustCount(w.Prev, -1)
+	}
+	if a := p.redeem(g, g.nodes, c); a != nil {
+		p.finalize(g, p.job, w, a)
+		return true
+	}
+	if w.Stop != "" {
+		p.adjustCount(w.Prev, 1)
+	}
+	return false
+}
+
+// preemptOnNodes evicts other allocations from the full nodes of one group. It returns the nodes that stay full.
+func (p *planner) preemptOnNodes(crowded []unplaced) (rest []unplaced) {
+	req := p.preemptRequest(crowded[0], true)
+	req.mayReclaim = false
+	t := newPreemptor(req)
+	t.nodes.catchUp()
+	for _, m := range crowded {
+		size := (len(p.claims)+len(t.claims))*placeBytes + (len(p.evictions)+len(t.gone))*stopBytes
+		hasRoom := len(t.claims) < maxClaims && size < maxClaimBytes && !p.canceled()
+		if !hasRoom || p.excessOfClaims(m.group, len(t.claims)+1) != nil || !t.find(m.wants[0]) {
+			rest = append(rest, m)
+		}
+	}
+	p.retryPreemption(t.protectedUntil)
+	if t.spare(); !t.allowed() {
+		t.uncount()
+		return crowded
+	}
+	p.commit(t)
+	return rest
 }
 
 // reportUnmatched records a failure for each system group that has no allocation because all nodes were filtered out.
@@ -125,8 +184,8 @@ func (p *planner) scheduleNextBatch(at cluster.Time, wait time.Duration) {
 	p.followups = append(p.followups, e)
 }
 
-// placeOn places w on w.Node, or records why it does not fit.
-func (p *planner) placeOn(g *group, w reconcile.Want) {
+// placeOn places w on w.Node if it can. If other jobs fill the node, it returns the metrics of the attempt.
+func (p *planner) placeOn(g *group, w reconcile.Want) (full *cluster.AllocMetric) {
 	if w.Stop != "" {
 		p.adjustCount(w.Prev, -1)
 	}
@@ -135,7 +194,7 @@ func (p *planner) placeOn(g *group, w reconcile.Want) {
 	fits, metric := g.nodes.checkHost(h, p.counts.onJob, p.counts.onGroup[g.Name])
 	if fits {
 		p.placeOnHost(g, p.job, g.nodes, w, h, metric)
-		return
+		return nil
 	}
 	k := &g.nodes.list[g.nodes.at[h.index]]
 	if k.exhausted == "" {
@@ -148,13 +207,22 @@ func (p *planner) placeOn(g *group, w reconcile.Want) {
 		if p.job.Finite() && p.result.Failed[g.Name] == nil {
 			p.result.Failed[g.Name] = metric
 		}
-		return
+		return nil
 	}
+	if p.stopsFirst(g, g.nodes, w) {
+		return nil
+	}
+	return metric
+}
+
+// recordFull adds a full node to its group's failure.
+func (p *planner) recordFull(m unplaced) {
+	g := m.group
+	k := &g.nodes.list[g.nodes.at[p.byID[m.wants[0].Node.ID].index]]
 	switch first := p.result.Failed[g.Name]; {
-	case p.stopsFirst(g, g.nodes, w):
 	case first == nil:
-		g.nodes.explainDevices(metric)
-		p.result.Failed[g.Name] = metric
+		g.nodes.explainDevices(m.metric)
+		p.result.Failed[g.Name] = m.metric
 	case first.DimensionExhausted == nil: // the first failure was due to the quota, not a node
 		first.CoalescedFailures++
 	default: // one metric covers all full nodes

@@ -1,0 +1,269 @@
+// Package artifact downloads the artifacts of tasks: files, archives, git repositories and S3 objects.
+//
+// Each download runs go-getter in a separate process, with limits on its memory, time and size. If the host can isolate
+// processes, the process sees only a scratch directory and has no network. It reaches the world through an
+// egress.Proxy in the agent. The agent then moves the result into the task's directory.
+//
+// The process runs the current executable, whose main function must start by calling proc.Main and then Main.
+package artifact
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/rxvision/rxvision/agent/egress"
+	"github.com/rxvision/rxvision/errtext"
+	"github.com/rxvision/rxvision/proc"
+	"github.com/rxvision/rxvision/taskfs"
+)
+
+// Default values of Limits.
+const (
+	DefaultMaxBytes = 16 << 30
+	DefaultMaxFiles = 250_000
+	DefaultTimeout  = 30 * time.Minute
+)
+
+const (
+	maxMemory = 1 << 30 // bytes per process, on top of the memory used at startup
+	// slack allows for protocol headers on the network, and for partly used blocks on disk.
+	slack      = 1 << 20
+	maxMessage = 1000 // bytes of an error from the download process
+)
+
+// Names in the scratch directory.
+const (
+	requestFile    = "request.json"
+	proxySocket    = "proxy.sock"
+	knownHostsFile = "known_hosts"
+	resultDir      = "result"
+
+	isolatedDir = "/download" // where an isolated process sees the scratch directory
+)
+
+// Limits apply to each artifact. A zero field selects the default.
+type Limits struct {
+	MaxBytes int64 // both as downloaded and as unpacked
+	MaxFiles int   // files, directories and links
+	Timeout  time.Duration
+}
+
+func (l Limits) tooLarge() error {
+	return fmt.Errorf("larger than the limit of %d bytes: use a smaller artifact, or raise the agent's "+
+		"--artifact-max-bytes", l.MaxBytes)
+}
+
+func (l Limits) tooMany() error {
+	return fmt.Errorf("more than the limit of %d files: use a smaller artifact, or raise the agent's "+
+		"--artifact-max-files", l.MaxFiles)
+}
+
+// A Downloader downloads artifacts. It is safe for concurrent use.
+type Downloader struct {
+	Limits     Limits
+	Networks   []netip.Prefix // loopback, link-local or multicast networks that are allowed as sources
+	KnownHosts string         // SSH host keys, in addition to /etc/ssh/ssh_known_hosts; the file need not exist
+	Host       proc.Capabilities
+}
+
+// A Request describes one artifact. Its variables are already expanded.
+type Request struct {
+	Source   string
+	Options  map[string]string
+	Headers  map[string]string
+	Mode     string // any, file or dir
+	Name     string // name of the file in mode "file"
+	Insecure bool   // do not verify TLS certificates
+
+	HostFiles bool   // the source may be a file of the host
+	User      int    // ID of a dedicated user for the process; 0 means nobody
+	Scratch   string // directory that Get creates and removes; no task may have access to its parent
+}
+
+// job is the input of the download process. It is passed in a file, because it holds credentials.
+type job struct {
+	Request
+	Limits Limits
+}
+
+// Get downloads an artifact, and calls install with a directory that holds the result. That directory is untrusted. No
+// error contains the request's credentials.
+func (d *Downloader) Get(ctx context.Context, r Request, install func(*taskfs.Dir) error) error {
+	src, err := parseSource(r.Source, r.Options)
+	if err != nil {
+		return err
+	}
+	if src.getter == getterFile {
+		if err := checkHostFile(src.url.Path, r.HostFiles); err != nil {
+			return err
+		}
+	}
+	parent := filepath.Dir(r.Scratch)
+	if err := errors.Join(os.MkdirAll(parent, 0o700), removeScratch(r.Scratch), os.Mkdir(r.Scratch, 0o700)); err != nil {
+		return err
+	}
+	defer removeScratch(r.Scratch) //nolint:errcheck // the directory is also removed with its allocation
+	scratch, err := taskfs.Open(r.Scratch)
+	if err != nil {
+		return err
+	}
+	defer scratch.Close()
+	j := job{r, Limits{
+		MaxBytes: cmp.Or(d.Limits.MaxBytes, DefaultMaxBytes), MaxFiles: cmp.Or(d.Limits.MaxFiles, DefaultMaxFiles),
+		Timeout: cmp.Or(d.Limits.Timeout, DefaultTimeout),
+	}}
+	if err := d.run(ctx, j, scratch, src.getter != getterFile); err != nil {
+		return errors.New(errtext.ClipTo(src.redact(err.Error(), r.Headers), maxMessage))
+	}
+	result, err := scratch.Sub(resultDir)
+	if err != nil {
+		return err
+	}
+	defer result.Close()
+	return install(result)
+}
+
+func checkHostFile(path string, allowed bool) error {
+	if !allowed {
+		return errors.New("host files may be read only by raw_exec tasks that run as the agent's user: use http(s)")
+	}
+	info, err := os.Stat(path)
+	if err == nil && !info.Mode().IsRegular() {
+		return errors.New("not a regular file")
+	}
+	return err
+}
+
+func removeScratch(path string) error {
+	parent, err := taskfs.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	defer parent.Close()
+	return parent.RemoveAll(filepath.Base(path))
+}
+
+// run runs the download process and enforces its limits.
+func (d *Downloader) run(ctx context.Context, j job, scratch *taskfs.Dir, isolate bool) error {
+	spec, err := d.prepare(j, scratch, isolate && d.Host.Isolation)
+	if err != nil {
+		return err
+	}
+	listener, err := listen(j.Scratch)
+	if err != nil {
+		return err
+	}
+	var helpers sync.WaitGroup
+	defer helpers.Wait()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	ctx, stop := context.WithTimeoutCause(ctx, j.Limits.Timeout, fmt.Errorf(
+		"not finished after %v: check the server, or raise the agent's --artifact-timeout", j.Limits.Timeout))
+	defer stop()
+	proxy := egress.NewProxy(d.Networks, j.Limits.MaxBytes+j.Limits.MaxBytes/100+slack)
+	helpers.Go(func() { proxy.Serve(ctx, listener) })
+	helpers.Go(func() { cancel(watchDisk(ctx, scratch, j.Limits)) })
+
+	message, err := proc.Output(ctx, spec)
+	var exit *proc.ExitError
+	switch cause := proxy.Err(); {
+	case err == nil && len(message) == 0:
+		return nil
+	case ctx.Err() != nil:
+		return context.Cause(ctx)
+	case errors.Is(cause, egress.ErrTooLarge):
+		return j.Limits.tooLarge()
+	case cause != nil:
+		return cause
+	case errors.As(err, &exit):
+		return fmt.Errorf("the download process ended with %v, probably at its memory limit of %d MiB: "+
+			"pack the artifact with less compression", exit.Status, maxMemory>>20)
+	case err != nil:
+		return fmt.Errorf("start the download process: %w", err)
+	}
+	return errors.New(string(message))
+}
+
+// prepare fills the scratch directory and returns the process's settings.
+func (d *Downloader) prepare(j job, scratch *taskfs.Dir, isolate bool) (proc.Spec, error) {
+	spec := proc.Spec{
+		Path: "/proc/self/exe", Args: []string{downloadArg}, Dir: j.Scratch,
+		Env:     []string{"GOMAXPROCS=2", "PATH=" + os.Getenv("PATH")},
+		Rlimits: proc.Rlimits{FileBytes: uint64(j.Limits.MaxBytes), OpenFiles: 512},
+	}
+	spec.Rlimits.FileBytes += slack
+	uid := -1
+	if isolate {
+		const nobody = 65534
+		uid = cmp.Or(j.User, nobody)
+		spec.User = strconv.Itoa(uid) + ":" + strconv.Itoa(uid)
+		spec.Dir = isolatedDir
+		spec.Isolation = &proc.Isolation{Mounts: []proc.Mount{{Source: j.Scratch, Target: isolatedDir, Writable: true}}}
+		spec.NoNetwork = d.Host.NoNetwork
+	}
+	input, err := json.Marshal(j)
+	if err != nil {
+		return spec, err
+	}
+	hosts, _ := os.ReadFile(d.KnownHosts) // without it, ssh reports that it does not know the host
+	files := map[string][]byte{requestFile: input, knownHostsFile: hosts}
+	if roots, err := os.ReadFile(os.Getenv("SSL_CERT_FILE")); err == nil {
+		files["roots.pem"] = roots
+		path := filepath.Join(spec.Dir, "roots.pem")
+		spec.Env = append(spec.Env, "SSL_CERT_FILE="+path, "GIT_SSL_CAINFO="+path)
+	}
+	for name, data := range files {
+		if err := scratch.WriteFile(name, data, 0o600, uid, uid); err != nil {
+			return spec, err
+		}
+	}
+	return spec, scratch.Own(0o700, uid, uid)
+}
+
+// listen creates the proxy's socket in dir, whose path may be too long for a socket address.
+func listen(dir string) (net.Listener, error) {
+	handle, err := os.Open(dir)
+	if err != nil {
+		return nil, err
+	}
+	defer handle.Close()
+	path := fmt.Sprintf("/proc/self/fd/%d/%s", handle.Fd(), proxySocket)
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: path})
+	if err != nil {
+		return nil, err
+	}
+	l.SetUnlinkOnClose(false)                     // the path is valid only until this function returns
+	if err := os.Chmod(path, 0o666); err != nil { // the directory keeps other users out
+		return nil, errors.Join(err, l.Close())
+	}
+	return l, nil
+}
+
+// watchDisk returns an error if the scratch directory outgrows the limits, and nil when ctx is done. It stops what the
+// download process cannot count in advance, such as the files that git checks out.
+func watchDisk(ctx context.Context, scratch *taskfs.Dir, l Limits) error {
+	const blockSize = 4096
+	limit := 2*l.MaxBytes + int64(l.MaxFiles)*blockSize + slack // an archive and its contents
+	for pause := time.Second; ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(pause):
+		}
+		start := time.Now()
+		if used, _ := scratch.Usage(ctx); used > limit { // files may vanish during the walk
+			return l.tooLarge()
+		}
+		pause = max(time.Second, 10*time.Since(start))
+	}
+}

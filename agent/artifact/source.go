@@ -1,0 +1,128 @@
+package artifact
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/url"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	getter "github.com/hashicorp/go-getter/v2"
+
+	"github.com/rxvision/rxvision/errtext"
+)
+
+// Names of the getters, as in the prefix of git::https://example.com/repo.
+const (
+	getterHTTP = "http"
+	getterGit  = "git"
+	getterS3   = "s3"
+	getterFile = "file"
+)
+
+// A source is the parsed source of an artifact block.
+type source struct {
+	getter string
+	url    *url.URL // the query includes the block's options
+	subdir string   // the part after "//"; it may contain wildcards
+}
+
+var (
+	forcedGetter = regexp.MustCompile(`^([A-Za-z0-9]+)::(.+)$`)
+	scpAddress   = regexp.MustCompile(`^([\w.-]+@[\w.-]+):/?(.+)$`)
+	awsHost      = regexp.MustCompile(`^[\w.-]+\.amazonaws\.com/`)
+	// The groups of gitHosting are the repository, a subdirectory and the query.
+	gitHosting = regexp.MustCompile(
+		`^((?:github\.com|gitlab\.com|bitbucket\.org)/[^/?]+/[^/?]+?)(?:\.git)?(?:/([^?]*))?(\?.*)?$`)
+
+	getterOfScheme = map[string]string{
+		"http": getterHTTP, "https": getterHTTP, "git": getterGit, "ssh": getterGit, "s3": getterS3, "file": getterFile,
+	}
+)
+
+// parseSource expands the short forms that Nomad accepts, and adds the options to the URL's query.
+func parseSource(text string, options map[string]string) (*source, error) {
+	s := &source{}
+	if m := forcedGetter.FindStringSubmatch(text); m != nil {
+		s.getter = cmp.Or(getterOfScheme[m[1]], m[1])
+		text = m[2]
+	}
+	text, s.subdir = getter.SourceDirSubdir(text)
+	switch hosted := gitHosting.FindStringSubmatch(text); {
+	case hosted != nil:
+		s.getter = getterGit
+		s.subdir = filepath.Join(hosted[2], s.subdir)
+		text = "https://" + hosted[1] + ".git" + hosted[3]
+	case scpAddress.MatchString(text):
+		text = scpAddress.ReplaceAllString(text, "ssh://$1/$2")
+	case awsHost.MatchString(text):
+		s.getter = getterS3
+		text = "https://" + text
+	case strings.HasPrefix(text, "/"):
+		text = "file://" + text
+	}
+	var err error
+	if s.url, err = url.Parse(text); err != nil { // err may quote a password
+		return nil, errors.New("the source is not a valid URL: percent-encode special characters")
+	}
+	scheme := s.url.Scheme
+	s.getter = cmp.Or(s.getter, getterOfScheme[scheme])
+	viaHTTP := getterOfScheme[scheme] == getterHTTP && (s.getter == getterGit || s.getter == getterS3)
+	if s.getter == "" || s.getter != getterOfScheme[scheme] && !viaHTTP {
+		return nil, errors.New("this kind of source is not supported: use a URL that starts with " +
+			"http://, https://, s3://, s3::https://, git::https://, git::ssh:// or git://")
+	}
+	if s.subdir = strings.TrimLeft(s.subdir, "/"); s.subdir != "" && !filepath.IsLocal(s.subdir) {
+		return nil, fmt.Errorf("subdirectory %q leads out of the artifact: remove the ..", errtext.Clip(s.subdir))
+	}
+	if len(options) > 0 {
+		query := s.url.Query()
+		for name, value := range options {
+			query.Set(name, value)
+		}
+		s.url.RawQuery = query.Encode()
+	}
+	return s, nil
+}
+
+var (
+	credentials = regexp.MustCompile(`://[^?]*@`)
+	anyURL      = regexp.MustCompile(`(\w+://)(?:[^\s/]*@)?([^\s/?'"]*)[^\s'"]*`)
+
+	// publicOptions lists the options whose values are not secret.
+	publicOptions = []string{"archive", "checksum", "depth", "filename", "ref", "region", "version"}
+)
+
+// Describe returns a source without its credentials and query, for messages.
+func Describe(source string) string {
+	source, _, _ = strings.Cut(credentials.ReplaceAllString(source, "://"), "?")
+	return errtext.Clip(source)
+}
+
+// redact removes credentials from a message. It reduces URLs to their hosts, because a variable may have put a secret
+// anywhere in them.
+func (s *source) redact(message string, headers map[string]string) string {
+	message = anyURL.ReplaceAllString(message, "$1$2")
+	password, hasPassword := s.url.User.Password()
+	secrets := []string{password}
+	if !hasPassword {
+		secrets = append(secrets, s.url.User.Username()) // a token
+	}
+	for name, values := range s.url.Query() {
+		if !slices.Contains(publicOptions, name) {
+			secrets = append(secrets, values...)
+		}
+	}
+	for _, value := range headers {
+		secrets = append(secrets, value)
+	}
+	for _, secret := range secrets {
+		if len(secret) >= 6 { // shorter values would match ordinary words
+			message = strings.ReplaceAll(message, secret, "<redacted>")
+		}
+	}
+	return strings.Join(strings.Fields(message), " ")
+}
