@@ -315,6 +315,11 @@ linters:
           files: ["**/agent/network/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it manages network namespaces and is independent of tasks"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/proc$"]
+        agent-csi:
+          list-mode: lax
+          files: ["**/agent/csi/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it calls storage plugins and sees the agent through functions"}]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/taskfs$"]
         agent-egress:
           list-mode: lax
           files: ["**/agent/egress/*.go", "!$test"]
@@ -359,7 +364,7 @@ linters:
           list-mode: lax
           files: ["**/agent/hook/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "a hook sees its task through an interface"}]
-          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/agent/task$"]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/csi$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/agent/task$"]
         agent-discovery:
           list-mode: lax
           files: ["**/agent/discovery/*.go", "!$test"]
@@ -374,7 +379,7 @@ linters:
           list-mode: lax
           files: ["**/agent/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it wires its parts together and knows the servers only by their protocol"}]
-          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/network$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$"]
+          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/network$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$", "github.com/rxvision/rxvision/agent/csi$"]
         registry:
           list-mode: lax
           files: ["**/registry/*.go", "!$test"]

@@ -109,6 +109,7 @@ var imports = []rule{
 	},
 	{"agent/volume", []string{"cluster", "taskfs"}, "it manages host paths and is independent of tasks"},
 	{"agent/network", []string{"cluster", "proc"}, "it manages network namespaces and is independent of tasks"},
+	{"agent/csi", []string{"cluster", "taskfs"}, "it calls storage plugins and sees the agent through functions"},
 	{"agent/egress", []string{"cluster"}, "it only decides which addresses a job may reach"},
 	{
 		"agent/artifact",
@@ -131,7 +132,7 @@ var imports = []rule{
 	},
 	{"agent/hook", []string{
 		"cluster", "fleet/pb", "pki", "proc", "taskfs", "vault", "errtext",
-		"agent/artifact", "agent/render", "agent/source", "agent/task",
+		"agent/artifact", "agent/csi", "agent/render", "agent/source", "agent/task",
 	}, "a hook sees its task through an interface"},
 	{
 		"agent/discovery",
@@ -147,7 +148,7 @@ var imports = []rule{
 		"consul", "vault", "agent/discovery", "agent/network", "agent/render", "agent/source",
 		"cluster", "fleet/pb", "blob", "http1", "pki", "proc", "agent/artifact", "agent/files", "agent/gpu",
 		"agent/hook", "agent/node", "agent/runner", "agent/spot", "agent/store", "agent/task", "agent/uplink",
-		"agent/volume",
+		"agent/volume", "agent/csi",
 	}, "it wires its parts together and knows the servers only by their protocol"},
 	{
 		"registry",

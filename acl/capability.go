@@ -33,6 +33,9 @@ const (
 	ReadJobScaling        Capability = "read-job-scaling"
 	CSIListVolume         Capability = "csi-list-volume"
 	CSIWriteVolume        Capability = "csi-write-volume"
+	CSIReadVolume         Capability = "csi-read-volume"
+	CSIMountVolume        Capability = "csi-mount-volume"
+	CSIRegisterPlugin     Capability = "csi-register-plugin"
 	SubmitRecommendations Capability = "submit-recommendation"
 
 	HostVolumeRead     Capability = "host-volume-read"
@@ -67,6 +70,7 @@ const (
 	QuotaRead     Capability = "quota:read"
 	QuotaWrite    Capability = "quota:write"
 	PluginList    Capability = "plugin:list"
+	PluginRead    Capability = "plugin:read"
 )
 
 // Known reports whether c is a valid capability.

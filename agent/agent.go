@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/artifact"
+	"github.com/rxvision/rxvision/agent/csi"
 	"github.com/rxvision/rxvision/agent/discovery"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/hook"
@@ -45,6 +47,8 @@ type Agent struct {
 	gpus     gpu.Source
 	devices  *node.Devices
 	volumes  *volume.Manager
+	csi      *csi.Manager
+	numa     node.NUMA
 	drivers  *task.Drivers
 	networks *network.Manager
 	node     *node.Monitor
@@ -87,6 +91,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		return nil, err
 	}
 	host := node.ReadHost(cfg.DataDir)
+	a.numa = node.ReadNUMA(cmp.Or(cfg.CPUDir, node.DefaultCPUDir), node.CPUs())
 	if err := a.openDrivers(ctx, host); err != nil {
 		return nil, err
 	}
@@ -97,6 +102,9 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		return nil, err
 	}
 	if err := a.openConsul(ctx); err != nil {
+		return nil, err
+	}
+	if err := a.openCSI(); err != nil {
 		return nil, err
 	}
 	a.createManager(host)
@@ -208,7 +216,7 @@ func (a *Agent) openNode(ctx context.Context, host node.Host, revision uint64) (
 		Spot: cfg.Spot, Notices: cfg.Notices, Revision: revision, AllocDir: a.allocRoot, HostVolumes: a.volumes.Static(),
 		Consul: cfg.Consul != nil, Vault: cfg.Vault != nil,
 		Host: host, Devices: a.devices, Drivers: a.drivers, Store: a.store, Log: a.log,
-		Networks: a.networks.Attributes,
+		Networks: a.networks.Attributes, NUMA: a.numa,
 	})
 	return err
 }
@@ -231,6 +239,15 @@ func (a *Agent) openConsul(ctx context.Context) (err error) {
 	return nil
 }
 
+func (a *Agent) openCSI() (err error) {
+	a.csi, err = csi.Open(csi.Config{
+		Dir: filepath.Join(a.cfg.DataDir, "csi"), Notes: a.store, Attached: a.uplink.AttachedVolume,
+		Active:  func(id string) bool { return a.allocs.Unfinished(id) }, // createManager sets a.allocs later
+		Publish: a.node.SetCSI, Log: a.log,
+	})
+	return err
+}
+
 func (a *Agent) createManager(host node.Host) {
 	cfg := &a.cfg
 	a.hooks = &hook.Services{
@@ -239,7 +256,8 @@ func (a *Agent) createManager(host node.Host) {
 		DeviceNodes: a.devices.Nodes,
 		VolumePath:  a.volumes.Path,
 		Drivers:     a.drivers,
-		Cores:       hook.NewCorePool(node.CPUs()),
+		Cores:       hook.NewCorePool(node.CPUs(), a.numa),
+		CSI:         a.csi,
 		Downloader: &artifact.Downloader{
 			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(),
 			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"),
@@ -295,6 +313,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	wg.Go(func() { a.node.Run(ctx, a.allocs) })
 	wg.Go(func() { a.allocs.RunGC(ctx) })
 	wg.Go(func() { a.networks.Run(ctx, a.node.Refresh) })
+	wg.Go(func() { a.csi.Run(ctx) })
 	wg.Go(func() { a.drivers.KeepSpares(ctx, a.log) })
 	wg.Go(func() { a.drivers.WatchEngines(ctx, a.node.Refresh, a.allocs.Runs) })
 
@@ -302,7 +321,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	streaming, stopStream := context.WithCancel(context.Background())
 	calls := &callHandler{
 		allocs: a.allocs, node: a.node, drivers: a.drivers, volumes: a.volumes, version: a.cfg.Version,
-		disableExec: a.cfg.DisableRemoteExec,
+		csi: a.csi, disableExec: a.cfg.DisableRemoteExec,
 	}
 	wg.Go(func() { a.uplink.Run(streaming, uplink.Local{Node: a.node, Allocs: a.allocs, Handle: calls.handle}) })
 	if v := a.hooks.Sources.Vault; v != nil {

@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 
+	"github.com/rxvision/rxvision/agent/csi"
 	"github.com/rxvision/rxvision/agent/files"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/runner"
@@ -19,6 +20,7 @@ type callHandler struct {
 	node    *node.Monitor
 	drivers *task.Drivers
 	volumes *volume.Manager
+	csi     *csi.Manager
 	version string
 
 	disableExec bool
@@ -55,6 +57,8 @@ func (h *callHandler) handle(ctx context.Context, call *pb.Call, out *uplink.Res
 		})
 	case *pb.Call_Volume:
 		return h.changeVolume(q.Volume, out)
+	case *pb.Call_Csi:
+		return h.callCSI(ctx, q.Csi, out)
 	case *pb.Call_CheckModel:
 		m := q.CheckModel
 		v, err := h.drivers.CheckModel(ctx, &cluster.ModelRef{
@@ -83,6 +87,19 @@ func (h *callHandler) changeVolume(q *pb.VolumeRequest, out *uplink.Response) er
 		return err
 	}
 	return out.Send(&pb.AnswerChunk{Data: []byte(path)})
+}
+
+// callCSI passes an encoded cluster.CSICall to a plugin.
+func (h *callHandler) callCSI(ctx context.Context, encoded []byte, out *uplink.Response) error {
+	var call cluster.CSICall
+	if err := cluster.Unmarshal(encoded, &call); err != nil {
+		return err
+	}
+	result, err := h.csi.Handle(ctx, &call)
+	if err != nil {
+		return err
+	}
+	return out.Send(&pb.AnswerChunk{Data: cluster.Marshal(result)})
 }
 
 // withAlloc looks up an allocation and passes it to f. It fails if the allocation is not on this node.

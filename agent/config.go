@@ -68,6 +68,8 @@ type Config struct {
 	ReservedDiskMB   int64
 	MinFreeDiskMB    int64 // free space required in DataDir for new allocations; 0 means min(1024, 5% of the disk)
 
+	CPUDir string // describes the NUMA topology; "" means node.DefaultCPUDir
+
 	RawExec      bool         // enable raw_exec
 	Cgroup       string       // "none" disables cgroups
 	HostPaths    []string     // host paths visible to isolated tasks, in addition to the system paths

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/proc"
 )
 
@@ -62,6 +63,10 @@ func Rebuild(ctx context.Context, dir string) (moved string, stopped int, err er
 	}
 	if stopped, err = stopTasks(ctx, dir); err != nil {
 		return "", stopped, err
+	}
+	allocDirs, _ := filepath.Glob(filepath.Join(dir, "alloc", "*")) // stopTasks has used the same pattern
+	for _, allocDir := range allocDirs {
+		task.AllocDir(allocDir).UnmountSecrets()
 	}
 	moved = path + ".damaged-" + time.Now().UTC().Format("20060102T150405.000Z")
 	return moved, stopped, os.Rename(path, moved)

@@ -394,6 +394,9 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 						// Granting the write level requires granting the read level too.
 						kind, name, _ := strings.Cut(string(c), ":")
 						readForWrite := name == "read" && slices.Contains(set, acl.Capability(kind+":write"))
+						if c == acl.PluginList && slices.Contains(set, acl.PluginRead) { // likewise
+							return true
+						}
 						return slices.Contains(set, c) || readForWrite && len(allCapabilities[kind]) == 2
 					})))
 				}

@@ -74,25 +74,39 @@ func (s *Server) execAlloc(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	t := jobOf(s.cfg.Store.State().Snapshot(), a).Group(a.TaskGroup).Task(req.Task)
-	if t == nil {
-		return nil, notFound("task %q is not part of the allocation", errtext.Clip(req.Task))
+	t, err := s.taskOf(a, req.Task)
+	if err != nil {
+		return nil, err
 	}
+	return nil, s.execInTask(r, a, t, req)
+}
+
+// taskOf returns the named task of the job version that an allocation runs.
+func (s *Server) taskOf(a *cluster.Allocation, name string) (*cluster.Task, error) {
+	t := jobOf(s.cfg.Store.State().Snapshot(), a).Group(a.TaskGroup).Task(name)
+	if t == nil {
+		return nil, notFound("task %q is not part of the allocation", errtext.Clip(name))
+	}
+	return t, nil
+}
+
+// execInTask authorizes a command, starts it and relays its streams until it ends.
+func (s *Server) execInTask(r *request, a *cluster.Allocation, t *cluster.Task, req ExecRequest) error {
 	authorize := func() error { return s.authorizeExec(r, a.Namespace, t.Driver) }
 	if err := authorize(); err != nil {
-		return nil, err
+		return err
 	}
 	ws, err := r.upgrade()
 	if err != nil {
-		return nil, err
+		return err
 	}
 	session, err := s.cfg.Nodes.Exec(r.Context(), a.NodeID, req)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	s.log.Info("exec session started", "alloc", a.ID, "task", t.Name, "client", s.requester(r).Client,
 		"program", errtext.Clip(req.Args[0])) // the arguments may contain secrets
-	return nil, relayExec(r.Context(), ws, session, authorize)
+	return relayExec(r.Context(), ws, session, authorize)
 }
 
 func (r *request) execRequest() (req ExecRequest, err error) {

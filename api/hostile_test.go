@@ -60,6 +60,15 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/client/allocation/:id/signal": {
 		"/v1/client/allocation/" + webAlloc + "/signal", `{"Task":"t","Signal":"SIGHUP"}`,
 	},
+	"/v1/volume/csi/:id": {
+		"/v1/volume/csi/v",
+		`{"Volumes":[{"ID":"v","PluginID":"p","ExternalID":"e","Secrets":{"k":"v"},"MountOptions":{"MountFlags":["ro"]},` +
+			`"RequestedCapabilities":[{"AccessMode":"single-node-writer","AttachmentMode":"file-system"}]}]}`,
+	},
+	"/v1/volume/csi/:id/create": {
+		"/v1/volume/csi/v/create",
+		`{"Volumes":[{"ID":"v","RequestedCapacityMin":1,"RequestedTopologies":{"Required":[{"Segments":{"a":"b"}}]}}]}`,
+	},
 	"/v1/volume/host/create": {
 		"",
 		`{"Volume":{"Name":"v","NodePool":"default","Parameters":{"mode":"0700"},"RequestedCapacityMinBytes":1,` +

@@ -65,8 +65,8 @@ type node struct {
 	Links                map[string]string
 	HostVolumes          map[string]*nomad.HostVolumeInfo
 	HostNetworks         map[string]*cluster.HostNetwork
-	CSIControllerPlugins map[string]any
-	CSINodePlugins       map[string]any
+	CSIControllerPlugins map[string]*nomad.CSIInfo
+	CSINodePlugins       map[string]*nomad.CSIInfo
 	NodeMaxAllocs        int
 }
 
@@ -74,7 +74,8 @@ func showNode(n *cluster.Node) *node {
 	out := &node{
 		Node: n, NodeResources: n.NodeResources, ReservedResources: n.ReservedResources,
 		Links: map[string]string{}, HostNetworks: map[string]*cluster.HostNetwork{},
-		CSIControllerPlugins: map[string]any{}, CSINodePlugins: map[string]any{},
+		CSIControllerPlugins: nodeCSIPlugins(n, cluster.CSITypeController),
+		CSINodePlugins:       nodeCSIPlugins(n, cluster.CSITypeNode),
 	}
 	maps.Copy(out.HostNetworks, n.HostNetworks)
 	// The CLI crashes if these fields are null.

@@ -66,7 +66,11 @@ var routes = []route{
 	},
 	{
 		method: get, pattern: "/v1/job/*job/action", access: need(scopeRequest, acl.AllocExec),
-		handle: unsupported("job actions"),
+		handle: (*Server).runAction, socket: true,
+	},
+	{
+		method: get, pattern: "/v1/job/*job/actions", access: need(scopeRequest, acl.ReadJob),
+		handle: (*Server).jobActions,
 	},
 	{
 		method: get, pattern: "/v1/job/*job/allocations", access: need(scopeRequest, acl.ReadJob),
@@ -466,7 +470,8 @@ var routes = []route{
 		handle: ifKeyring((*Server).deleteVariable),
 	},
 	{
-		method: get, pattern: "/v1/volumes", access: need(scopeAnywhere, acl.HostVolumeRead, acl.CSIListVolume),
+		method: get, pattern: "/v1/volumes",
+		access: need(scopeAnywhere, acl.HostVolumeRead, acl.CSIListVolume, acl.CSIMountVolume),
 		handle: (*Server).listVolumes,
 	},
 	{
@@ -494,18 +499,39 @@ var routes = []route{
 		handle: (*Server).deleteVolume,
 	},
 	{
-		method: anyMethod, pattern: "/v1/volumes/*what", access: need(scopeRequest, acl.CSIWriteVolume),
-		handle: unsupported("CSI volumes"),
+		method: get, pattern: "/v1/volume/csi/:id", access: need(scopeRequest, acl.CSIReadVolume, acl.CSIMountVolume),
+		handle: (*Server).readCSIVolume,
 	},
 	{
-		method: anyMethod, pattern: "/v1/volume/*what", access: need(scopeRequest, acl.CSIWriteVolume),
-		handle: unsupported("CSI volumes"),
+		method: put, pattern: "/v1/volume/csi/:id", access: need(scopeBody, acl.CSIWriteVolume),
+		handle: (*Server).registerCSIVolume,
 	},
-	{method: get, pattern: "/v1/plugins", access: need(scopeRegion, acl.PluginList), handle: emptyList},
 	{
-		method: anyMethod, pattern: "/v1/plugin/*what", access: need(scopeRegion, acl.PluginList),
-		handle: unsupported("storage plugins"),
+		method: del, pattern: "/v1/volume/csi/:id", access: need(scopeRequest, acl.CSIWriteVolume),
+		handle: (*Server).deregisterCSIVolume,
 	},
+	{
+		method: put, pattern: "/v1/volume/csi/:id/create", access: need(scopeBody, acl.CSIWriteVolume),
+		handle: (*Server).createCSIVolume,
+	},
+	{
+		method: del, pattern: "/v1/volume/csi/:id/delete", access: need(scopeRequest, acl.CSIWriteVolume),
+		handle: (*Server).deleteCSIVolume,
+	},
+	{
+		method: del, pattern: "/v1/volume/csi/:id/detach", access: need(scopeRequest, acl.CSIWriteVolume),
+		handle: (*Server).detachCSIVolume,
+	},
+	{
+		method: anyMethod, pattern: "/v1/volumes/snapshot", access: need(scopeRequest, acl.CSIWriteVolume),
+		handle: unsupported("snapshots of CSI volumes"),
+	},
+	{
+		method: get, pattern: "/v1/volumes/external", access: need(scopeRequest, acl.CSIListVolume),
+		handle: unsupported("listing a provider's CSI volumes"),
+	},
+	{method: get, pattern: "/v1/plugins", access: need(scopeRegion, acl.PluginList), handle: (*Server).listPlugins},
+	{method: get, pattern: "/v1/plugin/csi/:id", access: need(scopeRegion, acl.PluginRead), handle: (*Server).readPlugin},
 	{
 		method: get, pattern: "/v1/scaling/policies",
 		access: need(scopeAnywhere, acl.ListScalingPolicies).orAll(acl.ListJobs, acl.ReadJob),

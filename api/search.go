@@ -65,8 +65,8 @@ var contexts = []struct {
 				return d.ID, namespaceMatches(r.namespace, d.Namespace) && visible(d.Namespace)
 			})
 	}},
-	{"plugins", nil},
-	{"volumes", nil},
+	{"plugins", searchPlugins},
+	{"volumes", searchCSIVolumes},
 	{"scaling_policy", nil},
 	{"vars", searchVariables},
 	{"namespaces", func(r *request, snap *cluster.Snapshot, prefix string) (out []string) {

@@ -123,6 +123,8 @@ type Config struct {
 	Nodes   Nodes
 	Volumes Volumes
 	Planner Planner
+	// Controllers is needed for the CSI volumes of plugins that have a controller.
+	Controllers Controllers
 	// Autoscaler is optional. Without it, scaling policies have no status.
 	Autoscaler Autoscaler
 	Archives   Archives

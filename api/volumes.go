@@ -72,7 +72,7 @@ func searchVolumes(r *request, snap *cluster.Snapshot, prefix string) (ids []str
 
 func (s *Server) listVolumes(r *request) (any, error) {
 	if r.query.Get("type") != cluster.VolumeTypeHost {
-		return emptyList(s, r) // there are no CSI volumes
+		return s.listCSIVolumes(r)
 	}
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		volumes := filter(findVolumes(r, snap, r.opts.Prefix), func(v *cluster.HostVolume) bool {
@@ -96,16 +96,21 @@ func (s *Server) readVolume(r *request) (any, error) {
 		v := snap.HostVolume(ws, r.namespace, r.params["id"])
 		index := snap.Index(nil, cluster.TableHostVolumes, cluster.TableNodes, cluster.TableAllocs)
 		if v == nil {
-			return query.Result{Index: index, Err: notFound("volume not found")}
+			return query.Result{Index: index, Err: errNoSuchVolume}
 		}
 		snap.Node(ws, v.NodeID) // the volume's state depends on its node
 		out := showVolume(snap, v)
-		allocs := filterVisible(r, acl.ReadJob, snap.AllocsUsing(ws, v), allocNamespace)
-		for _, a := range redactAll(r, allocs, r.redactor(snap).alloc) {
-			out.Allocations = append(out.Allocations, stubOfAlloc(snap, a, allocFields{}))
-		}
+		out.Allocations = visibleAllocStubs(r, snap, snap.AllocsUsing(ws, v))
 		return query.Result{Body: out, Index: index}
 	})
+}
+
+// visibleAllocStubs returns the stubs of the allocations that the caller may read.
+func visibleAllocStubs(r *request, snap *cluster.Snapshot, allocs []*cluster.Allocation) (stubs []*allocStub) {
+	for _, a := range redactAll(r, filterVisible(r, acl.ReadJob, allocs, allocNamespace), r.redactor(snap).alloc) {
+		stubs = append(stubs, stubOfAlloc(snap, a, allocFields{}))
+	}
+	return stubs
 }
 
 // nodeVolumes returns a node's volumes, keyed by name. It includes all static volumes, and the dynamic volumes that the
@@ -140,11 +145,15 @@ func (s *Server) deleteVolumeClaim(r *request) (any, error) {
 	return s.commit(r, &cluster.DeleteVolumeClaim{Namespace: r.namespace, ID: r.params["id"]})
 }
 
-// checkSubmit rejects a job unless the caller may serve its models and mount its volumes.
+// checkSubmit rejects a job unless the caller may serve its models, run its plugins and mount its volumes.
 func (r *request) checkSubmit(j *cluster.Job) error {
 	problems := []error{r.checkServe(j)}
 	for _, g := range j.TaskGroups {
+		problems = append(problems, r.checkSubmitCSI(j, g)...)
 		for _, v := range g.VolumeRequests() {
+			if v.IsCSI() {
+				continue
+			}
 			name, _, _ := strings.Cut(v.Source, "[") // a policy for "data" also governs "data[0]"
 			needed := mountCapability(g, v)
 			if !r.may(needed, "", name) && !r.may(acl.MountReadWrite, "", name) {

@@ -235,7 +235,7 @@ func (s *Server) deleteVolume(r *request) (any, error) {
 	snap := s.cfg.Store.State().Snapshot()
 	switch v := snap.HostVolume(nil, r.namespace, r.params["id"]); {
 	case v == nil:
-		return nil, notFound("volume not found")
+		return nil, errNoSuchVolume
 	case v.Registered():
 	case nodeConnected(snap, v.NodeID):
 		if err := s.deleteVolumeData(r, v); err != nil {

@@ -122,6 +122,8 @@ type AllocatedTaskResources struct {
 	Memory   AllocatedMemory
 	Devices  []*AllocatedDevice
 	Networks []*NetworkResource `json:",omitempty"`
+	// NUMACores holds the number of cores to reserve in each NUMA node. It is nil if the node has only one.
+	NUMACores []int `json:",omitempty"`
 }
 
 // AllocatedCPU is a task's CPU allocation in MHz.

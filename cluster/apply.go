@@ -314,6 +314,12 @@ func (t *tx) apply(cmd Command) (res Result, rejected *Error) {
 		rejected = t.deleteNodePools(c)
 	case *SetModelNamespaces:
 		rejected = t.setModelNamespaces(c)
+	case *UpsertCSIVolume:
+		rejected = t.upsertCSIVolume(c)
+	case *DeleteCSIVolume:
+		rejected = t.deleteCSIVolume(c)
+	case *UpdateCSIAttachment:
+		rejected = t.updateCSIAttachment(c)
 	case *UpsertHostVolume:
 		rejected = t.upsertHostVolume(c)
 	case *DeleteHostVolume:

@@ -35,9 +35,11 @@ func (t *tx) applyPlan(p *Plan) PlanResult {
 		allowance = t.Allowance(p.Namespace, t.usageOf)
 		throttled = !t.tryStart(job)
 	}
+	claims := plannedClaims{}
 	for _, nodeID := range sortedKeys(place) {
 		reason := t.fit(nodeID, place[nodeID])
 		blocked := fitChecked && reason != "" || throttled
+		blocked = blocked || !t.admitClaims(place[nodeID], claims)
 		if blocked || allowance != nil && !t.grant(allowance, job, place[nodeID]) {
 			rejected[nodeID] = true
 			res.Refused = append(res.Refused, nodeID)
@@ -144,7 +146,7 @@ func (t *tx) fit(nodeID string, place []*Allocation) string {
 		case !n.Ready():
 			return "node is not ready"
 		case len(a.Volumes()) > 0 && t.volumesChanged(a, n):
-			return "host volumes have changed"
+			return "volumes have changed"
 		}
 	}
 	use := t.nodeUsage(n)
@@ -323,6 +325,9 @@ func (t *tx) putAlloc(a, old *Allocation, desired bool) {
 	t.put(TableAllocs, a)
 	if old != nil && old.Occupies() && !a.Occupies() {
 		t.touch(IndexCapacity)
+	}
+	if old == nil || old.Occupies() != a.Occupies() {
+		t.updateClaims(a)
 	}
 	from := ""
 	if old != nil {

@@ -19,6 +19,9 @@ func (t *tx) registerNode(c *RegisterNode) *Error {
 		return nil // a delayed registration, already superseded
 	}
 	t.present(n.ID)
+	if t.stamp.Rules < containerRules {
+		n.dropNUMA()
+	}
 	if n.ReservedResources == nil {
 		n.ReservedResources = &NodeReservedResources{}
 	}

@@ -85,11 +85,14 @@ func (t *tx) deleteNamespaces(c *DeleteNamespaces) *Error {
 		if held := t.usageOf(name).Allocs; held > 0 {
 			return Errorf(CodeInvalid, "namespace %q has %d allocations that have not finished", name, held)
 		}
-		if volumes := t.countHostVolumes(name); volumes > 0 {
+		if volumes := t.countVolumes(TableHostVolumes, name); volumes > 0 {
 			return Errorf(CodeInvalid, "namespace %q has %d host volumes: delete them first", name, volumes)
 		}
 		if variables := len(t.Variables(nil, name, "")); variables > 0 {
 			return Errorf(CodeInvalid, "namespace %q has %d variables: purge them first", name, variables)
+		}
+		if volumes := t.countVolumes(TableCSIVolumes, name); volumes > 0 {
+			return Errorf(CodeInvalid, "namespace %q has %d CSI volumes: deregister them first", name, volumes)
 		}
 		var live []string
 		jobs := t.Jobs(nil, name, "")

@@ -556,7 +556,9 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 			do([]Command{
 				&UpsertHostVolume{Volume: v},
 				&DeleteHostVolume{Namespace: v.Namespace, ID: v.ID, MarkOnly: r.IntN(2) == 0},
-			}[r.IntN(2)])
+				&UpsertCSIVolume{Volume: testCSIVolume(v.Namespace, v.ID)},
+				&DeleteCSIVolume{Namespace: v.Namespace, ID: v.ID, MarkOnly: r.IntN(2) == 0},
+			}[r.IntN(4)])
 		case 18:
 			do(randomDevice(r, nodes[r.IntN(len(nodes))]))
 		case 0, 1:
@@ -821,6 +823,8 @@ func TestGoldenBytes(t *testing.T) {
 		},
 		&DeleteNodePools{Names: []string{"p"}}, &SetModelNamespaces{Model: "m", Namespace: "n", Allowed: []string{"o"}},
 		&UpsertHostVolume{Volume: &HostVolume{ID: "v", Name: "data", NodeID: "n", AccessModes: []string{AccessWriter}}},
+		&UpsertCSIVolume{Volume: testCSIVolume("default", "v")}, &DeleteCSIVolume{Namespace: "default", ID: "v", Force: true},
+		&UpdateCSIAttachment{Namespace: "default", VolumeID: "v", NodeID: "n", Step: CSIAttaching, ExternalNodeID: "i-1"},
 		&DeleteHostVolume{Namespace: "default", ID: "v", MarkOnly: true}, &DeleteVolumeClaim{Namespace: "default", ID: "c"},
 		&OrderDevice{NodeID: "n", DeviceID: "GPU-0", Order: &DeviceOrder{Order: DeviceCordon, Move: true, Reason: "fan"}},
 	} {

@@ -52,6 +52,7 @@ func (s *Snapshot) Check() error {
 	s.checkTenants(maxIndex, report)
 	s.checkPools(maxIndex, report)
 	s.checkVolumes(report)
+	s.checkCSI(report)
 	return errors.Join(problems...)
 }
 

@@ -32,6 +32,11 @@ var (
 		CreateIndex    uint64
 		ModifyIndex    uint64
 	}{})
+	_ = Action(struct {
+		Name    string
+		Command string
+		Args    []string
+	}{})
 	_ = AddRootKey(struct {
 		Stamp
 		Key   *RootKey
@@ -100,18 +105,22 @@ var (
 		Volumes  []AllocatedVolume
 	}{})
 	_ = AllocatedTaskResources(struct {
-		Cpu      AllocatedCPU
-		Memory   AllocatedMemory
-		Devices  []*AllocatedDevice
-		Networks []*NetworkResource
+		Cpu       AllocatedCPU
+		Memory    AllocatedMemory
+		Devices   []*AllocatedDevice
+		Networks  []*NetworkResource
+		NUMACores []int
 	}{})
 	_ = AllocatedVolume(struct {
-		Name      string
-		Source    string
-		ID        string
-		HostPath  string
-		ReadOnly  bool
-		Exclusive bool
+		Name           string
+		Source         string
+		ID             string
+		HostPath       string
+		ReadOnly       bool
+		Exclusive      bool
+		PluginID       string
+		AccessMode     string
+		AttachmentMode string
 	}{})
 	_ = Allocation(struct {
 		ID                    string
@@ -188,6 +197,78 @@ var (
 		ResetIndex uint64
 	}{})
 	_ = CNIConfig(struct{ Args map[string]string }{})
+	_ = CSIAttachment(struct {
+		Namespace      string
+		VolumeID       string
+		NodeID         string
+		Claims         []CSIClaim
+		Started        bool
+		ExternalNodeID string
+		Ready          []CSIPublication
+		Detaching      bool
+		Error          string
+		ModifyIndex    uint64
+	}{})
+	_ = CSICapability(struct {
+		AccessMode     string
+		AttachmentMode string
+	}{})
+	_ = CSIClaim(struct {
+		AllocID    string
+		NodeID     string
+		Name       string
+		Capability CSICapability
+		ReadOnly   bool
+	}{})
+	_ = CSIInstance(struct {
+		PluginID           string
+		Role               string
+		AllocID            string
+		Healthy            bool
+		HealthDescription  string
+		UpdateTime         Time
+		Provider           string
+		Version            string
+		RequiresController bool
+		RequiresTopologies bool
+		Capabilities       []string
+		ExternalNodeID     string
+		MaxVolumes         int64
+		Topology           map[string]string
+	}{})
+	_ = CSIMountOptions(struct {
+		FSType     string
+		MountFlags []string
+	}{})
+	_ = CSIPublication(struct {
+		Capability CSICapability
+		Context    map[string]string
+	}{})
+	_ = CSIVolume(struct {
+		Namespace           string
+		ID                  string
+		Name                string
+		PluginID            string
+		ExternalID          string
+		Capabilities        []CSICapability
+		MountOptions        *CSIMountOptions
+		Secrets             map[string]string
+		Parameters          map[string]string
+		Context             map[string]string
+		CloneID             string
+		SnapshotID          string
+		Deleting            bool
+		Topologies          []map[string]string
+		RequiredTopologies  []map[string]string
+		PreferredTopologies []map[string]string
+		Capacity            int64
+		CapacityMin         int64
+		CapacityMax         int64
+		CreateIndex         uint64
+		ModifyIndex         uint64
+		CreateTime          int64
+		ModifyTime          int64
+	}{})
 	_ = CanaryAnalysis(struct {
 		Steps        []*CanaryAnalysisStep
 		MaxErrors    int64
@@ -284,6 +365,13 @@ var (
 		Stamp
 		AccessorIDs []string
 		OnlyExpired bool
+	}{})
+	_ = DeleteCSIVolume(struct {
+		Stamp
+		Namespace string
+		ID        string
+		MarkOnly  bool
+		Force     bool
 	}{})
 	_ = DeleteHostVolume(struct {
 		Stamp
@@ -712,6 +800,10 @@ var (
 		CreateIndex uint64
 		ModifyIndex uint64
 	}{})
+	_ = NUMA(struct {
+		Affinity string
+		Devices  []string
+	}{})
 	_ = Namespace(struct {
 		Name                  string
 		Description           string
@@ -778,11 +870,13 @@ var (
 		CreateIndex           uint64
 		ModifyIndex           uint64
 		HostVolumes           map[string]*StaticVolume
+		CSIInstances          []*CSIInstance
 	}{})
 	_ = NodeCPU(struct {
 		CpuShares          int64
 		TotalCpuCores      uint16
 		ReservableCpuCores []uint16
+		NUMACores          []int
 	}{})
 	_ = NodeDevice(struct {
 		ID                string
@@ -792,7 +886,10 @@ var (
 		UnhealthySince    Time
 		Links             []int
 	}{})
-	_ = NodeDeviceLocality(struct{ PciBusID string }{})
+	_ = NodeDeviceLocality(struct {
+		PciBusID string
+		NUMANode *int
+	}{})
 	_ = NodeDeviceResource(struct {
 		Vendor     string
 		Type       string
@@ -1036,6 +1133,8 @@ var (
 		DiskMB      int
 		Devices     []*RequestedDevice
 		Networks    []*NetworkResource
+		NUMA        *NUMA
+		SecretsMB   int
 	}{})
 	_ = RestartPolicy(struct {
 		Attempts        int
@@ -1300,6 +1399,8 @@ var (
 		Leader          bool
 		ShutdownDelay   time.Duration
 		Kind            string
+		CSIPluginConfig *TaskCSIPlugin
+		Actions         []*Action
 		Model           *ModelRef
 		Affinities      []*Affinity
 		DispatchPayload *DispatchPayloadConfig
@@ -1308,6 +1409,13 @@ var (
 		VolumeMounts    []*VolumeMount
 		Identity        *WorkloadIdentity
 		Identities      []*WorkloadIdentity
+	}{})
+	_ = TaskCSIPlugin(struct {
+		ID                  string
+		Type                string
+		MountDir            string
+		StagePublishBaseDir string
+		HealthTimeout       time.Duration
 	}{})
 	_ = TaskEvent(struct {
 		Type           string
@@ -1399,6 +1507,16 @@ var (
 		NodeID string
 		Allocs []*Allocation
 	}{})
+	_ = UpdateCSIAttachment(struct {
+		Stamp
+		Namespace      string
+		VolumeID       string
+		NodeID         string
+		Step           string
+		ExternalNodeID string
+		Publication    CSIPublication
+		Error          string
+	}{})
 	_ = UpdateDeployment(struct {
 		Stamp
 		Update    *DeploymentStatusUpdate
@@ -1466,6 +1584,10 @@ var (
 	_ = UpsertACLTokens(struct {
 		Stamp
 		Tokens []*ACLToken
+	}{})
+	_ = UpsertCSIVolume(struct {
+		Stamp
+		Volume *CSIVolume
 	}{})
 	_ = UpsertHostVolume(struct {
 		Stamp
@@ -1560,6 +1682,7 @@ var (
 		AccessMode     string
 		AttachmentMode string
 		PerAlloc       bool
+		MountOptions   *CSIMountOptions
 	}{})
 	_ = WaitConfig(struct {
 		Min time.Duration
@@ -1584,6 +1707,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendACLPolicy(b, v), true
 	case *ACLToken:
 		return appendACLToken(b, v), true
+	case *Action:
+		return appendAction(b, v), true
 	case *AddRootKey:
 		return appendAddRootKey(b, v), true
 	case *Affinity:
@@ -1622,6 +1747,20 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendBootstrapACL(b, v), true
 	case *CNIConfig:
 		return appendCNIConfig(b, v), true
+	case *CSIAttachment:
+		return appendCSIAttachment(b, v), true
+	case *CSICapability:
+		return appendCSICapability(b, v), true
+	case *CSIClaim:
+		return appendCSIClaim(b, v), true
+	case *CSIInstance:
+		return appendCSIInstance(b, v), true
+	case *CSIMountOptions:
+		return appendCSIMountOptions(b, v), true
+	case *CSIPublication:
+		return appendCSIPublication(b, v), true
+	case *CSIVolume:
+		return appendCSIVolume(b, v), true
 	case *CanaryAnalysis:
 		return appendCanaryAnalysis(b, v), true
 	case *CanaryAnalysisState:
@@ -1656,6 +1795,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendDeleteACLPolicies(b, v), true
 	case *DeleteACLTokens:
 		return appendDeleteACLTokens(b, v), true
+	case *DeleteCSIVolume:
+		return appendDeleteCSIVolume(b, v), true
 	case *DeleteHostVolume:
 		return appendDeleteHostVolume(b, v), true
 	case *DeleteIntroTokens:
@@ -1770,6 +1911,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendModelRef(b, v), true
 	case *ModelVersion:
 		return appendModelVersion(b, v), true
+	case *NUMA:
+		return appendNUMA(b, v), true
 	case *Namespace:
 		return appendNamespace(b, v), true
 	case *NamespaceCapabilities:
@@ -1922,6 +2065,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendTagVersion(b, v), true
 	case *Task:
 		return appendTask(b, v), true
+	case *TaskCSIPlugin:
+		return appendTaskCSIPlugin(b, v), true
 	case *TaskEvent:
 		return appendTaskEvent(b, v), true
 	case *TaskGroup:
@@ -1940,6 +2085,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendTensorSpec(b, v), true
 	case *UpdateAllocs:
 		return appendUpdateAllocs(b, v), true
+	case *UpdateCSIAttachment:
+		return appendUpdateCSIAttachment(b, v), true
 	case *UpdateDeployment:
 		return appendUpdateDeployment(b, v), true
 	case *UpdateDrain:
@@ -1962,6 +2109,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendUpsertACLPolicies(b, v), true
 	case *UpsertACLTokens:
 		return appendUpsertACLTokens(b, v), true
+	case *UpsertCSIVolume:
+		return appendUpsertCSIVolume(b, v), true
 	case *UpsertHostVolume:
 		return appendUpsertHostVolume(b, v), true
 	case *UpsertNamespaces:
@@ -2001,6 +2150,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeACLPolicy(d, v)
 	case *ACLToken:
 		decodeACLToken(d, v)
+	case *Action:
+		decodeAction(d, v)
 	case *AddRootKey:
 		decodeAddRootKey(d, v)
 	case *Affinity:
@@ -2039,6 +2190,20 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeBootstrapACL(d, v)
 	case *CNIConfig:
 		decodeCNIConfig(d, v)
+	case *CSIAttachment:
+		decodeCSIAttachment(d, v)
+	case *CSICapability:
+		decodeCSICapability(d, v)
+	case *CSIClaim:
+		decodeCSIClaim(d, v)
+	case *CSIInstance:
+		decodeCSIInstance(d, v)
+	case *CSIMountOptions:
+		decodeCSIMountOptions(d, v)
+	case *CSIPublication:
+		decodeCSIPublication(d, v)
+	case *CSIVolume:
+		decodeCSIVolume(d, v)
 	case *CanaryAnalysis:
 		decodeCanaryAnalysis(d, v)
 	case *CanaryAnalysisState:
@@ -2073,6 +2238,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeDeleteACLPolicies(d, v)
 	case *DeleteACLTokens:
 		decodeDeleteACLTokens(d, v)
+	case *DeleteCSIVolume:
+		decodeDeleteCSIVolume(d, v)
 	case *DeleteHostVolume:
 		decodeDeleteHostVolume(d, v)
 	case *DeleteIntroTokens:
@@ -2187,6 +2354,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeModelRef(d, v)
 	case *ModelVersion:
 		decodeModelVersion(d, v)
+	case *NUMA:
+		decodeNUMA(d, v)
 	case *Namespace:
 		decodeNamespace(d, v)
 	case *NamespaceCapabilities:
@@ -2339,6 +2508,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeTagVersion(d, v)
 	case *Task:
 		decodeTask(d, v)
+	case *TaskCSIPlugin:
+		decodeTaskCSIPlugin(d, v)
 	case *TaskEvent:
 		decodeTaskEvent(d, v)
 	case *TaskGroup:
@@ -2357,6 +2528,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeTensorSpec(d, v)
 	case *UpdateAllocs:
 		decodeUpdateAllocs(d, v)
+	case *UpdateCSIAttachment:
+		decodeUpdateCSIAttachment(d, v)
 	case *UpdateDeployment:
 		decodeUpdateDeployment(d, v)
 	case *UpdateDrain:
@@ -2379,6 +2552,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeUpsertACLPolicies(d, v)
 	case *UpsertACLTokens:
 		decodeUpsertACLTokens(d, v)
+	case *UpsertCSIVolume:
+		decodeUpsertCSIVolume(d, v)
 	case *UpsertHostVolume:
 		decodeUpsertHostVolume(d, v)
 	case *UpsertNamespaces:
@@ -2420,6 +2595,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyACLPolicy)
 	case *ACLToken:
 		return codec.CopyPtr(v, copyACLToken)
+	case *Action:
+		return codec.CopyPtr(v, copyAction)
 	case *AddRootKey:
 		return codec.CopyPtr(v, copyAddRootKey)
 	case *Affinity:
@@ -2458,6 +2635,20 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyBootstrapACL)
 	case *CNIConfig:
 		return codec.CopyPtr(v, copyCNIConfig)
+	case *CSIAttachment:
+		return codec.CopyPtr(v, copyCSIAttachment)
+	case *CSICapability:
+		return codec.CopyPtr(v, copyCSICapability)
+	case *CSIClaim:
+		return codec.CopyPtr(v, copyCSIClaim)
+	case *CSIInstance:
+		return codec.CopyPtr(v, copyCSIInstance)
+	case *CSIMountOptions:
+		return codec.CopyPtr(v, copyCSIMountOptions)
+	case *CSIPublication:
+		return codec.CopyPtr(v, copyCSIPublication)
+	case *CSIVolume:
+		return codec.CopyPtr(v, copyCSIVolume)
 	case *CanaryAnalysis:
 		return codec.CopyPtr(v, copyCanaryAnalysis)
 	case *CanaryAnalysisState:
@@ -2492,6 +2683,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyDeleteACLPolicies)
 	case *DeleteACLTokens:
 		return codec.CopyPtr(v, copyDeleteACLTokens)
+	case *DeleteCSIVolume:
+		return codec.CopyPtr(v, copyDeleteCSIVolume)
 	case *DeleteHostVolume:
 		return codec.CopyPtr(v, copyDeleteHostVolume)
 	case *DeleteIntroTokens:
@@ -2606,6 +2799,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyModelRef)
 	case *ModelVersion:
 		return codec.CopyPtr(v, copyModelVersion)
+	case *NUMA:
+		return codec.CopyPtr(v, copyNUMA)
 	case *Namespace:
 		return codec.CopyPtr(v, copyNamespace)
 	case *NamespaceCapabilities:
@@ -2758,6 +2953,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyTagVersion)
 	case *Task:
 		return codec.CopyPtr(v, copyTask)
+	case *TaskCSIPlugin:
+		return codec.CopyPtr(v, copyTaskCSIPlugin)
 	case *TaskEvent:
 		return codec.CopyPtr(v, copyTaskEvent)
 	case *TaskGroup:
@@ -2776,6 +2973,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyTensorSpec)
 	case *UpdateAllocs:
 		return codec.CopyPtr(v, copyUpdateAllocs)
+	case *UpdateCSIAttachment:
+		return codec.CopyPtr(v, copyUpdateCSIAttachment)
 	case *UpdateDeployment:
 		return codec.CopyPtr(v, copyUpdateDeployment)
 	case *UpdateDrain:
@@ -2798,6 +2997,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyUpsertACLPolicies)
 	case *UpsertACLTokens:
 		return codec.CopyPtr(v, copyUpsertACLTokens)
+	case *UpsertCSIVolume:
+		return codec.CopyPtr(v, copyUpsertCSIVolume)
 	case *UpsertHostVolume:
 		return codec.CopyPtr(v, copyUpsertHostVolume)
 	case *UpsertNamespaces:
@@ -2952,6 +3153,43 @@ func decodeACLToken(d *codec.Decoder, v *ACLToken) {
 
 func copyACLToken(v *ACLToken) {
 	v.Policies = codec.CopyList(v.Policies, nil)
+}
+
+func appendAction(b []byte, v *Action) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 3)
+	b = codec.AppendList(append(b, "\xa4"+"Args"...), v.Args, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa7"+"Command"...), v.Command)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	return b
+}
+
+var keysOfAction = []string{
+	"Args",
+	"Command",
+	"Name",
+}
+
+func decodeAction(d *codec.Decoder, v *Action) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfAction, &next) {
+		case 0: // Args
+			v.Args = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // Command
+			v.Command = d.Str()
+		case 2: // Name
+			v.Name = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyAction(v *Action) {
+	v.Args = codec.CopyList(v.Args, nil)
 }
 
 func appendAddRootKey(b []byte, v *AddRootKey) []byte {
@@ -3690,6 +3928,9 @@ func appendAllocatedTaskResources(b []byte, v *AllocatedTaskResources) []byte {
 		return append(b, 0xc0)
 	}
 	n := 3
+	if len(v.NUMACores) > 0 {
+		n++
+	}
 	if len(v.Networks) > 0 {
 		n++
 	}
@@ -3697,6 +3938,9 @@ func appendAllocatedTaskResources(b []byte, v *AllocatedTaskResources) []byte {
 	b = appendAllocatedCPU(append(b, "\xa3"+"Cpu"...), &v.Cpu)
 	b = codec.AppendList(append(b, "\xa7"+"Devices"...), v.Devices, appendAllocatedDevice)
 	b = appendAllocatedMemory(append(b, "\xa6"+"Memory"...), &v.Memory)
+	if len(v.NUMACores) > 0 {
+		b = codec.AppendList(append(b, "\xa9"+"NUMACores"...), v.NUMACores, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
+	}
 	if len(v.Networks) > 0 {
 		b = codec.AppendList(append(b, "\xa8"+"Networks"...), v.Networks, appendNetworkResource)
 	}
@@ -3707,6 +3951,7 @@ var keysOfAllocatedTaskResources = []string{
 	"Cpu",
 	"Devices",
 	"Memory",
+	"NUMACores",
 	"Networks",
 }
 
@@ -3720,7 +3965,9 @@ func decodeAllocatedTaskResources(d *codec.Decoder, v *AllocatedTaskResources) {
 			v.Devices = codec.DecodeBlock(d, decodeAllocatedDevice)
 		case 2: // Memory
 			decodeAllocatedMemory(d, &v.Memory)
-		case 3: // Networks
+		case 3: // NUMACores
+			v.NUMACores = codec.DecodeList(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
+		case 4: // Networks
 			v.Networks = codec.DecodeBlock(d, decodeNetworkResource)
 		default:
 			d.Skip()
@@ -3730,6 +3977,7 @@ func decodeAllocatedTaskResources(d *codec.Decoder, v *AllocatedTaskResources) {
 
 func copyAllocatedTaskResources(v *AllocatedTaskResources) {
 	v.Devices = codec.CopyList(v.Devices, func(v **AllocatedDevice) { *v = codec.CopyPtr(*v, copyAllocatedDevice) })
+	v.NUMACores = codec.CopyList(v.NUMACores, nil)
 	v.Networks = codec.CopyList(v.Networks, func(v **NetworkResource) { *v = codec.CopyPtr(*v, copyNetworkResource) })
 }
 
@@ -3737,7 +3985,7 @@ func storeAllocatedTaskResources(b []byte, v *AllocatedTaskResources) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 4)
+	b, at, n := codec.BeginMap(b, 5)
 	if c := storeAllocatedCPU(append(b, "\xa3"+"Cpu"...), &v.Cpu); len(c) > len(b)+5 {
 		b = c
 		n++
@@ -3748,6 +3996,10 @@ func storeAllocatedTaskResources(b []byte, v *AllocatedTaskResources) []byte {
 	}
 	if c := storeAllocatedMemory(append(b, "\xa6"+"Memory"...), &v.Memory); len(c) > len(b)+8 {
 		b = c
+		n++
+	}
+	if v.NUMACores != nil {
+		b = codec.AppendList(append(b, "\xa9"+"NUMACores"...), v.NUMACores, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
 		n++
 	}
 	if v.Networks != nil {
@@ -3761,21 +4013,43 @@ func appendAllocatedVolume(b []byte, v *AllocatedVolume) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 6)
+	n := 6
+	if v.AccessMode != "" {
+		n++
+	}
+	if v.AttachmentMode != "" {
+		n++
+	}
+	if v.PluginID != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.AccessMode != "" {
+		b = codec.AppendStr(append(b, "\xaa"+"AccessMode"...), v.AccessMode)
+	}
+	if v.AttachmentMode != "" {
+		b = codec.AppendStr(append(b, "\xae"+"AttachmentMode"...), v.AttachmentMode)
+	}
 	b = codec.AppendBool(append(b, "\xa9"+"Exclusive"...), v.Exclusive)
 	b = codec.AppendStr(append(b, "\xa8"+"HostPath"...), v.HostPath)
 	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	if v.PluginID != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"PluginID"...), v.PluginID)
+	}
 	b = codec.AppendBool(append(b, "\xa8"+"ReadOnly"...), v.ReadOnly)
 	b = codec.AppendStr(append(b, "\xa6"+"Source"...), v.Source)
 	return b
 }
 
 var keysOfAllocatedVolume = []string{
+	"AccessMode",
+	"AttachmentMode",
 	"Exclusive",
 	"HostPath",
 	"ID",
 	"Name",
+	"PluginID",
 	"ReadOnly",
 	"Source",
 }
@@ -3784,17 +4058,23 @@ func decodeAllocatedVolume(d *codec.Decoder, v *AllocatedVolume) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfAllocatedVolume, &next) {
-		case 0: // Exclusive
+		case 0: // AccessMode
+			v.AccessMode = d.Str()
+		case 1: // AttachmentMode
+			v.AttachmentMode = d.Str()
+		case 2: // Exclusive
 			v.Exclusive = d.Bool()
-		case 1: // HostPath
+		case 3: // HostPath
 			v.HostPath = d.Str()
-		case 2: // ID
+		case 4: // ID
 			v.ID = d.Str()
-		case 3: // Name
+		case 5: // Name
 			v.Name = d.Str()
-		case 4: // ReadOnly
+		case 6: // PluginID
+			v.PluginID = d.Str()
+		case 7: // ReadOnly
 			v.ReadOnly = d.Bool()
-		case 5: // Source
+		case 8: // Source
 			v.Source = d.Text()
 		default:
 			d.Skip()
@@ -3809,7 +4089,15 @@ func storeAllocatedVolume(b []byte, v *AllocatedVolume) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 6)
+	b, at, n := codec.BeginMap(b, 9)
+	if v.AccessMode != "" {
+		b = codec.AppendStr(append(b, "\xaa"+"AccessMode"...), v.AccessMode)
+		n++
+	}
+	if v.AttachmentMode != "" {
+		b = codec.AppendStr(append(b, "\xae"+"AttachmentMode"...), v.AttachmentMode)
+		n++
+	}
 	if v.Exclusive {
 		b = codec.AppendBool(append(b, "\xa9"+"Exclusive"...), v.Exclusive)
 		n++
@@ -3824,6 +4112,10 @@ func storeAllocatedVolume(b []byte, v *AllocatedVolume) []byte {
 	}
 	if v.Name != "" {
 		b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+		n++
+	}
+	if v.PluginID != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"PluginID"...), v.PluginID)
 		n++
 	}
 	if v.ReadOnly {
@@ -4521,6 +4813,426 @@ func storeCNIConfig(b []byte, v *CNIConfig) []byte {
 		n++
 	}
 	return codec.EndMap(b, at, n)
+}
+
+func appendCSIAttachment(b []byte, v *CSIAttachment) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 10)
+	b = codec.AppendList(append(b, "\xa6"+"Claims"...), v.Claims, func(b []byte, v CSIClaim) []byte { return appendCSIClaim(b, &v) })
+	b = codec.AppendBool(append(b, "\xa9"+"Detaching"...), v.Detaching)
+	b = codec.AppendStr(append(b, "\xa5"+"Error"...), v.Error)
+	b = codec.AppendStr(append(b, "\xae"+"ExternalNodeID"...), v.ExternalNodeID)
+	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa6"+"NodeID"...), v.NodeID)
+	b = codec.AppendList(append(b, "\xa5"+"Ready"...), v.Ready, func(b []byte, v CSIPublication) []byte { return appendCSIPublication(b, &v) })
+	b = codec.AppendBool(append(b, "\xa7"+"Started"...), v.Started)
+	b = codec.AppendStr(append(b, "\xa8"+"VolumeID"...), v.VolumeID)
+	return b
+}
+
+var keysOfCSIAttachment = []string{
+	"Claims",
+	"Detaching",
+	"Error",
+	"ExternalNodeID",
+	"ModifyIndex",
+	"Namespace",
+	"NodeID",
+	"Ready",
+	"Started",
+	"VolumeID",
+}
+
+func decodeCSIAttachment(d *codec.Decoder, v *CSIAttachment) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCSIAttachment, &next) {
+		case 0: // Claims
+			v.Claims = codec.DecodeList(d, decodeCSIClaim)
+		case 1: // Detaching
+			v.Detaching = d.Bool()
+		case 2: // Error
+			v.Error = d.Str()
+		case 3: // ExternalNodeID
+			v.ExternalNodeID = d.Str()
+		case 4: // ModifyIndex
+			v.ModifyIndex = d.Uint()
+		case 5: // Namespace
+			v.Namespace = d.Str()
+		case 6: // NodeID
+			v.NodeID = d.Str()
+		case 7: // Ready
+			v.Ready = codec.DecodeList(d, decodeCSIPublication)
+		case 8: // Started
+			v.Started = d.Bool()
+		case 9: // VolumeID
+			v.VolumeID = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCSIAttachment(v *CSIAttachment) {
+	v.Claims = codec.CopyList(v.Claims, nil)
+	v.Ready = codec.CopyList(v.Ready, copyCSIPublication)
+}
+
+func appendCSICapability(b []byte, v *CSICapability) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xaa"+"AccessMode"...), v.AccessMode)
+	b = codec.AppendStr(append(b, "\xae"+"AttachmentMode"...), v.AttachmentMode)
+	return b
+}
+
+var keysOfCSICapability = []string{
+	"AccessMode",
+	"AttachmentMode",
+}
+
+func decodeCSICapability(d *codec.Decoder, v *CSICapability) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCSICapability, &next) {
+		case 0: // AccessMode
+			v.AccessMode = d.Str()
+		case 1: // AttachmentMode
+			v.AttachmentMode = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCSICapability(v *CSICapability) {
+}
+
+func appendCSIClaim(b []byte, v *CSIClaim) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
+	b = appendCSICapability(append(b, "\xaa"+"Capability"...), &v.Capability)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xa6"+"NodeID"...), v.NodeID)
+	b = codec.AppendBool(append(b, "\xa8"+"ReadOnly"...), v.ReadOnly)
+	return b
+}
+
+var keysOfCSIClaim = []string{
+	"AllocID",
+	"Capability",
+	"Name",
+	"NodeID",
+	"ReadOnly",
+}
+
+func decodeCSIClaim(d *codec.Decoder, v *CSIClaim) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCSIClaim, &next) {
+		case 0: // AllocID
+			v.AllocID = d.Str()
+		case 1: // Capability
+			decodeCSICapability(d, &v.Capability)
+		case 2: // Name
+			v.Name = d.Str()
+		case 3: // NodeID
+			v.NodeID = d.Str()
+		case 4: // ReadOnly
+			v.ReadOnly = d.Bool()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCSIClaim(v *CSIClaim) {
+}
+
+func appendCSIInstance(b []byte, v *CSIInstance) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 14)
+	b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
+	b = codec.AppendList(append(b, "\xac"+"Capabilities"...), v.Capabilities, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xae"+"ExternalNodeID"...), v.ExternalNodeID)
+	b = codec.AppendStr(append(b, "\xb1"+"HealthDescription"...), v.HealthDescription)
+	b = codec.AppendBool(append(b, "\xa7"+"Healthy"...), v.Healthy)
+	b = codec.AppendInt(append(b, "\xaa"+"MaxVolumes"...), v.MaxVolumes)
+	b = codec.AppendStr(append(b, "\xa8"+"PluginID"...), v.PluginID)
+	b = codec.AppendStr(append(b, "\xa8"+"Provider"...), v.Provider)
+	b = codec.AppendBool(append(b, "\xb2"+"RequiresController"...), v.RequiresController)
+	b = codec.AppendBool(append(b, "\xb2"+"RequiresTopologies"...), v.RequiresTopologies)
+	b = codec.AppendStr(append(b, "\xa4"+"Role"...), v.Role)
+	b = codec.AppendMap(append(b, "\xa8"+"Topology"...), v.Topology, codec.AppendStr)
+	b = codec.AppendInt(append(b, "\xaa"+"UpdateTime"...), int64(v.UpdateTime))
+	b = codec.AppendStr(append(b, "\xa7"+"Version"...), v.Version)
+	return b
+}
+
+var keysOfCSIInstance = []string{
+	"AllocID",
+	"Capabilities",
+	"ExternalNodeID",
+	"HealthDescription",
+	"Healthy",
+	"MaxVolumes",
+	"PluginID",
+	"Provider",
+	"RequiresController",
+	"RequiresTopologies",
+	"Role",
+	"Topology",
+	"UpdateTime",
+	"Version",
+}
+
+func decodeCSIInstance(d *codec.Decoder, v *CSIInstance) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCSIInstance, &next) {
+		case 0: // AllocID
+			v.AllocID = d.Str()
+		case 1: // Capabilities
+			v.Capabilities = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 2: // ExternalNodeID
+			v.ExternalNodeID = d.Str()
+		case 3: // HealthDescription
+			v.HealthDescription = d.Str()
+		case 4: // Healthy
+			v.Healthy = d.Bool()
+		case 5: // MaxVolumes
+			v.MaxVolumes = d.Int()
+		case 6: // PluginID
+			v.PluginID = d.Str()
+		case 7: // Provider
+			v.Provider = d.Str()
+		case 8: // RequiresController
+			v.RequiresController = d.Bool()
+		case 9: // RequiresTopologies
+			v.RequiresTopologies = d.Bool()
+		case 10: // Role
+			v.Role = d.Str()
+		case 11: // Topology
+			v.Topology = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 12: // UpdateTime
+			v.UpdateTime = Time(d.Int())
+		case 13: // Version
+			v.Version = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCSIInstance(v *CSIInstance) {
+	v.Capabilities = codec.CopyList(v.Capabilities, nil)
+	v.Topology = codec.CopyMap(v.Topology, nil)
+}
+
+func appendCSIMountOptions(b []byte, v *CSIMountOptions) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xa6"+"FSType"...), v.FSType)
+	b = codec.AppendList(append(b, "\xaa"+"MountFlags"...), v.MountFlags, codec.AppendStr)
+	return b
+}
+
+var keysOfCSIMountOptions = []string{
+	"FSType",
+	"MountFlags",
+}
+
+func decodeCSIMountOptions(d *codec.Decoder, v *CSIMountOptions) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCSIMountOptions, &next) {
+		case 0: // FSType
+			v.FSType = d.Str()
+		case 1: // MountFlags
+			v.MountFlags = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCSIMountOptions(v *CSIMountOptions) {
+	v.MountFlags = codec.CopyList(v.MountFlags, nil)
+}
+
+func appendCSIPublication(b []byte, v *CSIPublication) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = appendCSICapability(append(b, "\xaa"+"Capability"...), &v.Capability)
+	b = codec.AppendMap(append(b, "\xa7"+"Context"...), v.Context, codec.AppendStr)
+	return b
+}
+
+var keysOfCSIPublication = []string{
+	"Capability",
+	"Context",
+}
+
+func decodeCSIPublication(d *codec.Decoder, v *CSIPublication) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCSIPublication, &next) {
+		case 0: // Capability
+			decodeCSICapability(d, &v.Capability)
+		case 1: // Context
+			v.Context = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCSIPublication(v *CSIPublication) {
+	v.Context = codec.CopyMap(v.Context, nil)
+}
+
+func appendCSIVolume(b []byte, v *CSIVolume) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 23)
+	b = codec.AppendList(append(b, "\xac"+"Capabilities"...), v.Capabilities, func(b []byte, v CSICapability) []byte { return appendCSICapability(b, &v) })
+	b = codec.AppendInt(append(b, "\xa8"+"Capacity"...), v.Capacity)
+	b = codec.AppendInt(append(b, "\xab"+"CapacityMax"...), v.CapacityMax)
+	b = codec.AppendInt(append(b, "\xab"+"CapacityMin"...), v.CapacityMin)
+	b = codec.AppendStr(append(b, "\xa7"+"CloneID"...), v.CloneID)
+	b = codec.AppendMap(append(b, "\xa7"+"Context"...), v.Context, codec.AppendStr)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
+	b = codec.AppendBool(append(b, "\xa8"+"Deleting"...), v.Deleting)
+	b = codec.AppendStr(append(b, "\xaa"+"ExternalID"...), v.ExternalID)
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"ModifyTime"...), v.ModifyTime)
+	b = appendCSIMountOptions(append(b, "\xac"+"MountOptions"...), v.MountOptions)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendMap(append(b, "\xaa"+"Parameters"...), v.Parameters, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa8"+"PluginID"...), v.PluginID)
+	b = codec.AppendList(append(b, "\xb3"+"PreferredTopologies"...), v.PreferredTopologies, func(b []byte, v map[string]string) []byte { return codec.AppendMap(b, v, codec.AppendStr) })
+	b = codec.AppendList(append(b, "\xb2"+"RequiredTopologies"...), v.RequiredTopologies, func(b []byte, v map[string]string) []byte { return codec.AppendMap(b, v, codec.AppendStr) })
+	b = codec.AppendMap(append(b, "\xa7"+"Secrets"...), v.Secrets, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xaa"+"SnapshotID"...), v.SnapshotID)
+	b = codec.AppendList(append(b, "\xaa"+"Topologies"...), v.Topologies, func(b []byte, v map[string]string) []byte { return codec.AppendMap(b, v, codec.AppendStr) })
+	return b
+}
+
+var keysOfCSIVolume = []string{
+	"Capabilities",
+	"Capacity",
+	"CapacityMax",
+	"CapacityMin",
+	"CloneID",
+	"Context",
+	"CreateIndex",
+	"CreateTime",
+	"Deleting",
+	"ExternalID",
+	"ID",
+	"ModifyIndex",
+	"ModifyTime",
+	"MountOptions",
+	"Name",
+	"Namespace",
+	"Parameters",
+	"PluginID",
+	"PreferredTopologies",
+	"RequiredTopologies",
+	"Secrets",
+	"SnapshotID",
+	"Topologies",
+}
+
+func decodeCSIVolume(d *codec.Decoder, v *CSIVolume) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCSIVolume, &next) {
+		case 0: // Capabilities
+			v.Capabilities = codec.DecodeList(d, decodeCSICapability)
+		case 1: // Capacity
+			v.Capacity = d.Int()
+		case 2: // CapacityMax
+			v.CapacityMax = d.Int()
+		case 3: // CapacityMin
+			v.CapacityMin = d.Int()
+		case 4: // CloneID
+			v.CloneID = d.Str()
+		case 5: // Context
+			v.Context = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 6: // CreateIndex
+			v.CreateIndex = d.Uint()
+		case 7: // CreateTime
+			v.CreateTime = d.Int()
+		case 8: // Deleting
+			v.Deleting = d.Bool()
+		case 9: // ExternalID
+			v.ExternalID = d.Str()
+		case 10: // ID
+			v.ID = d.Str()
+		case 11: // ModifyIndex
+			v.ModifyIndex = d.Uint()
+		case 12: // ModifyTime
+			v.ModifyTime = d.Int()
+		case 13: // MountOptions
+			v.MountOptions = codec.DecodePtr(d, decodeCSIMountOptions)
+		case 14: // Name
+			v.Name = d.Str()
+		case 15: // Namespace
+			v.Namespace = d.Str()
+		case 16: // Parameters
+			v.Parameters = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 17: // PluginID
+			v.PluginID = d.Str()
+		case 18: // PreferredTopologies
+			v.PreferredTopologies = codec.DecodeList(d, func(d *codec.Decoder, v *map[string]string) {
+				*v = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+			})
+		case 19: // RequiredTopologies
+			v.RequiredTopologies = codec.DecodeList(d, func(d *codec.Decoder, v *map[string]string) {
+				*v = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+			})
+		case 20: // Secrets
+			v.Secrets = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 21: // SnapshotID
+			v.SnapshotID = d.Str()
+		case 22: // Topologies
+			v.Topologies = codec.DecodeList(d, func(d *codec.Decoder, v *map[string]string) {
+				*v = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+			})
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCSIVolume(v *CSIVolume) {
+	v.Capabilities = codec.CopyList(v.Capabilities, nil)
+	v.Context = codec.CopyMap(v.Context, nil)
+	v.MountOptions = codec.CopyPtr(v.MountOptions, copyCSIMountOptions)
+	v.Parameters = codec.CopyMap(v.Parameters, nil)
+	v.PreferredTopologies = codec.CopyList(v.PreferredTopologies, func(v *map[string]string) { *v = codec.CopyMap(*v, nil) })
+	v.RequiredTopologies = codec.CopyList(v.RequiredTopologies, func(v *map[string]string) { *v = codec.CopyMap(*v, nil) })
+	v.Secrets = codec.CopyMap(v.Secrets, nil)
+	v.Topologies = codec.CopyList(v.Topologies, func(v *map[string]string) { *v = codec.CopyMap(*v, nil) })
 }
 
 func appendCanaryAnalysis(b []byte, v *CanaryAnalysis) []byte {
@@ -5454,6 +6166,58 @@ func decodeDeleteACLTokens(d *codec.Decoder, v *DeleteACLTokens) {
 
 func copyDeleteACLTokens(v *DeleteACLTokens) {
 	v.AccessorIDs = codec.CopyList(v.AccessorIDs, nil)
+}
+
+func appendDeleteCSIVolume(b []byte, v *DeleteCSIVolume) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 7)
+	b = codec.AppendBool(append(b, "\xa5"+"Force"...), v.Force)
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendBool(append(b, "\xa8"+"MarkOnly"...), v.MarkOnly)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteCSIVolume = []string{
+	"Force",
+	"ID",
+	"MarkOnly",
+	"Namespace",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeDeleteCSIVolume(d *codec.Decoder, v *DeleteCSIVolume) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteCSIVolume, &next) {
+		case 0: // Force
+			v.Force = d.Bool()
+		case 1: // ID
+			v.ID = d.Str()
+		case 2: // MarkOnly
+			v.MarkOnly = d.Bool()
+		case 3: // Namespace
+			v.Namespace = d.Str()
+		case 4: // RequestID
+			v.RequestID = d.Text()
+		case 5: // Rules
+			v.Rules = d.Uint()
+		case 6: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteCSIVolume(v *DeleteCSIVolume) {
 }
 
 func appendDeleteHostVolume(b []byte, v *DeleteHostVolume) []byte {
@@ -8715,6 +9479,39 @@ func copyModelVersion(v *ModelVersion) {
 	v.Properties = codec.CopyMap(v.Properties, nil)
 }
 
+func appendNUMA(b []byte, v *NUMA) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xa8"+"Affinity"...), v.Affinity)
+	b = codec.AppendList(append(b, "\xa7"+"Devices"...), v.Devices, codec.AppendStr)
+	return b
+}
+
+var keysOfNUMA = []string{
+	"Affinity",
+	"Devices",
+}
+
+func decodeNUMA(d *codec.Decoder, v *NUMA) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfNUMA, &next) {
+		case 0: // Affinity
+			v.Affinity = d.Str()
+		case 1: // Devices
+			v.Devices = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyNUMA(v *NUMA) {
+	v.Devices = codec.CopyList(v.Devices, nil)
+}
+
 func appendNamespace(b []byte, v *Namespace) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -9091,6 +9888,9 @@ func appendNode(b []byte, v *Node) []byte {
 		return append(b, 0xc0)
 	}
 	n := 22
+	if len(v.CSIInstances) > 0 {
+		n++
+	}
 	if len(v.DeviceOrders) > 0 {
 		n++
 	}
@@ -9105,6 +9905,9 @@ func appendNode(b []byte, v *Node) []byte {
 	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendMap(append(b, "\xaa"+"Attributes"...), v.Attributes, codec.AppendStr)
+	if len(v.CSIInstances) > 0 {
+		b = codec.AppendList(append(b, "\xac"+"CSIInstances"...), v.CSIInstances, appendCSIInstance)
+	}
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendStr(append(b, "\xaa"+"Datacenter"...), v.Datacenter)
 	if len(v.DeviceOrders) > 0 {
@@ -9143,6 +9946,7 @@ func appendNode(b []byte, v *Node) []byte {
 
 var keysOfNode = []string{
 	"Attributes",
+	"CSIInstances",
 	"CreateIndex",
 	"Datacenter",
 	"DeviceOrders",
@@ -9178,57 +9982,59 @@ func decodeNode(d *codec.Decoder, v *Node) {
 			v.Attributes = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 1: // CreateIndex
+		case 1: // CSIInstances
+			v.CSIInstances = codec.DecodeBlock(d, decodeCSIInstance)
+		case 2: // CreateIndex
 			v.CreateIndex = d.Uint()
-		case 2: // Datacenter
+		case 3: // Datacenter
 			v.Datacenter = d.Str()
-		case 3: // DeviceOrders
+		case 4: // DeviceOrders
 			v.DeviceOrders = codec.DecodeMap(d, func(d *codec.Decoder, v **DeviceOrder) { *v = codec.DecodePtr(d, decodeDeviceOrder) })
-		case 4: // Drain
+		case 5: // Drain
 			v.Drain = d.Bool()
-		case 5: // DrainStrategy
+		case 6: // DrainStrategy
 			v.DrainStrategy = codec.DecodePtr(d, decodeDrainStrategy)
-		case 6: // Drivers
+		case 7: // Drivers
 			v.Drivers = codec.DecodeMap(d, func(d *codec.Decoder, v **DriverInfo) { *v = codec.DecodePtr(d, decodeDriverInfo) })
-		case 7: // Events
+		case 8: // Events
 			v.Events = codec.DecodeBlock(d, decodeNodeEvent)
-		case 8: // HTTPAddr
+		case 9: // HTTPAddr
 			v.HTTPAddr = d.Str()
-		case 9: // HostNetworks
+		case 10: // HostNetworks
 			v.HostNetworks = codec.DecodeMap(d, func(d *codec.Decoder, v **HostNetwork) { *v = codec.DecodePtr(d, decodeHostNetwork) })
-		case 10: // HostVolumes
+		case 11: // HostVolumes
 			v.HostVolumes = codec.DecodeMap(d, func(d *codec.Decoder, v **StaticVolume) { *v = codec.DecodePtr(d, decodeStaticVolume) })
-		case 11: // ID
+		case 12: // ID
 			v.ID = d.Str()
-		case 12: // Interruption
+		case 13: // Interruption
 			v.Interruption = codec.DecodePtr(d, decodeInterruption)
-		case 13: // LastDrain
+		case 14: // LastDrain
 			v.LastDrain = codec.DecodePtr(d, decodeDrainMetadata)
-		case 14: // Meta
+		case 15: // Meta
 			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 15: // ModifyIndex
+		case 16: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 16: // Name
+		case 17: // Name
 			v.Name = d.Str()
-		case 17: // NodeClass
+		case 18: // NodeClass
 			v.NodeClass = d.Str()
-		case 18: // NodePool
+		case 19: // NodePool
 			v.NodePool = d.Str()
-		case 19: // NodeResources
+		case 20: // NodeResources
 			v.NodeResources = codec.DecodePtr(d, decodeNodeResources)
-		case 20: // ReservedResources
+		case 21: // ReservedResources
 			v.ReservedResources = codec.DecodePtr(d, decodeNodeReservedResources)
-		case 21: // Revision
+		case 22: // Revision
 			v.Revision = d.Uint()
-		case 22: // SchedulingEligibility
+		case 23: // SchedulingEligibility
 			v.SchedulingEligibility = d.Str()
-		case 23: // Status
+		case 24: // Status
 			v.Status = d.Str()
-		case 24: // StatusDescription
+		case 25: // StatusDescription
 			v.StatusDescription = d.Str()
-		case 25: // StatusUpdatedAt
+		case 26: // StatusUpdatedAt
 			v.StatusUpdatedAt = d.Int()
 		default:
 			d.Skip()
@@ -9238,6 +10044,7 @@ func decodeNode(d *codec.Decoder, v *Node) {
 
 func copyNode(v *Node) {
 	v.Attributes = codec.CopyMap(v.Attributes, nil)
+	v.CSIInstances = codec.CopyList(v.CSIInstances, func(v **CSIInstance) { *v = codec.CopyPtr(*v, copyCSIInstance) })
 	v.DeviceOrders = codec.CopyMap(v.DeviceOrders, func(v **DeviceOrder) { *v = codec.CopyPtr(*v, nil) })
 	v.DrainStrategy = codec.CopyPtr(v.DrainStrategy, nil)
 	v.Drivers = codec.CopyMap(v.Drivers, func(v **DriverInfo) { *v = codec.CopyPtr(*v, copyDriverInfo) })
@@ -9255,8 +10062,15 @@ func appendNodeCPU(b []byte, v *NodeCPU) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 3)
+	n := 3
+	if len(v.NUMACores) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendInt(append(b, "\xa9"+"CpuShares"...), v.CpuShares)
+	if len(v.NUMACores) > 0 {
+		b = codec.AppendList(append(b, "\xa9"+"NUMACores"...), v.NUMACores, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
+	}
 	b = codec.AppendList(append(b, "\xb2"+"ReservableCpuCores"...), v.ReservableCpuCores, func(b []byte, v uint16) []byte { return codec.AppendUint(b, uint64(v)) })
 	b = codec.AppendUint(append(b, "\xad"+"TotalCpuCores"...), uint64(v.TotalCpuCores))
 	return b
@@ -9264,6 +10078,7 @@ func appendNodeCPU(b []byte, v *NodeCPU) []byte {
 
 var keysOfNodeCPU = []string{
 	"CpuShares",
+	"NUMACores",
 	"ReservableCpuCores",
 	"TotalCpuCores",
 }
@@ -9274,9 +10089,11 @@ func decodeNodeCPU(d *codec.Decoder, v *NodeCPU) {
 		switch d.Field(keysOfNodeCPU, &next) {
 		case 0: // CpuShares
 			v.CpuShares = d.Int()
-		case 1: // ReservableCpuCores
+		case 1: // NUMACores
+			v.NUMACores = codec.DecodeList(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
+		case 2: // ReservableCpuCores
 			v.ReservableCpuCores = codec.DecodeList(d, func(d *codec.Decoder, v *uint16) { *v = d.Uint16() })
-		case 2: // TotalCpuCores
+		case 3: // TotalCpuCores
 			v.TotalCpuCores = d.Uint16()
 		default:
 			d.Skip()
@@ -9285,6 +10102,7 @@ func decodeNodeCPU(d *codec.Decoder, v *NodeCPU) {
 }
 
 func copyNodeCPU(v *NodeCPU) {
+	v.NUMACores = codec.CopyList(v.NUMACores, nil)
 	v.ReservableCpuCores = codec.CopyList(v.ReservableCpuCores, nil)
 }
 
@@ -9346,19 +10164,27 @@ func decodeNodeDevice(d *codec.Decoder, v *NodeDevice) {
 
 func copyNodeDevice(v *NodeDevice) {
 	v.Links = codec.CopyList(v.Links, nil)
-	v.Locality = codec.CopyPtr(v.Locality, nil)
+	v.Locality = codec.CopyPtr(v.Locality, copyNodeDeviceLocality)
 }
 
 func appendNodeDeviceLocality(b []byte, v *NodeDeviceLocality) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 1)
+	n := 1
+	if v.NUMANode != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.NUMANode != nil {
+		b = codec.AppendPtr(append(b, "\xa8"+"NUMANode"...), v.NUMANode, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
+	}
 	b = codec.AppendStr(append(b, "\xa8"+"PciBusID"...), v.PciBusID)
 	return b
 }
 
 var keysOfNodeDeviceLocality = []string{
+	"NUMANode",
 	"PciBusID",
 }
 
@@ -9366,7 +10192,9 @@ func decodeNodeDeviceLocality(d *codec.Decoder, v *NodeDeviceLocality) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfNodeDeviceLocality, &next) {
-		case 0: // PciBusID
+		case 0: // NUMANode
+			v.NUMANode = codec.DecodePtr(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
+		case 1: // PciBusID
 			v.PciBusID = d.Str()
 		default:
 			d.Skip()
@@ -9375,6 +10203,7 @@ func decodeNodeDeviceLocality(d *codec.Decoder, v *NodeDeviceLocality) {
 }
 
 func copyNodeDeviceLocality(v *NodeDeviceLocality) {
+	v.NUMANode = codec.CopyPtr(v.NUMANode, nil)
 }
 
 func appendNodeDeviceResource(b []byte, v *NodeDeviceResource) []byte {
@@ -11480,7 +12309,13 @@ func appendResources(b []byte, v *Resources) []byte {
 		return append(b, 0xc0)
 	}
 	n := 6
+	if v.NUMA != nil {
+		n++
+	}
 	if len(v.Networks) > 0 {
+		n++
+	}
+	if v.SecretsMB != 0 {
 		n++
 	}
 	b = codec.AppendMapLen(b, n)
@@ -11490,8 +12325,14 @@ func appendResources(b []byte, v *Resources) []byte {
 	b = codec.AppendInt(append(b, "\xa6"+"DiskMB"...), int64(v.DiskMB))
 	b = codec.AppendInt(append(b, "\xa8"+"MemoryMB"...), int64(v.MemoryMB))
 	b = codec.AppendInt(append(b, "\xab"+"MemoryMaxMB"...), int64(v.MemoryMaxMB))
+	if v.NUMA != nil {
+		b = appendNUMA(append(b, "\xa4"+"NUMA"...), v.NUMA)
+	}
 	if len(v.Networks) > 0 {
 		b = codec.AppendList(append(b, "\xa8"+"Networks"...), v.Networks, appendNetworkResource)
+	}
+	if v.SecretsMB != 0 {
+		b = codec.AppendInt(append(b, "\xa9"+"SecretsMB"...), int64(v.SecretsMB))
 	}
 	return b
 }
@@ -11503,7 +12344,9 @@ var keysOfResources = []string{
 	"DiskMB",
 	"MemoryMB",
 	"MemoryMaxMB",
+	"NUMA",
 	"Networks",
+	"SecretsMB",
 }
 
 func decodeResources(d *codec.Decoder, v *Resources) {
@@ -11522,8 +12365,12 @@ func decodeResources(d *codec.Decoder, v *Resources) {
 			v.MemoryMB = int(d.Int())
 		case 5: // MemoryMaxMB
 			v.MemoryMaxMB = int(d.Int())
-		case 6: // Networks
+		case 6: // NUMA
+			v.NUMA = codec.DecodePtr(d, decodeNUMA)
+		case 7: // Networks
 			v.Networks = codec.DecodeBlock(d, decodeNetworkResource)
+		case 8: // SecretsMB
+			v.SecretsMB = int(d.Int())
 		default:
 			d.Skip()
 		}
@@ -11532,6 +12379,7 @@ func decodeResources(d *codec.Decoder, v *Resources) {
 
 func copyResources(v *Resources) {
 	v.Devices = codec.CopyList(v.Devices, func(v **RequestedDevice) { *v = codec.CopyPtr(*v, copyRequestedDevice) })
+	v.NUMA = codec.CopyPtr(v.NUMA, copyNUMA)
 	v.Networks = codec.CopyList(v.Networks, func(v **NetworkResource) { *v = codec.CopyPtr(*v, copyNetworkResource) })
 }
 
@@ -13301,7 +14149,13 @@ func appendTask(b []byte, v *Task) []byte {
 		return append(b, 0xc0)
 	}
 	n := 16
+	if len(v.Actions) > 0 {
+		n++
+	}
 	if len(v.Affinities) > 0 {
+		n++
+	}
+	if v.CSIPluginConfig != nil {
 		n++
 	}
 	if v.DispatchPayload != nil {
@@ -13335,10 +14189,16 @@ func appendTask(b []byte, v *Task) []byte {
 		n++
 	}
 	b = codec.AppendMapLen(b, n)
+	if len(v.Actions) > 0 {
+		b = codec.AppendList(append(b, "\xa7"+"Actions"...), v.Actions, appendAction)
+	}
 	if len(v.Affinities) > 0 {
 		b = codec.AppendList(append(b, "\xaa"+"Affinities"...), v.Affinities, appendAffinity)
 	}
 	b = codec.AppendList(append(b, "\xa9"+"Artifacts"...), v.Artifacts, appendArtifact)
+	if v.CSIPluginConfig != nil {
+		b = appendTaskCSIPlugin(append(b, "\xaf"+"CSIPluginConfig"...), v.CSIPluginConfig)
+	}
 	b = codec.AppendBin(append(b, "\xa6"+"Config"...), v.Config)
 	b = codec.AppendList(append(b, "\xab"+"Constraints"...), v.Constraints, appendConstraint)
 	if v.DispatchPayload != nil {
@@ -13388,8 +14248,10 @@ func appendTask(b []byte, v *Task) []byte {
 }
 
 var keysOfTask = []string{
+	"Actions",
 	"Affinities",
 	"Artifacts",
+	"CSIPluginConfig",
 	"Config",
 	"Constraints",
 	"DispatchPayload",
@@ -13421,63 +14283,67 @@ func decodeTask(d *codec.Decoder, v *Task) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfTask, &next) {
-		case 0: // Affinities
+		case 0: // Actions
+			v.Actions = codec.DecodeBlock(d, decodeAction)
+		case 1: // Affinities
 			v.Affinities = codec.DecodeBlock(d, decodeAffinity)
-		case 1: // Artifacts
+		case 2: // Artifacts
 			v.Artifacts = codec.DecodeBlock(d, decodeArtifact)
-		case 2: // Config
+		case 3: // CSIPluginConfig
+			v.CSIPluginConfig = codec.DecodePtr(d, decodeTaskCSIPlugin)
+		case 4: // Config
 			v.Config = d.Bin()
-		case 3: // Constraints
+		case 5: // Constraints
 			v.Constraints = codec.DecodeShared(d, func(d *codec.Decoder) []*Constraint { return codec.DecodeBlock(d, decodeConstraint) })
-		case 4: // DispatchPayload
+		case 6: // DispatchPayload
 			v.DispatchPayload = codec.DecodePtr(d, decodeDispatchPayloadConfig)
-		case 5: // Driver
+		case 7: // Driver
 			v.Driver = d.Str()
-		case 6: // Env
+		case 8: // Env
 			v.Env = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 7: // Identities
+		case 9: // Identities
 			v.Identities = codec.DecodeBlock(d, decodeWorkloadIdentity)
-		case 8: // Identity
+		case 10: // Identity
 			v.Identity = codec.DecodePtr(d, decodeWorkloadIdentity)
-		case 9: // KillSignal
+		case 11: // KillSignal
 			v.KillSignal = d.Str()
-		case 10: // KillTimeout
+		case 12: // KillTimeout
 			v.KillTimeout = time.Duration(d.Int())
-		case 11: // Kind
+		case 13: // Kind
 			v.Kind = d.Str()
-		case 12: // Leader
+		case 14: // Leader
 			v.Leader = d.Bool()
-		case 13: // Lifecycle
+		case 15: // Lifecycle
 			v.Lifecycle = codec.DecodePtr(d, decodeTaskLifecycle)
-		case 14: // LogConfig
+		case 16: // LogConfig
 			v.LogConfig = codec.DecodeShared(d, func(d *codec.Decoder) *LogConfig { return codec.DecodePtr(d, decodeLogConfig) })
-		case 15: // Meta
+		case 17: // Meta
 			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 16: // Model
+		case 18: // Model
 			v.Model = codec.DecodePtr(d, decodeModelRef)
-		case 17: // Name
+		case 19: // Name
 			v.Name = d.Str()
-		case 18: // Resources
+		case 20: // Resources
 			v.Resources = codec.DecodeShared(d, func(d *codec.Decoder) *Resources { return codec.DecodePtr(d, decodeResources) })
-		case 19: // RestartPolicy
+		case 21: // RestartPolicy
 			v.RestartPolicy = codec.DecodeShared(d, func(d *codec.Decoder) *RestartPolicy { return codec.DecodePtr(d, decodeRestartPolicy) })
-		case 20: // Secrets
+		case 22: // Secrets
 			v.Secrets = codec.DecodeBlock(d, decodeSecret)
-		case 21: // Services
+		case 23: // Services
 			v.Services = codec.DecodeBlock(d, decodeService)
-		case 22: // ShutdownDelay
+		case 24: // ShutdownDelay
 			v.ShutdownDelay = time.Duration(d.Int())
-		case 23: // Templates
+		case 25: // Templates
 			v.Templates = codec.DecodeBlock(d, decodeTemplate)
-		case 24: // User
+		case 26: // User
 			v.User = d.Str()
-		case 25: // Vault
+		case 27: // Vault
 			v.Vault = codec.DecodePtr(d, decodeVault)
-		case 26: // VolumeMounts
+		case 28: // VolumeMounts
 			v.VolumeMounts = codec.DecodeBlock(d, decodeVolumeMount)
 		default:
 			d.Skip()
@@ -13486,8 +14352,10 @@ func decodeTask(d *codec.Decoder, v *Task) {
 }
 
 func copyTask(v *Task) {
+	v.Actions = codec.CopyList(v.Actions, func(v **Action) { *v = codec.CopyPtr(*v, copyAction) })
 	v.Affinities = codec.CopyList(v.Affinities, func(v **Affinity) { *v = codec.CopyPtr(*v, nil) })
 	v.Artifacts = codec.CopyList(v.Artifacts, func(v **Artifact) { *v = codec.CopyPtr(*v, copyArtifact) })
+	v.CSIPluginConfig = codec.CopyPtr(v.CSIPluginConfig, nil)
 	v.Config = codec.CopyList(v.Config, nil)
 	v.Constraints = codec.CopyList(v.Constraints, func(v **Constraint) { *v = codec.CopyPtr(*v, nil) })
 	v.DispatchPayload = codec.CopyPtr(v.DispatchPayload, nil)
@@ -13505,6 +14373,50 @@ func copyTask(v *Task) {
 	v.Templates = codec.CopyList(v.Templates, func(v **Template) { *v = codec.CopyPtr(*v, copyTemplate) })
 	v.Vault = codec.CopyPtr(v.Vault, copyVault)
 	v.VolumeMounts = codec.CopyList(v.VolumeMounts, func(v **VolumeMount) { *v = codec.CopyPtr(*v, nil) })
+}
+
+func appendTaskCSIPlugin(b []byte, v *TaskCSIPlugin) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendInt(append(b, "\xad"+"HealthTimeout"...), int64(v.HealthTimeout))
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendStr(append(b, "\xa8"+"MountDir"...), v.MountDir)
+	b = codec.AppendStr(append(b, "\xb3"+"StagePublishBaseDir"...), v.StagePublishBaseDir)
+	b = codec.AppendStr(append(b, "\xa4"+"Type"...), v.Type)
+	return b
+}
+
+var keysOfTaskCSIPlugin = []string{
+	"HealthTimeout",
+	"ID",
+	"MountDir",
+	"StagePublishBaseDir",
+	"Type",
+}
+
+func decodeTaskCSIPlugin(d *codec.Decoder, v *TaskCSIPlugin) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfTaskCSIPlugin, &next) {
+		case 0: // HealthTimeout
+			v.HealthTimeout = time.Duration(d.Int())
+		case 1: // ID
+			v.ID = d.Str()
+		case 2: // MountDir
+			v.MountDir = d.Str()
+		case 3: // StagePublishBaseDir
+			v.StagePublishBaseDir = d.Str()
+		case 4: // Type
+			v.Type = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyTaskCSIPlugin(v *TaskCSIPlugin) {
 }
 
 func appendTaskEvent(b []byte, v *TaskEvent) []byte {
@@ -13781,7 +14693,7 @@ func copyTaskGroup(v *TaskGroup) {
 	v.Tasks = codec.CopyList(v.Tasks, func(v **Task) { *v = codec.CopyPtr(*v, copyTask) })
 	v.Trial = codec.CopyPtr(v.Trial, copyCanaryAnalysis)
 	v.Update = codec.CopyPtr(v.Update, nil)
-	v.Volumes = codec.CopyMap(v.Volumes, func(v **VolumeRequest) { *v = codec.CopyPtr(*v, nil) })
+	v.Volumes = codec.CopyMap(v.Volumes, func(v **VolumeRequest) { *v = codec.CopyPtr(*v, copyVolumeRequest) })
 }
 
 func appendTaskGroupSummary(b []byte, v *TaskGroupSummary) []byte {
@@ -14289,6 +15201,71 @@ func storeUpdateAllocs(b []byte, v *UpdateAllocs) []byte {
 		n++
 	}
 	return codec.EndMap(b, at, n)
+}
+
+func appendUpdateCSIAttachment(b []byte, v *UpdateCSIAttachment) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 10)
+	b = codec.AppendStr(append(b, "\xa5"+"Error"...), v.Error)
+	b = codec.AppendStr(append(b, "\xae"+"ExternalNodeID"...), v.ExternalNodeID)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa6"+"NodeID"...), v.NodeID)
+	b = appendCSIPublication(append(b, "\xab"+"Publication"...), &v.Publication)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendStr(append(b, "\xa4"+"Step"...), v.Step)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendStr(append(b, "\xa8"+"VolumeID"...), v.VolumeID)
+	return b
+}
+
+var keysOfUpdateCSIAttachment = []string{
+	"Error",
+	"ExternalNodeID",
+	"Namespace",
+	"NodeID",
+	"Publication",
+	"RequestID",
+	"Rules",
+	"Step",
+	"Time",
+	"VolumeID",
+}
+
+func decodeUpdateCSIAttachment(d *codec.Decoder, v *UpdateCSIAttachment) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpdateCSIAttachment, &next) {
+		case 0: // Error
+			v.Error = d.Str()
+		case 1: // ExternalNodeID
+			v.ExternalNodeID = d.Str()
+		case 2: // Namespace
+			v.Namespace = d.Str()
+		case 3: // NodeID
+			v.NodeID = d.Str()
+		case 4: // Publication
+			decodeCSIPublication(d, &v.Publication)
+		case 5: // RequestID
+			v.RequestID = d.Text()
+		case 6: // Rules
+			v.Rules = d.Uint()
+		case 7: // Step
+			v.Step = d.Str()
+		case 8: // Time
+			v.Time = d.Int()
+		case 9: // VolumeID
+			v.VolumeID = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpdateCSIAttachment(v *UpdateCSIAttachment) {
+	copyCSIPublication(&v.Publication)
 }
 
 func appendUpdateDeployment(b []byte, v *UpdateDeployment) []byte {
@@ -14850,6 +15827,47 @@ func decodeUpsertACLTokens(d *codec.Decoder, v *UpsertACLTokens) {
 
 func copyUpsertACLTokens(v *UpsertACLTokens) {
 	v.Tokens = codec.CopyList(v.Tokens, func(v **ACLToken) { *v = codec.CopyPtr(*v, copyACLToken) })
+}
+
+func appendUpsertCSIVolume(b []byte, v *UpsertCSIVolume) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = appendCSIVolume(append(b, "\xa6"+"Volume"...), v.Volume)
+	return b
+}
+
+var keysOfUpsertCSIVolume = []string{
+	"RequestID",
+	"Rules",
+	"Time",
+	"Volume",
+}
+
+func decodeUpsertCSIVolume(d *codec.Decoder, v *UpsertCSIVolume) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpsertCSIVolume, &next) {
+		case 0: // RequestID
+			v.RequestID = d.Text()
+		case 1: // Rules
+			v.Rules = d.Uint()
+		case 2: // Time
+			v.Time = d.Int()
+		case 3: // Volume
+			v.Volume = codec.DecodePtr(d, decodeCSIVolume)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpsertCSIVolume(v *UpsertCSIVolume) {
+	v.Volume = codec.CopyPtr(v.Volume, copyCSIVolume)
 }
 
 func appendUpsertHostVolume(b []byte, v *UpsertHostVolume) []byte {
@@ -15423,9 +16441,16 @@ func appendVolumeRequest(b []byte, v *VolumeRequest) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 8)
+	n := 8
+	if v.MountOptions != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xaa"+"AccessMode"...), v.AccessMode)
 	b = codec.AppendStr(append(b, "\xae"+"AttachmentMode"...), v.AttachmentMode)
+	if v.MountOptions != nil {
+		b = appendCSIMountOptions(append(b, "\xac"+"MountOptions"...), v.MountOptions)
+	}
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendBool(append(b, "\xa8"+"PerAlloc"...), v.PerAlloc)
 	b = codec.AppendBool(append(b, "\xa8"+"ReadOnly"...), v.ReadOnly)
@@ -15438,6 +16463,7 @@ func appendVolumeRequest(b []byte, v *VolumeRequest) []byte {
 var keysOfVolumeRequest = []string{
 	"AccessMode",
 	"AttachmentMode",
+	"MountOptions",
 	"Name",
 	"PerAlloc",
 	"ReadOnly",
@@ -15454,17 +16480,19 @@ func decodeVolumeRequest(d *codec.Decoder, v *VolumeRequest) {
 			v.AccessMode = d.Str()
 		case 1: // AttachmentMode
 			v.AttachmentMode = d.Str()
-		case 2: // Name
+		case 2: // MountOptions
+			v.MountOptions = codec.DecodePtr(d, decodeCSIMountOptions)
+		case 3: // Name
 			v.Name = d.Str()
-		case 3: // PerAlloc
+		case 4: // PerAlloc
 			v.PerAlloc = d.Bool()
-		case 4: // ReadOnly
+		case 5: // ReadOnly
 			v.ReadOnly = d.Bool()
-		case 5: // Source
+		case 6: // Source
 			v.Source = d.Text()
-		case 6: // Sticky
+		case 7: // Sticky
 			v.Sticky = d.Bool()
-		case 7: // Type
+		case 8: // Type
 			v.Type = d.Str()
 		default:
 			d.Skip()
@@ -15473,6 +16501,7 @@ func decodeVolumeRequest(d *codec.Decoder, v *VolumeRequest) {
 }
 
 func copyVolumeRequest(v *VolumeRequest) {
+	v.MountOptions = codec.CopyPtr(v.MountOptions, copyCSIMountOptions)
 }
 
 func appendWaitConfig(b []byte, v *WaitConfig) []byte {

@@ -65,6 +65,10 @@ const (
 	KindDeleteHostVolume  Kind = 53
 	KindDeleteVolumeClaim Kind = 54
 
+	KindUpsertCSIVolume     Kind = 70
+	KindDeleteCSIVolume     Kind = 71
+	KindUpdateCSIAttachment Kind = 72
+
 	KindAddRootKey         Kind = 80
 	KindUpdateRootKey      Kind = 81
 	KindDeleteRootKey      Kind = 82
@@ -408,6 +412,12 @@ func newCommand(k Kind) Command {
 		return new(DeleteNodePools)
 	case KindSetModelNamespaces:
 		return new(SetModelNamespaces)
+	case KindUpsertCSIVolume:
+		return new(UpsertCSIVolume)
+	case KindDeleteCSIVolume:
+		return new(DeleteCSIVolume)
+	case KindUpdateCSIAttachment:
+		return new(UpdateCSIAttachment)
 	case KindUpsertHostVolume:
 		return new(UpsertHostVolume)
 	case KindDeleteHostVolume:

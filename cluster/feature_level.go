@@ -64,6 +64,8 @@ var features = []struct {
 	{"network modes, dns or connect", (*TaskGroup).usesNetworkOptions},
 	{"artifact archives, git, S3 or options", (*TaskGroup).usesArtifactOptions},
 	{"newer options of exec and raw_exec", (*TaskGroup).usesProcessOptions},
+	{"CSI plugins and volumes", (*TaskGroup).usesCSI},
+	{"numa or secrets in resources", (*TaskGroup).usesNUMAOrSecrets},
 }
 
 func (a FeatureLevel) String() string { return features[a-1].name }

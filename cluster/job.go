@@ -198,6 +198,9 @@ type Task struct {
 	ShutdownDelay time.Duration
 	// Kind links the task to a service of the mesh; see KindConnectProxy.
 	Kind string `json:",omitempty"`
+	// CSIPluginConfig is nil unless the task is a CSI plugin.
+	CSIPluginConfig *TaskCSIPlugin `json:",omitempty"`
+	Actions         []*Action      `json:",omitempty"`
 	// Model is the model that an onnx task serves; nil for other drivers.
 	Model *ModelRef `json:",omitempty"`
 	// Affinities apply to the whole group.
@@ -328,6 +331,8 @@ type Resources struct {
 	DiskMB      int
 	Devices     []*RequestedDevice
 	Networks    []*NetworkResource `json:",omitempty"` // the task's own ports (deprecated in Nomad)
+	NUMA        *NUMA              `json:",omitempty"`
+	SecretsMB   int                `json:",omitempty"` // size of the secrets directory; 0: the default
 }
 
 // MemoryNoLimit is the value of MemoryMaxMB that lets a task use all of its node's memory.

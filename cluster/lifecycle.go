@@ -52,5 +52,11 @@ func (o Overlap) Plus(x Overlap, times int64) Overlap {
 	}
 }
 
+// Room returns the largest demand that a task can add without raising the peak above limit.
+func (o Overlap) Room(l *TaskLifecycle, limit int64) int64 {
+	o.Add(l, limit) // the task's phase is now the highest one
+	return max(0, 2*limit-o.Peak())
+}
+
 // Peak returns the highest concurrent demand.
 func (o *Overlap) Peak() int64 { return o.sidecars + max(o.before, o.main, o.after) }

@@ -44,7 +44,8 @@ type Node struct {
 	CreateIndex uint64
 	ModifyIndex uint64
 
-	HostVolumes map[string]*StaticVolume `json:",omitempty"` // by name
+	HostVolumes  map[string]*StaticVolume `json:",omitempty"` // by name
+	CSIInstances []*CSIInstance           `json:",omitempty"` // at most one for each plugin and role
 }
 
 // Revision returns a sequence number for an agent's reports. Reports sent through different servers may reach the log
@@ -84,6 +85,7 @@ type NodeCPU struct {
 	CpuShares          int64
 	TotalCpuCores      uint16
 	ReservableCpuCores []uint16
+	NUMACores          []int `json:",omitempty"` // number of cores in each NUMA node; nil if there is only one
 }
 
 // CoreMHz returns the MHz of one core.
@@ -138,7 +140,10 @@ type NodeDevice struct {
 }
 
 // NodeDeviceLocality is where the device sits on the host.
-type NodeDeviceLocality struct{ PciBusID string }
+type NodeDeviceLocality struct {
+	PciBusID string
+	NUMANode *int `json:",omitempty"` // index into NodeCPU.NUMACores; nil if unknown
+}
 
 // Attribute is a typed device attribute; exactly one of the values is set.
 type Attribute struct {

@@ -16,6 +16,8 @@ type NodeUsage struct {
 	list              []holding              // allocations counted by Sync
 	problems          []string
 	writers           map[volumeKey]volumeWriters
+	csi               map[csiKey]int // requests for each CSI volume
+	numa              []int64        // reserved cores by NUMA node
 }
 
 // DeviceUsage sums the usage of one device.
@@ -66,7 +68,7 @@ func (u *NodeUsage) Clone() *NodeUsage {
 	return &NodeUsage{
 		node: u.node, CPU: u.CPU, Memory: u.Memory, Disk: u.Disk,
 		Devices: maps.Clone(u.Devices), ports: slices.Clone(u.ports), problems: slices.Clone(u.problems),
-		writers: maps.Clone(u.writers),
+		writers: maps.Clone(u.writers), csi: maps.Clone(u.csi), numa: slices.Clone(u.numa),
 	}
 }
 
@@ -177,6 +179,7 @@ func (u *NodeUsage) count(h holding, by int64) {
 	u.CPU += by * cpu.Peak()
 	u.Memory += by * memory.Peak()
 	u.Disk += by * h.res.Shared.DiskMB
+	u.countNUMA(h.res, by)
 }
 
 func (u *NodeUsage) countDevices(h holding, by int) {
@@ -248,6 +251,8 @@ func (u *NodeUsage) Overcommit() string {
 		return "memory"
 	case u.Disk > disk:
 		return "disk"
+	case len(u.numa) > 0 && slices.ContainsFunc(u.FreeCores(u.node), func(free int64) bool { return free < 0 }):
+		return "cores of a NUMA node"
 	}
 	return u.DeviceOvercommit()
 }

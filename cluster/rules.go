@@ -32,6 +32,8 @@ func minRules(c Command) uint64 {
 	switch c := c.(type) {
 	case *RegisterServer, *RemoveServer:
 		return 0 // it must always be possible to upgrade or remove an outdated server
+	case *UpsertCSIVolume, *DeleteCSIVolume, *UpdateCSIAttachment:
+		return containerRules
 	case *UpsertHostVolume, *DeleteHostVolume, *DeleteVolumeClaim:
 		return containerRules
 	case *AddRootKey, *UpdateRootKey, *DeleteRootKey, *PutVariable, *DeleteVariable, *UpdateVariableLock, *RekeyVariables:
@@ -85,7 +87,7 @@ func (t *Task) needsContainerRules() bool {
 	// Container tasks report TaskState.Network, a field that older servers would drop.
 	container := t.Driver == "docker" || t.Driver == "podman"
 	ownNetwork := t.Resources != nil && len(t.Resources.Networks) > 0
-	if t.Kind != "" {
+	if t.Kind != "" || len(t.Actions) > 0 {
 		return true
 	}
 	return container || ownNetwork || len(t.VolumeMounts) > 0
@@ -106,7 +108,9 @@ func (c *SchedulerConfiguration) needsContainerRules() bool {
 }
 
 // needsContainerRules reports whether the node has fields that are unknown to servers that support only firstRules.
-func (n *Node) needsContainerRules() bool { return len(n.HostVolumes) > 0 || len(n.HostNetworks) > 0 }
+func (n *Node) needsContainerRules() bool {
+	return len(n.HostVolumes)+len(n.HostNetworks)+len(n.CSIInstances) > 0
+}
 
 // Rules returns the newest version of the rules that all servers know, or 0 until a server has registered.
 // During a rolling upgrade the region stays on the older version.

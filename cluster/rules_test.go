@@ -56,6 +56,7 @@ func TestOlderServerBlocksNewerCommands(t *testing.T) {
 		&RegisterJob{Job: testJob("a", 1)}: firstRules,
 		&DispatchJob{JobID: "a"}:           firstRules,
 		&UpsertHostVolume{}:                containerRules,
+		&UpsertCSIVolume{}:                 containerRules,
 		&RegisterServer{}:                  0,
 		&RemoveServer{}:                    0,
 	}
@@ -132,6 +133,9 @@ func TestNewFieldsNeedNewRules(t *testing.T) {
 			if slices.Contains(known[inner.Type().Name()], f.Name) {
 				walk(c, value, path+"."+f.Name)
 				continue
+			}
+			if f.Name == "NUMACores" || f.Name == "NUMANode" {
+				continue // see TestFirstRulesDropNUMA
 			}
 			setNonZero(value)
 			if minRules(c) <= firstRules || !strings.Contains(f.Tag.Get("json"), "omitempty") {

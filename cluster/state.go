@@ -108,7 +108,15 @@ var Tables = []*Table{
 	{
 		Name: TableNodes, Record: 0, New: func() any { return new(Node) },
 		key: func(v any) string { return v.(*Node).ID },
-		by:  map[string]func(any) string{"pool": func(v any) string { return poolOrDefault(v.(*Node).NodePool) }},
+		by: map[string]func(any) string{
+			"pool": func(v any) string { return poolOrDefault(v.(*Node).NodePool) },
+			"csi": func(v any) string {
+				if n := v.(*Node); len(n.CSIInstances) > 0 {
+					return n.ID
+				}
+				return ""
+			},
+		},
 	},
 	{
 		Name: TableJobs, Record: 1, New: func() any { return new(Job) },
@@ -295,6 +303,8 @@ var Tables = []*Table{
 	variableTable,
 	nodePoolTable,
 	hostVolumeTable,
+	csiVolumeTable,
+	csiAttachmentTable,
 	volumeClaimTable,
 	{
 		Name: TableScalingEvents, Record: 19, New: func() any { return new(JobScaling) },

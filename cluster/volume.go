@@ -13,7 +13,7 @@ import (
 //
 // https://developer.hashicorp.com/nomad/docs/job-specification/volume
 
-// The supported volume type and attachment mode.
+// The type and the attachment mode of host volumes.
 const (
 	VolumeTypeHost   = "host"
 	AttachFileSystem = "file-system"
@@ -41,16 +41,18 @@ const (
 // different volumes, so the scheduler has to search all nodes again for each one.
 const MaxCountWithOwnVolumes = 1000
 
-// VolumeRequest is a group's request for a host volume (Nomad: volume block).
+// VolumeRequest is a group's request for a host volume or a CSI volume (Nomad: volume block).
 type VolumeRequest struct {
 	Name           string
 	Type           string
-	Source         string // the volume's name on the node
+	Source         string // a host volume's name on the node, or a CSI volume's ID
 	ReadOnly       bool
 	Sticky         bool   // replacements use the same volume; see VolumeClaim
 	AccessMode     string // "": the least restrictive mode that the volume offers
 	AttachmentMode string
 	PerAlloc       bool // the allocation with index N uses the volume SOURCE[N]
+
+	MountOptions *CSIMountOptions `json:",omitempty"`
 }
 
 // VolumeMount exposes one of the group's volumes to a task (Nomad: volume_mount block).
@@ -68,19 +70,27 @@ type StaticVolume struct {
 	ReadOnly bool
 }
 
-// AllocatedVolume is a host volume assigned to an allocation.
+// AllocatedVolume is a volume assigned to an allocation.
 type AllocatedVolume struct {
 	Name   string // key in TaskGroup.Volumes
-	Source string // the volume's name on the node
-	ID     string // "" for a static volume
+	Source string // a host volume's name on the node, or a CSI volume's ID
+	ID     string // "" for a static volume; NAMESPACE/ID for a CSI volume
 	// HostPath is set only if the user registered the volume with an existing path. For other volumes, the agent
 	// already knows the path.
 	HostPath  string
 	ReadOnly  bool
-	Exclusive bool // no other allocation may write to the volume
+	Exclusive bool // no other allocation may write to the host volume
+
+	// The remaining fields are set only for a CSI volume.
+	PluginID       string `json:",omitempty"`
+	AccessMode     string `json:",omitempty"`
+	AttachmentMode string `json:",omitempty"`
 }
 
-// Volumes returns the host volumes assigned to the allocation.
+// IsCSI reports whether v is a CSI volume.
+func (v AllocatedVolume) IsCSI() bool { return v.PluginID != "" }
+
+// Volumes returns the volumes assigned to the allocation.
 func (a *Allocation) Volumes() []AllocatedVolume {
 	if a.AllocatedResources == nil {
 		return nil
@@ -167,6 +177,7 @@ func (u *NodeUsage) countVolumes(h holding, by int) {
 	if h.res == nil || len(h.res.Shared.Volumes) == 0 {
 		return
 	}
+	u.countCSIVolumes(h.res.Shared.Volumes, by)
 	// A group may request the same volume under several names, so collect the distinct volumes first. The map value is
 	// true if any of the requests is exclusive.
 	written := map[volumeKey]bool{}
@@ -222,6 +233,10 @@ func (t *tx) volumesChanged(a *Allocation, n *Node) bool {
 			return true
 		}
 		source := r.SourceFor(a.Name)
+		if r.IsCSI() {
+			current, reason := r.AssignCSI(source, n, t.CSIVolume(nil, a.Namespace, source))
+			return reason != "" || current != planned
+		}
 		current, reason := r.Assign(source, n, t.HostVolumeOn(a.Namespace, source, n.ID))
 		claim := t.claimOf(a, source)
 		claimedElsewhere := r.Sticky && claim != nil && !claim.Covers(n.ID, current)
@@ -230,8 +245,8 @@ func (t *tx) volumesChanged(a *Allocation, n *Node) bool {
 }
 
 // groupOf returns an allocation's group, or nil if its job version no longer exists.
-func (t *tx) groupOf(a *Allocation) *TaskGroup {
-	if j := t.JobVersion(nil, a.JobKey(), a.JobVersion); j != nil {
+func (s *Snapshot) groupOf(a *Allocation) *TaskGroup {
+	if j := s.JobVersion(nil, a.JobKey(), a.JobVersion); j != nil {
 		return j.Group(a.TaskGroup)
 	}
 	return nil

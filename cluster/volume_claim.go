@@ -67,7 +67,7 @@ func (t *tx) claimVolumes(a *Allocation, job *Job) {
 		return
 	}
 	for _, v := range a.Volumes() {
-		if job.sticksTo(a.TaskGroup, v.Source) && t.claimOf(a, v.Source) == nil {
+		if !v.IsCSI() && job.sticksTo(a.TaskGroup, v.Source) && t.claimOf(a, v.Source) == nil {
 			t.put(TableVolumeClaims, &VolumeClaim{
 				ID: t.newID(), Namespace: a.Namespace, JobID: a.JobID, TaskGroupName: a.TaskGroup,
 				AllocName: a.Name, AllocID: a.ID, NodeID: a.NodeID, VolumeID: v.ID, VolumeName: v.Source,

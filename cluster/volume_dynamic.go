@@ -126,9 +126,9 @@ func (s *Snapshot) AllocsUsing(ws WatchSet, v *HostVolume) (allocs []*Allocation
 	return allocs
 }
 
-// countHostVolumes returns the number of dynamic volumes in a namespace.
-func (s *Snapshot) countHostVolumes(namespace string) int {
-	q := newQuery(TableHostVolumes, "namespace", nil)
+// countVolumes returns the number of a namespace's volumes in TableHostVolumes or TableCSIVolumes.
+func (s *Snapshot) countVolumes(table, namespace string) int {
+	q := newQuery(table, "namespace", nil)
 	return s.txn.rows[q.table.number].Count(q.Index, namespace)
 }
 
@@ -223,7 +223,7 @@ func (s *Snapshot) AdmitsVolume(v *HostVolume) *Error {
 	switch namespace := s.Namespace(nil, v.Namespace); {
 	case namespace == nil:
 		return Errorf(CodeInvalid, "namespace %.200q does not exist", v.Namespace)
-	case s.countHostVolumes(v.Namespace) >= MaxNamespaceVolumes:
+	case s.countVolumes(TableHostVolumes, v.Namespace) >= MaxNamespaceVolumes:
 		return Errorf(CodeTooLarge, "namespace %q is at its limit of %d host volumes", v.Namespace, MaxNamespaceVolumes)
 	case n == nil:
 		return Errorf(CodeConflict, "node %.200q does not exist", v.NodeID)

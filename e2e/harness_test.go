@@ -20,6 +20,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/rxvision/rxvision/agent/csi/csitest"
 )
 
 // nomadVersion is the version of the unmodified nomad CLI that the platform must support.
@@ -31,7 +33,10 @@ var (
 	lab    string // rxlab, built the same way
 )
 
-func TestMain(m *testing.M) { os.Exit(testMain(m)) }
+func TestMain(m *testing.M) {
+	csitest.Main()
+	os.Exit(testMain(m))
+}
 
 func testMain(m *testing.M) int {
 	wd, err := os.Getwd()

@@ -52,6 +52,8 @@ var callers = map[string][]pki.Role{
 	"ResolveToken": {pki.RoleGateway},
 	"Renew":        nil,
 	"Enroll":       nil,
+
+	"AttachedVolume": {pki.RoleNode},
 }
 
 // PeersOf returns the peers that may connect to the Fleet listener. These are the roles in the callers table, plus

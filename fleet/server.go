@@ -243,6 +243,7 @@ func (s *Server) Run(ctx context.Context) error {
 	defer cancel(nil)
 	wg.Go(func() { s.updates.run(ctx) })
 	wg.Go(func() { s.policy.run(ctx, s.cfg.Store) })
+	wg.Go(func() { s.attachVolumes(ctx) })
 	if s.cfg.Peers != nil {
 		wg.Go(func() {
 			if err := s.servePeers(ctx); err != nil {

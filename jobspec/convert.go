@@ -293,6 +293,8 @@ func (c *checker) task(
 	if in.RestartPolicy != nil {
 		t.RestartPolicy = c.restart(longRunning, groupRestart, in.RestartPolicy, join(path, "restart"))
 	}
+	t.CSIPluginConfig = c.csiPlugin(in, path)
+	t.Actions = c.actions(in.Actions, path)
 	c.notNegative(t.KillTimeout, join(path, "kill_timeout"))
 	c.notNegative(t.ShutdownDelay, join(path, "shutdown_delay"))
 	c.driver(g, t, in.Config, path)
@@ -626,6 +628,8 @@ func (c *checker) resources(in *api.Resources, path string) *cluster.Resources {
 		r.Devices = append(r.Devices, c.device(d, join(path, join("device", d.Name))))
 	}
 	c.checkShares(r.Devices, path)
+	r.NUMA = c.numa(in.NUMA, r, join(path, "numa"))
+	r.SecretsMB = c.secretsSize(in.SecretsMB, r, join(path, "secrets"))
 	c.deprecated(or(in.IOPS, 0) != 0, join(path, "iops"))
 	c.deprecated(or(in.DiskMB, 0) != 0, join(path, "disk"))
 	r.Networks = c.networks(in.Networks, path, levelTask)

@@ -166,7 +166,11 @@ var (
 			{field: "Migrate", name: "Migrate"},
 			{field: "ReschedulePolicy", name: "ReschedulePolicy"},
 			{field: "EphemeralDisk", name: "EphemeralDisk"},
-			{field: "Volumes", name: "Volume", key: fieldKey("Name")},
+			{field: "Volumes", name: "Volume", key: fieldKey("Name"), block: block{children: []child{
+				{field: "MountOptions", name: "MountOptions", block: block{children: []child{
+					{field: "MountFlags", name: "MountFlags"},
+				}}},
+			}}},
 			{field: "Scaling", name: "Scaling", block: block{skip: []string{"Policy", "Cooldown", "CooldownUp", "Window"}}},
 			{field: "Update", name: "Update", block: block{skip: []string{"Stagger"}}},
 			{field: "Networks", name: "Network", key: sameKey, block: networkBlock},
@@ -213,6 +217,7 @@ var (
 			constraints,
 			affinities,
 			{field: "Resources", name: "Resources", block: block{children: []child{
+				{field: "NUMA", name: "NUMA", block: block{children: []child{{field: "Devices", name: "Devices"}}}},
 				{field: "Networks", name: "Network", key: sameKey, block: networkBlock},
 				{
 					field: "Devices", name: "Device", key: fieldKey("Name"),
@@ -233,6 +238,11 @@ var (
 			{field: "Identities", name: "Identity", key: fieldKey("Name"), block: identityBlock},
 			{field: "Lifecycle", name: "Lifecycle"},
 			{field: "VolumeMounts", name: "VolumeMount", key: fieldKey("Destination")},
+			{field: "CSIPluginConfig", name: "CSIPluginConfig"},
+			{
+				field: "Actions", name: "Action", key: fieldKey("Name"),
+				block: block{children: []child{{field: "Args", name: "Args"}}},
+			},
 			{field: "Services", name: "Service", key: fieldKey("Name"), block: serviceBlock},
 		},
 	}

@@ -121,6 +121,7 @@ func TestDiffOfNewJob(t *testing.T) {
       + DiskMB: "" => "0"
       + MemoryMB: "" => "300"
       + MemoryMaxMB: "" => "0"
+      + SecretsMB: "" => "0"
     + LogConfig {
       + Disabled: "" => "false"
       + MaxFileSizeMB: "" => "10"
@@ -174,6 +175,7 @@ func TestDiffOfChanges(t *testing.T) {
       = DiskMB: "0" => "0"
       ~ MemoryMB: "300" => "80"
       = MemoryMaxMB: "0" => "0"
+      = SecretsMB: "0" => "0"
 `,
 		},
 		"scaled up": {
@@ -364,6 +366,7 @@ func TestDiffOfChanges(t *testing.T) {
       - DiskMB: "0" => ""
       - MemoryMB: "300" => ""
       - MemoryMaxMB: "0" => ""
+      - SecretsMB: "0" => ""
     - LogConfig {
       - Disabled: "false" => ""
       - MaxFileSizeMB: "10" => ""
@@ -381,6 +384,7 @@ func TestDiffOfChanges(t *testing.T) {
       + DiskMB: "" => "0"
       + MemoryMB: "" => "300"
       + MemoryMaxMB: "" => "0"
+      + SecretsMB: "" => "0"
     + LogConfig {
       + Disabled: "" => "false"
       + MaxFileSizeMB: "" => "10"

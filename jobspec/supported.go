@@ -33,7 +33,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.Task](): `Name Driver User Config Constraints Env Resources RestartPolicy Meta KillTimeout Consul
 		LogConfig Artifacts Templates Leader ShutdownDelay KillSignal Affinities DispatchPayload Identity Identities
 		Vault Secrets
-		Lifecycle Services VolumeMounts Kind`,
+		Lifecycle Services VolumeMounts Kind CSIPluginConfig Actions`,
 	reflect.TypeFor[api.Consul]():       `Namespace Cluster Partition`,
 	reflect.TypeFor[api.JobUIConfig]():  `Description Links`,
 	reflect.TypeFor[api.JobUILink]():    `Label URL`,
@@ -51,7 +51,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.RestartPolicy]():   `Interval Attempts Delay Mode RenderTemplates`,
 	reflect.TypeFor[api.NetworkResource](): `Mode MBits ReservedPorts DynamicPorts Hostname DNS CNI Device CIDR IP`,
 	reflect.TypeFor[api.Port]():            `Label Value To HostNetwork IgnoreCollision`,
-	reflect.TypeFor[api.Resources]():       `CPU Cores MemoryMB MemoryMaxMB Devices Networks IOPS DiskMB`,
+	reflect.TypeFor[api.Resources]():       `CPU Cores MemoryMB MemoryMaxMB Devices Networks IOPS DiskMB NUMA SecretsMB`,
 	reflect.TypeFor[api.RequestedDevice](): `Name Count Constraints Affinities`,
 	reflect.TypeFor[api.LogConfig]():       `MaxFiles MaxFileSizeMB Disabled Enabled`,
 	reflect.TypeFor[api.TaskArtifact](): `GetterSource GetterOptions GetterHeaders GetterMode GetterInsecure
@@ -78,8 +78,14 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.ConsulExposePath]():   `Path Protocol LocalPathPort ListenerPort`,
 
 	reflect.TypeFor[api.TaskLifecycle](): `Hook Sidecar`,
-	reflect.TypeFor[api.VolumeRequest](): `Name Type Source ReadOnly Sticky AccessMode AttachmentMode PerAlloc`,
-	reflect.TypeFor[api.VolumeMount]():   `Volume Destination ReadOnly PropagationMode SELinuxLabel`,
+	reflect.TypeFor[api.VolumeRequest](): `Name Type Source ReadOnly Sticky AccessMode AttachmentMode PerAlloc
+		MountOptions`,
+	reflect.TypeFor[api.VolumeMount](): `Volume Destination ReadOnly PropagationMode SELinuxLabel`,
+
+	reflect.TypeFor[api.CSIMountOptions]():     `FSType MountFlags`,
+	reflect.TypeFor[api.TaskCSIPluginConfig](): `ID Type MountDir StagePublishBaseDir HealthTimeout`,
+	reflect.TypeFor[api.Action]():              `Name Command Args`,
+	reflect.TypeFor[api.NUMAResource]():        `Affinity Devices`,
 
 	reflect.TypeFor[api.WorkloadIdentity]():       `Name Audience TTL Env File Filepath ChangeMode ChangeSignal`,
 	reflect.TypeFor[api.PeriodicConfig]():         `Enabled Spec Specs SpecType ProhibitOverlap TimeZone`,

@@ -33,9 +33,9 @@ func (c *checker) volumes(
 			continue // reported by rejectUnsupported
 		}
 		at := join(path, join("volume", name))
-		knownType := v.Type == cluster.VolumeTypeHost || v.Type == "csi"
+		knownType := v.Type == cluster.VolumeTypeHost || v.Type == cluster.VolumeTypeCSI
 		if !knownType && !isMounted(group, name) {
-			c.warnf(join(at, "type"), `is %s, so the volume is ignored, as in Nomad: use "host"`, quote(v.Type))
+			c.warnf(join(at, "type"), `is %s, so the volume is ignored, as in Nomad: use "host" or "csi"`, quote(v.Type))
 			continue
 		}
 		r := &cluster.VolumeRequest{
@@ -43,11 +43,14 @@ func (c *checker) volumes(
 			AccessMode: v.AccessMode, AttachmentMode: v.AttachmentMode,
 		}
 		out[name] = r
-		if r.Type == "csi" {
-			c.errorf(join(at, "type"), `"csi" %s; use "host"`, notSupported)
-			continue
+		if o := v.MountOptions; o != nil {
+			r.MountOptions = &cluster.CSIMountOptions{FSType: o.FSType, MountFlags: o.MountFlags}
 		}
-		c.checkVolume(r, at)
+		if r.IsCSI() {
+			c.checkCSIVolume(g, r, at)
+		} else {
+			c.checkVolume(r, at)
+		}
 		c.checkOwnVolume(job, g, r, at)
 	}
 	return out
@@ -66,7 +69,10 @@ func isMounted(group *api.TaskGroup, volume string) bool {
 }
 
 func (c *checker) checkVolume(r *cluster.VolumeRequest, path string) {
-	c.oneOf(r.Type, join(path, "type"), cluster.VolumeTypeHost)
+	c.oneOf(r.Type, join(path, "type"), cluster.VolumeTypeHost, cluster.VolumeTypeCSI)
+	if r.MountOptions != nil {
+		c.errorf(join(path, "mount_options"), "applies only to CSI volumes")
+	}
 	if r.Source == "" || len(r.Source) > maxVolumeSource || strings.ContainsRune(r.Source, 0) {
 		c.errorf(join(path, "source"), "is %s; use the name of a host volume", quote(r.Source))
 	} else if err := cluster.CheckVolumeName(r.Source); err != nil { // Nomad accepts such jobs, too

@@ -469,6 +469,9 @@ func (e *engine) NodePool(cluster.WatchSet, string) *cluster.NodePool { return n
 
 func (e *engine) HostVolumesByName(_, _ string) []*cluster.HostVolume { return nil }
 
+func (e *engine) CSIVolume(cluster.WatchSet, string, string) *cluster.CSIVolume { return nil }
+func (e *engine) CSIClaims(_, _ string) []cluster.CSIClaim                      { return nil }
+
 func (e *engine) GroupVolumeClaims(cluster.JobKey, string, string) []*cluster.VolumeClaim {
 	return nil
 }

@@ -131,6 +131,7 @@ type Group struct {
 type Member struct {
 	ID       string // UUID, as used in NVIDIA_VISIBLE_DEVICES and CUDA_VISIBLE_DEVICES
 	PCIBusID string
+	NUMANode int // see Device
 	Health   Health
 	Links    []int // connection type to each member, indexed like Group.Members; nil if unknown
 }
@@ -162,13 +163,13 @@ func (inv Inventory) Groups() []Group {
 		str(common, "driver_version", inv.DriverVersion)
 		str(common, "cuda_version", inv.CUDAVersion)
 		if d.MIG != Enabled {
-			add(TypeGPU, d.Model, common, Member{ID: d.UUID, PCIBusID: d.PCIBusID, Health: d.Health})
+			add(TypeGPU, d.Model, common, Member{ID: d.UUID, PCIBusID: d.PCIBusID, NUMANode: d.NUMANode, Health: d.Health})
 			links[d.UUID] = d.Links
 			continue
 		}
 		for _, s := range d.Slices {
 			add(TypeMIGPrefix+s.Profile, d.Model, s.attributes(common), Member{
-				ID: s.UUID, PCIBusID: d.PCIBusID, Health: d.healthOf(s),
+				ID: s.UUID, PCIBusID: d.PCIBusID, NUMANode: d.NUMANode, Health: d.healthOf(s),
 			})
 		}
 	}

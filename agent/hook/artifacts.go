@@ -21,6 +21,8 @@ import (
 // artifactsHook downloads each of the task's artifacts once.
 type artifactsHook struct {
 	base
+	lostSecrets bool // see restoreSecrets
+
 	state struct {
 		Downloaded bool // all artifacts are in place
 		Count      int  // number of artifacts that are in place
@@ -35,6 +37,9 @@ func newArtifacts(b base) Hook {
 
 func (h *artifactsHook) BeforeStart(ctx context.Context, c *task.Config) error {
 	all := c.Task.Artifacts
+	if err := h.restoreSecrets(ctx, c); err != nil {
+		return retryable(task.EventDownloadFailed, "download_error", err)
+	}
 	if h.state.Downloaded || len(all) == 0 {
 		return nil
 	}
@@ -56,6 +61,25 @@ func (h *artifactsHook) BeforeStart(ctx context.Context, c *task.Config) error {
 		h.state.Downloaded = h.state.Count == len(all)
 		h.save(h.state)
 	}
+	return nil
+}
+
+// restoreSecrets downloads artifacts again if they were in a secrets directory that did not survive a reboot.
+func (h *artifactsHook) restoreSecrets(ctx context.Context, c *task.Config) error {
+	if h.lostSecrets = h.lostSecrets || c.NewSecrets; !h.lostSecrets {
+		return nil
+	}
+	for i, block := range c.Task.Artifacts {
+		dir, _ := c.Dir.Resolve(c.Env.Expand(block.RelativeDest)) // the first download has checked the path
+		downloaded := h.state.Downloaded || i < h.state.Count
+		if !downloaded || !cluster.PathWithin(dir, c.Dir.Secrets()) {
+			continue
+		}
+		if _, err := h.get(ctx, block, c); err != nil {
+			return fmt.Errorf("failed to download artifact %q: %w", artifact.Describe(block.GetterSource), err)
+		}
+	}
+	h.lostSecrets = false
 	return nil
 }
 

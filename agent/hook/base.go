@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/artifact"
+	"github.com/rxvision/rxvision/agent/csi"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/task"
@@ -58,6 +59,8 @@ type Control interface {
 	Fail(*cluster.TaskEvent)
 	// Restart asks the runner to restart the current process, if any. The restart policy does not count the restart.
 	Restart(reason string)
+	// RestartUnhealthy stops the current run and counts it as a failure. The restart policy decides what happens next.
+	RestartUnhealthy(reason string)
 	// DisableRestart prevents any further restart, regardless of the restart policy. This setting is not persisted.
 	DisableRestart()
 }
@@ -70,6 +73,7 @@ type Services struct {
 	VolumePath  func(namespace string, v cluster.AllocatedVolume) (string, error)
 	Drivers     *task.Drivers
 	Downloader  *artifact.Downloader
+	CSI         *csi.Manager
 	Cores       *CorePool
 	Sources     *source.Node
 	Renderer    *render.Pool

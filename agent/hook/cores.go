@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/task"
+	"github.com/rxvision/rxvision/cluster"
 )
 
 // pinRetry is the delay between attempts to set a task's CPU affinity.
@@ -40,7 +41,7 @@ func (h *coresHook) BeforeStart(_ context.Context, c *task.Config) error {
 		h.startedOn = c.CPUs
 		return nil
 	}
-	cpus, err := pool.reserve(h, c.Task.Resources.Cores)
+	cpus, err := pool.reserve(h, coreRequestOf(c))
 	if err != nil {
 		return retryable(task.EventDriverFailure, "driver_error", err)
 	}
@@ -118,22 +119,40 @@ func (h *coresHook) pinToShared(ctx context.Context, run task.Handle) {
 type CorePool struct {
 	mu      sync.Mutex
 	all     []int
+	numa    map[int]int // NUMA node by CPU; nil if there is only one
 	held    map[*coresHook][]int
 	sharing map[*coresHook]chan struct{} // running tasks without a reservation
 	used    bool                         // some cores have been reserved since the agent started
 }
 
-// NewCorePool returns a pool of the given CPUs, which should be ordered by package and core.
-func NewCorePool(cpus []int) *CorePool {
-	return &CorePool{all: cpus, held: map[*coresHook][]int{}, sharing: map[*coresHook]chan struct{}{}}
+// NewCorePool returns a pool of the given CPUs, which should be ordered by package and core. The numa
+// argument maps each CPU to its NUMA node, and may be nil.
+func NewCorePool(cpus []int, numa map[int]int) *CorePool {
+	return &CorePool{all: cpus, numa: numa, held: map[*coresHook][]int{}, sharing: map[*coresHook]chan struct{}{}}
 }
 
 // errNoCores means that too few cores are free. A later start may succeed.
 var errNoCores = errors.New("the requested cores are still in use")
 
-// reserve reserves n cores for a task, reusing its existing reservation if possible. It takes cores from the end of
+// A coreRequest describes the cores that a task needs.
+type coreRequest struct {
+	count      int
+	byNUMANode []int // how many of them the servers have assigned in each NUMA node
+	strict     bool  // cores in other NUMA nodes are not acceptable
+}
+
+func coreRequestOf(c *task.Config) coreRequest {
+	r := coreRequest{count: c.Task.Resources.Cores, strict: c.Task.Resources.NUMA.Is(cluster.NUMARequire)}
+	if all := c.Alloc.AllocatedResources; all != nil && all.Tasks[c.Task.Name] != nil {
+		r.byNUMANode = all.Tasks[c.Task.Name].NUMACores
+	}
+	return r
+}
+
+// reserve reserves cores for a task, reusing its existing reservation if possible. It takes cores from the end of
 // the pool, because the first ones handle more system work.
-func (c *CorePool) reserve(h *coresHook, n int) ([]int, error) {
+func (c *CorePool) reserve(h *coresHook, r coreRequest) ([]int, error) {
+	n := r.count
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	// A restored reservation may include CPUs that the host no longer has.
@@ -146,7 +165,24 @@ func (c *CorePool) reserve(h *coresHook, n int) ([]int, error) {
 	if len(free) < n {
 		return nil, fmt.Errorf("%w: %d of %d are free", errNoCores, len(free), n)
 	}
-	reserved := slices.Sorted(slices.Values(free[len(free)-n:]))
+	var assigned, others []int
+	left := slices.Clone(r.byNUMANode)
+	for _, cpu := range slices.Backward(free) {
+		if node := c.numa[cpu]; node < len(left) && left[node] > 0 {
+			left[node]--
+			assigned = append(assigned, cpu)
+		} else {
+			others = append(others, cpu)
+		}
+	}
+	if r.strict && r.byNUMANode != nil && len(assigned) < n {
+		return nil, fmt.Errorf("%w: %d of %d are free in the task's NUMA node", errNoCores, len(assigned), n)
+	}
+	reserved := slices.Sorted(slices.Values(slices.Concat(assigned, others)[:n]))
+	// The servers assign no NUMA node while some of them are too old to record the topology.
+	if r.strict && slices.ContainsFunc(reserved, func(cpu int) bool { return c.numa[cpu] != c.numa[reserved[0]] }) {
+		return nil, fmt.Errorf("%w: the free cores are in different NUMA nodes", errNoCores)
+	}
 	c.held[h] = reserved
 	c.used = true
 	return reserved, nil

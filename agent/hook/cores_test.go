@@ -15,25 +15,25 @@ import (
 
 // TestCores checks that reservations are exclusive and can be released.
 func TestCores(t *testing.T) {
-	c := NewCorePool([]int{0, 2, 1, 3})
+	c := NewCorePool([]int{0, 2, 1, 3}, nil)
 	a := &coresHook{}
 	b := &coresHook{}
 	if shared := c.shared(); shared != nil {
 		t.Errorf("no reservations: shared = %v, want nil", shared)
 	}
-	if got, err := c.reserve(a, 2); err != nil || task.CPUList(got) != "1,3" {
+	if got, err := c.reserve(a, coreRequest{count: 2}); err != nil || task.CPUList(got) != "1,3" {
 		t.Errorf("reserve = %v, %v, want [1 3]", got, err)
 	}
-	if again, err := c.reserve(a, 2); err != nil || task.CPUList(again) != "1,3" {
+	if again, err := c.reserve(a, coreRequest{count: 2}); err != nil || task.CPUList(again) != "1,3" {
 		t.Errorf("reserve after a restart = %v, %v, want [1 3]", again, err)
 	}
-	if got, err := c.reserve(b, 3); !errors.Is(err, errNoCores) {
+	if got, err := c.reserve(b, coreRequest{count: 3}); !errors.Is(err, errNoCores) {
 		t.Errorf("reserving too many cores: got %v, %v, want errNoCores", got, err)
 	}
 	if shared := task.CPUList(c.shared()); shared != "0,2" {
 		t.Errorf("shared = %s, want 0,2", shared)
 	}
-	if _, err := c.reserve(b, 2); err != nil || len(c.shared()) != 4 {
+	if _, err := c.reserve(b, coreRequest{count: 2}); err != nil || len(c.shared()) != 4 {
 		t.Errorf("all cores reserved: shared = %v (%v), want all 4", c.shared(), err)
 	}
 	if !c.release(a) || c.release(a) || task.CPUList(c.shared()) != "1,3" {
@@ -64,7 +64,7 @@ func (p *pinRecorder) Pin(ctx context.Context, cpus []int) error {
 // engine is back, the task must end up on the cores that remain after all reservations.
 func TestRebalanceSurvivesEngineOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := NewCorePool([]int{0, 2, 4, 6})
+		c := NewCorePool([]int{0, 2, 4, 6}, nil)
 		start := func() *pinRecorder {
 			p := &pinRecorder{results: make(chan error)}
 			h := &coresHook{base: base{node: &Services{Cores: c}, log: slog.New(slog.DiscardHandler)}}
@@ -73,7 +73,7 @@ func TestRebalanceSurvivesEngineOutage(t *testing.T) {
 			return p
 		}
 		reserve := func() {
-			if _, err := c.reserve(&coresHook{}, 1); err != nil {
+			if _, err := c.reserve(&coresHook{}, coreRequest{count: 1}); err != nil {
 				t.Fatal(err)
 			}
 			c.rebalance()
@@ -106,10 +106,10 @@ func TestRebalanceSurvivesEngineOutage(t *testing.T) {
 }
 
 func TestRestoredCoresMustExist(t *testing.T) {
-	c := NewCorePool([]int{0, 1, 2})
+	c := NewCorePool([]int{0, 1, 2}, nil)
 	h := &coresHook{}
 	c.restore(h, []int{2, 3})
-	if got, err := c.reserve(h, 2); err != nil || !slices.Equal(got, []int{1, 2}) {
+	if got, err := c.reserve(h, coreRequest{count: 2}); err != nil || !slices.Equal(got, []int{1, 2}) {
 		t.Errorf("reserve = %v, %v, want [1 2]", got, err)
 	}
 }

@@ -24,13 +24,31 @@ func (h *dirsHook) BeforeStart(_ context.Context, c *task.Config) error {
 		if err := c.Dir.Build(c.Owner); err != nil { // the driver rejects directories that it cannot use
 			h.log.Debug("the task has changed its directories", "error", err)
 		}
+		h.mountSecrets(c) // the tmpfs does not survive a reboot
 		return nil
 	}
 	h.task.Emit(task.MessageEvent(task.EventSetup, "Building Task Directory"))
 	if err := c.Dir.Build(c.Owner); err != nil {
 		return fmt.Errorf("failed to build task directory: %w", err)
 	}
+	h.mountSecrets(c)
 	h.state.Built = true
 	h.save(h.state)
 	return nil
+}
+
+// mountSecrets moves the secrets directory into memory where that is possible. A model worker reads no secrets.
+func (h *dirsHook) mountSecrets(c *task.Config) {
+	sized := c.Task.Resources != nil && c.Task.Resources.SecretsMB > 0
+	if c.Task.Driver == task.DriverONNX && !sized {
+		return
+	}
+	switch err := c.MountSecrets(); {
+	case err == nil:
+	case sized:
+		h.task.Emit(task.MessageEvent(task.EventSetup,
+			fmt.Sprintf("resources.secrets is not enforced, and the secrets directory is on disk: %v", err)))
+	default:
+		h.log.Debug("the secrets directory is on disk", "reason", err)
+	}
 }

@@ -31,6 +31,7 @@ var hooks = []entry{
 	{"artifacts", newArtifacts},
 	{"templates", newTemplates},
 	{"volumes", newVolumes},
+	{"csi_plugin", newCSIPlugin},
 	{"devices", newDevices},
 	{"cores", newCores},
 	{"certificate", newCertificate},

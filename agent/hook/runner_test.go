@@ -87,7 +87,7 @@ func (n *testNode) start() {
 		Restarts: prometheus.NewCounter(prometheus.CounterOpts{Name: "restarts"}), Log: slog.New(slog.DiscardHandler),
 		Hooks: &hook.Services{
 			Sources: &source.Node{},
-			Record:  n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil), Downloader: &artifact.Downloader{},
+			Record:  n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil), Downloader: &artifact.Downloader{},
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
 		},
 	})

@@ -59,6 +59,7 @@ func (m *Monitor) fingerprint() *cluster.Node {
 	for i := range h.cores {
 		n.NodeResources.Cpu.ReservableCpuCores = append(n.NodeResources.Cpu.ReservableCpuCores, uint16(i))
 	}
+	n.NodeResources.Cpu.NUMACores = m.cfg.NUMA.cores()
 	n.ReservedResources.Cpu.CpuShares = m.cfg.ReservedCPU
 	n.ReservedResources.Memory.MemoryMB = m.cfg.ReservedMemoryMB
 	n.ReservedResources.Disk.DiskMB = m.cfg.ReservedDiskMB
@@ -104,7 +105,7 @@ func (m *Monitor) addGPUs(n *cluster.Node) {
 		n.Attributes["nvidia.cuda_version"] = inv.CUDAVersion
 	}
 	for _, g := range inv.Groups() {
-		n.NodeResources.Devices = append(n.NodeResources.Devices, deviceGroup(g))
+		n.NodeResources.Devices = append(n.NodeResources.Devices, deviceGroup(g, m.cfg.NUMA))
 	}
 }
 
@@ -122,7 +123,7 @@ func sameDriver(a, b *cluster.DriverInfo) bool {
 	return a.Detected == b.Detected && a.Healthy == b.Healthy && a.HealthDescription == b.HealthDescription
 }
 
-func deviceGroup(g gpu.Group) *cluster.NodeDeviceResource {
+func deviceGroup(g gpu.Group, numa NUMA) *cluster.NodeDeviceResource {
 	d := &cluster.NodeDeviceResource{
 		Vendor: g.Vendor, Type: g.Type, Name: g.Name, Attributes: map[string]*cluster.Attribute{},
 	}
@@ -134,6 +135,9 @@ func deviceGroup(g gpu.Group) *cluster.NodeDeviceResource {
 		dev := &cluster.NodeDevice{ID: m.ID, Healthy: m.Health.Healthy, HealthDescription: m.Health.Reason, Links: m.Links}
 		if m.PCIBusID != "" {
 			dev.Locality = &cluster.NodeDeviceLocality{PciBusID: m.PCIBusID}
+			if numa != nil && m.NUMANode >= 0 {
+				dev.Locality.NUMANode = &m.NUMANode
+			}
 		}
 		d.Instances = append(d.Instances, dev)
 	}

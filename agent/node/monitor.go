@@ -38,6 +38,7 @@ type Config struct {
 	Revision uint64 // revision of the first record
 	AllocDir string
 	Host     Host
+	NUMA     NUMA
 	Devices  *Devices
 	Drivers  Fingerprinter
 	Networks func() map[string]string // returns the attributes of the network modes
@@ -66,6 +67,7 @@ type Monitor struct {
 	consul       map[string]string     // see SetConsul
 	consulDown   bool
 	vault        map[string]string // see SetVault
+	csi          []*cluster.CSIInstance
 }
 
 // NewMonitor builds the first node record.
@@ -126,6 +128,7 @@ func (m *Monitor) Refresh() {
 	defer m.refreshing.Unlock()
 	n := m.fingerprint()
 	m.mu.Lock()
+	n.CSIInstances = m.csi
 	n.Revision = m.record.Revision
 	changed := !reflect.DeepEqual(m.record, n)
 	if changed {
@@ -152,6 +155,14 @@ func (m *Monitor) LowDisk() string {
 func (m *Monitor) SetLowDisk(reason string) {
 	m.mu.Lock()
 	m.low = reason
+	m.mu.Unlock()
+	m.Refresh()
+}
+
+// SetCSI publishes the node's CSI plugins in the record. It retains the slice.
+func (m *Monitor) SetCSI(instances []*cluster.CSIInstance) {
+	m.mu.Lock()
+	m.csi = instances
 	m.mu.Unlock()
 	m.Refresh()
 }

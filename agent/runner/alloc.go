@@ -105,6 +105,7 @@ func (r *Alloc) group() *cluster.TaskGroup {
 // run runs the allocation until its tasks have finished or ctx is canceled. Cancellation leaves the tasks running.
 func (r *Alloc) run(ctx context.Context) {
 	defer close(r.done)
+	defer r.discardSecrets()
 	defer r.services.Close()
 	defer r.services.Flush(ctx)
 	if !r.terminal() && !r.awaitAdmission(ctx) || !r.setUp() {

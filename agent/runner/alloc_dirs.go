@@ -55,11 +55,20 @@ func (r *Alloc) User() int {
 
 // removeFiles removes the allocation's directory, if there is one.
 func (r *Alloc) removeFiles() error {
+	r.dir.UnmountSecrets()
 	all, err := taskfs.Open(r.env.AllocDir)
 	if err != nil {
 		return err
 	}
 	return errors.Join(all.RemoveAll(r.id), all.Close())
+}
+
+// discardSecrets frees the secrets directories once no task will use them under this agent. Tasks that the agent
+// detaches from keep theirs.
+func (r *Alloc) discardSecrets() {
+	if r.terminal() || r.env.suspend.Err() != nil {
+		r.dir.UnmountSecrets()
+	}
 }
 
 // Collect removes the directories of a finished allocation and releases its user.

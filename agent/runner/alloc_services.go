@@ -50,7 +50,7 @@ func (r serviceView) RunScript(ctx context.Context, name string, cmd task.Comman
 func (r serviceView) RestartUnhealthy(name, reason string) {
 	for _, t := range r.tasks {
 		if t.name == name || name == "" && !t.Spec().Task.Lifecycle.Once() {
-			t.restartUnhealthy(reason)
+			t.RestartUnhealthy(reason)
 		}
 	}
 }

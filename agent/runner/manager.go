@@ -123,6 +123,12 @@ func (m *Manager) Active() (all []*Alloc) {
 	return all
 }
 
+// Unfinished reports whether an allocation is on this node and may still run tasks.
+func (m *Manager) Unfinished(id string) bool {
+	r := m.Get(id)
+	return r != nil && !r.terminal()
+}
+
 // Runs returns the saved state of every task that is starting or running.
 func (m *Manager) Runs() (runs []task.State) {
 	for _, r := range m.All() {

@@ -542,8 +542,8 @@ func (t *taskRunner) requestRestart() bool {
 	return true
 }
 
-// restartUnhealthy stops the current run and counts it as a failure. The restart policy decides what happens next.
-func (t *taskRunner) restartUnhealthy(reason string) {
+// RestartUnhealthy stops the current run and counts it as a failure. The restart policy decides what happens next.
+func (t *taskRunner) RestartUnhealthy(reason string) {
 	if t.Running() == nil {
 		return
 	}

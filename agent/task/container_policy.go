@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/containerconfig"
 )
 
@@ -94,6 +95,9 @@ func (p *ContainerPolicy) check(c *Config, cfg *containerconfig.Config) error {
 	c.checkIsolation(cfg, need)
 	c.checkMounts(cfg, need)
 	c.checkLimits(cfg, need)
+	if c.Task.CSIPluginConfig.Serves(cluster.CSITypeNode) { // it gets /dev, and decides what other tasks mount
+		need(allowPrivileged, "a csi_plugin of type %s", c.Task.CSIPluginConfig.Type)
+	}
 	for _, capability := range cfg.CapAdd {
 		if !cfg.Privileged && !p.allowsCapability(capability) {
 			deny(fmt.Sprintf("cap_add %q", capability), "allow-cap", string(capability))

@@ -138,6 +138,7 @@ type Config struct {
 	StatusFile string            // absolute path, new for each start
 	CPUs       []int             // CPUs that the task may run on; nil means all
 	Exclusive  bool              // the listed CPUs are reserved for this task
+	NewSecrets bool              // the secrets directory has lost the files of earlier runs, if there were any
 	Save       func(State) error // stores the State durably
 	Notice     func(text string) // reports progress to the user; may be nil
 

@@ -17,7 +17,7 @@ import (
 func (c *Client) PreviousDisk(ctx context.Context, req *pb.DiskRequest, read func(io.Reader) error) error {
 	client := c.attached()
 	if client == nil {
-		return cluster.Errorf(cluster.CodeUnavailable, "not connected to a server")
+		return errDetached
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -25,9 +25,16 @@ func (c *Client) PreviousDisk(ctx context.Context, req *pb.DiskRequest, read fun
 	if err == nil {
 		err = read(&artifactReader{stream: stream, cancel: cancel})
 	}
-	s, fromServer := status.FromError(err)
+	return fromServer(err)
+}
+
+var errDetached = cluster.Errorf(cluster.CodeUnavailable, "not connected to a server")
+
+// fromServer converts the status of a failed call. The result has cluster.CodeUnavailable if a retry may help.
+func fromServer(err error) error {
+	s, isStatus := status.FromError(err)
 	switch {
-	case err == nil || !fromServer:
+	case err == nil || !isStatus:
 		return err
 	case s.Code() == codes.Unavailable, s.Code() == codes.Canceled:
 		return cluster.Errorf(cluster.CodeUnavailable, "%s", s.Message())

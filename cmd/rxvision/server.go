@@ -573,7 +573,7 @@ func serveStore(
 	plans := planner{new(scheduler.DryRuns), store}
 	apiConf := api.Config{
 		Store: store, Nodes: nodeCaller{nodes}, Planner: plans, Autoscaler: plans, Archives: archives{store},
-		Volumes: nodeCaller{nodes},
+		Volumes: nodeCaller{nodes}, Controllers: nodes,
 		Servers: servers{store, stop}, Collector: sched, Keyring: keyring,
 		ACL: api.ACL{
 			Enabled: c.acl, BootstrapReset: bootstrapReset(filepath.Join(c.dataDir, local.BootstrapResetFile), log),

@@ -1329,6 +1329,7 @@ type Call struct {
 	//	*Call_Exec
 	//	*Call_Volume
 	//	*Call_Disk
+	//	*Call_Csi
 	Request       isCall_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1477,6 +1478,15 @@ func (x *Call) GetDisk() *DiskRequest {
 	return nil
 }
 
+func (x *Call) GetCsi() []byte {
+	if x != nil {
+		if x, ok := x.Request.(*Call_Csi); ok {
+			return x.Csi
+		}
+	}
+	return nil
+}
+
 type isCall_Request interface {
 	isCall_Request()
 }
@@ -1525,6 +1535,10 @@ type Call_Disk struct {
 	Disk *DiskRequest `protobuf:"bytes,12,opt,name=disk,proto3,oneof"`
 }
 
+type Call_Csi struct {
+	Csi []byte `protobuf:"bytes,13,opt,name=csi,proto3,oneof"` // cluster.CSICall; the response is one chunk with a cluster.CSIResult
+}
+
 func (*Call_Logs) isCall_Request() {}
 
 func (*Call_File) isCall_Request() {}
@@ -1546,6 +1560,8 @@ func (*Call_Exec) isCall_Request() {}
 func (*Call_Volume) isCall_Request() {}
 
 func (*Call_Disk) isCall_Request() {}
+
+func (*Call_Csi) isCall_Request() {}
 
 type LogsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2046,6 +2062,102 @@ func (x *DiskRequest) GetTasks() []string {
 	return nil
 }
 
+type AttachedVolumeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AllocId       string                 `protobuf:"bytes,1,opt,name=alloc_id,json=allocId,proto3" json:"alloc_id,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // the label of the group's volume block
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AttachedVolumeRequest) Reset() {
+	*x = AttachedVolumeRequest{}
+	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AttachedVolumeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AttachedVolumeRequest) ProtoMessage() {}
+
+func (x *AttachedVolumeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AttachedVolumeRequest.ProtoReflect.Descriptor instead.
+func (*AttachedVolumeRequest) Descriptor() ([]byte, []int) {
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *AttachedVolumeRequest) GetAllocId() string {
+	if x != nil {
+		return x.AllocId
+	}
+	return ""
+}
+
+func (x *AttachedVolumeRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type AttachedVolumeReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Result        []byte                 `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"` // cluster.CSIResult
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AttachedVolumeReply) Reset() {
+	*x = AttachedVolumeReply{}
+	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AttachedVolumeReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AttachedVolumeReply) ProtoMessage() {}
+
+func (x *AttachedVolumeReply) ProtoReflect() protoreflect.Message {
+	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AttachedVolumeReply.ProtoReflect.Descriptor instead.
+func (*AttachedVolumeReply) Descriptor() ([]byte, []int) {
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *AttachedVolumeReply) GetResult() []byte {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
 type RestartRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AllocId       string                 `protobuf:"bytes,1,opt,name=alloc_id,json=allocId,proto3" json:"alloc_id,omitempty"`
@@ -2057,7 +2169,7 @@ type RestartRequest struct {
 
 func (x *RestartRequest) Reset() {
 	*x = RestartRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2181,7 @@ func (x *RestartRequest) String() string {
 func (*RestartRequest) ProtoMessage() {}
 
 func (x *RestartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[28]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +2194,7 @@ func (x *RestartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestartRequest.ProtoReflect.Descriptor instead.
 func (*RestartRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{28}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RestartRequest) GetAllocId() string {
@@ -2117,7 +2229,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2129,7 +2241,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[29]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2142,7 +2254,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{29}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SignalRequest) GetAllocId() string {
@@ -2181,7 +2293,7 @@ type CheckModelRequest struct {
 
 func (x *CheckModelRequest) Reset() {
 	*x = CheckModelRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2193,7 +2305,7 @@ func (x *CheckModelRequest) String() string {
 func (*CheckModelRequest) ProtoMessage() {}
 
 func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2206,7 +2318,7 @@ func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckModelRequest.ProtoReflect.Descriptor instead.
 func (*CheckModelRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CheckModelRequest) GetDigest() string {
@@ -2255,7 +2367,7 @@ type AnswerChunk struct {
 
 func (x *AnswerChunk) Reset() {
 	*x = AnswerChunk{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2267,7 +2379,7 @@ func (x *AnswerChunk) String() string {
 func (*AnswerChunk) ProtoMessage() {}
 
 func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2280,7 +2392,7 @@ func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerChunk.ProtoReflect.Descriptor instead.
 func (*AnswerChunk) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AnswerChunk) GetCallId() string {
@@ -2364,7 +2476,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2376,7 +2488,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2389,7 +2501,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Error) GetCode() string {
@@ -2418,7 +2530,7 @@ type AnswerInput struct {
 
 func (x *AnswerInput) Reset() {
 	*x = AnswerInput{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2542,7 @@ func (x *AnswerInput) String() string {
 func (*AnswerInput) ProtoMessage() {}
 
 func (x *AnswerInput) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2555,7 @@ func (x *AnswerInput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerInput.ProtoReflect.Descriptor instead.
 func (*AnswerInput) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AnswerInput) GetData() []byte {
@@ -2483,7 +2595,7 @@ type RoutesRequest struct {
 
 func (x *RoutesRequest) Reset() {
 	*x = RoutesRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2495,7 +2607,7 @@ func (x *RoutesRequest) String() string {
 func (*RoutesRequest) ProtoMessage() {}
 
 func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2508,7 +2620,7 @@ func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
 func (*RoutesRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RoutesRequest) GetGateway() string {
@@ -2534,7 +2646,7 @@ type RoutesUpdate struct {
 
 func (x *RoutesUpdate) Reset() {
 	*x = RoutesUpdate{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2658,7 @@ func (x *RoutesUpdate) String() string {
 func (*RoutesUpdate) ProtoMessage() {}
 
 func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2671,7 @@ func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesUpdate.ProtoReflect.Descriptor instead.
 func (*RoutesUpdate) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RoutesUpdate) GetIndex() uint64 {
@@ -2605,7 +2717,7 @@ type ReportReply struct {
 
 func (x *ReportReply) Reset() {
 	*x = ReportReply{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2617,7 +2729,7 @@ func (x *ReportReply) String() string {
 func (*ReportReply) ProtoMessage() {}
 
 func (x *ReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2630,7 +2742,7 @@ func (x *ReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReply.ProtoReflect.Descriptor instead.
 func (*ReportReply) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
 }
 
 type ModelRoute struct {
@@ -2645,7 +2757,7 @@ type ModelRoute struct {
 
 func (x *ModelRoute) Reset() {
 	*x = ModelRoute{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2769,7 @@ func (x *ModelRoute) String() string {
 func (*ModelRoute) ProtoMessage() {}
 
 func (x *ModelRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2782,7 @@ func (x *ModelRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelRoute.ProtoReflect.Descriptor instead.
 func (*ModelRoute) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ModelRoute) GetName() string {
@@ -2720,7 +2832,7 @@ type Trial struct {
 
 func (x *Trial) Reset() {
 	*x = Trial{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2732,7 +2844,7 @@ func (x *Trial) String() string {
 func (*Trial) ProtoMessage() {}
 
 func (x *Trial) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2745,7 +2857,7 @@ func (x *Trial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trial.ProtoReflect.Descriptor instead.
 func (*Trial) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Trial) GetId() string {
@@ -2818,7 +2930,7 @@ type VersionRoute struct {
 
 func (x *VersionRoute) Reset() {
 	*x = VersionRoute{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2830,7 +2942,7 @@ func (x *VersionRoute) String() string {
 func (*VersionRoute) ProtoMessage() {}
 
 func (x *VersionRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2843,7 +2955,7 @@ func (x *VersionRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRoute.ProtoReflect.Descriptor instead.
 func (*VersionRoute) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *VersionRoute) GetVersion() uint64 {
@@ -2901,7 +3013,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2913,7 +3025,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2926,7 +3038,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Endpoint) GetAllocId() string {
@@ -2974,7 +3086,7 @@ type ArtifactRequest struct {
 
 func (x *ArtifactRequest) Reset() {
 	*x = ArtifactRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3098,7 @@ func (x *ArtifactRequest) String() string {
 func (*ArtifactRequest) ProtoMessage() {}
 
 func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3111,7 @@ func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactRequest.ProtoReflect.Descriptor instead.
 func (*ArtifactRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ArtifactRequest) GetDigest() string {
@@ -3027,7 +3139,7 @@ type ArtifactChunk struct {
 
 func (x *ArtifactChunk) Reset() {
 	*x = ArtifactChunk{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3039,7 +3151,7 @@ func (x *ArtifactChunk) String() string {
 func (*ArtifactChunk) ProtoMessage() {}
 
 func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3052,7 +3164,7 @@ func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactChunk.ProtoReflect.Descriptor instead.
 func (*ArtifactChunk) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ArtifactChunk) GetData() []byte {
@@ -3082,7 +3194,7 @@ type EnrollRequest struct {
 
 func (x *EnrollRequest) Reset() {
 	*x = EnrollRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3094,7 +3206,7 @@ func (x *EnrollRequest) String() string {
 func (*EnrollRequest) ProtoMessage() {}
 
 func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3107,7 +3219,7 @@ func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnrollRequest.ProtoReflect.Descriptor instead.
 func (*EnrollRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *EnrollRequest) GetToken() string {
@@ -3157,7 +3269,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3169,7 +3281,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3182,7 +3294,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -3209,7 +3321,7 @@ type SignWorkerRequest struct {
 
 func (x *SignWorkerRequest) Reset() {
 	*x = SignWorkerRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3221,7 +3333,7 @@ func (x *SignWorkerRequest) String() string {
 func (*SignWorkerRequest) ProtoMessage() {}
 
 func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3234,7 +3346,7 @@ func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignWorkerRequest.ProtoReflect.Descriptor instead.
 func (*SignWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *SignWorkerRequest) GetCsr() []byte {
@@ -3261,7 +3373,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3273,7 +3385,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3286,7 +3398,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Certificate) GetChain() [][]byte {
@@ -3307,7 +3419,7 @@ type ResolveTokenRequest struct {
 
 func (x *ResolveTokenRequest) Reset() {
 	*x = ResolveTokenRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3319,7 +3431,7 @@ func (x *ResolveTokenRequest) String() string {
 func (*ResolveTokenRequest) ProtoMessage() {}
 
 func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3332,7 +3444,7 @@ func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenRequest.ProtoReflect.Descriptor instead.
 func (*ResolveTokenRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ResolveTokenRequest) GetSecretHash() string {
@@ -3356,7 +3468,7 @@ type ResolveTokenReply struct {
 
 func (x *ResolveTokenReply) Reset() {
 	*x = ResolveTokenReply{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3368,7 +3480,7 @@ func (x *ResolveTokenReply) String() string {
 func (*ResolveTokenReply) ProtoMessage() {}
 
 func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3381,7 +3493,7 @@ func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenReply.ProtoReflect.Descriptor instead.
 func (*ResolveTokenReply) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ResolveTokenReply) GetFound() bool {
@@ -3506,7 +3618,7 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x04gone\x18\x05 \x03(\tR\x04gone\x12\x10\n" +
 	"\x03all\x18\x06 \x03(\tR\x03all\x12\x1a\n" +
 	"\btimeline\x18\a \x01(\tR\btimeline\x12%\n" +
-	"\x0enetwork_policy\x18\b \x01(\fR\rnetworkPolicy\"\xc4\x05\n" +
+	"\x0enetwork_policy\x18\b \x01(\fR\rnetworkPolicy\"\xd8\x05\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x124\n" +
 	"\x04logs\x18\x02 \x01(\v2\x1e.rxvision.fleet.v1.LogsRequestH\x00R\x04logs\x124\n" +
@@ -3523,7 +3635,8 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x04exec\x18\n" +
 	" \x01(\v2\x1e.rxvision.fleet.v1.ExecRequestH\x00R\x04exec\x12:\n" +
 	"\x06volume\x18\v \x01(\v2 .rxvision.fleet.v1.VolumeRequestH\x00R\x06volume\x124\n" +
-	"\x04disk\x18\f \x01(\v2\x1e.rxvision.fleet.v1.DiskRequestH\x00R\x04diskB\t\n" +
+	"\x04disk\x18\f \x01(\v2\x1e.rxvision.fleet.v1.DiskRequestH\x00R\x04disk\x12\x12\n" +
+	"\x03csi\x18\r \x01(\fH\x00R\x03csiB\t\n" +
 	"\arequest\"\xac\x01\n" +
 	"\vLogsRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
@@ -3557,7 +3670,12 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06delete\x18\x02 \x01(\bR\x06delete\">\n" +
 	"\vDiskRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x14\n" +
-	"\x05tasks\x18\x02 \x03(\tR\x05tasks\"\\\n" +
+	"\x05tasks\x18\x02 \x03(\tR\x05tasks\"F\n" +
+	"\x15AttachedVolumeRequest\x12\x19\n" +
+	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"-\n" +
+	"\x13AttachedVolumeReply\x12\x16\n" +
+	"\x06result\x18\x01 \x01(\fR\x06result\"\\\n" +
 	"\x0eRestartRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
 	"\x04task\x18\x02 \x01(\tR\x04task\x12\x1b\n" +
@@ -3662,14 +3780,15 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"management\x12\x14\n" +
 	"\x05rules\x18\x03 \x03(\tR\x05rules\x12\x18\n" +
 	"\aexpires\x18\x04 \x01(\x03R\aexpires\x12\x1a\n" +
-	"\baccessor\x18\x05 \x01(\tR\baccessor2\xd1\a\n" +
+	"\baccessor\x18\x05 \x01(\tR\baccessor2\xb5\b\n" +
 	"\x05Fleet\x12N\n" +
 	"\x06Attach\x12\x1e.rxvision.fleet.v1.NodeMessage\x1a .rxvision.fleet.v1.ServerMessage(\x010\x01\x12L\n" +
 	"\x06Answer\x12\x1e.rxvision.fleet.v1.AnswerChunk\x1a\x1e.rxvision.fleet.v1.AnswerInput(\x010\x01\x12M\n" +
 	"\x06Routes\x12 .rxvision.fleet.v1.RoutesRequest\x1a\x1f.rxvision.fleet.v1.RoutesUpdate0\x01\x12D\n" +
 	"\x06Report\x12\x1a.rxvision.fleet.v1.Samples\x1a\x1e.rxvision.fleet.v1.ReportReply\x12R\n" +
 	"\bArtifact\x12\".rxvision.fleet.v1.ArtifactRequest\x1a .rxvision.fleet.v1.ArtifactChunk0\x01\x12R\n" +
-	"\fPreviousDisk\x12\x1e.rxvision.fleet.v1.DiskRequest\x1a .rxvision.fleet.v1.ArtifactChunk0\x01\x12J\n" +
+	"\fPreviousDisk\x12\x1e.rxvision.fleet.v1.DiskRequest\x1a .rxvision.fleet.v1.ArtifactChunk0\x01\x12b\n" +
+	"\x0eAttachedVolume\x12(.rxvision.fleet.v1.AttachedVolumeRequest\x1a&.rxvision.fleet.v1.AttachedVolumeReply\x12J\n" +
 	"\x06Enroll\x12 .rxvision.fleet.v1.EnrollRequest\x1a\x1e.rxvision.fleet.v1.Certificate\x12H\n" +
 	"\x05Renew\x12\x1f.rxvision.fleet.v1.RenewRequest\x1a\x1e.rxvision.fleet.v1.Certificate\x12R\n" +
 	"\n" +
@@ -3694,65 +3813,67 @@ func file_fleet_pb_fleet_proto_rawDescGZIP() []byte {
 	return file_fleet_pb_fleet_proto_rawDescData
 }
 
-var file_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_fleet_pb_fleet_proto_goTypes = []any{
-	(*SignIdentityRequest)(nil), // 0: rxvision.fleet.v1.SignIdentityRequest
-	(*SignedIdentity)(nil),      // 1: rxvision.fleet.v1.SignedIdentity
-	(*TunnelData)(nil),          // 2: rxvision.fleet.v1.TunnelData
-	(*SessionsReport)(nil),      // 3: rxvision.fleet.v1.SessionsReport
-	(*NodeHeard)(nil),           // 4: rxvision.fleet.v1.NodeHeard
-	(*SessionsReply)(nil),       // 5: rxvision.fleet.v1.SessionsReply
-	(*PeerCall)(nil),            // 6: rxvision.fleet.v1.PeerCall
-	(*NodeMessage)(nil),         // 7: rxvision.fleet.v1.NodeMessage
-	(*Samples)(nil),             // 8: rxvision.fleet.v1.Samples
-	(*Sample)(nil),              // 9: rxvision.fleet.v1.Sample
-	(*Hello)(nil),               // 10: rxvision.fleet.v1.Hello
-	(*KnownAlloc)(nil),          // 11: rxvision.fleet.v1.KnownAlloc
-	(*NodeChanged)(nil),         // 12: rxvision.fleet.v1.NodeChanged
-	(*Heartbeat)(nil),           // 13: rxvision.fleet.v1.Heartbeat
-	(*AllocUpdates)(nil),        // 14: rxvision.fleet.v1.AllocUpdates
-	(*ServerMessage)(nil),       // 15: rxvision.fleet.v1.ServerMessage
-	(*Welcome)(nil),             // 16: rxvision.fleet.v1.Welcome
-	(*Ack)(nil),                 // 17: rxvision.fleet.v1.Ack
-	(*Desired)(nil),             // 18: rxvision.fleet.v1.Desired
-	(*Call)(nil),                // 19: rxvision.fleet.v1.Call
-	(*LogsRequest)(nil),         // 20: rxvision.fleet.v1.LogsRequest
-	(*ExecRequest)(nil),         // 21: rxvision.fleet.v1.ExecRequest
-	(*FileRequest)(nil),         // 22: rxvision.fleet.v1.FileRequest
-	(*NodeStatsRequest)(nil),    // 23: rxvision.fleet.v1.NodeStatsRequest
-	(*AllocStatsRequest)(nil),   // 24: rxvision.fleet.v1.AllocStatsRequest
-	(*ChecksRequest)(nil),       // 25: rxvision.fleet.v1.ChecksRequest
-	(*VolumeRequest)(nil),       // 26: rxvision.fleet.v1.VolumeRequest
-	(*DiskRequest)(nil),         // 27: rxvision.fleet.v1.DiskRequest
-	(*RestartRequest)(nil),      // 28: rxvision.fleet.v1.RestartRequest
-	(*SignalRequest)(nil),       // 29: rxvision.fleet.v1.SignalRequest
-	(*CheckModelRequest)(nil),   // 30: rxvision.fleet.v1.CheckModelRequest
-	(*AnswerChunk)(nil),         // 31: rxvision.fleet.v1.AnswerChunk
-	(*Error)(nil),               // 32: rxvision.fleet.v1.Error
-	(*AnswerInput)(nil),         // 33: rxvision.fleet.v1.AnswerInput
-	(*RoutesRequest)(nil),       // 34: rxvision.fleet.v1.RoutesRequest
-	(*RoutesUpdate)(nil),        // 35: rxvision.fleet.v1.RoutesUpdate
-	(*ReportReply)(nil),         // 36: rxvision.fleet.v1.ReportReply
-	(*ModelRoute)(nil),          // 37: rxvision.fleet.v1.ModelRoute
-	(*Trial)(nil),               // 38: rxvision.fleet.v1.Trial
-	(*VersionRoute)(nil),        // 39: rxvision.fleet.v1.VersionRoute
-	(*Endpoint)(nil),            // 40: rxvision.fleet.v1.Endpoint
-	(*ArtifactRequest)(nil),     // 41: rxvision.fleet.v1.ArtifactRequest
-	(*ArtifactChunk)(nil),       // 42: rxvision.fleet.v1.ArtifactChunk
-	(*EnrollRequest)(nil),       // 43: rxvision.fleet.v1.EnrollRequest
-	(*RenewRequest)(nil),        // 44: rxvision.fleet.v1.RenewRequest
-	(*SignWorkerRequest)(nil),   // 45: rxvision.fleet.v1.SignWorkerRequest
-	(*Certificate)(nil),         // 46: rxvision.fleet.v1.Certificate
-	(*ResolveTokenRequest)(nil), // 47: rxvision.fleet.v1.ResolveTokenRequest
-	(*ResolveTokenReply)(nil),   // 48: rxvision.fleet.v1.ResolveTokenReply
-	nil,                         // 49: rxvision.fleet.v1.ModelRoute.AliasesEntry
+	(*SignIdentityRequest)(nil),   // 0: rxvision.fleet.v1.SignIdentityRequest
+	(*SignedIdentity)(nil),        // 1: rxvision.fleet.v1.SignedIdentity
+	(*TunnelData)(nil),            // 2: rxvision.fleet.v1.TunnelData
+	(*SessionsReport)(nil),        // 3: rxvision.fleet.v1.SessionsReport
+	(*NodeHeard)(nil),             // 4: rxvision.fleet.v1.NodeHeard
+	(*SessionsReply)(nil),         // 5: rxvision.fleet.v1.SessionsReply
+	(*PeerCall)(nil),              // 6: rxvision.fleet.v1.PeerCall
+	(*NodeMessage)(nil),           // 7: rxvision.fleet.v1.NodeMessage
+	(*Samples)(nil),               // 8: rxvision.fleet.v1.Samples
+	(*Sample)(nil),                // 9: rxvision.fleet.v1.Sample
+	(*Hello)(nil),                 // 10: rxvision.fleet.v1.Hello
+	(*KnownAlloc)(nil),            // 11: rxvision.fleet.v1.KnownAlloc
+	(*NodeChanged)(nil),           // 12: rxvision.fleet.v1.NodeChanged
+	(*Heartbeat)(nil),             // 13: rxvision.fleet.v1.Heartbeat
+	(*AllocUpdates)(nil),          // 14: rxvision.fleet.v1.AllocUpdates
+	(*ServerMessage)(nil),         // 15: rxvision.fleet.v1.ServerMessage
+	(*Welcome)(nil),               // 16: rxvision.fleet.v1.Welcome
+	(*Ack)(nil),                   // 17: rxvision.fleet.v1.Ack
+	(*Desired)(nil),               // 18: rxvision.fleet.v1.Desired
+	(*Call)(nil),                  // 19: rxvision.fleet.v1.Call
+	(*LogsRequest)(nil),           // 20: rxvision.fleet.v1.LogsRequest
+	(*ExecRequest)(nil),           // 21: rxvision.fleet.v1.ExecRequest
+	(*FileRequest)(nil),           // 22: rxvision.fleet.v1.FileRequest
+	(*NodeStatsRequest)(nil),      // 23: rxvision.fleet.v1.NodeStatsRequest
+	(*AllocStatsRequest)(nil),     // 24: rxvision.fleet.v1.AllocStatsRequest
+	(*ChecksRequest)(nil),         // 25: rxvision.fleet.v1.ChecksRequest
+	(*VolumeRequest)(nil),         // 26: rxvision.fleet.v1.VolumeRequest
+	(*DiskRequest)(nil),           // 27: rxvision.fleet.v1.DiskRequest
+	(*AttachedVolumeRequest)(nil), // 28: rxvision.fleet.v1.AttachedVolumeRequest
+	(*AttachedVolumeReply)(nil),   // 29: rxvision.fleet.v1.AttachedVolumeReply
+	(*RestartRequest)(nil),        // 30: rxvision.fleet.v1.RestartRequest
+	(*SignalRequest)(nil),         // 31: rxvision.fleet.v1.SignalRequest
+	(*CheckModelRequest)(nil),     // 32: rxvision.fleet.v1.CheckModelRequest
+	(*AnswerChunk)(nil),           // 33: rxvision.fleet.v1.AnswerChunk
+	(*Error)(nil),                 // 34: rxvision.fleet.v1.Error
+	(*AnswerInput)(nil),           // 35: rxvision.fleet.v1.AnswerInput
+	(*RoutesRequest)(nil),         // 36: rxvision.fleet.v1.RoutesRequest
+	(*RoutesUpdate)(nil),          // 37: rxvision.fleet.v1.RoutesUpdate
+	(*ReportReply)(nil),           // 38: rxvision.fleet.v1.ReportReply
+	(*ModelRoute)(nil),            // 39: rxvision.fleet.v1.ModelRoute
+	(*Trial)(nil),                 // 40: rxvision.fleet.v1.Trial
+	(*VersionRoute)(nil),          // 41: rxvision.fleet.v1.VersionRoute
+	(*Endpoint)(nil),              // 42: rxvision.fleet.v1.Endpoint
+	(*ArtifactRequest)(nil),       // 43: rxvision.fleet.v1.ArtifactRequest
+	(*ArtifactChunk)(nil),         // 44: rxvision.fleet.v1.ArtifactChunk
+	(*EnrollRequest)(nil),         // 45: rxvision.fleet.v1.EnrollRequest
+	(*RenewRequest)(nil),          // 46: rxvision.fleet.v1.RenewRequest
+	(*SignWorkerRequest)(nil),     // 47: rxvision.fleet.v1.SignWorkerRequest
+	(*Certificate)(nil),           // 48: rxvision.fleet.v1.Certificate
+	(*ResolveTokenRequest)(nil),   // 49: rxvision.fleet.v1.ResolveTokenRequest
+	(*ResolveTokenReply)(nil),     // 50: rxvision.fleet.v1.ResolveTokenReply
+	nil,                           // 51: rxvision.fleet.v1.ModelRoute.AliasesEntry
 }
 var file_fleet_pb_fleet_proto_depIdxs = []int32{
 	4,  // 0: rxvision.fleet.v1.SessionsReport.held:type_name -> rxvision.fleet.v1.NodeHeard
 	4,  // 1: rxvision.fleet.v1.SessionsReport.gone:type_name -> rxvision.fleet.v1.NodeHeard
 	9,  // 2: rxvision.fleet.v1.SessionsReport.samples:type_name -> rxvision.fleet.v1.Sample
 	19, // 3: rxvision.fleet.v1.PeerCall.call:type_name -> rxvision.fleet.v1.Call
-	33, // 4: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
+	35, // 4: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
 	10, // 5: rxvision.fleet.v1.NodeMessage.hello:type_name -> rxvision.fleet.v1.Hello
 	14, // 6: rxvision.fleet.v1.NodeMessage.allocs:type_name -> rxvision.fleet.v1.AllocUpdates
 	13, // 7: rxvision.fleet.v1.NodeMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
@@ -3769,51 +3890,53 @@ var file_fleet_pb_fleet_proto_depIdxs = []int32{
 	22, // 18: rxvision.fleet.v1.Call.file:type_name -> rxvision.fleet.v1.FileRequest
 	23, // 19: rxvision.fleet.v1.Call.node_stats:type_name -> rxvision.fleet.v1.NodeStatsRequest
 	24, // 20: rxvision.fleet.v1.Call.alloc_stats:type_name -> rxvision.fleet.v1.AllocStatsRequest
-	28, // 21: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
-	29, // 22: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
-	30, // 23: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
+	30, // 21: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
+	31, // 22: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
+	32, // 23: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
 	25, // 24: rxvision.fleet.v1.Call.checks:type_name -> rxvision.fleet.v1.ChecksRequest
 	21, // 25: rxvision.fleet.v1.Call.exec:type_name -> rxvision.fleet.v1.ExecRequest
 	26, // 26: rxvision.fleet.v1.Call.volume:type_name -> rxvision.fleet.v1.VolumeRequest
 	27, // 27: rxvision.fleet.v1.Call.disk:type_name -> rxvision.fleet.v1.DiskRequest
-	32, // 28: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
-	37, // 29: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
-	49, // 30: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
-	39, // 31: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
-	38, // 32: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
-	40, // 33: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
+	34, // 28: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
+	39, // 29: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
+	51, // 30: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
+	41, // 31: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
+	40, // 32: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
+	42, // 33: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
 	7,  // 34: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
-	31, // 35: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
-	34, // 36: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
+	33, // 35: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
+	36, // 36: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
 	8,  // 37: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
-	41, // 38: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	43, // 38: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
 	27, // 39: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
-	43, // 40: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
-	44, // 41: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
-	45, // 42: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
-	47, // 43: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
-	0,  // 44: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
-	2,  // 45: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
-	3,  // 46: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
-	6,  // 47: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
-	41, // 48: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	15, // 49: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
-	33, // 50: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
-	35, // 51: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
-	36, // 52: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
-	42, // 53: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	42, // 54: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
-	46, // 55: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
-	46, // 56: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
-	46, // 57: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
-	48, // 58: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
-	1,  // 59: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
-	2,  // 60: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
-	5,  // 61: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
-	31, // 62: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
-	42, // 63: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	49, // [49:64] is the sub-list for method output_type
-	34, // [34:49] is the sub-list for method input_type
+	28, // 40: rxvision.fleet.v1.Fleet.AttachedVolume:input_type -> rxvision.fleet.v1.AttachedVolumeRequest
+	45, // 41: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
+	46, // 42: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
+	47, // 43: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
+	49, // 44: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
+	0,  // 45: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
+	2,  // 46: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
+	3,  // 47: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
+	6,  // 48: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
+	43, // 49: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	15, // 50: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
+	35, // 51: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
+	37, // 52: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
+	38, // 53: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
+	44, // 54: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	44, // 55: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
+	29, // 56: rxvision.fleet.v1.Fleet.AttachedVolume:output_type -> rxvision.fleet.v1.AttachedVolumeReply
+	48, // 57: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
+	48, // 58: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
+	48, // 59: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
+	50, // 60: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
+	1,  // 61: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
+	2,  // 62: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
+	5,  // 63: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
+	33, // 64: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
+	44, // 65: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	50, // [50:66] is the sub-list for method output_type
+	34, // [34:50] is the sub-list for method input_type
 	34, // [34:34] is the sub-list for extension type_name
 	34, // [34:34] is the sub-list for extension extendee
 	0,  // [0:34] is the sub-list for field type_name
@@ -3850,6 +3973,7 @@ func file_fleet_pb_fleet_proto_init() {
 		(*Call_Exec)(nil),
 		(*Call_Volume)(nil),
 		(*Call_Disk)(nil),
+		(*Call_Csi)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3857,7 +3981,7 @@ func file_fleet_pb_fleet_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fleet_pb_fleet_proto_rawDesc), len(file_fleet_pb_fleet_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   50,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

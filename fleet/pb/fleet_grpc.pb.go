@@ -24,18 +24,19 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Fleet_Attach_FullMethodName       = "/rxvision.fleet.v1.Fleet/Attach"
-	Fleet_Answer_FullMethodName       = "/rxvision.fleet.v1.Fleet/Answer"
-	Fleet_Routes_FullMethodName       = "/rxvision.fleet.v1.Fleet/Routes"
-	Fleet_Report_FullMethodName       = "/rxvision.fleet.v1.Fleet/Report"
-	Fleet_Artifact_FullMethodName     = "/rxvision.fleet.v1.Fleet/Artifact"
-	Fleet_PreviousDisk_FullMethodName = "/rxvision.fleet.v1.Fleet/PreviousDisk"
-	Fleet_Enroll_FullMethodName       = "/rxvision.fleet.v1.Fleet/Enroll"
-	Fleet_Renew_FullMethodName        = "/rxvision.fleet.v1.Fleet/Renew"
-	Fleet_SignWorker_FullMethodName   = "/rxvision.fleet.v1.Fleet/SignWorker"
-	Fleet_ResolveToken_FullMethodName = "/rxvision.fleet.v1.Fleet/ResolveToken"
-	Fleet_SignIdentity_FullMethodName = "/rxvision.fleet.v1.Fleet/SignIdentity"
-	Fleet_Tunnel_FullMethodName       = "/rxvision.fleet.v1.Fleet/Tunnel"
+	Fleet_Attach_FullMethodName         = "/rxvision.fleet.v1.Fleet/Attach"
+	Fleet_Answer_FullMethodName         = "/rxvision.fleet.v1.Fleet/Answer"
+	Fleet_Routes_FullMethodName         = "/rxvision.fleet.v1.Fleet/Routes"
+	Fleet_Report_FullMethodName         = "/rxvision.fleet.v1.Fleet/Report"
+	Fleet_Artifact_FullMethodName       = "/rxvision.fleet.v1.Fleet/Artifact"
+	Fleet_PreviousDisk_FullMethodName   = "/rxvision.fleet.v1.Fleet/PreviousDisk"
+	Fleet_AttachedVolume_FullMethodName = "/rxvision.fleet.v1.Fleet/AttachedVolume"
+	Fleet_Enroll_FullMethodName         = "/rxvision.fleet.v1.Fleet/Enroll"
+	Fleet_Renew_FullMethodName          = "/rxvision.fleet.v1.Fleet/Renew"
+	Fleet_SignWorker_FullMethodName     = "/rxvision.fleet.v1.Fleet/SignWorker"
+	Fleet_ResolveToken_FullMethodName   = "/rxvision.fleet.v1.Fleet/ResolveToken"
+	Fleet_SignIdentity_FullMethodName   = "/rxvision.fleet.v1.Fleet/SignIdentity"
+	Fleet_Tunnel_FullMethodName         = "/rxvision.fleet.v1.Fleet/Tunnel"
 )
 
 // FleetClient is the client API for Fleet service.
@@ -59,6 +60,9 @@ type FleetClient interface {
 	// PreviousDisk streams the data that one of the calling node's allocations inherits from its
 	// predecessor on another node. The chunks form a tar archive and carry no size.
 	PreviousDisk(ctx context.Context, in *DiskRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ArtifactChunk], error)
+	// AttachedVolume returns a CSI volume that one of the calling node's allocations has claimed, once it
+	// is attached to the node. The status Unavailable explains why the volume is not attached yet.
+	AttachedVolume(ctx context.Context, in *AttachedVolumeRequest, opts ...grpc.CallOption) (*AttachedVolumeReply, error)
 	// Enroll exchanges an introduction token for the first certificate of a node or gateway. It is the
 	// only call that needs no certificate. Repeating it with the same token and key does not count as
 	// another use of the token.
@@ -177,6 +181,16 @@ func (c *fleetClient) PreviousDisk(ctx context.Context, in *DiskRequest, opts ..
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Fleet_PreviousDiskClient = grpc.ServerStreamingClient[ArtifactChunk]
 
+func (c *fleetClient) AttachedVolume(ctx context.Context, in *AttachedVolumeRequest, opts ...grpc.CallOption) (*AttachedVolumeReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AttachedVolumeReply)
+	err := c.cc.Invoke(ctx, Fleet_AttachedVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *fleetClient) Enroll(ctx context.Context, in *EnrollRequest, opts ...grpc.CallOption) (*Certificate, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Certificate)
@@ -261,6 +275,9 @@ type FleetServer interface {
 	// PreviousDisk streams the data that one of the calling node's allocations inherits from its
 	// predecessor on another node. The chunks form a tar archive and carry no size.
 	PreviousDisk(*DiskRequest, grpc.ServerStreamingServer[ArtifactChunk]) error
+	// AttachedVolume returns a CSI volume that one of the calling node's allocations has claimed, once it
+	// is attached to the node. The status Unavailable explains why the volume is not attached yet.
+	AttachedVolume(context.Context, *AttachedVolumeRequest) (*AttachedVolumeReply, error)
 	// Enroll exchanges an introduction token for the first certificate of a node or gateway. It is the
 	// only call that needs no certificate. Repeating it with the same token and key does not count as
 	// another use of the token.
@@ -303,6 +320,9 @@ func (UnimplementedFleetServer) Artifact(*ArtifactRequest, grpc.ServerStreamingS
 }
 func (UnimplementedFleetServer) PreviousDisk(*DiskRequest, grpc.ServerStreamingServer[ArtifactChunk]) error {
 	return status.Error(codes.Unimplemented, "method PreviousDisk not implemented")
+}
+func (UnimplementedFleetServer) AttachedVolume(context.Context, *AttachedVolumeRequest) (*AttachedVolumeReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method AttachedVolume not implemented")
 }
 func (UnimplementedFleetServer) Enroll(context.Context, *EnrollRequest) (*Certificate, error) {
 	return nil, status.Error(codes.Unimplemented, "method Enroll not implemented")
@@ -407,6 +427,24 @@ func _Fleet_PreviousDisk_Handler(srv interface{}, stream grpc.ServerStream) erro
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Fleet_PreviousDiskServer = grpc.ServerStreamingServer[ArtifactChunk]
+
+func _Fleet_AttachedVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AttachedVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FleetServer).AttachedVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Fleet_AttachedVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FleetServer).AttachedVolume(ctx, req.(*AttachedVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _Fleet_Enroll_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(EnrollRequest)
@@ -515,6 +553,10 @@ var Fleet_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Report",
 			Handler:    _Fleet_Report_Handler,
+		},
+		{
+			MethodName: "AttachedVolume",
+			Handler:    _Fleet_AttachedVolume_Handler,
 		},
 		{
 			MethodName: "Enroll",

@@ -315,6 +315,10 @@ func (d *demand) key(spread bool) []byte {
 	if flag(d.cores != cluster.Overlap{}); d.cores != (cluster.Overlap{}) {
 		text(fmt.Sprint(d.mhz, d.cores))
 	}
+	number(int64(len(d.numa)))
+	for _, t := range d.numa {
+		text(fmt.Sprint(t.Resources.Cores, t.Resources.NUMA, t.Lifecycle))
+	}
 	number(d.memory)
 	number(d.disk)
 	text(d.job.NodePool, d.spot)

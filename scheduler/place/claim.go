@@ -183,6 +183,9 @@ func (p *planner) redeem(g *group, nodes *search, c *cluster.Claim) *cluster.All
 		return nil
 	}
 	p.load(h)
+	if nodes.demand.busyCSIVolume(h.node, h.usage) != "" {
+		return nil
+	}
 	for _, port := range c.Resources.Shared.Ports {
 		if h.usage.Collides(port) {
 			return nil

@@ -80,6 +80,9 @@ func (d *demand) shortfalls(h *host, devices []*need) (out []shortfall) {
 			out = append(out, shortfall{need: need{resource: problem}})
 		}
 	}
+	if d.missesNUMA(h) {
+		out = append(out, shortfall{need: need{resource: exhaustedNUMA}})
+	}
 	if busy := d.busyVolume(h.node, h.usage); busy != "" {
 		out = append(out, shortfall{need: need{resource: busy}})
 	}
@@ -317,7 +320,7 @@ func (d *demand) heldBy(h *host, a *cluster.Allocation, shortfalls []shortfall) 
 				x.Milli = x.Milli + milli
 				holds = true
 			}
-		case l.resource == "cpu":
+		case l.resource == "cpu", l.resource == exhaustedNUMA:
 			x.CPU = use.CPU
 		case l.resource == "memory":
 			x.MemoryMB = use.Memory

@@ -26,7 +26,8 @@ type demand struct {
 	affinities        []*cluster.Affinity
 	devices           []device.Request
 	ports             []portRequest
-	volumes           []*volumeNeed // set by View.demandOf
+	volumes           []*volumeNeed   // set by View.demandOf
+	numa              []*cluster.Task // see numaTasks
 	matcher           constraint.Matcher
 	consul            bool // the group has services in Consul
 	vault             bool // the group has a task with a vault block
@@ -45,6 +46,7 @@ func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
 	d.distinctHosts = d.addConstraints(job.Constraints, "")
 	d.distinctInGroup = d.addConstraints(g.Constraints, g.Name)
 	d.affinities = slices.Concat(job.Affinities, g.Affinities)
+	d.numa = numaTasks(g)
 	var memory cluster.Overlap
 	for _, t := range g.Tasks {
 		d.addConstraints(t.Constraints, g.Name)
@@ -201,6 +203,9 @@ func (d *demand) exhausted(h *host) string {
 	if len(d.devices) > 0 && !d.assigner.Fits(h.node, h.freeDevices()) {
 		return exhaustedDevices
 	}
+	if d.missesNUMA(h) {
+		return exhaustedNUMA
+	}
 	return d.busyVolume(h.node, h.usage)
 }
 
@@ -211,9 +216,13 @@ func (d *demand) take(h *host, allocID string, mix *Mix) (*cluster.AllocatedReso
 	if problem != "" {
 		return nil, fmt.Errorf("node %s: %s", h.node.ID, problem)
 	}
+	numa, ok := d.planNUMA(h)
+	if !ok {
+		return nil, fmt.Errorf("node %s: %s", h.node.ID, exhaustedNUMA)
+	}
 	r := &cluster.AllocatedResources{Tasks: map[string]*cluster.AllocatedTaskResources{}}
 	for _, t := range d.group.Tasks {
-		tr := &cluster.AllocatedTaskResources{}
+		tr := &cluster.AllocatedTaskResources{NUMACores: numa.cores[t.Name]}
 		if t.Resources != nil {
 			tr.Cpu.CpuShares = int64(t.Resources.CPU) + int64(t.Resources.Cores)*h.node.NodeResources.Cpu.CoreMHz()
 			tr.Memory.MemoryMB = int64(t.Resources.MemoryMB)
@@ -235,7 +244,7 @@ func (d *demand) take(h *host, allocID string, mix *Mix) (*cluster.AllocatedReso
 			r.TaskLifecycles[t.Name] = t.Lifecycle
 		}
 	}
-	if !d.assigner.Assign(h.node, h.freeDevices(), mix.modelAfter(h, d), r) {
+	if !d.assigner.Assign(h.node, numa.devices, mix.modelAfter(h, d), r) {
 		return nil, fmt.Errorf("node %s: %s", h.node.ID, exhaustedDevices)
 	}
 	r.Shared.DiskMB = d.disk

@@ -36,7 +36,7 @@ func (f *filler) fill(w reconcile.Want) {
 	}
 	job := p.reconciler.JobFor(g.Group, w)
 	spec := job.Group(g.Name)
-	if f.searches[job.Version] == nil || spec.HasOwnVolumes() {
+	if f.searches[job.Version] == nil || spec.HasOwnVolumes() || claimsRestrictively(spec) {
 		f.searches[job.Version] = p.newSearch(job, spec, w.Name)
 	}
 	nodes := f.searches[job.Version]

@@ -284,7 +284,9 @@ func (p *planner) fail(g *group, nodes *search, w reconcile.Want, metric *cluste
 func (p *planner) stopsFirst(g *group, nodes *search, w reconcile.Want) bool {
 	p.result.Queued[g.Name]++
 	if w.Prev != nil && !w.Prev.ClientTerminal() {
-		if h := p.byID[w.Prev.NodeID]; h != nil && h.node.Ready() && p.fitsWithout(g, nodes, h, w.Prev) {
+		h := p.byID[w.Prev.NodeID]
+		fitsThere := h != nil && h.node.Ready() && p.fitsWithout(g, nodes, h, w.Prev)
+		if fitsThere || p.fitsWithoutClaims(g, nodes, w.Name, w.Prev) {
 			p.deferred = true
 			if w.Stop != "" {
 				p.left -= stopBytes

@@ -155,14 +155,17 @@ func (p *planner) groupSearch(g *group) *search {
 // newSearch returns the search for the named allocation. Unless the group has per_alloc or sticky volumes, the search
 // can be reused for the group's other allocations.
 func (p *planner) newSearch(j *cluster.Job, g *cluster.TaskGroup, allocName string) *search {
-	d := p.demandOf(j, g, allocName)
+	return p.searchFor(p.demandOf(j, g, allocName))
+}
+
+func (p *planner) searchFor(d *demand) *search {
 	s := &search{candidates: p.candidatesFor(d), view: p.View, demand: d, seed: hash(p.in.Eval.ID)}
 	for _, x := range d.distinct {
 		c := p.counts.valueCounts(x.target, x.group)
 		s.limits = append(s.limits, &limit{valueCounts: c, allowed: x.allowed, rejected: make([]int32, len(c.values))})
 	}
-	for _, b := range spreadsOf(j, g) {
-		s.spreads = append(s.spreads, newSpread(b, p.counts.valueCounts(b.Attribute, g.Name), s.list))
+	for _, b := range spreadsOf(d.job, d.group) {
+		s.spreads = append(s.spreads, newSpread(b, p.counts.valueCounts(b.Attribute, d.group.Name), s.list))
 		s.weights += int64(b.Weight)
 	}
 	return s

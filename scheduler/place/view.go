@@ -31,6 +31,8 @@ type Reader interface {
 	Borrowed(namespace string) []cluster.Borrowed
 	ParallelChildren(child *cluster.Job) (limit, running int)
 	HostVolumesByName(namespace, name string) []*cluster.HostVolume
+	CSIVolume(ws cluster.WatchSet, namespace, id string) *cluster.CSIVolume
+	CSIClaims(namespace, volumeID string) []cluster.CSIClaim
 	GroupVolumeClaims(k cluster.JobKey, group, source string) []*cluster.VolumeClaim
 }
 

@@ -19,6 +19,9 @@ type volumeNeed struct {
 	claim    *cluster.VolumeClaim           // the allocation's own claim, or nil
 	siblings []*cluster.VolumeClaim         // claims of the group's other allocations
 
+	csi    *cluster.CSIVolume // nil for a host volume, and for a CSI volume that is not registered
+	rivals []cluster.CSIClaim // claims on the CSI volume that rule out some or all nodes
+
 	// key is part of the demand's cache key. Two needs with the same key get the same volume on every node.
 	key string
 }
@@ -26,8 +29,17 @@ type volumeNeed struct {
 // demandOf returns the demand of the named allocation, including its volumes. The name matters only if the group has
 // per_alloc or sticky volumes.
 func (v *View) demandOf(job *cluster.Job, g *cluster.TaskGroup, allocName string) *demand {
+	return v.demandWithout(job, g, allocName, "")
+}
+
+// demandWithout is like demandOf, but ignores the CSI claims of the allocation with the given ID.
+func (v *View) demandWithout(job *cluster.Job, g *cluster.TaskGroup, allocName, allocID string) *demand {
 	d := newDemand(job, g)
 	for _, r := range g.VolumeRequests() {
+		if r.IsCSI() {
+			d.volumes = append(d.volumes, v.csiNeed(job.Namespace, r, r.SourceFor(allocName), allocID))
+			continue
+		}
 		need := &volumeNeed{request: r, source: r.SourceFor(allocName), dynamic: map[string]*cluster.HostVolume{}}
 		// The key must change whenever the volumes do. Adding or updating a volume raises the newest ModifyIndex, and
 		// deleting one lowers the number of volumes.
@@ -66,6 +78,9 @@ func (x *volumeNeed) setClaims(claims []*cluster.VolumeClaim, allocName string) 
 
 // assign returns the volume that the allocation would get on n, or the reason why there is none.
 func (x *volumeNeed) assign(n *cluster.Node) (cluster.AllocatedVolume, string) {
+	if x.request.IsCSI() {
+		return x.request.AssignCSI(x.source, n, x.csi)
+	}
 	v, reason := x.request.Assign(x.source, n, x.dynamic[n.ID])
 	covers := func(c *cluster.VolumeClaim) bool { return c.Covers(n.ID, v) }
 	switch {
@@ -81,7 +96,11 @@ func (x *volumeNeed) assign(n *cluster.Node) (cluster.AllocatedVolume, string) {
 // missingVolume returns the reason why n cannot provide one of the volumes, or "" if it can provide all.
 func (d *demand) missingVolume(n *cluster.Node) string {
 	for _, need := range d.volumes {
-		if _, reason := need.assign(n); reason != "" {
+		switch _, reason := need.assign(n); {
+		case reason == "":
+		case need.request.IsCSI():
+			return filterCSI + " " + need.source + " " + reason
+		default:
 			return filterVolumes + ": " + need.source + " " + reason
 		}
 	}
@@ -97,12 +116,12 @@ func (d *demand) volumesOn(n *cluster.Node) (volumes []cluster.AllocatedVolume) 
 	return volumes
 }
 
-// busyVolume names a volume on n that cannot take another writer, or returns "" if there is none.
+// busyVolume names a volume on n that cannot take another allocation, or returns "" if there is none.
 func (d *demand) busyVolume(n *cluster.Node, use *cluster.NodeUsage) string {
 	for _, v := range d.volumesOn(n) {
 		if use.VolumeBusy(v) {
 			return "host volume " + v.Source + ": single writer"
 		}
 	}
-	return ""
+	return d.busyCSIVolume(n, use)
 }

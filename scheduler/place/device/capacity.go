@@ -1,6 +1,10 @@
 package device
 
-import "github.com/rxvision/rxvision/cluster"
+import (
+	"slices"
+
+	"github.com/rxvision/rxvision/cluster"
+)
 
 // Capacity is the unallocated part of one healthy device.
 type Capacity struct {
@@ -27,6 +31,19 @@ func AppendFree(out []Capacity, n *cluster.Node, use *cluster.NodeUsage) []Capac
 		}
 	}
 	return out
+}
+
+// Near returns free without the devices that match one of the names but are known to be on another NUMA node.
+func Near(n *cluster.Node, free []Capacity, names []string, numaNode int) []Capacity {
+	return slices.DeleteFunc(slices.Clone(free), func(r Capacity) bool {
+		g := n.NodeResources.Devices[r.Group]
+		at := g.Instances[r.index].Locality
+		far := at != nil && at.NUMANode != nil && *at.NUMANode != numaNode
+		return far && slices.ContainsFunc(names, func(name string) bool {
+			name, _, _ = (&cluster.RequestedDevice{Name: name}).Share()
+			return nameMatches(name, g)
+		})
+	})
 }
 
 // SetUse recomputes the free capacity from the device's usage.

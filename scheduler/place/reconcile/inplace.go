@@ -73,6 +73,7 @@ type taskSpec struct {
 	Identities                 []*cluster.WorkloadIdentity
 	Lifecycle                  *cluster.TaskLifecycle
 	VolumeMounts               []*cluster.VolumeMount
+	CSIPlugin                  *cluster.TaskCSIPlugin
 }
 
 func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
@@ -96,6 +97,7 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 			Artifacts: t.Artifacts, Templates: t.Templates, Vault: t.Vault, Secrets: t.Secrets, Leader: t.Leader,
 			Model: model, DispatchPayload: t.DispatchPayload, Identities: t.DeclaredIdentities(),
 			Kind: t.Kind, Lifecycle: t.Lifecycle, VolumeMounts: t.VolumeMounts,
+			CSIPlugin: t.CSIPluginConfig,
 		}
 		f.Tasks = append(f.Tasks, tf)
 	}

@@ -1,0 +1,87 @@
+package agent
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/rxvision/rxvision/agent/node"
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// TestNUMACores checks that a task runs in the NUMA node that the servers chose. The host's first CPU is described as
+// a NUMA node of its own. Without that choice, the task would get the last CPU.
+func TestNUMACores(t *testing.T) {
+	all := node.CPUs()
+	if len(all) < 2 {
+		t.Skip("needs two CPUs")
+	}
+	s := newFleetServer(t)
+	cfg := testConfig(t, s)
+	cfg.CPUDir = t.TempDir()
+	for i, cpu := range all {
+		if err := os.MkdirAll(filepath.Join(cfg.CPUDir, fmt.Sprintf("cpu%d/node%d", cpu, min(i, 1))), 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	a := startAgent(t, cfg)
+	stopTasksOnCleanup(t, s, a)
+	if got := a.node.Record().NodeResources.Cpu.NUMACores; !slices.Equal(got, []int{1, len(all) - 1}) {
+		t.Errorf("the node reports the NUMA nodes %v", got)
+	}
+	pinned := shell("t", "grep Cpus_allowed_list /proc/self/status; exec sleep 1000")
+	pinned.Resources = &cluster.Resources{Cores: 1, MemoryMB: 10, NUMA: &cluster.NUMA{Affinity: cluster.NUMARequire}}
+	j, alloc := service(t, pinned)
+	alloc.AllocatedResources.Tasks["t"].NUMACores = []int{1, 0}
+	s.run(j, alloc)
+	s.waitStatus(t, allocID, cluster.AllocClientRunning)
+	waitLog(t, s, "t", fmt.Sprintf("Cpus_allowed_list:\t%d\n", all[0]))
+}
+
+// TestSecretsInMemory checks that the secrets directory has the requested size, keeps its files when the task restarts,
+// and leaves nothing on disk.
+func TestSecretsInMemory(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("mounting a tmpfs requires root")
+	}
+	s := newFleetServer(t)
+	cfg := testConfig(t, s)
+	stopTasksOnCleanup(t, s, startAgent(t, cfg))
+	filler := shell("t", `cd secrets; [ -e f ] && wc -c <f && exec sleep 1000; head -c 3000000 /dev/zero >f`)
+	filler.Resources = &cluster.Resources{CPU: 100, MemoryMB: 100, SecretsMB: 2}
+	j, alloc := service(t, filler)
+	j.TaskGroups[0].RestartPolicy.Attempts = 1
+	s.run(j, alloc)
+	s.waitEvent(t, allocID, "t", "Restarting", "")
+	waitLog(t, s, "t", "2097152\n")
+	s.stopAlloc(allocID)
+	waitFor(t, "the secrets to be discarded", func() bool {
+		files, err := os.ReadDir(filepath.Join(cfg.DataDir, "alloc", allocID, "t", "secrets"))
+		return err == nil && len(files) == 0
+	})
+}
+
+// TestSecretArtifactIsRestored stops the task with the agent, which discards the secrets like a reboot.
+func TestSecretArtifactIsRestored(t *testing.T) {
+	web := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "key.") }))
+	defer web.Close()
+	s := newFleetServer(t)
+	cfg := testConfig(t, s)
+	cfg.StopTasksOnExit = true
+	a := startAgent(t, cfg)
+	reader := shell("t", "cat secrets/key; exec sleep 1000")
+	reader.Artifacts = []*cluster.Artifact{{GetterSource: web.URL + "/key", RelativeDest: "secrets"}}
+	s.run(service(t, reader))
+	s.waitStatus(t, allocID, cluster.AllocClientRunning)
+	waitLog(t, s, "t", "key.")
+	a.stop()
+	startAgent(t, cfg)
+	waitFor(t, "the second run to read the artifact", func() bool {
+		log, _ := os.ReadFile(filepath.Join(cfg.DataDir, "alloc", allocID, "alloc/logs/t.stdout.0"))
+		return string(log) == "key.key."
+	})
+}

@@ -1,0 +1,176 @@
+package cluster
+
+import (
+	"slices"
+	"time"
+)
+
+// A CSI plugin is a task that implements the Container Storage Interface. Plugins have no table. Each agent lists its
+// running plugins in its node record, and everything else is derived from those lists.
+//
+// https://developer.hashicorp.com/nomad/docs/job-specification/csi_plugin
+
+// Values of TaskCSIPlugin.Type.
+const (
+	CSITypeNode       = "node"       // mounts volumes on its own node
+	CSITypeController = "controller" // creates volumes and attaches them to any node
+	CSITypeMonolith   = "monolith"   // does both
+)
+
+// TaskCSIPlugin declares that a task is a CSI plugin (Nomad: csi_plugin block).
+type TaskCSIPlugin struct {
+	ID                  string
+	Type                string
+	MountDir            string        // where the task finds the directory for its socket
+	StagePublishBaseDir string        // where the task finds the directory for its mounts
+	HealthTimeout       time.Duration // how long the plugin may take to become healthy
+}
+
+// Serves reports whether the plugin has a role, which is CSITypeNode or CSITypeController. It accepts a nil plugin.
+func (p *TaskCSIPlugin) Serves(role string) bool {
+	return p != nil && (p.Type == role || p.Type == CSITypeMonolith)
+}
+
+// CSIInstance is a running plugin in one role, as reported by its node. A monolith is reported twice.
+type CSIInstance struct {
+	PluginID          string
+	Role              string // CSITypeNode or CSITypeController
+	AllocID           string
+	Healthy           bool
+	HealthDescription string
+	UpdateTime        Time
+
+	Provider           string
+	Version            string
+	RequiresController bool
+	RequiresTopologies bool
+	Capabilities       []string // the role's capabilities, named as in the CSI specification
+
+	// The remaining fields are set only for CSITypeNode.
+	ExternalNodeID string // the storage provider's name for the node
+	MaxVolumes     int64  // 0: no limit
+	Topology       map[string]string
+}
+
+// Capabilities that change how rxvision calls a plugin.
+const (
+	CSICanCreate         = "CREATE_DELETE_VOLUME"
+	CSICanAttach         = "PUBLISH_UNPUBLISH_VOLUME"
+	CSICanAttachReadOnly = "PUBLISH_READONLY"
+	CSICanStage          = "STAGE_UNSTAGE_VOLUME"
+)
+
+// Can reports whether the instance has a capability.
+func (i *CSIInstance) Can(capability string) bool { return slices.Contains(i.Capabilities, capability) }
+
+// CSIInstance returns the node's instance of a plugin in a role, or nil.
+func (n *Node) CSIInstance(pluginID, role string) *CSIInstance {
+	for _, i := range n.CSIInstances {
+		if i != nil && i.PluginID == pluginID && i.Role == role {
+			return i
+		}
+	}
+	return nil
+}
+
+// CSIPlugin holds the instances of one plugin, by node ID.
+type CSIPlugin struct {
+	ID          string
+	Controllers map[string]*CSIInstance
+	Nodes       map[string]*CSIInstance
+}
+
+// CSIPlugins returns the plugins that run on connected nodes, by ID. It ignores an instance unless a job has placed
+// that plugin on the node, so a node cannot obtain the secrets of volumes by claiming to be their controller.
+func (s *Snapshot) CSIPlugins(ws WatchSet) map[string]*CSIPlugin {
+	plugins := map[string]*CSIPlugin{}
+	for _, n := range list[Node](s.txn, ws, TableNodes, "csi_prefix", "") {
+		for _, i := range n.CSIInstances {
+			if n.Silent() || i == nil || !s.placed(i, n.ID) {
+				continue
+			}
+			p := plugins[i.PluginID]
+			if p == nil {
+				p = &CSIPlugin{ID: i.PluginID, Controllers: map[string]*CSIInstance{}, Nodes: map[string]*CSIInstance{}}
+				plugins[p.ID] = p
+			}
+			if i.Role == CSITypeController {
+				p.Controllers[n.ID] = i
+			} else {
+				p.Nodes[n.ID] = i
+			}
+		}
+	}
+	return plugins
+}
+
+// placed reports whether an unfinished allocation on the node has a task that is the plugin i.
+func (s *Snapshot) placed(i *CSIInstance, nodeID string) bool {
+	a := first[Allocation](s.txn, nil, TableAllocs, "id", i.AllocID)
+	if a == nil || a.NodeID != nodeID || !a.Occupies() {
+		return false
+	}
+	g := s.groupOf(a)
+	return g != nil && slices.ContainsFunc(g.Tasks, func(t *Task) bool {
+		return t.CSIPluginConfig.Serves(i.Role) && t.CSIPluginConfig.ID == i.PluginID
+	})
+}
+
+// Controller returns the healthy controller with the lowest node ID, or nil. Always choosing the same one lets that
+// controller order the requests for a volume. It accepts a nil plugin.
+func (p *CSIPlugin) Controller() (nodeID string, i *CSIInstance) {
+	if p == nil {
+		return "", nil
+	}
+	for _, id := range sortedKeys(p.Controllers) {
+		if p.Controllers[id].Healthy {
+			return id, p.Controllers[id]
+		}
+	}
+	return "", nil
+}
+
+// NoCSIController returns the error for a plugin without a healthy controller.
+func NoCSIController(pluginID string) error {
+	return Errorf(CodeUnavailable, "plugin %.200q has no healthy controller: see `nomad plugin status`", pluginID)
+}
+
+// RequiresController reports whether the plugin's volumes depend on a controller.
+func (p *CSIPlugin) RequiresController() bool {
+	for _, i := range p.Nodes { // order does not matter
+		if i.RequiresController {
+			return true
+		}
+	}
+	return len(p.Controllers) > 0
+}
+
+// usesCSI reports whether the group runs a CSI plugin or requests a CSI volume.
+func (g *TaskGroup) usesCSI() bool {
+	return slices.ContainsFunc(g.Tasks, func(t *Task) bool { return t != nil && t.CSIPluginConfig != nil }) ||
+		slices.ContainsFunc(g.VolumeRequests(), (*VolumeRequest).IsCSI)
+}
+
+// Values of CSICall.Op. All but CSIRelease go to a controller.
+const (
+	CSICreate   = "create"
+	CSIValidate = "validate"
+	CSIDelete   = "delete"
+	CSIAttach   = "attach"
+	CSIDetach   = "detach"
+	CSIRelease  = "release" // succeeds once the node has no mounts of the volume
+)
+
+// CSICall is a server's request to the agent of a plugin.
+type CSICall struct {
+	Op             string
+	Volume         *CSIVolume
+	Capability     CSICapability // for CSIAttach
+	ExternalNodeID string        // for CSIAttach and CSIDetach
+}
+
+// CSIResult is the response to a CSICall, and to a node's request for an attached volume.
+type CSIResult struct {
+	Volume         *CSIVolume
+	PublishContext map[string]string // passed from the controller to the node plugin
+}

@@ -1,0 +1,81 @@
+package cluster
+
+import "slices"
+
+// Values of NUMA.Affinity.
+const (
+	NUMANone    = "none"
+	NUMAPrefer  = "prefer"
+	NUMARequire = "require"
+)
+
+// NUMA asks for a task's cores to be on one NUMA node (Nomad: numa block).
+type NUMA struct {
+	Affinity string
+	Devices  []string // names of the task's device blocks whose devices belong on the same NUMA node
+}
+
+// Is reports whether the block has an affinity. It accepts a nil block, whose affinity is NUMANone.
+func (n *NUMA) Is(affinity string) bool {
+	if n == nil {
+		return affinity == NUMANone
+	}
+	return n.Affinity == affinity
+}
+
+// usesNUMAOrSecrets reports whether a task of the group has a numa block or sets the size of its secrets directory.
+func (g *TaskGroup) usesNUMAOrSecrets() bool {
+	return slices.ContainsFunc(g.Tasks, func(t *Task) bool {
+		hasResources := t != nil && t.Resources != nil
+		return hasResources && (t.Resources.NUMA != nil || t.Resources.SecretsMB > 0)
+	})
+}
+
+// countNUMA tracks the reserved cores of each NUMA node.
+func (u *NodeUsage) countNUMA(res *AllocatedResources, by int64) {
+	var cores []Overlap
+	for name, t := range res.Tasks { // order does not matter
+		for node, n := range t.NUMACores {
+			if node == len(cores) {
+				cores = append(cores, Overlap{})
+			}
+			cores[node].Add(res.TaskLifecycles[name], int64(n))
+		}
+	}
+	for node := range cores {
+		if node == len(u.numa) {
+			u.numa = append(u.numa, 0)
+		}
+		u.numa[node] += by * cores[node].Peak()
+	}
+}
+
+// FreeCores returns the number of unreserved cores in each NUMA node of n, which is the node whose usage u is.
+func (u *NodeUsage) FreeCores(n *Node) (free []int64) {
+	if n.NodeResources == nil {
+		return nil
+	}
+	for node, cores := range n.NodeResources.Cpu.NUMACores {
+		free = append(free, int64(cores))
+		if node < len(u.numa) {
+			free[node] -= u.numa[node]
+		}
+	}
+	return free
+}
+
+// dropNUMA removes the node's NUMA topology. Servers that support only firstRules drop it when they decode the node.
+// Refusing the registration instead would keep upgraded agents of large hosts out until all servers are upgraded.
+func (n *Node) dropNUMA() {
+	n.NodeResources.Cpu.NUMACores = nil
+	for _, g := range n.NodeResources.Devices {
+		if g == nil {
+			continue
+		}
+		for _, d := range g.Instances {
+			if d != nil && d.Locality != nil {
+				d.Locality.NUMANode = nil
+			}
+		}
+	}
+}
