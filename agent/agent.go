@@ -259,7 +259,7 @@ func (a *Agent) createManager(host node.Host) {
 		Cores:       hook.NewCorePool(node.CPUs(), a.numa),
 		CSI:         a.csi,
 		Downloader: &artifact.Downloader{
-			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(),
+			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(), Admits: a.networks.Admits,
 			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"),
 		},
 	}

@@ -325,6 +325,26 @@ func TestNetworkPolicy(t *testing.T) {
 		t.Errorf("a closed address answers: %s", out)
 	}
 
+	// The agent downloads artifacts outside the job's network, but under the same policy.
+	for i, c := range []struct{ namespace, from, want string }{
+		{"shop", public, "belongs to a closed namespace"},
+		{"shop", own, "belongs to a closed namespace"},
+		{"shop", peer.IP, "belongs to a closed namespace"},
+		{"audit", own, "checksums did not match"},
+	} {
+		task := shell("t", "true")
+		task.Artifacts = []*cluster.Artifact{{
+			GetterSource: "http://" + c.from + "/?checksum=" + strings.Repeat("0", 32), GetterMode: "file",
+			RelativeDest: "local/a",
+		}}
+		j, alloc := service(t, task)
+		j.Namespace = c.namespace
+		alloc.Namespace = c.namespace
+		alloc.ID = fmt.Sprint(allocID[:len(allocID)-1], i)
+		s.run(j, alloc)
+		s.waitEvent(t, alloc.ID, "t", "Failed Artifact Download", c.want)
+	}
+
 	// The policy outlasts the agent, and needs no server.
 	a.stop()
 	networktest.Shell(t, "nft delete table inet rxvision-"+cfg.Network.Bridge)

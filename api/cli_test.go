@@ -504,8 +504,7 @@ func TestCommandLineOperators(t *testing.T) {
 	c.run("operator scheduler set-config -scheduler-algorithm=spread", "Scheduler configuration updated!")
 	c.run("operator scheduler get-config", "Scheduler Algorithm = spread")
 	c.run("operator scheduler set-config -preempt-batch-scheduler=true", "Scheduler configuration updated!")
-	c.fails(1, "operator scheduler set-config -preempt-system-scheduler=true",
-		"501", "does not support preemption for system")
+	c.run("operator scheduler set-config -preempt-system-scheduler=true", "Scheduler configuration updated!")
 
 	e := snap.EvalsByJob(nil, cluster.JobKey{Namespace: "default", ID: "web"})[0]
 	c.run("eval list", "job-register web default <none> complete false")

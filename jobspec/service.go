@@ -186,6 +186,7 @@ func (c *checker) check(
 			c.warnf(join(path, "address_mode"), "has no effect in a group's service: the check uses the node's address")
 		}
 	}
+	c.deprecated(in.Advertise != "", join(path, "advertise"))
 	if in.Expose {
 		c.exposeCheck(g, s, out, join(path, "expose"))
 	}

@@ -26,7 +26,7 @@ var supported = map[reflect.Type]string{
 		Provider OnUpdate Meta CanaryMeta TaggedAddresses EnableTagOverride Weights Connect`,
 	reflect.TypeFor[api.ServiceCheck](): `Name Type Path Protocol PortLabel AddressMode Interval Timeout TLSServerName
 		TLSSkipVerify Header Method CheckRestart TaskName Body OnUpdate Command Args GRPCService GRPCUseTLS
-		InitialStatus Notes SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical Expose`,
+		Advertise InitialStatus Notes SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical Expose`,
 	reflect.TypeFor[api.CheckRestart]():   `Limit Grace IgnoreWarnings`,
 	reflect.TypeFor[api.ServiceWeights](): `Passing Warning`,
 	reflect.TypeFor[api.ScalingPolicy]():  `Type Min Max Enabled Policy`,

@@ -74,6 +74,8 @@ type Downloader struct {
 	Networks   []netip.Prefix // loopback, link-local or multicast networks that are allowed as sources
 	KnownHosts string         // SSH host keys, in addition to /etc/ssh/ssh_known_hosts; the file need not exist
 	Host       proc.Capabilities
+	// Admits applies the network policy between namespaces; see egress.Policy. It may be nil.
+	Admits func(namespace string, to netip.AddrPort, local bool) bool
 }
 
 // A Request describes one artifact. Its variables are already expanded.
@@ -85,6 +87,7 @@ type Request struct {
 	Name     string // name of the file in mode "file"
 	Insecure bool   // do not verify TLS certificates
 
+	Namespace string // of the job
 	HostFiles bool   // the source may be a file of the host
 	User      int    // ID of a dedicated user for the process; 0 means nobody
 	Scratch   string // directory that Get creates and removes; no task may have access to its parent
@@ -170,7 +173,8 @@ func (d *Downloader) run(ctx context.Context, j job, scratch *taskfs.Dir, isolat
 	ctx, stop := context.WithTimeoutCause(ctx, j.Limits.Timeout, fmt.Errorf(
 		"not finished after %v: check the server, or raise the agent's --artifact-timeout", j.Limits.Timeout))
 	defer stop()
-	proxy := egress.NewProxy(d.Networks, j.Limits.MaxBytes+j.Limits.MaxBytes/100+slack)
+	policy := func(to netip.AddrPort, local bool) bool { return d.Admits == nil || d.Admits(j.Namespace, to, local) }
+	proxy := egress.NewProxy(d.Networks, policy, j.Limits.MaxBytes+j.Limits.MaxBytes/100+slack)
 	helpers.Go(func() { proxy.Serve(ctx, listener) })
 	helpers.Go(func() { cancel(watchDisk(ctx, scratch, j.Limits)) })
 

@@ -41,7 +41,7 @@ func TestOperatorProxy(t *testing.T) {
 		_, _ = io.WriteString(conn, "HTTP/1.1 200 OK\r\n\r\n"+r.Host+" "+r.Header.Get("Proxy-Authorization"))
 	}))
 	defer operator.Close()
-	p := NewProxy(allowList{netip.MustParsePrefix("127.0.0.1/32")}, 1000)
+	p := NewProxy(allowList{netip.MustParsePrefix("127.0.0.1/32")}, nil, 1000)
 	p.upstream = http.ProxyURL(&url.URL{
 		Scheme: "http", Host: operator.Listener.Addr().String(), User: url.UserPassword("a", "b"),
 	})

@@ -95,7 +95,7 @@ func (h *artifactsHook) get(ctx context.Context, a *cluster.Artifact, c *task.Co
 	}
 	r := artifact.Request{
 		Source: c.Env.Expand(a.GetterSource), Options: map[string]string{}, Headers: map[string]string{},
-		Mode: a.GetterMode, Insecure: a.GetterInsecure,
+		Mode: a.GetterMode, Insecure: a.GetterInsecure, Namespace: c.Alloc.Namespace,
 		HostFiles: mayReadHost(c), User: c.Group, Scratch: filepath.Join(c.Private, "artifact"),
 	}
 	for name, value := range a.GetterOptions {
