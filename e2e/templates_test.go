@@ -190,7 +190,7 @@ func TestTemplates(t *testing.T) {
 		t.Errorf("the rendered file is %v, %v; want mode 0640", info, err)
 	}
 
-	t.Log("A new agent does not disturb the tasks, and sees a change that happened in between.")
+	t.Log("A new agent does not disturb the tasks.")
 	p.crashAgent()
 	probe := p.runTemplateJob("probe", template(`{{ key "probe" }}`, bySignal, "wait {\nmin = \"50ms\"\n}"))
 	probe.reports(`template "local/out": Missing: kv.block(probe). The task waits until this data exists`)
@@ -304,7 +304,9 @@ func TestVault(t *testing.T) {
 	app.logs("start first")
 	token := app.read("secrets/vault_token")
 	p.nomad(0, "alloc", "exec", "-i=false", app.id, "printenv", "VAULT_TOKEN").has(t, token)
-	p.nomad(0, "node", "status", "-self", "-verbose").matches(t, `vault.version += `+vaulttest.Version)
+	var nodes []struct{ ID string }
+	p.get("/v1/nodes", &nodes)
+	p.nomad(0, "node", "status", "-verbose", nodes[0].ID).matches(t, `vault.version += `+vaulttest.Version)
 	v.Put("app/db", "password", "second")
 	app.logs("start first", "signal second")
 	p.runTemplateJob("block", "vault {\nenv = false\ndisable_file = true\n}", `env { VALUE = "${secret.db.password}" }`,

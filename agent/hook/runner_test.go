@@ -78,6 +78,8 @@ func (n *testNode) start() {
 	db, err := store.Open(filepath.Join(n.dir, "state.db"))
 	n.must(err)
 	drivers := task.NewDrivers(n.t.Context(), task.Options{RawExec: true})
+	renderer, err := render.NewPool(filepath.Join(n.dir, "render"), proc.Capabilities{})
+	n.must(err)
 	n.status.Store(&cluster.Allocation{})
 	networks, err := network.Open(n.t.Context(), network.Options{Dir: filepath.Join(n.dir, "network")})
 	n.must(err)
@@ -86,13 +88,14 @@ func (n *testNode) start() {
 		Users: task.IDRange{First: 80000, Last: 80009}, Store: db, Drivers: drivers, Node: n, Reporter: n,
 		Restarts: prometheus.NewCounter(prometheus.CounterOpts{Name: "restarts"}), Log: slog.New(slog.DiscardHandler),
 		Hooks: &hook.Services{
-			Sources: &source.Node{},
-			Record:  n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil), Downloader: &artifact.Downloader{},
+			Sources: &source.Node{}, Renderer: renderer,
+			Record: n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil), Downloader: &artifact.Downloader{},
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
 		},
 	})
 	n.stop = func() {
 		n.manager.Close()
+		renderer.Close()
 		n.must(db.Close())
 	}
 	n.must(n.manager.Start())
@@ -181,6 +184,24 @@ func TestNoticeSurvivesAgentRestart(t *testing.T) {
 	n.wait(cluster.AllocClientRunning, "log", "up\nnotice\n")
 	n.release()
 	n.wait(cluster.AllocClientComplete, "log", "up\nnotice\nsaved\n")
+}
+
+// TestTemplateChangesWithoutAgent checks that the next agent delivers a change that happened while no agent was running.
+func TestTemplateChangesWithoutAgent(t *testing.T) {
+	n := newTestNode(t)
+	input := filepath.Join(n.dir, "alloc", "a", "alloc", "data", "in")
+	n.edit = func(g *cluster.TaskGroup) {
+		g.Tasks[0].Templates = []*cluster.Template{
+			{EmbeddedTmpl: "old", DestPath: "alloc/data/in"},
+			{EmbeddedTmpl: `{{ file "alloc/data/in" }}`, DestPath: "out", ChangeMode: "signal", ChangeSignal: "SIGHUP"},
+		}
+	}
+	n.apply(cluster.AllocDesiredRun, "trap 'cat out >> log' HUP; cat out >> log; "+untilReleased)
+	n.wait(cluster.AllocClientRunning, "log", "old")
+	n.stop()
+	n.must(os.WriteFile(input, []byte("new"), 0o600))
+	n.start()
+	n.wait(cluster.AllocClientRunning, "log", "oldnew")
 }
 
 func TestRestartResumesFromCheckpoint(t *testing.T) {

@@ -105,7 +105,7 @@ func TestLanguage(t *testing.T) {
 		`{{ file "local/none" }}`, "error: Missing: file(local/none)",
 		`{{ "a" | writeToFile "local/f" "" "" "0600" }}{{ "b" | writeToFile "local/f" "" "" "0600" "append,newline" }}`,
 		`<local/f 0600 "ab\n">`,
-		`{{ sockaddr "GetAllInterfaces | include \"address\" \"^127.0.0.1$\" | attr \"address\"" }}`, "127.0.0.1",
+		`{{ sockaddr "GetAllInterfaces | include \"network\" \"127.0.0.0/8\" | attr \"address\"" }}`, "127.0.0.1",
 		`{{ sockaddr "printf \"%9d\" 1" }}`, "error: invalid argument of sockaddr",
 		`{{ sockaddr "1 }}{{ range 9 }}{{ end" }}`, "error: must be a single pipeline",
 		`{{ key "a" }}`, "error: Consul is disabled on this node",
