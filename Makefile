@@ -61,7 +61,7 @@ ocr: ## build out/ocr-repository, an OCR pipeline for `rxvision serve --reposito
 with_nomad = nomad=$$(tools/server.sh nomad out/tools | tail -n 1) && export PATH="$${nomad%/*}:$$PATH"
 
 .PHONY: test
-test: debian build ort ocr nomad consul out/tools/testreport out/tools/h2spec out/tools/licences ## install missing dependencies and run all tests with the race detector
+test: debian build ort ocr nomad consul vault out/tools/testreport out/tools/h2spec out/tools/licences ## install missing dependencies and run all tests with the race detector
 	@go list -deps -test $(PKG) >/dev/null
 	go vet $(PKG)
 	cd tools/testreport && go vet . && go test .
@@ -154,6 +154,10 @@ bench-control: lab ort nomad ## compare writes, failover and a large state on th
 bench-containers: lab ort nomad ## compare container start times with Nomad and with the engine alone; requires root
 	@tools/debian.sh docker.io iptables iproute2 busybox-static
 	@$(with_nomad); tools/bench-containers.sh out/bin/rxlab --nomad "$$(command -v nomad)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/containers.json $(BENCHFLAGS)
+
+.PHONY: bench-templates
+bench-templates: lab ort nomad vault ## compare with Nomad how fast a secret rotated in Vault reaches 1,000 tasks
+	@$(with_nomad); out/bin/rxlab bench templates --nomad "$$(command -v nomad)" --vault "$$(tools/server.sh vault out/tools | tail -n 1)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/templates.json $(BENCHFLAGS)
 
 .PHONY: bench-sched
 bench-sched: lab ## measure jobs placed per second through the API, Raft and the agent streams

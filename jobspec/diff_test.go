@@ -293,6 +293,8 @@ func TestDiffOfChanges(t *testing.T) {
       + DestPath: "" => "local/x"
       + EmbeddedTmpl: "" => "y"
       + Envvars: "" => "false"
+      + ErrMissingKey: "" => "false"
+      + Once: "" => "false"
 `,
 		},
 		"affinities and spreads": {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -82,28 +81,24 @@ func (c *containerFlags) run(ctx context.Context, report *bench.Report) (err err
 	} else if len(ids) > 0 {
 		return fmt.Errorf("the engine at %s has %d containers; use an empty engine", c.host, len(ids))
 	}
-	dir, err := os.MkdirTemp("", "rxlab-")
+	dir, cleanUp, err := scratchDir()
 	if err != nil {
 		return err
 	}
-	defer func() {
-		if err != nil {
-			err = fmt.Errorf("%w; the logs are in %s", err, dir)
-			return
-		}
-		err = os.RemoveAll(dir)
-	}()
+	defer func() { err = cleanUp(err) }()
 	platform, err := c.startPlatform(ctx, filepath.Join(dir, "rxvision"), "--docker-host", c.host)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, platform.stop()) }()
-	nomad, stopNomad, err := c.startNomad(ctx, dir)
+	nomad, stopNomad, err := c.startNomad(ctx, dir, fmt.Sprintf(nomadDocker, c.host))
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, stopNomad()) }()
-	starters := []starter{engine, c.scheduler("rxvision", platform.ServerAddr), nomad}
+	starters := []starter{
+		engine, containerScheduler{newBenchScheduler("rxvision", platform.ServerAddr), c}, containerScheduler{nomad, c},
+	}
 
 	fmt.Fprintln(report.Out, "warming up")
 	if _, err := engine.takeTurns(ctx, starters, 1, 1, report); err != nil {

@@ -64,3 +64,15 @@ func (l *launcher) command(ctx context.Context, args ...string) error {
 
 // commands is a counter used to give each command a unique log name.
 var commands atomic.Int64
+
+// scratchDir creates a directory for a benchmark's processes. Pass the benchmark's result to cleanUp, which keeps the
+// directory after a failure.
+func scratchDir() (dir string, cleanUp func(error) error, err error) {
+	dir, err = os.MkdirTemp("", "rxlab-")
+	return dir, func(err error) error {
+		if err != nil {
+			return fmt.Errorf("%w; the logs are in %s", err, dir)
+		}
+		return os.RemoveAll(dir)
+	}, err
+}

@@ -122,20 +122,25 @@ func (e *benchEngine) lastStart(ctx context.Context, count int) (last time.Time,
 	return last, nil
 }
 
-// benchScheduler starts containers by submitting a job to rxvision or Nomad.
+// benchScheduler is the API of rxvision or Nomad.
 type benchScheduler struct {
 	jsonAPI
-	flags *containerFlags
-	name  string
+	name string
 }
 
-func (c *containerFlags) scheduler(name, address string) *benchScheduler {
-	return &benchScheduler{jsonAPI{http.DefaultClient, "http://" + address}, c, name}
+func newBenchScheduler(name, address string) *benchScheduler {
+	return &benchScheduler{jsonAPI{http.DefaultClient, "http://" + address}, name}
 }
 
 func (s *benchScheduler) String() string { return s.name }
 
-func (s *benchScheduler) start(ctx context.Context, count int) (remove func() error, err error) {
+// containerScheduler starts containers by submitting a job.
+type containerScheduler struct {
+	*benchScheduler
+	flags *containerFlags
+}
+
+func (s containerScheduler) start(ctx context.Context, count int) (remove func() error, err error) {
 	id := fmt.Sprintf("containers-%d", jobSerial.Add(1))
 	job := fmt.Sprintf(`{"Job": {"ID": %q, "Datacenters": ["dc1"], "TaskGroups": [{
 		"Name": "g", "Count": %d, "EphemeralDisk": {"SizeMB": 10}, "Tasks": [{
@@ -175,8 +180,7 @@ func (s *benchScheduler) awaitRunning(ctx context.Context, id string, count int)
 }
 
 // nomadConfig configures a Nomad agent as both server and client. It prevents garbage collection and missed heartbeats
-// during a measurement. It also stops Nomad from removing the shared image, and from removing containers that others
-// started.
+// during a measurement.
 const nomadConfig = `
 data_dir             = %q
 log_level            = "WARN"
@@ -193,6 +197,10 @@ client {
   gc_disk_usage_threshold = 100
   options { "fingerprint.denylist" = "env_aws,env_azure,env_digitalocean,env_gce" }
 }
+`
+
+// nomadDocker keeps Nomad from removing the shared image, and from removing containers that others started.
+const nomadDocker = `
 plugin "docker" {
   config {
     endpoint = %q
@@ -204,14 +212,16 @@ plugin "docker" {
 }
 `
 
-// startNomad starts a Nomad agent in dir and waits until its node is ready.
-func (c *containerFlags) startNomad(ctx context.Context, dir string) (_ *benchScheduler, stop func() error, err error) {
+// startNomad starts a Nomad agent in dir with extra configuration, and waits until its node is ready.
+func (b *benchFlags) startNomad(
+	ctx context.Context, dir, extra string,
+) (_ *benchScheduler, stop func() error, err error) {
 	var ports [3]string
 	if err := freePorts(ports[:]); err != nil {
 		return nil, nil, err
 	}
-	config := fmt.Sprintf(nomadConfig, filepath.Join(dir, "nomad"), ports[0], ports[1], ports[2], c.host)
-	program, err := filepath.Abs(c.nomad)
+	config := fmt.Sprintf(nomadConfig, filepath.Join(dir, "nomad"), ports[0], ports[1], ports[2]) + extra
+	program, err := filepath.Abs(b.nomad)
 	if err := errors.Join(err, os.WriteFile(filepath.Join(dir, "nomad.hcl"), []byte(config), 0o600)); err != nil {
 		return nil, nil, err
 	}
@@ -228,7 +238,7 @@ func (c *containerFlags) startNomad(ctx context.Context, dir string) (_ *benchSc
 		}
 		return err
 	}
-	s := c.scheduler("nomad", "127.0.0.1:"+ports[0])
+	s := newBenchScheduler("nomad", "127.0.0.1:"+ports[0])
 	ready, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
 	var nodes []struct{ Status, Version string }
