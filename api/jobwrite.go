@@ -12,6 +12,7 @@ import (
 
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/errtext"
 	"github.com/rxvision/rxvision/jobspec"
 )
 
@@ -35,12 +36,12 @@ func jobWriteResponse(res cluster.Result, warnings string) *response {
 
 // checkJob validates a submitted job and converts it to its stored form. Validation errors and unknown models are
 // reported together in one list.
-func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*cluster.Job, string, error) {
+func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*cluster.Job, []string, error) {
 	s.applyNamespaceDefaults(in)
 	j, warnings, err := jobspec.FromAPI(in, jobspec.Options{Drivers: s.cfg.Drivers, Region: s.cfg.Region})
 	var problems jobspec.Problems
 	if err != nil && !errors.As(err, &problems) {
-		return nil, "", rejected(err)
+		return nil, nil, rejected(err)
 	}
 	if j != nil && s.cfg.Store.State().Snapshot().Supports(&cluster.RegisterJob{Job: j}) != nil {
 		problems = append(problems, jobspec.Problem{
@@ -51,7 +52,7 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 	// Catch up and check again, because a newly pushed model may not have been replicated to this server yet.
 	if len(unknown) > 0 {
 		if err := s.catchUp(r); err != nil {
-			return nil, "", err
+			return nil, nil, err
 		}
 		unknown = r.unknownModels(s.cfg.Store.State().Snapshot(), in)
 	}
@@ -60,15 +61,15 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 		if sub != nil {
 			release, busy := s.acquireQueued(r, s.parses) // parsing a large source is expensive
 			if busy != nil {
-				return nil, "", busy
+				return nil, nil, busy
 			}
 			err = jobspec.Annotate(problems, sub.Source, sub.Format)
 			release()
 		}
-		return nil, "", rejected(err)
+		return nil, nil, rejected(err)
 	}
 	snap := s.cfg.Store.State().Snapshot()
-	return j, warningText(slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j))), nil
+	return j, slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j)), nil
 }
 
 // applyNamespaceDefaults fills in a job's unset fields from its namespace. It sets the default node pool and caps the
@@ -168,7 +169,7 @@ func (s *Server) registerJob(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return jobWriteResponse(res, warnings), nil
+	return jobWriteResponse(res, warningText(warnings)), nil
 }
 
 func (s *Server) deregisterJob(r *request) (any, error) {
@@ -228,7 +229,7 @@ func (s *Server) jobToPlan(r *request, req *api.JobPlanRequest) (*cluster.Job, s
 	if err := errors.Join(r.allowIn(j.Namespace), r.checkSubmit(j)); err != nil {
 		return nil, "", err
 	}
-	return j, warnings, rejected(s.cfg.Store.State().Snapshot().Admits(j))
+	return j, warningText(warnings), rejected(s.cfg.Store.State().Snapshot().Admits(j))
 }
 
 func (s *Server) planJob(r *request) (any, error) {
@@ -284,11 +285,19 @@ func (s *Server) validateJob(r *request) (any, error) {
 	if err := authorizeJob(r, req.Job); err != nil {
 		return nil, err
 	}
+	// As in Nomad, any region can validate a job.
+	var elsewhere []string
+	local := []string{"", jobspec.DefaultRegion, s.cfg.Region}
+	if region := req.Job.Region; region != nil && !slices.Contains(local, *region) {
+		elsewhere = []string{fmt.Sprintf("region: the job must be submitted to region %q; this is region %q",
+			errtext.Clip(*region), s.cfg.Region)}
+		req.Job.Region = nil
+	}
 	j, warnings, err := s.checkJob(r, req.Job, nil)
 	if err == nil {
 		_, _, err = s.inlineEnsembles(r, j)
 	}
-	reply := &api.JobValidateResponse{DriverConfigValidated: true, Warnings: warnings}
+	reply := &api.JobValidateResponse{DriverConfigValidated: true, Warnings: warningText(append(elsewhere, warnings...))}
 	var problems jobspec.Problems
 	switch {
 	case errors.As(err, &problems):

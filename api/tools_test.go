@@ -130,3 +130,19 @@ func TestPluginsAreNeverPlaced(t *testing.T) {
 	c.file("device.hcl", strings.Replace(webJob, "memory = 64", `device "amd/gpu" {}`, 1))
 	c.fails(1, "job plan device.hcl", `no node has the device "amd/gpu"`, "missing devices")
 }
+
+func TestValidateForAnotherRegion(t *testing.T) {
+	jobs := newUpgradedCLI(t).client().Jobs()
+	job, err := jobs.ParseHCL(webJob, false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	job.Region = ptr("mars")
+	got, _, err := jobs.Validate(job, nil)
+	if err != nil || got.Error != "" || !strings.Contains(got.Warnings, `must be submitted to region "mars"`) {
+		t.Errorf("got %+v, %v; want only a warning", got, err)
+	}
+	if _, _, err := jobs.Register(job, nil); err == nil {
+		t.Error("the job was registered in the wrong region")
+	}
+}

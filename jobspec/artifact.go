@@ -18,8 +18,8 @@ var (
 	// sourcePrefix matches the getter and the scheme in a source such as git::https://example.com/repo.
 	sourcePrefix = regexp.MustCompile(`^(?:([A-Za-z0-9]+)::)?(?:([A-Za-z][A-Za-z0-9+.-]*)://)?`)
 
-	getters = []string{"file", "git", "http", "https", "s3"}
-	schemes = append(slices.Clone(getters), "ssh")
+	getters = []string{"file", "gcs", "git", "http", "https", "s3"}
+	schemes = []string{"file", "git", "http", "https", "s3", "ssh"}
 
 	// checksumBytes holds the length of each type of checksum.
 	checksumBytes = map[string]int{"md5": 16, "sha1": 20, "sha256": 32, "sha512": 64}

@@ -361,6 +361,10 @@ func TestS3(t *testing.T) {
 		{name: "object", Request: from("v1/a"), want: "a=1"},
 		{name: "prefix", Request: from("v1"), want: "a=1 d/b=2"},
 		{name: "archive", Request: from("v2.tar"), want: "x=4"},
+		{
+			name: "Google", Request: Request{Source: "gcs::" + endpoint + "/storage/v1/models/v1/a?version=7", Options: login},
+			want: "a=1",
+		},
 		{name: "missing", Request: from("v3"), wantErr: "S3 answered NoSuchKey: check the source"},
 		{name: "too many", Request: from("v1/"), Limits: Limits{MaxFiles: 1}, wantErr: "limit of 1 files"},
 		{name: "anonymous", Request: Request{Source: source + "v1/a"}, wantErr: "S3 answered Forbidden"},
@@ -379,6 +383,7 @@ func TestS3Addresses(t *testing.T) {
 		"s3::https://s3.amazonaws.com/b/k":                 "b k us-east-1",
 		"s3::https://s3.eu-west-2.amazonaws.com/b/k":       "b k eu-west-2",
 		"my.bucket.s3.ap-southeast-1.amazonaws.com/k":      "my.bucket k ap-southeast-1",
+		"www.googleapis.com/storage/v1/b/k":                "b k us-east-1 https://storage.googleapis.com",
 		"s3://minio.example:9000/b/k?region=here":          "b k here https://minio.example:9000",
 		"s3::http://minio.example/b/k?aws_access_key_id=a": "b k us-east-1 http://minio.example",
 	} {

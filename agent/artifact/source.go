@@ -61,6 +61,9 @@ func parseSource(text string, options map[string]string) (*source, error) {
 	case awsHost.MatchString(text):
 		s.getter = getterS3
 		text = "https://" + text
+	case strings.HasPrefix(text, googleAPIs+googlePath):
+		s.getter = "gcs"
+		text = "https://" + text
 	case strings.HasPrefix(text, "/"):
 		text = "file://" + text
 	}
@@ -68,12 +71,15 @@ func parseSource(text string, options map[string]string) (*source, error) {
 	if s.url, err = url.Parse(text); err != nil { // err may quote a password
 		return nil, errors.New("the source is not a valid URL: percent-encode special characters")
 	}
+	if s.getter == "gcs" {
+		s.useS3Endpoint()
+	}
 	scheme := s.url.Scheme
 	s.getter = cmp.Or(s.getter, getterOfScheme[scheme])
 	viaHTTP := getterOfScheme[scheme] == getterHTTP && (s.getter == getterGit || s.getter == getterS3)
 	if s.getter == "" || s.getter != getterOfScheme[scheme] && !viaHTTP {
 		return nil, errors.New("this kind of source is not supported: use a URL that starts with " +
-			"http://, https://, s3://, s3::https://, git::https://, git::ssh:// or git://")
+			"http://, https://, s3://, s3::https://, gcs::https://, git::https://, git::ssh:// or git://")
 	}
 	if s.subdir = strings.TrimLeft(s.subdir, "/"); s.subdir != "" && !filepath.IsLocal(s.subdir) {
 		return nil, fmt.Errorf("subdirectory %q leads out of the artifact: remove the ..", errtext.Clip(s.subdir))
@@ -86,6 +92,24 @@ func parseSource(text string, options map[string]string) (*source, error) {
 		s.url.RawQuery = query.Encode()
 	}
 	return s, nil
+}
+
+// The start of a source in Google Cloud Storage.
+const (
+	googleAPIs = "www.googleapis.com"
+	googlePath = "/storage/v1/"
+)
+
+// useS3Endpoint turns a source in Google Cloud Storage into one for that service's S3-compatible API.
+func (s *source) useS3Endpoint() {
+	s.getter = getterS3
+	s.url.Path = "/" + strings.TrimPrefix(s.url.Path, googlePath)
+	if s.url.Host == googleAPIs {
+		s.url.Host = "storage.googleapis.com"
+	}
+	query := s.url.Query()
+	query.Del("version") // Nomad ignores it here, so jobs use it to force a new download
+	s.url.RawQuery = query.Encode()
 }
 
 var (
