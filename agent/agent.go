@@ -95,7 +95,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if err := a.openDrivers(ctx, host); err != nil {
 		return nil, err
 	}
-	if err := a.openNetworks(ctx); err != nil {
+	if err := a.openNetworks(); err != nil {
 		return nil, err
 	}
 	if err := a.openNode(ctx, host, revision); err != nil {
@@ -183,7 +183,7 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 	return nil
 }
 
-func (a *Agent) openNetworks(ctx context.Context) (err error) {
+func (a *Agent) openNetworks() (err error) {
 	o := network.Options{Config: a.cfg.Network, Dir: filepath.Join(a.cfg.DataDir, "network"), NodeID: a.nodeID, Log: a.log}
 	if a.cfg.Consul != nil { // openConsul sets a.consul later
 		o.Forwards = map[int]func(context.Context) (net.Conn, error){
@@ -191,7 +191,7 @@ func (a *Agent) openNetworks(ctx context.Context) (err error) {
 			hook.ConsulGRPCPort: func(ctx context.Context) (net.Conn, error) { return a.consul.DialGRPC(ctx) },
 		}
 	}
-	a.networks, err = network.Open(ctx, o)
+	a.networks, err = network.Open(o)
 	return err
 }
 

@@ -180,6 +180,12 @@ func TestBridgeNetwork(t *testing.T) {
 		t.Errorf("got\n%s\nwant\n%s\nstatus: %+v", got, want, status)
 	}
 
+	// Nothing listens for UDP, but the namespace counts the packets that arrive.
+	waitFor(t, "a UDP packet to arrive", func() bool {
+		onPeer(t, peer)(`bash -c "echo >/dev/udp/` + strings.Replace(public, ":", "/", 1) + `"`)
+		return inWeb(`awk '/^Udp: [0-9]/ {print $3}' /proc/net/snmp`) != "0"
+	})
+
 	// Other hosts see the node's address, so they need no route to the subnet.
 	networktest.Shell(t, peer.Wrap("ip route del default"))
 	if out := inOther("busybox ping -c 1 -W 30 " + peer.IP); !strings.Contains(out, "1 packets received") {
@@ -255,6 +261,7 @@ func TestBridgeRecovery(t *testing.T) {
 	expectNoNetworks(t, cfg)
 }
 
+// TestBridgeIPv6 also covers a host whose iptables drop forwarded packets, as Docker makes them do.
 func TestBridgeIPv6(t *testing.T) {
 	t.Parallel()
 	if !ownNetworkNamespace(t) {
@@ -263,16 +270,19 @@ func TestBridgeIPv6(t *testing.T) {
 	peer := networktest.NewPeer(t)
 	s := newFleetServer(t)
 	cfg := bridgeConfig(t, s, peer)
+	networktest.Shell(t, "iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
 	cfg.Network.Subnets = append(cfg.Network.Subnets, netip.MustParsePrefix("fd20::/64"))
 	a := startAgent(t, cfg)
 	stopTasksOnCleanup(t, s, a)
 	j, alloc := networked(t, "web", cluster.NetworkBridge)
 	public := addPort(t, alloc, "public", peer.NodeIPv6, 80)
+	public4 := addPort(t, alloc, "public4", peer.NodeIP, 80)
 	s.run(j, alloc)
 	own := net.JoinHostPort(s.waitNetwork(t, alloc).AddressIPv6, "80")
 	onNode(t).reaches(t, own, "web")
 	for _, from := range []client{onNode(t), onPeer(t, peer), a.client(t, alloc, "t")} {
 		from.reaches(t, public, "web")
+		from.reaches(t, public4, "web")
 	}
 }
 

@@ -336,6 +336,7 @@ var (
 	_ = Connect(struct {
 		Native         bool
 		SidecarService *SidecarService
+		Gateway        *Gateway
 	}{})
 	_ = Constraint(struct {
 		LTarget string
@@ -595,6 +596,20 @@ var (
 	_ = Gang(struct {
 		Topology []string
 		Required bool
+	}{})
+	_ = Gateway(struct {
+		Proxy       *GatewayProxy
+		Ingress     json.RawMessage
+		Terminating json.RawMessage
+		Mesh        json.RawMessage
+	}{})
+	_ = GatewayProxy(struct {
+		ConnectTimeout                  time.Duration
+		EnvoyGatewayBindTaggedAddresses bool
+		EnvoyGatewayBindAddresses       json.RawMessage
+		EnvoyGatewayNoDefaultBind       bool
+		EnvoyDNSDiscoveryType           string
+		Config                          json.RawMessage
 	}{})
 	_ = GroupScaling(struct{ Events []*ScalingEvent }{})
 	_ = HostNetwork(struct {
@@ -1859,6 +1874,10 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendFleetHold(b, v), true
 	case *Gang:
 		return appendGang(b, v), true
+	case *Gateway:
+		return appendGateway(b, v), true
+	case *GatewayProxy:
+		return appendGatewayProxy(b, v), true
 	case *GroupScaling:
 		return appendGroupScaling(b, v), true
 	case *HostNetwork:
@@ -2302,6 +2321,10 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeFleetHold(d, v)
 	case *Gang:
 		decodeGang(d, v)
+	case *Gateway:
+		decodeGateway(d, v)
+	case *GatewayProxy:
+		decodeGatewayProxy(d, v)
 	case *GroupScaling:
 		decodeGroupScaling(d, v)
 	case *HostNetwork:
@@ -2747,6 +2770,10 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyFleetHold)
 	case *Gang:
 		return codec.CopyPtr(v, copyGang)
+	case *Gateway:
+		return codec.CopyPtr(v, copyGateway)
+	case *GatewayProxy:
+		return codec.CopyPtr(v, copyGatewayProxy)
 	case *GroupScaling:
 		return codec.CopyPtr(v, copyGroupScaling)
 	case *HostNetwork:
@@ -5862,13 +5889,15 @@ func appendConnect(b []byte, v *Connect) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendMapLen(b, 3)
+	b = appendGateway(append(b, "\xa7"+"Gateway"...), v.Gateway)
 	b = codec.AppendBool(append(b, "\xa6"+"Native"...), v.Native)
 	b = appendSidecarService(append(b, "\xae"+"SidecarService"...), v.SidecarService)
 	return b
 }
 
 var keysOfConnect = []string{
+	"Gateway",
 	"Native",
 	"SidecarService",
 }
@@ -5877,9 +5906,11 @@ func decodeConnect(d *codec.Decoder, v *Connect) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfConnect, &next) {
-		case 0: // Native
+		case 0: // Gateway
+			v.Gateway = codec.DecodePtr(d, decodeGateway)
+		case 1: // Native
 			v.Native = d.Bool()
-		case 1: // SidecarService
+		case 2: // SidecarService
 			v.SidecarService = codec.DecodePtr(d, decodeSidecarService)
 		default:
 			d.Skip()
@@ -5888,6 +5919,7 @@ func decodeConnect(d *codec.Decoder, v *Connect) {
 }
 
 func copyConnect(v *Connect) {
+	v.Gateway = codec.CopyPtr(v.Gateway, copyGateway)
 	v.SidecarService = codec.CopyPtr(v.SidecarService, copySidecarService)
 }
 
@@ -8097,6 +8129,127 @@ func decodeGang(d *codec.Decoder, v *Gang) {
 
 func copyGang(v *Gang) {
 	v.Topology = codec.CopyList(v.Topology, nil)
+}
+
+func appendGateway(b []byte, v *Gateway) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 1
+	if len(v.Ingress) > 0 {
+		n++
+	}
+	if len(v.Mesh) > 0 {
+		n++
+	}
+	if len(v.Terminating) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if len(v.Ingress) > 0 {
+		b = codec.AppendBin(append(b, "\xa7"+"Ingress"...), v.Ingress)
+	}
+	if len(v.Mesh) > 0 {
+		b = codec.AppendBin(append(b, "\xa4"+"Mesh"...), v.Mesh)
+	}
+	b = appendGatewayProxy(append(b, "\xa5"+"Proxy"...), v.Proxy)
+	if len(v.Terminating) > 0 {
+		b = codec.AppendBin(append(b, "\xab"+"Terminating"...), v.Terminating)
+	}
+	return b
+}
+
+var keysOfGateway = []string{
+	"Ingress",
+	"Mesh",
+	"Proxy",
+	"Terminating",
+}
+
+func decodeGateway(d *codec.Decoder, v *Gateway) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfGateway, &next) {
+		case 0: // Ingress
+			v.Ingress = d.Bin()
+		case 1: // Mesh
+			v.Mesh = d.Bin()
+		case 2: // Proxy
+			v.Proxy = codec.DecodePtr(d, decodeGatewayProxy)
+		case 3: // Terminating
+			v.Terminating = d.Bin()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyGateway(v *Gateway) {
+	v.Ingress = codec.CopyList(v.Ingress, nil)
+	v.Mesh = codec.CopyList(v.Mesh, nil)
+	v.Proxy = codec.CopyPtr(v.Proxy, copyGatewayProxy)
+	v.Terminating = codec.CopyList(v.Terminating, nil)
+}
+
+func appendGatewayProxy(b []byte, v *GatewayProxy) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 4
+	if len(v.Config) > 0 {
+		n++
+	}
+	if len(v.EnvoyGatewayBindAddresses) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if len(v.Config) > 0 {
+		b = codec.AppendBin(append(b, "\xa6"+"Config"...), v.Config)
+	}
+	b = codec.AppendInt(append(b, "\xae"+"ConnectTimeout"...), int64(v.ConnectTimeout))
+	b = codec.AppendStr(append(b, "\xb5"+"EnvoyDNSDiscoveryType"...), v.EnvoyDNSDiscoveryType)
+	if len(v.EnvoyGatewayBindAddresses) > 0 {
+		b = codec.AppendBin(append(b, "\xb9"+"EnvoyGatewayBindAddresses"...), v.EnvoyGatewayBindAddresses)
+	}
+	b = codec.AppendBool(append(b, "\xbf"+"EnvoyGatewayBindTaggedAddresses"...), v.EnvoyGatewayBindTaggedAddresses)
+	b = codec.AppendBool(append(b, "\xb9"+"EnvoyGatewayNoDefaultBind"...), v.EnvoyGatewayNoDefaultBind)
+	return b
+}
+
+var keysOfGatewayProxy = []string{
+	"Config",
+	"ConnectTimeout",
+	"EnvoyDNSDiscoveryType",
+	"EnvoyGatewayBindAddresses",
+	"EnvoyGatewayBindTaggedAddresses",
+	"EnvoyGatewayNoDefaultBind",
+}
+
+func decodeGatewayProxy(d *codec.Decoder, v *GatewayProxy) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfGatewayProxy, &next) {
+		case 0: // Config
+			v.Config = d.Bin()
+		case 1: // ConnectTimeout
+			v.ConnectTimeout = time.Duration(d.Int())
+		case 2: // EnvoyDNSDiscoveryType
+			v.EnvoyDNSDiscoveryType = d.Str()
+		case 3: // EnvoyGatewayBindAddresses
+			v.EnvoyGatewayBindAddresses = d.Bin()
+		case 4: // EnvoyGatewayBindTaggedAddresses
+			v.EnvoyGatewayBindTaggedAddresses = d.Bool()
+		case 5: // EnvoyGatewayNoDefaultBind
+			v.EnvoyGatewayNoDefaultBind = d.Bool()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyGatewayProxy(v *GatewayProxy) {
+	v.Config = codec.CopyList(v.Config, nil)
+	v.EnvoyGatewayBindAddresses = codec.CopyList(v.EnvoyGatewayBindAddresses, nil)
 }
 
 func appendGroupScaling(b []byte, v *GroupScaling) []byte {

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Node attributes that describe the service mesh of the local Consul agent, under Nomad's names.
@@ -14,11 +15,17 @@ const (
 	AttrConsulGRPC    = "consul.grpc"    // the port that configures Envoy, or -1
 )
 
-// Prefixes of Task.Kind. Each is followed by the name of a service of the task's group.
+// The roles that a task can have for a service of the mesh. The last three are the types of gateways.
 const (
-	KindConnectProxy  = "connect-proxy:"
-	KindConnectNative = "connect-native:"
+	MeshProxy          = "proxy"
+	MeshNative         = "native"
+	GatewayIngress     = "ingress"
+	GatewayTerminating = "terminating"
+	GatewayMesh        = "mesh"
 )
+
+// MeshKind returns the Task.Kind of the task that has a role for the named service.
+func MeshKind(role, service string) string { return "connect-" + role + ":" + service }
 
 // Connect makes a service a member of Consul's service mesh (Nomad: connect block,
 // https://developer.hashicorp.com/nomad/docs/job-specification/connect). Exactly one field is set. The sidecar_task
@@ -26,7 +33,45 @@ const (
 type Connect struct {
 	Native         bool // the task speaks the mesh's protocol itself
 	SidecarService *SidecarService
+	Gateway        *Gateway
 }
+
+// Role returns the role of the service's task, such as MeshProxy.
+func (c *Connect) Role() string {
+	switch {
+	case c.SidecarService != nil:
+		return MeshProxy
+	case c.Gateway == nil:
+		return MeshNative
+	case c.Gateway.Ingress != nil:
+		return GatewayIngress
+	case c.Gateway.Terminating != nil:
+		return GatewayTerminating
+	}
+	return GatewayMesh
+}
+
+// A Gateway is a proxy at the edge of the mesh. Exactly one of the last three fields is set. Each holds the block of that
+// name as Nomad's API encodes it, which for the first two is also the format of Consul's configuration entries.
+type Gateway struct {
+	Proxy       *GatewayProxy   // never nil
+	Ingress     json.RawMessage `json:",omitempty"`
+	Terminating json.RawMessage `json:",omitempty"`
+	Mesh        json.RawMessage `json:",omitempty"`
+}
+
+// GatewayProxy configures the Envoy of a gateway.
+type GatewayProxy struct {
+	ConnectTimeout                  time.Duration
+	EnvoyGatewayBindTaggedAddresses bool
+	EnvoyGatewayBindAddresses       json.RawMessage `json:",omitempty"` // Address and Port, by name
+	EnvoyGatewayNoDefaultBind       bool
+	EnvoyDNSDiscoveryType           string
+	Config                          json.RawMessage `json:",omitempty"`
+}
+
+// GatewayLANPort returns the label of the port on which a mesh gateway is reached from its own datacenter.
+func (s *Service) GatewayLANPort() string { return "connect-mesh-" + s.Name + "-lan" }
 
 // SidecarService describes the registration of a service's proxy.
 type SidecarService struct {
@@ -87,17 +132,13 @@ func (g *TaskGroup) UsesMesh() bool {
 	return slices.ContainsFunc(g.Services, func(s *Service) bool { return s.Connect != nil })
 }
 
-// HasSidecar reports whether one of the group's services has a proxy.
-func (g *TaskGroup) HasSidecar() bool {
-	return slices.ContainsFunc(g.Services, func(s *Service) bool { return s.Sidecar() != nil })
-}
+// Proxied reports whether the service has a sidecar or is a gateway.
+func (s *Service) Proxied() bool { return s.Connect != nil && !s.Connect.Native }
 
-// MeshService returns the service for which t is the proxy or the native task, or nil.
+// MeshService returns the service for which t is the proxy, the gateway or the native task, or nil.
 func (g *TaskGroup) MeshService(t *Task) *Service {
 	for _, s := range g.Services {
-		proxy := s.Sidecar() != nil && t.Kind == KindConnectProxy+s.Name
-		native := s.Connect != nil && s.Connect.Native && t.Kind == KindConnectNative+s.Name
-		if proxy || native {
+		if s.Connect != nil && t.Kind == MeshKind(s.Connect.Role(), s.Name) {
 			return s
 		}
 	}

@@ -196,7 +196,7 @@ type Task struct {
 	Secrets       []*Secret `json:",omitempty"`
 	Leader        bool
 	ShutdownDelay time.Duration
-	// Kind links the task to a service of the mesh; see KindConnectProxy.
+	// Kind links the task to a service of the mesh; see MeshKind.
 	Kind string `json:",omitempty"`
 	// CSIPluginConfig is nil unless the task is a CSI plugin.
 	CSIPluginConfig *TaskCSIPlugin `json:",omitempty"`

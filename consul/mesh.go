@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"net/http"
 	"strconv"
@@ -26,6 +27,12 @@ type Proxy struct {
 	Config                 map[string]any
 	Upstreams              []Upstream
 	Expose                 []ExposePath
+}
+
+// A Gateway makes a Service a proxy at the edge of the mesh.
+type Gateway struct {
+	Type   string // ingress, terminating or mesh
+	Config map[string]any
 }
 
 // An Upstream is a service that a Proxy makes available on a local port or socket.
@@ -98,13 +105,38 @@ func (r *Registry) DialHTTP(ctx context.Context) (net.Conn, error) {
 
 // DialGRPC is like DialHTTP, for the gRPC API that configures Envoy.
 func (r *Registry) DialGRPC(ctx context.Context) (net.Conn, error) {
-	c := r.client
-	host, _, err := net.SplitHostPort(c.config.Address)
+	address, secure := strings.CutPrefix(r.GRPCAddress(), "https://")
+	return r.client.dial(ctx, address, secure, "h2")
+}
+
+// GRPCAddress returns the address of the gRPC API in the format of CONSUL_GRPC_ADDR.
+func (r *Registry) GRPCAddress() string {
+	host, _, err := net.SplitHostPort(r.client.config.Address)
 	if err != nil {
 		host = "127.0.0.1" // the HTTP API is on a Unix socket
 	}
-	mesh := c.mesh.Load()
-	return c.dial(ctx, net.JoinHostPort(host, strconv.Itoa(mesh.grpcPort)), mesh.grpcTLS, "h2")
+	mesh := r.client.mesh.Load()
+	address := net.JoinHostPort(host, strconv.Itoa(mesh.grpcPort))
+	if mesh.grpcTLS {
+		return "https://" + address
+	}
+	return address
+}
+
+// ConfigureGateway writes the configuration entry of an ingress or terminating gateway. The entry is a JSON object
+// without a kind and a name.
+func (r *Registry) ConfigureGateway(ctx context.Context, gatewayType, name string, entry json.RawMessage) error {
+	config, err := api.MakeConfigEntry(gatewayType+"-gateway", name)
+	if err == nil {
+		err = json.Unmarshal(entry, config)
+	}
+	if err == nil {
+		_, _, err = r.client.ConfigEntries().Set(config, new(api.WriteOptions).WithContext(ctx))
+	}
+	if err != nil {
+		return fmt.Errorf("write the gateway's configuration entry to Consul: %w", err)
+	}
+	return nil
 }
 
 func (c *client) dial(ctx context.Context, address string, secure bool, protocol string) (net.Conn, error) {
@@ -120,7 +152,7 @@ func (c *client) dial(ctx context.Context, address string, secure bool, protocol
 	return (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, "tcp", address)
 }
 
-// AwaitProxy waits until Consul knows the owner's proxy for the named service, and returns the proxy's ID in Consul.
+// AwaitProxy waits until Consul knows the owner's sidecar or gateway for the named service, and returns its ID there.
 func (r *Registry) AwaitProxy(ctx context.Context, owner, service string) (string, error) {
 	for {
 		id, problem := r.proxyID(owner, service)
@@ -146,7 +178,8 @@ func (r *Registry) proxyID(owner, service string) (string, error) {
 		return "", nil
 	}
 	for _, s := range e.services {
-		if s.Proxy != nil && s.Proxy.ServiceName == service {
+		sidecar := s.Proxy != nil && s.Proxy.ServiceName == service
+		if sidecar || s.Gateway != nil && s.Name == service {
 			return r.prefix + s.ID, e.err
 		}
 	}
@@ -154,7 +187,7 @@ func (r *Registry) proxyID(owner, service string) (string, error) {
 }
 
 // CreateToken creates a token with the identity of one service, and returns its secret. The accessor is a new UUID. If
-// Consul has ACLs disabled, no token is needed and the secret is "".
+// Consul has ACLs disabled, no token is needed and the secret is "". A refusal is an fs.ErrPermission.
 func (r *Registry) CreateToken(ctx context.Context, accessor, service, description string) (string, error) {
 	token, _, err := r.client.ACL().TokenCreate(&api.ACLToken{
 		AccessorID: accessor, Description: description, Local: true,
@@ -163,8 +196,11 @@ func (r *Registry) CreateToken(ctx context.Context, accessor, service, descripti
 	if hasStatus(err, http.StatusUnauthorized, "ACL support disabled") {
 		return "", nil
 	}
+	if hasStatus(err, http.StatusForbidden, "") {
+		return "", fmt.Errorf(`create a Consul token: %w: give the agent's token acl = "write"`, fs.ErrPermission)
+	}
 	if err != nil {
-		return "", fmt.Errorf("create a Consul token, for which the agent's token needs acl = \"write\": %w", err)
+		return "", fmt.Errorf("create a Consul token: %w", err)
 	}
 	return token.SecretID, nil
 }

@@ -45,8 +45,9 @@ type Service struct {
 	EnableTagOverride            bool
 	PassingWeight, WarningWeight int // 0 means 1
 	Checks                       []Check
-	Native                       bool   // the service speaks the protocol of the service mesh
-	Proxy                        *Proxy // nil unless the service is a sidecar
+	Native                       bool     // the service speaks the protocol of the service mesh
+	Proxy                        *Proxy   // nil unless the service is a sidecar
+	Gateway                      *Gateway // nil unless the service is a gateway
 }
 
 // A Check is the state of a health check that the caller runs.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -245,6 +246,29 @@ func TestTokenAndTLS(t *testing.T) {
 	must(t, os.WriteFile(cfg.TokenFile, []byte(token.SecretID+"\n"), 0o600))
 	c.Await("web", "[] passing a=passing")
 	r.await("vault", "Permission denied")
+
+	// A connection for a task has the node's certificate, but not its token.
+	forwarded := &http.Client{Transport: &http.Transport{
+		DisableKeepAlives: true,
+		DialContext:       func(ctx context.Context, _, _ string) (net.Conn, error) { return r.DialHTTP(ctx) },
+	}}
+	resp, err := forwarded.Get("http://consul/v1/agent/self")
+	must(t, err)
+	if resp.Body.Close(); resp.StatusCode != http.StatusForbidden {
+		t.Errorf("a forwarded request got %s", resp.Status)
+	}
+	const accessor = "5d9b3a1c-0000-4000-8000-000000000002"
+	if _, err := r.CreateToken(t.Context(), accessor, "web", ""); !errors.Is(err, os.ErrPermission) {
+		t.Errorf("creating a token without acl:write: got %v", err)
+	}
+	policy.Rules += "\nacl = \"write\""
+	_, _, err = c.ACL().PolicyUpdate(policy, nil)
+	must(t, err)
+	_, err = r.CreateToken(t.Context(), accessor, "web", "")
+	must(t, err)
+	must(t, r.DeleteToken(t.Context(), accessor))
+	must(t, r.DeleteToken(t.Context(), accessor))
+
 	r.Set("web", nil, func() {})
 	c.Await("web")
 }

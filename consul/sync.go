@@ -186,6 +186,10 @@ func (r *Registry) registration(s Service) *api.AgentServiceRegistration {
 		reg.Kind = api.ServiceKindConnectProxy
 		reg.Proxy = s.Proxy.registration(r.prefix)
 	}
+	if g := s.Gateway; g != nil {
+		reg.Kind = api.ServiceKind(g.Type + "-gateway")
+		reg.Proxy = &api.AgentServiceConnectProxyConfig{Config: g.Config}
+	}
 	definition := []any{reg, r.ttl}
 	for _, c := range s.Checks {
 		definition = append(definition, c.Name, c.Notes)

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"encoding/json"
 	"fmt"
 	"os"
 	"os/exec"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/hashicorp/consul/api"
 
+	"github.com/rxvision/rxvision/agent/enginetest"
 	"github.com/rxvision/rxvision/agent/network/networktest"
 	"github.com/rxvision/rxvision/consul/consultest"
 )
@@ -287,4 +289,169 @@ func TestServiceMesh(t *testing.T) {
 		_, _, err := c.ACL().TokenReadSelf(&api.QueryOptions{Token: secret})
 		return err != nil
 	})
+}
+
+// envoyJob has a sidecar with many options and one gateway of each type. All of them use the default proxy.
+const envoyJob = `job "envoy" {
+  group "sidecar" {
+    network {
+      mode = "bridge"
+      port "metrics" { to = 9102 }
+      port "proxy" {
+        to           = 21000
+        host_network = "lan"
+      }
+    }
+    service {
+      name = "sidecar"
+      connect {
+        sidecar_service {
+          port = "proxy"
+          meta { owner = "${NOMAD_JOB_ID}" }
+          disable_default_tcp_check = true
+          proxy {
+            local_service_address = "127.0.0.9"
+            local_service_port    = 81
+            config { envoy_prometheus_bind_addr = "0.0.0.0:${NOMAD_PORT_metrics}" }
+            expose {
+              path {
+                path            = "/metrics"
+                local_path_port = 82
+                listener_port   = "metrics"
+              }
+            }
+            upstreams {
+              destination_name       = "db"
+              datacenter             = "dc2"
+              local_bind_socket_path = "/alloc/db.sock"
+              local_bind_socket_mode = "0600"
+              mesh_gateway { mode = "local" }
+              config { connect_timeout_ms = 7 }
+            }
+          }
+        }
+      }
+    }
+  }
+  group "ingress" {
+    network { mode = "bridge" }
+    service {
+      name = "ingress"
+      port = "8080"
+      connect {
+        gateway {
+          proxy { connect_timeout = "2s" }
+          ingress {
+            listener {
+              port = 8080
+              service { name = "sidecar" }
+            }
+          }
+        }
+      }
+    }
+  }
+  group "terminating" {
+    network { mode = "bridge" }
+    service {
+      name = "terminating"
+      connect {
+        gateway {
+          terminating {
+            service {
+              name = "outside"
+              sni  = "outside.example"
+            }
+          }
+        }
+      }
+    }
+  }
+  group "mesh" {
+    network {
+      port "wan" {}
+    }
+    service {
+      name = "mesh"
+      port = "wan"
+      connect {
+        gateway {
+          mesh {}
+        }
+      }
+    }
+  }
+}`
+
+// TestEnvoyIsConfigured runs a stand-in for Envoy that prints its arguments and its bootstrap file. It cannot show that
+// Envoy would forward any traffic.
+func TestEnvoyIsConfigured(t *testing.T) {
+	t.Parallel()
+	networktest.Require(t)
+	e := enginetest.Start(t, enginetest.Docker)
+	c := consultest.New(t, "connect { enabled = true }", "ports { grpc = 8502 }")
+	c.Start()
+	var self struct {
+		XDS struct{ SupportedProxies struct{ Envoy []string } }
+	}
+	if _, err := c.Raw().Query("/v1/agent/self", &self, nil); err != nil {
+		t.Fatal(err)
+	}
+	e.Build(t, enginetest.ImageSpec{
+		Name:   "docker.io/envoyproxy/envoy:v" + self.XDS.SupportedProxies.Envoy[0],
+		Files:  map[string]string{"envoy": "#!/bin/sh\necho \"$@\"; cat $2; echo end; exec sleep 600"},
+		Config: map[string]any{"Entrypoint": []string{"/envoy"}, "StopSignal": "SIGKILL"},
+	})
+	p := newPlatform(t, "--consul-addr", c.Address, "--docker-host", e.Host, "--host-network", "lan,cidr="+e.HostIP+"/32")
+	p.data = filepath.Join(e.Shared, "data")
+	p.env = []string{"PATH=" + filepath.Dir(consultest.Binary(t)) + ":" + os.Getenv("PATH")}
+	p.start()
+	job := strings.ReplaceAll(envoyJob, "connect {", "connect {\nsidecar_task { shutdown_delay = \"0s\" }")
+	p.rxvision(0, "job", "run", "-detach", write(t, "envoy.hcl", job))
+
+	registered := func(name string) (s *api.AgentService, encoded result) {
+		p.await(name+" is registered", func() bool {
+			if entries, _, _ := c.Health().Service(name, "", false, nil); len(entries) > 0 {
+				s = entries[0].Service
+			}
+			return s != nil
+		})
+		text, _ := json.Marshal(s)
+		return s, result{text: string(text)}
+	}
+	for _, x := range []struct {
+		service, task           string
+		registration, bootstrap []string
+	}{
+		{"sidecar-sidecar-proxy", "connect-proxy-sidecar", []string{
+			`"Address":"` + e.HostIP, `"owner":"envoy"`, `"LocalServiceAddress":"127.0.0.9","LocalServicePort":81`,
+			`"bind_port":21000`, `"ListenerPort":9102,"Path":"/metrics","LocalPathPort":82`, `"Datacenter":"dc2"`,
+			`"LocalBindSocketPath":"/alloc/db.sock","LocalBindSocketMode":"0600"`, `"connect_timeout_ms":7`, `"local"`,
+		}, []string{`"port_value": 18502`, `"port_value": 9102`}},
+		{"ingress", "connect-ingress-ingress", []string{
+			`"Kind":"ingress-gateway"`, `"connect_timeout_ms":2000`, `"default":{"Address":"0.0.0.0","Port":8080}`,
+		}, []string{`"port_value": 18502`}},
+		{"terminating", "connect-terminating-terminating", []string{`"Kind":"terminating-gateway"`}, nil},
+		{"mesh", "connect-mesh-mesh", []string{`"Kind":"mesh-gateway"`}, []string{c.IP, `"port_value": 8502`}},
+	} {
+		s, registration := registered(x.service)
+		registration.has(t, x.registration...)
+		var log result
+		p.await(x.task+" has printed its bootstrap file", func() bool {
+			files, _ := filepath.Glob(filepath.Join(p.data, "agent/alloc/*/alloc/logs", x.task+".stdout.0"))
+			log.text = tail(strings.Join(files, ""), 1<<20)
+			return strings.HasSuffix(log.text, "end\n")
+		})
+		log.has(t, append(x.bootstrap, "-c /secrets/envoy_bootstrap.json -l info --concurrency 1", s.ID)...)
+	}
+	for name, want := range map[string]string{"ingress": `"Name":"sidecar"`, "terminating": `"SNI":"outside.example"`} {
+		entry, _, err := c.ConfigEntries().Get(name+"-gateway", name, nil)
+		if text, _ := json.Marshal(entry); err != nil || !strings.Contains(string(text), want) {
+			t.Errorf("got the %s entry %s, error %v", name, text, err)
+		}
+	}
+	exported := write(t, "envoy.json", p.nomad(0, "job", "inspect", "envoy").text)
+	if plan := p.nomad(0, "job", "plan", "-json", exported); strings.Count(plan.text, "1 ignore") != 4 {
+		t.Errorf("the exported job differs:\n%s", plan.text)
+	}
 }

@@ -36,8 +36,8 @@ func meshServiceName(job *cluster.Job, group string, groupMeta map[string]string
 }
 
 // withMeshTasks returns a copy of the group in which each service of the mesh has its task: a proxy is added for a
-// sidecar, and the task of a native service is marked. Tasks that are already there, as in a job that was fetched from
-// the API, are kept.
+// sidecar or gateway, and the task of a native service is marked. Tasks that are already there, as in a job that was
+// fetched from the API, are kept.
 func (c *checker) withMeshTasks(job *cluster.Job, in *api.TaskGroup, path string) *api.TaskGroup {
 	g := *in
 	g.Tasks = nonNil(in.Tasks)
@@ -47,20 +47,23 @@ func (c *checker) withMeshTasks(job *cluster.Job, in *api.TaskGroup, path string
 			continue
 		}
 		name := meshServiceName(job, or(in.Name, ""), in.Meta, s)
-		if s.Connect.SidecarService != nil {
-			addSidecarTask(&g, name, s.Connect.SidecarTask)
-		} else if s.Connect.Native {
+		switch {
+		case s.Connect.SidecarService != nil:
+			addProxyTask(&g, cluster.MeshProxy, name, s.Connect.SidecarTask)
+		case s.Connect.Gateway != nil && gatewayType(s.Connect.Gateway) != "":
+			addProxyTask(&g, gatewayType(s.Connect.Gateway), name, s.Connect.SidecarTask)
+		case s.Connect.Native:
 			c.markNativeTask(&g, name, s.TaskName, join(element(join(path, "service"), i, len(services)), "task"))
 		}
 	}
 	return &g
 }
 
-func addSidecarTask(g *api.TaskGroup, service string, override *api.SidecarTask) {
-	i := slices.IndexFunc(g.Tasks, func(t *api.Task) bool { return t.Kind == cluster.KindConnectProxy+service })
+func addProxyTask(g *api.TaskGroup, role, service string, override *api.SidecarTask) {
+	i := slices.IndexFunc(g.Tasks, func(t *api.Task) bool { return t.Kind == cluster.MeshKind(role, service) })
 	if i < 0 {
 		i = len(g.Tasks)
-		g.Tasks = append(g.Tasks, envoyTask(g, service))
+		g.Tasks = append(g.Tasks, envoyTask(g, role, service))
 	}
 	if override == nil {
 		return
@@ -118,12 +121,12 @@ func overlay[V any](base, top map[string]V) map[string]V {
 }
 
 // envoyTask returns the default proxy of a service, which has the same settings as in Nomad.
-func envoyTask(g *api.TaskGroup, service string) *api.Task {
+func envoyTask(g *api.TaskGroup, role, service string) *api.Task {
 	uses := func(driver string) bool {
 		return slices.ContainsFunc(g.Tasks, func(t *api.Task) bool { return t.Driver == driver })
 	}
 	t := &api.Task{
-		Name: "connect-proxy-" + service, Kind: cluster.KindConnectProxy + service, Driver: DriverDocker,
+		Name: "connect-" + role + "-" + service, Kind: cluster.MeshKind(role, service), Driver: DriverDocker,
 		Config: map[string]any{
 			"image": "${meta.connect.sidecar_image}",
 			"args": []any{
@@ -135,6 +138,14 @@ func envoyTask(g *api.TaskGroup, service string) *api.Task {
 		LogConfig:     &api.LogConfig{MaxFiles: new(2), MaxFileSizeMB: new(2)},
 		Lifecycle:     &api.TaskLifecycle{Hook: cluster.HookPrestart, Sidecar: true},
 		ShutdownDelay: 5 * time.Second,
+	}
+	if role != cluster.MeshProxy {
+		t.Lifecycle = nil // a gateway is often its group's only task
+		t.Config["image"] = "${meta.connect.gateway_image}"
+		private := func(n *api.NetworkResource) bool { return n.Mode != "" && n.Mode != cluster.NetworkHost }
+		if !slices.ContainsFunc(nonNil(g.Networks), private) {
+			t.Config["network_mode"] = cluster.NetworkHost
+		}
 	}
 	if uses(DriverPodman) && !uses(DriverDocker) {
 		t.Driver = DriverPodman
@@ -148,7 +159,7 @@ func envoyTask(g *api.TaskGroup, service string) *api.Task {
 func shortHash(text string) string { return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(text))) }
 
 func (c *checker) markNativeTask(g *api.TaskGroup, service, task, path string) {
-	kind := cluster.KindConnectNative + service
+	kind := cluster.MeshKind(cluster.MeshNative, service)
 	i := slices.IndexFunc(g.Tasks, func(t *api.Task) bool {
 		return t.Name == task || task == "" && (t.Kind == kind || len(g.Tasks) == 1)
 	})
@@ -174,13 +185,15 @@ func (c *checker) checkTaskKinds(g *cluster.TaskGroup, path string) {
 // connect converts a service's connect block, and adds the proxy's port to the group.
 func (c *checker) connect(g *cluster.TaskGroup, s *cluster.Service, in *api.ConsulConnect, path string) {
 	switch {
-	case in == nil, in.Gateway != nil: // rejectUnsupported reports gateways
+	case in == nil:
 	case s.TaskName != "":
 		c.errorf(path, "is allowed only in a group's service: move the service out of the task")
 	case s.Provider != cluster.ServiceProviderConsul:
 		c.errorf(path, `requires provider "consul"`)
-	case in.Native == (in.SidecarService != nil):
-		c.errorf(path, "needs either a sidecar_service block or native = true")
+	case in.Gateway != nil && in.SidecarService == nil && !in.Native:
+		c.meshGateway(g, s, in.Gateway, join(path, "gateway"))
+	case in.Gateway != nil, in.Native == (in.SidecarService != nil):
+		c.errorf(path, "needs exactly one of sidecar_service, gateway and native = true")
 	case in.Native:
 		c.warnUnused(path, "in a native service", map[string]bool{"sidecar_task": in.SidecarTask != nil})
 		s.Connect = &cluster.Connect{Native: true}

@@ -196,6 +196,7 @@ var (
 			{field: "SidecarService", name: "SidecarService", block: block{children: []child{
 				{field: "Tags", name: "Tags"}, {field: "Proxy", name: "ConsulProxy", block: proxyBlock},
 			}}},
+			{field: "Gateway", name: "Gateway", block: block{children: []child{{field: "Proxy", name: "Proxy"}}}},
 		}}},
 		{
 			field: "Checks", name: "Check", key: fieldKey("Name"),
@@ -467,7 +468,7 @@ func flatten(v reflect.Value, skip []string) map[string]string {
 		case reflect.Struct:
 		case reflect.Slice:
 			var config map[string]any
-			if raw, ok := f.Interface().(json.RawMessage); ok && name == "Config" && json.Unmarshal(raw, &config) == nil {
+			if raw, ok := f.Interface().(json.RawMessage); ok && json.Unmarshal(raw, &config) == nil {
 				flattenJSON(out, name, config)
 			}
 		case reflect.Int64:

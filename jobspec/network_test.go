@@ -48,7 +48,10 @@ func TestNetworkAndMeshProblems(t *testing.T) {
 		{blocks: sidecar(`proxy {;upstreams { local_bind_port = 1 };}`), problem: "destination_name"},
 		{blocks: sidecar(`proxy {;transparent_proxy {};}`), problem: "transparent_proxy: " + notSupported},
 		{blocks: strings.TrimPrefix(sidecar(""), bridgeBlock), problem: `set the group's network mode to "bridge"`},
-		{blocks: `service {;connect {;gateway {};};}`, problem: "gateway: " + notSupported},
+		{blocks: `service {;connect {;gateway {};};}`, problem: "needs a network block"},
+		{blocks: bridgeBlock + `service {;connect {;gateway {};};}`, problem: "exactly one of the blocks"},
+		{blocks: bridgeBlock + `service {;connect {;gateway {;mesh {};};};}`, problem: "needs the service's port"},
+		{blocks: bridgeBlock + `service {;connect {;gateway {;ingress {};};};}`, problem: "has no listener"},
 		{blocks: `service {;task = "b";connect { native = true };}`, problem: "must name the task"},
 		{blocks: `service {;provider = "nomad";connect { native = true };}`, problem: `requires provider "consul"`},
 	} {

@@ -64,9 +64,12 @@ var supported = map[reflect.Type]string{
 		AllowTokenExpiration`,
 	reflect.TypeFor[api.Secret](): `Name Provider Path Config`,
 
-	reflect.TypeFor[api.DNSConfig]():            `Servers Searches Options`,
-	reflect.TypeFor[api.CNIConfig]():            `Args`,
-	reflect.TypeFor[api.ConsulConnect]():        `Native SidecarService SidecarTask`,
+	reflect.TypeFor[api.DNSConfig]():     `Servers Searches Options`,
+	reflect.TypeFor[api.CNIConfig]():     `Args`,
+	reflect.TypeFor[api.ConsulConnect](): `Native SidecarService SidecarTask Gateway`,
+	reflect.TypeFor[api.ConsulGateway](): `Proxy Ingress Terminating Mesh`,
+	reflect.TypeFor[api.ConsulGatewayProxy](): `ConnectTimeout EnvoyGatewayBindTaggedAddresses EnvoyGatewayBindAddresses
+		EnvoyGatewayNoDefaultBind EnvoyDNSDiscoveryType Config`,
 	reflect.TypeFor[api.ConsulSidecarService](): `Tags Port Proxy DisableDefaultTCPCheck Meta`,
 	reflect.TypeFor[api.SidecarTask](): `Name Driver User Config Env Resources Meta KillTimeout LogConfig ShutdownDelay
 		KillSignal VolumeMounts Identities`,

@@ -73,14 +73,7 @@ func (st State) proxy(s *cluster.Service, reg consul.Service, scope *cluster.Ser
 	if st.Alloc.NetworkStatus.AddressIPv6 != "" {
 		out.Config["bind_address"] = "::"
 	}
-	var config map[string]any
-	_ = json.Unmarshal(in.Config, &config) // fails only if there is none
-	for _, key := range slices.Sorted(maps.Keys(config)) {
-		out.Config[key] = config[key]
-		if text, ok := config[key].(string); ok {
-			out.Config[key] = scope.Expand(text)
-		}
-	}
+	addConfig(out.Config, in.Config, scope)
 	for _, u := range in.Upstreams {
 		out.Upstreams = append(out.Upstreams, consul.Upstream{
 			Name: scope.Expand(u.DestinationName), Type: u.DestinationType, Peer: scope.Expand(u.DestinationPeer),
@@ -102,6 +95,53 @@ func (st State) proxy(s *cluster.Service, reg consul.Service, scope *cluster.Ser
 		}
 	}
 	return out, nil
+}
+
+// addConfig copies the entries of a job's config block, and expands the variables in its strings.
+func addConfig(to map[string]any, block json.RawMessage, scope *cluster.ServiceScope) {
+	var config map[string]any
+	_ = json.Unmarshal(block, &config) // fails only if there is none
+	for _, key := range slices.Sorted(maps.Keys(config)) {
+		to[key] = config[key]
+		if text, ok := config[key].(string); ok {
+			to[key] = scope.Expand(text)
+		}
+	}
+}
+
+// gateway returns the configuration of a service that is a gateway.
+func (st State) gateway(s *cluster.Service, scope *cluster.ServiceScope) *consul.Gateway {
+	in := s.Connect.Gateway.Proxy
+	config := map[string]any{
+		"connect_timeout_ms":                  in.ConnectTimeout.Milliseconds(),
+		"envoy_gateway_no_default_bind":       in.EnvoyGatewayNoDefaultBind,
+		"envoy_gateway_bind_tagged_addresses": in.EnvoyGatewayBindTaggedAddresses,
+	}
+	if in.EnvoyDNSDiscoveryType != "" {
+		config["envoy_dns_discovery_type"] = in.EnvoyDNSDiscoveryType
+	}
+	switch {
+	case in.EnvoyGatewayBindAddresses != nil:
+		config["envoy_gateway_bind_addresses"] = in.EnvoyGatewayBindAddresses
+	case st.Group.Network().Private() && !in.EnvoyGatewayNoDefaultBind && !in.EnvoyGatewayBindTaggedAddresses:
+		// By default, Envoy listens on the registered address, which does not exist in the group's network.
+		config["envoy_gateway_no_default_bind"] = true
+		config["envoy_gateway_bind_addresses"] = bindAddresses(s, scope)
+	}
+	addConfig(config, in.Config, scope)
+	return &consul.Gateway{Type: s.Connect.Role(), Config: config}
+}
+
+// bindAddresses returns the addresses on which a gateway listens in its group's network, by name.
+func bindAddresses(s *cluster.Service, scope *cluster.ServiceScope) map[string]any {
+	everywhere := func(label string) any {
+		_, port, _ := scope.Endpoint(cluster.AddressModeAlloc, "", label) // the registration has checked the port
+		return map[string]any{"Address": "0.0.0.0", "Port": port}
+	}
+	if s.Connect.Role() == cluster.GatewayMesh {
+		return map[string]any{"wan": everywhere(s.PortLabel), "lan": everywhere(s.GatewayLANPort())}
+	}
+	return map[string]any{"default": everywhere(s.PortLabel)} // each listener of an ingress gateway replaces the port
 }
 
 // exposedPaths returns the paths in the proxy's expose block and those of the exposed checks. The checks are forwarded

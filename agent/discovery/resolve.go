@@ -54,6 +54,9 @@ func (st State) plan() plan {
 		scope := st.scope(s.TaskName)
 		advertised := s.Provider == cluster.ServiceProviderConsul && st.advertised(s)
 		reg, err := st.registration(s, scope)
+		if err == nil && s.Proxied() && s.Sidecar() == nil {
+			reg.Gateway = st.gateway(s, scope)
+		}
 		p.add(st, s, reg, err, advertised)
 		if s.Sidecar() == nil || st.Alloc.NetworkStatus == nil {
 			continue
@@ -81,7 +84,7 @@ func (p *plan) add(st State, s *cluster.Service, reg consul.Service, err error, 
 		p.checks[id] = d
 		reg.Checks = append(reg.Checks, consul.Check{ID: id, Name: d.Name, Notes: d.Notes, InitialStatus: d.InitialStatus})
 	}
-	if p.size += len(fmt.Sprint(reg, reg.Proxy)); p.size > maxRegisteredBytes {
+	if p.size += len(fmt.Sprint(reg, reg.Proxy, reg.Gateway)); p.size > maxRegisteredBytes {
 		err = fmt.Errorf("the allocation's services exceed %d bytes: shorten their tags and metadata", maxRegisteredBytes)
 	}
 	switch {
@@ -104,13 +107,13 @@ func (st State) scope(task string) *cluster.ServiceScope {
 }
 
 // advertised reports whether a service should currently be registered in Consul. A group's services appear when its
-// first task starts, and stay while tasks restart. A service with a sidecar appears as soon as the network exists,
+// first task starts, and stay while tasks restart. A sidecar or gateway appears as soon as the network exists,
 // because the proxy reads its configuration from the registration.
 func (st State) advertised(s *cluster.Service) bool {
 	if s.TaskName != "" || st.Stopping {
 		return st.runningSince(s.TaskName) != 0
 	}
-	started := s.Sidecar() != nil && st.Alloc.NetworkStatus != nil
+	started := s.Proxied() && (st.Alloc.NetworkStatus != nil || !st.Group.Network().Private())
 	unfinished := false
 	for _, t := range st.Group.Tasks {
 		if !t.Lifecycle.Is(cluster.HookPoststop) {

@@ -3,8 +3,11 @@ package hook
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -29,20 +32,23 @@ const (
 	meshTimeout    = time.Minute // limits the preparation of a task
 	revokeTimeout  = 5 * time.Second
 	bootstrapFile  = "envoy_bootstrap.json"
+	envoyImage     = "docker.io/envoyproxy/envoy:v${NOMAD_envoy_version}"
 	firstAdminPort = 19001 // of Envoy, as in Nomad
 )
 
 // Mesh provides access to Consul's service mesh. See consul.Registry.
 type Mesh interface {
 	Address() string
+	GRPCAddress() string
 	EnvoyVersion() string
+	ConfigureGateway(ctx context.Context, gatewayType, name string, entry json.RawMessage) error
 	AwaitProxy(ctx context.Context, owner, service string) (id string, err error)
 	CreateToken(ctx context.Context, accessor, service, description string) (secret string, err error)
 	DeleteToken(ctx context.Context, accessor string) error
 }
 
-// meshHook prepares the proxy or the native task of a service in the mesh. The task gets a Consul token that is valid
-// only for that service, and never the node's own token.
+// meshHook prepares the proxy, gateway or native task of a service in the mesh. The task gets a Consul token that is
+// valid only for that service, and never the node's own token.
 type meshHook struct {
 	base
 	state struct{ Accessor string } // identifies the token of the current run
@@ -72,8 +78,8 @@ func (h *meshHook) BeforeStart(ctx context.Context, c *task.Config) error {
 		vars["CONSUL_HTTP_ADDR"] = "127.0.0.1:" + strconv.Itoa(ConsulHTTPPort)
 	}
 	err := h.issueToken(ctx, c, name, vars)
-	if err == nil && service.Sidecar() != nil {
-		err = h.prepareProxy(ctx, c, name, slices.Index(spec.Group.Services, service), vars)
+	if err == nil && service.Proxied() {
+		err = h.prepareProxy(ctx, c, name, service, vars)
 	}
 	if err != nil {
 		return retryable(task.EventSetupFailure, "setup_error", fmt.Errorf("connect: service %q: %w", name, err))
@@ -90,12 +96,11 @@ func (h *meshHook) issueToken(ctx context.Context, c *task.Config, service strin
 	h.state.Accessor = uuid.NewString()
 	h.save(h.state) // save first, so that the next agent can delete the token if this one dies
 	secret, err := h.node.Mesh.CreateToken(ctx, h.state.Accessor, service, "rxvision allocation "+c.Alloc.ID)
-	if err != nil {
-		return err
-	}
 	if secret == "" {
-		h.forgetToken()
-		return nil
+		if err == nil || errors.Is(err, fs.ErrPermission) { // after other errors, the token may exist
+			h.forgetToken()
+		}
+		return err
 	}
 	vars["CONSUL_HTTP_TOKEN"] = secret
 	return writeFile(c.Dir, "secrets/si_token", []byte(secret), privateMode(c), c.Owner)
@@ -127,20 +132,38 @@ func (h *meshHook) AfterExit() {
 	}
 }
 
-// prepareProxy waits for the proxy's registration and writes Envoy's bootstrap file. The index is the position of the
-// service in its group.
+// configureGateway writes a gateway's configuration entry, if its type has one.
+func (h *meshHook) configureGateway(ctx context.Context, name string, c *cluster.Connect) error {
+	for _, entry := range []json.RawMessage{c.Gateway.Ingress, c.Gateway.Terminating} {
+		if entry != nil {
+			return h.node.Mesh.ConfigureGateway(ctx, c.Role(), name, entry)
+		}
+	}
+	return nil
+}
+
+// prepareProxy waits for the registration of a sidecar or gateway, and writes Envoy's bootstrap file.
 func (h *meshHook) prepareProxy(
-	ctx context.Context, c *task.Config, service string, index int, vars map[string]string,
+	ctx context.Context, c *task.Config, name string, service *cluster.Service, vars map[string]string,
 ) (err error) {
-	if vars["CONNECT_PROXY_ID"], err = h.node.Mesh.AwaitProxy(ctx, c.Alloc.ID, service); err != nil {
+	if vars["CONNECT_PROXY_ID"], err = h.node.Mesh.AwaitProxy(ctx, c.Alloc.ID, name); err != nil {
 		return err
 	}
-	admin := "127.0.0.2:" + strconv.Itoa(firstAdminPort+index)
+	adminIP := "127.0.0.2"
 	vars["CONSUL_GRPC_ADDR"] = "127.0.0.1:" + strconv.Itoa(ConsulGRPCPort)
-	vars[cluster.PlainEnvName("NOMAD_ENVOY_ADMIN_ADDR_"+service)] = admin
+	if c.Network.Namespace == "" { // the gateways of a node must not collide
+		sum := sha256.Sum256([]byte(c.Alloc.ID))
+		adminIP = fmt.Sprintf("127.%d.%d.2", sum[0], sum[1])
+		vars["CONSUL_GRPC_ADDR"] = h.node.Mesh.GRPCAddress()
+	}
+	sameName := func(s *cluster.Service) bool { return s.Name == service.Name }
+	index := slices.IndexFunc(h.task.Spec().Group.Services, sameName)
+	admin := adminIP + ":" + strconv.Itoa(firstAdminPort+index)
+	vars[cluster.PlainEnvName("NOMAD_ENVOY_ADMIN_ADDR_"+name)] = admin
 	c.Env.AddDefaults(map[string]string{"NOMAD_envoy_version": h.node.Mesh.EnvoyVersion()})
 	c.Env.DefaultProperties(map[string]string{
-		"meta.connect.sidecar_image":     "docker.io/envoyproxy/envoy:v${NOMAD_envoy_version}",
+		"meta.connect.sidecar_image":     envoyImage,
+		"meta.connect.gateway_image":     envoyImage,
 		"meta.connect.log_level":         "info",
 		"meta.connect.proxy_concurrency": "1",
 	})
@@ -151,8 +174,14 @@ func (h *meshHook) prepareProxy(
 		Path: "consul", Args: []string{"connect", "envoy", "-bootstrap", "-admin-bind", admin},
 		Env: []string{"PATH=" + os.Getenv("PATH")}, User: "nobody", NetNamespace: c.Network.Namespace,
 	}
-	for name, value := range vars {
-		command.Env = append(command.Env, name+"="+value)
+	for key, value := range vars {
+		command.Env = append(command.Env, key+"="+value)
+	}
+	if service.Connect.Gateway != nil {
+		if err := h.configureGateway(ctx, name, service.Connect); err != nil {
+			return err
+		}
+		command.Args = append(command.Args, "-gateway", service.Connect.Role())
 	}
 	bootstrap, err := proc.Output(ctx, command)
 	switch {

@@ -81,7 +81,7 @@ func (n *testNode) start() {
 	renderer, err := render.NewPool(filepath.Join(n.dir, "render"), proc.Capabilities{})
 	n.must(err)
 	n.status.Store(&cluster.Allocation{})
-	networks, err := network.Open(n.t.Context(), network.Options{Dir: filepath.Join(n.dir, "network")})
+	networks, err := network.Open(network.Options{Dir: filepath.Join(n.dir, "network")})
 	n.must(err)
 	n.manager = runner.NewManager(runner.Config{
 		AllocDir: filepath.Join(n.dir, "alloc"), RunDir: filepath.Join(n.dir, "run"), Networks: networks,

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/proc"
@@ -28,8 +29,8 @@ func command(ctx context.Context, name string, args ...string) error {
 }
 
 // probeFirewall returns an error if the host cannot load the kind of rules that bridge mode needs.
-func probeFirewall(ctx context.Context) error {
-	err := command(ctx, "nft", "--check", "table inet rxvision-probe { chain c { "+
+var probeFirewall = sync.OnceValue(func() error {
+	err := command(context.Background(), "nft", "--check", "table inet rxvision-probe { chain c { "+
 		"type filter hook prerouting priority 0; fib saddr . iif oif missing reject; }; }")
 	if errors.Is(err, os.ErrNotExist) {
 		return errors.New("the nft program is missing: install nftables and restart the agent")
@@ -38,7 +39,7 @@ func probeFirewall(ctx context.Context) error {
 		return fmt.Errorf("nftables does not work, or Linux is older than 5.11: %w", err)
 	}
 	return nil
-}
+})
 
 func (l lease) table() string { return "inet rxvision-" + l.Name }
 

@@ -126,7 +126,7 @@ type Manager struct {
 }
 
 // Open probes the host and adopts the networks that a previous agent left. Call Prune next.
-func Open(ctx context.Context, o Options) (*Manager, error) {
+func Open(o Options) (*Manager, error) {
 	m := &Manager{opts: o, sandboxes: map[string]*sandbox{}, failed: map[string]bool{}, wake: make(chan struct{}, 1)}
 	m.bridge = newBridge(o, &m.policy)
 	if err := os.MkdirAll(o.Dir, 0o700); err != nil {
@@ -139,7 +139,7 @@ func Open(ctx context.Context, o Options) (*Manager, error) {
 	m.policy.Store(policy)
 	m.noNamespaces = probeNamespaces()
 	if m.noBridge = m.noNamespaces; m.noBridge == nil {
-		m.noBridge = probeFirewall(ctx)
+		m.noBridge = probeFirewall()
 	}
 	entries, err := os.ReadDir(o.Dir)
 	if err != nil {

@@ -2,6 +2,7 @@ package place
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -35,7 +36,8 @@ func (d *demand) missingNetwork(n *cluster.Node) string {
 	if n.Attributes[cluster.AttrConsulConnect] != "true" {
 		return filterNoMesh
 	}
-	if port, _ := strconv.Atoi(n.Attributes[cluster.AttrConsulGRPC]); port <= 0 && d.group.HasSidecar() {
+	port, _ := strconv.Atoi(n.Attributes[cluster.AttrConsulGRPC])
+	if port <= 0 && slices.ContainsFunc(d.group.Services, (*cluster.Service).Proxied) {
 		return filterNoGRPC
 	}
 	return ""

@@ -55,6 +55,7 @@ type launchSpec struct {
 	Gang     int // gang size passed to the tasks, or 0 if not a gang
 	Volumes  []*cluster.VolumeRequest
 	Proxies  []*cluster.SidecarProxy // the tasks' variables and Envoy's bootstrap file depend on them
+	Gateways []*cluster.Gateway
 }
 
 type taskSpec struct {
@@ -84,6 +85,8 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 	for _, s := range g.Services {
 		if sidecar := s.Sidecar(); sidecar != nil {
 			f.Proxies = append(f.Proxies, sidecar.Proxy)
+		} else if s.Proxied() {
+			f.Gateways = append(f.Gateways, s.Connect.Gateway)
 		}
 	}
 	if g.Gang != nil {
