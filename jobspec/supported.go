@@ -70,7 +70,18 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.ConsulGateway](): `Proxy Ingress Terminating Mesh`,
 	reflect.TypeFor[api.ConsulGatewayProxy](): `ConnectTimeout EnvoyGatewayBindTaggedAddresses EnvoyGatewayBindAddresses
 		EnvoyGatewayNoDefaultBind EnvoyDNSDiscoveryType Config`,
-	reflect.TypeFor[api.ConsulSidecarService](): `Tags Port Proxy DisableDefaultTCPCheck Meta`,
+	reflect.TypeFor[api.ConsulGatewayBindAddress](): `Name Address Port`,
+	reflect.TypeFor[api.ConsulIngressConfigEntry](): `TLS Listeners`,
+	reflect.TypeFor[api.ConsulIngressListener]():    `Port Protocol Services`,
+	reflect.TypeFor[api.ConsulIngressService](): `Name Hosts TLS RequestHeaders ResponseHeaders MaxConnections
+		MaxPendingRequests MaxConcurrentRequests`,
+	reflect.TypeFor[api.ConsulGatewayTLSConfig]():       `Enabled TLSMinVersion TLSMaxVersion CipherSuites SDS`,
+	reflect.TypeFor[api.ConsulGatewayTLSSDSConfig]():    `ClusterName CertResource`,
+	reflect.TypeFor[api.ConsulHTTPHeaderModifiers]():    `Add Set Remove`,
+	reflect.TypeFor[api.ConsulTerminatingConfigEntry](): `Services`,
+	reflect.TypeFor[api.ConsulLinkedService]():          `Name CAFile CertFile KeyFile SNI`,
+	reflect.TypeFor[api.ConsulMeshConfigEntry]():        ` `, // it has no fields
+	reflect.TypeFor[api.ConsulSidecarService]():         `Tags Port Proxy DisableDefaultTCPCheck Meta`,
 	reflect.TypeFor[api.SidecarTask](): `Name Driver User Config Env Resources Meta KillTimeout LogConfig ShutdownDelay
 		KillSignal VolumeMounts Identities`,
 	reflect.TypeFor[api.ConsulProxy](): `LocalServiceAddress LocalServicePort Expose ExposeConfig Upstreams Config`,
