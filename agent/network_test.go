@@ -194,12 +194,16 @@ func TestBridgeNetwork(t *testing.T) {
 
 	// Even a task that may change its routes cannot reach the node's loopback interface.
 	gateway := inOther(`ip route | awk '/default/ {print $3}'`)
-	inOther("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet; ip route flush table local dev lo; " +
+	inOther("echo 1 > /proc/sys/net/ipv4/conf/eth0/route_localnet; ip address flush dev lo; " +
 		"ip route add 127.0.0.1 via " + gateway)
-	agentPort := strings.Replace(a.HTTPAddr(), ":", " ", 1)
-	if strings.Contains(inOther("busybox nc -w 1 "+agentPort+" </dev/null && echo connected"), "connected") {
+	health := "curl --noproxy '*' -sS -m 1 -o /dev/null " + a.HTTPAddr() + "/health && echo connected"
+	if inOther(health) == "connected" {
 		t.Error("a task reached the node's loopback interface")
 	}
+	waitFor(t, "the same request to succeed without the firewall", func() bool {
+		networktest.Shell(t, "nft flush chain inet rxvision-"+cfg.Network.Bridge+" guard")
+		return inOther(health) == "connected"
+	})
 
 	s.stopAlloc(other.ID)
 	s.waitStatus(t, other.ID, cluster.AllocClientComplete)
