@@ -51,8 +51,8 @@ func (c *Connect) Role() string {
 	return GatewayMesh
 }
 
-// A Gateway is a proxy at the edge of the mesh. Exactly one of the last three fields is set. Each holds the block of that
-// name as Nomad's API encodes it, which for the first two is also the format of Consul's configuration entries.
+// A Gateway is a proxy at the edge of the mesh. Exactly one of the last three fields is set. Each holds the block of
+// that name as Nomad's API encodes it, which for the first two is also the format of Consul's configuration entries.
 type Gateway struct {
 	Proxy       *GatewayProxy   // never nil
 	Ingress     json.RawMessage `json:",omitempty"`
