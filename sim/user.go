@@ -355,6 +355,7 @@ func (u *user) schedulerConfig(snap *cluster.Snapshot) cluster.Command {
 			PauseEvalBroker:    w.chance(100), RejectJobRegistration: w.chance(100),
 			PreemptionConfig: cluster.PreemptionConfig{
 				ServiceSchedulerEnabled: w.chance(500), BatchSchedulerEnabled: w.chance(700),
+				SystemSchedulerEnabled: true, SysBatchSchedulerEnabled: true,
 			},
 		},
 		CheckIndex: w.chance(500), Index: snap.SchedulerConfig(nil).ModifyIndex,

@@ -202,7 +202,8 @@ func (d *Downloader) run(ctx context.Context, j job, scratch *taskfs.Dir, isolat
 func (d *Downloader) prepare(j job, scratch *taskfs.Dir, isolate bool) (proc.Spec, error) {
 	spec := proc.Spec{
 		Path: "/proc/self/exe", Args: []string{downloadArg}, Dir: j.Scratch,
-		Env:     []string{"GOMAXPROCS=2", "PATH=" + os.Getenv("PATH")},
+		// GORACE avoids a 1 s exit delay in builds with the race detector.
+		Env:     []string{"GOMAXPROCS=2", "GORACE=atexit_sleep_ms=0", "PATH=" + os.Getenv("PATH")},
 		Rlimits: proc.Rlimits{FileBytes: uint64(j.Limits.MaxBytes), OpenFiles: 512},
 	}
 	spec.Rlimits.FileBytes += slack
