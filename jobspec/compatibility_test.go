@@ -122,6 +122,9 @@ func TestCompatibilityPage(t *testing.T) {
 	notes := map[string]string{}
 	for line := range strings.Lines(string(text)) {
 		if key, note, ok := strings.Cut(strings.TrimSpace(line), " | "); ok && !strings.HasPrefix(line, "#") {
+			if notes[key] != "" {
+				t.Errorf("%s has two notes for %s", compatibilityNotes, key)
+			}
 			notes[key] = note
 		}
 	}
