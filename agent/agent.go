@@ -43,6 +43,7 @@ type Agent struct {
 	store    *store.DB
 	holder   *pki.Holder // manages the node's certificate; nil without TLS
 	uplink   *uplink.Client
+	tokens   *hook.Tokens
 	cache    *blob.Cache
 	gpus     gpu.Source
 	devices  *node.Devices
@@ -159,6 +160,7 @@ func (a *Agent) openUplink(revision uint64) (err error) {
 		Servers: a.cfg.Servers, DialOptions: a.cfg.DialOptions, Holder: a.holder,
 		Revision: revision, Connected: a.metrics.connected, Log: a.log,
 	})
+	a.tokens = &hook.Tokens{Dir: a.runRoot, Sign: a.uplink.SignIdentity, API: a.uplink.API(), Log: a.log}
 	return nil
 }
 
@@ -230,7 +232,9 @@ func (a *Agent) openConsul(ctx context.Context) (err error) {
 	if a.cfg.Consul == nil {
 		return nil
 	}
-	if a.consul, err = consul.NewRegistry(*a.cfg.Consul, a.nodeID, a.node, a.log); err != nil {
+	settings := *a.cfg.Consul
+	settings.IdentityToken = a.tokens.Token
+	if a.consul, err = consul.NewRegistry(settings, a.nodeID, a.node, a.log); err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, consulDetectTimeout)
@@ -263,11 +267,15 @@ func (a *Agent) createManager(host node.Host) {
 			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"),
 		},
 	}
-	a.hooks.API = a.uplink.API()
-	a.hooks.Tokens = &hook.Tokens{Dir: a.runRoot, Sign: a.uplink.SignIdentity, API: a.hooks.API, Log: a.log}
-	a.hooks.IdentityToken = a.hooks.Tokens.Token
+	a.hooks.API = a.tokens.API
+	a.hooks.Tokens = a.tokens
+	a.hooks.IdentityToken = a.tokens.Token
 	if a.consul != nil {
 		a.hooks.Mesh = a.consul
+		a.hooks.ConsulLogout = a.consul.Logout
+		a.hooks.ConsulLogin = func(ctx context.Context, allocID, task, name string) (string, error) {
+			return a.consul.Login(ctx, consul.Identity{AllocID: allocID, Task: task, Name: name})
+		}
 	}
 	if a.holder != nil {
 		a.hooks.Certifier = &hook.Certifier{NodeID: a.nodeID, Holder: a.holder, Sign: a.uplink.SignWorker, Log: a.log}

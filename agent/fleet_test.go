@@ -49,6 +49,7 @@ type fleetServer struct {
 	responses map[string]chan *pb.AnswerChunk
 	blobs     map[string][]byte
 	disks     []diskAttempt
+	signer    *testSigner // nil: no workload identities
 }
 
 func newFleetServer(t *testing.T) *fleetServer {

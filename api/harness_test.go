@@ -22,7 +22,6 @@ import (
 	"github.com/rxvision/rxvision/acl"
 	"github.com/rxvision/rxvision/api"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/identity"
 	"github.com/rxvision/rxvision/jobspec"
 	"github.com/rxvision/rxvision/jobspec/evaluator"
 	"github.com/rxvision/rxvision/proc"
@@ -81,7 +80,7 @@ func newTestCluster(t *testing.T, change ...func(*api.Config)) *testCluster {
 		ID: store.ID(), Name: "s1", Region: region, Datacenter: "dc1", Version: "0.0.1-test", Drivers: jobspec.Drivers(),
 		Logger: log, Registry: reg,
 	}
-	cfg.Keyring = newKeyring(t, store, identity.NewKEKText())
+	cfg.Keyring = newKeyring(t, store, "")
 	for _, c := range change {
 		c(&cfg)
 	}

@@ -19,7 +19,6 @@ import (
 
 	"github.com/rxvision/rxvision/api"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/identity"
 	"github.com/rxvision/rxvision/jobspec"
 	"github.com/rxvision/rxvision/jobspec/evaluator"
 )
@@ -165,7 +164,7 @@ func newServer(t *testing.T, change ...func(*api.Config)) *testServer {
 		Logger: slog.New(slog.NewTextHandler(t.Output(), nil)), Registry: prometheus.NewRegistry(),
 		LeaderWait: 100 * time.Millisecond,
 	}
-	cfg.Keyring = newKeyring(t, store, identity.NewKEKText())
+	cfg.Keyring = newKeyring(t, store, "")
 	for _, c := range change {
 		c(&cfg)
 	}

@@ -71,6 +71,7 @@ type Service struct {
 	EnableTagOverride bool              `json:",omitempty"` // tags may be changed in Consul's catalog
 	Weights           *ServiceWeights   `json:",omitempty"`
 	Connect           *Connect          `json:",omitempty"`
+	Identity          *WorkloadIdentity `json:",omitempty"` // logs in to register the service
 }
 
 // ServiceWeights holds an instance's weight in DNS SRV responses, by health.

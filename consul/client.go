@@ -39,6 +39,10 @@ type Config struct {
 	KeyFile           string
 	ServerName        string        // name in the Consul agent's certificate
 	CheckTTL          time.Duration // how long Consul trusts a check result; 0 means DefaultCheckTTL
+
+	AuthMethod string // the JWT auth method for workload identities; "" means DefaultAuthMethod
+	// IdentityToken returns a workload identity's JWT. It is required only for Login and for services with an Identity.
+	IdentityToken func(ctx context.Context, allocID, task, name string) (string, error)
 }
 
 // Validate reports invalid settings and unreadable files. It does not contact Consul.
@@ -91,7 +95,10 @@ type transport struct {
 }
 
 func (t transport) RoundTrip(req *http.Request) (*http.Response, error) {
-	if t.tokenFile != "" {
+	if own, _ := req.Context().Value(tokenKey{}).(string); own != "" {
+		req = req.Clone(req.Context())
+		req.Header.Set("X-Consul-Token", own)
+	} else if t.tokenFile != "" {
 		token, err := os.ReadFile(t.tokenFile)
 		if err != nil {
 			return nil, fmt.Errorf("read the Consul token: %w", err)
@@ -114,7 +121,9 @@ func (t transport) RoundTrip(req *http.Request) (*http.Response, error) {
 func options(ctx context.Context) *api.QueryOptions { return new(api.QueryOptions).WithContext(ctx) }
 
 // unreachable reports whether err is a failure to reach Consul, as opposed to an error response.
-func unreachable(err error) bool { return err != nil && !errors.As(err, new(api.StatusError)) }
+func unreachable(err error) bool {
+	return err != nil && !errors.As(err, new(api.StatusError)) && !errors.As(err, new(loginError))
+}
 
 // list returns all services and checks of the Consul agent, by ID. No value is nil.
 func (c *client) list(ctx context.Context) (map[string]*api.AgentService, checksByID, error) {

@@ -45,9 +45,10 @@ type Service struct {
 	EnableTagOverride            bool
 	PassingWeight, WarningWeight int // 0 means 1
 	Checks                       []Check
-	Native                       bool     // the service speaks the protocol of the service mesh
-	Proxy                        *Proxy   // nil unless the service is a sidecar
-	Gateway                      *Gateway // nil unless the service is a gateway
+	Native                       bool      // the service speaks the protocol of the service mesh
+	Proxy                        *Proxy    // nil unless the service is a sidecar
+	Gateway                      *Gateway  // nil unless the service is a gateway
+	Identity                     *Identity // authorizes the registration; nil uses the node's token
 }
 
 // A Check is the state of a health check that the caller runs.
@@ -75,10 +76,14 @@ type Registry struct {
 	log    *slog.Logger
 	wake   chan struct{} // capacity 1
 
+	authMethod    string
+	identityToken func(ctx context.Context, allocID, task, name string) (string, error)
+
 	// These fields belong to Detect and Run.
 	detected  time.Time            // when the attributes were last read; zero while Consul is unavailable
 	down      bool                 // the outage has been reported
 	refreshed map[string]time.Time // when each check's TTL was last reset
+	sessions  map[string]session   // by service ID in Consul
 
 	mu     sync.Mutex
 	owners map[string]*entry
@@ -105,6 +110,8 @@ func NewRegistry(cfg Config, nodeID string, node Node, log *slog.Logger) (*Regis
 	return &Registry{
 		client: c, prefix: "_rxvision-" + nodeID + "-", ttl: cmp.Or(cfg.CheckTTL, DefaultCheckTTL), node: node, log: log,
 		wake: make(chan struct{}, 1), refreshed: map[string]time.Time{}, owners: map[string]*entry{},
+		authMethod: cmp.Or(cfg.AuthMethod, DefaultAuthMethod), identityToken: cfg.IdentityToken,
+		sessions: map[string]session{},
 	}, nil
 }
 

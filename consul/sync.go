@@ -82,6 +82,11 @@ func (r *Registry) deregisterUnwanted(
 			r.log.Warn("cannot remove a service from Consul; retrying", "service", s.Service, "error", err)
 		}
 	}
+	for id := range r.sessions {
+		if !wanted[id] && services[id] == nil { // on the next pass, when Consul has finished with the token
+			r.endSession(ctx, id)
+		}
+	}
 	return nil
 }
 
@@ -130,10 +135,13 @@ func (r *Registry) syncService(ctx context.Context, s Service, current *api.Agen
 		outputs[alias.CheckID] = ""
 		stale = stale || checks[alias.CheckID] == nil
 	}
+	var renewal error // does not stop the checks from being refreshed
 	if stale {
-		if err := agent.ServiceRegisterOpts(want, api.ServiceRegisterOpts{}.WithContext(ctx)); err != nil {
+		if err := r.register(ctx, s, want); err != nil {
 			return err
 		}
+	} else if r.needsLogin(s) {
+		renewal = r.register(ctx, s, want)
 	}
 	// Remove old checks one by one, because Consul's replace-existing-checks option would also end maintenance mode.
 	// Keep them until all new checks are registered, because a service without checks counts as healthy.
@@ -150,7 +158,7 @@ func (r *Registry) syncService(ctx context.Context, s Service, current *api.Agen
 			return err
 		}
 	}
-	return nil
+	return renewal
 }
 
 // refresh sends a check's result if Consul has a different one, or if a quarter of the TTL has passed.

@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/http"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -76,7 +77,7 @@ func startSecure(t *testing.T, peers pki.Peers) *secure {
 	s := &secure{ca: ca, nodeCA: nodeCA, material: material, fleet: &fleet{T: t, store: store, Server: NewServer(Config{
 		Name: "s1", Store: store, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
 		TTL:             time.Hour,
-		RequireIdentity: true, Issuer: issuer, Blobs: fakeBlobs{"d": []byte("model")},
+		RequireIdentity: true, Issuer: issuer, Signer: echoSigner{}, Blobs: fakeBlobs{"d": []byte("model")},
 	})}}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	ok(t, err)
@@ -232,6 +233,7 @@ func TestEveryMethodChecksCaller(t *testing.T) {
 	s := startSecure(t, everybody)
 	node, _, _ := s.enroll(cluster.RoleNode, nodeA)
 	gateway, _, _ := s.enroll(cluster.RoleGateway, "g1")
+	s.serveTunnels(http.NotFoundHandler())
 	clients := map[string]*grpc.ClientConn{
 		"node": node, "gateway": gateway, "anonymous": s.as(nil, nil), "server": s.signed(s.ca, pki.RoleServer, "s2"),
 		"operator": s.signed(s.ca, pki.RoleOperator, "me"), "worker": s.signed(s.nodeCA, pki.RoleWorker, "alloc"),
@@ -265,6 +267,9 @@ func TestEveryMethodChecksCaller(t *testing.T) {
 			if method == "SignWorker" && who == "node" { // authorized, but the empty request is invalid
 				may = false
 				refused = code == codes.InvalidArgument
+			}
+			if method == "SignIdentity" && who == "node" { // authorized, but the empty request names no allocation
+				refused = !strings.Contains(err.Error(), "is not live")
 			}
 			if may == refused {
 				t.Errorf("%s called by %s: unexpected authorization result: %v", method, who, err)

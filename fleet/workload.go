@@ -16,7 +16,7 @@ import (
 
 // Signer issues workload identity tokens. It is implemented by identity.Keyring.
 type Signer interface {
-	// Sign returns a token for the named identity of a task, the ID of its key, and its lifetime or 0.
+	// Sign returns a token for the named identity of a task or service, the ID of its key, and its lifetime or 0.
 	Sign(
 		ctx context.Context, alloc *cluster.Allocation, task, name string,
 	) (token, keyID string, ttl time.Duration, err error)

@@ -28,13 +28,14 @@ type Claims struct {
 	JobID     string `json:"nomad_job_id"` // for a dispatched or periodic job, the ID of its parent
 	AllocID   string `json:"nomad_allocation_id"`
 	Task      string `json:"nomad_task,omitempty"`
+	Service   string `json:"nomad_service,omitempty"`
 
 	VaultRole      string `json:"vault_role,omitempty"`
 	VaultNamespace string `json:"vault_namespace,omitempty"`
 }
 
-// Sign returns a token for the named identity of a task, the ID of the key that signed it, and its lifetime. The
-// lifetime is 0 if the token does not expire. The caller must check who may have the token.
+// Sign returns a token for the named identity of a task or service, the ID of the key that signed it, and its lifetime.
+// The lifetime is 0 if the token does not expire. The caller must check who may have the token.
 func (k *Keyring) Sign(
 	ctx context.Context, alloc *cluster.Allocation, task, name string,
 ) (token, keyID string, ttl time.Duration, err error) {
@@ -63,27 +64,37 @@ func (k *Keyring) Sign(
 
 // claims returns the claims that do not depend on the time, and the identity's TTL.
 func (k *Keyring) claims(alloc *cluster.Allocation, task, name string) (*Claims, time.Duration, error) {
-	job := k.snapshot().JobVersion(nil, alloc.JobKey(), alloc.JobVersion)
-	if job == nil || job.Group(alloc.TaskGroup) == nil {
-		return nil, 0, cluster.Errorf(cluster.CodeNotFound, "the job of allocation %s no longer exists", alloc.ID)
+	snap := k.snapshot()
+	job := snap.JobVersion(nil, alloc.JobKey(), alloc.JobVersion)
+	node := snap.Node(nil, alloc.NodeID)
+	if job == nil || node == nil || job.Group(alloc.TaskGroup) == nil {
+		return nil, 0, cluster.Errorf(cluster.CodeNotFound, "the job or node of allocation %s no longer exists", alloc.ID)
 	}
+	group := job.Group(alloc.TaskGroup)
+	c := &Claims{Namespace: alloc.Namespace, JobID: cmp.Or(job.ParentID, job.ID), AllocID: alloc.ID}
 	var w *cluster.WorkloadIdentity
-	t := job.Group(alloc.TaskGroup).Task(task)
-	if t != nil {
+	for _, s := range group.AllServices() {
+		if s.Identity != nil && s.TaskName == task && s.IdentityName() == name {
+			w = s.Identity
+			c.Service = (&cluster.ServiceScope{Node: node, Job: job, Alloc: alloc, Task: task}).Name(s)
+		}
+	}
+	if t := group.Task(task); w == nil && t != nil {
 		w = t.LookupIdentity(name)
+		c.Task = task
+		if t.IsVaultIdentity(name) {
+			c.VaultRole = t.Vault.Role
+			c.VaultNamespace = t.Vault.Namespace
+		}
 	}
 	if w == nil {
 		return nil, 0, cluster.Errorf(cluster.CodeNotFound, "task %.140q has no identity %.140q", task, name)
 	}
-	c := &Claims{Namespace: alloc.Namespace, JobID: cmp.Or(job.ParentID, job.ID), AllocID: alloc.ID, Task: task}
-	if t.IsVaultIdentity(name) {
-		c.VaultRole = t.Vault.Role
-		c.VaultNamespace = t.Vault.Namespace
-	}
 	c.ID = uuid.NewString()
 	c.Issuer = k.cfg.Issuer
 	c.Audience = w.Audience
-	c.Subject = strings.Join([]string{k.cfg.Region, c.Namespace, c.JobID, alloc.TaskGroup, task, name}, ":")
+	workload := cmp.Or(c.Service, c.Task)
+	c.Subject = strings.Join([]string{k.cfg.Region, c.Namespace, c.JobID, alloc.TaskGroup, workload, name}, ":")
 	return c, w.TTL, nil
 }
 

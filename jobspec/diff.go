@@ -198,6 +198,7 @@ var (
 			}}},
 			{field: "Gateway", name: "Gateway", block: block{children: []child{{field: "Proxy", name: "Proxy"}}}},
 		}}},
+		{field: "Identity", name: "Identity", block: identityBlock},
 		{
 			field: "Checks", name: "Check", key: fieldKey("Name"),
 			block: block{children: []child{{field: "Args", name: "Args"}, {field: "CheckRestart", name: "CheckRestart"}}},

@@ -34,6 +34,7 @@ func (c *checker) identities(t *cluster.Task, in *api.Task, path string) {
 	for i, block := range blocks {
 		at := element(path, i, len(blocks))
 		w := c.identity(block, cmp.Or(block.Name, cluster.DefaultIdentity), at)
+		c.warnUnused(at, "for a task", map[string]bool{"service_name": block.ServiceName != ""})
 		if seen[w.Name] {
 			c.errorf(at, "repeats the name %s: give each identity its own name", quote(w.Name))
 		}
@@ -46,6 +47,20 @@ func (c *checker) identities(t *cluster.Task, in *api.Task, path string) {
 			t.Identity = w
 		}
 	}
+}
+
+// serviceIdentity converts a Consul service's identity block, which may be nil. Nomad derives the name and the service
+// name from the service, whatever the block says.
+func (c *checker) serviceIdentity(in *api.WorkloadIdentity, at string) *cluster.WorkloadIdentity {
+	if in == nil {
+		return nil
+	}
+	c.warnUnused(at, "for a service", map[string]bool{
+		"env": in.Env, "file": in.File, "filepath": in.Filepath != "", "change_signal": in.ChangeSignal != "",
+		"change_mode": cmp.Or(in.ChangeMode, cluster.ChangeNoop) != cluster.ChangeNoop,
+	})
+	w := c.identity(&api.WorkloadIdentity{Audience: in.Audience, TTL: in.TTL}, "service", at)
+	return &cluster.WorkloadIdentity{Audience: w.Audience, TTL: w.TTL}
 }
 
 func (c *checker) identity(in *api.WorkloadIdentity, name, at string) *cluster.WorkloadIdentity {

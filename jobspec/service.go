@@ -120,9 +120,11 @@ func (c *checker) consulFields(s *cluster.Service, in *api.Service, path string)
 		c.warnUnused(path, `with provider "nomad"`, map[string]bool{
 			"meta": len(in.Meta) > 0, "canary_meta": len(in.CanaryMeta) > 0, "weights": in.Weights != nil,
 			"tagged_addresses": len(in.TaggedAddresses) > 0, "enable_tag_override": in.EnableTagOverride,
+			"identity": in.Identity != nil,
 		})
 		return
 	}
+	s.Identity = c.serviceIdentity(in.Identity, join(path, "identity"))
 	s.Meta = in.Meta
 	s.CanaryMeta = in.CanaryMeta
 	s.TaggedAddresses = in.TaggedAddresses

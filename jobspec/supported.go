@@ -23,7 +23,7 @@ var supported = map[reflect.Type]string{
 		PreventRescheduleOnLost StopAfterClientDisconnect
 		Affinities Spreads Scaling Services Volumes Consul`,
 	reflect.TypeFor[api.Service](): `Name Tags CanaryTags PortLabel AddressMode Address Checks CheckRestart TaskName
-		Provider OnUpdate Meta CanaryMeta TaggedAddresses EnableTagOverride Weights Connect`,
+		Provider OnUpdate Meta CanaryMeta TaggedAddresses EnableTagOverride Weights Connect Identity`,
 	reflect.TypeFor[api.ServiceCheck](): `Name Type Path Protocol PortLabel AddressMode Interval Timeout TLSServerName
 		TLSSkipVerify Header Method CheckRestart TaskName Body OnUpdate Command Args GRPCService GRPCUseTLS
 		Advertise InitialStatus Notes SuccessBeforePassing FailuresBeforeWarning FailuresBeforeCritical Expose`,
@@ -101,7 +101,7 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.Action]():              `Name Command Args`,
 	reflect.TypeFor[api.NUMAResource]():        `Affinity Devices`,
 
-	reflect.TypeFor[api.WorkloadIdentity]():       `Name Audience TTL Env File Filepath ChangeMode ChangeSignal`,
+	reflect.TypeFor[api.WorkloadIdentity]():       `Name Audience TTL Env File Filepath ChangeMode ChangeSignal ServiceName`,
 	reflect.TypeFor[api.PeriodicConfig]():         `Enabled Spec Specs SpecType ProhibitOverlap TimeZone`,
 	reflect.TypeFor[api.ParameterizedJobConfig](): `Payload MetaRequired MetaOptional`,
 	reflect.TypeFor[api.DispatchPayloadConfig]():  `File`,

@@ -149,6 +149,9 @@ func (st State) registration(s *cluster.Service, scope *cluster.ServiceScope) (r
 		Meta: expandMap(scope, meta), TaggedAddresses: expandMap(scope, s.TaggedAddresses),
 	}
 	reg.Native = s.Connect != nil && s.Connect.Native
+	if s.Identity != nil {
+		reg.Identity = &consul.Identity{AllocID: st.Alloc.ID, Task: s.TaskName, Name: s.IdentityName()}
+	}
 	if s.Weights != nil {
 		reg.PassingWeight = s.Weights.Passing
 		reg.WarningWeight = s.Weights.Warning

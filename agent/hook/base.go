@@ -86,6 +86,10 @@ type Services struct {
 	// API sends a request to the servers' HTTP API. The URL's host is ignored, and authority comes only from the
 	// request's X-Nomad-Token.
 	API http.RoundTripper
+	// ConsulLogin exchanges a task's named identity for a Consul token, or for "" if Consul has no ACLs. ConsulLogout
+	// revokes the token. Both are nil if Consul is disabled.
+	ConsulLogin  func(ctx context.Context, allocID, task, name string) (string, error)
+	ConsulLogout func(ctx context.Context, token string)
 }
 
 // base is embedded in every hook. It provides access to the task and to persisted state, and a no-op default for each

@@ -23,6 +23,7 @@ var hooks = []entry{
 	{"env", newEnv},
 	{"mesh", newMesh},
 	{"identity", newIdentity},
+	{"consultoken", newConsulToken},
 	{"taskapi", newTaskAPI},
 	{"sources", newSourcesHook},
 	{"vault", newVault},

@@ -23,6 +23,8 @@ func consulFlags(c *consul.Config) *pflag.FlagSet {
 	f.StringVar(&c.KeyFile, "consul-key", "", "private key file for --consul-cert (default: $CONSUL_CLIENT_KEY)")
 	f.StringVar(&c.ServerName, "consul-server-name", "",
 		"name in the Consul agent's certificate (default: $CONSUL_TLS_SERVER_NAME, or the host of its address)")
+	f.StringVar(&c.AuthMethod, "consul-auth-method", consul.DefaultAuthMethod,
+		"JWT auth method with which workload identities log in to Consul")
 	f.DurationVar(&c.CheckTTL, "consul-check-ttl", consul.DefaultCheckTTL,
 		"how long Consul trusts a check result; checks turn critical if the rxvision agent is down for longer")
 	return f

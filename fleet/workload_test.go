@@ -1,0 +1,56 @@
+package fleet
+
+import (
+	"context"
+	"net/http"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/fleet/pb"
+)
+
+// echoSigner returns its arguments in place of a token.
+type echoSigner struct{}
+
+func (echoSigner) Sign(
+	_ context.Context, alloc *cluster.Allocation, task, name string,
+) (token, keyID string, ttl time.Duration, err error) {
+	return alloc.ID + " " + task + " " + name, "key", time.Second, nil
+}
+
+func (s *secure) serveTunnels(handler http.Handler) {
+	server := &http.Server{Handler: handler}
+	go func() { _ = server.Serve(s.Tunnels()) }()
+	s.Cleanup(func() { server.Close() })
+}
+
+func TestNodeGetsOnlyItsOwnIdentities(t *testing.T) {
+	s := startSecure(t, everybody)
+	own, _, _ := s.enroll(cluster.RoleNode, nodeA)
+	other, _, _ := s.enroll(cluster.RoleNode, nodeB)
+	_, err := s.attachBy(own, nodeA)
+	ok(t, err)
+	alloc := s.place("web", nodeA, nil)
+	sign := func(conn *grpc.ClientConn, id string) (*pb.SignedIdentity, error) {
+		return pb.NewFleetClient(conn).SignIdentity(t.Context(), &pb.SignIdentityRequest{AllocId: id, Task: "t", Name: "n"})
+	}
+	refused := func(what string, conn *grpc.ClientConn, id string) {
+		t.Helper()
+		if _, err := sign(conn, id); status.Code(err) != codes.PermissionDenied {
+			t.Errorf("%s: got %v, want PermissionDenied", what, err)
+		}
+	}
+	signed, err := sign(own, alloc)
+	if err != nil || signed.Jwt != alloc+" t n" || signed.TtlMs != 1000 {
+		t.Errorf("own allocation: got %v, %v", signed, err)
+	}
+	refused("another node's allocation", other, alloc)
+	refused("unknown allocation", own, "none")
+	s.must(&cluster.UpdateAllocs{Allocs: []*cluster.Allocation{{ID: alloc, ClientStatus: cluster.AllocClientFailed}}})
+	refused("finished allocation", own, alloc)
+}
