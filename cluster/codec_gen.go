@@ -1279,6 +1279,7 @@ var (
 		EnableTagOverride bool
 		Weights           *ServiceWeights
 		Connect           *Connect
+		Identity          *WorkloadIdentity
 	}{})
 	_ = ServiceCheck(struct {
 		Name                   string
@@ -13301,6 +13302,9 @@ func appendService(b []byte, v *Service) []byte {
 	if v.EnableTagOverride {
 		n++
 	}
+	if v.Identity != nil {
+		n++
+	}
 	if len(v.Meta) > 0 {
 		n++
 	}
@@ -13323,6 +13327,9 @@ func appendService(b []byte, v *Service) []byte {
 	}
 	if v.EnableTagOverride {
 		b = codec.AppendBool(append(b, "\xb1"+"EnableTagOverride"...), v.EnableTagOverride)
+	}
+	if v.Identity != nil {
+		b = appendWorkloadIdentity(append(b, "\xa8"+"Identity"...), v.Identity)
 	}
 	if len(v.Meta) > 0 {
 		b = codec.AppendMap(append(b, "\xa4"+"Meta"...), v.Meta, codec.AppendStr)
@@ -13349,6 +13356,7 @@ var keysOfService = []string{
 	"Checks",
 	"Connect",
 	"EnableTagOverride",
+	"Identity",
 	"Meta",
 	"Name",
 	"PortLabel",
@@ -13377,23 +13385,25 @@ func decodeService(d *codec.Decoder, v *Service) {
 			v.Connect = codec.DecodePtr(d, decodeConnect)
 		case 6: // EnableTagOverride
 			v.EnableTagOverride = d.Bool()
-		case 7: // Meta
+		case 7: // Identity
+			v.Identity = codec.DecodePtr(d, decodeWorkloadIdentity)
+		case 8: // Meta
 			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 8: // Name
+		case 9: // Name
 			v.Name = d.Str()
-		case 9: // PortLabel
+		case 10: // PortLabel
 			v.PortLabel = d.Str()
-		case 10: // Provider
+		case 11: // Provider
 			v.Provider = d.Str()
-		case 11: // TaggedAddresses
+		case 12: // TaggedAddresses
 			v.TaggedAddresses = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 12: // Tags
+		case 13: // Tags
 			v.Tags = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 13: // TaskName
+		case 14: // TaskName
 			v.TaskName = d.Str()
-		case 14: // Weights
+		case 15: // Weights
 			v.Weights = codec.DecodePtr(d, decodeServiceWeights)
 		default:
 			d.Skip()
@@ -13406,6 +13416,7 @@ func copyService(v *Service) {
 	v.CanaryTags = codec.CopyList(v.CanaryTags, nil)
 	v.Checks = codec.CopyList(v.Checks, func(v **ServiceCheck) { *v = codec.CopyPtr(*v, copyServiceCheck) })
 	v.Connect = codec.CopyPtr(v.Connect, copyConnect)
+	v.Identity = codec.CopyPtr(v.Identity, copyWorkloadIdentity)
 	v.Meta = codec.CopyMap(v.Meta, nil)
 	v.TaggedAddresses = codec.CopyMap(v.TaggedAddresses, nil)
 	v.Tags = codec.CopyList(v.Tags, nil)

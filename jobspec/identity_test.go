@@ -1,10 +1,13 @@
 package jobspec
 
 import (
+	"encoding/json"
 	"fmt"
 	"reflect"
 	"strings"
 	"testing"
+
+	"github.com/hashicorp/nomad/api"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -33,13 +36,17 @@ func TestIdentities(t *testing.T) {
 	if got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
-	again, _, err := FromAPI(asAPI(t, job), options)
+	var fetched api.Job
+	if err := json.Unmarshal([]byte(text(job)), &fetched); err != nil {
+		t.Fatal(err)
+	}
+	again, _, err := FromAPI(&fetched, options)
 	if err != nil || !reflect.DeepEqual(again, job) {
 		t.Errorf("the job's JSON does not round-trip: %v\n%s", err, text(again))
 	}
 	changed := cluster.Clone(job)
 	changed.TaskGroups[0].Tasks[0].Identities[0].Audience = []string{"other"}
-	if diff := text(Diff(job, changed, false)); !strings.Contains(diff, `"other"`) {
+	if diff := text(Diff(job, changed, false, nil)); !strings.Contains(diff, `"other"`) {
 		t.Errorf("the diff lacks the new audience: %s", diff)
 	}
 }
