@@ -107,7 +107,6 @@ func restartTask(t *testing.T, s *fleetServer) {
 }
 
 func TestIdentityTokens(t *testing.T) {
-	t.Parallel()
 	s := newSigningFleet(t, nil)
 	s.signer.down.Store(true)
 	cfg := testConfig(t, s)
@@ -144,7 +143,6 @@ func TestIdentityTokens(t *testing.T) {
 }
 
 func TestIdentityRenewal(t *testing.T) {
-	t.Parallel()
 	s := newSigningFleet(t, nil)
 	cfg := testConfig(t, s)
 	first := startAgent(t, cfg)
@@ -183,7 +181,6 @@ func TestIdentityRenewal(t *testing.T) {
 }
 
 func TestTaskAPISocket(t *testing.T) {
-	t.Parallel()
 	blocked := make(chan bool)
 	s := newSigningFleet(t, func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/block" {

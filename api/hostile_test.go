@@ -111,11 +111,16 @@ var writeRoutes = map[string]struct{ path, body string }{
 		`{"CleanupDeadServers":true,"LastContactThreshold":"200ms","MaxTrailingLogs":250,"MinQuorum":3,` +
 			`"ServerStabilizationTime":"10s"}`,
 	},
+	"/v1/operator/keyring/rotate": {"", ""},
+	"/v1/var/*path": {
+		"/v1/var/a", `{"Namespace":"default","Path":"a","Items":{"a":"b"},"Lock":{"ID":"x","TTL":"1h","LockDelay":"1s"}}`,
+	},
 	"/v1/system/gc":     {"", ""},
 	"/v1/search":        {"", `{"Prefix":"w","Context":"jobs","Namespace":"default"}`},
 	"/v1/acl/bootstrap": {"", `{"BootstrapSecret":"no"}`},
 	"/v1/acl/policy/:name": {
-		"/v1/acl/policy/p", `{"Name":"p","Description":"d","Rules":"node { policy = \"read\" }"}`,
+		"/v1/acl/policy/p", `{"Name":"p","Description":"d","Rules":"node { policy = \"read\" }",` +
+			`"JobACL":{"Namespace":"default","JobID":"web"}}`,
 	},
 	"/v1/acl/token": {
 		"", `{"Name":"n","Type":"client","Policies":["p"],"Global":false,"ExpirationTTL":"2h","Roles":[{"Name":"r"}]}`,

@@ -179,7 +179,7 @@ func TestConsulAcceptsIdentities(t *testing.T) {
 	for claim, name := range map[string]string{"service": "${value.service}", "task": "task-${value.task}"} {
 		must(c.ACL().BindingRuleCreate(&consul.ACLBindingRule{
 			AuthMethod: "nomad-workloads", BindType: consul.BindingRuleBindTypeService, BindName: name,
-			Selector: "value." + claim + ` != ""`,
+			Selector: fmt.Sprintf("%q in value", claim),
 		}, nil))
 	}
 	logins := func() (names map[string]bool) {
