@@ -196,8 +196,8 @@ func TestTaskAPISocket(t *testing.T) {
 	first := startAgent(t, cfg)
 	// The task plants a link where the next agent creates the socket.
 	target := filepath.Join(t.TempDir(), "target")
-	s.run(service(t, shell("t", `test "$NOMAD_UNIX_ADDR" = "unix://$NOMAD_SECRETS_DIR/api.sock" && test -S secrets/api.sock &&
-		ln -sf `+target+` secrets/api.sock && echo ready; exec sleep 600`)))
+	s.run(service(t, shell("t", `test "$NOMAD_UNIX_ADDR" = "unix://$NOMAD_SECRETS_DIR/api.sock" &&
+		test -S secrets/api.sock && ln -sf `+target+` secrets/api.sock && echo ready; exec sleep 600`)))
 	waitLog(t, s, "t", "ready\n")
 	s.waitStatus(t, allocID, cluster.AllocClientRunning)
 	first.stop()
@@ -229,7 +229,8 @@ func TestTaskAPISocket(t *testing.T) {
 		return fmt.Sprint(res.StatusCode, " ", string(text))
 	}
 	waitFor(t, "the socket to work", func() bool {
-		return send(t.Context(), "/v1/x?y", "mine", strings.Repeat("x", 1<<20)) == `200 ["/v1/x?y",["mine"],["true"],1048576]`+"\n"
+		got := send(t.Context(), "/v1/x?y", "mine", strings.Repeat("x", 1<<20))
+		return got == `200 ["/v1/x?y",["mine"],["true"],1048576]`+"\n"
 	})
 	if _, err := os.Lstat(target); err == nil {
 		t.Error("the agent followed the task's link")

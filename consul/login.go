@@ -14,6 +14,9 @@ import (
 // DefaultAuthMethod is the default for Config.AuthMethod. It matches Nomad.
 const DefaultAuthMethod = "nomad-workloads"
 
+// identityWait limits the wait for a service's JWT in one sync.
+const identityWait = 500 * time.Millisecond
+
 // An Identity names the workload identity with which a service logs in.
 type Identity struct{ AllocID, Task, Name string }
 
@@ -26,15 +29,30 @@ type session struct {
 
 // Login exchanges a workload identity for an ACL token. It returns "" if Consul has no ACLs.
 func (r *Registry) Login(ctx context.Context, id Identity) (token string, err error) {
-	s, err := r.login(ctx, id)
+	jwt, err := r.identityToken(ctx, id.AllocID, id.Task, id.Name)
+	if err != nil {
+		return "", err
+	}
+	s, err := r.login(ctx, id, jwt)
 	return s.token, err
 }
 
-func (r *Registry) login(ctx context.Context, id Identity) (session, error) {
-	jwt, err := r.identityToken(ctx, id.AllocID, id.Task, id.Name)
-	if err != nil {
-		return session{}, err
+// loginService is like Login, but returns ErrPending instead of waiting long for the servers. Waiting would delay the
+// check results of all services. The request for the JWT continues, so a later call can succeed.
+func (r *Registry) loginService(ctx context.Context, id Identity) (session, error) {
+	brief, cancel := context.WithTimeout(ctx, identityWait)
+	defer cancel()
+	jwt, err := r.identityToken(brief, id.AllocID, id.Task, id.Name)
+	switch {
+	case err == nil:
+		return r.login(ctx, id, jwt)
+	case brief.Err() != nil:
+		err = ErrPending
 	}
+	return session{}, err
+}
+
+func (r *Registry) login(ctx context.Context, id Identity, jwt string) (session, error) {
 	params := &api.ACLLoginParams{
 		AuthMethod: r.authMethod, BearerToken: jwt, Meta: map[string]string{"alloc": id.AllocID},
 	}
@@ -75,7 +93,7 @@ func (r *Registry) register(ctx context.Context, s Service, reg *api.AgentServic
 	var next session
 	if s.Identity != nil {
 		var err error
-		if next, err = r.login(ctx, *s.Identity); err != nil {
+		if next, err = r.loginService(ctx, *s.Identity); err != nil {
 			// A failure to get the identity must not look like a Consul outage.
 			return loginError{err}
 		}
@@ -100,6 +118,8 @@ func (r *Registry) endSession(ctx context.Context, id string) {
 
 // A loginError affects only one service.
 type loginError struct{ error }
+
+func (e loginError) Unwrap() error { return e.error }
 
 type tokenKey struct{}
 

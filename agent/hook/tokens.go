@@ -3,10 +3,8 @@ package hook
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"log/slog"
 	"math/rand/v2"
 	"net/http"
@@ -41,6 +39,9 @@ type Tokens struct {
 	Log  *slog.Logger
 
 	flights singleflight.Group
+	// unsaved holds the tokens that could not be stored, by path. Without it, a full disk would cause a renewal, and
+	// perhaps a restart, at every use.
+	unsaved sync.Map
 
 	mu      sync.Mutex
 	keys    []string  // IDs of the published keys; nil if unknown
@@ -90,10 +91,7 @@ func (t *Tokens) get(ctx context.Context, req *pb.SignIdentityRequest) (*token, 
 }
 
 func (t *Tokens) refresh(ctx context.Context, path string, req *pb.SignIdentityRequest) (*token, error) {
-	var old *token
-	if data, err := os.ReadFile(path); err != nil || json.Unmarshal(data, &old) != nil {
-		old = nil
-	}
+	old := t.load(path)
 	if old != nil && t.keyRemoved(ctx, old) {
 		old = nil
 	}
@@ -113,14 +111,37 @@ func (t *Tokens) refresh(ctx context.Context, path string, req *pb.SignIdentityR
 		fresh.Expires = start.Add(ttl)
 		fresh.Renew = start.Add(ttl/2 + rand.N(ttl/10+1)) // spread out, because a renewal may restart the task
 	}
-	data, err := json.Marshal(fresh)
+	t.store(path, fresh)
+	return fresh, nil
+}
+
+// load returns the token at path, or nil.
+func (t *Tokens) load(path string) (tok *token) {
+	if held, ok := t.unsaved.Load(path); ok {
+		return held.(*token)
+	}
+	if data, err := os.ReadFile(path); err != nil || json.Unmarshal(data, &tok) != nil {
+		return nil
+	}
+	return tok
+}
+
+func (t *Tokens) store(path string, tok *token) {
+	for held := range t.unsaved.Range {
+		if _, err := os.Stat(filepath.Dir(held.(string))); err != nil { // the allocation has been removed
+			t.unsaved.Delete(held)
+		}
+	}
+	data, err := json.Marshal(tok)
 	if err == nil {
 		err = pki.Replace(path, data, pki.ModeKey)
 	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) { // the directory is missing once the allocation is removed
-		t.Log.Warn("cannot store a workload identity token", "alloc", req.AllocId, "error", err)
+	if err == nil {
+		t.unsaved.Delete(path)
+		return
 	}
-	return fresh, nil
+	t.unsaved.Store(path, tok)
+	t.Log.Warn("cannot store a workload identity token; it is lost if the agent restarts", "error", err)
 }
 
 // keyRemoved reports whether the servers are known to have removed the key that signed a token.
