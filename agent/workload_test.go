@@ -140,6 +140,13 @@ func TestIdentityTokens(t *testing.T) {
 	s.signer.down.Store(false)
 	restartTask(t, s)
 	waitLog(t, s, "t", line+line+"default-3 default-3 aws-4 aws-4\n")
+
+	// So does the periodic check, which is slow.
+	if os.Getenv("RXVISION_TEST_LONG") != "" {
+		s.signer.key.Add(1)
+		time.Sleep(30 * time.Second)
+		waitFor(t, "a new token", func() bool { return taskFile(cfg, "t", "local/aws") == "aws-6" })
+	}
 }
 
 func TestIdentityRenewal(t *testing.T) {

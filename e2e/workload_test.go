@@ -86,7 +86,9 @@ func TestVariablesInARegion(t *testing.T) {
 	lock(survivor, "long?lock-acquire", nomad.Variable{Lock: &nomad.VariableLock{TTL: "1h"}}, &long)
 	lock(survivor, "short?lock-acquire", nomad.Variable{Lock: &nomad.VariableLock{TTL: "2s", LockDelay: "1s"}}, &short)
 	r.servers[leader].kill()
-	r.await("the short lock expires", func() bool { return lock(survivor, "short?lock-acquire", struct{}{}, &short) == 200 })
+	r.await("the short lock expires", func() bool {
+		return lock(survivor, "short?lock-acquire", struct{}{}, &short) == http.StatusOK
+	})
 	if taken := lock(survivor, "long?lock-acquire", struct{}{}, new(nomad.Variable)); taken != http.StatusConflict {
 		t.Errorf("acquiring a held lock after the election: status %d", taken)
 	}

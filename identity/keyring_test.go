@@ -104,7 +104,9 @@ func (f *fixture) keyring(texts ...[]byte) *Keyring {
 		keks, err = ParseKEKs(slices.Concat(texts...))
 		f.must(err)
 	}
-	return New(Config{Store: f.store, Region: "eu", KEKs: keks, Issuer: "https://rx", Logger: slog.New(slog.DiscardHandler)})
+	return New(Config{
+		Store: f.store, Region: "eu", KEKs: keks, Issuer: "https://rx", Logger: slog.New(slog.DiscardHandler),
+	})
 }
 
 func (f *fixture) apply(cmd cluster.Command) {
@@ -150,14 +152,16 @@ func (f *fixture) finishAlloc() {
 
 func TestClaims(t *testing.T) {
 	f := newFixture(t)
+	const service = "consul-service_${JOB}-api-http"
 	for _, x := range []struct{ task, name, want string }{
 		{"t", "default", "eu:default:web:g:t:default [nomadproject.io] 0s t   "},
 		{"t", "vault_default", "eu:default:web:g:t:vault_default [vault.io] 1h0m0s t  reader team"},
-		{"", "consul-service_${JOB}-api-http", "eu:default:web:g:web-api:consul-service_${JOB}-api-http [consul.io] 0s  web-api  "},
+		{"", service, "eu:default:web:g:web-api:" + service + " [consul.io] 0s  web-api  "},
 	} {
 		c, ttl, err := f.claims(f.alloc, x.task, x.name)
 		f.must(err)
-		got := fmt.Sprint(c.Subject, " ", c.Audience, " ", ttl, " ", c.Task, " ", c.Service, " ", c.VaultRole, " ", c.VaultNamespace)
+		got := fmt.Sprintf("%s %s %s %s %s %s %s",
+			c.Subject, c.Audience, ttl, c.Task, c.Service, c.VaultRole, c.VaultNamespace)
 		if got != x.want || c.Issuer != "https://rx" || c.AllocID != f.alloc.ID {
 			t.Errorf("%s: got %q in %+v, want %q", x.name, got, c, x.want)
 		}

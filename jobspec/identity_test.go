@@ -31,7 +31,8 @@ func TestIdentities(t *testing.T) {
 		service {; name = "web"; identity {; aud = ["consul.io"]; ttl = "1m"; }; }`))
 	task := job.TaskGroups[0].Tasks[0]
 	got := fmt.Sprint(task.Identity, task.Identities[0], task.Services[0].Identity)
-	const want = "&{default [nomadproject.io] 0s true false  noop } &{aws [sts] 1h0m0s false true local/aws signal SIGHUP} " +
+	const want = "&{default [nomadproject.io] 0s true false  noop } " +
+		"&{aws [sts] 1h0m0s false true local/aws signal SIGHUP} " +
 		"&{ [consul.io] 1m0s false false   }"
 	if got != want {
 		t.Errorf("got  %s\nwant %s", got, want)

@@ -101,7 +101,8 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.Action]():              `Name Command Args`,
 	reflect.TypeFor[api.NUMAResource]():        `Affinity Devices`,
 
-	reflect.TypeFor[api.WorkloadIdentity]():       `Name Audience TTL Env File Filepath ChangeMode ChangeSignal ServiceName`,
+	reflect.TypeFor[api.WorkloadIdentity](): `Name Audience TTL Env File Filepath ChangeMode ChangeSignal
+		ServiceName`,
 	reflect.TypeFor[api.PeriodicConfig]():         `Enabled Spec Specs SpecType ProhibitOverlap TimeZone`,
 	reflect.TypeFor[api.ParameterizedJobConfig](): `Payload MetaRequired MetaOptional`,
 	reflect.TypeFor[api.DispatchPayloadConfig]():  `File`,

@@ -40,7 +40,7 @@ func ExpireLocks(ctx context.Context, store Store, log *slog.Logger) error {
 	return nil
 }
 
-// expireLocks takes the times at which leases were first seen, releases the expired ones, and returns the updated times.
+// expireLocks releases the expired leases. It takes and returns the times at which leases were first seen.
 func expireLocks(ctx context.Context, store Store, before map[lease]time.Time, log *slog.Logger) map[lease]time.Time {
 	seen := map[lease]time.Time{}
 	for _, v := range store.State().Snapshot().LockedVariables() {

@@ -18,7 +18,7 @@ const (
 	consulLogoutTimeout = 3 * time.Second
 )
 
-// consulTokenHook gives a Consul ACL token to each run of a task that has the identity consul_default, and revokes it
+// consulTokenHook obtains a Consul ACL token for each run of a task that has the identity consul_default, and revokes it
 // afterwards. Its persisted state is a private copy of the token.
 type consulTokenHook struct{ base }
 
