@@ -18,8 +18,8 @@ const (
 	consulLogoutTimeout = 3 * time.Second
 )
 
-// consulTokenHook obtains a Consul ACL token for each run of a task that has the identity consul_default, and revokes it
-// afterwards. Its persisted state is a private copy of the token.
+// consulTokenHook obtains a Consul ACL token for each run of a task that has the identity consul_default, and revokes
+// it afterwards. Its persisted state is a private copy of the token.
 type consulTokenHook struct{ base }
 
 func newConsulToken(b base) Hook { return &consulTokenHook{base: b} }
