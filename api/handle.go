@@ -41,8 +41,9 @@ const (
 
 // response is returned by handlers that need to set a status or headers as well as a body.
 type response struct {
-	status int // 0 means 200
-	body   any // nil means no body
+	status int         // 0 means 200
+	body   any         // nil means no body
+	shared *sharedBody // if set, holds the same body and caches its encoding
 	index  uint64
 	// If the read flag is set, the response includes the X-Nomad-KnownLeader and X-Nomad-LastContact headers.
 	read bool
@@ -190,6 +191,9 @@ func (s *Server) serve(w *recorder, r *request, route *route) (err error) {
 		return out(w)
 	case *response:
 		h := w.Header()
+		if out.read && out.index == 0 {
+			out.index = s.emptyIndex(r, route)
+		}
 		h.Set("X-Nomad-Index", strconv.FormatUint(out.index, 10))
 		if out.read {
 			s.readHeaders(h, r.opts.Stale)
@@ -199,6 +203,9 @@ func (s *Server) serve(w *recorder, r *request, route *route) (err error) {
 		}
 		if out.err != nil {
 			return out.err
+		}
+		if out.shared != nil {
+			return writeBody(w, r, out.status, out.shared)
 		}
 		return writeBody(w, r, out.status, out.body)
 	case statusBody:
@@ -233,37 +240,66 @@ var gzips = sync.Pool{New: func() any {
 	return z
 }}
 
+// A sharedBody is the body of several responses to equal requests. It is encoded only once.
+type sharedBody struct {
+	value    any
+	filtered bool // see request.filtered
+
+	mu         sync.Mutex
+	json, gzip []byte
+}
+
+// encode returns the body as JSON, and compresses it if the client accepts that and the body is large enough.
+func (b *sharedBody) encode(r *request) (out []byte, compressed bool, err error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	switch {
+	case b.json != nil || b.value == nil:
+	case r.query.Has("pretty"):
+		if b.json, err = json.MarshalIndent(b.value, "", "    "); err == nil {
+			b.json = append(b.json, '\n')
+		}
+	default:
+		b.json, err = json.Marshal(b.value)
+	}
+	if err != nil || len(b.json) < minGzip || !acceptsGzip(r.Request) {
+		return b.json, false, err
+	}
+	if b.gzip == nil {
+		b.gzip, err = compress(b.json)
+	}
+	return b.gzip, true, err
+}
+
+func compress(data []byte) ([]byte, error) {
+	var out bytes.Buffer
+	z := gzips.Get().(*gzip.Writer)
+	defer gzips.Put(z)
+	z.Reset(&out)
+	_, err := z.Write(data)
+	if err := errors.Join(err, z.Close()); err != nil {
+		return nil, err
+	}
+	return out.Bytes(), nil
+}
+
 func writeBody(w *recorder, r *request, status int, body any) error {
 	if status == 0 {
 		status = http.StatusOK
 	}
-	var out []byte
-	if body != nil {
-		var err error
-		if _, pretty := r.query["pretty"]; pretty {
-			out, err = json.MarshalIndent(body, "", "    ")
-			out = append(out, '\n')
-		} else {
-			out, err = json.Marshal(body)
-		}
-		if err != nil {
-			return fmt.Errorf("encode response: %w", err)
-		}
+	shared, ok := body.(*sharedBody)
+	if !ok {
+		shared = &sharedBody{value: body}
+	}
+	out, compressed, err := shared.encode(r)
+	if err != nil {
+		return fmt.Errorf("encode response: %w", err)
+	}
+	if len(out) > 0 {
 		w.Header().Set("Content-Type", "application/json")
 	}
 	w.Header().Set("Vary", "Accept-Encoding")
-	if len(out) >= minGzip && acceptsGzip(r.Request) {
-		var compressed bytes.Buffer
-		z := gzips.Get().(*gzip.Writer)
-		defer gzips.Put(z)
-		z.Reset(&compressed)
-		if _, err := z.Write(out); err != nil {
-			return err
-		}
-		if err := z.Close(); err != nil {
-			return err
-		}
-		out = compressed.Bytes()
+	if compressed {
 		w.Header().Set("Content-Encoding", "gzip")
 	}
 	if status != http.StatusNoContent {
@@ -273,7 +309,7 @@ func writeBody(w *recorder, r *request, status int, body any) error {
 	if len(out) == 0 {
 		return nil
 	}
-	_, err := w.Write(out)
+	_, err = w.Write(out)
 	return err
 }
 

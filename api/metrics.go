@@ -18,6 +18,9 @@ type metrics struct {
 	seconds  *prometheus.HistogramVec
 	open     prometheus.Gauge
 	blocking prometheus.Gauge
+
+	eventStreams prometheus.Gauge
+	eventsLost   prometheus.Counter
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -35,8 +38,14 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		blocking: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "rxvision_http_blocking_queries", Help: "Blocking queries waiting for a change.",
 		}),
+		eventStreams: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "rxvision_http_event_streams", Help: "Open event streams.",
+		}),
+		eventsLost: prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "rxvision_http_event_streams_lost_total", Help: "Event streams ended because the reader fell behind.",
+		}),
 	}
-	reg.MustRegister(m.requests, m.seconds, m.open, m.blocking)
+	reg.MustRegister(m.requests, m.seconds, m.open, m.blocking, m.eventStreams, m.eventsLost)
 	return m
 }
 

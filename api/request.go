@@ -3,10 +3,13 @@ package api
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/acl"
 	"github.com/rxvision/rxvision/api/internal/auth"
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
@@ -69,11 +72,60 @@ func (s *Server) read(r *request, fn query.Func) (any, error) {
 			release()
 		}, nil
 	}
-	res, err := s.reader.Read(r.Context(), r.opts, fn, admit)
+	q := query.Query{Options: r.opts, Func: fn, Admit: admit}
+	if r.opts.Index > 0 {
+		q.Key = r.sharingKey()
+		q.Func = func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
+			res := fn(snap, ws)
+			res.Body = &sharedBody{value: res.Body, filtered: r.filtered}
+			return res
+		}
+	}
+	res, err := s.reader.Read(r.Context(), q)
 	if err != nil {
 		return nil, err
 	}
-	return &response{body: res.Body, index: res.Index, next: res.Next, err: res.Err, read: true}, nil
+	out := &response{body: res.Body, index: res.Index, next: res.Next, err: res.Err, read: true}
+	if shared, ok := res.Body.(*sharedBody); ok {
+		r.filtered = shared.filtered
+		out.body = shared.value
+		out.shared = shared
+	}
+	return out, nil
+}
+
+// sharingKey returns a value that is equal for reads that differ only in how they wait.
+func (r *request) sharingKey() any {
+	params := maps.Clone(r.query)
+	for _, name := range []string{"index", "wait", "stale", "consistent"} {
+		delete(params, name)
+	}
+	if r.Method != http.MethodGet { // the result also depends on the body
+		return r
+	}
+	type key struct {
+		path, query, secret string
+		acl                 *acl.ACL
+	}
+	return key{r.URL.Path, params.Encode(), acl.Secret(r.Header), r.caller.ACL}
+}
+
+// zeroIndexRoutes lists the routes that Nomad's own tests expect to return index 0 until the region has had an
+// evaluation or an allocation.
+var zeroIndexRoutes = []string{
+	"/v1/allocations", "/v1/evaluations", "/v1/evaluation/:id/allocations", "/v1/job/*job/allocations",
+	"/v1/job/*job/evaluations",
+}
+
+// emptyIndex returns the index for a read of data that has never been written. A client that sends index 0 back does not
+// block, so the index is normally 1. On zeroIndexRoutes, it is 0 for a request that does not ask to wait. Only a few such
+// responses are sent in a row, in case the client loops anyway.
+func (s *Server) emptyIndex(r *request, route *route) uint64 {
+	waits := r.query.Has("index") || r.query.Has("wait")
+	if waits || !slices.Contains(zeroIndexRoutes, route.pattern) || !s.zeroIndexes.Allow() {
+		return 1
+	}
+	return 0
 }
 
 // catchUp waits for this server to catch up with the leader, unless the request allows stale reads.

@@ -376,10 +376,7 @@ var routes = []route{
 	},
 	{method: put, pattern: "/v1/search", access: need(scopeVisible), handle: (*Server).search},
 	{method: put, pattern: "/v1/search/fuzzy", access: need(scopeVisible), handle: unsupported("fuzzy search")},
-	{
-		method: get, pattern: "/v1/event/stream", access: need(scopeVisible),
-		handle: unsupported("the event stream; use blocking queries"),
-	},
+	{method: get, pattern: "/v1/event/stream", access: need(scopeVisible), handle: (*Server).streamEvents},
 
 	// Access control.
 	{method: put, pattern: "/v1/acl/bootstrap", access: need(scopeOpen), handle: ifACL((*Server).bootstrapACL)},
@@ -638,12 +635,3 @@ func unsupported(feature string) func(*Server, *request) (any, error) {
 func enterprise(*Server, *request) (any, error) { return nil, errEnterprise }
 
 func noLicense(*Server, *request) (any, error) { return &response{status: http.StatusNoContent}, nil }
-
-// emptyList handles list routes for object types that this version does not support.
-func emptyList(s *Server, r *request) (any, error) {
-	r.filtered = true // there is nothing to filter
-	if err := s.catchUp(r); err != nil {
-		return nil, err
-	}
-	return &response{body: []any{}, read: true}, nil
-}

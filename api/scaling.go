@@ -187,7 +187,10 @@ func (s *Server) readScalingPolicy(r *request) (any, error) {
 	})
 	if a, ok := out.(*response); ok && err == nil {
 		if p, ok := a.body.(*scalingPolicy); ok && p.builtin && s.cfg.Autoscaler != nil {
-			s.addScalingStatus(r.Context(), p)
+			own := *p // other requests may share p
+			s.addScalingStatus(r.Context(), &own)
+			a.body = &own
+			a.shared = nil
 		}
 	}
 	return out, err

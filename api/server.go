@@ -13,6 +13,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"golang.org/x/time/rate"
 
 	"github.com/rxvision/rxvision/api/internal/auth"
 	"github.com/rxvision/rxvision/api/internal/limit"
@@ -163,7 +164,7 @@ type Server struct {
 	log     *slog.Logger
 	routes  router
 	auth    *auth.Authenticator
-	reader  query.Reader
+	reader  *query.Reader
 	metrics *metrics
 	prom    http.Handler
 	// These limiters enforce Limits. The last one, s.queued, counts all plan and parse requests, whether waiting or
@@ -172,6 +173,8 @@ type Server struct {
 
 	pendingSockets *limit.Limiter // see maxPendingSockets
 	logPairs       logPairs
+	zeroIndexes    *rate.Limiter // see emptyIndex
+	events         eventCache
 }
 
 // New returns a Server. It starts no goroutines.
@@ -186,7 +189,7 @@ func New(cfg Config) *Server {
 	s := &Server{
 		cfg: cfg, log: cfg.Logger,
 		auth:      auth.New(cfg.Store),
-		reader:    query.Reader{Store: cfg.Store, LeaderWait: cfg.LeaderWait},
+		reader:    query.NewReader(cfg.Store, cfg.LeaderWait),
 		blocked:   l.limiter("blocking queries", l.BlockingQueries),
 		nodeCalls: l.limiter("calls to this node", l.NodeCalls),
 		uploads:   l.limiter("model uploads", l.Uploads),
@@ -198,6 +201,7 @@ func New(cfg Config) *Server {
 		prom:      promhttp.HandlerFor(cfg.Registry, promhttp.HandlerOpts{}),
 
 		pendingSockets: l.limiter("unauthenticated WebSockets", maxPendingSockets),
+		zeroIndexes:    rate.NewLimiter(rate.Every(time.Second), 10),
 	}
 	s.routes = newRouter(routes)
 	return s

@@ -36,8 +36,8 @@ func TestIndexHeaders(t *testing.T) {
 	// The header holds the index of the table or object, not the latest log index.
 	for path, want := range map[string]uint64{
 		"/v1/nodes": node.Index, "/v1/node/" + gpuNode: node.Index, "/v1/jobs": 2, "/v1/job/web": 2, "/v1/allocations": 0,
-		"/v1/deployments": 0, "/v1/job/web/summary": 2, "/v1/job/web/deployment": 0, "/v1/job/nosuch": 2,
-		"/v1/allocation/" + allocID(1): 0, "/v1/namespaces": 1, "/v1/services": 2, "/v1/job/web/submission?version=0": 0,
+		"/v1/deployments": 1, "/v1/job/web/summary": 2, "/v1/job/web/deployment": 1, "/v1/job/nosuch": 2,
+		"/v1/allocation/" + allocID(1): 1, "/v1/namespaces": 1, "/v1/services": 2, "/v1/job/web/submission?version=0": 1,
 	} {
 		if got := w.get(path).header.Get("X-Nomad-Index"); got != strconv.FormatUint(want, 10) {
 			t.Errorf("index of %s is %s, want %d", path, got, want)
@@ -180,7 +180,6 @@ func TestErrorTexts(t *testing.T) {
 func TestNotSupported(t *testing.T) {
 	w := newTestServer(t)
 	for _, c := range [][2]string{
-		{"GET", "/v1/event/stream"},
 		{"PUT", "/v1/system/gc"},
 		{"GET", "/v1/agent/monitor"},
 		{"PUT", "/v1/client/metadata"},

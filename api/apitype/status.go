@@ -9,6 +9,10 @@ import (
 // CodeHeader carries the error code, so that a client can reconstruct the server's error whatever the status.
 const CodeHeader = "X-Rxvision-Code"
 
+// OldestEventHeader carries the oldest log index that an event stream can start at. A reader that asked for a lower
+// index may have missed events.
+const OldestEventHeader = "X-Rxvision-Oldest-Index"
+
 // statuses maps error codes to HTTP statuses. The server overrides them where Nomad responds differently.
 var statuses = map[cluster.Code]int{
 	cluster.CodeInvalid:      http.StatusBadRequest,

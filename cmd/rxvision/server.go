@@ -612,6 +612,7 @@ func serveStore(
 	g.Go(func() error { return sched.Run(ctx) })
 	g.Go(func() error { return scheduler.ExpireLocks(ctx, store, schedConf.Logger) })
 	g.Go(func() error { return keyring.Run(ctx) })
+	g.Go(func() error { return api.KeepEvents(ctx, store) })
 	if models != nil {
 		g.Go(func() error { return sweep(ctx, store, models, log) })
 	}
