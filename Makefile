@@ -159,6 +159,10 @@ bench-containers: lab ort nomad ## compare container start times with Nomad and 
 bench-templates: lab ort nomad vault ## compare with Nomad how fast a secret rotated in Vault reaches 1,000 tasks
 	@$(with_nomad); out/bin/rxlab bench templates --nomad "$$(command -v nomad)" --vault "$$(tools/server.sh vault out/tools | tail -n 1)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/templates.json $(BENCHFLAGS)
 
+.PHONY: bench-api
+bench-api: lab ort nomad ## compare with Nomad how 1,000 event streams and 1,000 blocking queries slow down writes
+	@$(with_nomad); out/bin/rxlab bench api --nomad "$$(command -v nomad)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/api.json $(BENCHFLAGS)
+
 .PHONY: bench-sched
 bench-sched: lab ## measure jobs placed per second through the API, Raft and the agent streams
 	@out/bin/rxlab bench sched --commit "$$(git rev-parse --short HEAD)" --out out/bench/sched.json $(BENCHFLAGS)

@@ -125,7 +125,7 @@ func (s *Server) streamEvents(r *request) (any, error) {
 		snap, subscription := s.cfg.Store.State().Subscribe(eventBuffer)
 		defer subscription.Close()
 		history := subscription.History()
-		oldest := snap.LatestIndex() + 1
+		oldest := snap.Index(nil) + 1
 		if len(history) > 0 {
 			oldest = history[0].Index
 		}

@@ -10,7 +10,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -68,7 +67,7 @@ often as rxvision does. Without a ttl, Nomad reads a secret about every five min
 
 // rotationResult holds one scheduler's measurements.
 type rotationResult struct {
-	delays []time.Duration // sorted; one per task and rotation
+	delays []time.Duration // one per task and rotation
 	reads  float64         // of the secret, per refresh interval
 }
 
@@ -114,7 +113,7 @@ func (c *templateFlags) run(ctx context.Context, report *bench.Report) (err erro
 		percent int
 		target  string
 	}{{50, ""}, {99, "≤ 10,000 ms"}} {
-		at := func(r rotationResult) time.Duration { return r.delays[(len(r.delays)-1)*p.percent/100] }
+		at := func(r rotationResult) time.Duration { return percentile(r.delays, p.percent) }
 		f := bench.Milliseconds(fmt.Sprintf("%d tasks: until a task has the new secret, p%d", c.count, p.percent), at(ours))
 		f.Peer = peer
 		f.PeerValue = bench.Milliseconds("", at(theirs)).Value
@@ -177,7 +176,6 @@ func (c *templateFlags) measure(
 		}
 		r.delays = append(r.delays, delays...)
 	}
-	slices.Sort(r.delays)
 	// Count over a whole number of intervals.
 	window := time.Since(began).Truncate(vault.DefaultRefresh) + vault.DefaultRefresh
 	time.Sleep(time.Until(began.Add(window)))
