@@ -9,7 +9,7 @@ import (
 	"github.com/rxvision/rxvision/vault"
 )
 
-// openTemplates gives the hooks the renderers and the connections that templates need.
+// openTemplates creates the renderers and the connections that templates need.
 func (a *Agent) openTemplates() (err error) {
 	sources := &source.Node{Servers: a.hooks.API}
 	a.hooks.Sources = sources

@@ -1,7 +1,6 @@
 package hook
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -223,7 +222,7 @@ func digest(out *render.Output) string {
 func (h *templatesHook) write(b *templateBlock, out *render.Output) (err error) {
 	var vars map[string]string
 	if b.spec.Envvars {
-		if vars, err = envparse.Parse(bytes.NewReader(out.Text)); err != nil {
+		if vars, err = parseVariables(out.Text); err != nil {
 			return fmt.Errorf("the result is not a list of NAME=value lines: %w; quote values with toJSON", err)
 		}
 	}
@@ -252,6 +251,31 @@ func (h *templatesHook) write(b *templateBlock, out *render.Output) (err error) 
 	b.Vars = vars
 	b.Output = digest(out)
 	return nil
+}
+
+// parseVariables reads NAME=value lines. Values follow Nomad's rules for quotes, escapes and comments. Names may contain
+// any character, as in an env block, so the library sees only a placeholder.
+func parseVariables(text []byte) (map[string]string, error) {
+	vars := map[string]string{}
+	for i, line := range strings.Split(string(text), "\n") {
+		line = strings.TrimSpace(line)
+		if line == "" || line[0] == '#' {
+			continue
+		}
+		name, value, ok := strings.Cut(strings.TrimPrefix(line, "export "), "=")
+		if name = strings.TrimSpace(name); !ok || name == "" {
+			return nil, fmt.Errorf("line %d has no name", i+1)
+		}
+		parsed, err := envparse.Parse(strings.NewReader("A=" + value))
+		if invalid, ok := errors.AsType[*envparse.ParseError](err); ok {
+			err = invalid.Err // without the library's line number
+		}
+		if err != nil {
+			return nil, fmt.Errorf("line %d: %w", i+1, err)
+		}
+		vars[name] = parsed["A"]
+	}
+	return vars, nil
 }
 
 // writeExtra stores a file from writeToFile. User names mean nothing outside the task, so only IDs set the owner.

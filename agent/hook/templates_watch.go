@@ -159,7 +159,7 @@ func splayOf(changed []*templateBlock) time.Duration {
 	return rand.N(longest)
 }
 
-// announce tells the task about changed files, and reports whether the task restarts. Each signal is sent only once,
+// announce notifies the task of changed files, and reports whether the task restarts. Each signal is sent only once,
 // and a restart replaces all other actions.
 func (h *templatesHook) announce(ctx context.Context, run task.Handle, changed []*templateBlock) (restarting bool) {
 	restarts := func(b *templateBlock) bool { return b.spec.ChangeMode == cluster.ChangeRestart }

@@ -66,7 +66,7 @@ func newResponse(status int, body []byte) *Response {
 	return &Response{Status: status, Body: body, Version: fmt.Sprintf("%d-%x", status, sha256.Sum256(body))}
 }
 
-// State is what is known about a request. If both fields are set, the response may be out of date.
+// State holds the latest results of a request. If both fields are set, the response may be out of date.
 type State struct {
 	Response *Response // the last response; nil if there was none
 	Err      error     // why the latest attempt failed
