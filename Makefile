@@ -73,12 +73,21 @@ ifeq ($(PKG),./...)
 	@set -x; go test -timeout $(TEST_TIMEOUT) -json ./fleet | out/tools/testreport -skips testdata/skips.txt
 	@set -x; go test -timeout $(TEST_TIMEOUT) -run TestSeeds -json ./sim | out/tools/testreport -skips testdata/skips.txt
 	@set -x; go test -timeout $(TEST_TIMEOUT) -run TestRestartAllOnNewPorts -json ./raftstore | out/tools/testreport -skips testdata/skips.txt
+	tools/nomad-api-suite/run.sh out/bin/rxvision out/nomad-api-suite core
 endif
 
 .PHONY: test-long
 test-long: export RXVISION_TEST_LONG := 1
 test-long: TEST_TIMEOUT := 2h
-test-long: test sim-planted ## like test, but run the long variants
+test-long: test sim-planted nomad-api-suite-extra ## like test, but run the long variants
+
+.PHONY: nomad-api-suite
+nomad-api-suite: build ## run the core tests of Nomad's Go client against rxvision; RUN=REGEX selects tests
+	@tools/nomad-api-suite/run.sh out/bin/rxvision out/nomad-api-suite core '$(RUN)'
+
+.PHONY: nomad-api-suite-extra
+nomad-api-suite-extra: build ## run the 29 tests of Nomad's Go client that are outside the core list
+	@tools/nomad-api-suite/run.sh out/bin/rxvision out/nomad-api-suite extra '$(RUN)'
 
 .PHONY: chaos
 CHAOS_FOR ?= 30m
