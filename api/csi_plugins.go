@@ -73,7 +73,7 @@ func summarizePlugin(p *cluster.CSIPlugin) *csiPlugin {
 		return healthy
 	}
 	out.ID = p.ID
-	out.ControllerRequired = p.RequiresController()
+	out.ControllerRequired = len(p.Controllers) > 0
 	out.NodesHealthy = count(p.Nodes)
 	out.NodesExpected = len(p.Nodes)
 	out.ControllersHealthy = count(p.Controllers)

@@ -45,11 +45,11 @@ func showTopologies(in []map[string]string) (out []*nomad.CSITopology) {
 }
 
 func stubOfCSIVolume(snap *cluster.Snapshot, v *cluster.CSIVolume, p *csiPlugin) *nomad.CSIVolumeListStub {
-	controlled := !p.ControllerRequired || p.ControllersHealthy > 0
+	controlled := !v.NeedsController || p.ControllersHealthy > 0
 	out := &nomad.CSIVolumeListStub{
 		ID: v.ID, Namespace: v.Namespace, Name: v.Name, ExternalID: v.ExternalID, Topologies: showTopologies(v.Topologies),
 		Schedulable: controlled && p.NodesHealthy > 0 && !v.Deleting,
-		PluginID:    v.PluginID, Provider: p.Provider, ControllerRequired: p.ControllerRequired,
+		PluginID:    v.PluginID, Provider: p.Provider, ControllerRequired: v.NeedsController,
 		ControllersHealthy: p.ControllersHealthy, ControllersExpected: p.ControllersExpected,
 		NodesHealthy: p.NodesHealthy, NodesExpected: p.NodesExpected,
 		CreateIndex: v.CreateIndex, ModifyIndex: v.ModifyIndex, CreateTime: v.CreateTime, ModifyTime: v.ModifyTime,

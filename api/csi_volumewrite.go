@@ -129,6 +129,9 @@ func (s *Server) provideCSIVolume(r *request, v *cluster.CSIVolume, create bool)
 	if plugin == nil {
 		return badRequest("plugin_id: no CSI plugin named %q is running: see `nomad plugin status`", errtext.Clip(v.PluginID))
 	}
+	_, controller := plugin.Controller()
+	attaches := controller != nil && controller.Can(cluster.CSICanAttach)
+	v.NeedsController = attaches || old != nil && old.NeedsController
 	if create && old == nil {
 		result, err := s.callController(r, cluster.CSICreate, v)
 		if err != nil {
@@ -141,12 +144,12 @@ func (s *Server) provideCSIVolume(r *request, v *cluster.CSIVolume, create bool)
 		keepProviderFields(v, result.Volume)
 		return nil
 	}
-	_, controller := plugin.Controller()
-	if controller != nil && controller.RequiresController || controller == nil && plugin.RequiresController() {
-		_, err := s.callController(r, cluster.CSIValidate, v)
-		return err
+	// A monolith need not implement the controller service.
+	if len(plugin.Controllers) == 0 || controller != nil && !controller.RequiresController {
+		return nil
 	}
-	return nil
+	_, err := s.callController(r, cluster.CSIValidate, v)
+	return err
 }
 
 // keepProviderFields copies the fields that the provider chose from another record, unless v overrides them.

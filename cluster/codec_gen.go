@@ -258,6 +258,7 @@ var (
 		CloneID             string
 		SnapshotID          string
 		Deleting            bool
+		NeedsController     bool
 		Topologies          []map[string]string
 		RequiredTopologies  []map[string]string
 		PreferredTopologies []map[string]string
@@ -5137,7 +5138,7 @@ func appendCSIVolume(b []byte, v *CSIVolume) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 23)
+	b = codec.AppendMapLen(b, 24)
 	b = codec.AppendList(append(b, "\xac"+"Capabilities"...), v.Capabilities, func(b []byte, v CSICapability) []byte { return appendCSICapability(b, &v) })
 	b = codec.AppendInt(append(b, "\xa8"+"Capacity"...), v.Capacity)
 	b = codec.AppendInt(append(b, "\xab"+"CapacityMax"...), v.CapacityMax)
@@ -5154,6 +5155,7 @@ func appendCSIVolume(b []byte, v *CSIVolume) []byte {
 	b = appendCSIMountOptions(append(b, "\xac"+"MountOptions"...), v.MountOptions)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendBool(append(b, "\xaf"+"NeedsController"...), v.NeedsController)
 	b = codec.AppendMap(append(b, "\xaa"+"Parameters"...), v.Parameters, codec.AppendStr)
 	b = codec.AppendStr(append(b, "\xa8"+"PluginID"...), v.PluginID)
 	b = codec.AppendList(append(b, "\xb3"+"PreferredTopologies"...), v.PreferredTopologies, func(b []byte, v map[string]string) []byte { return codec.AppendMap(b, v, codec.AppendStr) })
@@ -5181,6 +5183,7 @@ var keysOfCSIVolume = []string{
 	"MountOptions",
 	"Name",
 	"Namespace",
+	"NeedsController",
 	"Parameters",
 	"PluginID",
 	"PreferredTopologies",
@@ -5226,23 +5229,25 @@ func decodeCSIVolume(d *codec.Decoder, v *CSIVolume) {
 			v.Name = d.Str()
 		case 15: // Namespace
 			v.Namespace = d.Str()
-		case 16: // Parameters
+		case 16: // NeedsController
+			v.NeedsController = d.Bool()
+		case 17: // Parameters
 			v.Parameters = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 17: // PluginID
+		case 18: // PluginID
 			v.PluginID = d.Str()
-		case 18: // PreferredTopologies
+		case 19: // PreferredTopologies
 			v.PreferredTopologies = codec.DecodeList(d, func(d *codec.Decoder, v *map[string]string) {
 				*v = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 19: // RequiredTopologies
+		case 20: // RequiredTopologies
 			v.RequiredTopologies = codec.DecodeList(d, func(d *codec.Decoder, v *map[string]string) {
 				*v = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 20: // Secrets
+		case 21: // Secrets
 			v.Secrets = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 21: // SnapshotID
+		case 22: // SnapshotID
 			v.SnapshotID = d.Str()
-		case 22: // Topologies
+		case 23: // Topologies
 			v.Topologies = codec.DecodeList(d, func(d *codec.Decoder, v *map[string]string) {
 				*v = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})

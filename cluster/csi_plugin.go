@@ -135,16 +135,6 @@ func NoCSIController(pluginID string) error {
 	return Errorf(CodeUnavailable, "plugin %.200q has no healthy controller: see `nomad plugin status`", pluginID)
 }
 
-// RequiresController reports whether the plugin's volumes depend on a controller.
-func (p *CSIPlugin) RequiresController() bool {
-	for _, i := range p.Nodes { // order does not matter
-		if i.RequiresController {
-			return true
-		}
-	}
-	return len(p.Controllers) > 0
-}
-
 // usesCSI reports whether the group runs a CSI plugin or requests a CSI volume.
 func (g *TaskGroup) usesCSI() bool {
 	return slices.ContainsFunc(g.Tasks, func(t *Task) bool { return t != nil && t.CSIPluginConfig != nil }) ||

@@ -48,6 +48,9 @@ type CSIVolume struct {
 	CloneID      string
 	SnapshotID   string
 	Deleting     bool // no new allocation may use the volume
+	// NeedsController is true if a controller that attaches volumes was running when the volume was recorded. What node
+	// plugins report is no guide, because many share their code with a controller that nobody has to deploy.
+	NeedsController bool
 
 	// Each topology is a set of segments, such as a zone. A node can reach the volume if it has all segments of one of
 	// the Topologies, or if there are none.

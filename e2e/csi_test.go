@@ -82,6 +82,10 @@ capability {
   access_mode     = "single-node-writer"
   attachment_mode = "file-system"
 }
+capability {
+  access_mode     = "single-node-writer"
+  attachment_mode = "block-device"
+}
 secrets {
   key = %q
 }
@@ -97,15 +101,17 @@ topology_request {
 // use runs a script with the volume at /data. The extra texts go into the job, volume and config blocks.
 func (p csiPlatform) use(name, driver, script, job, volume, config string) {
 	p.t.Helper()
+	if !strings.Contains(volume, "attachment_mode") {
+		volume += "\n" + `attachment_mode = "file-system"`
+	}
 	p.run(fmt.Sprintf(`job %q {
   %s
   group "g" {
     restart { attempts = 0 }
     volume "v" {
-      type            = "csi"
-      source          = "db"
-      access_mode     = "single-node-writer"
-      attachment_mode = "file-system"
+      type        = "csi"
+      source      = "db"
+      access_mode = "single-node-writer"
       %s
     }
     task "t" {
@@ -183,12 +189,7 @@ const (
 func TestCSIVolumes(t *testing.T) {
 	t.Parallel()
 	p := startCSIPlatform(newPlatform(t))
-	var nodes []nomad.NodeListStub
-	p.await("the node has registered", func() bool { p.get("/v1/nodes", &nodes); return len(nodes) > 0 })
-	if d := nodes[0].Drivers["exec"]; !d.Healthy {
-		t.Skip(d.HealthDescription)
-	}
-	first := nodes[0]
+	first := p.execNode()
 	p.run(`job "silent" {
   task "t" {
     driver = "raw_exec"
@@ -215,6 +216,7 @@ func TestCSIVolumes(t *testing.T) {
 	p.loseNode(first.Name)
 
 	p.nomad(0, "volume", "deregister", "db")
+	p.cloneVolume(first.Name)
 	p.nomad(1, "volume", "register", p.volumeFile(`external_id = "typo"`)).has(t, "no such volume")
 	p.nomad(0, "volume", "register", p.volumeFile(`external_id = "ext-db"`))
 	p.nomad(0, "volume", "delete", "db")
@@ -222,11 +224,30 @@ func TestCSIVolumes(t *testing.T) {
 	p.nomad(0, "volume", "status").has(t, "No CSI volumes")
 }
 
+// cloneVolume creates a copy of the volume, and deletes it after an attempt with a wrong secret.
+func (p csiPlatform) cloneVolume(node string) {
+	volumes := p.client.CSIVolumes()
+	clone := &nomad.CSIVolume{
+		ID: "copy[0]", PluginID: "dirs", CloneID: "ext-db", Secrets: nomad.CSISecrets{"key": csitest.Secret},
+		RequestedCapabilities: []*nomad.CSIVolumeCapability{
+			{AccessMode: "single-node-writer", AttachmentMode: "file-system"},
+		},
+	}
+	_, _, err := volumes.Create(clone, nil)
+	p.check(err)
+	if got := p.file("volumes/ext-copy[0]/f"); got != "one.two." {
+		p.t.Errorf("the clone holds %q", got)
+	}
+	p.nomad(1, "volume", "delete", "-secret", "key=guess", clone.ID).has(p.t, "wrong key", "delete it again")
+	p.nomad(0, "volume", "delete", clone.ID)
+	p.awaitCalls("Create "+node, "Delete "+node)
+}
+
 // writeThenRead passes data from one job to another, with a failing provider and an agent crash in between.
 func (p csiPlatform) writeThenRead(node nomad.NodeListStub) {
 	t := p.t
-	p.use("writer", "exec", "printf one. >/data/f; cp /bin/true /data; /data/true; "+waitForFile, batch,
-		`mount_options { mount_flags = ["noexec"] }`, "")
+	p.use("writer", "exec", "printf one. >/data/f; cat /data/type; cp /bin/true /data; /data/true; "+waitForFile,
+		batch, "mount_options {\nmount_flags = [\"noexec\"]\nfs_type = \"dirfs\"\n}", "")
 	p.await("the job waits for the volume", func() bool {
 		return strings.Contains(p.nomad(0, "job", "status", "writer").text, "CSI volume db is not registered")
 	})
@@ -252,7 +273,7 @@ func (p csiPlatform) writeThenRead(node nomad.NodeListStub) {
 
 	p.check(syscall.Kill(p.find("agent")[0], syscall.SIGKILL))
 	p.touch("volumes/ext-db/go")
-	p.finished("writer").has(t, "CSI Volumes", "/data/true: Permission denied")
+	p.finished("writer").has(t, "CSI Volumes", "dirfs", "/data/true: Permission denied")
 	p.finished("second")
 	p.nomad(0, "volume", "detach", "db", node.ID)
 	p.check(os.Remove(filepath.Join(p.provider, "calls"))) // the second job may or may not have reused the attachment
@@ -281,6 +302,28 @@ func (p csiPlatform) loseNode(first string) {
 	p.awaitCalls("NodeUnpublish second", "NodeUnstage second")
 	p.nomad(0, "job", "stop", "-detach", "mover")
 	p.awaitCalls(unmountCalls(first)...)
+}
+
+// TestCSIWithoutController also stops the platform, which must leave no volume mounted in its data directory.
+func TestCSIWithoutController(t *testing.T) {
+	t.Parallel()
+	p := startCSIPlatform(newPlatform(t))
+	node := p.execNode().Name
+	p.touch("shared")
+	p.check(os.MkdirAll(filepath.Join(p.provider, "volumes/share"), 0o755))
+	p.runPlugin("node", `type = "system"`)
+	p.await("the volume is registered", func() bool {
+		return p.command(nomadBinary(t), "volume", "register", p.volumeFile(`external_id = "share"`)).code == 0
+	})
+	p.use("app", "exec", "exec sleep 1000", "", "", "")
+	p.awaitCalls("NodeStage "+node, "NodePublish "+node)
+	p.awaitEvent("app", "Task started by client")
+	p.check(p.interrupt())
+	p.awaitCalls("NodeUnpublish "+node, "NodeUnstage "+node)
+	p.start()
+	p.awaitCalls("NodeStage "+node, "NodePublish "+node)
+	p.nomad(0, "job", "stop", "-detach", "app")
+	p.awaitCalls("NodeUnpublish "+node, "NodeUnstage "+node)
 }
 
 // TestCSIPluginInContainer checks that a mount made in the plugin's container reaches other containers.
@@ -323,4 +366,6 @@ func TestCSIPluginInContainer(t *testing.T) {
 	if got := p.file("volumes/ext-db/f"); got != "one.two." {
 		t.Errorf("the volume holds %q", got)
 	}
+	p.use("block", "docker", "head -c 3 /data | od -An -tx1", batch, `attachment_mode = "block-device"`, image)
+	p.finished("block").has(t, "00 00 00")
 }

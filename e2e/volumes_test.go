@@ -27,6 +27,16 @@ func (p volumePlatform) check(err error) {
 	}
 }
 
+// execNode waits for the platform's node, and skips the test unless the node can run exec tasks.
+func (p volumePlatform) execNode() nomad.NodeListStub {
+	var nodes []nomad.NodeListStub
+	p.await("the node has registered", func() bool { p.get("/v1/nodes", &nodes); return len(nodes) > 0 })
+	if d := nodes[0].Drivers["exec"]; !d.Healthy {
+		p.t.Skip(d.HealthDescription)
+	}
+	return nodes[0]
+}
+
 // submit runs a batch job whose task executes a script. The arguments are the bodies of the volume and mount blocks.
 func (p volumePlatform) submit(job, driver, script, volume string, mounts ...string) {
 	p.t.Helper()
@@ -94,14 +104,10 @@ func TestHostVolumes(t *testing.T) {
 	var err error
 	p.client, err = nomad.NewClient(&nomad.Config{Address: p.http()})
 	p.check(err)
-	var nodes []nomad.NodeListStub
-	p.await("the node has registered", func() bool { p.get("/v1/nodes", &nodes); return len(nodes) > 0 })
-	if d := nodes[0].Drivers["exec"]; !d.Healthy {
-		t.Skip(d.HealthDescription)
-	}
-	p.nomad(0, "node", "status", nodes[0].ID).matches(t, `Host Volumes\s+= ro,rw\[0\]`)
+	node := p.execNode()
+	p.nomad(0, "node", "status", node.ID).matches(t, `Host Volumes\s+= ro,rw\[0\]`)
 	p.staticVolumes()
-	p.registeredVolume(nodes[0].ID)
+	p.registeredVolume(node.ID)
 	p.createdVolume()
 	p.workerVolume()
 }

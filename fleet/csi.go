@@ -228,7 +228,7 @@ func (s *Server) attach(ctx context.Context, a *cluster.CSIAttachment) error {
 		return fmt.Errorf("plugin %q is not healthy on the node: see `nomad plugin status`", v.PluginID)
 	}
 	_, controller := plugin.Controller()
-	if controller == nil && instance.RequiresController {
+	if controller == nil && v.NeedsController {
 		return cluster.NoCSIController(v.PluginID)
 	}
 	start := a.Update(cluster.CSIAttaching)

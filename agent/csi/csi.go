@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
@@ -31,6 +32,8 @@ type Config struct {
 	Attached func(ctx context.Context, allocID, name string) (*cluster.CSIResult, error)
 	// Active reports whether an allocation may still run tasks.
 	Active func(allocID string) bool
+	// Suspending reports whether all tasks are being stopped together with the agent.
+	Suspending func() bool
 	// Publish receives the node's plugins whenever they change.
 	Publish func([]*cluster.CSIInstance)
 	Log     *slog.Logger
@@ -57,8 +60,11 @@ func Open(cfg Config) (*Manager, error) {
 	return m, cfg.Notes.Note(mountsNote, &m.mounts)
 }
 
-// sweepInterval is how often unused volumes are unmounted. The servers normally ask for that much earlier.
-const sweepInterval = 10 * time.Second
+const (
+	// sweepInterval is how often unused volumes are unmounted. The servers normally ask for that much earlier.
+	sweepInterval = 10 * time.Second
+	drainInterval = 100 * time.Millisecond
+)
 
 // Run unmounts the volumes of finished allocations until ctx is canceled.
 func (m *Manager) Run(ctx context.Context) {
@@ -66,6 +72,25 @@ func (m *Manager) Run(ctx context.Context) {
 		select {
 		case <-time.After(sweepInterval):
 			m.Sweep(ctx)
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// Drain unmounts unused volumes before a plugin stops. If all tasks are stopping, it also waits for the plugin's users
+// until ctx is done. Otherwise the volumes would stay mounted inside the data directory of an agent that has exited.
+func (m *Manager) Drain(ctx context.Context, pluginID string) {
+	for {
+		m.Sweep(ctx)
+		m.mu.Lock()
+		used := slices.ContainsFunc(m.mounts, func(r mount) bool { return r.PluginID == pluginID })
+		m.mu.Unlock()
+		if !used || !m.cfg.Suspending() {
+			return
+		}
+		select {
+		case <-time.After(drainInterval):
 		case <-ctx.Done():
 			return
 		}

@@ -78,7 +78,9 @@ func checkTarget(path string) error {
 }
 
 // publish stages a volume, if the plugin requires that, and mounts it at the target.
-func (m *Manager) publish(ctx context.Context, r mount, use cluster.AllocatedVolume, attached *cluster.CSIResult) error {
+func (m *Manager) publish(
+	ctx context.Context, r mount, use cluster.AllocatedVolume, attached *cluster.CSIResult,
+) error {
 	c, err := m.connect(r.PluginID, cluster.CSITypeNode)
 	if err != nil {
 		return err

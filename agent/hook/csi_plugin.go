@@ -111,10 +111,10 @@ func (h *csiPluginHook) WhileRunning(ctx context.Context, _ task.Handle) {
 
 // BeforeKill unmounts unused volumes while the plugin still runs. A drain stops it right after its last user.
 func (h *csiPluginHook) BeforeKill(ctx context.Context) {
-	if _, ok := h.plugin(); ok {
+	if t, ok := h.plugin(); ok && t.Plugin.Serves(cluster.CSITypeNode) {
 		ctx, cancel := context.WithTimeout(ctx, pluginSweepTimeout)
 		defer cancel()
-		h.node.CSI.Sweep(ctx)
+		h.node.CSI.Drain(ctx, t.Plugin.ID)
 	}
 }
 

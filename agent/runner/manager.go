@@ -123,11 +123,22 @@ func (m *Manager) Active() (all []*Alloc) {
 	return all
 }
 
-// Unfinished reports whether an allocation is on this node and may still run tasks.
+// Unfinished reports whether an allocation is on this node and may still run tasks under this agent.
 func (m *Manager) Unfinished(id string) bool {
 	r := m.Get(id)
-	return r != nil && !r.terminal()
+	if r == nil || r.terminal() {
+		return false
+	}
+	select {
+	case <-r.done:
+		return !m.Suspending() // otherwise the agent has only detached from the tasks
+	default:
+		return true
+	}
 }
+
+// Suspending reports whether Suspend has been called.
+func (m *Manager) Suspending() bool { return m.env.suspend.Err() != nil }
 
 // Runs returns the saved state of every task that is starting or running.
 func (m *Manager) Runs() (runs []task.State) {

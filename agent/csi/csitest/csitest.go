@@ -7,6 +7,7 @@
 //	attached/ID.NODE   the volume is attached to the node
 //	staged/ID.NODE     it is staged there; the directory holds one file for each target path
 //	calls              one line for each successful call that changes something
+//	shared             while this file exists, volumes can be staged without being attached, as with NFS
 //	fail.METHOD        while this file exists, the method fails with a message that repeats the secret
 package csitest
 
@@ -70,7 +71,9 @@ func outOfOrder(format string, args ...any) error {
 }
 
 // intercept checks secrets, injects failures and records calls.
-func (p *plugin) intercept(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+func (p *plugin) intercept(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (any, error) {
 	method := filepath.Base(info.FullMethod)
 	if r, ok := req.(interface{ GetSecrets() map[string]string }); ok && r.GetSecrets()["key"] != Secret {
 		return nil, status.Error(codes.PermissionDenied, "wrong key")
@@ -137,6 +140,11 @@ func (p *plugin) CreateVolume(_ context.Context, r *spec.CreateVolumeRequest) (*
 		AccessibleTopology: r.GetAccessibilityRequirements().GetRequisite(),
 	}
 	dir := p.path("volumes", v.VolumeId)
+	if source := r.GetVolumeContentSource().GetVolume(); source != nil && !exists(dir) {
+		if err := os.CopyFS(dir, os.DirFS(p.path("volumes", source.VolumeId))); err != nil {
+			return nil, err
+		}
+	}
 	//nolint:gosec // tasks of any user write to it
 	return &spec.CreateVolumeResponse{Volume: v}, errors.Join(os.MkdirAll(dir, 0o755), os.Chmod(dir, 0o777))
 }
@@ -192,8 +200,11 @@ func (*plugin) NodeGetCapabilities(
 	}, nil
 }
 
-func (p *plugin) NodeStageVolume(_ context.Context, r *spec.NodeStageVolumeRequest) (*spec.NodeStageVolumeResponse, error) {
-	if !exists(p.path("attached", r.VolumeId+"."+p.node)) || r.PublishContext["node"] != p.node {
+func (p *plugin) NodeStageVolume(
+	_ context.Context, r *spec.NodeStageVolumeRequest,
+) (*spec.NodeStageVolumeResponse, error) {
+	attached := exists(p.path("attached", r.VolumeId+"."+p.node)) && r.PublishContext["node"] == p.node
+	if !attached && !exists(p.path("shared")) {
 		return nil, outOfOrder("the volume is not attached to this node")
 	}
 	mark := p.path("staged", r.VolumeId+"."+p.node)
@@ -217,7 +228,8 @@ func (p *plugin) NodeUnstageVolume(
 	return &spec.NodeUnstageVolumeResponse{}, unix.Unmount(r.StagingTargetPath, 0)
 }
 
-// NodePublishVolume honors the mount flag "noexec".
+// NodePublishVolume honors the mount flag "noexec", and writes the file system type to the volume's file "type". Every
+// block device is /dev/zero.
 func (p *plugin) NodePublishVolume(
 	_ context.Context, r *spec.NodePublishVolumeRequest,
 ) (*spec.NodePublishVolumeResponse, error) {
@@ -227,6 +239,16 @@ func (p *plugin) NodePublishVolume(
 	}
 	if err := os.WriteFile(mark, nil, 0o600); err != nil {
 		return nil, outOfOrder("the volume is not staged")
+	}
+	if r.GetVolumeCapability().GetBlock() != nil {
+		return &spec.NodePublishVolumeResponse{}, errors.Join(os.WriteFile(r.TargetPath, nil, 0o600),
+			unix.Mount("/dev/zero", r.TargetPath, "", unix.MS_BIND, ""))
+	}
+	if kind := r.GetVolumeCapability().GetMount().GetFsType(); kind != "" {
+		//nolint:gosec // tasks read it
+		if err := os.WriteFile(p.path("volumes", r.VolumeId, "type"), []byte(kind), 0o644); err != nil {
+			return nil, err
+		}
 	}
 	flags := uintptr(unix.MS_BIND | unix.MS_REMOUNT)
 	if r.Readonly {
