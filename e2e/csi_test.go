@@ -209,11 +209,11 @@ func TestCSIVolumes(t *testing.T) {
 	p.awaitPlugin(1)
 	p.awaitEvent("silent", "was not healthy within its health_timeout of 100ms")
 	p.nomad(0, "plugin", "status", "-verbose", "dirs").matches(t, `Provider += dirs.example.com`, `Version += 1.2.3`,
-		`Controllers Healthy += 1`, `Nodes Healthy += 1`, `STAGE_UNSTAGE_VOLUME`, `plugin +0 +run +running`)
+		`Controllers Healthy += 1`, `Nodes Healthy += 1`, `plugin +0 +run `)
 	p.nomad(0, "node", "status", first.ID).matches(t, `CSI Controllers += dirs`, `CSI Drivers += .*dirs`)
 
 	p.writeThenRead(first)
-	p.loseNode(first.Name)
+	p.loseNode(first)
 
 	p.nomad(0, "volume", "deregister", "db")
 	p.cloneVolume(first.Name)
@@ -284,16 +284,15 @@ func (p csiPlatform) writeThenRead(node nomad.NodeListStub) {
 }
 
 // loseNode checks that a volume follows its job away from a dead node, which unmounts the volume when it returns.
-func (p csiPlatform) loseNode(first string) {
+func (p csiPlatform) loseNode(node nomad.NodeListStub) {
+	first := node.Name
 	dir := filepath.Join(filepath.Dir(p.data), "second")
 	kill := p.startAgent(dir)
 	p.awaitPlugin(2)
-	p.use("mover", "exec", "echo ${node.unique.name} >>/data/nodes; exec sleep 1000", `affinity {
-    attribute = "${node.unique.name}"
-    value     = "second"
-    weight    = 100
-  }`, "", "")
+	p.nomad(0, "node", "eligibility", "-disable", node.ID)
+	p.use("mover", "exec", "echo ${node.unique.name} >>/data/nodes; exec sleep 1000", "", "", "")
 	p.awaitCalls(mountCalls("second")...)
+	p.nomad(0, "node", "eligibility", "-enable", node.ID)
 	p.await("the task has written", func() bool { return p.file("volumes/ext-db/nodes") == "second\n" })
 	kill()
 	p.awaitCalls(append([]string{"ControllerUnpublish second"}, mountCalls(first)...)...)

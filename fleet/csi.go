@@ -54,7 +54,11 @@ func (s *Server) AttachedVolume(ctx context.Context, req *pb.AttachedVolumeReque
 	if err := s.catchUp.wait(ctx); err != nil { // this server may lag behind the one that sent the allocation
 		return nil, toStatus(cluster.Errorf(cluster.CodeUnavailable, "catch up with the leader: %v", err))
 	}
-	if err := client.authorizeNode(s.cfg.Store.State().Snapshot().NodeOf(req.AllocId)); err != nil {
+	nodeID := s.cfg.Store.State().Snapshot().NodeOf(req.AllocId)
+	if nodeID == "" {
+		return nil, toStatus(cluster.Errorf(cluster.CodeNotFound, "unknown allocation %.40q", req.AllocId))
+	}
+	if err := client.authorizeNode(nodeID); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, attachedWait)
@@ -122,8 +126,9 @@ func (s *Server) attachVolumes(ctx context.Context) {
 		ws.Add(snap.Abandoned())
 		versions := map[volumeID]uint64{}
 		for _, a := range snap.UnsettledCSIAttachments(ws) {
-			id := volumeID{a.Namespace, a.VolumeID}
-			versions[id] = attachmentsVersion(snap, id)
+			if id := (volumeID{a.Namespace, a.VolumeID}); versions[id] == 0 {
+				versions[id] = attachmentsVersion(snap, id)
+			}
 		}
 		mu.Lock()
 		for id, r := range retries {
