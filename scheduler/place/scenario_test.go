@@ -77,6 +77,9 @@ func (w *world) SchedulerConfig(cluster.WatchSet) *cluster.SchedulerConfiguratio
 
 func (w *world) NodePool(_ cluster.WatchSet, name string) *cluster.NodePool { return w.pools[name] }
 
+func (w *world) CSIVolume(cluster.WatchSet, string, string) *cluster.CSIVolume { return nil }
+func (w *world) CSIClaims(_, _ string) []cluster.CSIClaim                      { return nil }
+
 func (w *world) HostVolumesByName(_, _ string) []*cluster.HostVolume { return nil }
 
 func (w *world) GroupVolumeClaims(cluster.JobKey, string, string) []*cluster.VolumeClaim {
