@@ -109,8 +109,9 @@ func (n *node) String() string { return fmt.Sprintf("n%d", n.nr) }
 func (n *node) record() *cluster.Node {
 	r := &cluster.Node{
 		ID: n.id, Revision: n.nodeRev, Name: n.String(), Datacenter: fmt.Sprintf("dc%d", 1+n.nr%2),
-		NodePool:  cluster.DefaultNodePool,
-		NodeClass: fmt.Sprintf("class%d", n.nr%3), Status: cluster.NodeStatusReady,
+		NodePool:     cluster.DefaultNodePool,
+		CSIInstances: []*cluster.CSIInstance{{PluginID: csiPlugin, Role: cluster.CSITypeNode, Healthy: true}},
+		NodeClass:    fmt.Sprintf("class%d", n.nr%3), Status: cluster.NodeStatusReady,
 		Attributes: map[string]string{
 			"kernel.name": "linux", "rack": fmt.Sprint(n.nr % 4), cluster.AttrFeatureLevel: cluster.CurrentFeatureLevel(),
 		},

@@ -69,6 +69,8 @@ var actions = []action{
 	{4, (*user).createVolume},
 	{2, (*user).deleteVolume},
 	{2, (*user).deleteVolumeClaim},
+	{4, (*user).changeCSIVolume},
+	{4, (*user).settleAttachment},
 	{2, (*user).introduce},
 	{2, (*user).enroll},
 	{1, (*user).deleteIntroductions},

@@ -41,13 +41,59 @@ func (u *user) deleteVolumeClaim(snap *cluster.Snapshot) cluster.Command {
 	return &cluster.DeleteVolumeClaim{Namespace: c.Namespace, ID: c.ID}
 }
 
-// addStorage sometimes gives a group a host volume or a sticky disk.
+// csiPlugin is the plugin that every node has.
+const csiPlugin = "disks"
+
+// csiCapabilities lists the ways in which jobs use CSI volumes.
+var csiCapabilities = []cluster.CSICapability{
+	{AccessMode: cluster.AccessWriter, AttachmentMode: cluster.AttachFileSystem},
+	{AccessMode: cluster.AccessMultiNodeMultiWriter, AttachmentMode: cluster.AttachFileSystem},
+}
+
+// changeCSIVolume registers a CSI volume, or sometimes deregisters it.
+func (u *user) changeCSIVolume(snap *cluster.Snapshot) cluster.Command {
+	id := u.volumeName()
+	if snap.CSIVolume(nil, cluster.DefaultNamespace, id) != nil && u.w.chance(500) {
+		return &cluster.DeleteCSIVolume{Namespace: cluster.DefaultNamespace, ID: id, Force: u.w.chance(500)}
+	}
+	return &cluster.UpsertCSIVolume{Volume: &cluster.CSIVolume{
+		Namespace: cluster.DefaultNamespace, ID: id, PluginID: csiPlugin, ExternalID: id, Capabilities: csiCapabilities,
+	}}
+}
+
+// settleAttachment takes the next step in attaching or detaching a CSI volume, as the leader does.
+func (u *user) settleAttachment(snap *cluster.Snapshot) cluster.Command {
+	unsettled := snap.UnsettledCSIAttachments(nil)
+	if len(unsettled) == 0 {
+		return nil
+	}
+	switch a := pick(u.w, unsettled); {
+	case a.Detaching:
+		return a.Update(cluster.CSIDetached)
+	case a.Leaving():
+		return a.Update(cluster.CSIDetaching)
+	case !a.Started:
+		return a.Update(cluster.CSIAttaching)
+	default:
+		attached := a.Update(cluster.CSIAttached)
+		attached.Publication.Capability = a.Waiting().Capability
+		return attached
+	}
+}
+
+// addStorage sometimes gives a group a volume or a sticky disk.
 func (u *user) addStorage(j *cluster.Job, g *cluster.TaskGroup) {
 	w := u.w
 	if !j.PerNode() && w.chance(200) { // checkSystemJob does not take volumes into account
 		g.Volumes = map[string]*cluster.VolumeRequest{"data": {
 			Name: "data", Type: cluster.VolumeTypeHost, Source: u.volumeName(), ReadOnly: w.chance(200),
 			Sticky: g.Gang == nil && w.chance(600),
+		}}
+	} else if !j.PerNode() && g.Gang == nil && w.chance(200) {
+		mode := pick(w, csiCapabilities)
+		g.Volumes = map[string]*cluster.VolumeRequest{"data": {
+			Name: "data", Type: cluster.VolumeTypeCSI, Source: u.volumeName(), ReadOnly: w.chance(200),
+			AccessMode: mode.AccessMode, AttachmentMode: mode.AttachmentMode,
 		}}
 	}
 	if w.chance(150) {
