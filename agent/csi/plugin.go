@@ -217,7 +217,7 @@ func (p *plugin) intercept(
 	defer cancel()
 	s := status.Convert(invoke(ctx, method, req, reply, conn, opts...))
 	code := cluster.CodeInvalid
-	switch s.Code() { //nolint:exhaustive // all other codes are permanent
+	switch s.Code() { // all other codes are permanent
 	case codes.OK:
 		return nil
 	case codes.NotFound:
