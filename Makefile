@@ -16,6 +16,9 @@ export RXVISION_ORT_LIBRARY ?= $(CURDIR)/out/lib/libonnxruntime.so.1
 CGO_CFLAGS ?= -O2 -g
 export CGO_CFLAGS := $(filter-out -Wno-deprecated-declarations,$(CGO_CFLAGS)) -Wno-deprecated-declarations
 
+# By default, every program that was built with the race detector takes a second to exit.
+export GORACE ?= atexit_sleep_ms=0
+
 TEST_TIMEOUT ?= 40m
 PKG ?= ./...
 FUZZTIME ?= 20s

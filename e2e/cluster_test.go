@@ -103,7 +103,7 @@ func (r *region) spawnOn(host int, program string, env []string, args ...string)
 	out := &output{}
 	cmd := exec.Command(program, args...)
 	cmd.Dir = r.dir
-	cmd.Env = append(append(os.Environ(), "GORACE=halt_on_error=1 exitcode=66"), env...)
+	cmd.Env = append(append(os.Environ(), raceOptions), env...)
 	cmd.Stdout = out
 	cmd.Stderr = out
 	if host >= 0 {

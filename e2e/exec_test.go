@@ -52,7 +52,6 @@ func execJob() string {
 }
 
 func newExecRegion(t *testing.T) *execRegion {
-	t.Setenv("GORACE", "atexit_sleep_ms=0") // by default, every command takes a second to exit
 	docker := enginetest.Start(t, enginetest.Docker)
 	podman := enginetest.Start(t, enginetest.Podman)
 	blobs := "file://" + t.TempDir() + "?shared=true"

@@ -27,6 +27,9 @@ import (
 // nomadVersion is the version of the unmodified nomad CLI that the platform must support.
 const nomadVersion = "1.6.2"
 
+// raceOptions makes a process exit at its first data race, and skips the pause of a second at exit.
+const raceOptions = "GORACE=halt_on_error=1 exitcode=66 atexit_sleep_ms=0"
+
 var (
 	root   string // module root directory
 	binary string // rxvision, built with the race detector
@@ -207,7 +210,7 @@ func (p *platform) launch() {
 	p.out = &output{}
 	p.cmd = exec.Command(binary, append([]string{"dev", "--data-dir", p.data}, p.flags()...)...)
 	p.cmd.Dir = root
-	p.cmd.Env = append(os.Environ(), "RXVISION_ORT_LIBRARY="+ortLibrary(p.t), "GORACE=halt_on_error=1 exitcode=66")
+	p.cmd.Env = append(os.Environ(), "RXVISION_ORT_LIBRARY="+ortLibrary(p.t), raceOptions)
 	p.cmd.Env = append(p.cmd.Env, p.env...)
 	p.cmd.Stdout = p.out
 	p.cmd.Stderr = p.out

@@ -289,7 +289,7 @@ func (s *serverProcess) start() {
 	s.runs = append(s.runs, s.out)
 	s.cmd = exec.Command(s.region.program, append([]string{"server"}, s.flags...)...)
 	s.cmd.Dir = s.region.dir
-	s.cmd.Env = append(append(os.Environ(), "GORACE=halt_on_error=1 exitcode=66"), s.env...)
+	s.cmd.Env = append(append(os.Environ(), raceOptions), s.env...)
 	s.cmd.Stdout = s.out
 	s.cmd.Stderr = s.out
 	s.region.net.runOn(s.i, s.cmd)

@@ -71,6 +71,8 @@ var actions = []action{
 	{2, (*user).deleteVolumeClaim},
 	{4, (*user).changeCSIVolume},
 	{4, (*user).settleAttachment},
+	{3, (*user).changeKeyring},
+	{5, (*user).changeVariable},
 	{2, (*user).introduce},
 	{2, (*user).enroll},
 	{1, (*user).deleteIntroductions},

@@ -21,7 +21,11 @@ binary=$(cd "$2" && pwd)/$name-${version#v}/$name
 if ! is_pinned "$binary"; then
 	echo "$name: building $version from its pinned modules; this takes a few minutes" >&2
 	start=$SECONDS
-	(cd "$module" && go build -o "$binary" "github.com/hashicorp/$name")
+	# Debug information takes long to write. Vault is never measured, so it can also do without inlining.
+	flags=-dwarf=false
+	[ "$name" != vault ] || flags+=' -l'
+	export GOGC=${GOGC:-400} GOMEMLIMIT=${GOMEMLIMIT:-3GiB}
+	(cd "$module" && go build -gcflags="all=$flags" -gcflags=std= -ldflags=-w -o "$binary" "github.com/hashicorp/$name")
 	is_pinned "$binary" || { echo "$name: $binary does not report version $version: $("$binary" version | head -n 1)" >&2; exit 1; }
 	echo "$name: built in $((SECONDS - start)) s" >&2
 fi
