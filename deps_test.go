@@ -81,6 +81,7 @@ var imports = []rule{
 		[]string{"cluster", "cron", "scheduler/place"},
 		"it sees the store and the metrics through interfaces that it declares",
 	},
+	{"diag", []string{"cluster"}, "it describes the process that it runs in, whatever its role"},
 	{"identity", []string{"cluster"}, "it sees the store through an interface that it declares"},
 	{"pki", nil, "it handles certificates and identities for any caller"},
 	{"raftstore/pb", nil, "generated from the protos"},
@@ -148,7 +149,7 @@ var imports = []rule{
 		"consul", "vault", "agent/discovery", "agent/network", "agent/render", "agent/source",
 		"cluster", "fleet/pb", "blob", "http1", "pki", "proc", "agent/artifact", "agent/files", "agent/gpu",
 		"agent/hook", "agent/node", "agent/runner", "agent/spot", "agent/store", "agent/task", "agent/uplink",
-		"agent/volume", "agent/csi",
+		"agent/volume", "agent/csi", "diag",
 	}, "it wires its parts together and knows the servers only by their protocol"},
 	{
 		"registry",
@@ -189,7 +190,7 @@ var imports = []rule{
 		"api", []string{
 			"errtext", "api/apitype", "api/internal/auth", "api/internal/limit", "api/internal/query", "cluster", "cron",
 			"scheduler/place/constraint",
-			"jobspec", "acl", "identity", "registry", "features", "ui",
+			"jobspec", "acl", "diag", "identity", "registry", "features", "ui",
 		}, "it sees store, scheduler and fleet through interfaces that it declares",
 	},
 	{"sim", []string{"*"}, "it runs the real logic but must not import a command"},

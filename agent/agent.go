@@ -28,6 +28,7 @@ import (
 	"github.com/rxvision/rxvision/blob"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/consul"
+	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/pki"
 )
 
@@ -36,6 +37,7 @@ import (
 type Agent struct {
 	cfg       Config
 	log       *slog.Logger
+	process   *diag.Process
 	nodeID    string
 	allocRoot string
 	runRoot   string
@@ -68,8 +70,11 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if err := cfg.defaults(); err != nil {
 		return nil, fmt.Errorf("agent configuration: %w", err)
 	}
+	process := diag.New(cfg.Log)
+	cfg.Log = process.Logger()
 	a := &Agent{
 		cfg:       cfg,
+		process:   process,
 		gpus:      cfg.GPUs,
 		allocRoot: filepath.Join(cfg.DataDir, "alloc"),
 		runRoot:   filepath.Join(cfg.DataDir, "run"),
@@ -330,7 +335,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	streaming, stopStream := context.WithCancel(context.Background())
 	calls := &callHandler{
 		allocs: a.allocs, node: a.node, drivers: a.drivers, volumes: a.volumes, version: a.cfg.Version,
-		csi: a.csi, disableExec: a.cfg.DisableRemoteExec,
+		csi: a.csi, process: a.process, disableExec: a.cfg.DisableRemoteExec,
 	}
 	wg.Go(func() { a.uplink.Run(streaming, uplink.Local{Node: a.node, Allocs: a.allocs, Handle: calls.handle}) })
 	if v := a.hooks.Sources.Vault; v != nil {

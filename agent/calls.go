@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"encoding/json"
 
 	"github.com/rxvision/rxvision/agent/csi"
 	"github.com/rxvision/rxvision/agent/files"
@@ -11,6 +12,7 @@ import (
 	"github.com/rxvision/rxvision/agent/uplink"
 	"github.com/rxvision/rxvision/agent/volume"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/fleet/pb"
 )
 
@@ -21,6 +23,7 @@ type callHandler struct {
 	drivers *task.Drivers
 	volumes *volume.Manager
 	csi     *csi.Manager
+	process *diag.Process
 	version string
 
 	disableExec bool
@@ -59,6 +62,15 @@ func (h *callHandler) handle(ctx context.Context, call *pb.Call, out *uplink.Res
 		return h.changeVolume(q.Volume, out)
 	case *pb.Call_Csi:
 		return h.callCSI(ctx, q.Csi, out)
+	case *pb.Call_NodeMeta:
+		return h.nodeMeta(q.NodeMeta, out)
+	case *pb.Call_Diagnose:
+		return h.process.ServeJSON(ctx, q.Diagnose, out)
+	case *pb.Call_Collect:
+		if q.Collect.AllocId == "" {
+			return h.allocs.CollectAll()
+		}
+		return h.withAlloc(q.Collect.AllocId, h.allocs.CollectOne)
 	case *pb.Call_CheckModel:
 		m := q.CheckModel
 		v, err := h.drivers.CheckModel(ctx, &cluster.ModelRef{
@@ -71,6 +83,22 @@ func (h *callHandler) handle(ctx context.Context, call *pb.Call, out *uplink.Res
 	}
 	return cluster.Errorf(cluster.CodeUnsupported,
 		"this agent (%s) does not support the server's request; upgrade the agent", h.version)
+}
+
+// nodeMeta applies any changes to the node's dynamic metadata and responds with the result.
+func (h *callHandler) nodeMeta(encoded []byte, out *uplink.Response) error {
+	var changes map[string]*string
+	if err := json.Unmarshal(encoded, &changes); err != nil {
+		return err
+	}
+	if len(changes) == 0 {
+		return out.SendJSON(h.node.Meta())
+	}
+	meta, err := h.node.ApplyMeta(changes)
+	if err != nil {
+		return err
+	}
+	return out.SendJSON(meta)
 }
 
 // changeVolume provisions or deletes a dynamic host volume.

@@ -119,7 +119,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 const statusGone = 499
 
 // logRequest logs server-side failures as warnings. All other requests, including client errors, are logged at debug
-// level.
+// level. The text of a client error is not logged, because it may quote the request, and any token with agent:read can
+// read the log.
 func (s *Server) logRequest(r *http.Request, status int, took time.Duration, err error) {
 	level := slog.LevelDebug
 	attrs := []slog.Attr{
@@ -127,13 +128,17 @@ func (s *Server) logRequest(r *http.Request, status int, took time.Duration, err
 		slog.Duration("took", took), slog.String("remote", r.RemoteAddr),
 	}
 	if err != nil {
-		attrs = append(attrs, slog.String("error", err.Error()))
 		switch cluster.CodeOf(err) {
 		case cluster.CodeInternal, cluster.CodeNoLeader, cluster.CodeUnavailable:
 			if statusOf(err) >= http.StatusInternalServerError && status != statusGone {
 				level = slog.LevelWarn
 			}
 		}
+		text := string(cluster.CodeOf(err))
+		if level == slog.LevelWarn {
+			text = err.Error()
+		}
+		attrs = append(attrs, slog.String("error", text))
 	}
 	s.log.LogAttrs(r.Context(), level, "request", attrs...)
 }

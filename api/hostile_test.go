@@ -98,6 +98,7 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/node/:id/evaluate":                 {"", ""},
 	"/v1/node/:id/purge":                    {"", ""},
 	"/v1/agent/force-leave":                 {"", ""},
+	"/v1/client/metadata":                   {"", `{"NodeID":"` + gpuNode + `","Meta":{"a":"b","c":null}}`},
 	"/v1/agent/leave":                       {"", ""},
 	"/v1/operator/raft/transfer-leadership": {"", ""},
 	"/v1/operator/snapshot":                 {"", ""},

@@ -33,9 +33,7 @@ func (s *Server) forceLeave(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	named := slices.DeleteFunc(peers, func(p Peer) bool {
-		return p.ID != name && p.Name != name && s.fullName(p) != name
-	})
+	named := slices.DeleteFunc(peers, func(p Peer) bool { return !s.isNamed(p, name) })
 	gone := false
 	var problems []error
 	for _, p := range named {

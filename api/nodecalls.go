@@ -417,19 +417,10 @@ func splitFrame(f Frame) []wireFrame {
 
 func (s *Server) nodeStats(r *request) (any, error) {
 	id := r.query.Get("node_id")
-	switch {
-	case id == "":
-		return nil, badRequest("must provide node_id: servers run no allocations themselves")
-	case s.cfg.Nodes == nil:
+	if id != "" && s.cfg.Nodes == nil {
 		return nil, notImplemented("this server cannot forward calls to nodes")
 	}
-	if err := s.catchUp(r); err != nil {
-		return nil, err
-	}
-	if s.cfg.Store.State().Snapshot().Node(nil, id) == nil {
-		return nil, notFound("Unknown node %s", id)
-	}
-	if err := s.acquireNodeCall(r, id); err != nil {
+	if err := s.prepareNodeCall(r, id); err != nil {
 		return nil, err
 	}
 	return s.cfg.Nodes.NodeStats(r.Context(), id)

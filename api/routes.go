@@ -208,17 +208,21 @@ var routes = []route{
 		handle: enterprise,
 	},
 	{
-		method: anyMethod, pattern: "/v1/client/allocation/:id/gc", access: need(scopeRegion, acl.NodeWrite),
-		handle: unsupported("garbage collecting one allocation; nodes do this automatically"),
+		method: anyMethod, pattern: "/v1/client/allocation/:id/gc", access: need(scopeAlloc, acl.SubmitJob),
+		handle: (*Server).collectAlloc,
 	},
 	{
 		method: anyMethod, pattern: "/v1/client/gc", access: need(scopeRegion, acl.NodeWrite),
-		handle: unsupported("on-demand garbage collection; nodes do this automatically"),
+		handle: (*Server).collectNode,
 	},
 	{method: get, pattern: "/v1/client/stats", access: need(scopeRegion, acl.NodeRead), handle: (*Server).nodeStats},
 	{
-		method: anyMethod, pattern: "/v1/client/metadata", access: need(scopeRegion, acl.NodeWrite),
-		handle: unsupported("dynamic node metadata"),
+		method: get, pattern: "/v1/client/metadata", access: need(scopeRegion, acl.NodeRead),
+		handle: (*Server).readNodeMeta,
+	},
+	{
+		method: put, pattern: "/v1/client/metadata", access: need(scopeRegion, acl.NodeWrite),
+		handle: (*Server).applyNodeMeta,
 	},
 
 	// Nodes.
@@ -279,17 +283,11 @@ var routes = []route{
 		handle: (*Server).forceLeave,
 	},
 	{method: put, pattern: "/v1/agent/leave", access: need(scopeRegion, acl.AgentWrite), handle: (*Server).leave},
-	{
-		method: get, pattern: "/v1/agent/monitor", access: need(scopeRegion, acl.AgentRead),
-		handle: unsupported("streaming a server's own log"),
-	},
-	{
-		method: get, pattern: "/v1/agent/host", access: need(scopeRegion, acl.AgentRead),
-		handle: unsupported("host details for nomad operator debug"),
-	},
+	{method: get, pattern: "/v1/agent/monitor", access: need(scopeRegion, acl.AgentRead), handle: (*Server).monitor},
+	{method: get, pattern: "/v1/agent/host", access: need(scopeRegion, acl.AgentRead), handle: (*Server).host},
 	{
 		method: get, pattern: "/v1/agent/pprof/:profile", access: need(scopeRegion, acl.AgentWrite),
-		handle: unsupported("profiles over this API"),
+		handle: (*Server).profile,
 	},
 	{
 		method: anyMethod, pattern: "/v1/agent/keyring/:op", access: need(scopeRegion, acl.AgentWrite),

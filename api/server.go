@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/api/internal/limit"
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/identity"
 	"github.com/rxvision/rxvision/registry"
 )
@@ -135,6 +136,8 @@ type Config struct {
 	// Collector runs garbage collection at an operator's request.
 	Collector Collector
 	Keyring   *identity.Keyring
+	Agents    Agents
+	Process   *diag.Process
 
 	ID         string // this server's ID, as reported by Servers
 	Name       string
@@ -145,6 +148,8 @@ type Config struct {
 	Drivers []string
 
 	ACL ACL
+	// EnableDebug serves profiles and host details even if ACLs are disabled.
+	EnableDebug bool
 
 	Logger *slog.Logger
 	// Registry receives the API's metrics. The route /v1/metrics exports every metric in the registry.

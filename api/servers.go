@@ -138,6 +138,11 @@ func (s *Server) fullName(p Peer) string {
 	return name + "." + s.cfg.Region
 }
 
+// isNamed reports whether name is the peer's ID, name or full name.
+func (s *Server) isNamed(p Peer, name string) bool {
+	return p.ID == name || p.Name == name || s.fullName(p) == name
+}
+
 type membersReply struct {
 	ServerName, ServerRegion, ServerDC string
 	Members                            []member

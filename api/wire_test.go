@@ -182,7 +182,7 @@ func TestNotSupported(t *testing.T) {
 	for _, c := range [][2]string{
 		{"PUT", "/v1/system/gc"},
 		{"GET", "/v1/agent/monitor"},
-		{"PUT", "/v1/client/metadata"},
+		{"GET", "/v1/client/metadata"},
 		{"PUT", "/v1/search/fuzzy"},
 		{"DELETE", "/v1/evaluations"},
 		{"PUT", "/v1/agent/join"},

@@ -124,6 +124,12 @@ func (p *peerService) Call(stream pb.Peers_CallServer) error {
 	if r.Call == nil {
 		return status.Error(codes.InvalidArgument, "the call is missing")
 	}
+	if r.Node == "" && p.server.cfg.Diagnose != nil {
+		if err := p.diagnose(r.Call.GetDiagnose(), stream); err != nil {
+			return failed(err)
+		}
+		return nil
+	}
 	a, err := p.server.callLocal(stream.Context(), r.Node, r.Call)
 	if errors.Is(err, errNotHere) {
 		return status.Error(codes.FailedPrecondition, err.Error())

@@ -90,6 +90,9 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 
+	// Diagnose answers a peer's DiagnoseServer request. It may be nil.
+	Diagnose func(ctx context.Context, request []byte, response io.Writer) error
+
 	// RequireIdentity authenticates callers by certificate and lets them act only on their own behalf. Without TLS,
 	// RequireIdentity is false, and all callers are trusted.
 	RequireIdentity bool

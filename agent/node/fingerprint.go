@@ -27,7 +27,7 @@ func (m *Monitor) fingerprint() *cluster.Node {
 	n := &cluster.Node{
 		ID: m.cfg.ID, Name: m.cfg.Name, Datacenter: m.cfg.Datacenter,
 		NodePool: m.cfg.NodePool, NodeClass: m.cfg.NodeClass,
-		Meta: maps.Clone(m.cfg.Meta), Status: cluster.NodeStatusReady, SchedulingEligibility: cluster.NodeEligible,
+		Status: cluster.NodeStatusReady, SchedulingEligibility: cluster.NodeEligible,
 		Attributes: map[string]string{
 			"kernel.name": "linux", "kernel.version": h.kernel, "kernel.arch": h.machine,
 			"cpu.arch": runtime.GOARCH, "cpu.numcores": strconv.Itoa(h.cores), "cpu.modelname": h.model,
@@ -55,6 +55,9 @@ func (m *Monitor) fingerprint() *cluster.Node {
 		},
 		ReservedResources: &cluster.NodeReservedResources{},
 		HostVolumes:       m.cfg.HostVolumes,
+	}
+	if meta := m.Meta().Meta; len(meta) > 0 {
+		n.Meta = meta
 	}
 	for i := range h.cores {
 		n.NodeResources.Cpu.ReservableCpuCores = append(n.NodeResources.Cpu.ReservableCpuCores, uint16(i))

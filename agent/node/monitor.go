@@ -58,7 +58,8 @@ type Monitor struct {
 	spot    bool
 	changed chan struct{} // capacity 1
 
-	refreshing sync.Mutex // keeps an older fingerprint from replacing a newer one; acquired before mu
+	refreshing   sync.Mutex // keeps an older fingerprint from replacing a newer one; acquired before mu
+	applyingMeta sync.Mutex // serializes ApplyMeta; acquired before refreshing
 
 	mu           sync.Mutex
 	record       *cluster.Node
@@ -68,6 +69,7 @@ type Monitor struct {
 	consulDown   bool
 	vault        map[string]string // see SetVault
 	csi          []*cluster.CSIInstance
+	dynamicMeta  map[string]*string // see ApplyMeta
 }
 
 // NewMonitor builds the first node record.
@@ -82,6 +84,9 @@ func NewMonitor(ctx context.Context, cfg Config) (*Monitor, error) {
 		}
 	}
 	if err := cfg.Store.Note(vaultNote, &m.vault); err != nil {
+		return nil, err
+	}
+	if err := cfg.Store.Note(metaNote, &m.dynamicMeta); err != nil {
 		return nil, err
 	}
 	m.record = m.fingerprint()

@@ -3,8 +3,11 @@ package runner
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
+
+	"github.com/rxvision/rxvision/cluster"
 )
 
 // gcInterval is how often garbage collection runs.
@@ -36,6 +39,26 @@ func (m *Manager) CollectGarbage() {
 		}
 		r.log.Info("removed the directory of a finished allocation", "kept", m.env.KeepAllocs)
 	}
+}
+
+// CollectAll removes the directories of all finished allocations, except those that a replacement may still inherit.
+func (m *Manager) CollectAll() error {
+	var errs []error
+	for _, r := range slices.DeleteFunc(m.Collectable(), (*Alloc).awaitsReplacement) {
+		errs = append(errs, r.Collect())
+	}
+	return errors.Join(errs...)
+}
+
+// CollectOne removes the directories of a finished allocation, even if a replacement could inherit its data.
+func (m *Manager) CollectOne(r *Alloc) error {
+	switch {
+	case slices.Contains(m.Collectable(), r):
+		return r.Collect()
+	case r.Collected():
+		return nil
+	}
+	return cluster.Errorf(cluster.CodeConflict, "allocation %s has not finished: stop it first", r.id)
 }
 
 // Collectable returns the finished allocations whose directories still exist, oldest first. If a replacement may still

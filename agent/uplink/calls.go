@@ -3,6 +3,7 @@ package uplink
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync"
@@ -99,6 +100,7 @@ func (c *calls) start(ctx context.Context, call *pb.Call) {
 		return
 	}
 	count.Add(1)
+	c.log.Debug("call received", "call", call.Id, "type", fmt.Sprintf("%T", call.Request)) // requests may hold secrets
 	c.wg.Go(func() {
 		defer count.Add(-1)
 		if err := c.respond(ctx, call, handle); err != nil {

@@ -38,7 +38,7 @@ type devConfig struct {
 	demo                                    bool
 	agentArgs                               []string // passed to the agent unchanged
 	hostVolumes                             []string
-	disableExec                             bool
+	disableExec, enableDebug                bool
 	demoDir                                 string
 	stop                                    bool
 }
@@ -100,6 +100,7 @@ over, or "rxvision dev --stop" to stop them.`,
 	f.StringVar(&c.nvmlLibrary, "nvml-library", "",
 		"path of the NVIDIA Management Library (default: libnvidia-ml.so.1, if installed)")
 	f.StringVar(&c.logLevel, "log-level", "info", "log level: debug, info, warn or error")
+	f.BoolVar(&c.enableDebug, "enable-debug", false, enableDebugUsage)
 	f.AddFlagSet(policy)
 	f.AddFlagSet(catalogFlags)
 	f.StringArrayVar(&c.hostVolumes, "host-volume", nil, hostVolumeHelp)
@@ -158,11 +159,15 @@ func (c devConfig) children() []devChild {
 	if c.nvmlLibrary != "" {
 		node = append(node, "--nvml-library", c.nvmlLibrary)
 	}
+	server := []string{
+		"server", "--dev", "--data-dir", filepath.Join(c.dataDir, "server"),
+		"--http-addr", c.http, "--rpc-addr", c.rpc, "--raft-addr", c.raft,
+	}
+	if c.enableDebug {
+		server = append(server, "--enable-debug")
+	}
 	return []devChild{
-		{Name: "server", Args: append([]string{
-			"server", "--dev", "--data-dir", filepath.Join(c.dataDir, "server"),
-			"--http-addr", c.http, "--rpc-addr", c.rpc, "--raft-addr", c.raft,
-		}, common...)},
+		{Name: "server", Args: append(server, common...)},
 		{Name: "agent", Args: node},
 		{Name: "gateway", Args: append([]string{
 			"gateway", "--data-dir", filepath.Join(c.dataDir, "gateway"), "--server", c.rpc,

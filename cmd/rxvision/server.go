@@ -31,6 +31,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/cli"
 	"github.com/rxvision/rxvision/cmd/internal/local"
+	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/fleet"
 	"github.com/rxvision/rxvision/fleet/pb"
 	"github.com/rxvision/rxvision/http1"
@@ -50,7 +51,7 @@ type serverConfig struct {
 	join                                       []string
 	dev                                        bool
 	ca, cert, key, nodeCert, nodeKey           string
-	acl                                        bool
+	acl, enableDebug                           bool
 	leaveOnInterrupt, leaveOnTerminate         bool
 	blobs                                      string
 	maxModel                                   int64
@@ -60,10 +61,14 @@ type serverConfig struct {
 	prometheus                                 string
 	limits                                     api.Limits
 	keyring                                    keyringConfig
+
+	process *diag.Process // set by runServer
 }
 
 // maxHeartbeatTTL is the longest TTL that agents accept.
 const maxHeartbeatTTL = time.Hour
+
+const enableDebugUsage = "serve profiles and host details to anyone if ACLs are disabled"
 
 func newServer() *cobra.Command {
 	var c serverConfig
@@ -119,6 +124,7 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 	f.StringVar(&c.nodeCert, "node-ca-cert", "", "PEM file of the CA that signs node, gateway and worker certificates")
 	f.StringVar(&c.nodeKey, "node-ca-key", "", "PEM file of the private key for --node-ca-cert")
 	f.BoolVar(&c.acl, "acl", true, `require ACL tokens (see "nomad acl bootstrap"); ignored with --dev`)
+	f.BoolVar(&c.enableDebug, "enable-debug", false, enableDebugUsage)
 	f.BoolVar(&c.leaveOnInterrupt, "leave-on-interrupt", false, "leave the region before exiting on SIGINT")
 	f.BoolVar(&c.leaveOnTerminate, "leave-on-terminate", false, "leave the region before exiting on SIGTERM")
 	f.StringVar(&c.blobs, "blobs", "",
@@ -360,6 +366,9 @@ func (k *serverKeys) reload() error {
 // runServer opens the store and runs a server on it. After a disk failure, it serves only stale reads until the disk is
 // writable again.
 func runServer(ctx context.Context, c serverConfig, log *slog.Logger, reload *reloader) error {
+	c.process = diag.New(log)
+	log = c.process.Logger()
+	reload.log = log
 	if os.Getenv("GOGC") == "" { // respect an explicit GOGC
 		var wg sync.WaitGroup
 		defer wg.Wait()
@@ -476,6 +485,8 @@ func (c serverConfig) handler(conf api.Config) http.Handler {
 	conf.Datacenter = c.datacenter
 	conf.Version = cli.Version
 	conf.Limits = c.limits
+	conf.Process = c.process
+	conf.EnableDebug = c.enableDebug
 	conf.JobParser = evaluator.New()
 	conf.Drivers = []string{"onnx", "raw_exec", "exec", "docker", "podman", "java"}
 	if !c.dev {
@@ -552,6 +563,7 @@ func serveStore(
 	fleetConf := fleet.Config{
 		Name: c.name, Store: store, Peers: peerNet{store}, ReadIndex: store.ReadIndex, Blobs: artifacts, Signer: keyring,
 		RequireIdentity: keys != nil, Logger: log.With("part", "fleet"), Registerer: reg, TTL: c.heartbeatTTL,
+		Diagnose: c.process.ServeJSON,
 	}
 	if keys != nil {
 		fleetConf.Issuer = keys.issuer
@@ -573,7 +585,7 @@ func serveStore(
 	plans := planner{new(scheduler.DryRuns), store}
 	apiConf := api.Config{
 		Store: store, Nodes: nodeCaller{nodes}, Planner: plans, Autoscaler: plans, Archives: archives{store},
-		Volumes: nodeCaller{nodes}, Controllers: nodes,
+		Volumes: nodeCaller{nodes}, Controllers: nodes, Agents: nodeCaller{nodes},
 		Servers: servers{store, stop}, Collector: sched, Keyring: keyring,
 		ACL: api.ACL{
 			Enabled: c.acl, BootstrapReset: bootstrapReset(filepath.Join(c.dataDir, local.BootstrapResetFile), log),

@@ -373,7 +373,7 @@ func (x *SessionsReply) GetSeq() uint64 {
 
 type PeerCall struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // empty for a diagnose call to the receiving server itself
 	Call          *Call                  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"` // the receiving server assigns its ID
 	Input         *AnswerInput           `protobuf:"bytes,3,opt,name=input,proto3" json:"input,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1330,6 +1330,9 @@ type Call struct {
 	//	*Call_Volume
 	//	*Call_Disk
 	//	*Call_Csi
+	//	*Call_NodeMeta
+	//	*Call_Diagnose
+	//	*Call_Collect
 	Request       isCall_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1487,6 +1490,33 @@ func (x *Call) GetCsi() []byte {
 	return nil
 }
 
+func (x *Call) GetNodeMeta() []byte {
+	if x != nil {
+		if x, ok := x.Request.(*Call_NodeMeta); ok {
+			return x.NodeMeta
+		}
+	}
+	return nil
+}
+
+func (x *Call) GetDiagnose() []byte {
+	if x != nil {
+		if x, ok := x.Request.(*Call_Diagnose); ok {
+			return x.Diagnose
+		}
+	}
+	return nil
+}
+
+func (x *Call) GetCollect() *CollectRequest {
+	if x != nil {
+		if x, ok := x.Request.(*Call_Collect); ok {
+			return x.Collect
+		}
+	}
+	return nil
+}
+
 type isCall_Request interface {
 	isCall_Request()
 }
@@ -1539,6 +1569,18 @@ type Call_Csi struct {
 	Csi []byte `protobuf:"bytes,13,opt,name=csi,proto3,oneof"` // cluster.CSICall; the response is one chunk with a cluster.CSIResult
 }
 
+type Call_NodeMeta struct {
+	NodeMeta []byte `protobuf:"bytes,14,opt,name=node_meta,json=nodeMeta,proto3,oneof"` // changes as a JSON object, or null; the response is one chunk for /v1/client/metadata
+}
+
+type Call_Diagnose struct {
+	Diagnose []byte `protobuf:"bytes,15,opt,name=diagnose,proto3,oneof"` // diag.Request as JSON
+}
+
+type Call_Collect struct {
+	Collect *CollectRequest `protobuf:"bytes,16,opt,name=collect,proto3,oneof"`
+}
+
 func (*Call_Logs) isCall_Request() {}
 
 func (*Call_File) isCall_Request() {}
@@ -1562,6 +1604,12 @@ func (*Call_Volume) isCall_Request() {}
 func (*Call_Disk) isCall_Request() {}
 
 func (*Call_Csi) isCall_Request() {}
+
+func (*Call_NodeMeta) isCall_Request() {}
+
+func (*Call_Diagnose) isCall_Request() {}
+
+func (*Call_Collect) isCall_Request() {}
 
 type LogsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2158,6 +2206,51 @@ func (x *AttachedVolumeReply) GetResult() []byte {
 	return nil
 }
 
+// CollectRequest removes the directories of finished allocations and returns nothing.
+type CollectRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AllocId       string                 `protobuf:"bytes,1,opt,name=alloc_id,json=allocId,proto3" json:"alloc_id,omitempty"` // empty: all
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CollectRequest) Reset() {
+	*x = CollectRequest{}
+	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CollectRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CollectRequest) ProtoMessage() {}
+
+func (x *CollectRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CollectRequest.ProtoReflect.Descriptor instead.
+func (*CollectRequest) Descriptor() ([]byte, []int) {
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *CollectRequest) GetAllocId() string {
+	if x != nil {
+		return x.AllocId
+	}
+	return ""
+}
+
 type RestartRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AllocId       string                 `protobuf:"bytes,1,opt,name=alloc_id,json=allocId,proto3" json:"alloc_id,omitempty"`
@@ -2169,7 +2262,7 @@ type RestartRequest struct {
 
 func (x *RestartRequest) Reset() {
 	*x = RestartRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2181,7 +2274,7 @@ func (x *RestartRequest) String() string {
 func (*RestartRequest) ProtoMessage() {}
 
 func (x *RestartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2194,7 +2287,7 @@ func (x *RestartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestartRequest.ProtoReflect.Descriptor instead.
 func (*RestartRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RestartRequest) GetAllocId() string {
@@ -2229,7 +2322,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2241,7 +2334,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2254,7 +2347,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SignalRequest) GetAllocId() string {
@@ -2293,7 +2386,7 @@ type CheckModelRequest struct {
 
 func (x *CheckModelRequest) Reset() {
 	*x = CheckModelRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2305,7 +2398,7 @@ func (x *CheckModelRequest) String() string {
 func (*CheckModelRequest) ProtoMessage() {}
 
 func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2318,7 +2411,7 @@ func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckModelRequest.ProtoReflect.Descriptor instead.
 func (*CheckModelRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CheckModelRequest) GetDigest() string {
@@ -2367,7 +2460,7 @@ type AnswerChunk struct {
 
 func (x *AnswerChunk) Reset() {
 	*x = AnswerChunk{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2472,7 @@ func (x *AnswerChunk) String() string {
 func (*AnswerChunk) ProtoMessage() {}
 
 func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2485,7 @@ func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerChunk.ProtoReflect.Descriptor instead.
 func (*AnswerChunk) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AnswerChunk) GetCallId() string {
@@ -2476,7 +2569,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2488,7 +2581,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2501,7 +2594,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Error) GetCode() string {
@@ -2530,7 +2623,7 @@ type AnswerInput struct {
 
 func (x *AnswerInput) Reset() {
 	*x = AnswerInput{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2542,7 +2635,7 @@ func (x *AnswerInput) String() string {
 func (*AnswerInput) ProtoMessage() {}
 
 func (x *AnswerInput) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2555,7 +2648,7 @@ func (x *AnswerInput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerInput.ProtoReflect.Descriptor instead.
 func (*AnswerInput) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AnswerInput) GetData() []byte {
@@ -2595,7 +2688,7 @@ type RoutesRequest struct {
 
 func (x *RoutesRequest) Reset() {
 	*x = RoutesRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2700,7 @@ func (x *RoutesRequest) String() string {
 func (*RoutesRequest) ProtoMessage() {}
 
 func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2713,7 @@ func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
 func (*RoutesRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RoutesRequest) GetGateway() string {
@@ -2646,7 +2739,7 @@ type RoutesUpdate struct {
 
 func (x *RoutesUpdate) Reset() {
 	*x = RoutesUpdate{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2658,7 +2751,7 @@ func (x *RoutesUpdate) String() string {
 func (*RoutesUpdate) ProtoMessage() {}
 
 func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2671,7 +2764,7 @@ func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesUpdate.ProtoReflect.Descriptor instead.
 func (*RoutesUpdate) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RoutesUpdate) GetIndex() uint64 {
@@ -2717,7 +2810,7 @@ type ReportReply struct {
 
 func (x *ReportReply) Reset() {
 	*x = ReportReply{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2729,7 +2822,7 @@ func (x *ReportReply) String() string {
 func (*ReportReply) ProtoMessage() {}
 
 func (x *ReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2742,7 +2835,7 @@ func (x *ReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReply.ProtoReflect.Descriptor instead.
 func (*ReportReply) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
 }
 
 type ModelRoute struct {
@@ -2757,7 +2850,7 @@ type ModelRoute struct {
 
 func (x *ModelRoute) Reset() {
 	*x = ModelRoute{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2769,7 +2862,7 @@ func (x *ModelRoute) String() string {
 func (*ModelRoute) ProtoMessage() {}
 
 func (x *ModelRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2782,7 +2875,7 @@ func (x *ModelRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelRoute.ProtoReflect.Descriptor instead.
 func (*ModelRoute) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ModelRoute) GetName() string {
@@ -2832,7 +2925,7 @@ type Trial struct {
 
 func (x *Trial) Reset() {
 	*x = Trial{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2844,7 +2937,7 @@ func (x *Trial) String() string {
 func (*Trial) ProtoMessage() {}
 
 func (x *Trial) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2857,7 +2950,7 @@ func (x *Trial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trial.ProtoReflect.Descriptor instead.
 func (*Trial) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Trial) GetId() string {
@@ -2930,7 +3023,7 @@ type VersionRoute struct {
 
 func (x *VersionRoute) Reset() {
 	*x = VersionRoute{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2942,7 +3035,7 @@ func (x *VersionRoute) String() string {
 func (*VersionRoute) ProtoMessage() {}
 
 func (x *VersionRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2955,7 +3048,7 @@ func (x *VersionRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRoute.ProtoReflect.Descriptor instead.
 func (*VersionRoute) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *VersionRoute) GetVersion() uint64 {
@@ -3013,7 +3106,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3025,7 +3118,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3038,7 +3131,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Endpoint) GetAllocId() string {
@@ -3086,7 +3179,7 @@ type ArtifactRequest struct {
 
 func (x *ArtifactRequest) Reset() {
 	*x = ArtifactRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3098,7 +3191,7 @@ func (x *ArtifactRequest) String() string {
 func (*ArtifactRequest) ProtoMessage() {}
 
 func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3111,7 +3204,7 @@ func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactRequest.ProtoReflect.Descriptor instead.
 func (*ArtifactRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ArtifactRequest) GetDigest() string {
@@ -3139,7 +3232,7 @@ type ArtifactChunk struct {
 
 func (x *ArtifactChunk) Reset() {
 	*x = ArtifactChunk{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3151,7 +3244,7 @@ func (x *ArtifactChunk) String() string {
 func (*ArtifactChunk) ProtoMessage() {}
 
 func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3164,7 +3257,7 @@ func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactChunk.ProtoReflect.Descriptor instead.
 func (*ArtifactChunk) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ArtifactChunk) GetData() []byte {
@@ -3194,7 +3287,7 @@ type EnrollRequest struct {
 
 func (x *EnrollRequest) Reset() {
 	*x = EnrollRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3206,7 +3299,7 @@ func (x *EnrollRequest) String() string {
 func (*EnrollRequest) ProtoMessage() {}
 
 func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3219,7 +3312,7 @@ func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnrollRequest.ProtoReflect.Descriptor instead.
 func (*EnrollRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *EnrollRequest) GetToken() string {
@@ -3269,7 +3362,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3281,7 +3374,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3294,7 +3387,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -3321,7 +3414,7 @@ type SignWorkerRequest struct {
 
 func (x *SignWorkerRequest) Reset() {
 	*x = SignWorkerRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3426,7 @@ func (x *SignWorkerRequest) String() string {
 func (*SignWorkerRequest) ProtoMessage() {}
 
 func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3439,7 @@ func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignWorkerRequest.ProtoReflect.Descriptor instead.
 func (*SignWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SignWorkerRequest) GetCsr() []byte {
@@ -3373,7 +3466,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3385,7 +3478,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3398,7 +3491,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Certificate) GetChain() [][]byte {
@@ -3419,7 +3512,7 @@ type ResolveTokenRequest struct {
 
 func (x *ResolveTokenRequest) Reset() {
 	*x = ResolveTokenRequest{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[49]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3431,7 +3524,7 @@ func (x *ResolveTokenRequest) String() string {
 func (*ResolveTokenRequest) ProtoMessage() {}
 
 func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[49]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3444,7 +3537,7 @@ func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenRequest.ProtoReflect.Descriptor instead.
 func (*ResolveTokenRequest) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{49}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ResolveTokenRequest) GetSecretHash() string {
@@ -3468,7 +3561,7 @@ type ResolveTokenReply struct {
 
 func (x *ResolveTokenReply) Reset() {
 	*x = ResolveTokenReply{}
-	mi := &file_fleet_pb_fleet_proto_msgTypes[50]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3480,7 +3573,7 @@ func (x *ResolveTokenReply) String() string {
 func (*ResolveTokenReply) ProtoMessage() {}
 
 func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
-	mi := &file_fleet_pb_fleet_proto_msgTypes[50]
+	mi := &file_fleet_pb_fleet_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3493,7 +3586,7 @@ func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenReply.ProtoReflect.Descriptor instead.
 func (*ResolveTokenReply) Descriptor() ([]byte, []int) {
-	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{50}
+	return file_fleet_pb_fleet_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ResolveTokenReply) GetFound() bool {
@@ -3618,7 +3711,7 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x04gone\x18\x05 \x03(\tR\x04gone\x12\x10\n" +
 	"\x03all\x18\x06 \x03(\tR\x03all\x12\x1a\n" +
 	"\btimeline\x18\a \x01(\tR\btimeline\x12%\n" +
-	"\x0enetwork_policy\x18\b \x01(\fR\rnetworkPolicy\"\xd8\x05\n" +
+	"\x0enetwork_policy\x18\b \x01(\fR\rnetworkPolicy\"\xd4\x06\n" +
 	"\x04Call\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x124\n" +
 	"\x04logs\x18\x02 \x01(\v2\x1e.rxvision.fleet.v1.LogsRequestH\x00R\x04logs\x124\n" +
@@ -3636,7 +3729,10 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	" \x01(\v2\x1e.rxvision.fleet.v1.ExecRequestH\x00R\x04exec\x12:\n" +
 	"\x06volume\x18\v \x01(\v2 .rxvision.fleet.v1.VolumeRequestH\x00R\x06volume\x124\n" +
 	"\x04disk\x18\f \x01(\v2\x1e.rxvision.fleet.v1.DiskRequestH\x00R\x04disk\x12\x12\n" +
-	"\x03csi\x18\r \x01(\fH\x00R\x03csiB\t\n" +
+	"\x03csi\x18\r \x01(\fH\x00R\x03csi\x12\x1d\n" +
+	"\tnode_meta\x18\x0e \x01(\fH\x00R\bnodeMeta\x12\x1c\n" +
+	"\bdiagnose\x18\x0f \x01(\fH\x00R\bdiagnose\x12=\n" +
+	"\acollect\x18\x10 \x01(\v2!.rxvision.fleet.v1.CollectRequestH\x00R\acollectB\t\n" +
 	"\arequest\"\xac\x01\n" +
 	"\vLogsRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
@@ -3675,7 +3771,9 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"-\n" +
 	"\x13AttachedVolumeReply\x12\x16\n" +
-	"\x06result\x18\x01 \x01(\fR\x06result\"\\\n" +
+	"\x06result\x18\x01 \x01(\fR\x06result\"+\n" +
+	"\x0eCollectRequest\x12\x19\n" +
+	"\balloc_id\x18\x01 \x01(\tR\aallocId\"\\\n" +
 	"\x0eRestartRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
 	"\x04task\x18\x02 \x01(\tR\x04task\x12\x1b\n" +
@@ -3813,7 +3911,7 @@ func file_fleet_pb_fleet_proto_rawDescGZIP() []byte {
 	return file_fleet_pb_fleet_proto_rawDescData
 }
 
-var file_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_fleet_pb_fleet_proto_goTypes = []any{
 	(*SignIdentityRequest)(nil),   // 0: rxvision.fleet.v1.SignIdentityRequest
 	(*SignedIdentity)(nil),        // 1: rxvision.fleet.v1.SignedIdentity
@@ -3845,35 +3943,36 @@ var file_fleet_pb_fleet_proto_goTypes = []any{
 	(*DiskRequest)(nil),           // 27: rxvision.fleet.v1.DiskRequest
 	(*AttachedVolumeRequest)(nil), // 28: rxvision.fleet.v1.AttachedVolumeRequest
 	(*AttachedVolumeReply)(nil),   // 29: rxvision.fleet.v1.AttachedVolumeReply
-	(*RestartRequest)(nil),        // 30: rxvision.fleet.v1.RestartRequest
-	(*SignalRequest)(nil),         // 31: rxvision.fleet.v1.SignalRequest
-	(*CheckModelRequest)(nil),     // 32: rxvision.fleet.v1.CheckModelRequest
-	(*AnswerChunk)(nil),           // 33: rxvision.fleet.v1.AnswerChunk
-	(*Error)(nil),                 // 34: rxvision.fleet.v1.Error
-	(*AnswerInput)(nil),           // 35: rxvision.fleet.v1.AnswerInput
-	(*RoutesRequest)(nil),         // 36: rxvision.fleet.v1.RoutesRequest
-	(*RoutesUpdate)(nil),          // 37: rxvision.fleet.v1.RoutesUpdate
-	(*ReportReply)(nil),           // 38: rxvision.fleet.v1.ReportReply
-	(*ModelRoute)(nil),            // 39: rxvision.fleet.v1.ModelRoute
-	(*Trial)(nil),                 // 40: rxvision.fleet.v1.Trial
-	(*VersionRoute)(nil),          // 41: rxvision.fleet.v1.VersionRoute
-	(*Endpoint)(nil),              // 42: rxvision.fleet.v1.Endpoint
-	(*ArtifactRequest)(nil),       // 43: rxvision.fleet.v1.ArtifactRequest
-	(*ArtifactChunk)(nil),         // 44: rxvision.fleet.v1.ArtifactChunk
-	(*EnrollRequest)(nil),         // 45: rxvision.fleet.v1.EnrollRequest
-	(*RenewRequest)(nil),          // 46: rxvision.fleet.v1.RenewRequest
-	(*SignWorkerRequest)(nil),     // 47: rxvision.fleet.v1.SignWorkerRequest
-	(*Certificate)(nil),           // 48: rxvision.fleet.v1.Certificate
-	(*ResolveTokenRequest)(nil),   // 49: rxvision.fleet.v1.ResolveTokenRequest
-	(*ResolveTokenReply)(nil),     // 50: rxvision.fleet.v1.ResolveTokenReply
-	nil,                           // 51: rxvision.fleet.v1.ModelRoute.AliasesEntry
+	(*CollectRequest)(nil),        // 30: rxvision.fleet.v1.CollectRequest
+	(*RestartRequest)(nil),        // 31: rxvision.fleet.v1.RestartRequest
+	(*SignalRequest)(nil),         // 32: rxvision.fleet.v1.SignalRequest
+	(*CheckModelRequest)(nil),     // 33: rxvision.fleet.v1.CheckModelRequest
+	(*AnswerChunk)(nil),           // 34: rxvision.fleet.v1.AnswerChunk
+	(*Error)(nil),                 // 35: rxvision.fleet.v1.Error
+	(*AnswerInput)(nil),           // 36: rxvision.fleet.v1.AnswerInput
+	(*RoutesRequest)(nil),         // 37: rxvision.fleet.v1.RoutesRequest
+	(*RoutesUpdate)(nil),          // 38: rxvision.fleet.v1.RoutesUpdate
+	(*ReportReply)(nil),           // 39: rxvision.fleet.v1.ReportReply
+	(*ModelRoute)(nil),            // 40: rxvision.fleet.v1.ModelRoute
+	(*Trial)(nil),                 // 41: rxvision.fleet.v1.Trial
+	(*VersionRoute)(nil),          // 42: rxvision.fleet.v1.VersionRoute
+	(*Endpoint)(nil),              // 43: rxvision.fleet.v1.Endpoint
+	(*ArtifactRequest)(nil),       // 44: rxvision.fleet.v1.ArtifactRequest
+	(*ArtifactChunk)(nil),         // 45: rxvision.fleet.v1.ArtifactChunk
+	(*EnrollRequest)(nil),         // 46: rxvision.fleet.v1.EnrollRequest
+	(*RenewRequest)(nil),          // 47: rxvision.fleet.v1.RenewRequest
+	(*SignWorkerRequest)(nil),     // 48: rxvision.fleet.v1.SignWorkerRequest
+	(*Certificate)(nil),           // 49: rxvision.fleet.v1.Certificate
+	(*ResolveTokenRequest)(nil),   // 50: rxvision.fleet.v1.ResolveTokenRequest
+	(*ResolveTokenReply)(nil),     // 51: rxvision.fleet.v1.ResolveTokenReply
+	nil,                           // 52: rxvision.fleet.v1.ModelRoute.AliasesEntry
 }
 var file_fleet_pb_fleet_proto_depIdxs = []int32{
 	4,  // 0: rxvision.fleet.v1.SessionsReport.held:type_name -> rxvision.fleet.v1.NodeHeard
 	4,  // 1: rxvision.fleet.v1.SessionsReport.gone:type_name -> rxvision.fleet.v1.NodeHeard
 	9,  // 2: rxvision.fleet.v1.SessionsReport.samples:type_name -> rxvision.fleet.v1.Sample
 	19, // 3: rxvision.fleet.v1.PeerCall.call:type_name -> rxvision.fleet.v1.Call
-	35, // 4: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
+	36, // 4: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
 	10, // 5: rxvision.fleet.v1.NodeMessage.hello:type_name -> rxvision.fleet.v1.Hello
 	14, // 6: rxvision.fleet.v1.NodeMessage.allocs:type_name -> rxvision.fleet.v1.AllocUpdates
 	13, // 7: rxvision.fleet.v1.NodeMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
@@ -3890,56 +3989,57 @@ var file_fleet_pb_fleet_proto_depIdxs = []int32{
 	22, // 18: rxvision.fleet.v1.Call.file:type_name -> rxvision.fleet.v1.FileRequest
 	23, // 19: rxvision.fleet.v1.Call.node_stats:type_name -> rxvision.fleet.v1.NodeStatsRequest
 	24, // 20: rxvision.fleet.v1.Call.alloc_stats:type_name -> rxvision.fleet.v1.AllocStatsRequest
-	30, // 21: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
-	31, // 22: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
-	32, // 23: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
+	31, // 21: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
+	32, // 22: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
+	33, // 23: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
 	25, // 24: rxvision.fleet.v1.Call.checks:type_name -> rxvision.fleet.v1.ChecksRequest
 	21, // 25: rxvision.fleet.v1.Call.exec:type_name -> rxvision.fleet.v1.ExecRequest
 	26, // 26: rxvision.fleet.v1.Call.volume:type_name -> rxvision.fleet.v1.VolumeRequest
 	27, // 27: rxvision.fleet.v1.Call.disk:type_name -> rxvision.fleet.v1.DiskRequest
-	34, // 28: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
-	39, // 29: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
-	51, // 30: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
-	41, // 31: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
-	40, // 32: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
-	42, // 33: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
-	7,  // 34: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
-	33, // 35: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
-	36, // 36: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
-	8,  // 37: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
-	43, // 38: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	27, // 39: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
-	28, // 40: rxvision.fleet.v1.Fleet.AttachedVolume:input_type -> rxvision.fleet.v1.AttachedVolumeRequest
-	45, // 41: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
-	46, // 42: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
-	47, // 43: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
-	49, // 44: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
-	0,  // 45: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
-	2,  // 46: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
-	3,  // 47: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
-	6,  // 48: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
-	43, // 49: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	15, // 50: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
-	35, // 51: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
-	37, // 52: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
-	38, // 53: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
-	44, // 54: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	44, // 55: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
-	29, // 56: rxvision.fleet.v1.Fleet.AttachedVolume:output_type -> rxvision.fleet.v1.AttachedVolumeReply
-	48, // 57: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
-	48, // 58: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
-	48, // 59: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
-	50, // 60: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
-	1,  // 61: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
-	2,  // 62: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
-	5,  // 63: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
-	33, // 64: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
-	44, // 65: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	50, // [50:66] is the sub-list for method output_type
-	34, // [34:50] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	30, // 28: rxvision.fleet.v1.Call.collect:type_name -> rxvision.fleet.v1.CollectRequest
+	35, // 29: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
+	40, // 30: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
+	52, // 31: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
+	42, // 32: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
+	41, // 33: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
+	43, // 34: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
+	7,  // 35: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
+	34, // 36: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
+	37, // 37: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
+	8,  // 38: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
+	44, // 39: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	27, // 40: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
+	28, // 41: rxvision.fleet.v1.Fleet.AttachedVolume:input_type -> rxvision.fleet.v1.AttachedVolumeRequest
+	46, // 42: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
+	47, // 43: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
+	48, // 44: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
+	50, // 45: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
+	0,  // 46: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
+	2,  // 47: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
+	3,  // 48: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
+	6,  // 49: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
+	44, // 50: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	15, // 51: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
+	36, // 52: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
+	38, // 53: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
+	39, // 54: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
+	45, // 55: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	45, // 56: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
+	29, // 57: rxvision.fleet.v1.Fleet.AttachedVolume:output_type -> rxvision.fleet.v1.AttachedVolumeReply
+	49, // 58: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
+	49, // 59: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
+	49, // 60: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
+	51, // 61: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
+	1,  // 62: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
+	2,  // 63: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
+	5,  // 64: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
+	34, // 65: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
+	45, // 66: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	51, // [51:67] is the sub-list for method output_type
+	35, // [35:51] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_fleet_pb_fleet_proto_init() }
@@ -3974,6 +4074,9 @@ func file_fleet_pb_fleet_proto_init() {
 		(*Call_Volume)(nil),
 		(*Call_Disk)(nil),
 		(*Call_Csi)(nil),
+		(*Call_NodeMeta)(nil),
+		(*Call_Diagnose)(nil),
+		(*Call_Collect)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3981,7 +4084,7 @@ func file_fleet_pb_fleet_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fleet_pb_fleet_proto_rawDesc), len(file_fleet_pb_fleet_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   52,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
