@@ -190,7 +190,7 @@ var imports = []rule{
 		"api", []string{
 			"errtext", "api/apitype", "api/internal/auth", "api/internal/limit", "api/internal/query", "cluster", "cron",
 			"scheduler/place/constraint",
-			"jobspec", "acl", "diag", "identity", "registry", "features", "ui",
+			"jobspec", "acl", "diag", "identity", "pki", "registry", "features", "ui",
 		}, "it sees store, scheduler and fleet through interfaces that it declares",
 	},
 	{"sim", []string{"*"}, "it runs the real logic but must not import a command"},

@@ -19,6 +19,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/agent/task"
+	"github.com/rxvision/rxvision/cluster"
 )
 
 // Workers accept connections only from gateways and from their agent, so the agent scrapes and re-exports their
@@ -80,7 +81,8 @@ func (s *scraper) scrapeAll() []*dto.MetricFamily {
 						"alloc", alloc.ID, "job", alloc.JobID, "task", name, "error", err)
 					return nil
 				}
-				sourceLabels := labels("alloc", alloc.ID, "job", alloc.JobID, "namespace", alloc.Namespace, "task", name)
+				sourceLabels := labels("alloc", alloc.ID, "job", cluster.Printable(alloc.JobID),
+					"namespace", alloc.Namespace, "task", name)
 				mu.Lock()
 				defer mu.Unlock()
 				for _, f := range gathered {

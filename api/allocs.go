@@ -199,8 +199,8 @@ func (s *Server) stopAlloc(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Validate the parameter but ignore its value, because a stopped allocation is always rescheduled.
-	if _, err := query.Bool(r.query, "reschedule"); err != nil {
+	reschedule, err := query.Bool(r.query, "reschedule")
+	if err != nil {
 		return nil, err
 	}
 	if err := s.catchUp(r); err != nil {
@@ -218,6 +218,9 @@ func (s *Server) stopAlloc(r *request) (any, error) {
 	transition := cluster.DesiredTransition{Migrate: &yes}
 	if noDelay {
 		transition.NoShutdownDelay = &yes
+	}
+	if reschedule { // also replaces a failed allocation without its delay, or one that a drain has stopped for good
+		transition.Reschedule = &yes
 	}
 	eval := newEval(jobOf(snap, a), cluster.TriggerAllocStop)
 	res, err := s.cfg.Store.Apply(r.Context(), &cluster.UpdateTransitions{

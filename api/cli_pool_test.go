@@ -62,8 +62,8 @@ func TestCommandLineNodePools(t *testing.T) {
 		c.file("bad.hcl", strings.Replace(poolSpec, bad.old, bad.new, 1))
 		c.fails(1, "node pool apply bad.hcl", "400", bad.want)
 	}
-	_, err := c.client().NodePools().Register(&nomad.NodePool{Name: "gpu-a", NodeIdentityTTL: 2 * time.Hour}, nil)
-	c.wantError(err, "node_identity_ttl: is not supported")
+	_, err := c.client().NodePools().Register(&nomad.NodePool{Name: "gpu-a", NodeIdentityTTL: time.Second}, nil)
+	c.wantError(err, "node_identity_ttl: is 1s; it must be at least 1m0s")
 	c.fails(1, "node pool delete default", `deleting node pool "default" is not allowed`)
 	c.fails(1, "node pool delete nosuch", "nosuch not found")
 

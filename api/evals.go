@@ -1,6 +1,9 @@
 package api
 
 import (
+	"fmt"
+	"slices"
+
 	"github.com/rxvision/rxvision/acl"
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
@@ -170,6 +173,78 @@ func (s *Server) countEvals(r *request) (any, error) {
 		}
 		return query.Result{Body: struct{ Count int }{count}, Index: index}
 	})
+}
+
+// deleteEvals deletes the listed evaluations, or those in any namespace that match a filter and are no longer needed.
+func (s *Server) deleteEvals(r *request) (any, error) {
+	var req struct {
+		EvalIDs []string
+		Filter  string
+	}
+	if err := r.decode(&req); err != nil {
+		return nil, err
+	}
+	switch {
+	case req.Filter != "" && len(req.EvalIDs) > 0:
+		return nil, badRequest("evals cannot be deleted by both ID and filter")
+	case req.Filter == "" && len(req.EvalIDs) == 0:
+		return nil, badRequest("evals must be deleted by either ID or filter")
+	case len(req.EvalIDs) > cluster.MaxDeletedEvals:
+		return nil, badRequest("request includes %d evaluation IDs, must be %d or fewer",
+			len(req.EvalIDs), cluster.MaxDeletedEvals)
+	}
+	if err := s.checkSupported(&cluster.DeleteEvals{}); err != nil {
+		return nil, err
+	}
+	if err := s.catchUp(r); err != nil {
+		return nil, err
+	}
+	snap := s.cfg.Store.State().Snapshot()
+	if err := snap.CheckEvalsPaused(); err != nil {
+		return nil, rejected(err)
+	}
+	ids := slices.Compact(slices.Sorted(slices.Values(req.EvalIDs)))
+	if req.Filter != "" {
+		var err error
+		if ids, err = deletableEvals(snap, req.Filter); err != nil {
+			return nil, err
+		}
+	}
+	reply := struct {
+		Count int
+		Index uint64
+	}{Index: snap.Index(nil)}
+	for batch := range slices.Chunk(ids, cluster.MaxDeletedEvals) {
+		res, err := s.cfg.Store.Apply(r.Context(), &cluster.DeleteEvals{IDs: batch})
+		if err != nil {
+			if reply.Count > 0 {
+				err = fmt.Errorf("only %d of %d evaluations were deleted: %w", reply.Count, len(ids), err)
+			}
+			return nil, rejected(err)
+		}
+		reply.Count += len(batch)
+		reply.Index = res.Index
+	}
+	return &response{body: reply, index: reply.Index}, nil
+}
+
+// deletableEvals returns the IDs of the evaluations that match a filter expression and may be deleted.
+func deletableEvals(snap *cluster.Snapshot, expression string) ([]string, error) {
+	matches, err := query.Options{Filter: expression}.CompileFilter()
+	if err != nil {
+		return nil, err
+	}
+	var ids []string
+	for _, e := range snap.Evals(nil, "") {
+		ok, err := matches(e)
+		if err != nil {
+			return nil, err
+		}
+		if ok && snap.EvalNeeded(e) == "" {
+			ids = append(ids, e.ID)
+		}
+	}
+	return ids, nil
 }
 
 func (s *Server) readEval(r *request) (any, error) {

@@ -215,7 +215,9 @@ func showRecord(snap *cluster.Snapshot, record any) any {
 		return &policy{policyStub: stubOfPolicy(v), Rules: v.Rules}
 	case *cluster.ACLToken:
 		return showToken(v, "")
-	case *cluster.Deployment, *cluster.NodePool, *cluster.ServiceRegistration:
+	case *cluster.NodePool:
+		return showPool(v)
+	case *cluster.Deployment, *cluster.ServiceRegistration:
 		return v
 	}
 	return nil

@@ -68,7 +68,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 	defer s.metrics.open.Dec()
 	// Clear any deadline left by the previous response on this connection.
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Time{}) // unsupported by test recorders
-	route, params, err := s.routes.find(hr.Method, hr.URL.Path)
+	route, params, err := s.routes.find(hr.Method, hr.URL.EscapedPath())
 	// Use fixed label values to keep metric cardinality low.
 	name := "unknown"
 	method := "other"

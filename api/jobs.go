@@ -1,7 +1,10 @@
 package api
 
 import (
+	"net/url"
 	"strconv"
+	"strings"
+	"unicode"
 
 	"github.com/hashicorp/nomad/api"
 
@@ -76,9 +79,8 @@ func (s *Server) jobPage(
 ) query.Result {
 	stub := func(j *cluster.Job) any { return stubOfJob(snap, j, meta) }
 	index := snap.Index(ws, cluster.TableJobs, cluster.TableSummaries)
-	at := func(j *cluster.Job) query.Position { return query.ByName(j.Namespace, j.ID) }
 	jobs = filterVisible(r, acl.ListJobs, jobs, func(j *cluster.Job) string { return j.Namespace })
-	return query.Page(r.opts, index, jobs, true, at, stub, stub)
+	return query.Page(r.opts, index, jobs, true, jobPosition, stub, stub)
 }
 
 func (s *Server) readJob(r *request) (any, error) {
@@ -234,4 +236,14 @@ func (s *Server) jobDeployment(r *request) (any, error) {
 		}
 		return query.Result{Body: d, Index: d.ModifyIndex}
 	})
+}
+
+// jobPosition returns a job's sort key. The key becomes a page token, which is sent in a header and so cannot contain
+// control characters. An ID that has some is escaped, and marked with a space, which no other ID contains.
+func jobPosition(j *cluster.Job) query.Position {
+	id := j.ID
+	if strings.ContainsFunc(id, unicode.IsControl) {
+		id = " " + url.QueryEscape(id)
+	}
+	return query.ByName(j.Namespace, id)
 }

@@ -170,9 +170,6 @@ func TestRegister(t *testing.T) {
 	if r := w.submit(sleeper("web"), "", map[string]any{"EvalPriority": 101}); r.status != 400 {
 		t.Errorf("priority 101: %d %s", r.status, r.body)
 	}
-	if r := w.submit(sleeper("web"), "", map[string]any{"PreserveResources": true}); r.status != 501 {
-		t.Errorf("preserve resources: %d %s", r.status, r.body)
-	}
 	w.apply(&cluster.SetSchedulerConfig{
 		Config: &cluster.SchedulerConfiguration{SchedulerAlgorithm: "binpack", RejectJobRegistration: true},
 	})
@@ -227,7 +224,7 @@ func TestPlan(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if p.Diff == nil ||
+	if p.Diff != nil ||
 		p.Annotations.DesiredTGUpdates["g"].Place != 1 ||
 		p.JobModifyIndex != res.JobModifyIndex ||
 		len(p.FailedTGAllocs) != 0 {

@@ -126,6 +126,11 @@ func authorizeJob(r *request, j *api.Job) error {
 	if id, ok := r.params["job"]; ok && id != *j.ID {
 		return badRequest("Job ID does not match")
 	}
+	return authorizeJobNamespace(r, j)
+}
+
+// authorizeJobNamespace is like authorizeJob, but accepts any job ID.
+func authorizeJobNamespace(r *request, j *api.Job) error {
 	if r.query.Get("namespace") != "" && j.Namespace == nil {
 		j.Namespace = &r.namespace
 	}
@@ -152,8 +157,9 @@ func (s *Server) registerJob(r *request) (any, error) {
 		return nil, err
 	}
 	if req.PreserveResources {
-		return nil, notImplemented(
-			"this version of rxvision does not support preserving resources: specify the resources in the job")
+		if err := s.checkSupported(&cluster.RegisterJob{PreserveResources: true}); err != nil {
+			return nil, err
+		}
 	}
 	j, warnings, err := s.checkJob(r, req.Job, req.Submission)
 	if err != nil {
@@ -164,7 +170,8 @@ func (s *Server) registerJob(r *request) (any, error) {
 	}
 	res, err := s.applyRegistration(r, &cluster.RegisterJob{
 		Job: j, Submission: submission(req.Submission), EnforceIndex: req.EnforceIndex, JobModifyIndex: req.JobModifyIndex,
-		PreserveCounts: req.PreserveCounts, EvalID: uuid.NewString(), EvalPriority: req.EvalPriority,
+		PreserveCounts: req.PreserveCounts, PreserveResources: req.PreserveResources,
+		EvalID: uuid.NewString(), EvalPriority: req.EvalPriority,
 	})
 	if err != nil {
 		return nil, err
@@ -269,7 +276,6 @@ func (s *Server) planJob(r *request) (any, error) {
 	if old != nil {
 		reply.JobModifyIndex = old.JobModifyIndex
 	}
-	reply.Diff = &api.JobDiff{Type: "None", ID: j.ID} // the CLI needs a diff even if it does not print it
 	if req.Diff {
 		reply.Diff = jobspec.Diff(old, j, true, reply.Annotations)
 	}
@@ -282,7 +288,10 @@ func (s *Server) validateJob(r *request) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
-	if err := authorizeJob(r, req.Job); err != nil {
+	if req.Job == nil {
+		return nil, badRequest("Job must be specified")
+	}
+	if err := authorizeJobNamespace(r, req.Job); err != nil {
 		return nil, err
 	}
 	// As in Nomad, any region can validate a job.

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/errtext"
+	"github.com/rxvision/rxvision/pki"
 )
 
 // emptyPoolWarning warns if a job's node pool has no nodes. An empty pool may indicate a misspelled name. It is not an
@@ -39,15 +41,26 @@ func memoryMaxWarnings(snap *cluster.Snapshot, j *cluster.Job) (warnings []strin
 	return warnings
 }
 
+// nodePool is the API representation of a node pool.
+type nodePool struct {
+	*cluster.NodePool
+	NodeIdentityTTL string
+}
+
+func showPool(p *cluster.NodePool) *nodePool {
+	return &nodePool{NodePool: p, NodeIdentityTTL: cmp.Or(p.NodeIdentityTTL, pki.DefaultNodeLife).String()}
+}
+
 func (s *Server) listPools(r *request) (any, error) {
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		list := filter(snap.NodePools(ws, r.opts.Prefix), func(p *cluster.NodePool) bool {
 			return r.may(acl.NodePoolRead, "", p.Name)
 		})
-		same := func(p *cluster.NodePool) any { return p }
+		datum := func(p *cluster.NodePool) any { return p }
+		show := func(p *cluster.NodePool) any { return showPool(p) }
 		index := max(1, snap.Index(ws, cluster.TableNodePools))
 		at := func(p *cluster.NodePool) query.Position { return query.ByName(p.Name) }
-		return query.Page(r.opts, index, list, true, at, same, same)
+		return query.Page(r.opts, index, list, true, at, datum, show)
 	})
 }
 
@@ -65,7 +78,7 @@ func (s *Server) readFromPool(
 
 func (s *Server) readPool(r *request) (any, error) {
 	return s.readFromPool(r, func(_ *cluster.Snapshot, _ cluster.WatchSet, p *cluster.NodePool) query.Result {
-		return query.Result{Body: p, Index: p.ModifyIndex}
+		return query.Result{Body: showPool(p), Index: p.ModifyIndex}
 	})
 }
 
@@ -94,17 +107,15 @@ func (s *Server) putPool(r *request) (any, error) {
 		return nil, err
 	}
 	p := &cluster.NodePool{Name: req.Name, Description: req.Description, Meta: req.Meta}
-	var problems []string
-	if req.NodeIdentityTTL != 0 {
-		problems = append(problems,
-			"node_identity_ttl: is not supported by rxvision, whose nodes have certificates; leave it out")
+	if req.NodeIdentityTTL != pki.DefaultNodeLife { // older servers can store a pool that has the default
+		p.NodeIdentityTTL = req.NodeIdentityTTL
 	}
 	if c := req.SchedulerConfiguration; c != nil {
 		p.SchedulerConfiguration = &cluster.NodePoolScheduler{
 			SchedulerAlgorithm: string(c.SchedulerAlgorithm), MemoryOversubscriptionEnabled: c.MemoryOversubscriptionEnabled,
 		}
 	}
-	if problems = append(problems, p.Problems()...); len(problems) > 0 {
+	if problems := p.Problems(); len(problems) > 0 {
 		return nil, badRequest("invalid node pool %q: %s", errtext.Clip(req.Name), strings.Join(problems, "\n"))
 	}
 	return s.commitSupported(r, &cluster.UpsertNodePools{Pools: []*cluster.NodePool{p}})

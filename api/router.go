@@ -3,14 +3,15 @@ package api
 import (
 	"fmt"
 	"net/http"
+	"net/url"
 	"strings"
 
 	"github.com/rxvision/rxvision/errtext"
 )
 
-// route is one row of the route table. Its pattern is matched against the decoded path, and the first match wins.
-// `:name` matches one non-empty segment. `*name` matches one or more segments, so that job IDs can contain slashes. The
-// first of these segments must not be empty.
+// route is one row of the route table. Its pattern is matched against the path's decoded segments, and the first match
+// wins. `:name` matches one non-empty segment, which may contain escaped slashes. `*name` matches one or more segments,
+// so that job IDs can also contain unescaped slashes. The first of these segments must not be empty.
 type route struct {
 	method  string // PUT also matches POST, as in Nomad
 	pattern string
@@ -42,13 +43,19 @@ func routeKey(segments []string) string {
 	return ""
 }
 
-// find returns the route for a request and its path parameters.
+// find returns the route for a request and its path parameters. The path must still be escaped.
 func (rt router) find(method, path string) (*route, map[string]string, error) {
 	origMethod := method
 	if method == http.MethodPost {
 		method = http.MethodPut
 	}
 	segments := strings.Split(path, "/")
+	for i, escaped := range segments {
+		var err error
+		if segments[i], err = url.PathUnescape(escaped); err != nil {
+			return nil, nil, badRequest("invalid path: %v", err)
+		}
+	}
 	// The first pattern that matches the path wins. If that route is for another method, consider only later routes
 	// with the same pattern.
 	var matched *route

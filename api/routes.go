@@ -111,7 +111,7 @@ var routes = []route{
 	{method: get, pattern: "/v1/evaluations", access: need(scopeAnywhere, acl.ReadJob), handle: (*Server).listEvals},
 	{
 		method: del, pattern: "/v1/evaluations", access: need(scopeRegion, acl.Management),
-		handle: unsupported("deleting evaluations; old ones are collected by the servers"),
+		handle: (*Server).deleteEvals,
 	},
 	{
 		method: get, pattern: "/v1/evaluations/count", access: need(scopeAnywhere, acl.ReadJob),

@@ -22,6 +22,8 @@ func (s *Server) scaleJob(r *request) (any, error) {
 	switch {
 	case req.Target["Job"] != "" && req.Target["Job"] != r.params["job"]:
 		return nil, badRequest("JobID not same as job name")
+	case req.Target["Group"] == "":
+		return nil, badRequest("missing task group name for scaling action")
 	case req.Count != nil && (*req.Count < 0 || *req.Count > jobspec.MaxCount):
 		return nil, badRequest("count %d is not between 0 and %d", *req.Count, jobspec.MaxCount)
 	}

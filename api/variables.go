@@ -192,7 +192,7 @@ func (r *request) putCommand(in *nomad.Variable, acquire bool) (*cluster.PutVari
 		// Every acquisition gets a new ID, so a former holder cannot renew or release it.
 		cmd.Variable.Lock = &cluster.VariableLock{ID: uuid.NewString(), TTL: ttl, Delay: delay}
 	case len(in.Items) == 0:
-		errs = append(errs, badRequest("variable missing required Items object: empty variables are invalid"))
+		errs = append(errs, badRequest("variable missing required Items object"))
 	}
 	return cmd, errors.Join(errs...)
 }

@@ -38,7 +38,7 @@ func TestInvalidVariables(t *testing.T) {
 	const items = `{"Items":{"a":"b"}}`
 	large := fmt.Sprintf(`{"Items":{"a":%q}}`, strings.Repeat("x", cluster.MaxVariableSize))
 	for _, x := range [][]string{
-		{"a", `{}`, "empty variables are invalid"},
+		{"a", `{}`, "variable missing required Items object"},
 		{"a.b?cas=x", large, "invalid path", "can not parse cas", "limited to 64KiB"},
 		{"nomad/secret", items, "is reserved"},
 		{"a?namespace=none", items, `namespace "none" does not exist`},

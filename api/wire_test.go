@@ -202,10 +202,9 @@ func TestOddJobIDs(t *testing.T) {
 	jobs := w.client().Jobs()
 	for _, id := range []string{
 		"job-id/with\\troublesome:characters\n?&字", "a/allocations/b", "plan", "par/dispatch-1-12345678", "a//b", "%2F",
+		"a/plan", "\x1b[31mred\t\r",
 	} {
-		if strings.ContainsAny(id, "\n\x00 ") {
-			w.job("x", func(j *cluster.Job) { j.ID = id }) // jobspec rejects this ID, but the routes must accept it
-		} else if _, _, err := jobs.Register(sleeper(id), nil); err != nil {
+		if _, _, err := jobs.Register(sleeper(id), nil); err != nil {
 			t.Errorf("register %q: %v", id, err)
 			continue
 		}
@@ -219,10 +218,8 @@ func TestOddJobIDs(t *testing.T) {
 		if _, _, _, err := jobs.Versions(id, true, nil); err != nil {
 			t.Errorf("versions of %q: %v", id, err)
 		}
-		if !strings.ContainsAny(id, "\n") {
-			if _, _, err := jobs.Plan(sleeper(id), true, nil); err != nil {
-				t.Errorf("plan of %q: %v", id, err)
-			}
+		if _, _, err := jobs.Plan(sleeper(id), true, nil); err != nil {
+			t.Errorf("plan of %q: %v", id, err)
 		}
 		if _, _, err := jobs.Scale(id, "g", ptr(2), "", false, nil, nil); err != nil {
 			t.Errorf("scale of %q: %v", id, err)

@@ -320,6 +320,8 @@ func (t *tx) apply(cmd Command) (res Result, rejected *Error) {
 		rejected = t.deleteCSIVolume(c)
 	case *UpdateCSIAttachment:
 		rejected = t.updateCSIAttachment(c)
+	case *DeleteEvals:
+		rejected = t.deleteEvals(c)
 	case *UpsertHostVolume:
 		rejected = t.upsertHostVolume(c)
 	case *DeleteHostVolume:

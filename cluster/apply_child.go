@@ -188,7 +188,8 @@ func checkKind(j, old *Job) *Error {
 		return nil
 	}
 	return Errorf(CodeInvalid,
-		"job %q cannot be changed into or from a %s job: purge it first (nomad job stop -purge %s)", j.ID, kind, j.ID)
+		"job %q cannot be changed into or from a %s job: purge it first (nomad job stop -purge %s)",
+		j.ID, kind, Printable(j.ID))
 }
 
 // trackLaunches starts a periodic job's schedule at the current time if the schedule is new, changed or resumed.

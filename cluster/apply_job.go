@@ -78,7 +78,7 @@ func (t *tx) registerJob(c *RegisterJob) (Result, *Error) {
 		return Result{}, rejected
 	}
 	for _, v := range c.Ensembles { // rolled back if the job is rejected below
-		create := &CreateModelVersion{Version: v, Namespace: j.Namespace, Description: "of job " + j.ID}
+		create := &CreateModelVersion{Version: v, Namespace: j.Namespace, Description: "of job " + Printable(j.ID)}
 		if _, rejected := t.createModelVersion(create); rejected != nil {
 			return Result{}, rejected
 		}
@@ -92,6 +92,9 @@ func (t *tx) registerJob(c *RegisterJob) (Result, *Error) {
 				g.Count = og.Count
 			}
 		}
+	}
+	if c.PreserveResources && old != nil {
+		preserveResources(j, old)
 	}
 	if rejected := checkSize(j); rejected != nil {
 		return Result{}, rejected
@@ -111,6 +114,26 @@ func (t *tx) registerJob(c *RegisterJob) (Result, *Error) {
 		res.EvalID = c.EvalID
 	}
 	return res, nil
+}
+
+// preserveResources gives each of j's tasks the resources that it has in old. Ports are not preserved, because the new
+// version's services and driver options refer to them.
+func preserveResources(j, old *Job) {
+	for _, g := range j.TaskGroups {
+		oldGroup := old.Group(g.Name)
+		if oldGroup == nil {
+			continue
+		}
+		for _, task := range g.Tasks {
+			was := oldGroup.Task(task.Name)
+			if was == nil || was.Resources == nil || task.Resources == nil {
+				continue
+			}
+			kept := Clone(was.Resources)
+			kept.Networks = task.Resources.Networks
+			task.Resources = kept
+		}
+	}
 }
 
 // evalJob creates a pending evaluation. Priority 0 selects the job's priority. The priority is capped at the

@@ -702,6 +702,10 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 				&UpsertNodePools{Pools: []*NodePool{{Name: name, Description: fmt.Sprint(r.IntN(9))}}},
 				&DeleteNodePools{Names: []string{name}},
 			}[r.IntN(2)])
+			if evals := snap.EvalsByJob(nil, key); len(evals) > 0 {
+				do(&SetSchedulerConfig{Config: &SchedulerConfiguration{PauseEvalBroker: r.IntN(4) > 0}})
+				do(&DeleteEvals{IDs: []string{evals[r.IntN(len(evals))].ID}})
+			}
 		case 17:
 			if d := snap.LatestDeployment(nil, key); d != nil {
 				var ids []string
@@ -821,6 +825,7 @@ func TestGoldenBytes(t *testing.T) {
 				},
 			},
 		},
+		&DeleteEvals{IDs: []string{"e"}},
 		&DeleteNodePools{Names: []string{"p"}}, &SetModelNamespaces{Model: "m", Namespace: "n", Allowed: []string{"o"}},
 		&UpsertHostVolume{Volume: &HostVolume{ID: "v", Name: "data", NodeID: "n", AccessModes: []string{AccessWriter}}},
 		&UpsertCSIVolume{Volume: testCSIVolume("default", "v")}, &DeleteCSIVolume{Namespace: "default", ID: "v", Force: true},

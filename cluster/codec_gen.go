@@ -375,6 +375,10 @@ var (
 		MarkOnly  bool
 		Force     bool
 	}{})
+	_ = DeleteEvals(struct {
+		Stamp
+		IDs []string
+	}{})
 	_ = DeleteHostVolume(struct {
 		Stamp
 		Namespace string
@@ -929,6 +933,7 @@ var (
 		SchedulerConfiguration *NodePoolScheduler
 		CreateIndex            uint64
 		ModifyIndex            uint64
+		NodeIdentityTTL        time.Duration
 	}{})
 	_ = NodePoolScheduler(struct {
 		SchedulerAlgorithm            string
@@ -1089,14 +1094,15 @@ var (
 	}{})
 	_ = RegisterJob(struct {
 		Stamp
-		Job            *Job
-		Submission     *JobSubmission
-		EnforceIndex   bool
-		JobModifyIndex uint64
-		PreserveCounts bool
-		EvalID         string
-		EvalPriority   int
-		Ensembles      []*ModelVersion
+		Job               *Job
+		Submission        *JobSubmission
+		EnforceIndex      bool
+		JobModifyIndex    uint64
+		PreserveCounts    bool
+		EvalID            string
+		EvalPriority      int
+		Ensembles         []*ModelVersion
+		PreserveResources bool
 	}{})
 	_ = RegisterNode(struct {
 		Stamp
@@ -1814,6 +1820,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendDeleteACLTokens(b, v), true
 	case *DeleteCSIVolume:
 		return appendDeleteCSIVolume(b, v), true
+	case *DeleteEvals:
+		return appendDeleteEvals(b, v), true
 	case *DeleteHostVolume:
 		return appendDeleteHostVolume(b, v), true
 	case *DeleteIntroTokens:
@@ -2261,6 +2269,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeDeleteACLTokens(d, v)
 	case *DeleteCSIVolume:
 		decodeDeleteCSIVolume(d, v)
+	case *DeleteEvals:
+		decodeDeleteEvals(d, v)
 	case *DeleteHostVolume:
 		decodeDeleteHostVolume(d, v)
 	case *DeleteIntroTokens:
@@ -2710,6 +2720,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyDeleteACLTokens)
 	case *DeleteCSIVolume:
 		return codec.CopyPtr(v, copyDeleteCSIVolume)
+	case *DeleteEvals:
+		return codec.CopyPtr(v, copyDeleteEvals)
 	case *DeleteHostVolume:
 		return codec.CopyPtr(v, copyDeleteHostVolume)
 	case *DeleteIntroTokens:
@@ -6256,6 +6268,47 @@ func decodeDeleteCSIVolume(d *codec.Decoder, v *DeleteCSIVolume) {
 }
 
 func copyDeleteCSIVolume(v *DeleteCSIVolume) {
+}
+
+func appendDeleteEvals(b []byte, v *DeleteEvals) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendList(append(b, "\xa3"+"IDs"...), v.IDs, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteEvals = []string{
+	"IDs",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeDeleteEvals(d *codec.Decoder, v *DeleteEvals) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteEvals, &next) {
+		case 0: // IDs
+			v.IDs = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // RequestID
+			v.RequestID = d.Text()
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteEvals(v *DeleteEvals) {
+	v.IDs = codec.CopyList(v.IDs, nil)
 }
 
 func appendDeleteHostVolume(b []byte, v *DeleteHostVolume) []byte {
@@ -10518,12 +10571,19 @@ func appendNodePool(b []byte, v *NodePool) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 6)
+	n := 6
+	if v.NodeIdentityTTL != 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendStr(append(b, "\xab"+"Description"...), v.Description)
 	b = codec.AppendMap(append(b, "\xa4"+"Meta"...), v.Meta, codec.AppendStr)
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	if v.NodeIdentityTTL != 0 {
+		b = codec.AppendInt(append(b, "\xaf"+"NodeIdentityTTL"...), int64(v.NodeIdentityTTL))
+	}
 	b = appendNodePoolScheduler(append(b, "\xb6"+"SchedulerConfiguration"...), v.SchedulerConfiguration)
 	return b
 }
@@ -10534,6 +10594,7 @@ var keysOfNodePool = []string{
 	"Meta",
 	"ModifyIndex",
 	"Name",
+	"NodeIdentityTTL",
 	"SchedulerConfiguration",
 }
 
@@ -10553,7 +10614,9 @@ func decodeNodePool(d *codec.Decoder, v *NodePool) {
 			v.ModifyIndex = d.Uint()
 		case 4: // Name
 			v.Name = d.Str()
-		case 5: // SchedulerConfiguration
+		case 5: // NodeIdentityTTL
+			v.NodeIdentityTTL = time.Duration(d.Int())
+		case 6: // SchedulerConfiguration
 			v.SchedulerConfiguration = codec.DecodePtr(d, decodeNodePoolScheduler)
 		default:
 			d.Skip()
@@ -12010,6 +12073,9 @@ func appendRegisterJob(b []byte, v *RegisterJob) []byte {
 	if len(v.Ensembles) > 0 {
 		n++
 	}
+	if v.PreserveResources {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendBool(append(b, "\xac"+"EnforceIndex"...), v.EnforceIndex)
 	if len(v.Ensembles) > 0 {
@@ -12020,6 +12086,9 @@ func appendRegisterJob(b []byte, v *RegisterJob) []byte {
 	b = appendJob(append(b, "\xa3"+"Job"...), v.Job)
 	b = codec.AppendUint(append(b, "\xae"+"JobModifyIndex"...), v.JobModifyIndex)
 	b = codec.AppendBool(append(b, "\xae"+"PreserveCounts"...), v.PreserveCounts)
+	if v.PreserveResources {
+		b = codec.AppendBool(append(b, "\xb1"+"PreserveResources"...), v.PreserveResources)
+	}
 	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
 	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
 	b = appendJobSubmission(append(b, "\xaa"+"Submission"...), v.Submission)
@@ -12035,6 +12104,7 @@ var keysOfRegisterJob = []string{
 	"Job",
 	"JobModifyIndex",
 	"PreserveCounts",
+	"PreserveResources",
 	"RequestID",
 	"Rules",
 	"Submission",
@@ -12059,13 +12129,15 @@ func decodeRegisterJob(d *codec.Decoder, v *RegisterJob) {
 			v.JobModifyIndex = d.Uint()
 		case 6: // PreserveCounts
 			v.PreserveCounts = d.Bool()
-		case 7: // RequestID
+		case 7: // PreserveResources
+			v.PreserveResources = d.Bool()
+		case 8: // RequestID
 			v.RequestID = d.Text()
-		case 8: // Rules
+		case 9: // Rules
 			v.Rules = d.Uint()
-		case 9: // Submission
+		case 10: // Submission
 			v.Submission = codec.DecodePtr(d, decodeJobSubmission)
-		case 10: // Time
+		case 11: // Time
 			v.Time = d.Int()
 		default:
 			d.Skip()

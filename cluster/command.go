@@ -59,6 +59,8 @@ const (
 	KindUpsertNodePools Kind = 49
 	KindDeleteNodePools Kind = 50
 
+	KindDeleteEvals Kind = 110
+
 	KindSetModelNamespaces Kind = 51
 
 	KindUpsertHostVolume  Kind = 52
@@ -161,6 +163,9 @@ type RegisterJob struct {
 	// Ensembles lists the model versions that are defined inside the job. If the job is accepted, they are recorded in
 	// the order listed. They have no version numbers until then, so tasks refer to them by DigestRef.
 	Ensembles []*ModelVersion `json:",omitempty"`
+
+	// PreserveResources keeps the resources of the tasks that the job already has, except for their ports.
+	PreserveResources bool `json:",omitempty"`
 }
 
 // DeregisterJob stops a job by creating a version with Stop set. With Purge, it deletes the job.
@@ -386,6 +391,8 @@ func newCommand(k Kind) Command {
 		return new(DeleteQuotas)
 	case KindTagVersion:
 		return new(TagVersion)
+	case KindDeleteEvals:
+		return new(DeleteEvals)
 	case KindScaleJob:
 		return new(ScaleJob)
 	case KindPromoteDeployment:

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster/internal/engine"
 )
@@ -26,7 +27,13 @@ type NodePool struct {
 	SchedulerConfiguration *NodePoolScheduler // nil: use the region's settings
 	CreateIndex            uint64
 	ModifyIndex            uint64
+
+	// NodeIdentityTTL is the lifetime of the certificates that the servers issue to the pool's nodes; 0: the default.
+	NodeIdentityTTL time.Duration `json:",omitempty"`
 }
+
+// MinNodeIdentityTTL is the shortest lifetime of node certificates. It leaves a node time to retry a renewal.
+const MinNodeIdentityTTL = time.Minute
 
 // NodePoolScheduler overrides the region's SchedulerConfiguration for jobs in a pool.
 type NodePoolScheduler struct {
@@ -141,6 +148,9 @@ func (p *NodePool) Problems() (problems []string) {
 	if size := metaSize(p.Meta); size > MaxTenantMeta {
 		report("meta has %d bytes; at most %d are allowed", size, MaxTenantMeta)
 	}
+	if ttl := p.NodeIdentityTTL; ttl != 0 && ttl < MinNodeIdentityTTL {
+		report("node_identity_ttl: is %v; it must be at least %v", ttl, MinNodeIdentityTTL)
+	}
 	c := p.SchedulerConfiguration
 	if c != nil && !slices.Contains([]string{"", "binpack", "spread"}, c.SchedulerAlgorithm) {
 		report("scheduler_config.scheduler_algorithm: unknown algorithm %.200q: use binpack or spread",
@@ -187,7 +197,7 @@ func (t *tx) deleteNodePools(c *DeleteNodePools) *Error {
 		var live []string
 		each(t.txn, func(j *Job) bool {
 			if j.NodePool == name && j.Status != JobStatusDead {
-				live = append(live, j.Namespace+"/"+j.ID)
+				live = append(live, j.Namespace+"/"+Printable(j.ID))
 			}
 			return len(live) < 10
 		}, TableJobs, "id_prefix", "")

@@ -3,6 +3,7 @@ package cluster
 import (
 	"slices"
 	"strings"
+	"unicode"
 )
 
 // The rules are the code that applies commands to the state, and they are versioned. Every log entry records the
@@ -34,7 +35,7 @@ func minRules(c Command) uint64 {
 		return 0 // it must always be possible to upgrade or remove an outdated server
 	case *UpsertCSIVolume, *DeleteCSIVolume, *UpdateCSIAttachment:
 		return containerRules
-	case *UpsertHostVolume, *DeleteHostVolume, *DeleteVolumeClaim:
+	case *UpsertHostVolume, *DeleteHostVolume, *DeleteVolumeClaim, *DeleteEvals:
 		return containerRules
 	case *AddRootKey, *UpdateRootKey, *DeleteRootKey, *PutVariable, *DeleteVariable, *UpdateVariableLock, *RekeyVariables:
 		return containerRules
@@ -47,7 +48,7 @@ func minRules(c Command) uint64 {
 			return containerRules
 		}
 	case *UpsertNodePools:
-		if slices.ContainsFunc(c.Pools, func(p *NodePool) bool { return p.Oversubscribes(&SchedulerConfiguration{}) }) {
+		if slices.ContainsFunc(c.Pools, (*NodePool).needsContainerRules) {
 			return containerRules
 		}
 	case *RegisterJob:
@@ -55,6 +56,10 @@ func minRules(c Command) uint64 {
 			return containerRules
 		}
 		if c.Job != nil && c.Job.UI != nil {
+			return containerRules
+		}
+		hasControl := c.Job != nil && strings.ContainsFunc(c.Job.ID+c.Job.Name, unicode.IsControl)
+		if hasControl || c.PreserveResources {
 			return containerRules
 		}
 	case *UpsertNamespaces:
@@ -105,6 +110,10 @@ func (s *Service) needsContainerRules() bool {
 func (c *SchedulerConfiguration) needsContainerRules() bool {
 	p := c.PreemptionConfig
 	return c.MemoryOversubscriptionEnabled || p.SystemSchedulerEnabled || p.SysBatchSchedulerEnabled
+}
+
+func (p *NodePool) needsContainerRules() bool {
+	return p != nil && (p.NodeIdentityTTL != 0 || p.Oversubscribes(&SchedulerConfiguration{}))
 }
 
 // needsContainerRules reports whether the node has fields that are unknown to servers that support only firstRules.

@@ -56,6 +56,7 @@ func TestOlderServerBlocksNewerCommands(t *testing.T) {
 		&RegisterJob{Job: testJob("a", 1)}: firstRules,
 		&DispatchJob{JobID: "a"}:           firstRules,
 		&UpsertHostVolume{}:                containerRules,
+		&DeleteEvals{}:                     containerRules,
 		&UpsertCSIVolume{}:                 containerRules,
 		&RegisterServer{}:                  0,
 		&RemoveServer{}:                    0,

@@ -45,16 +45,16 @@ func AllocVariables(node *Node, region string, job *Job, alloc *Allocation, task
 	e := variables{}
 	e.set("NOMAD_ALLOC_ID", alloc.ID)
 	e.set("NOMAD_SHORT_ALLOC_ID", alloc.ID[:min(8, len(alloc.ID))])
-	e.set("NOMAD_ALLOC_NAME", alloc.Name)
+	e.set("NOMAD_ALLOC_NAME", Printable(alloc.Name))
 	if i := IndexOf(alloc.Name); i >= 0 {
 		e.set("NOMAD_ALLOC_INDEX", strconv.Itoa(i))
 	}
 	e.set("NOMAD_GROUP_NAME", alloc.TaskGroup)
 	e.set("NOMAD_TASK_NAME", task)
-	e.set("NOMAD_JOB_ID", alloc.JobID)
-	e.set("NOMAD_JOB_NAME", job.Name)
+	e.set("NOMAD_JOB_ID", Printable(alloc.JobID))
+	e.set("NOMAD_JOB_NAME", Printable(job.Name))
 	if job.ParentID != "" {
-		e.set("NOMAD_JOB_PARENT_ID", job.ParentID)
+		e.set("NOMAD_JOB_PARENT_ID", Printable(job.ParentID))
 	}
 	e.set("NOMAD_NAMESPACE", alloc.Namespace)
 	e.set("NOMAD_REGION", region)

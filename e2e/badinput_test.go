@@ -193,8 +193,8 @@ func badJobs(t *testing.T, p *platform) {
 	}
 	checkMessage(t, "no file", r.text, "nosuch.hcl: no such file")
 	for name, want := range map[string]string{
-		"a b": "must not contain spaces", "a\nb": "control character", "a\x00b": "control character",
-		"a\x1b[31mb":              "control character",
+		"a b": "must not contain spaces", "a\n b": "must not contain spaces", "a\x00b": "null character",
+		"a\x1b[31m b":             "must not contain spaces",
 		strings.Repeat("a", 5000): "at most 512",
 	} {
 		body, err := json.Marshal(map[string]any{"Job": rawJob(name)})

@@ -1,6 +1,7 @@
 package fleet
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/sha256"
@@ -8,6 +9,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -22,8 +24,8 @@ import (
 // Issuer signs short-lived certificates. It is implemented by pki.Issuer.
 type Issuer interface {
 	Region() string
-	// Issue signs a certificate that binds id to pub.
-	Issue(id pki.Identity, pub crypto.PublicKey) (chain [][]byte, err error)
+	// Issue signs a certificate that binds id to pub. If life is 0, the default lifetime applies.
+	Issue(id pki.Identity, pub crypto.PublicKey, life time.Duration) (chain [][]byte, err error)
 	// Renewable returns the identity in chain if its certificate is valid or expired recently.
 	Renewable(chain []*x509.Certificate) (pki.Identity, error)
 	// Enrolled reports whether cert was issued by Enroll or Renew rather than by an operator.
@@ -186,13 +188,34 @@ func (s *Server) Enroll(ctx context.Context, req *pb.EnrollRequest) (*pb.Certifi
 		}
 		return nil, toStatus(err)
 	}
-	chain, err := s.cfg.Issuer.Issue(id, pub)
+	chain, err := s.cfg.Issuer.Issue(id, pub, s.certificateLife(id))
 	if err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
 	s.metrics.enrollments.WithLabelValues("done").Inc()
 	s.log.Info("enrolled", "identity", id.String(), "name", req.NodeName)
 	return &pb.Certificate{Chain: chain}, nil
+}
+
+// certificateLife returns the lifetime that node pools set for id's next certificate, or 0 for the default. A node's
+// pool is unknown until the node registers, so its first certificate gets the shortest lifetime of any pool.
+func (s *Server) certificateLife(id pki.Identity) time.Duration {
+	if id.Role != pki.RoleNode {
+		return 0
+	}
+	snap := s.cfg.Store.State().Snapshot()
+	if n := snap.Node(nil, id.Name); n != nil {
+		if p := snap.NodePool(nil, n.NodePool); p != nil {
+			return p.NodeIdentityTTL
+		}
+	}
+	var shortest time.Duration
+	for _, p := range snap.NodePools(nil, "") {
+		if ttl := p.NodeIdentityTTL; ttl != 0 && ttl < cmp.Or(shortest, pki.DefaultNodeLife) {
+			shortest = ttl
+		}
+	}
+	return shortest
 }
 
 // IntroHash returns the hash that the state stores in place of an introduction token's secret.
@@ -237,7 +260,7 @@ func (s *Server) Renew(ctx context.Context, req *pb.RenewRequest) (*pb.Certifica
 	if err := s.checkEnrolled(ctx, c); err != nil {
 		return nil, err
 	}
-	chain, err := s.cfg.Issuer.Issue(id, pub)
+	chain, err := s.cfg.Issuer.Issue(id, pub, s.certificateLife(id))
 	if err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
@@ -269,7 +292,7 @@ func (s *Server) SignWorker(ctx context.Context, req *pb.SignWorkerRequest) (*pb
 	}
 	chain, err := s.cfg.Issuer.Issue(pki.Identity{
 		Role: pki.RoleWorker, Region: s.cfg.Issuer.Region(), Name: alloc.ID,
-	}, pub)
+	}, pub, 0)
 	if err != nil {
 		return nil, status.Error(codes.Internal, errors.Join(errors.New("sign a worker's certificate"), err).Error())
 	}

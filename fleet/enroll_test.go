@@ -593,3 +593,30 @@ func TestHolderEnrollsAndRenews(t *testing.T) {
 		t.Errorf("Attach after enrolling again: %v", err)
 	}
 }
+
+func TestNodePoolSetsCertificateLifetime(t *testing.T) {
+	s := startSecure(t, everybody)
+	s.must(&cluster.UpsertNodePools{Pools: []*cluster.NodePool{
+		{Name: "short", NodeIdentityTTL: 10 * time.Minute}, {Name: "own", NodeIdentityTTL: 2 * time.Hour},
+	}})
+	wantLife := func(chain [][]byte, want time.Duration) {
+		t.Helper()
+		certs, err := pki.ParseChain(chain)
+		ok(t, err)
+		if got := pki.Lifetime(certs[0]); got != want {
+			t.Errorf("got lifetime %v, want %v", got, want)
+		}
+	}
+	const id = "00000000-0000-4000-8000-000000000001"
+	conn, chain, key := s.enroll(cluster.RoleNode, id)
+	wantLife(chain, 10*time.Minute) // the node's pool is not known yet
+
+	n := record(id)
+	n.NodePool = "own"
+	s.must(&cluster.RegisterNode{Node: n})
+	csr, err := pki.NewCSR(key)
+	ok(t, err)
+	renewed, err := pb.NewFleetClient(conn).Renew(s.Context(), &pb.RenewRequest{Csr: csr})
+	ok(t, err)
+	wantLife(renewed.Chain, 2*time.Hour)
+}

@@ -62,16 +62,16 @@ func (c *checker) jobNames(j *cluster.Job) {
 		c.errorf("id", "is missing")
 	case len(j.ID) > maxJobID:
 		c.errorf("id", "is %d bytes long; at most %d are allowed", len(j.ID), maxJobID)
-	case strings.Contains(j.ID, " ") || hasControl(j.ID):
-		c.errorf("id", "%s must not contain spaces or control characters", quote(j.ID))
+	case strings.ContainsAny(j.ID, " \x00"): // as in Nomad, other control characters are allowed; see cluster.Printable
+		c.errorf("id", "%s must not contain spaces or null characters", quote(j.ID))
 	}
 	switch {
 	case j.Name == "":
 		c.errorf("name", "is missing")
 	case len(j.Name) > maxJobID:
 		c.errorf("name", "is %d bytes long; at most %d are allowed", len(j.Name), maxJobID)
-	case hasControl(j.Name):
-		c.errorf("name", "%s must not contain control characters", quote(j.Name))
+	case strings.ContainsRune(j.Name, 0):
+		c.errorf("name", "%s must not contain null characters", quote(j.Name))
 	}
 	if c.options.Region != "" && j.Region != c.options.Region {
 		c.errorf("region", "%s does not match the local region %s", quote(j.Region), quote(c.options.Region))

@@ -111,14 +111,16 @@ func (i *Issuer) Run(ctx context.Context) error {
 // Region returns the region that the Issuer signs certificates for.
 func (i *Issuer) Region() string { return i.current.Load().Region }
 
-// Issue signs a node, worker or gateway certificate with the lifetime configured for the role.
-func (i *Issuer) Issue(id Identity, pub crypto.PublicKey) (chain [][]byte, err error) {
-	life := i.cfg.NodeLife
-	switch id.Role {
-	case RoleGateway:
+// Issue signs a node, worker or gateway certificate. If life is 0, it uses the lifetime configured for the role.
+func (i *Issuer) Issue(id Identity, pub crypto.PublicKey, life time.Duration) (chain [][]byte, err error) {
+	switch {
+	case life != 0:
+	case id.Role == RoleGateway:
 		life = i.cfg.GatewayLife
-	case RoleWorker:
+	case id.Role == RoleWorker:
 		life = i.cfg.WorkerLife
+	default:
+		life = i.cfg.NodeLife
 	}
 	return i.current.Load().Issue(id, Names{}, pub, life, time.Now())
 }

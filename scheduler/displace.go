@@ -106,5 +106,5 @@ func describeGroup(w *scaledGroup, reader string) string {
 	if w.job.Namespace != reader {
 		return "a job in another namespace"
 	}
-	return fmt.Sprintf("group %s of job %s", w.group.Name, w.job.ID)
+	return fmt.Sprintf("group %s of job %s", w.group.Name, cluster.Printable(w.job.ID))
 }

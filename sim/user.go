@@ -3,6 +3,7 @@ package sim
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -53,6 +54,7 @@ var actions = []action{
 	{4, (*user).alias},
 	{1, (*user).schedulerConfig},
 	{1, (*user).nodePool},
+	{4, (*user).deleteEval},
 	{1, (*user).autopilotConfig},
 	{1, (*user).registerServer},
 	{1, (*user).removeServer},
@@ -364,6 +366,19 @@ func (u *user) schedulerConfig(snap *cluster.Snapshot) cluster.Command {
 		},
 		CheckIndex: w.chance(500), Index: snap.SchedulerConfig(nil).ModifyIndex,
 	}
+}
+
+// deleteEval deletes a finished evaluation while scheduling is paused. Deleting an open one could leave its job
+// unplaced for good.
+func (u *user) deleteEval(snap *cluster.Snapshot) cluster.Command {
+	if snap.CheckEvalsPaused() != nil {
+		return nil
+	}
+	finished := slices.DeleteFunc(snap.Evals(nil, ""), func(e *cluster.Evaluation) bool { return !e.Terminal() })
+	if len(finished) == 0 {
+		return nil
+	}
+	return &cluster.DeleteEvals{IDs: []string{pick(u.w, finished).ID}}
 }
 
 // job returns a random job. Each job is small relative to a node, but together they exceed the cluster's capacity.

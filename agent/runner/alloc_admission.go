@@ -7,6 +7,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent/discovery"
 	"github.com/rxvision/rxvision/agent/hook"
+	"github.com/rxvision/rxvision/cluster"
 )
 
 // stopMargin is the extra time that an allocation may take to stop, beyond its delays and kill timeouts. The margin is
@@ -47,7 +48,8 @@ func (r *Alloc) awaitResources(ctx context.Context) bool {
 			return true
 		}
 		limit := other.maxStopTime()
-		user := fmt.Sprintf("allocation %s of job %s, which still uses %s", other.id, other.Desired().JobID, resource)
+		user := fmt.Sprintf("allocation %s of job %s, which still uses %s",
+			other.id, cluster.Printable(other.Desired().JobID), resource)
 		if !waited[other] {
 			r.log.Info("waiting for another allocation to stop", "other", other.id, "uses", resource, "at_most", limit)
 			r.update(func() { r.addSetupEvent("Waiting for " + user) })

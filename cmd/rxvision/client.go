@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/rxvision/rxvision/api/apiclient"
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/cli"
 	"github.com/rxvision/rxvision/cmd/internal/local"
 	"github.com/rxvision/rxvision/pki"
@@ -65,14 +66,18 @@ func clientTLS(ca string) (*tls.Config, error) {
 	return &tls.Config{RootCAs: pool}, nil
 }
 
-// table prints a heading and rows in aligned columns.
+// table prints a heading and rows in aligned columns. It escapes control characters in the cells.
 func table(w io.Writer, heading string, rows [][]string) error {
 	t := tabwriter.NewWriter(w, 0, 4, 2, ' ', 0)
 	if _, err := fmt.Fprintln(t, strings.ReplaceAll(heading, "|", "\t")); err != nil {
 		return err
 	}
 	for _, r := range rows {
-		if _, err := fmt.Fprintln(t, strings.Join(r, "\t")); err != nil {
+		cells := make([]string, len(r))
+		for i, cell := range r {
+			cells[i] = cluster.Printable(cell)
+		}
+		if _, err := fmt.Fprintln(t, strings.Join(cells, "\t")); err != nil {
 			return err
 		}
 	}

@@ -170,7 +170,7 @@ func (t *explainer) table(heading string, rows [][]string) {
 
 func (t *explainer) write() error {
 	x := t.x
-	t.item("", "Job:", "%s, %s, priority %d%s", x.JobID, x.Type, x.Priority, t.statusSuffix())
+	t.item("", "Job:", "%s, %s, priority %d%s", cluster.Printable(x.JobID), x.Type, x.Priority, t.statusSuffix())
 	if x.Spawns != "" {
 		t.item("", "", "The job is %s: only its children run.", x.Spawns)
 		if !t.whatIf {
@@ -465,16 +465,16 @@ func (t *explainer) holderName(h *cluster.Holder) string {
 	case h.Own:
 		return "this job"
 	case h.Namespace != t.x.Namespace:
-		return h.JobID + "@" + h.Namespace
+		return cluster.Printable(h.JobID) + "@" + h.Namespace
 	}
-	return h.JobID
+	return cluster.Printable(h.JobID)
 }
 
 func victimName(v *cluster.Victim) string {
 	if v.Hidden {
 		return "an allocation in another namespace"
 	}
-	return v.Name
+	return cluster.Printable(v.Name)
 }
 
 // preemption prints which preemptions would make the group fit, and what prevents them.

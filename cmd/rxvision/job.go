@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/rxvision/rxvision/api/apiclient"
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/cli"
 	"github.com/rxvision/rxvision/cmd/internal/local"
 	"github.com/rxvision/rxvision/jobspec"
@@ -273,7 +274,7 @@ func showJob(ctx context.Context, client *apiclient.Client, id string, asJSON bo
 		return cli.PrintJSON(out, map[string]any{"Job": job, "Allocations": allocs, "Deployment": deployment})
 	}
 	fmt.Fprintf(out, "id        %s\ntype      %s\nstatus    %s\nversion   %d\n",
-		*job.ID, *job.Type, *job.Status, *job.Version)
+		cluster.Printable(*job.ID), *job.Type, *job.Status, *job.Version)
 	if deployment != nil {
 		fmt.Fprintf(out, "deployment %s %s: %s\n", short(deployment.ID), deployment.Status, deployment.StatusDescription)
 	}
