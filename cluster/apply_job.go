@@ -116,7 +116,7 @@ func (t *tx) registerJob(c *RegisterJob) (Result, *Error) {
 	return res, nil
 }
 
-// preserveResources gives each of j's tasks the resources that it has in old. Ports are not preserved, because the new
+// preserveResources copies the resources of the tasks in old to those in j. Ports are not preserved, because the new
 // version's services and driver options refer to them.
 func preserveResources(j, old *Job) {
 	for _, g := range j.TaskGroups {

@@ -15,8 +15,10 @@ set -euo pipefail
 
 core_result='237 passed, 0 failed, 1 skipped' # TestAllocations_Services skips itself
 extra_minimum=18
-# The client's tests of locks start no server. They expect timers to fire within a millisecond, and take 0.1 s a try.
-lock_tries=50
+# These tests start no server and expect timers to fire within a millisecond. They run at real-time priority. Where that
+# is not permitted, they get more tries instead, which take 0.1 s each.
+timed='^(TestAcquireLock_MultipleInstances|TestFailedRenewal|TestStart_ProtectedFunctionError|Test_RetryPut_.*)$'
+timed_tries=50
 parallel=${API_SUITE_PARALLEL:-6} # tests mostly sleep: the suite polls once a second
 
 if [[ $# -lt 3 || ! $3 =~ ^(core|extra)$ ]]; then
@@ -44,23 +46,32 @@ if unshare --net ip link set lo up 2>/dev/null; then
   isolate=true
 fi
 
+realtime=false
+if chrt --fifo 1 true 2>/dev/null; then
+  realtime=true
+  timed_tries=2
+fi
+
 # try N NAME runs a test in its own process, so that a panic or a timeout affects no other test.
 # The environment is empty, because the suite reads NOMAD_* and proxy settings.
 try() {
-  local dir=$logs/$2/$1 prefix=() tmp
-  if $isolate; then
+  local dir=$logs/$2/$1 prefix=() procs= tmp
+  if $realtime && [[ $2 =~ $timed ]]; then
+    prefix=(chrt --fifo 1)
+    procs=1
+  elif $isolate; then
     prefix=(unshare --net sh -c 'ip link set lo up && exec "$@"' sh)
   fi
   mkdir -p "$dir"
   tmp=$(mktemp -d)
   chmod 755 "$tmp" # tasks run as another user
   "${prefix[@]}" env -i -C "$tmp" HOME="$tmp" TMPDIR="$tmp" PATH="$out/bin:/usr/bin:/bin" \
-    SHIM_RXVISION="$program" SHIM_LOGS="$dir" \
+    SHIM_RXVISION="$program" SHIM_LOGS="$dir" GOMAXPROCS=$procs \
     "$out/api.test" -test.v -test.run "^$2\$" -test.parallel 4 -test.timeout 90s >"$dir/output" 2>&1 || true
   rm -rf "$tmp" || true
 }
 export -f try
-export logs isolate out program
+export logs isolate out program realtime timed
 
 # ended RESULT N NAME reports whether try N of a test ended with PASS or SKIP.
 ended() { grep -q "^--- $1: $3 " "$logs/$3/$2/output"; }
@@ -91,8 +102,8 @@ for name in $names; do
     continue
   fi
   last=2
-  if [[ $name = TestAcquireLock_* ]]; then
-    last=$lock_tries
+  if [[ $name =~ $timed ]]; then
+    last=$timed_tries
   fi
   for n in $(seq 2 $last); do
     try "$n" "$name"
