@@ -233,6 +233,11 @@ linters:
           files: ["**/scheduler/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees the store and the metrics through interfaces that it declares"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place$"]
+        diag:
+          list-mode: lax
+          files: ["**/diag/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it describes the process that it runs in, whatever its role"}]
+          allow: ["github.com/rxvision/rxvision/cluster$"]
         identity:
           list-mode: lax
           files: ["**/identity/*.go", "!$test"]
@@ -379,7 +384,7 @@ linters:
           list-mode: lax
           files: ["**/agent/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it wires its parts together and knows the servers only by their protocol"}]
-          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/network$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$", "github.com/rxvision/rxvision/agent/csi$"]
+          allow: ["github.com/rxvision/rxvision/consul$", "github.com/rxvision/rxvision/vault$", "github.com/rxvision/rxvision/agent/discovery$", "github.com/rxvision/rxvision/agent/network$", "github.com/rxvision/rxvision/agent/render$", "github.com/rxvision/rxvision/agent/source$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/fleet/pb$", "github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/http1$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/proc$", "github.com/rxvision/rxvision/agent/artifact$", "github.com/rxvision/rxvision/agent/files$", "github.com/rxvision/rxvision/agent/gpu$", "github.com/rxvision/rxvision/agent/hook$", "github.com/rxvision/rxvision/agent/node$", "github.com/rxvision/rxvision/agent/runner$", "github.com/rxvision/rxvision/agent/spot$", "github.com/rxvision/rxvision/agent/store$", "github.com/rxvision/rxvision/agent/task$", "github.com/rxvision/rxvision/agent/uplink$", "github.com/rxvision/rxvision/agent/volume$", "github.com/rxvision/rxvision/agent/csi$", "github.com/rxvision/rxvision/diag$"]
         registry:
           list-mode: lax
           files: ["**/registry/*.go", "!$test"]
@@ -448,7 +453,7 @@ linters:
           list-mode: lax
           files: ["**/api/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees store, scheduler and fleet through interfaces that it declares"}]
-          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$"]
+          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/diag$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$"]
         sim:
           list-mode: lax
           files: ["**/sim/*.go", "!$test"]
