@@ -184,13 +184,14 @@ var imports = []rule{
 	{"api/apitype", []string{"cluster"}, "server and client share it, so it depends on neither"},
 	{"api/apiclient", []string{"cluster", "api/apitype"}, "a client must not link the server"},
 	{"api/internal/auth", []string{"cluster", "acl", "identity"}, "it identifies callers and is independent of routes"},
+	{"api/internal/login", []string{"cluster", "identity"}, "it verifies users and is independent of routes"},
 	{"api/internal/limit", []string{"cluster"}, "it counts slots and is independent of routes"},
 	{"api/internal/query", []string{"cluster"}, "the rules for reads are the same on every route"},
 	{
 		"api", []string{
 			"errtext", "api/apitype", "api/internal/auth", "api/internal/limit", "api/internal/query", "cluster", "cron",
-			"scheduler/place/constraint",
 			"jobspec", "acl", "diag", "identity", "pki", "registry", "features", "ui",
+			"scheduler/place/constraint", "api/internal/login",
 		}, "it sees store, scheduler and fleet through interfaces that it declares",
 	},
 	{"sim", []string{"*"}, "it runs the real logic but must not import a command"},

@@ -356,6 +356,10 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 					t.Errorf("%s: %s %s returned %d %q, want 403 %q", what, method, path, r.status, r.body, text)
 				}
 			}
+			if strings.HasPrefix(path, "/v1/acl/token/onetime/") { // the credential is in the body
+				denies("an unknown one-time token", "", cluster.ErrOneTimeToken.Text)
+				return
+			}
 			passes := func(what, secret string) {
 				t.Helper()
 				r := g.request(method, path, body, secret)

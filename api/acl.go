@@ -168,7 +168,7 @@ func (s *Server) deletePolicy(r *request) (any, error) {
 type tokenStub struct {
 	AccessorID, Name, Type   string
 	Policies                 []string
-	Roles                    []struct{}
+	Roles                    []nomad.ACLTokenRoleLink
 	Global                   bool
 	Hash                     string
 	CreateTime               cluster.Time
@@ -176,29 +176,39 @@ type tokenStub struct {
 	CreateIndex, ModifyIndex uint64
 }
 
-// aclToken is the API representation of an ACL token. Secrets are not stored, so SecretID is set only when the token
-// is created or when it is the caller's own.
+// aclToken is the API representation of an ACL token. SecretID is empty if the secret is unknown; see secretOf.
 type aclToken struct {
 	*tokenStub
 	ExpirationTTL string
 	SecretID      string
 }
 
-func stubOfToken(t *cluster.ACLToken) *tokenStub {
+func stubOfToken(snap *cluster.Snapshot, t *cluster.ACLToken) *tokenStub {
 	return &tokenStub{
 		AccessorID: t.AccessorID, Name: t.Name, Type: t.Type, Policies: t.Policies, Global: t.Global,
-		Hash:       digest(append([]string{t.Name, t.Type, fmt.Sprint(t.Global)}, t.Policies...)...),
+		Hash:       digest(slices.Concat([]string{t.Name, t.Type, fmt.Sprint(t.Global)}, t.Policies, t.Roles)...),
+		Roles:      roleLinks(snap, t),
 		CreateTime: cluster.Time(t.CreateTime), ExpirationTime: cluster.Time(t.ExpirationTime),
 		CreateIndex: t.CreateIndex, ModifyIndex: t.ModifyIndex,
 	}
 }
 
-func showToken(t *cluster.ACLToken, secret string) *aclToken {
-	out := &aclToken{tokenStub: stubOfToken(t), SecretID: secret}
-	if t.ExpirationTTL != 0 {
-		out.ExpirationTTL = time.Duration(t.ExpirationTTL).String()
+func showToken(snap *cluster.Snapshot, t *cluster.ACLToken, secret string) *aclToken {
+	return &aclToken{tokenStub: stubOfToken(snap, t), SecretID: secret, ExpirationTTL: durationText(t.ExpirationTTL)}
+}
+
+// secretOf returns the secret of a token that the caller may read: its own, or any token for a manager. Only the
+// secrets of tokens from createToken are stored. For other tokens, and without the root key, the result is "".
+func (s *Server) secretOf(r *request, snap *cluster.Snapshot, accessor string) string {
+	if t := r.caller.Token; t != nil && t.AccessorID == accessor {
+		return acl.Secret(r.Header)
 	}
-	return out
+	sealed := snap.SealedSecret(cluster.TokenOwner(accessor))
+	if sealed == nil || s.cfg.Keyring == nil {
+		return ""
+	}
+	secret, _ := s.cfg.Keyring.Unseal(snap, sealed) // the keyring logs a missing key
+	return secret
 }
 
 func (s *Server) listTokens(r *request) (any, error) {
@@ -208,7 +218,7 @@ func (s *Server) listTokens(r *request) (any, error) {
 	}
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		at := func(t *cluster.ACLToken) query.Position { return query.ByIndex(t.CreateIndex, t.AccessorID) }
-		stub := func(t *cluster.ACLToken) any { return stubOfToken(t) }
+		stub := func(t *cluster.ACLToken) any { return stubOfToken(snap, t) }
 		index := snap.Index(ws, cluster.TableACLTokens)
 		return query.Page(r.opts, index, snap.ACLTokens(ws, prefix), false, at, stub, stub)
 	})
@@ -220,13 +230,22 @@ var anonymous = &cluster.ACLToken{
 	Policies: []string{cluster.ACLAnonymousPolicy},
 }
 
+// aclsDisabled is the placeholder token of a region without access control. Clients recognize its accessor ID.
+var aclsDisabled = &cluster.ACLToken{
+	AccessorID: "acls-disabled", Name: "ACLs disabled token", Type: cluster.ACLTokenClient,
+}
+
 func (s *Server) ownToken(r *request) (any, error) {
 	if r.caller.Task != nil {
 		return nil, notFound("a workload identity is not an ACL token: read /v1/acl/policy/self for its policies")
 	}
 	if r.caller.Token == nil {
 		return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
-			return query.Result{Body: showToken(anonymous, ""), Index: snap.Index(ws, cluster.TableACLTokens)}
+			body := showToken(snap, anonymous, "")
+			if !s.cfg.ACL.Enabled {
+				body = showToken(snap, aclsDisabled, aclsDisabled.AccessorID)
+			}
+			return query.Result{Body: body, Index: snap.Index(ws, cluster.TableACLTokens)}
 		})
 	}
 	return s.tokenOf(r, r.caller.Token.AccessorID)
@@ -245,16 +264,12 @@ func (s *Server) readToken(r *request) (any, error) {
 }
 
 func (s *Server) tokenOf(r *request, accessor string) (any, error) {
-	shown := ""
-	if t := r.caller.Token; t != nil && t.AccessorID == accessor {
-		shown = acl.Secret(r.Header)
-	}
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		t := snap.ACLToken(ws, accessor)
 		if t == nil {
 			return missing(snap, ws, cluster.TableACLTokens, auth.ErrTokenNotFound.Text)
 		}
-		return query.Result{Body: showToken(t, shown), Index: t.ModifyIndex}
+		return query.Result{Body: showToken(snap, t, s.secretOf(r, snap, accessor)), Index: t.ModifyIndex}
 	})
 }
 
@@ -267,7 +282,7 @@ func (s *Server) bootstrapACL(r *request) (any, error) {
 	if secret == "" {
 		secret = uuid.NewString()
 	} else if full, err := uuidPrefix(secret, "bootstrap secret"); err != nil || full != secret || len(full) != uuidLen {
-		return nil, badRequest("invalid bootstrap secret: use a random UUID in lower case")
+		return nil, badRequest("invalid acl token") // clients compare this text
 	}
 	cmd := &cluster.BootstrapACL{Token: &cluster.ACLToken{
 		AccessorID: uuid.NewString(), SecretHash: acl.HashSecret(secret), Name: "Bootstrap Token",
@@ -280,8 +295,7 @@ func (s *Server) bootstrapACL(r *request) (any, error) {
 	return s.commitToken(r, cmd, cmd.Token, secret)
 }
 
-// commitToken applies a command that creates a token and responds with that token. This is the only response that
-// reveals a new secret to the caller.
+// commitToken applies a command that creates a token and responds with that token.
 func (s *Server) commitToken(r *request, cmd cluster.Command, token *cluster.ACLToken, secret string) (any, error) {
 	res, err := s.cfg.Store.Apply(r.Context(), cmd)
 	if err != nil {
@@ -290,7 +304,7 @@ func (s *Server) commitToken(r *request, cmd cluster.Command, token *cluster.ACL
 	t := *token
 	t.CreateIndex = res.Index
 	t.ModifyIndex = res.Index
-	return &response{body: showToken(&t, secret), index: res.Index}, nil
+	return &response{body: showToken(s.cfg.Store.State().Snapshot(), &t, secret), index: res.Index}, nil
 }
 
 func (s *Server) createToken(r *request) (any, error) {
@@ -301,15 +315,16 @@ func (s *Server) createToken(r *request) (any, error) {
 	if req.AccessorID != "" {
 		return s.changeToken(r, &req)
 	}
-	if err := rejectRoles(&req); err != nil {
+	roles, err := s.roleIDs(r, req.Roles)
+	if err != nil {
 		return nil, err
 	}
 	now := time.Now()
 	secret := uuid.NewString()
 	token := &cluster.ACLToken{
 		AccessorID: uuid.NewString(), SecretHash: acl.HashSecret(secret), Name: req.Name, Type: req.Type,
-		Policies: req.Policies,
-		Global:   req.Global, CreateTime: now.UnixNano(), ExpirationTTL: int64(req.ExpirationTTL),
+		Policies: req.Policies, Roles: roles,
+		Global: req.Global, CreateTime: now.UnixNano(), ExpirationTTL: int64(req.ExpirationTTL),
 	}
 	problems := token.Problems()
 	if req.ExpirationTime != nil || req.ExpirationTTL != 0 {
@@ -323,7 +338,16 @@ func (s *Server) createToken(r *request) (any, error) {
 	if err := validationError("token", problems); err != nil {
 		return nil, err
 	}
-	return s.commitToken(r, &cluster.UpsertACLTokens{Tokens: []*cluster.ACLToken{token}}, token, secret)
+	cmd := &cluster.UpsertACLTokens{Tokens: []*cluster.ACLToken{token}}
+	if keys := s.cfg.Keyring; keys != nil && keys.CanSeal() {
+		// Operators must be able to create tokens while the keyring is broken.
+		if sealed, err := keys.Seal(r.Context(), cluster.TokenOwner(token.AccessorID), secret); err != nil {
+			s.log.Warn("the secret of a new token cannot be read again later", "accessor", token.AccessorID, "error", err)
+		} else {
+			cmd.Secrets = append(cmd.Secrets, sealed)
+		}
+	}
+	return s.commitToken(r, cmd, token, secret)
 }
 
 // lifetimeProblems validates the requested lifetime of a token.
@@ -345,16 +369,6 @@ func (s *Server) lifetimeProblems(ttl, lifetime time.Duration) (problems []strin
 	return problems
 }
 
-func rejectRoles(req *nomad.ACLToken) error {
-	for _, role := range req.Roles {
-		if role != nil {
-			return badRequest("cannot find role %s: this version of rxvision does not support ACL roles",
-				errtext.Clip(role.ID+role.Name))
-		}
-	}
-	return nil
-}
-
 func (s *Server) updateToken(r *request) (any, error) {
 	var req nomad.ACLToken
 	if err := r.decode(&req); err != nil {
@@ -366,9 +380,13 @@ func (s *Server) updateToken(r *request) (any, error) {
 	return s.changeToken(r, &req)
 }
 
-// changeToken updates a token's name, type and policies.
+// changeToken updates a token's name, type, policies and roles.
 func (s *Server) changeToken(r *request, req *nomad.ACLToken) (any, error) {
-	if err := errors.Join(rejectRoles(req), s.catchUp(r)); err != nil {
+	if err := s.catchUp(r); err != nil {
+		return nil, err
+	}
+	roles, err := s.roleIDs(r, req.Roles)
+	if err != nil {
 		return nil, err
 	}
 	old := s.cfg.Store.State().Snapshot().ACLToken(nil, req.AccessorID)
@@ -376,7 +394,8 @@ func (s *Server) changeToken(r *request, req *nomad.ACLToken) (any, error) {
 		return nil, badRequest("cannot find token %s", errtext.Clip(req.AccessorID))
 	}
 	token := &cluster.ACLToken{
-		AccessorID: old.AccessorID, Name: req.Name, Type: req.Type, Policies: req.Policies, Global: req.Global,
+		AccessorID: old.AccessorID, Name: req.Name, Type: req.Type, Policies: req.Policies, Roles: roles,
+		Global: req.Global,
 	}
 	problems := token.Problems()
 	if req.Global != old.Global {
@@ -399,8 +418,10 @@ func (s *Server) changeToken(r *request, req *nomad.ACLToken) (any, error) {
 	updated.Name = token.Name
 	updated.Type = token.Type
 	updated.Policies = token.Policies
+	updated.Roles = token.Roles
 	updated.ModifyIndex = res.Index
-	return &response{body: showToken(&updated, ""), index: res.Index}, nil
+	snap := s.cfg.Store.State().Snapshot()
+	return &response{body: showToken(snap, &updated, s.secretOf(r, snap, old.AccessorID)), index: res.Index}, nil
 }
 
 func (s *Server) deleteToken(r *request) (any, error) {

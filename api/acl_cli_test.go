@@ -40,7 +40,8 @@ func TestCommandLineACL(t *testing.T) {
 		t.Fatalf("got token %+v, want a secret and an expiration time", reader)
 	}
 	c.run("acl token list", "Bootstrap Token", "looker", "looker2")
-	c.run("acl token info "+reader.AccessorID, "Accessor ID = "+reader.AccessorID, "Name = looker2", "Secret ID = <none>")
+	c.run("acl token info "+reader.AccessorID, "Accessor ID = "+reader.AccessorID, "Name = looker2",
+		"Secret ID = "+reader.SecretID)
 	c.run("acl token update -name renamed "+reader.AccessorID, "Name = renamed")
 
 	c.token = reader.SecretID
@@ -77,7 +78,6 @@ func TestCommandLineACL(t *testing.T) {
 	c.fails(1, "job status", "ACL token not found")
 	c.token = manager
 	c.run("job stop -detach -yes web")
-	c.fails(1, "acl role list", "does not support ACL roles")
 }
 
 // json runs a command and decodes its JSON output into v.

@@ -50,11 +50,7 @@ func TestPolicyCalls(t *testing.T) {
 		{"GET", "/v1/acl/policy/nosuch", "", 404, "ACL policy not found"},
 		{"DELETE", "/v1/acl/policy/nosuch", "", 200, ""},
 		{"POST", "/v1/acl/policies", "", 405, "Invalid method"},
-		{
-			"GET", "/v1/acl/roles", "", 501,
-			"this version of rxvision does not support ACL roles, auth methods, binding rules and login",
-		},
-		{"PUT", "/v1/acl/token/onetime", "", 501, "this version of rxvision does not support one-time tokens"},
+		{"GET", "/v1/acl/roles", "", 200, "[]"},
 	} {
 		g.expect(test.method+" "+test.path, g.request(test.method, test.path, test.body, m), test.status, test.want)
 	}
@@ -146,7 +142,7 @@ func TestTokenCalls(t *testing.T) {
 		},
 		{
 			"PUT", "/v1/acl/token", `{"Type":"client","Roles":[{"Name":"r"}]}`, 400,
-			"cannot find role r: this version of rxvision does not support ACL roles",
+			"cannot find role r",
 		},
 		{"PUT", "/v1/acl/token", ``, 400, "Request body is empty"},
 		{"GET", "/v1/acl/token/nosuch", "", 500, "acl token lookup failed: index error: UUID must be 36 characters"},
@@ -196,7 +192,7 @@ func TestTokenCalls(t *testing.T) {
 		!updated.ExpirationTime.Equal(*created.ExpirationTime) {
 		t.Errorf("unexpected token after the update: %+v", updated)
 	}
-	// Only the token's holder sees its secret.
+	// Without a keyring, only the token's holder sees its secret.
 	self := g.decodeToken(g.request("GET", "/v1/acl/token/self", "", created.SecretID))
 	if self.SecretID != created.SecretID || self.AccessorID != created.AccessorID {
 		t.Errorf("unexpected response from token/self: %+v", self)
@@ -250,7 +246,7 @@ func TestBootstrap(t *testing.T) {
 		"x", strings.ToUpper("abcdefab-0000-4000-8000-000000000000"), unknownUUID + "0", strings.Repeat("0", 36),
 	} {
 		r := g.request("PUT", "/v1/acl/bootstrap", `{"BootstrapSecret":"`+secret+`"}`, "")
-		if r.status != 400 || !strings.Contains(r.body, "invalid bootstrap secret") {
+		if r.status != 400 || !strings.Contains(r.body, "invalid acl token") {
 			t.Errorf("secret %s: %d %s", secret, r.status, r.body)
 		}
 	}

@@ -39,6 +39,10 @@ var topics = map[string]topic{
 	cluster.TableNodePools:   {"NodePool", "NodePoolUpserted", "NodePoolDeleted"},
 	cluster.TableACLPolicies: {"ACLPolicy", "ACLPolicyUpserted", "ACLPolicyDeleted"},
 	cluster.TableACLTokens:   {"ACLToken", "ACLTokenUpserted", "ACLTokenDeleted"},
+
+	cluster.TableACLRoles:     {"ACLRole", "ACLRoleUpserted", "ACLRoleDeleted"},
+	cluster.TableAuthMethods:  {"ACLAuthMethod", "ACLAuthMethodUpserted", "ACLAuthMethodDeleted"},
+	cluster.TableBindingRules: {"ACLBindingRule", "ACLBindingRuleUpserted", "ACLBindingRuleDeleted"},
 }
 
 func hasTopic(c cluster.Change) bool { return topics[c.Table].name != "" }
@@ -129,6 +133,10 @@ func (e *event) setKeys() {
 	case *cluster.Allocation:
 		e.Namespace = v.Namespace
 		e.FilterKeys = []string{v.JobID, v.DeploymentID}
+	case *cluster.ACLRole:
+		e.FilterKeys = []string{v.Name}
+	case *cluster.BindingRule:
+		e.FilterKeys = []string{v.AuthMethod}
 	case *cluster.Deployment:
 		e.Namespace = v.Namespace
 		e.FilterKeys = []string{v.JobID}
@@ -214,7 +222,13 @@ func showRecord(snap *cluster.Snapshot, record any) any {
 	case *cluster.ACLPolicy:
 		return &policy{policyStub: stubOfPolicy(v), Rules: v.Rules}
 	case *cluster.ACLToken:
-		return showToken(v, "")
+		return showToken(snap, v, "")
+	case *cluster.ACLRole:
+		return showRole(v)
+	case *cluster.AuthMethod:
+		return showMethod(snap, v)
+	case *cluster.BindingRule:
+		return showRule(v)
 	case *cluster.NodePool:
 		return showPool(v)
 	case *cluster.Deployment, *cluster.ServiceRegistration:

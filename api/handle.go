@@ -452,7 +452,7 @@ func (r *request) readAll() ([]byte, error) {
 	var tooLarge *http.MaxBytesError
 	switch {
 	case errors.As(err, &tooLarge):
-		return nil, cluster.Errorf(cluster.CodeTooLarge, "the request body is over the limit of %d bytes", apitype.MaxBody)
+		return nil, cluster.Errorf(cluster.CodeTooLarge, "the request body is over the limit of %d bytes", tooLarge.Limit)
 	case err != nil:
 		return nil, badRequest("read request body: %v", err)
 	}

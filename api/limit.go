@@ -144,8 +144,8 @@ func (s *Server) requester(r *request) limit.Caller {
 	case namespace != "":
 		caller.Tenant = "namespace " + errtext.Clip(namespace)
 	case token != nil:
-		caller.Tenant = "the group of tokens with policies " + strings.Join(slices.Sorted(slices.Values(token.Policies)),
-			", ")
+		policies := slices.Sorted(slices.Values(r.caller.Policies)) // including those of its roles
+		caller.Tenant = "the group of tokens with policies " + strings.Join(policies, ", ")
 	}
 	return caller
 }

@@ -397,14 +397,14 @@ var routes = []route{
 		method: put, pattern: "/v1/acl/token", access: need(scopeRegion, acl.Management),
 		handle: ifACL((*Server).createToken),
 	},
-	{method: get, pattern: "/v1/acl/token/self", access: need(scopeOwn), handle: ifACL((*Server).ownToken)},
+	{method: get, pattern: "/v1/acl/token/self", access: need(scopeOwn), handle: (*Server).ownToken},
 	{
-		method: anyMethod, pattern: "/v1/acl/token/onetime", access: need(scopeOpen),
-		handle: ifACL(unsupported("one-time tokens")),
+		method: put, pattern: "/v1/acl/token/onetime", access: need(scopeOwn),
+		handle: ifACL((*Server).createOneTimeToken),
 	},
 	{
-		method: anyMethod, pattern: "/v1/acl/token/onetime/exchange", access: need(scopeOpen),
-		handle: ifACL(unsupported("one-time tokens")),
+		method: put, pattern: "/v1/acl/token/onetime/exchange", access: need(scopeOpen),
+		handle: ifACL((*Server).exchangeOneTimeToken),
 	},
 	{method: get, pattern: "/v1/acl/token/:accessor", access: need(scopeOwn), handle: ifACL((*Server).readToken)},
 	{
@@ -415,9 +415,63 @@ var routes = []route{
 		method: del, pattern: "/v1/acl/token/:accessor", access: need(scopeRegion, acl.Management),
 		handle: ifACL((*Server).deleteToken),
 	},
+	{method: get, pattern: "/v1/acl/roles", access: need(scopeOwn), handle: ifACL((*Server).listRoles)},
+	{method: put, pattern: "/v1/acl/role", access: need(scopeRegion, acl.Management), handle: ifACL((*Server).putRole)},
+	{method: get, pattern: "/v1/acl/role/name/:name", access: need(scopeOwn), handle: ifACL((*Server).readRole)},
+	{method: get, pattern: "/v1/acl/role/:id", access: need(scopeOwn), handle: ifACL((*Server).readRole)},
 	{
-		method: anyMethod, pattern: "/v1/acl/*what", access: need(scopeOpen),
-		handle: ifACL(unsupported("ACL roles, auth methods, binding rules and login")),
+		method: put, pattern: "/v1/acl/role/:id", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).putRole),
+	},
+	{
+		method: del, pattern: "/v1/acl/role/:id", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).deleteRole),
+	},
+	{method: get, pattern: "/v1/acl/auth-methods", access: need(scopeOpen), handle: ifACL((*Server).listMethods)},
+	{
+		method: put, pattern: "/v1/acl/auth-method", access: need(scopeRegion, acl.Management),
+		handle: ifACL(ifKeyring((*Server).putMethod)),
+	},
+	{
+		method: get, pattern: "/v1/acl/auth-method/:name", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).readMethod),
+	},
+	{
+		method: put, pattern: "/v1/acl/auth-method/:name", access: need(scopeRegion, acl.Management),
+		handle: ifACL(ifKeyring((*Server).putMethod)),
+	},
+	{
+		method: del, pattern: "/v1/acl/auth-method/:name", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).deleteMethod),
+	},
+	{
+		method: get, pattern: "/v1/acl/binding-rules", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).listRules),
+	},
+	{
+		method: put, pattern: "/v1/acl/binding-rule", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).putRule),
+	},
+	{
+		method: get, pattern: "/v1/acl/binding-rule/:id", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).readRule),
+	},
+	{
+		method: put, pattern: "/v1/acl/binding-rule/:id", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).putRule),
+	},
+	{
+		method: del, pattern: "/v1/acl/binding-rule/:id", access: need(scopeRegion, acl.Management),
+		handle: ifACL((*Server).deleteRule),
+	},
+	{method: put, pattern: "/v1/acl/login", access: need(scopeOpen), handle: ifACL((*Server).loginJWT)},
+	{
+		method: put, pattern: "/v1/acl/oidc/auth-url", access: need(scopeOpen),
+		handle: ifACL(ifKeyring((*Server).startOIDC)),
+	},
+	{
+		method: put, pattern: "/v1/acl/oidc/complete-auth", access: need(scopeOpen),
+		handle: ifACL(ifKeyring((*Server).completeOIDC)),
 	},
 
 	// Namespaces, services, variables, volumes, scaling policies, quotas and enterprise features.

@@ -17,6 +17,7 @@ import (
 
 	"github.com/rxvision/rxvision/api/internal/auth"
 	"github.com/rxvision/rxvision/api/internal/limit"
+	"github.com/rxvision/rxvision/api/internal/login"
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/diag"
@@ -177,6 +178,9 @@ type Server struct {
 	blocked, nodeCalls, uploads, downloads, plans, parses, queued *limit.Limiter
 
 	pendingSockets *limit.Limiter // see maxPendingSockets
+	logins         *limit.Limiter // see maxLogins
+	loginRate      *rate.Limiter
+	providers      login.Providers
 	logPairs       logPairs
 	zeroIndexes    *rate.Limiter // see emptyIndex
 	events         eventCache
@@ -205,6 +209,8 @@ func New(cfg Config) *Server {
 		metrics:   newMetrics(cfg.Registry),
 		prom:      promhttp.HandlerFor(cfg.Registry, promhttp.HandlerOpts{}),
 
+		logins:         l.limiter("logins", maxLogins),
+		loginRate:      rate.NewLimiter(loginsPerSecond, loginBurst),
 		pendingSockets: l.limiter("unauthenticated WebSockets", maxPendingSockets),
 		zeroIndexes:    rate.NewLimiter(rate.Every(time.Second), 10),
 	}

@@ -29,14 +29,15 @@ type ACLPolicy struct {
 	ModifyIndex uint64
 }
 
-// ACLToken identifies the sender of a request. The log, state and snapshots are copied between hosts, so they store
-// only the SHA-256 of the secret.
+// ACLToken identifies the sender of a request. The log, state and snapshots are copied between hosts, so the token
+// holds only the SHA-256 of the secret. See also SealedSecret.
 type ACLToken struct {
 	AccessorID string // UUID, public
 	SecretHash string // SHA-256 of the secret, 64 hex digits
 	Name       string
 	Type       string   // client or management
 	Policies   []string // policy names; an unknown policy grants nothing
+	Roles      []string `json:",omitempty"` // role IDs; a deleted role grants nothing
 	Global     bool
 	// CreateTime is in Unix nanoseconds. If a command leaves it zero, the command's timestamp is used.
 	CreateTime     int64
@@ -70,10 +71,11 @@ type DeleteACLPolicies struct {
 }
 
 // UpsertACLTokens creates or updates tokens. If an element of Tokens has a SecretHash, a new token is created.
-// Otherwise the element updates the name, type and policies of an existing token.
+// Otherwise the element updates the name, type, policies and roles of an existing token.
 type UpsertACLTokens struct {
 	Stamp
-	Tokens []*ACLToken
+	Tokens  []*ACLToken
+	Secrets []*SealedSecret `json:",omitempty"` // optional; the secrets of new tokens
 }
 
 // DeleteACLTokens removes tokens. With OnlyExpired, it skips tokens that are unknown or still valid at the command's

@@ -258,6 +258,24 @@ func (t *tx) apply(cmd Command) (res Result, rejected *Error) {
 		rejected = t.upsertACLTokens(c)
 	case *DeleteACLTokens:
 		rejected = t.deleteACLTokens(c)
+	case *UpsertACLRole:
+		rejected = t.upsertACLRole(c)
+	case *DeleteACLRole:
+		rejected = t.deleteACLRole(c)
+	case *UpsertAuthMethod:
+		rejected = t.upsertAuthMethod(c)
+	case *DeleteAuthMethod:
+		rejected = t.deleteAuthMethod(c)
+	case *UpsertBindingRule:
+		rejected = t.upsertBindingRule(c)
+	case *DeleteBindingRule:
+		rejected = t.deleteBindingRule(c)
+	case *CreateOneTimeToken:
+		rejected = t.createOneTimeToken(c)
+	case *DeleteOneTimeTokens:
+		rejected = t.deleteOneTimeTokens(c)
+	case *RekeySecrets:
+		t.rekeySecrets(c)
 	case *CreateIntroToken:
 		rejected = t.createIntroToken(c)
 	case *UseIntroToken:

@@ -23,13 +23,7 @@ var (
 
 // Problems returns the policy's validation errors. Package acl validates the rules.
 func (p *ACLPolicy) Problems() []string {
-	var problems []string
-	if !aclPolicyName.MatchString(p.Name) {
-		problems = append(problems, fmt.Sprintf("invalid name '%s'", p.Name))
-	}
-	if len(p.Description) > MaxACLDescription {
-		problems = append(problems, fmt.Sprintf("description longer than %d", MaxACLDescription))
-	}
+	problems := labelProblems(p.Name, p.Description)
 	if len(p.Rules) > MaxACLRules {
 		problems = append(problems, fmt.Sprintf("rules longer than %d", MaxACLRules))
 	}
@@ -47,11 +41,11 @@ func (t *ACLToken) Problems() []string {
 	}
 	switch t.Type {
 	case ACLTokenClient:
-		if len(t.Policies) == 0 {
+		if len(t.Policies)+len(t.Roles) == 0 {
 			problems = append(problems, "client token missing policies or roles")
 		}
 	case ACLTokenManagement:
-		if len(t.Policies) > 0 {
+		if len(t.Policies)+len(t.Roles) > 0 {
 			problems = append(problems, "management token cannot be associated with policies or roles")
 		}
 	default:
@@ -59,6 +53,9 @@ func (t *ACLToken) Problems() []string {
 	}
 	if len(t.Policies) > MaxACLPolicies {
 		problems = append(problems, fmt.Sprintf("token names more than %d policies", MaxACLPolicies))
+	}
+	if len(t.Roles) > MaxACLRoles {
+		problems = append(problems, fmt.Sprintf("token names more than %d roles", MaxACLRoles))
 	}
 	if slices.ContainsFunc(t.Policies, func(name string) bool { return !aclPolicyName.MatchString(name) }) {
 		problems = append(problems, "token refers to an invalid policy name")
@@ -134,6 +131,12 @@ func (t *tx) upsertACLTokens(c *UpsertACLTokens) *Error {
 		if rejected != nil {
 			return rejected
 		}
+		owner := TokenOwner(token.AccessorID)
+		if j := slices.IndexFunc(c.Secrets, func(s *SealedSecret) bool { return s != nil && s.Owner == owner }); j >= 0 {
+			if rejected := t.setSealedSecret(owner, c.Secrets[j]); rejected != nil {
+				return rejected
+			}
+		}
 	}
 	return nil
 }
@@ -182,6 +185,7 @@ func (t *tx) updateACLToken(i int, token *ACLToken) *Error {
 	n.Name = token.Name
 	n.Type = token.Type
 	n.Policies = slices.Clone(token.Policies)
+	n.Roles = slices.Clone(token.Roles)
 	n.ModifyIndex = t.index
 	t.put(TableACLTokens, n)
 	return nil
@@ -195,6 +199,7 @@ func (t *tx) deleteACLTokens(c *DeleteACLTokens) *Error {
 			missing = append(missing, id)
 		case !c.OnlyExpired || token.Expired(t.stamp.Time):
 			t.delete(TableACLTokens, token)
+			t.deleteTokenSecrets(id)
 		}
 	}
 	if len(missing) > 0 && !c.OnlyExpired {

@@ -677,6 +677,7 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 			}
 		case 10:
 			do(randomACL(h, r))
+			do(randomLogin(h, r))
 		case 11:
 			do(randomIntro(h, r))
 		case 12:
@@ -778,6 +779,11 @@ func TestGoldenBytes(t *testing.T) {
 		&BootstrapACL{Token: &ACLToken{AccessorID: "a", SecretHash: "h", Type: ACLTokenManagement}, ResetIndex: 7},
 		&UpsertACLPolicies{Policies: []*ACLPolicy{{Name: "p", Description: "d", Rules: "r"}}},
 		&DeleteACLPolicies{Names: []string{"p"}},
+		&UpsertACLRole{Role: &ACLRole{ID: "r", Policies: []string{"p"}}, Update: true}, &DeleteACLRole{ID: "r"},
+		&UpsertAuthMethod{Method: &AuthMethod{Name: "m"}, Secret: &SealedSecret{Owner: "o", Data: []byte{1}}},
+		&DeleteAuthMethod{Name: "m"}, &UpsertBindingRule{Rule: &BindingRule{ID: "b"}}, &DeleteBindingRule{ID: "b"},
+		&CreateOneTimeToken{Token: &OneTimeToken{AccessorID: "a"}}, &DeleteOneTimeTokens{SecretHashes: []string{"h"}},
+		&RekeySecrets{Secrets: []*SealedSecret{{Owner: "o", KeyID: "k", CreateIndex: 3}}},
 		&UpsertACLTokens{
 			Tokens: []*ACLToken{{AccessorID: "a", Name: "n", Policies: []string{"p"}, ExpirationTime: 5, ExpirationTTL: 4}},
 		},

@@ -48,6 +48,7 @@ func (s *Snapshot) Check() error {
 		}
 	}
 	s.checkACL(maxIndex, report)
+	s.checkLogins(report)
 	s.checkIntro(maxIndex, report)
 	s.checkTenants(maxIndex, report)
 	s.checkPools(maxIndex, report)

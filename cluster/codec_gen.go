@@ -19,12 +19,21 @@ var (
 		CreateIndex uint64
 		ModifyIndex uint64
 	}{})
+	_ = ACLRole(struct {
+		ID          string
+		Name        string
+		Description string
+		Policies    []string
+		CreateIndex uint64
+		ModifyIndex uint64
+	}{})
 	_ = ACLToken(struct {
 		AccessorID     string
 		SecretHash     string
 		Name           string
 		Type           string
 		Policies       []string
+		Roles          []string
 		Global         bool
 		CreateTime     int64
 		ExpirationTime int64
@@ -182,6 +191,40 @@ var (
 		Bool   *bool
 		Unit   string
 	}{})
+	_ = AuthMethod(struct {
+		Name            string
+		Type            string
+		TokenLocality   string
+		TokenNameFormat string
+		MaxTokenTTL     int64
+		Default         bool
+		Config          AuthMethodConfig
+		CreateTime      int64
+		ModifyTime      int64
+		CreateIndex     uint64
+		ModifyIndex     uint64
+	}{})
+	_ = AuthMethodConfig(struct {
+		JWTValidationPubKeys []string
+		JWKSURL              string
+		JWKSCACert           string
+		OIDCDiscoveryURL     string
+		DiscoveryCaPem       []string
+		OIDCClientID         string
+		OIDCEnablePKCE       bool
+		OIDCDisableUserInfo  bool
+		OIDCScopes           []string
+		AllowedRedirectURIs  []string
+		BoundAudiences       []string
+		BoundIssuer          []string
+		SigningAlgs          []string
+		ExpirationLeeway     int64
+		NotBeforeLeeway      int64
+		ClockSkewLeeway      int64
+		ClaimMappings        map[string]string
+		ListClaimMappings    map[string]string
+		VerboseLogging       bool
+	}{})
 	_ = AutopilotConfig(struct {
 		CleanupDeadServers      bool
 		LastContactThreshold    time.Duration
@@ -190,6 +233,18 @@ var (
 		ServerStabilizationTime time.Duration
 		CreateIndex             uint64
 		ModifyIndex             uint64
+	}{})
+	_ = BindingRule(struct {
+		ID          string
+		Description string
+		AuthMethod  string
+		Selector    string
+		BindType    string
+		BindName    string
+		CreateTime  int64
+		ModifyTime  int64
+		CreateIndex uint64
+		ModifyIndex uint64
 	}{})
 	_ = BootstrapACL(struct {
 		Stamp
@@ -354,6 +409,10 @@ var (
 		Description string
 		Namespace   string
 	}{})
+	_ = CreateOneTimeToken(struct {
+		Stamp
+		Token *OneTimeToken
+	}{})
 	_ = DNSConfig(struct {
 		Servers  []string
 		Searches []string
@@ -363,10 +422,22 @@ var (
 		Stamp
 		Names []string
 	}{})
+	_ = DeleteACLRole(struct {
+		Stamp
+		ID string
+	}{})
 	_ = DeleteACLTokens(struct {
 		Stamp
 		AccessorIDs []string
 		OnlyExpired bool
+	}{})
+	_ = DeleteAuthMethod(struct {
+		Stamp
+		Name string
+	}{})
+	_ = DeleteBindingRule(struct {
+		Stamp
+		ID string
 	}{})
 	_ = DeleteCSIVolume(struct {
 		Stamp
@@ -397,6 +468,11 @@ var (
 	_ = DeleteNodePools(struct {
 		Stamp
 		Names []string
+	}{})
+	_ = DeleteOneTimeTokens(struct {
+		Stamp
+		SecretHashes []string
+		Exchange     bool
 	}{})
 	_ = DeleteQuotas(struct {
 		Stamp
@@ -965,6 +1041,12 @@ var (
 		Message string
 		Index   uint64
 	}{})
+	_ = OneTimeToken(struct {
+		AccessorID  string
+		SecretHash  string
+		Data        []uint8
+		ExpiresTime int64
+	}{})
 	_ = OrderDevice(struct {
 		Stamp
 		NodeID   string
@@ -1113,6 +1195,10 @@ var (
 		Stamp
 		Server *Server
 	}{})
+	_ = RekeySecrets(struct {
+		Stamp
+		Secrets []*SealedSecret
+	}{})
 	_ = RekeyVariables(struct {
 		Stamp
 		Variables []*Variable
@@ -1248,6 +1334,12 @@ var (
 		PauseEvalBroker               bool
 		CreateIndex                   uint64
 		ModifyIndex                   uint64
+	}{})
+	_ = SealedSecret(struct {
+		Owner       string
+		KeyID       string
+		Data        []uint8
+		CreateIndex uint64
 	}{})
 	_ = Secret(struct {
 		Name     string
@@ -1604,9 +1696,25 @@ var (
 		Stamp
 		Policies []*ACLPolicy
 	}{})
+	_ = UpsertACLRole(struct {
+		Stamp
+		Role   *ACLRole
+		Update bool
+	}{})
 	_ = UpsertACLTokens(struct {
 		Stamp
-		Tokens []*ACLToken
+		Tokens  []*ACLToken
+		Secrets []*SealedSecret
+	}{})
+	_ = UpsertAuthMethod(struct {
+		Stamp
+		Method *AuthMethod
+		Secret *SealedSecret
+	}{})
+	_ = UpsertBindingRule(struct {
+		Stamp
+		Rule   *BindingRule
+		Update bool
 	}{})
 	_ = UpsertCSIVolume(struct {
 		Stamp
@@ -1728,6 +1836,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 	switch v := v.(type) {
 	case *ACLPolicy:
 		return appendACLPolicy(b, v), true
+	case *ACLRole:
+		return appendACLRole(b, v), true
 	case *ACLToken:
 		return appendACLToken(b, v), true
 	case *Action:
@@ -1764,8 +1874,14 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendArtifact(b, v), true
 	case *Attribute:
 		return appendAttribute(b, v), true
+	case *AuthMethod:
+		return appendAuthMethod(b, v), true
+	case *AuthMethodConfig:
+		return appendAuthMethodConfig(b, v), true
 	case *AutopilotConfig:
 		return appendAutopilotConfig(b, v), true
+	case *BindingRule:
+		return appendBindingRule(b, v), true
 	case *BootstrapACL:
 		return appendBootstrapACL(b, v), true
 	case *CNIConfig:
@@ -1812,12 +1928,20 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendCreateIntroToken(b, v), true
 	case *CreateModelVersion:
 		return appendCreateModelVersion(b, v), true
+	case *CreateOneTimeToken:
+		return appendCreateOneTimeToken(b, v), true
 	case *DNSConfig:
 		return appendDNSConfig(b, v), true
 	case *DeleteACLPolicies:
 		return appendDeleteACLPolicies(b, v), true
+	case *DeleteACLRole:
+		return appendDeleteACLRole(b, v), true
 	case *DeleteACLTokens:
 		return appendDeleteACLTokens(b, v), true
+	case *DeleteAuthMethod:
+		return appendDeleteAuthMethod(b, v), true
+	case *DeleteBindingRule:
+		return appendDeleteBindingRule(b, v), true
 	case *DeleteCSIVolume:
 		return appendDeleteCSIVolume(b, v), true
 	case *DeleteEvals:
@@ -1830,6 +1954,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendDeleteNamespaces(b, v), true
 	case *DeleteNodePools:
 		return appendDeleteNodePools(b, v), true
+	case *DeleteOneTimeTokens:
+		return appendDeleteOneTimeTokens(b, v), true
 	case *DeleteQuotas:
 		return appendDeleteQuotas(b, v), true
 	case *DeleteRootKey:
@@ -1980,6 +2106,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendNodeScore(b, v), true
 	case *NodeStatusUpdate:
 		return appendNodeStatusUpdate(b, v), true
+	case *OneTimeToken:
+		return appendOneTimeToken(b, v), true
 	case *OrderDevice:
 		return appendOrderDevice(b, v), true
 	case *ParameterizedJobConfig:
@@ -2022,6 +2150,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendRegisterNode(b, v), true
 	case *RegisterServer:
 		return appendRegisterServer(b, v), true
+	case *RekeySecrets:
+		return appendRekeySecrets(b, v), true
 	case *RekeyVariables:
 		return appendRekeyVariables(b, v), true
 	case *RemoveServer:
@@ -2054,6 +2184,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendScalingPolicy(b, v), true
 	case *SchedulerConfiguration:
 		return appendSchedulerConfiguration(b, v), true
+	case *SealedSecret:
+		return appendSealedSecret(b, v), true
 	case *Secret:
 		return appendSecret(b, v), true
 	case *Server:
@@ -2136,8 +2268,14 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendUpdateVariableLock(b, v), true
 	case *UpsertACLPolicies:
 		return appendUpsertACLPolicies(b, v), true
+	case *UpsertACLRole:
+		return appendUpsertACLRole(b, v), true
 	case *UpsertACLTokens:
 		return appendUpsertACLTokens(b, v), true
+	case *UpsertAuthMethod:
+		return appendUpsertAuthMethod(b, v), true
+	case *UpsertBindingRule:
+		return appendUpsertBindingRule(b, v), true
 	case *UpsertCSIVolume:
 		return appendUpsertCSIVolume(b, v), true
 	case *UpsertHostVolume:
@@ -2177,6 +2315,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 	switch v := v.(type) {
 	case *ACLPolicy:
 		decodeACLPolicy(d, v)
+	case *ACLRole:
+		decodeACLRole(d, v)
 	case *ACLToken:
 		decodeACLToken(d, v)
 	case *Action:
@@ -2213,8 +2353,14 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeArtifact(d, v)
 	case *Attribute:
 		decodeAttribute(d, v)
+	case *AuthMethod:
+		decodeAuthMethod(d, v)
+	case *AuthMethodConfig:
+		decodeAuthMethodConfig(d, v)
 	case *AutopilotConfig:
 		decodeAutopilotConfig(d, v)
+	case *BindingRule:
+		decodeBindingRule(d, v)
 	case *BootstrapACL:
 		decodeBootstrapACL(d, v)
 	case *CNIConfig:
@@ -2261,12 +2407,20 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeCreateIntroToken(d, v)
 	case *CreateModelVersion:
 		decodeCreateModelVersion(d, v)
+	case *CreateOneTimeToken:
+		decodeCreateOneTimeToken(d, v)
 	case *DNSConfig:
 		decodeDNSConfig(d, v)
 	case *DeleteACLPolicies:
 		decodeDeleteACLPolicies(d, v)
+	case *DeleteACLRole:
+		decodeDeleteACLRole(d, v)
 	case *DeleteACLTokens:
 		decodeDeleteACLTokens(d, v)
+	case *DeleteAuthMethod:
+		decodeDeleteAuthMethod(d, v)
+	case *DeleteBindingRule:
+		decodeDeleteBindingRule(d, v)
 	case *DeleteCSIVolume:
 		decodeDeleteCSIVolume(d, v)
 	case *DeleteEvals:
@@ -2279,6 +2433,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeDeleteNamespaces(d, v)
 	case *DeleteNodePools:
 		decodeDeleteNodePools(d, v)
+	case *DeleteOneTimeTokens:
+		decodeDeleteOneTimeTokens(d, v)
 	case *DeleteQuotas:
 		decodeDeleteQuotas(d, v)
 	case *DeleteRootKey:
@@ -2429,6 +2585,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeNodeScore(d, v)
 	case *NodeStatusUpdate:
 		decodeNodeStatusUpdate(d, v)
+	case *OneTimeToken:
+		decodeOneTimeToken(d, v)
 	case *OrderDevice:
 		decodeOrderDevice(d, v)
 	case *ParameterizedJobConfig:
@@ -2471,6 +2629,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeRegisterNode(d, v)
 	case *RegisterServer:
 		decodeRegisterServer(d, v)
+	case *RekeySecrets:
+		decodeRekeySecrets(d, v)
 	case *RekeyVariables:
 		decodeRekeyVariables(d, v)
 	case *RemoveServer:
@@ -2503,6 +2663,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeScalingPolicy(d, v)
 	case *SchedulerConfiguration:
 		decodeSchedulerConfiguration(d, v)
+	case *SealedSecret:
+		decodeSealedSecret(d, v)
 	case *Secret:
 		decodeSecret(d, v)
 	case *Server:
@@ -2585,8 +2747,14 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeUpdateVariableLock(d, v)
 	case *UpsertACLPolicies:
 		decodeUpsertACLPolicies(d, v)
+	case *UpsertACLRole:
+		decodeUpsertACLRole(d, v)
 	case *UpsertACLTokens:
 		decodeUpsertACLTokens(d, v)
+	case *UpsertAuthMethod:
+		decodeUpsertAuthMethod(d, v)
+	case *UpsertBindingRule:
+		decodeUpsertBindingRule(d, v)
 	case *UpsertCSIVolume:
 		decodeUpsertCSIVolume(d, v)
 	case *UpsertHostVolume:
@@ -2628,6 +2796,8 @@ func copyRecord(v any) any {
 	switch v := v.(type) {
 	case *ACLPolicy:
 		return codec.CopyPtr(v, copyACLPolicy)
+	case *ACLRole:
+		return codec.CopyPtr(v, copyACLRole)
 	case *ACLToken:
 		return codec.CopyPtr(v, copyACLToken)
 	case *Action:
@@ -2664,8 +2834,14 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyArtifact)
 	case *Attribute:
 		return codec.CopyPtr(v, copyAttribute)
+	case *AuthMethod:
+		return codec.CopyPtr(v, copyAuthMethod)
+	case *AuthMethodConfig:
+		return codec.CopyPtr(v, copyAuthMethodConfig)
 	case *AutopilotConfig:
 		return codec.CopyPtr(v, copyAutopilotConfig)
+	case *BindingRule:
+		return codec.CopyPtr(v, copyBindingRule)
 	case *BootstrapACL:
 		return codec.CopyPtr(v, copyBootstrapACL)
 	case *CNIConfig:
@@ -2712,12 +2888,20 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyCreateIntroToken)
 	case *CreateModelVersion:
 		return codec.CopyPtr(v, copyCreateModelVersion)
+	case *CreateOneTimeToken:
+		return codec.CopyPtr(v, copyCreateOneTimeToken)
 	case *DNSConfig:
 		return codec.CopyPtr(v, copyDNSConfig)
 	case *DeleteACLPolicies:
 		return codec.CopyPtr(v, copyDeleteACLPolicies)
+	case *DeleteACLRole:
+		return codec.CopyPtr(v, copyDeleteACLRole)
 	case *DeleteACLTokens:
 		return codec.CopyPtr(v, copyDeleteACLTokens)
+	case *DeleteAuthMethod:
+		return codec.CopyPtr(v, copyDeleteAuthMethod)
+	case *DeleteBindingRule:
+		return codec.CopyPtr(v, copyDeleteBindingRule)
 	case *DeleteCSIVolume:
 		return codec.CopyPtr(v, copyDeleteCSIVolume)
 	case *DeleteEvals:
@@ -2730,6 +2914,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyDeleteNamespaces)
 	case *DeleteNodePools:
 		return codec.CopyPtr(v, copyDeleteNodePools)
+	case *DeleteOneTimeTokens:
+		return codec.CopyPtr(v, copyDeleteOneTimeTokens)
 	case *DeleteQuotas:
 		return codec.CopyPtr(v, copyDeleteQuotas)
 	case *DeleteRootKey:
@@ -2880,6 +3066,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyNodeScore)
 	case *NodeStatusUpdate:
 		return codec.CopyPtr(v, copyNodeStatusUpdate)
+	case *OneTimeToken:
+		return codec.CopyPtr(v, copyOneTimeToken)
 	case *OrderDevice:
 		return codec.CopyPtr(v, copyOrderDevice)
 	case *ParameterizedJobConfig:
@@ -2922,6 +3110,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyRegisterNode)
 	case *RegisterServer:
 		return codec.CopyPtr(v, copyRegisterServer)
+	case *RekeySecrets:
+		return codec.CopyPtr(v, copyRekeySecrets)
 	case *RekeyVariables:
 		return codec.CopyPtr(v, copyRekeyVariables)
 	case *RemoveServer:
@@ -2954,6 +3144,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyScalingPolicy)
 	case *SchedulerConfiguration:
 		return codec.CopyPtr(v, copySchedulerConfiguration)
+	case *SealedSecret:
+		return codec.CopyPtr(v, copySealedSecret)
 	case *Secret:
 		return codec.CopyPtr(v, copySecret)
 	case *Server:
@@ -3036,8 +3228,14 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyUpdateVariableLock)
 	case *UpsertACLPolicies:
 		return codec.CopyPtr(v, copyUpsertACLPolicies)
+	case *UpsertACLRole:
+		return codec.CopyPtr(v, copyUpsertACLRole)
 	case *UpsertACLTokens:
 		return codec.CopyPtr(v, copyUpsertACLTokens)
+	case *UpsertAuthMethod:
+		return codec.CopyPtr(v, copyUpsertAuthMethod)
+	case *UpsertBindingRule:
+		return codec.CopyPtr(v, copyUpsertBindingRule)
 	case *UpsertCSIVolume:
 		return codec.CopyPtr(v, copyUpsertCSIVolume)
 	case *UpsertHostVolume:
@@ -3127,11 +3325,64 @@ func copyACLPolicy(v *ACLPolicy) {
 	v.JobACL = codec.CopyPtr(v.JobACL, nil)
 }
 
+func appendACLRole(b []byte, v *ACLRole) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 6)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendStr(append(b, "\xab"+"Description"...), v.Description)
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendList(append(b, "\xa8"+"Policies"...), v.Policies, codec.AppendStr)
+	return b
+}
+
+var keysOfACLRole = []string{
+	"CreateIndex",
+	"Description",
+	"ID",
+	"ModifyIndex",
+	"Name",
+	"Policies",
+}
+
+func decodeACLRole(d *codec.Decoder, v *ACLRole) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfACLRole, &next) {
+		case 0: // CreateIndex
+			v.CreateIndex = d.Uint()
+		case 1: // Description
+			v.Description = d.Str()
+		case 2: // ID
+			v.ID = d.Str()
+		case 3: // ModifyIndex
+			v.ModifyIndex = d.Uint()
+		case 4: // Name
+			v.Name = d.Str()
+		case 5: // Policies
+			v.Policies = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyACLRole(v *ACLRole) {
+	v.Policies = codec.CopyList(v.Policies, nil)
+}
+
 func appendACLToken(b []byte, v *ACLToken) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 11)
+	n := 11
+	if len(v.Roles) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xaa"+"AccessorID"...), v.AccessorID)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
@@ -3141,6 +3392,9 @@ func appendACLToken(b []byte, v *ACLToken) []byte {
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendList(append(b, "\xa8"+"Policies"...), v.Policies, codec.AppendStr)
+	if len(v.Roles) > 0 {
+		b = codec.AppendList(append(b, "\xa5"+"Roles"...), v.Roles, codec.AppendStr)
+	}
 	b = codec.AppendStr(append(b, "\xaa"+"SecretHash"...), v.SecretHash)
 	b = codec.AppendStr(append(b, "\xa4"+"Type"...), v.Type)
 	return b
@@ -3156,6 +3410,7 @@ var keysOfACLToken = []string{
 	"ModifyIndex",
 	"Name",
 	"Policies",
+	"Roles",
 	"SecretHash",
 	"Type",
 }
@@ -3182,9 +3437,11 @@ func decodeACLToken(d *codec.Decoder, v *ACLToken) {
 			v.Name = d.Str()
 		case 8: // Policies
 			v.Policies = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 9: // SecretHash
+		case 9: // Roles
+			v.Roles = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 10: // SecretHash
 			v.SecretHash = d.Str()
-		case 10: // Type
+		case 11: // Type
 			v.Type = d.Str()
 		default:
 			d.Skip()
@@ -3194,6 +3451,7 @@ func decodeACLToken(d *codec.Decoder, v *ACLToken) {
 
 func copyACLToken(v *ACLToken) {
 	v.Policies = codec.CopyList(v.Policies, nil)
+	v.Roles = codec.CopyList(v.Roles, nil)
 }
 
 func appendAction(b []byte, v *Action) []byte {
@@ -4718,6 +4976,184 @@ func copyAttribute(v *Attribute) {
 	v.String = codec.CopyPtr(v.String, nil)
 }
 
+func appendAuthMethod(b []byte, v *AuthMethod) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 11)
+	b = appendAuthMethodConfig(append(b, "\xa6"+"Config"...), &v.Config)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
+	b = codec.AppendBool(append(b, "\xa7"+"Default"...), v.Default)
+	b = codec.AppendInt(append(b, "\xab"+"MaxTokenTTL"...), v.MaxTokenTTL)
+	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"ModifyTime"...), v.ModifyTime)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xad"+"TokenLocality"...), v.TokenLocality)
+	b = codec.AppendStr(append(b, "\xaf"+"TokenNameFormat"...), v.TokenNameFormat)
+	b = codec.AppendStr(append(b, "\xa4"+"Type"...), v.Type)
+	return b
+}
+
+var keysOfAuthMethod = []string{
+	"Config",
+	"CreateIndex",
+	"CreateTime",
+	"Default",
+	"MaxTokenTTL",
+	"ModifyIndex",
+	"ModifyTime",
+	"Name",
+	"TokenLocality",
+	"TokenNameFormat",
+	"Type",
+}
+
+func decodeAuthMethod(d *codec.Decoder, v *AuthMethod) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfAuthMethod, &next) {
+		case 0: // Config
+			decodeAuthMethodConfig(d, &v.Config)
+		case 1: // CreateIndex
+			v.CreateIndex = d.Uint()
+		case 2: // CreateTime
+			v.CreateTime = d.Int()
+		case 3: // Default
+			v.Default = d.Bool()
+		case 4: // MaxTokenTTL
+			v.MaxTokenTTL = d.Int()
+		case 5: // ModifyIndex
+			v.ModifyIndex = d.Uint()
+		case 6: // ModifyTime
+			v.ModifyTime = d.Int()
+		case 7: // Name
+			v.Name = d.Str()
+		case 8: // TokenLocality
+			v.TokenLocality = d.Str()
+		case 9: // TokenNameFormat
+			v.TokenNameFormat = d.Str()
+		case 10: // Type
+			v.Type = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyAuthMethod(v *AuthMethod) {
+	copyAuthMethodConfig(&v.Config)
+}
+
+func appendAuthMethodConfig(b []byte, v *AuthMethodConfig) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 19)
+	b = codec.AppendList(append(b, "\xb3"+"AllowedRedirectURIs"...), v.AllowedRedirectURIs, codec.AppendStr)
+	b = codec.AppendList(append(b, "\xae"+"BoundAudiences"...), v.BoundAudiences, codec.AppendStr)
+	b = codec.AppendList(append(b, "\xab"+"BoundIssuer"...), v.BoundIssuer, codec.AppendStr)
+	b = codec.AppendMap(append(b, "\xad"+"ClaimMappings"...), v.ClaimMappings, codec.AppendStr)
+	b = codec.AppendInt(append(b, "\xaf"+"ClockSkewLeeway"...), v.ClockSkewLeeway)
+	b = codec.AppendList(append(b, "\xae"+"DiscoveryCaPem"...), v.DiscoveryCaPem, codec.AppendStr)
+	b = codec.AppendInt(append(b, "\xb0"+"ExpirationLeeway"...), v.ExpirationLeeway)
+	b = codec.AppendStr(append(b, "\xaa"+"JWKSCACert"...), v.JWKSCACert)
+	b = codec.AppendStr(append(b, "\xa7"+"JWKSURL"...), v.JWKSURL)
+	b = codec.AppendList(append(b, "\xb4"+"JWTValidationPubKeys"...), v.JWTValidationPubKeys, codec.AppendStr)
+	b = codec.AppendMap(append(b, "\xb1"+"ListClaimMappings"...), v.ListClaimMappings, codec.AppendStr)
+	b = codec.AppendInt(append(b, "\xaf"+"NotBeforeLeeway"...), v.NotBeforeLeeway)
+	b = codec.AppendStr(append(b, "\xac"+"OIDCClientID"...), v.OIDCClientID)
+	b = codec.AppendBool(append(b, "\xb3"+"OIDCDisableUserInfo"...), v.OIDCDisableUserInfo)
+	b = codec.AppendStr(append(b, "\xb0"+"OIDCDiscoveryURL"...), v.OIDCDiscoveryURL)
+	b = codec.AppendBool(append(b, "\xae"+"OIDCEnablePKCE"...), v.OIDCEnablePKCE)
+	b = codec.AppendList(append(b, "\xaa"+"OIDCScopes"...), v.OIDCScopes, codec.AppendStr)
+	b = codec.AppendList(append(b, "\xab"+"SigningAlgs"...), v.SigningAlgs, codec.AppendStr)
+	b = codec.AppendBool(append(b, "\xae"+"VerboseLogging"...), v.VerboseLogging)
+	return b
+}
+
+var keysOfAuthMethodConfig = []string{
+	"AllowedRedirectURIs",
+	"BoundAudiences",
+	"BoundIssuer",
+	"ClaimMappings",
+	"ClockSkewLeeway",
+	"DiscoveryCaPem",
+	"ExpirationLeeway",
+	"JWKSCACert",
+	"JWKSURL",
+	"JWTValidationPubKeys",
+	"ListClaimMappings",
+	"NotBeforeLeeway",
+	"OIDCClientID",
+	"OIDCDisableUserInfo",
+	"OIDCDiscoveryURL",
+	"OIDCEnablePKCE",
+	"OIDCScopes",
+	"SigningAlgs",
+	"VerboseLogging",
+}
+
+func decodeAuthMethodConfig(d *codec.Decoder, v *AuthMethodConfig) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfAuthMethodConfig, &next) {
+		case 0: // AllowedRedirectURIs
+			v.AllowedRedirectURIs = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // BoundAudiences
+			v.BoundAudiences = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 2: // BoundIssuer
+			v.BoundIssuer = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 3: // ClaimMappings
+			v.ClaimMappings = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 4: // ClockSkewLeeway
+			v.ClockSkewLeeway = d.Int()
+		case 5: // DiscoveryCaPem
+			v.DiscoveryCaPem = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 6: // ExpirationLeeway
+			v.ExpirationLeeway = d.Int()
+		case 7: // JWKSCACert
+			v.JWKSCACert = d.Str()
+		case 8: // JWKSURL
+			v.JWKSURL = d.Str()
+		case 9: // JWTValidationPubKeys
+			v.JWTValidationPubKeys = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 10: // ListClaimMappings
+			v.ListClaimMappings = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 11: // NotBeforeLeeway
+			v.NotBeforeLeeway = d.Int()
+		case 12: // OIDCClientID
+			v.OIDCClientID = d.Str()
+		case 13: // OIDCDisableUserInfo
+			v.OIDCDisableUserInfo = d.Bool()
+		case 14: // OIDCDiscoveryURL
+			v.OIDCDiscoveryURL = d.Str()
+		case 15: // OIDCEnablePKCE
+			v.OIDCEnablePKCE = d.Bool()
+		case 16: // OIDCScopes
+			v.OIDCScopes = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 17: // SigningAlgs
+			v.SigningAlgs = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 18: // VerboseLogging
+			v.VerboseLogging = d.Bool()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyAuthMethodConfig(v *AuthMethodConfig) {
+	v.AllowedRedirectURIs = codec.CopyList(v.AllowedRedirectURIs, nil)
+	v.BoundAudiences = codec.CopyList(v.BoundAudiences, nil)
+	v.BoundIssuer = codec.CopyList(v.BoundIssuer, nil)
+	v.ClaimMappings = codec.CopyMap(v.ClaimMappings, nil)
+	v.DiscoveryCaPem = codec.CopyList(v.DiscoveryCaPem, nil)
+	v.JWTValidationPubKeys = codec.CopyList(v.JWTValidationPubKeys, nil)
+	v.ListClaimMappings = codec.CopyMap(v.ListClaimMappings, nil)
+	v.OIDCScopes = codec.CopyList(v.OIDCScopes, nil)
+	v.SigningAlgs = codec.CopyList(v.SigningAlgs, nil)
+}
+
 func appendAutopilotConfig(b []byte, v *AutopilotConfig) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -4768,6 +5204,70 @@ func decodeAutopilotConfig(d *codec.Decoder, v *AutopilotConfig) {
 }
 
 func copyAutopilotConfig(v *AutopilotConfig) {
+}
+
+func appendBindingRule(b []byte, v *BindingRule) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 10)
+	b = codec.AppendStr(append(b, "\xaa"+"AuthMethod"...), v.AuthMethod)
+	b = codec.AppendStr(append(b, "\xa8"+"BindName"...), v.BindName)
+	b = codec.AppendStr(append(b, "\xa8"+"BindType"...), v.BindType)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
+	b = codec.AppendStr(append(b, "\xab"+"Description"...), v.Description)
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
+	b = codec.AppendInt(append(b, "\xaa"+"ModifyTime"...), v.ModifyTime)
+	b = codec.AppendStr(append(b, "\xa8"+"Selector"...), v.Selector)
+	return b
+}
+
+var keysOfBindingRule = []string{
+	"AuthMethod",
+	"BindName",
+	"BindType",
+	"CreateIndex",
+	"CreateTime",
+	"Description",
+	"ID",
+	"ModifyIndex",
+	"ModifyTime",
+	"Selector",
+}
+
+func decodeBindingRule(d *codec.Decoder, v *BindingRule) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfBindingRule, &next) {
+		case 0: // AuthMethod
+			v.AuthMethod = d.Str()
+		case 1: // BindName
+			v.BindName = d.Str()
+		case 2: // BindType
+			v.BindType = d.Str()
+		case 3: // CreateIndex
+			v.CreateIndex = d.Uint()
+		case 4: // CreateTime
+			v.CreateTime = d.Int()
+		case 5: // Description
+			v.Description = d.Str()
+		case 6: // ID
+			v.ID = d.Str()
+		case 7: // ModifyIndex
+			v.ModifyIndex = d.Uint()
+		case 8: // ModifyTime
+			v.ModifyTime = d.Int()
+		case 9: // Selector
+			v.Selector = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyBindingRule(v *BindingRule) {
 }
 
 func appendBootstrapACL(b []byte, v *BootstrapACL) []byte {
@@ -6073,6 +6573,47 @@ func copyCreateModelVersion(v *CreateModelVersion) {
 	v.Version = codec.CopyPtr(v.Version, copyModelVersion)
 }
 
+func appendCreateOneTimeToken(b []byte, v *CreateOneTimeToken) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = appendOneTimeToken(append(b, "\xa5"+"Token"...), v.Token)
+	return b
+}
+
+var keysOfCreateOneTimeToken = []string{
+	"RequestID",
+	"Rules",
+	"Time",
+	"Token",
+}
+
+func decodeCreateOneTimeToken(d *codec.Decoder, v *CreateOneTimeToken) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCreateOneTimeToken, &next) {
+		case 0: // RequestID
+			v.RequestID = d.Text()
+		case 1: // Rules
+			v.Rules = d.Uint()
+		case 2: // Time
+			v.Time = d.Int()
+		case 3: // Token
+			v.Token = codec.DecodePtr(d, decodeOneTimeToken)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCreateOneTimeToken(v *CreateOneTimeToken) {
+	v.Token = codec.CopyPtr(v.Token, copyOneTimeToken)
+}
+
 func appendDNSConfig(b []byte, v *DNSConfig) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -6173,6 +6714,46 @@ func copyDeleteACLPolicies(v *DeleteACLPolicies) {
 	v.Names = codec.CopyList(v.Names, nil)
 }
 
+func appendDeleteACLRole(b []byte, v *DeleteACLRole) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteACLRole = []string{
+	"ID",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeDeleteACLRole(d *codec.Decoder, v *DeleteACLRole) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteACLRole, &next) {
+		case 0: // ID
+			v.ID = d.Str()
+		case 1: // RequestID
+			v.RequestID = d.Text()
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteACLRole(v *DeleteACLRole) {
+}
+
 func appendDeleteACLTokens(b []byte, v *DeleteACLTokens) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -6216,6 +6797,86 @@ func decodeDeleteACLTokens(d *codec.Decoder, v *DeleteACLTokens) {
 
 func copyDeleteACLTokens(v *DeleteACLTokens) {
 	v.AccessorIDs = codec.CopyList(v.AccessorIDs, nil)
+}
+
+func appendDeleteAuthMethod(b []byte, v *DeleteAuthMethod) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteAuthMethod = []string{
+	"Name",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeDeleteAuthMethod(d *codec.Decoder, v *DeleteAuthMethod) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteAuthMethod, &next) {
+		case 0: // Name
+			v.Name = d.Str()
+		case 1: // RequestID
+			v.RequestID = d.Text()
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteAuthMethod(v *DeleteAuthMethod) {
+}
+
+func appendDeleteBindingRule(b []byte, v *DeleteBindingRule) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteBindingRule = []string{
+	"ID",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodeDeleteBindingRule(d *codec.Decoder, v *DeleteBindingRule) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteBindingRule, &next) {
+		case 0: // ID
+			v.ID = d.Str()
+		case 1: // RequestID
+			v.RequestID = d.Text()
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteBindingRule(v *DeleteBindingRule) {
 }
 
 func appendDeleteCSIVolume(b []byte, v *DeleteCSIVolume) []byte {
@@ -6485,6 +7146,51 @@ func decodeDeleteNodePools(d *codec.Decoder, v *DeleteNodePools) {
 
 func copyDeleteNodePools(v *DeleteNodePools) {
 	v.Names = codec.CopyList(v.Names, nil)
+}
+
+func appendDeleteOneTimeTokens(b []byte, v *DeleteOneTimeTokens) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendBool(append(b, "\xa8"+"Exchange"...), v.Exchange)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendList(append(b, "\xac"+"SecretHashes"...), v.SecretHashes, codec.AppendStr)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfDeleteOneTimeTokens = []string{
+	"Exchange",
+	"RequestID",
+	"Rules",
+	"SecretHashes",
+	"Time",
+}
+
+func decodeDeleteOneTimeTokens(d *codec.Decoder, v *DeleteOneTimeTokens) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDeleteOneTimeTokens, &next) {
+		case 0: // Exchange
+			v.Exchange = d.Bool()
+		case 1: // RequestID
+			v.RequestID = d.Text()
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // SecretHashes
+			v.SecretHashes = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 4: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDeleteOneTimeTokens(v *DeleteOneTimeTokens) {
+	v.SecretHashes = codec.CopyList(v.SecretHashes, nil)
 }
 
 func appendDeleteQuotas(b []byte, v *DeleteQuotas) []byte {
@@ -10967,6 +11673,47 @@ func decodeNodeStatusUpdate(d *codec.Decoder, v *NodeStatusUpdate) {
 func copyNodeStatusUpdate(v *NodeStatusUpdate) {
 }
 
+func appendOneTimeToken(b []byte, v *OneTimeToken) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xaa"+"AccessorID"...), v.AccessorID)
+	b = codec.AppendBin(append(b, "\xa4"+"Data"...), v.Data)
+	b = codec.AppendInt(append(b, "\xab"+"ExpiresTime"...), v.ExpiresTime)
+	b = codec.AppendStr(append(b, "\xaa"+"SecretHash"...), v.SecretHash)
+	return b
+}
+
+var keysOfOneTimeToken = []string{
+	"AccessorID",
+	"Data",
+	"ExpiresTime",
+	"SecretHash",
+}
+
+func decodeOneTimeToken(d *codec.Decoder, v *OneTimeToken) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfOneTimeToken, &next) {
+		case 0: // AccessorID
+			v.AccessorID = d.Str()
+		case 1: // Data
+			v.Data = d.Bin()
+		case 2: // ExpiresTime
+			v.ExpiresTime = d.Int()
+		case 3: // SecretHash
+			v.SecretHash = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyOneTimeToken(v *OneTimeToken) {
+	v.Data = codec.CopyList(v.Data, nil)
+}
+
 func appendOrderDevice(b []byte, v *OrderDevice) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -12237,6 +12984,47 @@ func copyRegisterServer(v *RegisterServer) {
 	v.Server = codec.CopyPtr(v.Server, nil)
 }
 
+func appendRekeySecrets(b []byte, v *RekeySecrets) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendList(append(b, "\xa7"+"Secrets"...), v.Secrets, appendSealedSecret)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfRekeySecrets = []string{
+	"RequestID",
+	"Rules",
+	"Secrets",
+	"Time",
+}
+
+func decodeRekeySecrets(d *codec.Decoder, v *RekeySecrets) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfRekeySecrets, &next) {
+		case 0: // RequestID
+			v.RequestID = d.Text()
+		case 1: // Rules
+			v.Rules = d.Uint()
+		case 2: // Secrets
+			v.Secrets = codec.DecodeEach(d, decodeSealedSecret)
+		case 3: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyRekeySecrets(v *RekeySecrets) {
+	v.Secrets = codec.CopyList(v.Secrets, func(v **SealedSecret) { *v = codec.CopyPtr(*v, copySealedSecret) })
+}
+
 func appendRekeyVariables(b []byte, v *RekeyVariables) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -13240,6 +14028,47 @@ func decodeSchedulerConfiguration(d *codec.Decoder, v *SchedulerConfiguration) {
 }
 
 func copySchedulerConfiguration(v *SchedulerConfiguration) {
+}
+
+func appendSealedSecret(b []byte, v *SealedSecret) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendBin(append(b, "\xa4"+"Data"...), v.Data)
+	b = codec.AppendStr(append(b, "\xa5"+"KeyID"...), v.KeyID)
+	b = codec.AppendStr(append(b, "\xa5"+"Owner"...), v.Owner)
+	return b
+}
+
+var keysOfSealedSecret = []string{
+	"CreateIndex",
+	"Data",
+	"KeyID",
+	"Owner",
+}
+
+func decodeSealedSecret(d *codec.Decoder, v *SealedSecret) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfSealedSecret, &next) {
+		case 0: // CreateIndex
+			v.CreateIndex = d.Uint()
+		case 1: // Data
+			v.Data = d.Bin()
+		case 2: // KeyID
+			v.KeyID = d.Str()
+		case 3: // Owner
+			v.Owner = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copySealedSecret(v *SealedSecret) {
+	v.Data = codec.CopyList(v.Data, nil)
 }
 
 func appendSecret(b []byte, v *Secret) []byte {
@@ -16029,13 +16858,65 @@ func copyUpsertACLPolicies(v *UpsertACLPolicies) {
 	v.Policies = codec.CopyList(v.Policies, func(v **ACLPolicy) { *v = codec.CopyPtr(*v, copyACLPolicy) })
 }
 
+func appendUpsertACLRole(b []byte, v *UpsertACLRole) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = appendACLRole(append(b, "\xa4"+"Role"...), v.Role)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendBool(append(b, "\xa6"+"Update"...), v.Update)
+	return b
+}
+
+var keysOfUpsertACLRole = []string{
+	"RequestID",
+	"Role",
+	"Rules",
+	"Time",
+	"Update",
+}
+
+func decodeUpsertACLRole(d *codec.Decoder, v *UpsertACLRole) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpsertACLRole, &next) {
+		case 0: // RequestID
+			v.RequestID = d.Text()
+		case 1: // Role
+			v.Role = codec.DecodePtr(d, decodeACLRole)
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // Time
+			v.Time = d.Int()
+		case 4: // Update
+			v.Update = codec.DecodeShared(d, func(d *codec.Decoder) bool { return d.Bool() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpsertACLRole(v *UpsertACLRole) {
+	v.Role = codec.CopyPtr(v.Role, copyACLRole)
+}
+
 func appendUpsertACLTokens(b []byte, v *UpsertACLTokens) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 4)
+	n := 4
+	if len(v.Secrets) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
 	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	if len(v.Secrets) > 0 {
+		b = codec.AppendList(append(b, "\xa7"+"Secrets"...), v.Secrets, appendSealedSecret)
+	}
 	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
 	b = codec.AppendList(append(b, "\xa6"+"Tokens"...), v.Tokens, appendACLToken)
 	return b
@@ -16044,6 +16925,7 @@ func appendUpsertACLTokens(b []byte, v *UpsertACLTokens) []byte {
 var keysOfUpsertACLTokens = []string{
 	"RequestID",
 	"Rules",
+	"Secrets",
 	"Time",
 	"Tokens",
 }
@@ -16056,9 +16938,11 @@ func decodeUpsertACLTokens(d *codec.Decoder, v *UpsertACLTokens) {
 			v.RequestID = d.Text()
 		case 1: // Rules
 			v.Rules = d.Uint()
-		case 2: // Time
+		case 2: // Secrets
+			v.Secrets = codec.DecodeEach(d, decodeSealedSecret)
+		case 3: // Time
 			v.Time = d.Int()
-		case 3: // Tokens
+		case 4: // Tokens
 			v.Tokens = codec.DecodeEach(d, decodeACLToken)
 		default:
 			d.Skip()
@@ -16067,7 +16951,99 @@ func decodeUpsertACLTokens(d *codec.Decoder, v *UpsertACLTokens) {
 }
 
 func copyUpsertACLTokens(v *UpsertACLTokens) {
+	v.Secrets = codec.CopyList(v.Secrets, func(v **SealedSecret) { *v = codec.CopyPtr(*v, copySealedSecret) })
 	v.Tokens = codec.CopyList(v.Tokens, func(v **ACLToken) { *v = codec.CopyPtr(*v, copyACLToken) })
+}
+
+func appendUpsertAuthMethod(b []byte, v *UpsertAuthMethod) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = appendAuthMethod(append(b, "\xa6"+"Method"...), v.Method)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = appendSealedSecret(append(b, "\xa6"+"Secret"...), v.Secret)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfUpsertAuthMethod = []string{
+	"Method",
+	"RequestID",
+	"Rules",
+	"Secret",
+	"Time",
+}
+
+func decodeUpsertAuthMethod(d *codec.Decoder, v *UpsertAuthMethod) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpsertAuthMethod, &next) {
+		case 0: // Method
+			v.Method = codec.DecodePtr(d, decodeAuthMethod)
+		case 1: // RequestID
+			v.RequestID = d.Text()
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // Secret
+			v.Secret = codec.DecodePtr(d, decodeSealedSecret)
+		case 4: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpsertAuthMethod(v *UpsertAuthMethod) {
+	v.Method = codec.CopyPtr(v.Method, copyAuthMethod)
+	v.Secret = codec.CopyPtr(v.Secret, copySealedSecret)
+}
+
+func appendUpsertBindingRule(b []byte, v *UpsertBindingRule) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = appendBindingRule(append(b, "\xa4"+"Rule"...), v.Rule)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendBool(append(b, "\xa6"+"Update"...), v.Update)
+	return b
+}
+
+var keysOfUpsertBindingRule = []string{
+	"RequestID",
+	"Rule",
+	"Rules",
+	"Time",
+	"Update",
+}
+
+func decodeUpsertBindingRule(d *codec.Decoder, v *UpsertBindingRule) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfUpsertBindingRule, &next) {
+		case 0: // RequestID
+			v.RequestID = d.Text()
+		case 1: // Rule
+			v.Rule = codec.DecodePtr(d, decodeBindingRule)
+		case 2: // Rules
+			v.Rules = d.Uint()
+		case 3: // Time
+			v.Time = d.Int()
+		case 4: // Update
+			v.Update = codec.DecodeShared(d, func(d *codec.Decoder) bool { return d.Bool() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyUpsertBindingRule(v *UpsertBindingRule) {
+	v.Rule = codec.CopyPtr(v.Rule, nil)
 }
 
 func appendUpsertCSIVolume(b []byte, v *UpsertCSIVolume) []byte {

@@ -78,6 +78,16 @@ const (
 	KindDeleteVariable     Kind = 84
 	KindUpdateVariableLock Kind = 85
 	KindRekeyVariables     Kind = 86
+
+	KindUpsertACLRole       Kind = 90
+	KindDeleteACLRole       Kind = 91
+	KindUpsertAuthMethod    Kind = 92
+	KindDeleteAuthMethod    Kind = 93
+	KindUpsertBindingRule   Kind = 94
+	KindDeleteBindingRule   Kind = 95
+	KindCreateOneTimeToken  Kind = 96
+	KindDeleteOneTimeTokens Kind = 97
+	KindRekeySecrets        Kind = 98
 )
 
 // Command is a change to the State. The proposer fills in its Stamp.
@@ -353,6 +363,24 @@ func newCommand(k Kind) Command {
 		return new(Reap)
 	case KindBootstrapACL:
 		return new(BootstrapACL)
+	case KindUpsertACLRole:
+		return new(UpsertACLRole)
+	case KindDeleteACLRole:
+		return new(DeleteACLRole)
+	case KindUpsertAuthMethod:
+		return new(UpsertAuthMethod)
+	case KindDeleteAuthMethod:
+		return new(DeleteAuthMethod)
+	case KindUpsertBindingRule:
+		return new(UpsertBindingRule)
+	case KindDeleteBindingRule:
+		return new(DeleteBindingRule)
+	case KindCreateOneTimeToken:
+		return new(CreateOneTimeToken)
+	case KindDeleteOneTimeTokens:
+		return new(DeleteOneTimeTokens)
+	case KindRekeySecrets:
+		return new(RekeySecrets)
 	case KindUpsertACLPolicies:
 		return new(UpsertACLPolicies)
 	case KindDeleteACLPolicies:

@@ -48,7 +48,8 @@ type UpdateRootKey struct {
 }
 
 // DeleteRootKey removes a key that is not active and encrypts no variable. Unless Force is set, the command is also
-// rejected if a running allocation may hold a token that the key signed.
+// rejected if a running allocation may hold a token that the key signed, or if the key encrypts a SealedSecret. With
+// Force, those secrets are deleted.
 type DeleteRootKey struct {
 	Stamp
 	KeyID string
@@ -96,6 +97,10 @@ func (s *Snapshot) RootKeyInUse(k *RootKey, force bool) *Error {
 	}
 	if force || k.State == RootKeyPrepublished {
 		return nil
+	}
+	if held := s.SecretsSealedBy(k.KeyID, 1); len(held) > 0 {
+		return Errorf(CodeInvalid, "root key %s still encrypts the secret of %s: wait until the leader has encrypted "+
+			"it with the active key, or force the removal, which discards the secret", k.KeyID, held[0].Owner)
 	}
 	var inUse *Error
 	each(s.txn, func(a *Allocation) bool {
@@ -173,6 +178,9 @@ func (t *tx) deleteRootKey(c *DeleteRootKey) *Error {
 	}
 	if inUse := t.RootKeyInUse(k, c.Force); inUse != nil {
 		return inUse
+	}
+	for _, secret := range list[SealedSecret](t.txn, nil, TableSealedSecrets, "key", k.KeyID) {
+		t.delete(TableSealedSecrets, secret)
 	}
 	t.delete(TableRootKeys, k)
 	return nil

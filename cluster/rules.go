@@ -39,6 +39,13 @@ func minRules(c Command) uint64 {
 		return containerRules
 	case *AddRootKey, *UpdateRootKey, *DeleteRootKey, *PutVariable, *DeleteVariable, *UpdateVariableLock, *RekeyVariables:
 		return containerRules
+	case *UpsertACLRole, *DeleteACLRole, *UpsertAuthMethod, *DeleteAuthMethod, *UpsertBindingRule, *DeleteBindingRule,
+		*CreateOneTimeToken, *DeleteOneTimeTokens, *RekeySecrets:
+		return containerRules
+	case *UpsertACLTokens:
+		if len(c.Secrets) > 0 || slices.ContainsFunc(c.Tokens, func(t *ACLToken) bool { return t != nil && t.Roles != nil }) {
+			return containerRules
+		}
 	case *UpsertACLPolicies:
 		if slices.ContainsFunc(c.Policies, func(p *ACLPolicy) bool { return p != nil && p.JobACL != nil }) {
 			return containerRules

@@ -45,7 +45,7 @@ func tokenReply(snap *cluster.Snapshot, token *cluster.ACLToken) (*pb.ResolveTok
 		Accessor: token.AccessorID,
 	}
 	size := 0
-	for _, name := range token.Policies {
+	for _, name := range snap.TokenPolicies(token) {
 		p := snap.ACLPolicy(nil, name)
 		if p == nil {
 			continue

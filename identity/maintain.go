@@ -72,7 +72,7 @@ func (k *Keyring) maintain(ctx context.Context) error {
 	for _, key := range k.snapshot().RootKeys(nil) {
 		errs = append(errs, k.rewrap(ctx, key))
 		if key.State == cluster.RootKeyInactive {
-			errs = append(errs, k.rekey(ctx, key.KeyID))
+			errs = append(errs, k.rekey(ctx, key.KeyID), k.rekeySecrets(ctx, key.KeyID))
 		}
 	}
 	return errors.Join(errs...)

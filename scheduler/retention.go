@@ -391,7 +391,7 @@ func (c *collector) enrollments(snap *cluster.Snapshot, now cluster.Time) {
 	}
 }
 
-// tokens deletes expired ACL and introduction tokens.
+// tokens deletes expired ACL, one-time and introduction tokens.
 func (c *collector) tokens(snap *cluster.Snapshot, now cluster.Time) {
 	acl := &cluster.DeleteACLTokens{OnlyExpired: true}
 	for _, t := range snap.ExpiredACLTokens(int64(now), maxTokens) {
@@ -399,6 +399,15 @@ func (c *collector) tokens(snap *cluster.Snapshot, now cluster.Time) {
 	}
 	if len(acl.AccessorIDs) > 0 {
 		c.cmds = append(c.cmds, acl)
+	}
+	oneTime := &cluster.DeleteOneTimeTokens{}
+	for _, t := range snap.OneTimeTokens() {
+		if t.ExpiresTime <= int64(now) && len(oneTime.SecretHashes) < maxTokens {
+			oneTime.SecretHashes = append(oneTime.SecretHashes, t.SecretHash)
+		}
+	}
+	if len(oneTime.SecretHashes) > 0 {
+		c.cmds = append(c.cmds, oneTime)
 	}
 	intro := &cluster.DeleteIntroTokens{}
 	for _, t := range snap.IntroTokens(nil, "") {

@@ -71,7 +71,7 @@ func (a *Authenticator) Authenticate(secret string, catchUp func() error) (Ident
 	if token.Type == cluster.ACLTokenManagement {
 		return Identity{Token: token, ACL: acl.All}, nil
 	}
-	return a.identity(token, token.Policies)
+	return a.identity(token, a.store.State().Snapshot().TokenPolicies(token))
 }
 
 func (a *Authenticator) lookup(secret string) *cluster.ACLToken {
