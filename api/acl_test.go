@@ -187,12 +187,12 @@ func TestTokenCalls(t *testing.T) {
 		invalid("cannot update expiration TTL"))
 	updated := g.decodeToken(g.request("PUT", at, change(`,"Name":"n","ExpirationTTL":"1h0m0s"`), m))
 	if updated.Name != "n" ||
-		updated.SecretID != "" ||
+		updated.SecretID != created.SecretID ||
 		updated.ModifyIndex <= updated.CreateIndex ||
 		!updated.ExpirationTime.Equal(*created.ExpirationTime) {
 		t.Errorf("unexpected token after the update: %+v", updated)
 	}
-	// Without a keyring, only the token's holder sees its secret.
+	// Only the token's holder and managers see its secret.
 	self := g.decodeToken(g.request("GET", "/v1/acl/token/self", "", created.SecretID))
 	if self.SecretID != created.SecretID || self.AccessorID != created.AccessorID {
 		t.Errorf("unexpected response from token/self: %+v", self)
@@ -200,7 +200,7 @@ func TestTokenCalls(t *testing.T) {
 	if own := g.decodeToken(g.request("GET", at, "", created.SecretID)); own.SecretID != created.SecretID {
 		t.Errorf("unexpected response when reading the caller's own token: %+v", own)
 	}
-	if other := g.decodeToken(g.request("GET", at, "", m)); other.SecretID != "" || other.Name != "n" {
+	if other := g.decodeToken(g.request("GET", at, "", m)); other.SecretID != created.SecretID || other.Name != "n" {
 		t.Errorf("another caller's token: %+v", other)
 	}
 	list := g.request("GET", "/v1/acl/tokens", "", m)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/google/uuid"
+	nomad "github.com/hashicorp/nomad/api"
 
 	"github.com/rxvision/rxvision/acl"
 	"github.com/rxvision/rxvision/api/apitype"
@@ -20,6 +21,7 @@ const introPrefix = "rxi-"
 func introToken(t *cluster.IntroToken) *apitype.IntroToken {
 	return &apitype.IntroToken{
 		ID: t.ID, Role: t.Role, NodeName: t.NodeName, Replace: t.Replace, Uses: t.Uses, Used: t.Used,
+		NodePool:   t.NodePool,
 		CreateTime: t.CreateTime, ExpiresTime: t.ExpiresTime, CreateIndex: t.CreateIndex, ModifyIndex: t.ModifyIndex,
 	}
 }
@@ -47,6 +49,36 @@ func (s *Server) createIntroToken(r *request) (any, error) {
 	if req.Uses != nil {
 		token.Uses = *req.Uses
 	}
+	out, err := s.commitIntroToken(r, token)
+	if err != nil {
+		return nil, err
+	}
+	return &response{body: out, index: out.CreateIndex}, nil
+}
+
+// nomadIntroTTL is the default lifetime of a token from `nomad node intro create`.
+const nomadIntroTTL = 5 * time.Minute
+
+// createNomadIntroToken serves Nomad's route for introduction tokens. As in Nomad, the token is for one node pool and
+// any number of nodes. It is not a JWT, despite the name of the field.
+func (s *Server) createNomadIntroToken(r *request) (any, error) {
+	var req nomad.ACLIdentityClientIntroductionTokenRequest
+	if err := r.decode(&req); err != nil {
+		return nil, err
+	}
+	out, err := s.commitIntroToken(r, &cluster.IntroToken{
+		ID: uuid.NewString(), Role: cluster.RoleNode, NodeName: req.NodeName,
+		NodePool:    cmp.Or(req.NodePool, cluster.DefaultNodePool),
+		ExpiresTime: time.Now().Add(cmp.Or(req.TTL, nomadIntroTTL)).UnixNano(),
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &response{body: &nomad.ACLIdentityClientIntroductionTokenResponse{JWT: out.Secret}, index: out.CreateIndex}, nil
+}
+
+// commitIntroToken stores a token with a new secret, and returns both.
+func (s *Server) commitIntroToken(r *request, token *cluster.IntroToken) (*apitype.IntroToken, error) {
 	secret := introPrefix + rand.Text()
 	token.SecretHash = acl.HashSecret(secret)
 	res, err := s.cfg.Store.Apply(r.Context(), &cluster.CreateIntroToken{Token: token})
@@ -58,7 +90,7 @@ func (s *Server) createIntroToken(r *request) (any, error) {
 	token.ModifyIndex = res.Index
 	out := introToken(token)
 	out.Secret = secret
-	return &response{body: out, index: res.Index}, nil
+	return out, nil
 }
 
 func (s *Server) listIntroTokens(r *request) (any, error) {

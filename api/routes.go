@@ -473,6 +473,10 @@ var routes = []route{
 		method: put, pattern: "/v1/acl/oidc/complete-auth", access: need(scopeOpen),
 		handle: ifACL(ifKeyring((*Server).completeOIDC)),
 	},
+	{
+		method: put, pattern: "/v1/acl/identity/client-introduction-token", access: need(scopeRegion, acl.OperatorWrite),
+		handle: (*Server).createNomadIntroToken,
+	},
 
 	// Namespaces, services, variables, volumes, scaling policies, quotas and enterprise features.
 	{

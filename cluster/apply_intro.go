@@ -22,6 +22,8 @@ func (t *tx) createIntroToken(c *CreateIntroToken) *Error {
 		return Errorf(CodeInvalid, "introduction token: invalid role %q: use %s or %s", k.Role, RoleNode, RoleGateway)
 	case k.NodeName != "" && (k.Role != RoleNode || len(k.NodeName) > 255):
 		return Errorf(CodeInvalid, "introduction token: a node name requires role %s and is limited to 255 bytes", RoleNode)
+	case k.NodePool != "" && (k.Role != RoleNode || len(k.NodePool) > 128):
+		return Errorf(CodeInvalid, "introduction token: a node pool requires role %s and is limited to 128 bytes", RoleNode)
 	case k.Uses < 0 || k.Uses > MaxIntroUses:
 		return Errorf(CodeInvalid, "introduction token: invalid use count %d: use 1 to %d, or 0 for unlimited",
 			k.Uses, MaxIntroUses)
@@ -86,7 +88,7 @@ func (t *tx) useIntroToken(c *UseIntroToken) *Error {
 	used.ModifyIndex = t.index
 	t.put(TableIntroTokens, &used)
 	e := &Enrollment{
-		Role: c.Role, Name: c.Name, NodeName: k.NodeName, KeyHash: c.KeyHash, TokenID: k.ID,
+		Role: c.Role, Name: c.Name, NodeName: k.NodeName, NodePool: k.NodePool, KeyHash: c.KeyHash, TokenID: k.ID,
 		CreateTime: t.stamp.Time, CreateIndex: t.index, ModifyIndex: t.index,
 	}
 	if old != nil {

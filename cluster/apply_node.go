@@ -10,7 +10,7 @@ func (t *tx) registerNode(c *RegisterNode) *Error {
 		return Errorf(CodeInvalid, "node registration lacks an ID, a name or resources")
 	}
 	if c.KeyHash != "" {
-		if err := t.EnrolledAs(n.ID, n.Name, c.KeyHash); err != nil {
+		if err := t.EnrolledAs(n, c.KeyHash); err != nil {
 			return err
 		}
 	}

@@ -610,6 +610,7 @@ var (
 		Role        string
 		Name        string
 		NodeName    string
+		NodePool    string
 		KeyHash     string
 		TokenID     string
 		AbsentTime  int64
@@ -733,6 +734,7 @@ var (
 		SecretHash  string
 		Role        string
 		NodeName    string
+		NodePool    string
 		Replace     bool
 		Uses        int
 		Used        int
@@ -8325,7 +8327,11 @@ func appendEnrollment(b []byte, v *Enrollment) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 9)
+	n := 9
+	if v.NodePool != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendInt(append(b, "\xaa"+"AbsentTime"...), v.AbsentTime)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
@@ -8333,6 +8339,9 @@ func appendEnrollment(b []byte, v *Enrollment) []byte {
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendStr(append(b, "\xa8"+"NodeName"...), v.NodeName)
+	if v.NodePool != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"NodePool"...), v.NodePool)
+	}
 	b = codec.AppendStr(append(b, "\xa4"+"Role"...), v.Role)
 	b = codec.AppendStr(append(b, "\xa7"+"TokenID"...), v.TokenID)
 	return b
@@ -8346,6 +8355,7 @@ var keysOfEnrollment = []string{
 	"ModifyIndex",
 	"Name",
 	"NodeName",
+	"NodePool",
 	"Role",
 	"TokenID",
 }
@@ -8368,9 +8378,11 @@ func decodeEnrollment(d *codec.Decoder, v *Enrollment) {
 			v.Name = d.Str()
 		case 6: // NodeName
 			v.NodeName = d.Str()
-		case 7: // Role
+		case 7: // NodePool
+			v.NodePool = d.Str()
+		case 8: // Role
 			v.Role = d.Str()
-		case 8: // TokenID
+		case 9: // TokenID
 			v.TokenID = d.Str()
 		default:
 			d.Skip()
@@ -9268,13 +9280,20 @@ func appendIntroToken(b []byte, v *IntroToken) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 11)
+	n := 11
+	if v.NodePool != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
 	b = codec.AppendInt(append(b, "\xab"+"ExpiresTime"...), v.ExpiresTime)
 	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendStr(append(b, "\xa8"+"NodeName"...), v.NodeName)
+	if v.NodePool != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"NodePool"...), v.NodePool)
+	}
 	b = codec.AppendBool(append(b, "\xa7"+"Replace"...), v.Replace)
 	b = codec.AppendStr(append(b, "\xa4"+"Role"...), v.Role)
 	b = codec.AppendStr(append(b, "\xaa"+"SecretHash"...), v.SecretHash)
@@ -9290,6 +9309,7 @@ var keysOfIntroToken = []string{
 	"ID",
 	"ModifyIndex",
 	"NodeName",
+	"NodePool",
 	"Replace",
 	"Role",
 	"SecretHash",
@@ -9313,15 +9333,17 @@ func decodeIntroToken(d *codec.Decoder, v *IntroToken) {
 			v.ModifyIndex = d.Uint()
 		case 5: // NodeName
 			v.NodeName = d.Str()
-		case 6: // Replace
+		case 6: // NodePool
+			v.NodePool = d.Str()
+		case 7: // Replace
 			v.Replace = d.Bool()
-		case 7: // Role
+		case 8: // Role
 			v.Role = d.Str()
-		case 8: // SecretHash
+		case 9: // SecretHash
 			v.SecretHash = d.Str()
-		case 9: // Used
+		case 10: // Used
 			v.Used = int(d.Int())
-		case 10: // Uses
+		case 11: // Uses
 			v.Uses = int(d.Int())
 		default:
 			d.Skip()

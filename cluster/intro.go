@@ -1,5 +1,7 @@
 package cluster
 
+import "cmp"
+
 // Tables for introduction tokens and enrollments.
 const (
 	TableIntroTokens = "intro_tokens"
@@ -37,6 +39,7 @@ type IntroToken struct {
 	SecretHash  string // SHA-256 of the secret, 64 hex digits
 	Role        string // node or gateway
 	NodeName    string // the only node that may use the token; "": any
+	NodePool    string `json:",omitempty"` // the only pool that the node may join; "": any
 	Replace     bool   // may replace the key of an existing enrollment
 	Uses        int    // maximum number of uses; 0: unlimited
 	Used        int
@@ -55,6 +58,7 @@ type Enrollment struct {
 	Role     string
 	Name     string // node ID, or a gateway's name
 	NodeName string // node name required by the token, if any
+	NodePool string `json:",omitempty"` // node pool required by the token, if any
 	KeyHash  string // SHA-256 of the public key (SubjectPublicKeyInfo), 64 hex digits
 	TokenID  string // the token that was used
 	// AbsentTime is when the node was garbage collected, in Unix nanoseconds. It is reset to 0 if the node returns.
@@ -135,17 +139,20 @@ func (s *Snapshot) Enrollment(ws WatchSet, k EnrollmentKey) *Enrollment {
 	return first[Enrollment](s.txn, ws, TableEnrollments, "id", k.Role, k.Name)
 }
 
-// EnrolledAs returns an error unless the node is enrolled with this ID, name and key.
-func (s *Snapshot) EnrolledAs(nodeID, name, keyHash string) *Error {
-	switch e := s.Enrollment(nil, EnrollmentKey{RoleNode, nodeID}); {
+// EnrolledAs returns an error unless the node is enrolled with this ID, name, pool and key.
+func (s *Snapshot) EnrolledAs(n *Node, keyHash string) *Error {
+	pool := cmp.Or(n.NodePool, DefaultNodePool)
+	switch e := s.Enrollment(nil, EnrollmentKey{RoleNode, n.ID}); {
 	case e == nil:
 		return Errorf(CodeForbidden,
 			"node %s is not enrolled: it was purged, or the state is older than its enrollment; "+
-				"enroll it with a new introduction token", nodeID)
+				"enroll it with a new introduction token", n.ID)
 	case e.KeyHash != keyHash:
-		return Errorf(CodeForbidden, "node %s is enrolled with another key", nodeID)
-	case e.NodeName != "" && e.NodeName != name:
-		return Errorf(CodeForbidden, "node %s was introduced as %q and may not call itself %q", nodeID, e.NodeName, name)
+		return Errorf(CodeForbidden, "node %s is enrolled with another key", n.ID)
+	case e.NodeName != "" && e.NodeName != n.Name:
+		return Errorf(CodeForbidden, "node %s was introduced as %q and may not call itself %q", n.ID, e.NodeName, n.Name)
+	case e.NodePool != "" && e.NodePool != pool:
+		return Errorf(CodeForbidden, "node %s was introduced to node pool %q and may not join %q", n.ID, e.NodePool, pool)
 	}
 	return nil
 }

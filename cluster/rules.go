@@ -46,6 +46,10 @@ func minRules(c Command) uint64 {
 		if len(c.Secrets) > 0 || slices.ContainsFunc(c.Tokens, func(t *ACLToken) bool { return t != nil && t.Roles != nil }) {
 			return containerRules
 		}
+	case *CreateIntroToken:
+		if c.Token != nil && c.Token.NodePool != "" {
+			return containerRules
+		}
 	case *UpsertACLPolicies:
 		if slices.ContainsFunc(c.Policies, func(p *ACLPolicy) bool { return p != nil && p.JobACL != nil }) {
 			return containerRules

@@ -423,7 +423,7 @@ func (s *Server) admit(ctx context.Context, n *cluster.Node, key string) error {
 		// Check the enrollment before proposing the command. Otherwise each retry by a purged node would add a log
 		// entry.
 		if err == nil && key != "" {
-			if refused := s.cfg.Store.State().Snapshot().EnrolledAs(n.ID, n.Name, key); refused != nil {
+			if refused := s.cfg.Store.State().Snapshot().EnrolledAs(n, key); refused != nil {
 				return toStatus(refused)
 			}
 		}

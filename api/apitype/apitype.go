@@ -83,6 +83,7 @@ type IntroToken struct {
 	ID                       string
 	Secret                   string `json:",omitempty"` // returned only on creation
 	Role, NodeName           string
+	NodePool                 string `json:",omitempty"` // the only pool that the node may join
 	Replace                  bool
 	Uses, Used               int
 	CreateTime, ExpiresTime  int64 // unix nanoseconds
