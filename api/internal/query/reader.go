@@ -51,6 +51,7 @@ type Reader struct {
 	store      Store
 	leaderWait time.Duration
 	turns      *rate.Limiter
+	next       chan struct{} // capacity 1; held by the watcher whose turn is next
 
 	mu     sync.Mutex
 	groups map[any]*group
@@ -59,7 +60,9 @@ type Reader struct {
 // NewReader returns a Reader whose reads wait up to leaderWait for a leader.
 func NewReader(store Store, leaderWait time.Duration) *Reader {
 	turns := rate.NewLimiter(rate.Limit(turnsPerCPU*runtime.GOMAXPROCS(0)), turnBurst)
-	return &Reader{store: store, leaderWait: leaderWait, turns: turns, groups: map[any]*group{}}
+	return &Reader{
+		store: store, leaderWait: leaderWait, turns: turns, next: make(chan struct{}, 1), groups: map[any]*group{},
+	}
 }
 
 // CatchUp waits for the local state to catch up with the leader, unless the options allow stale reads.
@@ -83,10 +86,19 @@ func (r *Reader) CatchUp(ctx context.Context, o Options) error {
 
 // AwaitTurn waits until a watcher that has been woken may respond. It returns at once unless there are many.
 func (r *Reader) AwaitTurn(ctx context.Context) error {
-	if delay := r.turns.Reserve().Delay(); delay > 0 {
+	// Only the first watcher in line reserves a turn. The limiter cannot take back earlier reservations, so canceled
+	// requests would otherwise delay everyone else without bound.
+	select {
+	case r.next <- struct{}{}:
+		defer func() { <-r.next }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if turn := r.turns.Reserve(); turn.Delay() > 0 {
 		select {
-		case <-time.After(delay):
+		case <-time.After(turn.Delay()):
 		case <-ctx.Done():
+			turn.Cancel()
 		}
 	}
 	return ctx.Err()
