@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"maps"
 	"strings"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -97,8 +98,8 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 		tf := taskSpec{
 			Name: t.Name, Driver: t.Driver, User: t.User, Config: config,
 			Env: t.Env, Meta: t.Meta, Resources: withoutAffinities(t.Resources), LogConfig: t.LogConfig,
-			Artifacts: t.Artifacts, Templates: t.Templates, Vault: t.Vault, Secrets: t.Secrets, Leader: t.Leader,
-			Model: model, DispatchPayload: t.DispatchPayload, Identities: t.DeclaredIdentities(),
+			Artifacts: t.Artifacts, Templates: withSplay(t.Templates), Vault: t.Vault, Secrets: t.Secrets,
+			Leader: t.Leader, Model: model, DispatchPayload: t.DispatchPayload, Identities: t.DeclaredIdentities(),
 			Kind: t.Kind, Lifecycle: t.Lifecycle, VolumeMounts: t.VolumeMounts,
 			CSIPlugin: t.CSIPluginConfig,
 		}
@@ -124,6 +125,19 @@ func pinned(t *cluster.Task) (config string, model *cluster.ModelRef) {
 	delete(fields, "model")
 	rest, _ := json.Marshal(fields) // cannot fail: the values were just decoded
 	return string(rest), &m
+}
+
+// withSplay returns the templates with the default splay where version 0.1.0 stored none. Otherwise, submitting an
+// unchanged job after an upgrade would restart its tasks.
+func withSplay(templates []*cluster.Template) (out []*cluster.Template) {
+	for _, t := range templates {
+		if t != nil && t.Splay == nil {
+			t = new(*t)
+			t.Splay = new(5 * time.Second)
+		}
+		out = append(out, t)
+	}
+	return out
 }
 
 // withoutAffinities returns r without device affinities. A running task keeps its devices when affinities change.

@@ -121,3 +121,16 @@ func TestPinningModelDoesNotRestart(t *testing.T) {
 		}
 	}
 }
+
+func TestResubmittingAfterUpgradeDoesNotRestart(t *testing.T) {
+	group := func(splay *time.Duration) *cluster.TaskGroup {
+		return &cluster.TaskGroup{Tasks: []*cluster.Task{{Templates: []*cluster.Template{{Splay: splay}}}}}
+	}
+	job := new(cluster.Job)
+	if !sameStart(job, group(nil), job, group(new(5*time.Second))) {
+		t.Error("the default splay restarts a task that version 0.1.0 started")
+	}
+	if sameStart(job, group(nil), job, group(new(time.Second))) {
+		t.Error("another splay does not restart the task")
+	}
+}
