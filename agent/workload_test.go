@@ -149,6 +149,16 @@ func TestIdentityTokens(t *testing.T) {
 	}
 }
 
+func TestEventsOmitIdentityTokens(t *testing.T) {
+	s := newSigningFleet(t, nil)
+	stopTasksOnCleanup(t, s, startAgent(t, testConfig(t, s)))
+	user := shell("t", "true")
+	user.Identity = &cluster.WorkloadIdentity{Name: "default", Env: true}
+	user.Templates = []*cluster.Template{{EmbeddedTmpl: `{{ env "NOMAD_TOKEN" | parseInt }}`, DestPath: "local/x"}}
+	s.run(service(t, user))
+	s.waitEvent(t, allocID, "t", "Setup Failure", `parsing "[redacted]"`)
+}
+
 func TestIdentityRenewal(t *testing.T) {
 	s := newSigningFleet(t, nil)
 	cfg := testConfig(t, s)

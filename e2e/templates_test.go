@@ -207,7 +207,10 @@ func TestTemplates(t *testing.T) {
 	restart.logs("start red", "start green")
 	signal.logs("start red", "signal green")
 	scripted.logs("start red", "script green")
-	fatal.reports("status failed", `re-rendered: change_script /bin/sh exited with code 3: broken`)
+	fatal.reports("status failed", `re-rendered: change_script /bin/sh exited with code 3: run it with`)
+	if strings.Contains(fatal.state(), "broken") {
+		t.Errorf("an event shows the script's output, which may contain secrets: %s", fatal.state())
+	}
 	for _, k := range []*templateTask{noop, splayed} {
 		k.await("the file is updated", func() bool { return k.read("local/out") == "green" })
 		k.logs("start red")

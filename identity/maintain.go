@@ -99,7 +99,7 @@ func (k *Keyring) rotateWhenDue(ctx context.Context, now time.Time) error {
 
 // rewrap encrypts a key with the first KEK, so that operators can retire the others.
 func (k *Keyring) rewrap(ctx context.Context, key *cluster.RootKey) error {
-	if key.WrappedBy == k.cfg.KEKs[0].fingerprint {
+	if len(k.cfg.KEKs) == 0 || key.WrappedBy == k.cfg.KEKs[0].fingerprint {
 		return nil
 	}
 	s, err := k.open(key)

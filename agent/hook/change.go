@@ -3,8 +3,6 @@ package hook
 import (
 	"context"
 	"fmt"
-	"strings"
-	"sync"
 	"syscall"
 
 	"github.com/rxvision/rxvision/agent/task"
@@ -40,12 +38,13 @@ func (b base) applyChange(ctx context.Context, run task.Handle, c change) {
 	}
 }
 
+// runChangeScript discards the script's output. It often quotes the rendered file, and anyone who may read the job can
+// read events.
 func (b base) runChangeScript(ctx context.Context, run task.Handle, c change) {
 	s := c.Script
 	limited, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
-	var output headBuffer
-	code, err := run.Exec(limited, task.Command{Args: append([]string{s.Command}, s.Args...), Stderr: &output})
+	code, err := run.Exec(limited, task.Command{Args: append([]string{s.Command}, s.Args...)})
 	var text string
 	switch {
 	case err == nil && code == 0:
@@ -58,7 +57,7 @@ func (b base) runChangeScript(ctx context.Context, run task.Handle, c change) {
 	case err != nil:
 		text = fmt.Sprintf("could not run: %v", err)
 	default:
-		text = fmt.Sprintf("exited with code %d: %s", code, output.String())
+		text = fmt.Sprintf("exited with code %d: run it with `nomad alloc exec` to see its output", code)
 	}
 	event := task.MessageEvent(task.EventTemplate, fmt.Sprintf("%s: change_script %s %s", c.Reason, s.Command, text))
 	if s.FailOnError {
@@ -66,26 +65,4 @@ func (b base) runChangeScript(ctx context.Context, run task.Handle, c change) {
 	} else {
 		b.task.Emit(event)
 	}
-}
-
-// maxScriptOutput is how many bytes of a failed script's standard error appear in the task event.
-const maxScriptOutput = 256
-
-// headBuffer keeps the first maxScriptOutput bytes written to it.
-type headBuffer struct {
-	mu   sync.Mutex
-	data []byte
-}
-
-func (b *headBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.data = append(b.data, p[:min(len(p), maxScriptOutput-len(b.data))]...)
-	return len(p), nil
-}
-
-func (b *headBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return strings.TrimSpace(string(b.data))
 }

@@ -52,7 +52,7 @@ func (h *consulTokenHook) BeforeStart(ctx context.Context, c *task.Config) error
 	if err != nil {
 		return fmt.Errorf("identity %q: store the Consul token: %w", consulIdentity, err)
 	}
-	c.Env.Add(map[string]string{"CONSUL_TOKEN": token, "CONSUL_HTTP_TOKEN": token})
+	c.Env.AddSecrets(map[string]string{"CONSUL_TOKEN": token, "CONSUL_HTTP_TOKEN": token})
 	return nil
 }
 

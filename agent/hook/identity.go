@@ -77,7 +77,7 @@ func (h *identityHook) BeforeStart(ctx context.Context, c *task.Config) error {
 			return fmt.Errorf("identity %q: %w", w.Name, err)
 		}
 		if w.Env {
-			c.Env.Add(map[string]string{w.EnvName(): t.JWT})
+			c.Env.AddSecrets(map[string]string{w.EnvName(): t.JWT})
 		}
 	}
 	h.save(h.state)

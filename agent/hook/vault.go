@@ -147,10 +147,14 @@ func (h *vaultHook) login(ctx context.Context) error {
 				"token_policies, or remove it from the vault block", target, policy)}
 		}
 	}
-	return h.update(func(s *vaultState) {
+	err = h.update(func(s *vaultState) {
 		s.Previous = s.Token
 		s.Token = token
 	})
+	if err != nil { // a running task needs the token even if the disk is full
+		h.log.Warn("the task's Vault token will be replaced if the agent restarts", "error", err)
+	}
+	return nil
 }
 
 func (h *vaultHook) writeToken(t vault.Token) error {

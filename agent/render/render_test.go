@@ -108,6 +108,7 @@ func TestLanguage(t *testing.T) {
 		`{{ sockaddr "GetAllInterfaces | include \"network\" \"127.0.0.0/8\" | attr \"address\"" }}`, "127.0.0.1",
 		`{{ sockaddr "printf \"%9d\" 1" }}`, "error: invalid argument of sockaddr",
 		`{{ sockaddr "1 }}{{ range 9 }}{{ end" }}`, "error: must be a single pipeline",
+		`{{ sockaddr "GetAllInterfaces | join \"name\" (GetPrivateIP)" }}`, "error: without parentheses",
 		`{{ key "a" }}`, "error: Consul is disabled on this node",
 		`{{ with secret "a/b" }}{{ end }}`, "error: the task has no Vault token; add a vault block",
 	)

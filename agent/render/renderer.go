@@ -40,6 +40,7 @@ type renderer struct {
 	mu       sync.Mutex  // held while a request is answered
 	set      *source.Set // nil between templates
 	seen     source.Snapshot
+	asked    int       // size of the requests in seen, in bytes
 	deadline time.Time // end of the read budget
 }
 
@@ -143,6 +144,7 @@ func (r *renderer) run(
 	r.mu.Lock()
 	r.set = set
 	r.seen = seen
+	r.asked = 0
 	r.deadline = time.Now().Add(readBudget)
 	r.mu.Unlock()
 	defer func() {
@@ -205,7 +207,8 @@ func (r *renderer) get(ctx context.Context, request source.Request) *source.Resp
 	if state, ok := r.seen[request]; ok {
 		return state.Response
 	}
-	if r.set == nil || len(r.seen) > source.MaxRequests { // the Set has rejected the last request
+	overLimit := len(r.seen) > source.MaxRequests || r.asked > source.MaxBytes // the Set has rejected the last request
+	if r.set == nil || overLimit {
 		return nil
 	}
 	// If the mount lookup fails, consul-template guesses the secret's path. Do not send that guess to Vault.
@@ -214,6 +217,7 @@ func (r *renderer) get(ctx context.Context, request source.Request) *source.Resp
 	}
 	ctx, cancel := context.WithDeadline(ctx, r.deadline)
 	defer cancel()
+	r.asked += request.Size()
 	r.seen[request] = r.set.Get(ctx, request)
 	return r.seen[request].Response
 }

@@ -22,7 +22,7 @@ const (
 	blockingWait     = 5 * time.Minute
 	blockingTimeout  = 6 * time.Minute        // the server adds jitter to blockingWait
 	querySpacing     = 100 * time.Millisecond // least time between the starts of two queries
-	unindexedPoll    = 5 * time.Second        // for endpoints without blocking queries
+	unindexedPoll    = 5 * time.Second        // for queries that cannot block
 	maxResponseBytes = 16 << 20
 )
 
@@ -35,6 +35,7 @@ type Node struct {
 
 	mu      sync.Mutex // acquired before Set.mu
 	queries map[queryKey]*query
+	budgets map[Backend]*budget
 }
 
 // queryKey identifies the tasks that share a query. All tasks read from Consul with the same token, so their scope is
@@ -99,11 +100,12 @@ func (n *Node) subscribe(ctx context.Context, t Task, r Request, report func(*Re
 	}
 }
 
-// run repeats a blocking query until ctx is canceled.
+// run repeats a blocking query until ctx is canceled. While the budget is used up, it polls instead.
 func (n *Node) run(ctx context.Context, q *query) {
 	defer close(q.done)
 	var index uint64
 	var backoff time.Duration
+	reserved := false
 	for {
 		began := time.Now()
 		sub := n.anySubscriber(q)
@@ -116,6 +118,18 @@ func (n *Node) run(ctx context.Context, q *query) {
 		if err == nil || index == 0 {
 			n.publish(q, resp, err)
 		}
+		if next != 0 && !reserved {
+			b := n.budget(q.request.Backend)
+			if reserved = b.reserve(sub.task.Namespace); reserved {
+				defer b.release(sub.task.Namespace) // happens at most once
+			} else {
+				next = 0
+			}
+		}
+		// A server that is at its limit rejects only blocking queries, so other queries do not end the backoff.
+		if index != 0 && err == nil || time.Since(began) > firstTimeout+maxBackoff {
+			backoff = 0
+		}
 		pause := querySpacing - time.Since(began)
 		switch {
 		case err != nil:
@@ -123,8 +137,6 @@ func (n *Node) run(ctx context.Context, q *query) {
 			pause = backoff
 		case next == 0:
 			pause = unindexedPoll
-		default:
-			backoff = 0
 		}
 		if next < index { // after a restore, the index can go backwards
 			next = 0
@@ -162,6 +174,13 @@ func (n *Node) fetch(ctx context.Context, t Task, r Request, index uint64) (_ *R
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	if index == 0 {
+		immediate := n.budget(r.Backend).immediate
+		if immediate.acquire(ctx) != nil {
+			return nil, 0, fmt.Errorf("cannot read %s: no response within %v", r, timeout)
+		}
+		defer immediate.release()
+	}
 	resp, err := n.send(ctx, t, r, index)
 	var body []byte
 	if err == nil {

@@ -14,8 +14,19 @@ import (
 // MaxRequests limits the number of requests that one task's templates may depend on.
 const MaxRequests = 1000
 
-// filePoll is the time between two reads of a task's file.
-const filePoll = 2 * time.Second
+// MaxBytes limits the total size of one task's requests and their responses, which the agent keeps in memory.
+const MaxBytes = 32 << 20
+
+const (
+	// filePoll is the time between two reads of a task's file.
+	filePoll = 2 * time.Second
+	// fileRate limits how fast a task's files are read, in bytes per second.
+	fileRate = 2 * MaxBytes
+	// oversizePause is how long a request is not watched after its response has exceeded MaxBytes.
+	oversizePause = time.Minute
+)
+
+var errOversize = rejectf("the task reads more than %d MiB of data: read less, or use an artifact", MaxBytes>>20)
 
 // Task describes the task that a Set reads for.
 type Task struct {
@@ -37,10 +48,12 @@ type Set struct {
 	task    Task
 	changed chan struct{} // capacity 1
 	denied  chan struct{} // capacity 1
+	local   semaphore     // lets the agent answer only one request at a time from the node itself
 	wg      sync.WaitGroup
 
 	mu      sync.Mutex
 	entries map[Request]*entry
+	size    int // of all entries, in bytes
 	token   vault.Token
 	closed  bool
 
@@ -56,13 +69,16 @@ type entry struct {
 	state State
 	used  bool         // a template depends on the entry
 	lease *vault.Lease // set if the response was issued to this task
+	pause func()       // stops watching for oversizePause
 }
+
+func (e *entry) size() int { return e.request.Size() + e.state.Response.size() }
 
 // NewSet returns an empty Set. Close it when the task has finished.
 func (n *Node) NewSet(t Task) *Set {
 	return &Set{
 		node: n, task: t, entries: map[Request]*entry{},
-		changed: make(chan struct{}, 1), denied: make(chan struct{}, 1),
+		changed: make(chan struct{}, 1), denied: make(chan struct{}, 1), local: make(semaphore, 1),
 	}
 }
 
@@ -84,6 +100,10 @@ func (s *Set) Get(ctx context.Context, r Request) State {
 	if e == nil && (s.closed || len(s.entries) >= MaxRequests) {
 		s.mu.Unlock()
 		return State{Err: rejectf("the task reads more than %d different items: read fewer of them", MaxRequests)}
+	}
+	if e == nil && s.size+r.Size() > MaxBytes {
+		s.mu.Unlock()
+		return State{Err: errOversize}
 	}
 	if e == nil {
 		e = s.start(r, nil)
@@ -148,6 +168,7 @@ func (s *Set) drop(e *entry) {
 	e.stop()
 	if s.entries[e.request] == e {
 		delete(s.entries, e.request)
+		s.size -= e.size()
 	}
 }
 
@@ -162,29 +183,55 @@ func (s *Set) start(r Request, stored *storedLease) *entry {
 		close(e.settled)
 	}
 	s.entries[r] = e
+	s.size += e.size()
 	token := s.token
-	report := func(resp *Response, err error) { s.report(e, resp, err) }
 	s.wg.Go(func() {
-		switch r.Backend {
-		case Consul, Servers:
-			s.node.subscribe(ctx, s.task, r, report)
-		case Vault:
-			s.watchVault(ctx, e, token)
-		case File:
-			s.watchFile(ctx, e)
-		case Sockaddr:
-			report(evaluateSockaddr(r.Target))
-		default:
-			report(nil, rejectf("unknown backend %q", r.Backend))
+		for again := true; again; {
+			again = s.watch(ctx, e, token) && sleep(ctx, oversizePause)
 		}
 	})
 	return e
+}
+
+// watch keeps an entry up to date. It reports whether it was interrupted, as opposed to having nothing left to do.
+func (s *Set) watch(ctx context.Context, e *entry, token vault.Token) (interrupted bool) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	s.mu.Lock()
+	e.pause = cancel
+	s.mu.Unlock()
+	report := func(resp *Response, err error) { s.report(e, resp, err) }
+	switch r := e.request; r.Backend {
+	case Consul, Servers:
+		s.node.subscribe(ctx, s.task, r, report)
+	case Vault:
+		s.watchVault(ctx, e, token)
+	case File:
+		s.watchFile(ctx, e)
+	case Sockaddr:
+		if s.local.acquire(ctx) == nil { // some functions start a process
+			report(evaluateSockaddr(r.Target))
+			s.local.release()
+		}
+	default:
+		report(nil, rejectf("unknown backend %q", r.Backend))
+	}
+	return ctx.Err() != nil
 }
 
 // report records the result of an attempt. After a failure, the entry keeps its last response.
 func (s *Set) report(e *entry, resp *Response, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if resp != nil && s.entries[e.request] == e {
+		if size := s.size + resp.size() - e.state.Response.size(); size <= MaxBytes {
+			s.size = size
+		} else {
+			e.pause() // the watch holds the response too
+			resp = nil
+			err = errOversize
+		}
+	}
 	old := e.state
 	e.state.Err = err
 	if resp != nil {
@@ -207,7 +254,7 @@ func message(err error) string {
 }
 
 func (s *Set) watchFile(ctx context.Context, e *entry) {
-	for ok := true; ok; ok = sleep(ctx, filePoll) {
+	for ok := true; ok && s.local.acquire(ctx) == nil; ok = sleep(ctx, filePoll) {
 		data, err := s.task.ReadFile(e.request.Target)
 		switch {
 		case errors.Is(err, fs.ErrNotExist):
@@ -217,5 +264,7 @@ func (s *Set) watchFile(ctx context.Context, e *entry) {
 		default:
 			s.report(e, newResponse(http.StatusOK, data), nil)
 		}
+		time.Sleep(time.Duration(len(data)) * time.Second / fileRate)
+		s.local.release()
 	}
 }

@@ -47,6 +47,9 @@ func (r Request) String() string {
 	return fmt.Sprintf("%s %q", r.Backend, r.Target)
 }
 
+// Size returns the number of bytes that the request counts toward MaxBytes.
+func (r Request) Size() int { return len(r.Target) + len(r.Body) }
+
 func (r Request) path() string {
 	path, _, _ := strings.Cut(r.Target, "?")
 	if plain, err := url.PathUnescape(path); err == nil {
@@ -60,6 +63,13 @@ type Response struct {
 	Status  int
 	Body    []byte
 	Version string // changes whenever the data does
+}
+
+func (r *Response) size() int {
+	if r == nil {
+		return 0
+	}
+	return len(r.Body)
 }
 
 func newResponse(status int, body []byte) *Response {
@@ -160,3 +170,17 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 	return ctx.Err() == nil
 }
+
+// A semaphore admits as many goroutines as its capacity, in order of arrival.
+type semaphore chan struct{}
+
+func (s semaphore) acquire(ctx context.Context) error {
+	select {
+	case s <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (s semaphore) release() { <-s }

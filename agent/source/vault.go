@@ -194,6 +194,9 @@ func (s *Set) keepLease(ctx context.Context, e *entry, token vault.Token) {
 			continue
 		}
 		s.reportVault(e, resp, nil)
+		if ctx.Err() != nil { // the response may have been too large to keep
+			return
+		}
 		s.mu.Lock()
 		e.lease = &next
 		s.mu.Unlock()
