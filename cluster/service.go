@@ -227,9 +227,11 @@ func (s *Snapshot) JobServices(ws WatchSet, k JobKey) (all []*ServiceRegistratio
 }
 
 // AllocServices returns the service registrations of a running allocation. A task's services are included only while
-// that task runs. Services in Consul are not included.
+// that task runs. A group's services stay while its tasks restart; otherwise a template that lists its own group would
+// restart its task forever. Services in Consul are not included.
 func (s *Snapshot) AllocServices(ws WatchSet, a *Allocation) (all []*ServiceRegistration) {
-	if a.ServerTerminal() || a.ClientStatus != AllocClientRunning {
+	pending := a.ClientStatus == AllocClientPending
+	if a.ServerTerminal() || a.ClientStatus != AllocClientRunning && !pending {
 		return nil
 	}
 	j := s.JobVersion(nil, a.JobKey(), a.JobVersion)
@@ -237,7 +239,7 @@ func (s *Snapshot) AllocServices(ws WatchSet, a *Allocation) (all []*ServiceRegi
 		return nil
 	}
 	services := j.Group(a.TaskGroup).AllServices()
-	if len(services) == 0 {
+	if len(services) == 0 || pending && !mainTaskStarted(j.Group(a.TaskGroup), a.Unpacked()) {
 		return nil
 	}
 	n := s.Node(ws, a.NodeID)
@@ -271,4 +273,12 @@ func (s *Snapshot) AllocServices(ws WatchSet, a *Allocation) (all []*ServiceRegi
 		all = append(all, r)
 	}
 	return all
+}
+
+// mainTaskStarted reports whether a main task of the unpacked allocation has ever run.
+func mainTaskStarted(g *TaskGroup, a *Allocation) bool {
+	return slices.ContainsFunc(g.Tasks, func(t *Task) bool {
+		state := a.TaskStates[t.Name]
+		return t.Lifecycle == nil && state != nil && state.StartedAt != 0
+	})
 }

@@ -37,18 +37,25 @@ func TestServicesFollowAllocations(t *testing.T) {
 		}
 	}
 	task := next.TaskGroups[0].Tasks[0].Name
+	var started Time
 	report := func(status, state string) {
+		if state == TaskStateRunning {
+			started = 1
+		}
 		a := c.Snapshot().Alloc(nil, "newest")
 		c.must(&UpdateAllocs{Allocs: []*Allocation{{
 			ID: a.ID, NodeID: a.NodeID, Epoch: a.Epoch, ClientStatus: status,
-			TaskStates: map[string]*TaskState{task: {State: state}},
+			TaskStates: map[string]*TaskState{task: {State: state, StartedAt: started}},
 		}}})
 	}
+	report(AllocClientPending, TaskStatePending)
 	expect("before it runs")
 	report(AllocClientRunning, TaskStatePending)
 	expect("before its task runs", "web-api[n0]newest"+rolloutNode+":0")
 	report(AllocClientRunning, TaskStateRunning)
 	expect("running", "metrics[]newest"+rolloutNode+"10.1.1.1:9100", "web-api[n0]newest"+rolloutNode+":0")
+	report(AllocClientPending, TaskStatePending)
+	expect("while its task restarts", "web-api[n0]newest"+rolloutNode+":0")
 	if got := names("other"); len(got) != 0 {
 		t.Errorf("got services %q in another namespace, want none", got)
 	}
