@@ -8,12 +8,15 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"maps"
 	"net"
 	"net/http"
 	"os"
 	"slices"
 	"strings"
+	"sync"
 
+	"github.com/Masterminds/sprig/v3"
 	"github.com/hashicorp/consul-template/config"
 	"github.com/hashicorp/consul-template/dependency"
 	"github.com/hashicorp/consul-template/template"
@@ -249,10 +252,16 @@ func (x *execution) redact(text string) string {
 
 // funcs returns replacements for the functions that would access the renderer's own environment, files or network.
 func (x *execution) funcs() map[string]any {
-	return map[string]any{
-		"env": func(name string) string {
-			value, _ := x.variable(name) // an unset variable is empty
-			return value
+	env := func(name string) string {
+		value, _ := x.variable(name) // an unset variable is empty
+		return value
+	}
+	funcs := map[string]any{
+		"env":             env,
+		"sprig_env":       env,
+		"sprig_expandenv": func(text string) string { return os.Expand(text, env) },
+		"sprig_getHostByName": func(string) (string, error) {
+			return "", errors.New("templates have no network: use service or nomadService, or resolve the name in the task")
 		},
 		"envOrDefault": func(name, fallback string) string {
 			if value, ok := x.variable(name); ok {
@@ -273,7 +282,23 @@ func (x *execution) funcs() map[string]any {
 		},
 		"writeToFile": x.writeToFile,
 	}
+	all := maps.Clone(impureSprigFuncs())
+	maps.Copy(all, funcs)
+	return all
 }
+
+// impureSprigFuncs returns the functions that consul-template has dropped since Nomad 1.6, such as those for dates and
+// random strings.
+var impureSprigFuncs = sync.OnceValue(func() map[string]any {
+	pure := sprig.HermeticTxtFuncMap()
+	funcs := map[string]any{}
+	for name, f := range sprig.TxtFuncMap() {
+		if pure[name] == nil {
+			funcs["sprig_"+name] = f
+		}
+	}
+	return funcs
+})
 
 func (x *execution) variable(name string) (string, bool) {
 	value, ok := x.in.Env[name]

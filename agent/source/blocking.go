@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"regexp"
 	"strconv"
 	"strings"
 	"sync"
@@ -201,8 +202,16 @@ func (n *Node) fetch(ctx context.Context, t Task, r Request, index uint64) (_ *R
 	}
 	header := cmp.Or(resp.Header.Get("X-Nomad-Index"), resp.Header.Get("X-Consul-Index"))
 	next, _ = strconv.ParseUint(header, 10, 64) // 0 if the endpoint does not block
-	return newResponse(resp.StatusCode, body), next, nil
+	out := newResponse(resp.StatusCode, body)
+	if r.Backend == Servers && strings.HasPrefix(r.Target, "service/") {
+		out.Version = newResponse(resp.StatusCode, modifyIndex.ReplaceAll(body, nil)).Version
+	}
+	return out, next, nil
 }
+
+// modifyIndex matches a field of a service registration that changes with every task event, and that templates cannot
+// see. If it counted, a template with random output that lists its own group would never stop restarting.
+var modifyIndex = regexp.MustCompile(`"ModifyIndex":\d+`)
 
 func (n *Node) send(ctx context.Context, t Task, r Request, index uint64) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/v1/"+r.Target, nil)

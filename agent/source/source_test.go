@@ -1,10 +1,13 @@
 package source
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -95,6 +98,26 @@ func TestRejectedBlockingQueriesBackOff(t *testing.T) {
 			t.Errorf("one key caused %d requests in a minute", n)
 		}
 	})
+}
+
+func TestServiceVersionIgnoresModifyIndex(t *testing.T) {
+	version := func(body string) string {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, body) }))
+		defer server.Close()
+		node := &Node{Servers: &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
+			return net.Dial("tcp", server.Listener.Addr().String())
+		}}}
+		task := Task{Identity: func(context.Context) (string, error) { return "token", nil }}
+		resp, _, err := node.fetch(t.Context(), task, Request{Backend: Servers, Target: "service/web"}, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return resp.Version
+	}
+	first := version(`[{"Port":1,"ModifyIndex":1}]`)
+	if version(`[{"Port":1,"ModifyIndex":2}]`) != first || version(`[{"Port":2,"ModifyIndex":1}]`) == first {
+		t.Error("the version must change with the port, but not with the modify index")
+	}
 }
 
 func TestSetLimitsItsMemory(t *testing.T) {
