@@ -98,6 +98,13 @@ func (h *taskAPIHook) proxy() http.Handler {
 				"$NOMAD_TOKEN in the X-Nomad-Token header", http.StatusUnauthorized)
 			return
 		}
+		done := h.node.Sources.AdmitTaskRequest(h.task.Spec().Job.Namespace)
+		if done == nil {
+			http.Error(w, "the tasks of this namespace have too many API requests under way on this node: retry later",
+				http.StatusTooManyRequests)
+			return
+		}
+		defer done()
 		proxy.ServeHTTP(w, r)
 	})
 }

@@ -8,7 +8,22 @@ const (
 	maxConsulBlocking  = 160
 	maxServersBlocking = 2000
 	maxImmediate       = 16 // requests that do not block, per backend
+	// MaxTaskRequests limits the requests in progress on the API sockets of a node's tasks.
+	MaxTaskRequests = 1000
 )
+
+// taskAPI names the budget of the tasks' API sockets.
+const taskAPI Backend = "task API"
+
+// AdmitTaskRequest counts a request that a task sends to the servers itself, until done is called. It returns nil if
+// the namespace has used up its share of MaxTaskRequests.
+func (n *Node) AdmitTaskRequest(namespace string) (done func()) {
+	b := n.budget(taskAPI)
+	if !b.reserve(namespace) {
+		return nil
+	}
+	return func() { b.release(namespace) }
+}
 
 // A budget limits a node's concurrent requests to one backend.
 type budget struct {
@@ -24,7 +39,9 @@ func (n *Node) budget(backend Backend) *budget {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.budgets == nil {
-		n.budgets = map[Backend]*budget{Consul: newBudget(maxConsulBlocking), Servers: newBudget(maxServersBlocking)}
+		n.budgets = map[Backend]*budget{
+			Consul: newBudget(maxConsulBlocking), Servers: newBudget(maxServersBlocking), taskAPI: newBudget(MaxTaskRequests),
+		}
 	}
 	return n.budgets[backend]
 }
