@@ -38,7 +38,8 @@ func TestVaultTokenIsReplacedOnAFullDisk(t *testing.T) {
 	}
 	sources := newSources(f, node)
 	defer sources.Close()
-	h := newVault(base{name: "vault", task: f, node: node, sources: sources, log: slog.New(slog.DiscardHandler)}).(*vaultHook)
+	log := slog.New(slog.DiscardHandler)
+	h := newVault(base{name: "vault", task: f, node: node, sources: sources, log: log}).(*vaultHook)
 	h.state.Token = vault.Token{Value: "old", Lease: vault.Lease{Due: time.Unix(1, 0)}}
 	if err := h.advance(t.Context()); err != nil {
 		t.Fatal(err)
