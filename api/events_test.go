@@ -116,7 +116,9 @@ func TestEventTopicsAndKeys(t *testing.T) {
 		"3 Evaluation/JobRegistered/e0000000",
 		"4 Allocation/PlanResult/a0000000 Evaluation/PlanResult/e0000000",
 		"5 Allocation/AllocationUpdated/a0000000 Service/ServiceRegistration/_nomad-t",
-		"6 Allocation/AllocationUpdated/a0000000 Service/ServiceDeregistration/_nomad-t",
+		// A service that exits is rescheduled, which needs an evaluation.
+		"6 Allocation/AllocationUpdated/a0000000 Service/ServiceDeregistration/_nomad-t "+
+			"Evaluation/AllocationUpdated/caff5d9c",
 	)
 
 	// A new reader starts in the past, and the Go client can decode each payload.

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"sync/atomic"
@@ -89,7 +90,8 @@ func (n *testNode) start() {
 		Restarts: prometheus.NewCounter(prometheus.CounterOpts{Name: "restarts"}), Log: slog.New(slog.DiscardHandler),
 		Hooks: &hook.Services{
 			Sources: &source.Node{}, Renderer: renderer,
-			Record: n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil), Downloader: &artifact.Downloader{},
+			Record: n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil),
+			Downloader:  &artifact.Downloader{Networks: []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}},
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
 		},
 	})
