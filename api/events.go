@@ -19,7 +19,8 @@ import (
 )
 
 const (
-	// eventBuffer is the number of log entries whose changes a server keeps. A reader may fall this far behind.
+	// eventBuffer is the number of log entries whose changes a server keeps. A reader may fall this far behind,
+	// unless the entries are very large.
 	eventBuffer = 4096
 	// eventReplay is the number of log entries with events that a reader gets if it names no index. It matches Nomad.
 	eventReplay = 100
@@ -160,8 +161,7 @@ func (e *eventStream) run(subscription *cluster.Subscription, history []*cluster
 			return e.end("the server's state was restored or the server is stopping: read the state again and resubscribe")
 		case errors.Is(err, cluster.ErrChangesLost):
 			e.metrics.eventsLost.Inc()
-			return e.end(fmt.Sprintf("events were lost, because this reader fell more than %d log entries behind: "+
-				"read the state again and resubscribe", eventBuffer))
+			return e.end("events were lost, because this reader fell too far behind: read the state again and resubscribe")
 		case cluster.CodeOf(err) == cluster.CodeForbidden:
 			return e.end(err.Error())
 		case err != nil:

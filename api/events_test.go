@@ -175,7 +175,7 @@ func TestSlowEventReaderIsTold(t *testing.T) {
 	}
 	close(out.release)
 	wg.Wait()
-	const want = "{}\n" + `{"Err":"events were lost, because this reader fell more than 4096 log entries behind: ` +
+	const want = "{}\n" + `{"Err":"events were lost, because this reader fell too far behind: ` +
 		`read the state again and resubscribe"}` + "\n"
 	if got := out.Body.String(); got != want {
 		t.Errorf("got %.300s", got)

@@ -89,7 +89,7 @@ func (b *batch) apply(e Entry) (Result, error) {
 		t.touched = nil
 		res = Result{Err: rejected}
 	}
-	b.entries = append(b.entries, appliedEntry{e.Index, cmd.kind(), *stamp, before, len(b.changes)})
+	b.entries = append(b.entries, appliedEntry{e.Index, cmd.kind(), *stamp, before, len(b.changes), len(e.Data)})
 	res.Index = e.Index
 	if stamp.RequestID != "" {
 		b.keep(resultEntry{RequestID: stamp.RequestID, Seq: b.state.seq + 1, Result: res})

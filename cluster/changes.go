@@ -15,6 +15,8 @@ type ChangeSet struct {
 	Kind    Kind   // kind of the entry's command
 	Stamp   Stamp
 	Changes []Change // one per record, in the order of their first write
+
+	size int // estimate of the memory that the set keeps alive, in bytes
 }
 
 // Change describes how a log entry changed one record. Old and New have the table's record type, such as *Job.
@@ -67,8 +69,16 @@ type hub struct {
 // maxWatches limits the number of open watch channels. At the limit, all channels are fired and discarded.
 const maxWatches = 1 << 20
 
+// A subscriber also misses changes once the buffered change sets are estimated to hold maxFeedBytes. Each changed record
+// counts as recordBytes, in addition to the size of the log entry.
+const (
+	maxFeedBytes = 256 << 20
+	recordBytes  = 1 << 10
+)
+
 func newHub() *hub {
-	return &hub{feed: engine.NewFeed[*ChangeSet](), watches: engine.NewWatches(maxWatches)}
+	feed := engine.NewFeed(maxFeedBytes, func(set *ChangeSet) int { return set.size })
+	return &hub{feed: feed, watches: engine.NewWatches(maxWatches)}
 }
 
 // publish makes a batch visible and then announces its changes.
@@ -107,6 +117,7 @@ type appliedEntry struct {
 	kind     Kind
 	stamp    Stamp
 	from, to int
+	bytes    int // size of the entry
 }
 
 // changeSets groups the changes of a batch by log entry.
@@ -121,7 +132,9 @@ func (b *batch) changeSets() []*ChangeSet {
 			}
 		}
 		if len(changes) > 0 {
-			sets = append(sets, &ChangeSet{Index: e.index, Kind: e.kind, Stamp: e.stamp, Changes: changes})
+			sets = append(sets, &ChangeSet{
+				Index: e.index, Kind: e.kind, Stamp: e.stamp, Changes: changes, size: e.bytes + recordBytes*len(changes),
+			})
 		}
 	}
 	return sets

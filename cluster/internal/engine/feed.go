@@ -20,10 +20,13 @@ var (
 // how fast they read.
 type Feed[T any] struct {
 	// signal wakes a single waiting reader, which wakes the others on the publisher's behalf.
-	signal chan struct{}
+	signal  chan struct{}
+	sizeOf  func(T) int
+	maxSize int
 
 	mu     sync.Mutex
 	items  []T
+	size   int           // of items
 	first  int64         // position of items[0]
 	limits map[int]int   // number of open cursors by limit
 	keep   int           // largest key of limits
@@ -31,9 +34,12 @@ type Feed[T any] struct {
 	err    error         // set by End
 }
 
-// NewFeed returns a feed without cursors.
-func NewFeed[T any]() *Feed[T] {
-	return &Feed[T]{signal: make(chan struct{}, 1), limits: map[int]int{}, wake: make(chan struct{})}
+// NewFeed returns a feed without cursors. It drops the oldest items while the sum of their sizes exceeds maxSize, even
+// if a cursor has not read them.
+func NewFeed[T any](maxSize int, sizeOf func(T) int) *Feed[T] {
+	return &Feed[T]{
+		signal: make(chan struct{}, 1), sizeOf: sizeOf, maxSize: maxSize, limits: map[int]int{}, wake: make(chan struct{}),
+	}
 }
 
 // Active reports whether any cursor is open. If none is, published items are discarded.
@@ -50,6 +56,9 @@ func (f *Feed[T]) Publish(items ...T) {
 	}
 	f.mu.Lock()
 	f.items = append(f.items, items...)
+	for _, item := range items {
+		f.size += f.sizeOf(item)
+	}
 	f.trim()
 	f.mu.Unlock()
 	f.notify()
@@ -63,12 +72,13 @@ func (f *Feed[T]) End(err error) {
 	f.notify()
 }
 
-// trim drops the items that are beyond the limit of every cursor. The caller holds f.mu.
+// trim drops the items that are beyond the limit of every cursor or beyond the size limit. The caller holds f.mu.
 func (f *Feed[T]) trim() {
-	if n := len(f.items) - f.keep; n > 0 {
-		clear(f.items[:n])
-		f.items = f.items[n:]
-		f.first += int64(n)
+	for len(f.items) > f.keep || f.size > f.maxSize {
+		f.size -= f.sizeOf(f.items[0])
+		clear(f.items[:1])
+		f.items = f.items[1:]
+		f.first++
 	}
 }
 
@@ -136,7 +146,7 @@ func (c *Cursor[T]) poll() (item T, wake <-chan struct{}, err error) {
 	switch behind := f.end() - c.next; {
 	case c.isClosed():
 		err = ErrClosed
-	case behind > int64(c.limit):
+	case behind > int64(c.limit), c.next < f.first:
 		err = ErrLost
 	case behind > 0:
 		item = f.items[c.next-f.first]

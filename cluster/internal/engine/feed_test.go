@@ -28,7 +28,7 @@ func expectError(t *testing.T, c *Cursor[int], want error) {
 }
 
 func TestFeedLimitsEachCursor(t *testing.T) {
-	f := NewFeed[int]()
+	f := NewFeed(0, sizeless)
 	small := f.Subscribe(2)
 	large := f.Subscribe(3)
 	f.Publish(1, 2, 3)
@@ -58,7 +58,7 @@ func TestFeedLimitsEachCursor(t *testing.T) {
 func TestFeedWakesAllReaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const readers = 1000
-		f := NewFeed[int]()
+		f := NewFeed(0, sizeless)
 		end := errors.New("end")
 		var wg sync.WaitGroup
 		var received atomic.Int64
@@ -88,7 +88,7 @@ func TestFeedWakesAllReaders(t *testing.T) {
 
 func TestNextCanBeInterrupted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := NewFeed[int]().Subscribe(1)
+		c := NewFeed(0, sizeless).Subscribe(1)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := c.Next(ctx); !errors.Is(err, context.DeadlineExceeded) {
@@ -97,4 +97,20 @@ func TestNextCanBeInterrupted(t *testing.T) {
 		time.AfterFunc(time.Second, c.Close)
 		expectError(t, c, ErrClosed)
 	})
+}
+
+func sizeless(int) int { return 0 }
+
+func TestFeedLimitsItsSize(t *testing.T) {
+	f := NewFeed(10, func(n int) int { return n })
+	slow := f.Subscribe(100)
+	f.Publish(4, 5)
+	late := f.Subscribe(100)
+	f.Publish(3)
+	if _, err := slow.Next(t.Context()); !errors.Is(err, ErrLost) {
+		t.Errorf("a cursor before a dropped item got %v", err)
+	}
+	if got, err := late.Next(t.Context()); got != 3 || err != nil || len(late.History()) != 2 {
+		t.Errorf("got %d, %v after the history %v", got, err, late.History())
+	}
 }
