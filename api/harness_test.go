@@ -77,7 +77,8 @@ func newTestCluster(t *testing.T, change ...func(*api.Config)) *testCluster {
 	cfg := api.Config{
 		Store: store, Nodes: w.nodes, Planner: planner{sched}, Archives: archives{store}, Models: newFakeModels(store),
 		JobParser: evaluator.New(), Servers: raftServers{store: store}, Collector: sched,
-		ID: store.ID(), Name: "s1", Region: region, Datacenter: "dc1", Version: "0.0.1-test", Drivers: jobspec.Drivers(),
+		Workers: sched,
+		ID:      store.ID(), Name: "s1", Region: region, Datacenter: "dc1", Version: "0.0.1-test", Drivers: jobspec.Drivers(),
 		Logger: log, Registry: reg,
 	}
 	cfg.Keyring = newKeyring(t, store, "")

@@ -118,6 +118,8 @@ var writeRoutes = map[string]struct{ path, body string }{
 	},
 	"/v1/system/gc":     {"", ""},
 	"/v1/search":        {"", `{"Prefix":"w","Context":"jobs","Namespace":"default"}`},
+	"/v1/search/fuzzy":  {"", `{"Text":"we","Context":"all","Namespace":"default"}`},
+	"/v1/jobs/statuses": {"", `{"Jobs":[{"ID":"web","Namespace":"default"}],"IncludeChildren":true}`},
 	"/v1/acl/bootstrap": {"", `{"BootstrapSecret":"no"}`},
 	"/v1/acl/policy/:name": {
 		"/v1/acl/policy/p", `{"Name":"p","Description":"d","Rules":"node { policy = \"read\" }",` +

@@ -37,6 +37,9 @@ func (s *Server) forceLeave(r *request) (any, error) {
 	gone := false
 	var problems []error
 	for _, p := range named {
+		if p.Status == peerAlive && s.cfg.Discovery != nil && !s.cfg.Discovery.Responds(p.ID) {
+			p.Status = peerFailed // it has only just stopped
+		}
 		if p.Status == peerAlive {
 			continue
 		}

@@ -27,8 +27,12 @@ var routes = []route{
 	{method: put, pattern: "/v1/jobs", access: need(scopeBody, acl.SubmitJob), handle: (*Server).registerJob},
 	{method: put, pattern: "/v1/jobs/parse", access: need(scopeRequest, acl.ParseJob), handle: (*Server).parseJob},
 	{
-		method: anyMethod, pattern: "/v1/jobs/statuses", access: need(scopeAnywhere, acl.ListJobs),
-		handle: unsupported("the job list of Nomad's console"),
+		method: get, pattern: "/v1/jobs/statuses", access: need(scopeAnywhere, acl.ReadJob),
+		handle: (*Server).jobStatuses,
+	},
+	{
+		method: put, pattern: "/v1/jobs/statuses", access: need(scopeAnywhere, acl.ReadJob),
+		handle: (*Server).jobStatuses,
 	},
 	// rxvision extension
 	{method: put, pattern: "/v1/jobs/what-if", access: need(scopeBody, acl.SubmitJob), handle: (*Server).whatIf},
@@ -274,10 +278,7 @@ var routes = []route{
 		method: anyMethod, pattern: "/v1/agent/servers", access: need(scopeRegion, acl.AgentWrite),
 		handle: unsupported("changing an agent's server list at run time"),
 	},
-	{
-		method: anyMethod, pattern: "/v1/agent/join", access: need(scopeRegion, acl.AgentWrite),
-		handle: unsupported("joining servers at run time"),
-	},
+	{method: put, pattern: "/v1/agent/join", access: need(scopeRegion, acl.AgentWrite), handle: (*Server).join},
 	{
 		method: put, pattern: "/v1/agent/force-leave", access: need(scopeRegion, acl.AgentWrite),
 		handle: (*Server).forceLeave,
@@ -294,12 +295,16 @@ var routes = []route{
 		handle: unsupported("gossip and its keys"),
 	},
 	{
-		method: anyMethod, pattern: "/v1/agent/schedulers", access: need(scopeRegion, acl.AgentRead),
-		handle: unsupported("settings of scheduler workers"),
+		method: get, pattern: "/v1/agent/schedulers", access: need(scopeRegion, acl.AgentRead),
+		handle: (*Server).listWorkers,
 	},
 	{
-		method: anyMethod, pattern: "/v1/agent/schedulers/config", access: need(scopeRegion, acl.AgentRead),
-		handle: unsupported("settings of scheduler workers"),
+		method: get, pattern: "/v1/agent/schedulers/config", access: need(scopeRegion, acl.AgentRead),
+		handle: (*Server).workerConfig,
+	},
+	{
+		method: put, pattern: "/v1/agent/schedulers/config", access: need(scopeRegion, acl.AgentWrite),
+		handle: (*Server).setWorkerConfig,
 	},
 	{method: get, pattern: "/v1/metrics", access: need(scopeOpen), handle: (*Server).readMetrics},
 	{
@@ -373,7 +378,7 @@ var routes = []route{
 		handle: unsupported("reconciling summaries; they are always up to date"),
 	},
 	{method: put, pattern: "/v1/search", access: need(scopeVisible), handle: (*Server).search},
-	{method: put, pattern: "/v1/search/fuzzy", access: need(scopeVisible), handle: unsupported("fuzzy search")},
+	{method: put, pattern: "/v1/search/fuzzy", access: need(scopeVisible), handle: (*Server).searchFuzzy},
 	{method: get, pattern: "/v1/event/stream", access: need(scopeVisible), handle: (*Server).streamEvents},
 
 	// Access control.

@@ -118,14 +118,8 @@ func (s *Server) search(r *request) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
-	known := req.Context == "all" || req.Context == ""
-	var names []string
-	for _, c := range contexts {
-		known = known || c.name == req.Context
-		names = append(names, c.name)
-	}
-	if !known {
-		return nil, rejected(badRequest("context must be one of %v or 'all' for all contexts; got %q", names, req.Context))
+	if err := checkContext(req.Context); err != nil {
+		return nil, err
 	}
 	if req.Namespace != "" && !r.query.Has("namespace") {
 		r.namespace = req.Namespace
@@ -133,7 +127,7 @@ func (s *Server) search(r *request) (any, error) {
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		reply := &searchReply{Matches: map[string][]string{}, Truncations: map[string]bool{}, Index: snap.Index(ws)}
 		for _, c := range contexts {
-			if req.Context != "all" && req.Context != "" && req.Context != c.name {
+			if !selectsContext(req.Context, c.name) {
 				continue
 			}
 			var matches []string
@@ -146,4 +140,20 @@ func (s *Server) search(r *request) (any, error) {
 		}
 		return query.Result{Body: reply, Index: reply.Index}
 	})
+}
+
+// selectsContext reports whether a request for one context, or for all, includes the named context.
+func selectsContext(requested, name string) bool {
+	return requested == "all" || requested == "" || requested == name
+}
+
+func checkContext(requested string) error {
+	var names []string
+	for _, c := range contexts {
+		if selectsContext(requested, c.name) {
+			return nil
+		}
+		names = append(names, c.name)
+	}
+	return rejected(badRequest("context must be one of %v or 'all' for all contexts; got %q", names, requested))
 }

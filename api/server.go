@@ -137,6 +137,8 @@ type Config struct {
 	// Collector runs garbage collection at an operator's request.
 	Collector Collector
 	Keyring   *identity.Keyring
+	Discovery Discovery
+	Workers   Workers
 	Agents    Agents
 	Process   *diag.Process
 

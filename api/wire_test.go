@@ -183,10 +183,8 @@ func TestNotSupported(t *testing.T) {
 		{"PUT", "/v1/system/gc"},
 		{"GET", "/v1/agent/monitor"},
 		{"GET", "/v1/client/metadata"},
-		{"PUT", "/v1/search/fuzzy"},
 		{"DELETE", "/v1/evaluations"},
 		{"PUT", "/v1/agent/join"},
-		{"GET", "/v1/jobs/statuses"},
 		{"GET", "/v1/operator/snapshot"},
 	} {
 		r := w.do(c[0], c[1], "")

@@ -50,7 +50,7 @@ func (s *submission) outcome(ctx context.Context) (outcome, error) {
 }
 
 func newApplier(s *Scheduler) *applier {
-	return &applier{Scheduler: s, in: make(chan []*submission, s.workers)}
+	return &applier{Scheduler: s, in: make(chan []*submission, s.WorkerCount())}
 }
 
 func newSubmission(snap *cluster.Snapshot, p *cluster.Plan) *submission {

@@ -50,11 +50,14 @@ type Config struct {
 type Scheduler struct {
 	store   Store
 	log     *slog.Logger
-	workers int
 	keep    Retention
 	metrics *metrics
 	mix     atomic.Pointer[place.Mix]
 	queue   atomic.Pointer[queue] // nil unless the scheduler is active
+
+	workers atomic.Int64              // see WorkerCount
+	resized chan struct{}             // signaled when workers changes; capacity 1
+	running atomic.Pointer[[]*worker] // nil unless the scheduler is active
 
 	scalings   atomic.Pointer[map[string]*cluster.ScalingStatus] // latest status by policy ID; nil on followers
 	measured   Metrics
@@ -67,12 +70,13 @@ func New(cfg Config) (*Scheduler, error) {
 		return nil, errors.New("scheduler: Store and Logger must be set")
 	}
 	s := &Scheduler{
-		store: cfg.Store, log: cfg.Logger, workers: cfg.Workers, keep: cfg.Retention, metrics: newMetrics(),
-		measured: cfg.Metrics, prometheus: cfg.Prometheus,
+		store: cfg.Store, log: cfg.Logger, keep: cfg.Retention, metrics: newMetrics(),
+		measured: cfg.Metrics, prometheus: cfg.Prometheus, resized: make(chan struct{}, 1),
 	}
-	if s.workers <= 0 {
-		s.workers = min(runtime.GOMAXPROCS(0), 4)
+	if cfg.Workers <= 0 {
+		cfg.Workers = min(runtime.GOMAXPROCS(0), 4)
 	}
+	s.workers.Store(int64(cfg.Workers))
 	s.keep.defaults()
 	if err := s.metrics.register(cfg.Registerer); err != nil {
 		return nil, fmt.Errorf("scheduler metrics: %w", err)
@@ -117,7 +121,7 @@ const restartDelay = time.Second
 // lead schedules until ctx is done. It derives everything from the replicated state, so scheduling resumes where it
 // left off after a leader change or a failure.
 func (s *Scheduler) lead(ctx context.Context) {
-	s.log.Info("scheduler started", "workers", s.workers)
+	s.log.Info("scheduler started", "workers", s.WorkerCount())
 	defer s.log.Info("scheduler stopped")
 	for {
 		err := s.schedule(ctx)
@@ -143,10 +147,7 @@ func (s *Scheduler) schedule(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.follow(ctx, q) })
 	g.Go(func() error { return a.run(ctx) })
-	for range s.workers {
-		w := &worker{Scheduler: s, queue: q, applier: a}
-		g.Go(func() error { return w.run(ctx) })
-	}
+	g.Go(func() error { return s.runWorkers(ctx, q, a) })
 	g.Go(func() error { return s.watchMix(ctx) })
 	g.Go(func() error { return s.watchPending(ctx) })
 	g.Go(func() error { return s.autoscale(ctx) })

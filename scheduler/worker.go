@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/google/uuid"
@@ -58,18 +59,27 @@ type worker struct {
 	queue   *queue
 	applier *applier
 	cache   place.Cache
+
+	id      string
+	started time.Time
+	busy    atomic.Bool
 }
 
-func (w *worker) run(ctx context.Context) error {
-	for {
-		batch, err := w.queue.take(ctx, maxBatch)
+// run processes evaluations. It takes no new ones once the taking context is done.
+func (w *worker) run(ctx, taking context.Context) error {
+	for taking.Err() == nil {
+		batch, err := w.queue.take(taking, maxBatch)
+		if err != nil {
+			break
+		}
+		w.busy.Store(true)
+		err = w.process(ctx, batch)
+		w.busy.Store(false)
 		if err != nil {
 			return err
 		}
-		if err := w.process(ctx, batch); err != nil {
-			return err
-		}
 	}
+	return ctx.Err()
 }
 
 // process plans a batch on one snapshot, so that the plans do not conflict. It commits them together and handles

@@ -78,8 +78,8 @@ func newServer() *cobra.Command {
 		Long: `Runs a server. A region has 1, 3 or 5 servers, which replicate its state with Raft.
 
 To create a region, give each server the number of servers (--bootstrap-expect) and the address
-of at least one other (--retry-join). Servers started later join the existing region. Servers
-require TLS; see "rxvision tls ca create".
+of at least one other (--retry-join). Servers started later join the existing region, through
+--retry-join or "nomad server join". Servers require TLS; see "rxvision tls ca create".
 
 SIGHUP reloads the certificates and the log level. SIGTERM stops the server, but it remains a
 member of the region. To remove it, use "rxvision server leave" or --leave-on-terminate.`,
@@ -188,7 +188,7 @@ func (c serverConfig) check() error {
 	if !slices.Contains([]int{0, 1, 3, 5}, c.expect) {
 		addError("--bootstrap-expect %d: use 1, 3 or 5, or 0 to join an existing region", c.expect)
 	}
-	if c.expect != 1 && len(c.join) == 0 {
+	if c.expect > 1 && len(c.join) == 0 {
 		addError("--retry-join is required with --bootstrap-expect %d: specify the Raft address of at least one "+
 			"other server", c.expect)
 	}
@@ -586,7 +586,7 @@ func serveStore(
 	apiConf := api.Config{
 		Store: store, Nodes: nodeCaller{nodes}, Planner: plans, Autoscaler: plans, Archives: archives{store},
 		Volumes: nodeCaller{nodes}, Controllers: nodes, Agents: nodeCaller{nodes},
-		Servers: servers{store, stop}, Collector: sched, Keyring: keyring,
+		Servers: servers{store, stop}, Collector: sched, Keyring: keyring, Discovery: store, Workers: sched,
 		ACL: api.ACL{
 			Enabled: c.acl, BootstrapReset: bootstrapReset(filepath.Join(c.dataDir, local.BootstrapResetFile), log),
 		}, ID: store.ID(), Logger: log.With("part", "api"), Registry: reg,

@@ -90,9 +90,6 @@ func run(args []string) error {
 	if err != nil {
 		return err
 	}
-	if c.Server.BootstrapExpect != 1 {
-		return errors.New("only bootstrap_expect = 1 is supported: rxvision cannot join servers at run time")
-	}
 	if c.ACL.Enabled && dev {
 		return errors.New("access control is not supported together with -dev")
 	}
@@ -166,6 +163,7 @@ func (c *config) serverArgs() []string {
 		"--data-dir", filepath.Join(c.DataDir, "server"),
 		"--rpc-addr", address(suiteIP, c.Ports.RPC),
 		"--raft-addr", address(suiteIP, c.Ports.Serf),
+		"--bootstrap-expect", strconv.Itoa(c.Server.BootstrapExpect),
 	}
 }
 
