@@ -216,6 +216,9 @@ func Open(cfg Config) (_ *Store, err error) {
 	if err := s.cfg.checkBootstrap(used); err != nil {
 		return nil, err
 	}
+	if !used && s.cfg.BootstrapExpect == 0 && len(cfg.RetryJoin) == 0 {
+		s.log.Warn("this server has no data and no retry_join list; it waits for `nomad server join` in the region")
+	}
 	alone := !used && s.cfg.BootstrapExpect == 1 && len(cfg.RetryJoin) == 0
 	if s.member, err = openMembership(cfg.Dir, used); err != nil {
 		return nil, err
@@ -266,7 +269,7 @@ func (c *Config) checkBootstrap(used bool) error {
 	if len(c.RetryJoin) > maxPeers {
 		return fmt.Errorf("retry_join names %d servers, over the limit of %d", len(c.RetryJoin), maxPeers)
 	}
-	if !used && c.BootstrapExpect != 1 && len(c.RetryJoin) == 0 {
+	if !used && c.BootstrapExpect > 1 && len(c.RetryJoin) == 0 {
 		return errors.New("the directory holds no server data yet; set retry_join to find the other servers, " +
 			"or bootstrap_expect to 1 to start a single-server region")
 	}

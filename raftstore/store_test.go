@@ -307,7 +307,7 @@ func TestOpenRefuses(t *testing.T) {
 		{"port in use", func(c *Config) { c.Bind = s.Addr() }, "is taken by another program"},
 		{"bad address", func(c *Config) { c.Bind = "nonsense" }, "raft address nonsense"},
 		{"no address to advertise", func(c *Config) { c.Bind = "0.0.0.0:0" }, "raft address 0.0.0.0:0"},
-		{"no bootstrap or join", func(c *Config) { c.BootstrapExpect = 0 }, "holds no server data yet"},
+		{"nobody to bootstrap with", func(c *Config) { c.BootstrapExpect = 3 }, "holds no server data yet"},
 		{"a file", func(c *Config) { c.Dir = filepath.Join(s.cfg.Dir, idFile) }, "not a directory"},
 		{"missing stable file", func(c *Config) {
 			editLog(t, c.Dir, func(*logstore.Log) {})
