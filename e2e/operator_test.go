@@ -42,7 +42,7 @@ func TestOperatorTools(t *testing.T) {
 	r.startAgent = func() {
 		env := []string{"RXVISION_INTRO_TOKEN=" + intro[len(intro)-1], "SOME_PASSWORD=hunter2"}
 		r.agent, _ = r.spawnOn(-1, binary, env,
-			"agent", "--data-dir", r.path("agent"), "--tls-ca", "ca.pem", "--http-addr", "none", "--raw-exec",
+			"agent", "--data-dir", r.path("agent"), "--tls-ca", "ca.pem", "--http-addr", freeAddr(t), "--raw-exec",
 			"--stop-tasks-on-exit", "--spare-workers", "0", "--meta", "owner=lab", "--meta", "connect.log_level=warn",
 			"--server", net.JoinHostPort(r.net.ip(0), fmt.Sprint(regionRPC)))
 	}
