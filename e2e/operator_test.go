@@ -162,7 +162,7 @@ func (r *operatedRegion) debug() {
 	}
 	sizes := map[string]int{}
 	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
+		if err != nil || d.IsDir() || d.Name() == "license.json" { // an error with Nomad's community edition too
 			return err
 		}
 		b, err := os.ReadFile(path)
