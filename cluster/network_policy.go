@@ -70,6 +70,19 @@ func (s *Snapshot) NetworkPolicy(ws WatchSet) *NetworkPolicy {
 	return policy
 }
 
+// SubjectToNetworkPolicy reports whether an allocation's node needs the policy. The node filters the packets of bridge
+// mode, and the downloads of artifacts in every mode.
+func (s *Snapshot) SubjectToNetworkPolicy(a *Allocation) bool {
+	if !a.Occupies() {
+		return false
+	}
+	if a.NetworkMode() == NetworkBridge {
+		return true
+	}
+	g := s.groupOf(a)
+	return g != nil && slices.ContainsFunc(g.Tasks, func(t *Task) bool { return len(t.Artifacts) > 0 })
+}
+
 // hostPorts returns the ports that a namespace's allocations hold.
 func (s *Snapshot) hostPorts(ws WatchSet, namespace string) (ports []HostPort) {
 	for _, a := range list[Allocation](s.txn, ws, TableAllocs, "job_prefix", namespace, "") {

@@ -318,14 +318,14 @@ func (f *fleet) plan(eval string, p *cluster.Plan) {
 }
 
 // place registers a job and puts one allocation of it on a node.
-func (f *fleet) place(job, node string, serving *cluster.Serving) (alloc string) {
+func (f *fleet) place(job, node string, serving *cluster.Serving, artifacts ...*cluster.Artifact) (alloc string) {
 	f.Helper()
 	j := &cluster.Job{
 		Region: "global", Namespace: cluster.DefaultNamespace, ID: job, Name: job, Type: cluster.JobTypeService,
 		Priority: cluster.DefaultPriority, Datacenters: []string{"*"}, NodePool: cluster.DefaultNodePool,
 		TaskGroups: []*cluster.TaskGroup{{Name: "web", Count: 1, Tasks: []*cluster.Task{{
 			Name: "x", Driver: "raw_exec", Config: json.RawMessage(`{"command":"x"}`),
-			Resources: &cluster.Resources{CPU: 1, MemoryMB: 1},
+			Resources: &cluster.Resources{CPU: 1, MemoryMB: 1}, Artifacts: artifacts,
 		}}}},
 	}
 	alloc = "alloc-" + job

@@ -67,8 +67,7 @@ func (p *policyCache) compute(store Store, ws cluster.WatchSet) {
 // get returns the policy for a node with the given allocations, or nil if none of them is subject to it. The policy
 // includes all namespace changes in snap, so an allocation never reaches its node before its namespace is closed there.
 func (p *policyCache) get(store Store, snap *cluster.Snapshot, allocs []*cluster.Allocation) *policyVersion {
-	bridged := func(a *cluster.Allocation) bool { return a.Occupies() && a.NetworkMode() == cluster.NetworkBridge }
-	if !slices.ContainsFunc(allocs, bridged) {
+	if !slices.ContainsFunc(allocs, snap.SubjectToNetworkPolicy) {
 		return nil
 	}
 	p.mu.Lock()
