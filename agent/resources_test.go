@@ -51,13 +51,14 @@ func TestSecretsInMemory(t *testing.T) {
 	s := newFleetServer(t)
 	cfg := testConfig(t, s)
 	stopTasksOnCleanup(t, s, startAgent(t, cfg))
-	filler := shell("t", `cd secrets; [ -e f ] && wc -c <f && exec sleep 1000; head -c 3000000 /dev/zero >f`)
+	filler := shell("t", `cd secrets; [ -e f ] && wc -c <f && stat -fc %c . && exec sleep 1000
+		head -c 3000000 /dev/zero >f`)
 	filler.Resources = &cluster.Resources{CPU: 100, MemoryMB: 100, SecretsMB: 2}
 	j, alloc := service(t, filler)
 	j.TaskGroups[0].RestartPolicy.Attempts = 1
 	s.run(j, alloc)
 	s.waitEvent(t, allocID, "t", "Restarting", "")
-	waitLog(t, s, "t", "2097152\n")
+	waitLog(t, s, "t", "2097152\n2048\n") // the limits on bytes and files
 	s.stopAlloc(allocID)
 	waitFor(t, "the secrets to be discarded", func() bool {
 		files, err := os.ReadDir(filepath.Join(cfg.DataDir, "alloc", allocID, "t", "secrets"))

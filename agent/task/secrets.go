@@ -12,8 +12,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// defaultSecretsMB is the size of a secrets directory in memory, as in Nomad.
-const defaultSecretsMB = 1
+const (
+	// defaultSecretsMB is the size of a secrets directory in memory, as in Nomad.
+	defaultSecretsMB = 1
+	// secretsFilesPerMB limits empty files, which do not count toward the size. Each takes about 1 KiB of kernel memory,
+	// and those of an artifact are not charged to the task.
+	secretsFilesPerMB = 1024
+)
 
 // MountSecrets puts the task's secrets directory on a tmpfs, so that its files never reach the disk. It does nothing if
 // a previous start has done so. The directory stays on disk if MountSecrets returns an error, which explains why.
@@ -54,7 +59,8 @@ func (c *Config) MountSecrets() error {
 	if c.Task.Resources != nil {
 		size = cmp.Or(c.Task.Resources.SecretsMB, size)
 	}
-	options := fmt.Sprintf("size=%dm,mode=700,uid=%d,gid=%d", size, max(c.Owner.UID, 0), max(c.Owner.GID, 0))
+	options := fmt.Sprintf("size=%dm,nr_inodes=%d,mode=700,uid=%d,gid=%d",
+		size, size*secretsFilesPerMB, max(c.Owner.UID, 0), max(c.Owner.GID, 0))
 	const flags = unix.MS_NOSUID | unix.MS_NODEV
 	err = unix.Mount("tmpfs", fmt.Sprint("/proc/self/fd/", dir.Fd()), "tmpfs", flags, options)
 	c.NewSecrets = err == nil
