@@ -12,10 +12,12 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/google/uuid"
 
 	"github.com/rxvision/rxvision/agent/enginetest"
+	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/network/networktest"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
@@ -210,6 +212,95 @@ func TestBridgeNetwork(t *testing.T) {
 	onPeer(t, peer).reaches(t, public, "web")
 	s.stopAlloc(web.ID)
 	expectNoNetworks(t, cfg)
+}
+
+func TestBridgeCannotTakeTheNodesPorts(t *testing.T) {
+	t.Parallel()
+	peer := networktest.NewPeer(t)
+	s := newFleetServer(t)
+	cfg := bridgeConfig(t, s, peer)
+	a := startAgent(t, cfg)
+	stopTasksOnCleanup(t, s, a)
+	udp, err := net.ListenPacket("udp", ":0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer udp.Close()
+	for i, address := range []string{a.HTTPAddr(), udp.LocalAddr().String()} {
+		j, alloc := networked(t, fmt.Sprint("web", i), cluster.NetworkBridge)
+		alloc.AllocatedResources.Shared.Ports[0].Value = int(netip.MustParseAddrPort(address).Port())
+		s.run(j, alloc)
+		s.waitEvent(t, alloc.ID, "t", task.EventSetupFailure, "a program on the node already listens")
+	}
+	expectNoNetworks(t, cfg)
+}
+
+// TestTransparentProxy uses web servers in place of the proxy's two listeners.
+func TestTransparentProxy(t *testing.T) {
+	t.Parallel()
+	peer := networktest.NewPeer(t)
+	s := newFleetServer(t)
+	cfg := bridgeConfig(t, s, peer)
+	a := startAgent(t, cfg)
+	stopTasksOnCleanup(t, s, a)
+	j, outside := networked(t, "outside", cluster.NetworkBridge)
+	excluded := addPort(t, outside, "excluded", peer.NodeIP, 80)
+	s.run(j, outside)
+
+	var listeners []*cluster.Task
+	for name, port := range map[string]string{"inbound": "21000", "outbound": "15001"} {
+		listeners = append(listeners, shell(name, "echo "+name+" > index.html; exec busybox httpd -f -p "+port))
+		listeners[len(listeners)-1].KillSignal = "SIGKILL"
+	}
+	j, web := networked(t, "web", cluster.NetworkBridge, listeners...)
+	addPort(t, web, "proxy", "127.0.0.1", 21000)
+	svc := consulService("web", "")
+	svc.Connect = &cluster.Connect{SidecarService: &cluster.SidecarService{
+		Port: "proxy", DisableDefaultTCPCheck: true,
+		Proxy: &cluster.SidecarProxy{TransparentProxy: &cluster.TransparentProxy{
+			UID: "101", OutboundPort: 15001, ExcludeInboundPorts: []string{"15001"},
+			ExcludeOutboundPorts: []int{int(netip.MustParseAddrPort(excluded).Port())},
+			ExcludeOutboundCIDRs: []string{peer.IP + "/32"},
+		}},
+	}}
+	j.TaskGroups[0].Services = []*cluster.Service{svc}
+	s.run(j, web)
+
+	own := s.waitNetwork(t, web).Address
+	other := s.waitNetwork(t, outside).Address + ":80"
+	inWeb := a.client(t, web, "t")
+	onNode(t).reaches(t, hostAddress(web), "inbound")
+	onNode(t).reaches(t, own+":15001", "outbound")
+	inWeb.reaches(t, "127.0.0.1:80", "web")
+	inWeb.reaches(t, other, "outbound")
+	inWeb.reaches(t, excluded, "outside")
+	inWeb.cannotReach(t, peer.IP) // not redirected, and nothing listens there
+	asProxy := func(script string) string { return inWeb("setpriv --reuid 101 " + script) }
+	client(asProxy).reaches(t, other, "outside")
+}
+
+func TestTransparentProxyDNS(t *testing.T) {
+	t.Parallel()
+	peer := networktest.NewPeer(t)
+	a := startAgent(t, bridgeConfig(t, newFleetServer(t), peer))
+	server, err := net.ListenPacket("udp", peer.NodeIP+":0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer server.Close()
+	path, status, err := a.networks.Setup(t.Context(), network.Request{
+		AllocID: allocID, Mode: cluster.NetworkBridge,
+		Redirect: &network.Redirect{Inbound: 1, Outbound: 2, DNS: netip.MustParseAddrPort(server.LocalAddr().String())},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer a.networks.Remove(allocID)
+	networktest.Shell(t, "nsenter --net="+path+` bash -c "echo query >/dev/udp/`+status.DNS.Servers[0]+`/53"`)
+	_ = server.SetDeadline(time.Now().Add(time.Minute))
+	if _, _, err := server.ReadFrom(make([]byte, 16)); err != nil {
+		t.Errorf("the query did not reach Consul's port: %v", err)
+	}
 }
 
 func TestBridgeRecovery(t *testing.T) {

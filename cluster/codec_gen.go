@@ -1466,6 +1466,7 @@ var (
 		Upstreams           []*Upstream
 		Expose              *ExposeConfig
 		Config              json.RawMessage
+		TransparentProxy    *TransparentProxy
 	}{})
 	_ = SidecarService(struct {
 		Tags                   []string
@@ -1618,6 +1619,15 @@ var (
 		Name     string
 		Datatype string
 		Shape    []int64
+	}{})
+	_ = TransparentProxy(struct {
+		UID                  string
+		OutboundPort         int
+		ExcludeInboundPorts  []string
+		ExcludeOutboundPorts []int
+		ExcludeOutboundCIDRs []string
+		ExcludeUIDs          []string
+		NoDNS                bool
 	}{})
 	_ = UpdateAllocs(struct {
 		Stamp
@@ -2246,6 +2256,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendTemplate(b, v), true
 	case *TensorSpec:
 		return appendTensorSpec(b, v), true
+	case *TransparentProxy:
+		return appendTransparentProxy(b, v), true
 	case *UpdateAllocs:
 		return appendUpdateAllocs(b, v), true
 	case *UpdateCSIAttachment:
@@ -2725,6 +2737,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeTemplate(d, v)
 	case *TensorSpec:
 		decodeTensorSpec(d, v)
+	case *TransparentProxy:
+		decodeTransparentProxy(d, v)
 	case *UpdateAllocs:
 		decodeUpdateAllocs(d, v)
 	case *UpdateCSIAttachment:
@@ -3206,6 +3220,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyTemplate)
 	case *TensorSpec:
 		return codec.CopyPtr(v, copyTensorSpec)
+	case *TransparentProxy:
+		return codec.CopyPtr(v, copyTransparentProxy)
 	case *UpdateAllocs:
 		return codec.CopyPtr(v, copyUpdateAllocs)
 	case *UpdateCSIAttachment:
@@ -14976,7 +14992,7 @@ func appendSidecarProxy(b []byte, v *SidecarProxy) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	n := 4
+	n := 5
 	if len(v.Config) > 0 {
 		n++
 	}
@@ -14987,6 +15003,7 @@ func appendSidecarProxy(b []byte, v *SidecarProxy) []byte {
 	b = appendExposeConfig(append(b, "\xa6"+"Expose"...), v.Expose)
 	b = codec.AppendStr(append(b, "\xb3"+"LocalServiceAddress"...), v.LocalServiceAddress)
 	b = codec.AppendInt(append(b, "\xb0"+"LocalServicePort"...), int64(v.LocalServicePort))
+	b = appendTransparentProxy(append(b, "\xb0"+"TransparentProxy"...), v.TransparentProxy)
 	b = codec.AppendList(append(b, "\xa9"+"Upstreams"...), v.Upstreams, appendUpstream)
 	return b
 }
@@ -14996,6 +15013,7 @@ var keysOfSidecarProxy = []string{
 	"Expose",
 	"LocalServiceAddress",
 	"LocalServicePort",
+	"TransparentProxy",
 	"Upstreams",
 }
 
@@ -15011,7 +15029,9 @@ func decodeSidecarProxy(d *codec.Decoder, v *SidecarProxy) {
 			v.LocalServiceAddress = d.Str()
 		case 3: // LocalServicePort
 			v.LocalServicePort = int(d.Int())
-		case 4: // Upstreams
+		case 4: // TransparentProxy
+			v.TransparentProxy = codec.DecodePtr(d, decodeTransparentProxy)
+		case 5: // Upstreams
 			v.Upstreams = codec.DecodeBlock(d, decodeUpstream)
 		default:
 			d.Skip()
@@ -15022,6 +15042,7 @@ func decodeSidecarProxy(d *codec.Decoder, v *SidecarProxy) {
 func copySidecarProxy(v *SidecarProxy) {
 	v.Config = codec.CopyList(v.Config, nil)
 	v.Expose = codec.CopyPtr(v.Expose, copyExposeConfig)
+	v.TransparentProxy = codec.CopyPtr(v.TransparentProxy, copyTransparentProxy)
 	v.Upstreams = codec.CopyList(v.Upstreams, func(v **Upstream) { *v = codec.CopyPtr(*v, copyUpstream) })
 }
 
@@ -16220,6 +16241,62 @@ func decodeTensorSpec(d *codec.Decoder, v *TensorSpec) {
 
 func copyTensorSpec(v *TensorSpec) {
 	v.Shape = codec.CopyList(v.Shape, nil)
+}
+
+func appendTransparentProxy(b []byte, v *TransparentProxy) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 7)
+	b = codec.AppendList(append(b, "\xb3"+"ExcludeInboundPorts"...), v.ExcludeInboundPorts, codec.AppendStr)
+	b = codec.AppendList(append(b, "\xb4"+"ExcludeOutboundCIDRs"...), v.ExcludeOutboundCIDRs, codec.AppendStr)
+	b = codec.AppendList(append(b, "\xb4"+"ExcludeOutboundPorts"...), v.ExcludeOutboundPorts, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
+	b = codec.AppendList(append(b, "\xab"+"ExcludeUIDs"...), v.ExcludeUIDs, codec.AppendStr)
+	b = codec.AppendBool(append(b, "\xa5"+"NoDNS"...), v.NoDNS)
+	b = codec.AppendInt(append(b, "\xac"+"OutboundPort"...), int64(v.OutboundPort))
+	b = codec.AppendStr(append(b, "\xa3"+"UID"...), v.UID)
+	return b
+}
+
+var keysOfTransparentProxy = []string{
+	"ExcludeInboundPorts",
+	"ExcludeOutboundCIDRs",
+	"ExcludeOutboundPorts",
+	"ExcludeUIDs",
+	"NoDNS",
+	"OutboundPort",
+	"UID",
+}
+
+func decodeTransparentProxy(d *codec.Decoder, v *TransparentProxy) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfTransparentProxy, &next) {
+		case 0: // ExcludeInboundPorts
+			v.ExcludeInboundPorts = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // ExcludeOutboundCIDRs
+			v.ExcludeOutboundCIDRs = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 2: // ExcludeOutboundPorts
+			v.ExcludeOutboundPorts = codec.DecodeList(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
+		case 3: // ExcludeUIDs
+			v.ExcludeUIDs = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 4: // NoDNS
+			v.NoDNS = d.Bool()
+		case 5: // OutboundPort
+			v.OutboundPort = int(d.Int())
+		case 6: // UID
+			v.UID = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyTransparentProxy(v *TransparentProxy) {
+	v.ExcludeInboundPorts = codec.CopyList(v.ExcludeInboundPorts, nil)
+	v.ExcludeOutboundCIDRs = codec.CopyList(v.ExcludeOutboundCIDRs, nil)
+	v.ExcludeOutboundPorts = codec.CopyList(v.ExcludeOutboundPorts, nil)
+	v.ExcludeUIDs = codec.CopyList(v.ExcludeUIDs, nil)
 }
 
 func appendUpdateAllocs(b []byte, v *UpdateAllocs) []byte {

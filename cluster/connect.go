@@ -13,6 +13,8 @@ import (
 const (
 	AttrConsulConnect = "consul.connect" // "true" if the service mesh is enabled
 	AttrConsulGRPC    = "consul.grpc"    // the port that configures Envoy, or -1
+	AttrConsulDNSPort = "consul.dns.port"
+	AttrConsulDNSAddr = "unique.consul.dns.addr" // set only if tasks in a network namespace can reach the address
 )
 
 // The roles that a task can have for a service of the mesh. The last three are the types of gateways.
@@ -89,6 +91,18 @@ type SidecarProxy struct {
 	Upstreams           []*Upstream
 	Expose              *ExposeConfig
 	Config              json.RawMessage `json:",omitempty"` // an object that is passed to Consul
+	TransparentProxy    *TransparentProxy
+}
+
+// TransparentProxy sends the TCP connections of a group's network through its proxy. The job's defaults are filled in.
+type TransparentProxy struct {
+	UID                  string   // of the proxy, whose own connections are not redirected
+	OutboundPort         int      // where the proxy accepts the group's outgoing connections
+	ExcludeInboundPorts  []string // labels or numbers
+	ExcludeOutboundPorts []int
+	ExcludeOutboundCIDRs []string
+	ExcludeUIDs          []string
+	NoDNS                bool // do not use Consul as the group's DNS server
 }
 
 // An Upstream is a service of the mesh that the proxy makes available on a local port or socket.
@@ -130,6 +144,16 @@ func (s *Service) Sidecar() *SidecarService {
 // UsesMesh reports whether one of the group's services is a member of the service mesh.
 func (g *TaskGroup) UsesMesh() bool {
 	return slices.ContainsFunc(g.Services, func(s *Service) bool { return s.Connect != nil })
+}
+
+// TransparentService returns the service whose sidecar is a transparent proxy, or nil. A group has at most one.
+func (g *TaskGroup) TransparentService() *Service {
+	for _, s := range g.Services {
+		if s.Sidecar() != nil && s.Sidecar().Proxy.TransparentProxy != nil {
+			return s
+		}
+	}
+	return nil
 }
 
 // Proxied reports whether the service has a sidecar or is a gateway.

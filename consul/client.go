@@ -150,8 +150,10 @@ func (c *client) attributes(ctx context.Context) (map[string]string, error) {
 		DebugConfig struct {
 			ConnectEnabled        bool
 			GRPCPort, GRPCTLSPort int
+			DNSAddrs              []string
 		}
-		XDS struct{ SupportedProxies struct{ Envoy []string } }
+		Member struct{ Addr string }
+		XDS    struct{ SupportedProxies struct{ Envoy []string } }
 	}
 	_, err := c.Raw().Query("/v1/agent/self", &self, options(ctx)) // Agent.Self takes no context
 	if unreachable(err) {
@@ -178,7 +180,7 @@ func (c *client) attributes(ctx context.Context) (map[string]string, error) {
 	if strings.Contains(self.Config.Version, "+ent") {
 		sku = "ent"
 	}
-	return map[string]string{
+	attributes := map[string]string{
 		"consul.version":     self.Config.Version,
 		"consul.revision":    self.Config.Revision,
 		"consul.datacenter":  self.Config.Datacenter,
@@ -187,5 +189,10 @@ func (c *client) attributes(ctx context.Context) (map[string]string, error) {
 		"consul.grpc":        fmt.Sprint(mesh.grpcPort),
 		"consul.sku":         sku,
 		"unique.consul.name": self.Config.NodeName,
-	}, nil
+	}
+	if dns := dnsAddress(self.DebugConfig.DNSAddrs, self.Member.Addr); dns.IsValid() {
+		attributes["unique.consul.dns.addr"] = dns.Addr().String()
+		attributes["consul.dns.port"] = fmt.Sprint(dns.Port())
+	}
+	return attributes, nil
 }

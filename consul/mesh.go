@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"net"
 	"net/http"
+	"net/netip"
 	"strconv"
 	"strings"
 	"time"
@@ -27,6 +28,7 @@ type Proxy struct {
 	Config                 map[string]any
 	Upstreams              []Upstream
 	Expose                 []ExposePath
+	OutboundPort           int // where a transparent proxy accepts redirected connections, or 0
 }
 
 // A Gateway makes a Service a proxy at the edge of the mesh.
@@ -57,6 +59,10 @@ func (p *Proxy) registration(prefix string) *api.AgentServiceConnectProxyConfig 
 		DestinationServiceID: prefix + p.ServiceID, DestinationServiceName: p.ServiceName,
 		LocalServiceAddress: p.LocalAddress, LocalServicePort: p.LocalPort, Config: p.Config,
 	}
+	if p.OutboundPort != 0 {
+		out.Mode = api.ProxyModeTransparent
+		out.TransparentProxy = &api.TransparentProxyConfig{OutboundListenerPort: p.OutboundPort}
+	}
 	for _, u := range p.Upstreams {
 		upstream := api.Upstream{
 			DestinationName: u.Name, DestinationType: api.UpstreamDestType(u.Type), DestinationPeer: u.Peer,
@@ -80,6 +86,22 @@ type meshSettings struct {
 	grpcPort int
 	grpcTLS  bool
 	envoy    string // the newest supported version
+}
+
+// dnsAddress returns the first of Consul's DNS listeners that is reachable from a network namespace, or the zero value.
+// The agent's own address stands in for a listener on all addresses.
+func dnsAddress(listeners []string, own string) netip.AddrPort {
+	for _, listener := range listeners {
+		address, _ := netip.ParseAddrPort(strings.TrimPrefix(listener, "udp://")) // skips the TCP listeners
+		ip := address.Addr()
+		if ip.IsUnspecified() {
+			ip, _ = netip.ParseAddr(own)
+		}
+		if ip.IsGlobalUnicast() {
+			return netip.AddrPortFrom(ip.WithZone(""), address.Port())
+		}
+	}
+	return netip.AddrPort{}
 }
 
 // EnvoyVersion returns the newest version of Envoy that the Consul agent supports, or "" if it is unknown.

@@ -312,6 +312,7 @@ const envoyJob = `job "envoy" {
           proxy {
             local_service_address = "127.0.0.9"
             local_service_port    = 81
+            transparent_proxy { exclude_outbound_ports = [443] }
             config { envoy_prometheus_bind_addr = "0.0.0.0:${NOMAD_PORT_metrics}" }
             expose {
               path {
@@ -427,6 +428,7 @@ func TestEnvoyIsConfigured(t *testing.T) {
 			`"Address":"` + e.HostIP, `"owner":"envoy"`, `"LocalServiceAddress":"127.0.0.9","LocalServicePort":81`,
 			`"bind_port":21000`, `"ListenerPort":9102,"Path":"/metrics","LocalPathPort":82`, `"Datacenter":"dc2"`,
 			`"LocalBindSocketPath":"/alloc/db.sock","LocalBindSocketMode":"0600"`, `"connect_timeout_ms":7`, `"local"`,
+			`"Mode":"transparent"`, `"OutboundListenerPort":15001`,
 		}, []string{`"port_value": 18502`, `"port_value": 9102`}},
 		{"ingress", "connect-ingress-ingress", []string{
 			`"Kind":"ingress-gateway"`, `"connect_timeout_ms":2000`, `"default":{"Address":"0.0.0.0","Port":8080}`,

@@ -225,6 +225,7 @@ func (c *checker) proxy(g *cluster.TaskGroup, in api.ConsulProxy, path string) *
 		LocalServiceAddress: in.LocalServiceAddress, LocalServicePort: in.LocalServicePort,
 		Config: c.proxyConfig(in.Config, join(path, "config")),
 	}
+	out.TransparentProxy = c.transparentProxy(g, in.TransparentProxy, join(path, "transparent_proxy"))
 	c.portNumber(in.LocalServicePort, join(path, "local_service_port"))
 	upstreams := nonNil(in.Upstreams)
 	expose := or(cmp.Or(in.Expose, in.ExposeConfig), api.ConsulExposeConfig{})

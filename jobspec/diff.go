@@ -209,6 +209,11 @@ var (
 			field: "Upstreams", name: "ConsulUpstreams", key: fieldKey("DestinationName", "Datacenter", "DestinationPeer"),
 			block: block{children: []child{{field: "MeshGateway", name: "MeshGateway"}}},
 		},
+		{field: "TransparentProxy", name: "TransparentProxy", block: block{children: []child{
+			{field: "ExcludeInboundPorts", name: "ExcludeInboundPorts"},
+			{field: "ExcludeOutboundPorts", name: "ExcludeOutboundPorts"},
+			{field: "ExcludeOutboundCIDRs", name: "ExcludeOutboundCIDRs"}, {field: "ExcludeUIDs", name: "ExcludeUIDs"},
+		}}},
 		{field: "Expose", name: "Expose", block: block{children: []child{
 			{field: "Paths", name: "Paths", key: fieldKey("Path", "ListenerPort")},
 		}}},
@@ -313,14 +318,17 @@ func (d differ) object(
 	return &api.ObjectDiff{Type: t, Name: name, Fields: fieldDiffs(old, new, d.contextual), Objects: inner}
 }
 
-func isStrings(v reflect.Value) bool { return v.IsValid() && v.Type() == reflect.TypeFor[[]string]() }
+// isStrings reports whether v is a list that is compared as a set of strings.
+func isStrings(v reflect.Value) bool {
+	return v.IsValid() && (v.Type() == reflect.TypeFor[[]string]() || v.Type() == reflect.TypeFor[[]int]())
+}
 
 func stringsDiff(name string, old, new reflect.Value) *api.ObjectDiff {
-	list := func(v reflect.Value) []string {
-		if !v.IsValid() {
-			return nil
+	list := func(v reflect.Value) (texts []string) {
+		for i := 0; v.IsValid() && i < v.Len(); i++ {
+			texts = append(texts, fmt.Sprint(v.Index(i)))
 		}
-		return v.Interface().([]string)
+		return texts
 	}
 	o := list(old)
 	n := list(new)

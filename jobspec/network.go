@@ -101,6 +101,12 @@ func (c *checker) checkNetworkUsers(g *cluster.TaskGroup, path string) {
 		"hostname": n.Hostname != "" && !n.Private(),
 		"cni":      n.CNI != nil && !strings.HasPrefix(n.Mode, cluster.NetworkCNIPrefix),
 	})
+	for _, p := range n.ReservedPorts {
+		if p.IgnoreCollision && n.Private() {
+			c.errorf(join(at, "port."+p.Label+".ignore_collision"),
+				"cannot be used in network mode %s, which maps a port to one allocation: use host mode", quote(n.Mode))
+		}
+	}
 	for _, t := range g.Tasks {
 		if t.Driver == DriverONNX && n.Mode == cluster.NetworkNone {
 			c.errorf(join(at, "mode"), `is "none", so gateways could not reach the model of task %s: use "bridge"`,

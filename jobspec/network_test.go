@@ -32,6 +32,7 @@ func TestNetworkAndMeshProblems(t *testing.T) {
 	sidecar := func(body string) string {
 		return bridgeBlock + `service {;name = "web";connect {;sidecar_service {;` + body + `;};};}`
 	}
+	transparent := func(body string) string { return sidecar(`proxy {;transparent_proxy {;` + body + `;};}`) }
 	upstream := `upstreams {;destination_name = "db";local_bind_port = 5432;};`
 	for _, c := range []struct{ blocks, problem, warning string }{
 		{blocks: `network {;mode = "cni/lab";hostname = "a-${NOMAD_ALLOC_INDEX}";cni { args = { a = "b" } };}`},
@@ -41,12 +42,18 @@ func TestNetworkAndMeshProblems(t *testing.T) {
 		{blocks: `network {;mode = "bridge";hostname = "a b";}`, problem: "not a valid host name"},
 		{blocks: `network {;mode = "cni/a";cni { args = { a = "b,;c" } };}`, problem: "semicolon"},
 		{blocks: `network {;mode = "cni/a";cni { args = { NOMAD_NAMESPACE = "b" } };}`, problem: "start with NOMAD_"},
+		{blocks: `network {;mode = "bridge";port "a" {;static = 1;ignore_collision = true;};}`, problem: "use host mode"},
 		{blocks: `network { hostname = "a" }`, warning: "hostname: has no effect in network mode host"},
 		{blocks: `service { address_mode = "alloc" }`, warning: "the group will have no address"},
 		{blocks: sidecar(`proxy {;` + upstream + `}`)},
 		{blocks: sidecar(`proxy {;` + upstream + upstream + `}`), problem: "two upstreams that listen on"},
 		{blocks: sidecar(`proxy {;upstreams { local_bind_port = 1 };}`), problem: "destination_name"},
-		{blocks: sidecar(`proxy {;transparent_proxy {};}`), problem: "transparent_proxy: " + notSupported},
+		{blocks: transparent(`exclude_inbound_ports = ["80"];exclude_outbound_cidrs = ["10.0.0.0/8"];uid = 7`)},
+		{blocks: transparent(`exclude_inbound_ports = ["http"]`), problem: "neither a number nor"},
+		{blocks: transparent(`exclude_outbound_cidrs = ["10.0.0.1"]`), problem: "not a network"},
+		{blocks: transparent(`exclude_uids = ["root"]`), problem: "not a user ID"},
+		{blocks: transparent("") + `;network {;dns { servers = ["192.0.2.53"] };}`, problem: "set no_dns"},
+		{blocks: transparent("") + ";" + strings.Replace(transparent(""), "web", "db", 1), problem: "keep one"},
 		{blocks: strings.TrimPrefix(sidecar(""), bridgeBlock), problem: `set the group's network mode to "bridge"`},
 		{blocks: `service {;connect {;gateway {};};}`, problem: "needs a network block"},
 		{blocks: bridgeBlock + `service {;connect {;gateway {};};}`, problem: "exactly one of the blocks"},
@@ -89,7 +96,8 @@ func TestSidecarIsAddedOnce(t *testing.T) {
 		service {;name = "${NOMAD_JOB_NAME}-${NOMAD_META_tier}";port = "80"
 			check {;type = "http";path = "/up";expose = true;interval = "1s";timeout = "1s";}
 			connect {
-				sidecar_service {;proxy {;config { protocol = "http" };upstreams {;destination_name = "db";local_bind_port = 1;};};}
+				sidecar_service {;proxy {;config { protocol = "http" };upstreams {;destination_name = "db";local_bind_port = 1;}
+					transparent_proxy {;no_dns = true;exclude_outbound_ports = [4321];};};}
 				sidecar_task {;config { image = "mine" };resources { memory = 64 };identity { env = true };}
 			}
 		}`)
@@ -119,9 +127,9 @@ func TestSidecarIsAddedOnce(t *testing.T) {
 	}
 
 	changed := convert(strings.NewReplacer(`protocol = "http"`, `protocol = "grpc"`, "0.2.53", "0.2.54",
-		"local_bind_port = 1", "local_bind_port = 2").Replace(source))
+		"local_bind_port = 1", "local_bind_port = 2", "4321", "4322").Replace(source))
 	diff := formatDiff(Diff(job, changed, false, nil))
-	for _, want := range []string{"Config.protocol", "192.0.2.54", "LocalBindPort"} {
+	for _, want := range []string{"Config.protocol", "192.0.2.54", "LocalBindPort", "4322"} {
 		if !strings.Contains(diff, want) {
 			t.Errorf("%s is missing in the diff:\n%s", want, diff)
 		}

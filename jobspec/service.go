@@ -43,6 +43,7 @@ func (c *checker) services(job *cluster.Job, g *cluster.TaskGroup, in *api.TaskG
 	}
 	c.checkTaskKinds(g, path)
 	c.checkUpstreams(g, path)
+	c.checkTransparentProxies(g, path)
 	all := g.AllServices()
 	if len(all) > MaxServices {
 		c.errorf(path, "has %d services; at most %d are allowed", len(all), MaxServices)

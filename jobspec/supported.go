@@ -84,7 +84,10 @@ var supported = map[reflect.Type]string{
 	reflect.TypeFor[api.ConsulSidecarService]():         `Tags Port Proxy DisableDefaultTCPCheck Meta`,
 	reflect.TypeFor[api.SidecarTask](): `Name Driver User Config Env Resources Meta KillTimeout LogConfig ShutdownDelay
 		KillSignal VolumeMounts Identities`,
-	reflect.TypeFor[api.ConsulProxy](): `LocalServiceAddress LocalServicePort Expose ExposeConfig Upstreams Config`,
+	reflect.TypeFor[api.ConsulProxy](): `LocalServiceAddress LocalServicePort Expose ExposeConfig Upstreams Config
+		TransparentProxy`,
+	reflect.TypeFor[api.ConsulTransparentProxy](): `UID OutboundPort ExcludeInboundPorts ExcludeOutboundPorts
+		ExcludeOutboundCIDRs ExcludeUIDs NoDNS`,
 	reflect.TypeFor[api.ConsulUpstream](): `DestinationName DestinationPeer DestinationType LocalBindPort Datacenter
 		LocalBindAddress LocalBindSocketPath LocalBindSocketMode MeshGateway Config`,
 	reflect.TypeFor[api.ConsulMeshGateway]():  `Mode`,

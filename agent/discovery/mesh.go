@@ -73,6 +73,9 @@ func (st State) proxy(s *cluster.Service, reg consul.Service, scope *cluster.Ser
 	if st.Alloc.NetworkStatus.AddressIPv6 != "" {
 		out.Config["bind_address"] = "::"
 	}
+	if in.TransparentProxy != nil {
+		out.OutboundPort = in.TransparentProxy.OutboundPort
+	}
 	addConfig(out.Config, in.Config, scope)
 	for _, u := range in.Upstreams {
 		out.Upstreams = append(out.Upstreams, consul.Upstream{
@@ -82,7 +85,7 @@ func (st State) proxy(s *cluster.Service, reg consul.Service, scope *cluster.Ser
 			GatewayMode: cmp.Or(u.MeshGateway, &cluster.MeshGateway{}).Mode,
 		})
 	}
-	for _, p := range exposedPaths(s, out.LocalPort) {
+	for _, p := range ExposedPaths(s, out.LocalPort) {
 		listener, err := inside(p.ListenerPort)
 		if err != nil {
 			return nil, fmt.Errorf("expose: %w", err)
@@ -144,9 +147,9 @@ func bindAddresses(s *cluster.Service, scope *cluster.ServiceScope) map[string]a
 	return map[string]any{"default": everywhere(s.PortLabel)} // each listener of an ingress gateway replaces the port
 }
 
-// exposedPaths returns the paths in the proxy's expose block and those of the exposed checks. The checks are forwarded
+// ExposedPaths returns the paths in the proxy's expose block and those of the exposed checks. The checks are forwarded
 // to servicePort.
-func exposedPaths(s *cluster.Service, servicePort int) (paths []*cluster.ExposePath) {
+func ExposedPaths(s *cluster.Service, servicePort int) (paths []*cluster.ExposePath) {
 	if expose := s.Sidecar().Proxy.Expose; expose != nil {
 		paths = slices.Clone(expose.Paths)
 	}

@@ -21,10 +21,15 @@ const maxNamesShown = 20
 
 // command runs a system program.
 func command(ctx context.Context, name string, args ...string) error {
+	return commandIn(ctx, "", name, args...)
+}
+
+// commandIn is like command, but uses the network namespace at the given path unless that is "".
+func commandIn(ctx context.Context, namespace, name string, args ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	env := []string{"PATH=" + os.Getenv("PATH") + ":/usr/sbin:/sbin"}
-	_, err := proc.Output(ctx, proc.Spec{Path: name, Args: args, Env: env})
+	_, err := proc.Output(ctx, proc.Spec{Path: name, Args: args, Env: env, NetNamespace: namespace})
 	return err
 }
 
@@ -163,9 +168,13 @@ func ruleset(l lease, members []member, policy *cluster.NetworkPolicy) string {
 	for _, m := range members {
 		t.addPorts(m)
 	}
+	return l.dropTable() + t.script(l.table())
+}
 
+// script returns the nft script that creates the table under the given family and name.
+func (t table) script(name string) string {
 	var script strings.Builder
-	fmt.Fprintf(&script, "%stable %s {\n", l.dropTable(), l.table())
+	fmt.Fprintf(&script, "table %s {\n", name)
 	for _, chain := range slices.Sorted(maps.Keys(t)) {
 		fmt.Fprintf(&script, "\tchain %s {\n\t\t%s\n\t}\n", chain, strings.Join(t[chain], "\n\t\t"))
 	}

@@ -75,7 +75,8 @@ type Request struct {
 	Mode      string // any mode but cluster.NetworkHost
 	Ports     []cluster.PortMapping
 	CNIArgs   [][2]string
-	Forward   bool // make Options.Forwards available inside the namespace
+	Forward   bool      // make Options.Forwards available inside the namespace
+	Redirect  *Redirect // may be nil
 }
 
 // A record is the stored state of one allocation's network. It is saved before each step that leaves something on the
@@ -234,6 +235,11 @@ func (m *Manager) create(ctx context.Context, s *sandbox) (err error) {
 	if m.noNamespaces != nil {
 		return m.noNamespaces
 	}
+	if s.Mode != cluster.NetworkNone {
+		if err := checkUnbound(s.Ports); err != nil {
+			return err
+		}
+	}
 	if err := os.Mkdir(s.dir, 0o700); err != nil {
 		return err
 	}
@@ -256,7 +262,10 @@ func (m *Manager) create(ctx context.Context, s *sandbox) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := m.forward(s); err != nil {
+	if s.Redirect != nil && s.Redirect.DNS.IsValid() {
+		s.Status.DNS = &cluster.DNSConfig{Servers: []string{s.Redirect.DNS.Addr().String()}}
+	}
+	if err := errors.Join(s.redirect(ctx), m.forward(s)); err != nil {
 		return err
 	}
 	return s.save()

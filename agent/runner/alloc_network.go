@@ -4,9 +4,13 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"net"
+	"net/netip"
 	"reflect"
 	"slices"
+	"strconv"
 
+	"github.com/rxvision/rxvision/agent/discovery"
 	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
@@ -59,7 +63,57 @@ func networkRequest(g *cluster.TaskGroup, scope *cluster.ServiceScope) network.R
 			req.CNIArgs = append(req.CNIArgs, [2]string{key, scope.Expand(block.CNI.Args[key])})
 		}
 	}
+	if s := g.TransparentService(); s != nil {
+		req.Redirect = redirectFor(s, g, scope)
+	}
 	return req
+}
+
+// redirectFor returns the redirection to the transparent proxy of s. The servers have checked all values. As in Nomad,
+// static ports and exposed paths bypass the proxy.
+func redirectFor(s *cluster.Service, g *cluster.TaskGroup, scope *cluster.ServiceScope) *network.Redirect {
+	inside := func(label string) int {
+		if p, ok := scope.Alloc.LookupPort("", label); ok {
+			return p.Inside()
+		}
+		port, _ := strconv.ParseUint(label, 10, 16)
+		return int(port)
+	}
+	in := s.Sidecar().Proxy.TransparentProxy
+	out := &network.Redirect{
+		Inbound: inside(s.Sidecar().Port), Outbound: in.OutboundPort, ExcludeOutbound: in.ExcludeOutboundPorts,
+	}
+	direct := slices.Clone(in.ExcludeInboundPorts)
+	for _, p := range g.Network().ReservedPorts {
+		direct = append(direct, p.Label)
+	}
+	for _, other := range g.Services {
+		if other.Sidecar() == nil {
+			continue
+		}
+		direct = append(direct, other.Sidecar().Port)
+		for _, p := range discovery.ExposedPaths(other, 0) {
+			direct = append(direct, p.ListenerPort)
+		}
+	}
+	for _, label := range direct {
+		out.ExcludeInbound = append(out.ExcludeInbound, inside(label))
+	}
+	for _, text := range in.ExcludeOutboundCIDRs {
+		if prefix, err := netip.ParsePrefix(text); err == nil {
+			out.ExcludeNetworks = append(out.ExcludeNetworks, prefix)
+		}
+	}
+	for _, text := range append([]string{in.UID}, in.ExcludeUIDs...) {
+		if uid, err := strconv.Atoi(text); err == nil {
+			out.ExcludeUsers = append(out.ExcludeUsers, uid)
+		}
+	}
+	if attributes := scope.Node.Attributes; !in.NoDNS {
+		address := net.JoinHostPort(attributes[cluster.AttrConsulDNSAddr], attributes[cluster.AttrConsulDNSPort])
+		out.DNS, _ = netip.ParseAddrPort(address) // without Consul's DNS, the group keeps the node's settings
+	}
+	return out
 }
 
 // withNetwork returns the allocation with the status of its network, which the servers' copy may lack. The caller must
