@@ -18,6 +18,9 @@ var (
 	// sourcePrefix matches the getter and the scheme in a source such as git::https://example.com/repo.
 	sourcePrefix = regexp.MustCompile(`^(?:([A-Za-z0-9]+)::)?(?:([A-Za-z][A-Za-z0-9+.-]*)://)?`)
 
+	// sourceSecret matches the user information in a source, and the values in its query that may be credentials.
+	sourceSecret = regexp.MustCompile(`(://)[^/?]*(@)|([?&][^=&]*(?i:key|secret|token|sig|passw)[^=&]*=)[^&]*`)
+
 	getters = []string{"file", "gcs", "git", "http", "https", "s3"}
 	schemes = []string{"file", "git", "http", "https", "s3", "ssh"}
 
@@ -93,13 +96,15 @@ func (c *checker) checksum(text, at string) {
 
 // hideArtifactSecrets masks credentials in the diff of an artifact block, because plans often end up in CI logs.
 func hideArtifactSecrets(artifact *api.ObjectDiff) {
-	secrets := []string{
-		"GetterOptions[sshkey]", "GetterOptions[aws_access_key_secret]", "GetterOptions[aws_access_token]",
-		"GetterHeaders[Authorization]",
-	}
+	secrets := []string{"GetterOptions[sshkey]", "GetterOptions[aws_access_key_secret]", "GetterOptions[aws_access_token]"}
 	for _, f := range artifact.Fields {
-		if slices.Contains(secrets, f.Name) {
+		switch {
+		case slices.Contains(secrets, f.Name), strings.HasPrefix(f.Name, "GetterHeaders["):
 			redact(f)
+		case f.Name == "GetterSource":
+			for _, source := range []*string{&f.Old, &f.New} {
+				*source = sourceSecret.ReplaceAllString(*source, "$1$3<redacted>$2")
+			}
 		}
 	}
 }

@@ -88,3 +88,20 @@ func TestPlanHidesRegistryPasswords(t *testing.T) {
 		t.Errorf("diff: %s", diff)
 	}
 }
+
+func TestPlanHidesArtifactAndMountSecrets(t *testing.T) {
+	job, _, err := FromAPI(mustParse(t, networkSpec(`volume "v" {;type = "csi";source = "v"
+		access_mode = "single-node-writer";attachment_mode = "file-system"
+		mount_options { mount_flags = ["noatime", "password=hunter1"] };}
+		task "b" {;driver = "exec";config { command = "b" }
+		artifact {;source = "https://me:hunter2@example.com/a?ref=v1&private_token=hunter3"
+		headers { PRIVATE-TOKEN = "hunter4" };options { sshkey = "hunter5" };};}`)), meshOptions())
+	if err != nil {
+		t.Fatal(err)
+	}
+	diff := formatDiff(Diff(nil, job, false, nil))
+	if strings.Contains(diff, "hunter") || !strings.Contains(diff, "@example.com/a?ref=v1") ||
+		!strings.Contains(diff, "noatime") {
+		t.Errorf("diff: %s", diff)
+	}
+}

@@ -74,3 +74,20 @@ func (c *checker) csiMode(value, path string, allowed ...string) {
 		c.warnf(path, "no volume offers %s, so the group cannot be placed%s", quote(value), known(allowed))
 	}
 }
+
+// hideMountSecrets masks the values of mount flags in the diff of a volume block. SMB and Ceph take passwords that way.
+func hideMountSecrets(diff *api.ObjectDiff) {
+	for _, inner := range diff.Objects {
+		hideMountSecrets(inner)
+	}
+	if diff.Name != "MountFlags" {
+		return
+	}
+	for _, f := range diff.Fields {
+		for _, flag := range []*string{&f.Old, &f.New} {
+			if name, _, hasValue := strings.Cut(*flag, "="); hasValue {
+				*flag = name + "=<redacted>"
+			}
+		}
+	}
+}

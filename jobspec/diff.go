@@ -69,6 +69,11 @@ func (d differ) group(p pairOf[cluster.TaskGroup]) *api.TaskGroupDiff {
 		Fields:  fieldDiffs(flatten(o, groupBlock.skip), flatten(n, groupBlock.skip), false),
 		Objects: d.objects(o, n, groupBlock),
 	}
+	for _, object := range out.Objects {
+		if object.Name == "Volume" {
+			hideMountSecrets(object)
+		}
+	}
 	changed := len(out.Fields)+len(out.Objects) > 0
 	var oldTasks, newTasks []*cluster.Task
 	if p.old != nil {
