@@ -9,8 +9,12 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/google/uuid"
+
 	"github.com/rxvision/rxvision/agent/node"
+	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/proc"
 )
 
 // TestNUMACores checks that a task runs in the NUMA node that the servers chose. The host's first CPU is described as
@@ -40,6 +44,23 @@ func TestNUMACores(t *testing.T) {
 	s.run(j, alloc)
 	s.waitStatus(t, allocID, cluster.AllocClientRunning)
 	waitLog(t, s, "t", fmt.Sprintf("Cpus_allowed_list:\t%d\n", all[0]))
+}
+
+func TestHelperIsConfined(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("changing the user requires root")
+	}
+	s := newFleetServer(t)
+	a := startAgent(t, testConfig(t, s))
+	c := &task.Config{Alloc: &cluster.Allocation{ID: uuid.NewString()}, Task: &cluster.Task{Name: "t"}, Group: 79_998}
+	spec := proc.Spec{Path: "/bin/sh", Args: []string{"-c", "id -u; ulimit -t; cat /proc/self/oom_score_adj"}}
+	a.drivers.Confine(c, &spec)
+	if out, err := proc.Output(t.Context(), spec); err != nil || string(out) != "79998\n20\n1000\n" {
+		t.Errorf("got the user, CPU limit and OOM score %q, error %v", out, err)
+	}
+	if host := a.drivers.Host(); host.Limits && spec.Limits.MemoryBytes == 0 {
+		t.Error("the helper has no memory limit")
+	}
 }
 
 // TestSecretsInMemory checks that the secrets directory has the requested size, keeps its files when the task restarts,

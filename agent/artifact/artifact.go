@@ -205,6 +205,8 @@ func (d *Downloader) prepare(j job, scratch *taskfs.Dir, isolate bool) (proc.Spe
 		// GORACE avoids a 1 s exit delay in builds with the race detector.
 		Env:     []string{"GOMAXPROCS=2", "GORACE=atexit_sleep_ms=0", "PATH=" + os.Getenv("PATH")},
 		Rlimits: proc.Rlimits{FileBytes: uint64(j.Limits.MaxBytes), OpenFiles: 512},
+		// Downloads do not count toward any task's memory, so they must be the first to go when the node runs out.
+		OOMScoreAdj: 1000,
 	}
 	spec.Rlimits.FileBytes += slack
 	uid := -1

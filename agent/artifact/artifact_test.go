@@ -459,9 +459,10 @@ func TestConfinement(t *testing.T) {
 			devices, _ := os.ReadFile(p + "/net/dev")
 			limits, _ := os.ReadFile(p + "/limits")
 			mounts, _ := os.ReadFile(p + "/mounts")
+			score, _ := os.ReadFile(p + "/oom_score_adj")
 			_, data, _ := strings.Cut(string(limits), "Max data size")
 			fmt.Fprint(w, "offline:", !bytes.Contains(devices, []byte("eth")),
-				",limited:", strings.Fields(data)[0] != "unlimited",
+				",limited:", strings.Fields(data)[0] != "unlimited" && string(score) == "1000\n",
 				",jailed:", bytes.Contains(mounts, []byte(" "+isolatedDir+" ")))
 		}
 	})

@@ -169,11 +169,12 @@ func (h *meshHook) prepareProxy(
 	})
 
 	// Consul's own program translates the proxy's config block. That block is the job's, so the program runs in the
-	// job's network, without privileges and with only the task's token.
+	// job's network, without privileges, with limits and with only the task's token.
 	command := proc.Spec{
 		Path: "consul", Args: []string{"connect", "envoy", "-bootstrap", "-admin-bind", admin},
-		Env: []string{"PATH=" + os.Getenv("PATH")}, User: "nobody", NetNamespace: c.Network.Namespace,
+		Env: []string{"PATH=" + os.Getenv("PATH")},
 	}
+	h.node.Drivers.Confine(c, &command)
 	for key, value := range vars {
 		command.Env = append(command.Env, key+"="+value)
 	}

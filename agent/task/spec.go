@@ -2,6 +2,7 @@ package task
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -49,6 +50,30 @@ func (d *Drivers) spec(c *Config, path string, args []string) proc.Spec {
 		}
 	}
 	return s
+}
+
+// Limits of a program that prepares a task.
+const (
+	helperMemory     = 512 << 20 // bytes
+	helperCPUSeconds = 20
+)
+
+// Confine limits a program that reads a job's input before the task starts. The program runs in the task's network, as
+// the allocation's dedicated user if there is one. Other users then cannot read a token in its environment.
+func (d *Drivers) Confine(c *Config, s *proc.Spec) {
+	s.User = "nobody"
+	if c.Group > 0 {
+		s.User = fmt.Sprintf("%d:%[1]d", c.Group)
+	}
+	s.NetNamespace = c.Network.Namespace
+	s.OOMScoreAdj = 1000
+	s.Rlimits.CPUSeconds = helperCPUSeconds
+	if d.host.Limits {
+		s.Cgroup = d.cgroup(c.Alloc.ID+"-helper", c.Task.Name)
+	}
+	if s.Cgroup != "" {
+		s.Limits = proc.Limits{MemoryBytes: helperMemory, PIDs: maxProcesses}
+	}
 }
 
 // logFiles returns the files for a stream, or the zero value if logs are disabled.
