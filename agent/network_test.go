@@ -216,9 +216,8 @@ func TestBridgeNetwork(t *testing.T) {
 
 func TestBridgeCannotTakeTheNodesPorts(t *testing.T) {
 	t.Parallel()
-	peer := networktest.NewPeer(t)
 	s := newFleetServer(t)
-	cfg := bridgeConfig(t, s, peer)
+	cfg := bridgeConfig(t, s, networktest.NewPeer(t))
 	a := startAgent(t, cfg)
 	stopTasksOnCleanup(t, s, a)
 	udp, err := net.ListenPacket("udp", ":0")

@@ -312,7 +312,6 @@ const envoyJob = `job "envoy" {
           proxy {
             local_service_address = "127.0.0.9"
             local_service_port    = 81
-            transparent_proxy { exclude_outbound_ports = [443] }
             config { envoy_prometheus_bind_addr = "0.0.0.0:${NOMAD_PORT_metrics}" }
             expose {
               path {
@@ -428,7 +427,6 @@ func TestEnvoyIsConfigured(t *testing.T) {
 			`"Address":"` + e.HostIP, `"owner":"envoy"`, `"LocalServiceAddress":"127.0.0.9","LocalServicePort":81`,
 			`"bind_port":21000`, `"ListenerPort":9102,"Path":"/metrics","LocalPathPort":82`, `"Datacenter":"dc2"`,
 			`"LocalBindSocketPath":"/alloc/db.sock","LocalBindSocketMode":"0600"`, `"connect_timeout_ms":7`, `"local"`,
-			`"Mode":"transparent"`, `"OutboundListenerPort":15001`,
 		}, []string{`"port_value": 18502`, `"port_value": 9102`}},
 		{"ingress", "connect-ingress-ingress", []string{
 			`"Kind":"ingress-gateway"`, `"connect_timeout_ms":2000`, `"default":{"Address":"0.0.0.0","Port":8080}`,
@@ -456,4 +454,12 @@ func TestEnvoyIsConfigured(t *testing.T) {
 	if plan := p.nomad(0, "job", "plan", "-json", exported); strings.Count(plan.text, "1 ignore") != 4 {
 		t.Errorf("the exported job differs:\n%s", plan.text)
 	}
+
+	// This comes last, because the pinned nomad drops the block from an exported job.
+	job = strings.Replace(job, "expose {", "transparent_proxy { outbound_port = 15002 }\nexpose {", 1)
+	p.rxvision(0, "job", "run", "-detach", write(t, "transparent.hcl", job))
+	p.await("the proxy is registered as transparent", func() bool {
+		s, _ := registered("sidecar-sidecar-proxy")
+		return s.Proxy.Mode == api.ProxyModeTransparent && s.Proxy.TransparentProxy.OutboundListenerPort == 15002
+	})
 }
