@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/netip"
 	"os"
@@ -281,20 +282,26 @@ func TestTransparentProxy(t *testing.T) {
 func TestTransparentProxyDNS(t *testing.T) {
 	t.Parallel()
 	peer := networktest.NewPeer(t)
-	a := startAgent(t, bridgeConfig(t, newFleetServer(t), peer))
+	cfg := bridgeConfig(t, newFleetServer(t), peer)
+	networks, err := network.Open(network.Options{
+		Config: cfg.Network, Dir: cfg.DataDir, NodeID: uuid.NewString(), Log: slog.New(slog.DiscardHandler),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
 	server, err := net.ListenPacket("udp", peer.NodeIP+":0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer server.Close()
-	path, status, err := a.networks.Setup(t.Context(), network.Request{
+	path, status, err := networks.Setup(t.Context(), network.Request{
 		AllocID: allocID, Mode: cluster.NetworkBridge,
 		Redirect: &network.Redirect{Inbound: 1, Outbound: 2, DNS: netip.MustParseAddrPort(server.LocalAddr().String())},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer a.networks.Remove(allocID)
+	defer networks.Remove(allocID)
 	networktest.Shell(t, "nsenter --net="+path+` bash -c "echo query >/dev/udp/`+status.DNS.Servers[0]+`/53"`)
 	_ = server.SetDeadline(time.Now().Add(time.Minute))
 	if _, _, err := server.ReadFrom(make([]byte, 16)); err != nil {
