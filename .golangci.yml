@@ -439,6 +439,11 @@ linters:
           files: ["**/api/internal/auth/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it identifies callers and is independent of routes"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/identity$"]
+        api-internal-login:
+          list-mode: lax
+          files: ["**/api/internal/login/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it verifies users and is independent of routes"}]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/identity$"]
         api-internal-limit:
           list-mode: lax
           files: ["**/api/internal/limit/*.go", "!$test"]
@@ -453,7 +458,7 @@ linters:
           list-mode: lax
           files: ["**/api/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees store, scheduler and fleet through interfaces that it declares"}]
-          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/diag$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$"]
+          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/diag$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/api/internal/login$"]
         sim:
           list-mode: lax
           files: ["**/sim/*.go", "!$test"]
