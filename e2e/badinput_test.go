@@ -59,6 +59,7 @@ func TestBadInput(t *testing.T) {
 		})
 	}
 	t.Run("registrations", func(t *testing.T) { concurrentRegistrations(t, p) })
+	t.Run("control characters", func(t *testing.T) { jobWithControlCharacters(t, p) })
 }
 
 // dumpState returns the state that bad input must not change: jobs, models, indexes, and the model files on the
@@ -500,15 +501,15 @@ func badCalls(t *testing.T, p *platform) {
 		},
 		{"PUT", "/v1/jobs", strings.Repeat(" ", 4<<20+1), 413, "over the limit of 4194304 bytes"},
 		{"PUT", "/v1/jobs/parse", `{"JobHCL":"x = ` + strings.Repeat("(", 200_000) + `"}`, 400, "nested more than"},
-		{"PUT", "/v1/models/a%2fb", "x", 404, "no such route: PUT /v1/models/a/b"},
+		{"PUT", "/v1/models/a%2fb", "x", 400, "invalid model name"},
 		{"PUT", "/v1/models/a%20b", "x", 400, "invalid model name"},
 		{"PUT", "/v1/models/fashion/alias/p", `{"Version":99}`, 404, `model "fashion" has no version 99`},
 		{"PUT", "/v1/models/fashion/alias/p", `{"Version":-1}`, 400, "expected a whole number"},
 		{"GET", "/v1/models/fashion/versions/x", "", 400, "whole number"},
 		{"GET", "/v1/artifacts/sha256:" + strings.Repeat("1", 64), "", 404, "no artifact"},
 		{"GET", "/v1/artifacts/..", "", 400, "digest"},
-		{"GET", "/v1/artifacts/sha256:..%2f..%2f..%2fraft%2flog.db", "", 404, "no such route"},
-		{"GET", "/v1/artifacts/..%2f..%2fserver-id", "", 404, "no such route"},
+		{"GET", "/v1/artifacts/sha256:..%2f..%2f..%2fraft%2flog.db", "", 400, "want 64 hex digits"},
+		{"GET", "/v1/artifacts/..%2f..%2fserver-id", "", 400, "has no algorithm"},
 	} {
 		name := fmt.Sprintf("%s %.60s %.30s", c.method, c.path, c.body)
 		req, err := http.NewRequest(c.method, p.http()+c.path, strings.NewReader(c.body))
@@ -875,4 +876,29 @@ job "fashion" {
 	p.await("the model responds after the restart", func() bool {
 		return p.command(binary, "infer", "fashion", "testdata/fashion/0000-9.png").code == 0
 	})
+}
+
+// jobWithControlCharacters runs a job whose ID would garble a terminal. Its task and the CLI see the ID escaped.
+func jobWithControlCharacters(t *testing.T, p *platform) {
+	const id, shown = "odd/\n\x1b[31m", `odd/\n\x1b[31m`
+	job := rawJob(id)
+	job["TaskGroups"] = []any{map[string]any{"Name": "g", "Tasks": []any{map[string]any{
+		"Name": "t", "Driver": "raw_exec", "Resources": map[string]any{"CPU": 10, "MemoryMB": 32},
+		"Config": map[string]any{"command": "/bin/sh", "args": []string{"-c", "printenv NOMAD_JOB_ID; exec sleep 600"}},
+	}}}}
+	body, err := json.Marshal(map[string]any{"Job": job})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if code, text, err := send("PUT", p.http()+"/v1/jobs", nil, bytes.NewReader(body)); code != 200 {
+		t.Fatalf("register: %d %q %v", code, text, err)
+	}
+	alloc := p.runningAlloc("default", url.PathEscape(id))
+	p.await("the task prints its job's ID", func() bool {
+		return strings.Contains(p.nomad(0, "alloc", "logs", alloc).text, shown)
+	})
+	for _, args := range [][]string{{"job", "status"}, {"job", "status", id}, {"job", "explain", id}} {
+		p.rxvision(0, args...).has(t, shown)
+	}
+	p.rxvision(0, "job", "stop", id)
 }

@@ -100,6 +100,7 @@ func run(args []string) error {
 	}
 	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer cancel()
+	go whenOrphaned(cancel)
 
 	access := []string{"--dev", "--http-addr", address(suiteIP, c.Ports.HTTP)}
 	if c.ACL.Enabled {
@@ -136,6 +137,15 @@ func run(args []string) error {
 		r.running--
 		return fmt.Errorf("rxvision exited early: %w", err)
 	}
+}
+
+// whenOrphaned calls f once the suite has exited. The suite does not stop a server that fails to become ready, or
+// whose test times out.
+func whenOrphaned(f func()) {
+	for parent := os.Getppid(); os.Getppid() == parent; {
+		time.Sleep(200 * time.Millisecond)
+	}
+	f()
 }
 
 func readConfig(path string) (*config, error) {
