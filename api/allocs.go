@@ -95,25 +95,31 @@ func jobOf(snap *cluster.Snapshot, a *cluster.Allocation) *cluster.Job {
 // still read.
 type allocation struct {
 	*cluster.Allocation
-	Job             *jobView
-	Metrics         *allocMetric
-	Resources       legacyResources
-	SharedResources legacyResources
-	TaskResources   map[string]legacyResources
-	NetworkStatus   cluster.NetworkStatus // empty instead of null
+	Job                *jobView
+	AllocatedResources *allocatedView
+	TaskStates         map[string]taskStateView
+	Metrics            *allocMetric
+	Resources          legacyResources
+	SharedResources    legacyResources
+	TaskResources      map[string]legacyResources
+	NetworkStatus      cluster.NetworkStatus // empty instead of null
 }
 
 // legacyResources holds CPU in MHz, and memory and disk in MiB.
 type legacyResources struct {
 	CPU, Cores, MemoryMB, MemoryMaxMB, DiskMB, IOPS int64
-	Networks                                        []*cluster.NetworkResource
+	SecretsMB                                       int
+	NUMA                                            *cluster.NUMA
+	Networks                                        []*networkView
 	Devices                                         []*cluster.RequestedDevice
 }
 
 func showAlloc(snap *cluster.Snapshot, a *cluster.Allocation) *allocation {
 	a = a.Unpacked()
+	j := jobOf(snap, a)
 	out := &allocation{
-		Allocation: a, Job: showJob(jobOf(snap, a)), Metrics: showMetric(a.Metrics),
+		Allocation: a, Job: showJob(j), Metrics: showMetric(a.Metrics),
+		AllocatedResources: showAllocated(a.AllocatedResources), TaskStates: showTaskStates(a.TaskStates),
 		TaskResources: map[string]legacyResources{},
 	}
 	if a.NetworkStatus != nil {
@@ -122,13 +128,21 @@ func showAlloc(snap *cluster.Snapshot, a *cluster.Allocation) *allocation {
 	if a.AllocatedResources == nil {
 		return out
 	}
-	shared := a.AllocatedResources.Shared
+	shared := out.AllocatedResources.Shared
 	out.SharedResources = legacyResources{DiskMB: shared.DiskMB, Networks: shared.Networks}
 	out.Resources = out.SharedResources
-	for name, t := range a.AllocatedResources.Tasks {
-		out.TaskResources[name] = legacyResources{
+	for name, t := range out.AllocatedResources.Tasks {
+		resources := legacyResources{
 			CPU: t.Cpu.CpuShares, MemoryMB: t.Memory.MemoryMB, MemoryMaxMB: t.Memory.MemoryMaxMB, Networks: t.Networks,
 		}
+		for _, task := range j.Group(a.TaskGroup).Tasks {
+			if task.Name == name && task.Resources != nil {
+				resources.SecretsMB = task.Resources.SecretsMB
+				resources.NUMA = task.Resources.NUMA
+			}
+		}
+		out.TaskResources[name] = resources
+		out.Resources.SecretsMB += resources.SecretsMB
 		out.Resources.CPU += t.Cpu.CpuShares
 		out.Resources.MemoryMB += t.Memory.MemoryMB
 		out.Resources.MemoryMaxMB += max(t.Memory.MemoryMB, t.Memory.MemoryMaxMB)
@@ -141,8 +155,9 @@ func allocPage(
 ) query.Result {
 	at := func(a *cluster.Allocation) query.Position { return query.ByIndex(a.CreateIndex, a.ID) }
 	stub := func(a *cluster.Allocation) any { return stubOfAlloc(snap, a, f) }
+	show := func(a *cluster.Allocation) any { return showAllocStub(stubOfAlloc(snap, a, f)) }
 	allocs = redactAll(r, filterVisible(r, acl.ReadJob, allocs, allocNamespace), r.redactor(snap).alloc)
-	return query.Page(r.opts, snap.Index(ws, cluster.TableAllocs), allocs, false, at, stub, stub)
+	return query.Page(r.opts, snap.Index(ws, cluster.TableAllocs), allocs, false, at, stub, show)
 }
 
 func allocNamespace(a *cluster.Allocation) string { return a.Namespace }

@@ -180,7 +180,7 @@ func (s *Server) setHealth(r *request) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
-	d, err := s.activeDeployment(r, "set health of allocations for")
+	d, err := s.activeDeployment(r, "set health of allocations for a")
 	switch {
 	case err != nil:
 		return nil, err

@@ -12,8 +12,21 @@ import (
 // evaluation is the API representation of an evaluation.
 type evaluation struct {
 	*cluster.Evaluation
-	FailedTGAllocs map[string]*allocMetric
-	RelatedEvals   []*evalStub `json:",omitempty"`
+	FailedTGAllocs  map[string]*allocMetric
+	RelatedEvals    []*evalStub      `json:",omitempty"`
+	PlanAnnotations *annotationsView `json:",omitempty"`
+}
+
+type annotationsView struct {
+	*cluster.PlanAnnotations
+	PreemptedAllocs []*cluster.PreemptedAlloc
+}
+
+func showAnnotations(a *cluster.PlanAnnotations) *annotationsView {
+	if a == nil {
+		return nil
+	}
+	return &annotationsView{a, a.PreemptedAllocs}
 }
 
 // evalStub summarizes a related evaluation.
@@ -27,7 +40,9 @@ type evalStub struct {
 }
 
 func showEval(e *cluster.Evaluation) *evaluation {
-	return &evaluation{Evaluation: e, FailedTGAllocs: metricsOf(e.FailedTGAllocs)}
+	return &evaluation{
+		Evaluation: e, FailedTGAllocs: metricsOf(e.FailedTGAllocs), PlanAnnotations: showAnnotations(e.PlanAnnotations),
+	}
 }
 
 func stubOfEval(e *cluster.Evaluation) *evalStub {
@@ -43,6 +58,7 @@ func stubOfEval(e *cluster.Evaluation) *evalStub {
 type allocMetric struct {
 	*cluster.AllocMetric
 	ScoreMetaData []nodeScore
+	Scores        absent // replaced by ScoreMetaData
 }
 
 type nodeScore struct {
@@ -58,7 +74,15 @@ func showMetric(m *cluster.AllocMetric) *allocMetric {
 	if m == nil {
 		return &allocMetric{AllocMetric: &cluster.AllocMetric{}}
 	}
-	out := &allocMetric{AllocMetric: m}
+	counts := *m
+	for _, c := range []*map[string]int{
+		&counts.ClassFiltered, &counts.ConstraintFiltered, &counts.ClassExhausted, &counts.DimensionExhausted,
+	} {
+		if len(*c) == 0 {
+			*c = nil
+		}
+	}
+	out := &allocMetric{AllocMetric: &counts}
 	for _, s := range m.ScoreMetaData {
 		n := nodeScore{NodeID: s.NodeID, Scores: map[string]float64{}, NormScore: float64(s.Norm) / thousandths}
 		for name, v := range s.Scores {
@@ -171,7 +195,10 @@ func (s *Server) countEvals(r *request) (any, error) {
 				}
 			}
 		}
-		return query.Result{Body: struct{ Count int }{count}, Index: index}
+		return query.Result{Index: index, Body: struct {
+			Count int
+			Index uint64
+		}{count, index}}
 	})
 }
 

@@ -207,7 +207,7 @@ func (s *Server) deregisterJob(r *request) (any, error) {
 
 // planReply is the response to `nomad job plan`.
 type planReply struct {
-	Annotations        *cluster.PlanAnnotations
+	Annotations        *annotationsView
 	FailedTGAllocs     map[string]*allocMetric
 	JobModifyIndex     uint64
 	CreatedEvals       []*evaluation
@@ -263,12 +263,13 @@ func (s *Server) planJob(r *request) (any, error) {
 		return nil, rejected(err)
 	}
 	redact := r.redactor(snap)
-	reply := &planReply{
-		Annotations: redact.annotations(dry.Annotations), FailedTGAllocs: metricsOf(dry.Failed),
-		Warnings: warnings, NextPeriodicLaunch: nextLaunch(j),
+	annotations := redact.annotations(dry.Annotations)
+	if annotations == nil {
+		annotations = &cluster.PlanAnnotations{DesiredTGUpdates: map[string]*cluster.DesiredUpdates{}}
 	}
-	if reply.Annotations == nil {
-		reply.Annotations = &cluster.PlanAnnotations{DesiredTGUpdates: map[string]*cluster.DesiredUpdates{}}
+	reply := &planReply{
+		Annotations: showAnnotations(annotations), FailedTGAllocs: metricsOf(dry.Failed),
+		Warnings: warnings, NextPeriodicLaunch: nextLaunch(j),
 	}
 	for _, e := range dry.Evals {
 		reply.CreatedEvals = append(reply.CreatedEvals, showEval(redact.eval(e)))
@@ -277,7 +278,7 @@ func (s *Server) planJob(r *request) (any, error) {
 		reply.JobModifyIndex = old.JobModifyIndex
 	}
 	if req.Diff {
-		reply.Diff = jobspec.Diff(old, j, true, reply.Annotations)
+		reply.Diff = jobspec.Diff(old, j, true, annotations)
 	}
 	reply.Index = reply.JobModifyIndex
 	return &response{body: reply, index: reply.Index}, nil

@@ -88,6 +88,7 @@ func showNode(n *cluster.Node) *node {
 	total := out.NodeResources
 	reserved := out.ReservedResources
 	out.Resources = legacyResources{CPU: total.Cpu.CpuShares, MemoryMB: total.Memory.MemoryMB, DiskMB: total.Disk.DiskMB}
+	out.Resources.Networks = showAll(total.Networks, showNetwork)
 	out.Reserved = legacyResources{
 		CPU: reserved.Cpu.CpuShares, MemoryMB: reserved.Memory.MemoryMB, DiskMB: reserved.Disk.DiskMB,
 	}

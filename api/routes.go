@@ -695,4 +695,4 @@ func unsupported(feature string) func(*Server, *request) (any, error) {
 
 func enterprise(*Server, *request) (any, error) { return nil, errEnterprise }
 
-func noLicense(*Server, *request) (any, error) { return &response{status: http.StatusNoContent}, nil }
+func noLicense(*Server, *request) (any, error) { return statusBody{status: http.StatusNoContent}, nil }

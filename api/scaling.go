@@ -64,6 +64,7 @@ type scaleGroup struct {
 type scalingEvent struct {
 	*cluster.ScalingEvent
 	EvalID *string
+	Meta   json.RawMessage
 }
 
 type scaleReply struct {
@@ -89,12 +90,12 @@ func (s *Server) scaleStatus(r *request) (any, error) {
 			index = max(index, scaling.ModifyIndex)
 		}
 		for _, g := range j.TaskGroups {
-			reply.TaskGroups[g.Name] = &scaleGroup{Desired: g.Count, Events: []*scalingEvent{}}
+			reply.TaskGroups[g.Name] = &scaleGroup{Desired: g.Count}
 			if scaling == nil || scaling.Groups[g.Name] == nil {
 				continue
 			}
 			for _, e := range scaling.Groups[g.Name].Events {
-				shown := &scalingEvent{ScalingEvent: e}
+				shown := &scalingEvent{ScalingEvent: e, Meta: e.Meta}
 				if e.EvalID != "" {
 					shown.EvalID = &e.EvalID
 				}
@@ -151,7 +152,7 @@ func scalingPolicies(r *request, snap *cluster.Snapshot, ws cluster.WatchSet, pr
 			if p := g.Scaling; p != nil && !j.Stop && strings.HasPrefix(id, prefix) {
 				list = append(list, &scalingPolicy{
 					ID: id, Namespace: j.Namespace, Type: p.Type, Enabled: p.Enabled, Min: p.Min, Max: p.Max, Policy: p.Policy,
-					Target:      map[string]string{"Namespace": j.Namespace, "Job": j.ID, "Group": g.Name},
+					Target:      scalingTarget(j, g),
 					CreateIndex: j.CreateIndex, ModifyIndex: j.JobModifyIndex, builtin: len(p.Checks) > 0,
 				})
 			}

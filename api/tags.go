@@ -34,8 +34,12 @@ func (s *Server) tag(r *request, cmd *cluster.TagVersion) (any, error) {
 	if err != nil {
 		return nil, rejected(err)
 	}
-	return &response{body: struct {
-		Name, Description string
-		Index             uint64
-	}{cmd.Name, cmd.Description, res.Index}, index: res.Index}, nil
+	reply := struct {
+		cluster.JobVersionTag
+		Index uint64
+	}{cluster.JobVersionTag{Name: cmd.Name, Description: cmd.Description}, res.Index}
+	if j := s.cfg.Store.State().Snapshot().JobVersionByTag(nil, r.jobKey(), cmd.Name); j != nil {
+		reply.TaggedTime = j.VersionTag.TaggedTime
+	}
+	return &response{body: reply, index: res.Index}, nil
 }

@@ -22,6 +22,21 @@ func (s *Server) checkSupported(cmd cluster.Command) error {
 	return s.cfg.Store.State().Snapshot().Supports(cmd)
 }
 
+// namespaceView is the API representation of a namespace.
+type namespaceView struct {
+	*cluster.Namespace
+	Hash                                    []byte
+	ConsulConfiguration, VaultConfiguration absent
+}
+
+func showNamespace(n *cluster.Namespace) any {
+	content := *n
+	content.CreateIndex = 0
+	content.ModifyIndex = 0
+	sum := sha256.Sum256(cluster.Marshal(&content))
+	return &namespaceView{Namespace: n, Hash: sum[:]}
+}
+
 func (s *Server) listNamespaces(r *request) (any, error) {
 	return s.read(r, func(snap *cluster.Snapshot, ws cluster.WatchSet) query.Result {
 		list := filter(snap.Namespaces(ws, r.opts.Prefix), func(n *cluster.Namespace) bool {
@@ -30,7 +45,7 @@ func (s *Server) listNamespaces(r *request) (any, error) {
 		same := func(n *cluster.Namespace) any { return n }
 		index := max(1, snap.Index(ws, cluster.TableNamespaces))
 		at := func(n *cluster.Namespace) query.Position { return query.ByName(n.Name) }
-		return query.Page(r.opts, index, list, true, at, same, same)
+		return query.Page(r.opts, index, list, true, at, same, showNamespace)
 	})
 }
 
@@ -43,7 +58,7 @@ func (s *Server) readNamespace(r *request) (any, error) {
 				Err:   notFound("Namespace not found"),
 			}
 		}
-		return query.Result{Body: n, Index: n.ModifyIndex}
+		return query.Result{Body: showNamespace(n), Index: n.ModifyIndex}
 	})
 }
 

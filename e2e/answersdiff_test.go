@@ -197,7 +197,7 @@ func (c *comparison) walkLists(path string, theirs, ours []any) {
 func elementName(v any) string {
 	object, _ := v.(map[string]any)
 	var name []string
-	for _, key := range []string{"JobID", "Name", "Type", "TriggeredBy", "JobVersion", "ServiceName", "Path", "Label"} {
+	for _, key := range []string{"JobID", "Name", "Type", "TriggeredBy", "ServiceName", "Path", "Label"} {
 		if object[key] != nil {
 			name = append(name, stableValue("", object[key]))
 		}

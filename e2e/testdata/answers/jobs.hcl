@@ -106,7 +106,7 @@ job "failing" {
 
 job "periodic" {
   type = "batch"
-  periodic { cron = "0 0 29 2 *" }
+  periodic { crons = ["0 0 29 2 *"] }
   group "g" {
     task "t" {
       driver = "raw_exec"
@@ -167,6 +167,23 @@ job "plugin" {
       csi_plugin {
         id   = "dirs"
         type = "monolith"
+      }
+    }
+  }
+}
+
+job "canary" {
+  id = "manual"
+  group "g" {
+    update {
+      health_check = "manual"
+      canary       = 1
+    }
+    task "t" {
+      driver = "raw_exec"
+      config {
+        command = "/bin/sleep"
+        args    = ["300"]
       }
     }
   }
