@@ -48,12 +48,18 @@ func nodeCSIPlugins(n *cluster.Node, role string) map[string]*nomad.CSIInfo {
 	return out
 }
 
+// csiInstance is a running plugin in the API representation of its plugin.
+type csiInstance struct {
+	*nomad.CSIInfo
+	Provider, ProviderVersion string
+}
+
 // csiPlugin is the API representation of a plugin.
 type csiPlugin struct {
 	nomad.CSIPluginListStub
 	Version            string
-	Controllers, Nodes map[string]*nomad.CSIInfo `json:",omitempty"` // by node ID
-	Allocations        []*allocStub              `json:",omitempty"`
+	Controllers, Nodes map[string]*csiInstance `json:",omitempty"` // by node ID
+	Allocations        []*allocStubView        `json:",omitempty"`
 }
 
 // summarizePlugin counts the instances of a plugin, which may be nil. Only instances that have started are expected.
@@ -108,10 +114,10 @@ func (s *Server) readPlugin(r *request) (any, error) {
 			return missing(snap, ws, cluster.TableNodes, "plugin not found")
 		}
 		var allocIDs []string
-		show := func(instances map[string]*cluster.CSIInstance) map[string]*nomad.CSIInfo {
-			shown := map[string]*nomad.CSIInfo{}
+		show := func(instances map[string]*cluster.CSIInstance) map[string]*csiInstance {
+			shown := map[string]*csiInstance{}
 			for nodeID, i := range instances {
-				shown[nodeID] = showCSIInstance(i)
+				shown[nodeID] = &csiInstance{showCSIInstance(i), i.Provider, i.Version}
 				allocIDs = append(allocIDs, i.AllocID)
 			}
 			return shown

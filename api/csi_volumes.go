@@ -11,10 +11,11 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// csiVolume is the API representation of a CSI volume. It has no field for the secrets.
+// csiVolume is the API representation of a CSI volume. It never holds the secrets.
 type csiVolume struct {
 	*nomad.CSIVolumeListStub
 	ProviderVersion       string
+	Secrets               absent
 	MountOptions          *cluster.CSIMountOptions
 	Parameters, Context   map[string]string
 	RequestedCapabilities []cluster.CSICapability
@@ -25,7 +26,7 @@ type csiVolume struct {
 	CloneID, SnapshotID   string
 	// ReadAllocs and WriteAllocs have the claiming allocations as keys. As in Nomad, the values are null.
 	ReadAllocs, WriteAllocs map[string]*struct{}
-	Allocations             []*allocStub
+	Allocations             []*allocStubView
 	Attachments             []csiAttachment // an extension
 }
 
@@ -37,7 +38,8 @@ type csiAttachment struct {
 	Error     string
 }
 
-func showTopologies(in []map[string]string) (out []*nomad.CSITopology) {
+func showTopologies(in []map[string]string) []*nomad.CSITopology {
+	out := []*nomad.CSITopology{}
 	for _, segments := range in {
 		out = append(out, &nomad.CSITopology{Segments: segments})
 	}

@@ -66,7 +66,10 @@ func (s *Server) putCSIVolume(r *request, create bool) (any, error) {
 	}
 	snap := s.cfg.Store.State().Snapshot()
 	shown := showCSIVolume(r, snap, nil, cmp.Or(snap.CSIVolume(nil, v.Namespace, v.ID), v))
-	return &response{body: struct{ Volumes []*csiVolume }{[]*csiVolume{shown}}, index: res.Index}, nil
+	return &response{index: res.Index, body: struct {
+		Volumes []*csiVolume
+		Index   uint64
+	}{[]*csiVolume{shown}, res.Index}}, nil
 }
 
 // convertCSIVolume validates a volume specification and fills in its defaults.

@@ -22,6 +22,7 @@ type jobStub struct {
 	Namespace         string
 	Datacenters       []string
 	NodePool          string
+	Multiregion       absent
 	Type              string
 	Priority          int
 	Periodic          bool

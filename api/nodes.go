@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"maps"
 	"time"
 
@@ -57,7 +58,7 @@ func stubOfNode(n *cluster.Node, f nodeFields) *nodeStub {
 // node is the API representation of a node.
 type node struct {
 	*cluster.Node
-	NodeResources        *cluster.NodeResources
+	NodeResources        *nodeResourcesView
 	ReservedResources    *cluster.NodeReservedResources
 	Resources, Reserved  legacyResources // legacy copies for older CLI versions
 	SecretID             string          // always empty: secrets are never exposed
@@ -70,25 +71,29 @@ type node struct {
 	NodeMaxAllocs        int
 }
 
+// nodeResourcesView is the API representation of a node's resources.
+type nodeResourcesView struct {
+	*cluster.NodeResources
+	Networks []*networkView
+}
+
 func showNode(n *cluster.Node) *node {
 	out := &node{
-		Node: n, NodeResources: n.NodeResources, ReservedResources: n.ReservedResources,
+		Node: n, ReservedResources: n.ReservedResources,
 		Links: map[string]string{}, HostNetworks: map[string]*cluster.HostNetwork{},
 		CSIControllerPlugins: nodeCSIPlugins(n, cluster.CSITypeController),
 		CSINodePlugins:       nodeCSIPlugins(n, cluster.CSITypeNode),
 	}
 	maps.Copy(out.HostNetworks, n.HostNetworks)
 	// The CLI crashes if these fields are null.
-	if out.NodeResources == nil {
-		out.NodeResources = &cluster.NodeResources{}
-	}
+	total := cmp.Or(n.NodeResources, &cluster.NodeResources{})
+	out.NodeResources = &nodeResourcesView{total, showAll(total.Networks, showNetwork)}
 	if out.ReservedResources == nil {
 		out.ReservedResources = &cluster.NodeReservedResources{}
 	}
-	total := out.NodeResources
 	reserved := out.ReservedResources
 	out.Resources = legacyResources{CPU: total.Cpu.CpuShares, MemoryMB: total.Memory.MemoryMB, DiskMB: total.Disk.DiskMB}
-	out.Resources.Networks = showAll(total.Networks, showNetwork)
+	out.Resources.Networks = out.NodeResources.Networks
 	out.Reserved = legacyResources{
 		CPU: reserved.Cpu.CpuShares, MemoryMB: reserved.Memory.MemoryMB, DiskMB: reserved.Disk.DiskMB,
 	}

@@ -375,7 +375,7 @@ var routes = []route{
 	{method: put, pattern: "/v1/system/gc", access: need(scopeRegion, acl.Management), handle: (*Server).collect},
 	{
 		method: put, pattern: "/v1/system/reconcile/summaries", access: need(scopeRegion, acl.Management),
-		handle: unsupported("reconciling summaries; they are always up to date"),
+		handle: (*Server).reconcileSummaries,
 	},
 	{method: put, pattern: "/v1/search", access: need(scopeVisible), handle: (*Server).search},
 	{method: put, pattern: "/v1/search/fuzzy", access: need(scopeVisible), handle: (*Server).searchFuzzy},

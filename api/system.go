@@ -18,3 +18,7 @@ func (s *Server) collect(r *request) (any, error) {
 	}
 	return nil, s.cfg.Collector.ForceGC(r.Context())
 }
+
+// reconcileSummaries implements `nomad system reconcile summaries`. It has nothing to repair, because a summary changes
+// in the same transaction as the allocations that it counts.
+func (s *Server) reconcileSummaries(r *request) (any, error) { return nil, s.catchUp(r) }

@@ -17,7 +17,7 @@ type hostVolume struct {
 	*cluster.HostVolume
 	RequestedCapabilities []nomad.HostVolumeCapability
 	State                 nomad.HostVolumeState
-	Allocations           []*allocStub `json:",omitempty"`
+	Allocations           []*allocStubView `json:",omitempty"`
 }
 
 func showVolume(snap *cluster.Snapshot, v *cluster.HostVolume) *hostVolume {
@@ -106,9 +106,10 @@ func (s *Server) readVolume(r *request) (any, error) {
 }
 
 // visibleAllocStubs returns the stubs of the allocations that the caller may read.
-func visibleAllocStubs(r *request, snap *cluster.Snapshot, allocs []*cluster.Allocation) (stubs []*allocStub) {
+func visibleAllocStubs(r *request, snap *cluster.Snapshot, allocs []*cluster.Allocation) []*allocStubView {
+	stubs := []*allocStubView{}
 	for _, a := range redactAll(r, filterVisible(r, acl.ReadJob, allocs, allocNamespace), r.redactor(snap).alloc) {
-		stubs = append(stubs, stubOfAlloc(snap, a, allocFields{}))
+		stubs = append(stubs, showAllocStub(stubOfAlloc(snap, a, allocFields{states: true})))
 	}
 	return stubs
 }

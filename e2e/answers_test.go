@@ -99,7 +99,7 @@ func readScenario(t *testing.T) []*scenarioStep {
 		first, second, _ := strings.Cut(rest, " ")
 		switch word {
 		case "", "#":
-		case http.MethodGet, http.MethodPut, http.MethodDelete:
+		case http.MethodGet, http.MethodPut, http.MethodPost, http.MethodDelete:
 			s = &scenarioStep{line: i + 1, method: word, path: first, body: second, token: "${TOKEN}"}
 			steps = append(steps, s)
 		case "until":
@@ -320,6 +320,9 @@ var (
 // find returns the route that serves a request, or "".
 func (routes routeTable) find(method, url string) string {
 	path, _, _ := strings.Cut(url, "?")
+	if method == http.MethodPost {
+		method = http.MethodPut
+	}
 	for _, route := range routes {
 		m, pattern, _ := strings.Cut(route, " ")
 		expr := segmentParam.ReplaceAllString(pathParam.ReplaceAllString(pattern, ".+"), "[^/]+")

@@ -84,12 +84,12 @@ func (c *comparison) compare(route string, s *scenarioStep, theirs, ours *apiAns
 	c.walkRecorded("", ours.body)
 }
 
-// nomadHeaders returns the X-Nomad headers. Indexes and times are reduced to whether they are zero.
+// nomadHeaders returns the X-Nomad headers. Indexes, page tokens and times are reduced to whether they are zero.
 func nomadHeaders(a *apiAnswer) map[string]any {
 	out := map[string]any{}
 	for name, values := range a.header {
 		if strings.HasPrefix(name, "X-Nomad-") {
-			out["("+name+")"] = regexp.MustCompile(`^[1-9]\d*$`).ReplaceAllString(values[0], "N")
+			out["("+name+")"] = regexp.MustCompile(`^[1-9]\d*(\..*)?$`).ReplaceAllString(values[0], "N")
 		}
 	}
 	return out
@@ -114,7 +114,7 @@ func jsonType(v any) string {
 
 // namedMaps matches the paths of objects whose keys are names, such as those of tasks, rather than fields.
 var namedMaps = regexp.MustCompile(`(^|\.)(TaskStates|TaskResources|Tasks|TaskLifecycles|TaskGroups|Summary|Drivers|` +
-	`FailedTGAllocs|DesiredTGUpdates|ResourcesExhausted|Pids|Controllers|Nodes|Volumes)$`)
+	`FailedTGAllocs|DesiredTGUpdates|ResourcesExhausted|Pids|Controllers|Nodes|Volumes|Updates)$`)
 
 func fieldPath(parent, key string) string {
 	if namedMaps.MatchString(parent) {

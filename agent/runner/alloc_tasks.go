@@ -44,9 +44,13 @@ func (r *Alloc) Restart(name string) error {
 	if err != nil {
 		return err
 	}
+	reason := "User requested task to restart"
+	if name == "" {
+		reason = "User requested running tasks to restart"
+	}
 	accepted := false
 	for _, t := range tasks {
-		accepted = t.requestRestart() || accepted
+		accepted = t.requestRestart(reason) || accepted
 	}
 	if !accepted {
 		return errNotRunning

@@ -526,7 +526,7 @@ func (t *taskRunner) Running() task.Handle {
 }
 
 // requestRestart asks the task to restart now. It returns false if the task is not running.
-func (t *taskRunner) requestRestart() bool {
+func (t *taskRunner) requestRestart(reason string) bool {
 	select {
 	case <-t.done:
 		return false
@@ -536,7 +536,7 @@ func (t *taskRunner) requestRestart() bool {
 		return false
 	}
 	select {
-	case t.restart <- "User requested running tasks to restart":
+	case t.restart <- reason:
 	default: // a restart is already pending
 	}
 	return true

@@ -158,6 +158,7 @@ job "huge" {
 
 job "plugin" {
   group "g" {
+    update { min_healthy_time = "100ms" }
     task "t" {
       driver = "raw_exec"
       config {
