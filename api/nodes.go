@@ -63,6 +63,7 @@ type node struct {
 	Resources, Reserved  legacyResources // legacy copies for older CLI versions
 	SecretID             string          // always empty: secrets are never exposed
 	TLSEnabled           bool
+	Meta                 map[string]string
 	Links                map[string]string
 	HostVolumes          map[string]*nomad.HostVolumeInfo
 	HostNetworks         map[string]*cluster.HostNetwork
@@ -84,6 +85,8 @@ func showNode(n *cluster.Node) *node {
 		CSIControllerPlugins: nodeCSIPlugins(n, cluster.CSITypeController),
 		CSINodePlugins:       nodeCSIPlugins(n, cluster.CSITypeNode),
 	}
+	out.Meta = map[string]string{}
+	maps.Copy(out.Meta, n.Meta)
 	maps.Copy(out.HostNetworks, n.HostNetworks)
 	// The CLI crashes if these fields are null.
 	total := cmp.Or(n.NodeResources, &cluster.NodeResources{})

@@ -2,8 +2,10 @@ package api
 
 import (
 	"cmp"
+	"crypto/sha256"
 	"fmt"
 	"strings"
+	"time"
 
 	nomad "github.com/hashicorp/nomad/api"
 
@@ -44,11 +46,16 @@ func memoryMaxWarnings(snap *cluster.Snapshot, j *cluster.Job) (warnings []strin
 // nodePool is the API representation of a node pool.
 type nodePool struct {
 	*cluster.NodePool
-	NodeIdentityTTL string
+	NodeIdentityTTL time.Duration
+	Hash            []byte
 }
 
 func showPool(p *cluster.NodePool) *nodePool {
-	return &nodePool{NodePool: p, NodeIdentityTTL: cmp.Or(p.NodeIdentityTTL, pki.DefaultNodeLife).String()}
+	content := *p
+	content.CreateIndex = 0
+	content.ModifyIndex = 0
+	sum := sha256.Sum256(cluster.Marshal(&content))
+	return &nodePool{NodePool: p, NodeIdentityTTL: cmp.Or(p.NodeIdentityTTL, pki.DefaultNodeLife), Hash: sum[:]}
 }
 
 func (s *Server) listPools(r *request) (any, error) {
