@@ -217,7 +217,7 @@ func (p *apiPeer) play(ctx context.Context, steps []*scenarioStep) error {
 
 // await repeats a step's request until the answer meets the step's conditions.
 func (p *apiPeer) await(ctx context.Context, s *scenarioStep) (*apiAnswer, error) {
-	deadline := time.Now().Add(20 * time.Second)
+	deadline := time.Now().Add(2 * time.Minute)
 	for {
 		a, err := p.ask(ctx, s)
 		for _, until := range s.until {

@@ -34,6 +34,7 @@ This page lists every block and field of a Nomad 1.11 job. It compares them with
 
 A capitalized name exists only in JSON jobs. The [container options](../container-options.md) have their own page.
 A [tested list](../../e2e/testdata/parity.txt) covers the differences at the boundaries of the validation rules.
+The answers of the API have [their own page](api-compatibility.md).
 `
 
 // A tableBlock is a block type that a job can contain.
