@@ -49,7 +49,7 @@ func showAllocated(r *cluster.AllocatedResources) *allocatedView {
 
 type taskStateView struct {
 	*cluster.TaskState
-	Events     []taskEventView
+	Events     []any  // see showTaskEvent
 	Paused     string // tasks are never paused
 	TaskHandle absent
 }
@@ -82,11 +82,12 @@ func showTaskStates(states map[string]*cluster.TaskState) map[string]taskStateVi
 	return out
 }
 
-func showTaskEvent(e *cluster.TaskEvent) taskEventView {
-	view := taskEventView{TaskEvent: e}
-	if e == nil {
-		return view
+// showTaskEvent returns a taskEventView, or e itself if it has no details. That is the common case, and encodes faster.
+func showTaskEvent(e *cluster.TaskEvent) any {
+	if e == nil || len(e.Details) == 0 {
+		return e
 	}
+	view := &taskEventView{TaskEvent: e}
 	for key, value := range e.Details {
 		switch key {
 		case "download_error":
