@@ -22,9 +22,9 @@ import (
 	"github.com/rxvision/rxvision/agent/csi/csitest"
 )
 
-// TestAnswersMatchNomad runs testdata/answers/scenario.txt against a real Nomad agent and against rxvision, and compares
-// the answers field by field. The compatibility page must list exactly the differences that the test finds, and the
-// routes that it does not compare. With -v, the test prints every difference.
+// TestAnswersMatchNomad runs testdata/answers/scenario.txt against a real Nomad agent and against rxvision, and
+// compares the answers field by field. The compatibility page must list exactly the differences that the test finds,
+// and the routes that it does not compare. With -v, the test prints every difference.
 func TestAnswersMatchNomad(t *testing.T) {
 	t.Parallel()
 	steps := readScenario(t)
