@@ -166,7 +166,7 @@ func TestRegionServes(t *testing.T) {
 
 	policy := write(t, "infer.hcl", "model \"fashion\" {\n  capabilities = [\"infer\"]\n}\n")
 	r.nomad(2, 0, "acl", "policy", "apply", "infer", policy)
-	out := r.nomad(1, 0, "acl", "token", "create", "-name", "app", "-policy", "infer", "-json").text
+	out := r.loginWithPolicy("infer")
 	var token struct{ SecretID string }
 	if err := json.Unmarshal([]byte(out), &token); err != nil || token.SecretID == "" {
 		t.Fatalf("token: %v in %s", err, out)

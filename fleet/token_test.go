@@ -59,6 +59,14 @@ func TestResolveToken(t *testing.T) {
 	if r := resolve(hash("2")); strings.Join(r.Rules, "") != "BA2" {
 		t.Errorf("after a policy changed: %v", r)
 	}
+	role := &cluster.ACLRole{ID: "00000000-0000-4000-8000-000000000004", Name: "r", Policies: []string{"a"}}
+	f.must(&cluster.UpsertACLRole{Role: role})
+	f.must(&cluster.UpsertACLTokens{Tokens: []*cluster.ACLToken{
+		{AccessorID: role.ID, SecretHash: hash("4"), Type: cluster.ACLTokenClient, Roles: []string{role.ID}},
+	}})
+	if r := resolve(hash("4")); strings.Join(r.Rules, "") != "A2" {
+		t.Errorf("with a role: %v", r)
+	}
 	f.must(&cluster.DeleteACLTokens{AccessorIDs: []string{"00000000-0000-4000-8000-000000000002"}})
 	if r := resolve(hash("2")); r.Found {
 		t.Errorf("deleted: %v", r)

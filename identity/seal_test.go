@@ -1,0 +1,37 @@
+package identity
+
+import (
+	"bytes"
+	"testing"
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+func TestSealedSecretsFollowRotation(t *testing.T) {
+	f := newFixture(t)
+	const secret = "a client secret"
+	owner := cluster.AuthMethodOwner("sso")
+	sealed, err := f.Seal(t.Context(), owner, secret)
+	f.must(err)
+	f.apply(&cluster.UpsertAuthMethod{Method: &cluster.AuthMethod{Name: "sso"}, Secret: sealed})
+	_, err = f.Unseal(f.snapshot(), &cluster.SealedSecret{Owner: "other", KeyID: sealed.KeyID, Data: sealed.Data})
+	f.wantError(err, "corrupt")
+
+	active, err := f.Rotate(t.Context(), time.Time{})
+	f.must(err)
+	_, err = f.store.Apply(t.Context(), &cluster.DeleteRootKey{KeyID: sealed.KeyID})
+	f.wantError(err, "still encrypts the secret of auth-method/sso")
+	f.must(f.maintain(t.Context()))
+	f.apply(&cluster.DeleteRootKey{KeyID: sealed.KeyID, Force: true})
+	stored := f.snapshot().SealedSecret(owner)
+	if stored == nil || stored.KeyID != active.KeyID {
+		t.Fatalf("got %+v, want a secret that is encrypted with key %s", stored, active.KeyID)
+	}
+	if got, err := f.keyring(f.kek).Unseal(f.snapshot(), stored); got != secret {
+		t.Errorf("another server read %q, %v", got, err)
+	}
+	if bytes.Contains(bytes.Join(f.store.log, nil), []byte(secret)) {
+		t.Error("the secret is in the log")
+	}
+}
