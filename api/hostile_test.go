@@ -116,11 +116,12 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/var/*path": {
 		"/v1/var/a", `{"Namespace":"default","Path":"a","Items":{"a":"b"},"Lock":{"ID":"x","TTL":"1h","LockDelay":"1s"}}`,
 	},
-	"/v1/system/gc":     {"", ""},
-	"/v1/search":        {"", `{"Prefix":"w","Context":"jobs","Namespace":"default"}`},
-	"/v1/search/fuzzy":  {"", `{"Text":"we","Context":"all","Namespace":"default"}`},
-	"/v1/jobs/statuses": {"", `{"Jobs":[{"ID":"web","Namespace":"default"}],"IncludeChildren":true}`},
-	"/v1/acl/bootstrap": {"", `{"BootstrapSecret":"no"}`},
+	"/v1/system/gc":                  {"", ""},
+	"/v1/system/reconcile/summaries": {"", ""},
+	"/v1/search":                     {"", `{"Prefix":"w","Context":"jobs","Namespace":"default"}`},
+	"/v1/search/fuzzy":               {"", `{"Text":"we","Context":"all","Namespace":"default"}`},
+	"/v1/jobs/statuses":              {"", `{"Jobs":[{"ID":"web","Namespace":"default"}],"IncludeChildren":true}`},
+	"/v1/acl/bootstrap":              {"", `{"BootstrapSecret":"no"}`},
 	"/v1/acl/policy/:name": {
 		"/v1/acl/policy/p", `{"Name":"p","Description":"d","Rules":"node { policy = \"read\" }",` +
 			`"JobACL":{"Namespace":"default","JobID":"web"}}`,

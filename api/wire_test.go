@@ -449,7 +449,7 @@ func TestPages(t *testing.T) {
 	if r := w.get("/v1/evaluations?next_token=x"); r.status != 400 {
 		t.Errorf("bad token: %d %s", r.status, r.body)
 	}
-	w.expect("count", w.get(`/v1/evaluations/count?filter=JobID+%3D%3D+%22web%22`), 200, `{"Count":1}`)
+	w.expect("count", w.get(`/v1/evaluations/count?filter=JobID+%3D%3D+%22web%22`), 200, `{"Count":1,"Index":4}`)
 }
 
 func TestBodiesAreBounded(t *testing.T) {
