@@ -1,6 +1,7 @@
 package api_test
 
 import (
+	"context"
 	"flag"
 	"fmt"
 	"maps"
@@ -227,7 +228,11 @@ func (g *aclServer) request(method, path, body, secret string) reply {
 		r.Header.Set("X-Nomad-Token", secret)
 	}
 	w := httptest.NewRecorder()
-	g.server.ServeHTTP(w, r)
+	if r.URL.Path == "/v1/event/stream" {
+		g.serveUntilFlush(w, r)
+	} else {
+		g.server.ServeHTTP(w, r)
+	}
 	return reply{w.Code, w.Result().Header, w.Body.String()}
 }
 
@@ -383,7 +388,7 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 					denies("all other capabilities", g.token(policyGranting(func(c acl.Capability) bool { return !needed[c] })),
 						"Permission denied")
 				}
-			} else if route.Scope != "own" {
+			} else if route.Scope != "own" && path != "/v1/event/stream" { // the stream checks each topic
 				passes("anonymous", "")
 			}
 			for _, set := range route.AnyOf {
@@ -700,4 +705,24 @@ func TestModelsAndArtifactsAreGuarded(t *testing.T) {
 			t.Errorf("%s %s: %d %s, want %d", method, path, r.status, r.body, want)
 		}
 	}
+}
+
+// flushWatcher calls a function when a response is flushed.
+type flushWatcher struct {
+	*httptest.ResponseRecorder
+	flushed func()
+}
+
+func (w flushWatcher) Flush() { w.flushed() }
+
+// serveUntilFlush serves an endless stream, and hangs up after its first lines.
+func (g *aclServer) serveUntilFlush(w *httptest.ResponseRecorder, r *http.Request) {
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	defer func() {
+		if p := recover(); p != nil && p != any(http.ErrAbortHandler) {
+			panic(p)
+		}
+	}()
+	g.server.ServeHTTP(flushWatcher{w, cancel}, r.WithContext(ctx))
 }
