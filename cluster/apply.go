@@ -368,7 +368,11 @@ func (t *tx) putEvals(evals []*Evaluation) {
 		e.CreateIndex = t.index
 		e.ModifyIndex = t.index
 		e.ModifyTime = t.stamp.Time
-		if old := t.Eval(nil, e.ID); old != nil {
+		old := t.Eval(nil, e.ID)
+		if t.stamp.Rules >= containerRules && claimsFreeCapacity(old, e) {
+			t.touch(IndexCapacity) // no exit will cause the retry that redeems the claims
+		}
+		if old != nil {
 			e.CreateIndex = old.CreateIndex
 			e.CreateTime = old.CreateTime
 			if t.releasesReservation(old, e) || t.releasesClaim(old, e) {
@@ -407,6 +411,13 @@ func (t *tx) releasesClaim(old, e *Evaluation) bool {
 		}
 	}
 	return false
+}
+
+// claimsFreeCapacity reports whether e has gained claims that wait for no allocation. This happens when the search for
+// preemption victims finds an arrangement of a gang that regular placement has missed. The old record may be nil.
+func claimsFreeCapacity(old, e *Evaluation) bool {
+	gained := len(e.Claims) > 0 && (old == nil || len(old.Claims) == 0)
+	return gained && !slices.ContainsFunc(e.Claims, func(c *Claim) bool { return len(c.Awaits) > 0 })
 }
 
 // newEval returns a pending evaluation for a job.
