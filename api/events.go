@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/rxvision/rxvision/acl"
@@ -104,7 +105,7 @@ type eventStream struct {
 	w       http.ResponseWriter
 	topics  topicFilter
 	visible func(namespace string) bool
-	backlog bytes.Buffer // lines that have not been written yet
+	backlog *bytes.Buffer // lines that have not been written yet; nil if there are none
 	wrote   time.Time
 }
 
@@ -142,7 +143,7 @@ func (s *Server) streamEvents(r *request) (any, error) {
 
 // run sends the history and then follows the subscription. It ends the stream with a line that names the reason.
 func (e *eventStream) run(subscription *cluster.Subscription, history []*cluster.ChangeSet) error {
-	e.backlog.WriteString("{}\n")
+	e.buffer().WriteString("{}\n")
 	if e.r.opts.Index == 0 {
 		history = e.recent(history)
 	}
@@ -204,8 +205,8 @@ func (e *eventStream) follow(subscription *cluster.Subscription) error {
 		}
 		set, _ = subscription.Next(wait) // a lasting error is returned again by the next call
 	}
-	if e.backlog.Len() == 0 && time.Since(e.wrote) >= eventHeartbeat {
-		e.backlog.WriteString("{}\n")
+	if e.backlog == nil && time.Since(e.wrote) >= eventHeartbeat {
+		e.buffer().WriteString("{}\n")
 	}
 	return nil
 }
@@ -238,12 +239,12 @@ func (e *eventStream) add(set *cluster.ChangeSet) error {
 			return fmt.Errorf("encode event: %w", err)
 		}
 		if started {
-			e.backlog.WriteByte(',')
+			e.buffer().WriteByte(',')
 		} else {
-			fmt.Fprintf(&e.backlog, `{"Index":%d,"Events":[`, set.Index)
+			fmt.Fprintf(e.buffer(), `{"Index":%d,"Events":[`, set.Index)
 		}
 		started = true
-		e.backlog.Write(text)
+		e.buffer().Write(text)
 		if e.backlog.Len() >= maxEventWrite {
 			if err := e.flush(); err != nil {
 				return err
@@ -251,7 +252,7 @@ func (e *eventStream) add(set *cluster.ChangeSet) error {
 		}
 	}
 	if started {
-		e.backlog.WriteString("]}\n")
+		e.buffer().WriteString("]}\n")
 	}
 	return nil
 }
@@ -264,20 +265,32 @@ func (e *eventStream) wants(event *event) bool {
 	return event.Namespace == "" || inNamespace && e.visible(event.Namespace)
 }
 
+// backlogs holds empty buffers. Most readers are waiting, and need none.
+var backlogs = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+
+func (e *eventStream) buffer() *bytes.Buffer {
+	if e.backlog == nil {
+		e.backlog = backlogs.Get().(*bytes.Buffer)
+	}
+	return e.backlog
+}
+
 func (e *eventStream) flush() error {
-	if e.backlog.Len() == 0 {
+	if e.backlog == nil {
 		return nil
 	}
 	if _, err := e.backlog.WriteTo(e.w); err != nil {
 		return err
 	}
+	backlogs.Put(e.backlog)
+	e.backlog = nil
 	e.wrote = time.Now()
 	return http.NewResponseController(e.w).Flush()
 }
 
 // end sends the reason why the stream ends. Nomad's Go client reports a line with the field Err as an error.
 func (e *eventStream) end(reason string) error {
-	if err := json.NewEncoder(&e.backlog).Encode(map[string]string{"Err": reason}); err != nil {
+	if err := json.NewEncoder(e.buffer()).Encode(map[string]string{"Err": reason}); err != nil {
 		return err
 	}
 	return e.flush()

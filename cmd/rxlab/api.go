@@ -46,7 +46,7 @@ func newBenchAPI(b *benchFlags) *cobra.Command {
 all events. The other half repeat a blocking query for the list of 100 jobs. Every write concerns
 every reader. rxvision and Nomad take turns, each with one server that keeps its state on disk.
 
-Real readers run on other machines, so these run in another process with the lowest priority.`,
+Real readers run on other machines, so these run in another process that gets only idle CPU time.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if c.follow != "" {
@@ -143,12 +143,13 @@ func (c *apiFlags) takeTurn(ctx context.Context, s *benchScheduler, dir string, 
 		return err
 	}
 	name := fmt.Sprint("readers-", commands.Add(1))
-	readers, err := (&launcher{dir: dir}).spawn(name, "nice", "-n", "19", self, "bench", "api",
+	readers, err := (&launcher{dir: dir}).spawn(name, "chrt", "--idle", "0", self, "bench", "api",
 		"--follow", s.base, "--readers", strconv.Itoa(c.readers))
 	if err != nil {
 		return err
 	}
 	defer readers.Detach()
+	defer idleCgroup(readers.Identity().TaskPID)()
 	log := filepath.Join(dir, name+".0")
 	ready, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
@@ -163,6 +164,23 @@ func (c *apiFlags) takeTurn(ctx context.Context, s *benchScheduler, dir string, 
 	}
 	_, stopErr := readers.Stop(ctx, syscall.SIGKILL, 0)
 	return errors.Join(err, stopErr)
+}
+
+// idleCgroup lets a process run only while no other process wants the CPU. Its priority alone is not enough, because
+// Linux first divides the CPU between sessions. idleCgroup does nothing without root. Call remove after the process has
+// exited.
+func idleCgroup(pid int) (remove func()) {
+	for _, mount := range []string{"/sys/fs/cgroup/cpu", "/sys/fs/cgroup"} {
+		dir := filepath.Join(mount, fmt.Sprint("rxlab-", pid))
+		if os.Mkdir(dir, 0o755) != nil {
+			continue
+		}
+		if os.WriteFile(filepath.Join(dir, "cpu.idle"), []byte("1"), 0) == nil {
+			_ = os.WriteFile(filepath.Join(dir, "cgroup.procs"), []byte(strconv.Itoa(pid)), 0) // best effort
+		}
+		return func() { _ = os.Remove(dir) }
+	}
+	return func() {}
 }
 
 // updateJob stores a new version of a job without allocations, and returns the log index of the write.
@@ -242,7 +260,6 @@ func open(ctx context.Context, client *http.Client, url string, discard bool) (*
 
 // runReaders runs n event streams and n loops of blocking queries. It returns when one of them fails.
 func runReaders(ctx context.Context, base string, n int, out io.Writer) error {
-	_ = os.WriteFile("/proc/self/autogroup", []byte("19"), 0) // with autogroups, nice counts only within a session
 	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 2 * n}}
 	first, err := open(ctx, client, base+"/v1/jobs", true)
 	if err != nil {

@@ -138,7 +138,7 @@ func (r *Reader) Read(ctx context.Context, q Query) (Result, error) {
 			done()
 		}
 	}()
-	for hasTurn := r.turns.Allow(); ; hasTurn = false {
+	for hasTurn := len(r.next) == 0 && r.turns.Allow(); ; hasTurn = false {
 		since := time.Now()
 		if !hasTurn {
 			if err := admit(); err != nil {
