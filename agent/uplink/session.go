@@ -110,8 +110,10 @@ func (s *session) serve(ctx context.Context, cancel context.CancelCauseFunc) (se
 	s.updates.newStream()
 	ttl := s.attempt.ttl
 	var sender sync.WaitGroup
+	samples := make(chan []*pb.Sample)
+	sender.Go(func() { s.sample(ctx, samples) })
 	sender.Go(func() {
-		if err := s.send(ctx, ttl); err != nil {
+		if err := s.send(ctx, ttl, samples); err != nil {
 			cancel(err)
 		}
 	})
@@ -191,12 +193,34 @@ func (s *session) onWelcome(w *pb.Welcome) error {
 	return nil
 }
 
-// send is the stream's only sender.
-func (s *session) send(ctx context.Context, ttl time.Duration) error {
-	beat := time.NewTicker(ttl / 4)
-	defer beat.Stop()
+// sample measures the allocations periodically. It runs apart from send, because an allocation is locked while its
+// state is written. A busy disk must not delay heartbeats.
+func (s *session) sample(ctx context.Context, out chan<- []*pb.Sample) {
 	measure := time.NewTicker(sampleInterval)
 	defer measure.Stop()
+	for {
+		var samples []*pb.Sample
+		select {
+		case <-measure.C:
+			samples = s.local.Allocs.Samples(time.Now())
+		case <-ctx.Done():
+			return
+		}
+		if len(samples) == 0 {
+			continue
+		}
+		select {
+		case out <- samples:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// send is the stream's only sender. It must not wait for anything but the stream.
+func (s *session) send(ctx context.Context, ttl time.Duration, measured <-chan []*pb.Sample) error {
+	beat := time.NewTicker(ttl / 4)
+	defer beat.Stop()
 	for {
 		var m pb.NodeMessage
 		select {
@@ -208,11 +232,7 @@ func (s *session) send(ctx context.Context, ttl time.Duration) error {
 		case <-beat.C:
 			s.heartbeats.start(time.Now())
 			m.Message = &pb.NodeMessage_Heartbeat{Heartbeat: &pb.Heartbeat{}}
-		case now := <-measure.C:
-			samples := s.local.Allocs.Samples(now)
-			if len(samples) == 0 {
-				continue
-			}
+		case samples := <-measured:
 			m.Message = &pb.NodeMessage_Samples{Samples: &pb.Samples{Samples: samples}}
 		case <-s.local.Node.Changed():
 			m.Message = &pb.NodeMessage_Node{Node: &pb.NodeChanged{Node: cluster.Marshal(s.local.Node.Record())}}
