@@ -500,6 +500,7 @@ linters:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/raftstore/*.go", "!**/raftstore/logstore/*.go", "!**/raftstore/snapshot/*.go", "!**/raftstore/transport/*.go"]
           deny: [{pkg: "github.com/hashicorp/raft", desc: "replication is an implementation detail of Store"}]
+          allow: ["github.com/hashicorp/raft-wal", "github.com/hashicorp/raft-autopilot"]
         fence-raft-wal:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/raftstore/logstore/*.go"]
@@ -549,6 +550,7 @@ linters:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/consul/*.go"]
           deny: [{pkg: "github.com/hashicorp/consul", desc: "the platform runs without Consul"}]
+          allow: ["github.com/hashicorp/consul-template"]
         fence-vault:
           list-mode: lax
           files: ["$all", "!$test", "!**/*test/*.go", "!**/vault/*.go"]

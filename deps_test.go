@@ -545,7 +545,7 @@ func depguard() string {
 		}
 		var allow []string // more specific fences have their own rules
 		for _, other := range fences {
-			if strings.HasPrefix(other.lib, f.lib+"/") {
+			if other.lib != f.lib && strings.HasPrefix(other.lib, f.lib) {
 				allow = append(allow, other.lib)
 			}
 		}

@@ -37,6 +37,7 @@ type fleetServer struct {
 	allocs    map[string]*cluster.Allocation // desired state of the allocations
 	reported  map[string]*cluster.Allocation
 	batches   int
+	beats     int
 	mute      bool // drop status updates without acknowledging them
 	replies   bool // advertise heartbeat responses in the Welcome
 	silent    bool // ignore heartbeats even if responses were advertised
@@ -192,6 +193,7 @@ func (s *fleetServer) receive(stream pb.Fleet_AttachServer, out chan *pb.ServerM
 		switch m := m.Message.(type) {
 		case *pb.NodeMessage_Heartbeat:
 			s.change(func() {
+				s.beats++
 				if s.replies && !s.silent {
 					out <- &pb.ServerMessage{Message: &pb.ServerMessage_Heartbeat{Heartbeat: &pb.Heartbeat{}}}
 				}

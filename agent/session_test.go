@@ -3,12 +3,15 @@ package agent
 import (
 	"context"
 	"io"
+	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/google/uuid"
 	"google.golang.org/grpc"
 
+	"github.com/rxvision/rxvision/agent/uplink"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/fleet/pb"
 )
@@ -155,4 +158,36 @@ func TestRejectedAgentAcceptsAnyServer(t *testing.T) {
 	if !s.any {
 		t.Error("Hello.Any = false after two rejections by the only server, want true")
 	}
+}
+
+// lockedAllocs stands for allocations that stay locked, as they do while a busy disk holds up their state.
+type lockedAllocs struct {
+	uplink.Allocs
+	sampling func()
+	unlocked <-chan struct{}
+}
+
+func (a lockedAllocs) Samples(time.Time) []*pb.Sample {
+	a.sampling()
+	<-a.unlocked
+	return nil
+}
+
+func TestHeartbeatsDoNotWaitForAllocations(t *testing.T) {
+	s := newFleetServer(t)
+	a, err := New(t.Context(), testConfig(t, s))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer a.close()
+	ctx, cancel := context.WithCancel(t.Context())
+	stuck := make(chan struct{})
+	allocs := lockedAllocs{a.allocs, sync.OnceFunc(func() { close(stuck) }), ctx.Done()}
+	var wg sync.WaitGroup
+	wg.Go(func() { a.uplink.Run(ctx, uplink.Local{Node: a.node, Allocs: allocs}) })
+	defer wg.Wait()
+	defer cancel()
+	<-stuck
+	s.change(func() { s.beats = 0 })
+	s.wait(t, "two heartbeats", func() bool { return s.beats >= 2 })
 }

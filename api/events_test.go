@@ -128,7 +128,8 @@ func TestEventTopicsAndKeys(t *testing.T) {
 		t.Errorf("at index %d, got allocation %+v, %v", events.Index, alloc, err)
 	}
 	purge := follow(t, w.url, "index=7&topic=Job:db", "").next().Events[0]
-	if job, err := purge.Job(); err != nil || *job.ID != "db" || purge.Type != "JobDeregistered" || purge.Payload["Deleted"] != true {
+	deleted := purge.Type == "JobDeregistered" && purge.Payload["Deleted"] == true
+	if job, err := purge.Job(); err != nil || *job.ID != "db" || !deleted {
 		t.Errorf("got %+v, %v for a purged job", purge, err)
 	}
 	w.expect("bad topic", w.get("/v1/event/stream?topic=a:b:c"), 400,
@@ -195,7 +196,8 @@ func TestEventStreamAcrossRestore(t *testing.T) {
 	}
 	// The history is kept again, even while nobody reads.
 	for deadline := time.Now().Add(time.Minute); ; {
-		index := w.apply(&cluster.UpsertNodePools{Pools: []*cluster.NodePool{{Name: "ml", Description: fmt.Sprint(time.Now())}}}).Index
+		pool := &cluster.NodePool{Name: "ml", Description: fmt.Sprint(time.Now())}
+		index := w.apply(&cluster.UpsertNodePools{Pools: []*cluster.NodePool{pool}}).Index
 		_, subscription := w.store.State().Subscribe(1)
 		history := subscription.History()
 		subscription.Close()
@@ -241,7 +243,8 @@ func TestEventAccess(t *testing.T) {
 		t.Fatal(err)
 	}
 	line := tokens.line()
-	if !strings.Contains(line, token.AccessorID) || strings.Contains(line, token.SecretID) || strings.Contains(line, "SecretHash") {
+	leaks := strings.Contains(line, token.SecretID) || strings.Contains(line, "SecretHash")
+	if !strings.Contains(line, token.AccessorID) || leaks {
 		t.Errorf("the event for a new token is %s", line)
 	}
 

@@ -95,7 +95,8 @@ func (s *Server) rotateRootKey(r *request) (any, error) {
 	// Nomad returns the key without its indexes. Clients rely on that when they pass one to a blocking query.
 	shown := *key
 	shown.CreateIndex, shown.ModifyIndex = 0, 0
-	return &response{body: map[string]any{"Key": showRootKey(&shown), "Index": key.CreateIndex}, index: key.CreateIndex}, nil
+	body := map[string]any{"Key": showRootKey(&shown), "Index": key.CreateIndex}
+	return &response{body: body, index: key.CreateIndex}, nil
 }
 
 func (s *Server) deleteRootKey(r *request) (any, error) {

@@ -117,9 +117,9 @@ var zeroIndexRoutes = []string{
 	"/v1/job/*job/evaluations",
 }
 
-// emptyIndex returns the index for a read of data that has never been written. A client that sends index 0 back does not
-// block, so the index is normally 1. On zeroIndexRoutes, it is 0 for a request that does not ask to wait. Only a few such
-// responses are sent in a row, in case the client loops anyway.
+// emptyIndex returns the index for a read of data that has never been written. A client that sends index 0 back does
+// not block, so the index is normally 1. On zeroIndexRoutes, it is 0 for a request that does not ask to wait. Only a
+// few such responses are sent in a row, in case the client loops anyway.
 func (s *Server) emptyIndex(r *request, route *route) uint64 {
 	waits := r.query.Has("index") || r.query.Has("wait")
 	if waits || !slices.Contains(zeroIndexRoutes, route.pattern) || !s.zeroIndexes.Allow() {

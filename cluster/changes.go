@@ -69,8 +69,8 @@ type hub struct {
 // maxWatches limits the number of open watch channels. At the limit, all channels are fired and discarded.
 const maxWatches = 1 << 20
 
-// A subscriber also misses changes once the buffered change sets are estimated to hold maxFeedBytes. Each changed record
-// counts as recordBytes, in addition to the size of the log entry.
+// A subscriber also misses changes once the buffered change sets are estimated to hold maxFeedBytes. Each changed
+// record counts as recordBytes, in addition to the size of the log entry.
 const (
 	maxFeedBytes = 256 << 20
 	recordBytes  = 1 << 10

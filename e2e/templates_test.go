@@ -246,7 +246,9 @@ func TestTemplates(t *testing.T) {
 	proxy.logs("start")
 	const service = "service {\nname = %q\nprovider = %q\naddress = \"192.0.2.1\"\n}"
 	p.runTemplateJob("one", fmt.Sprintf(service, "one", "nomad"), fmt.Sprintf(service, "two", "consul"))
-	proxy.await("both services are listed", func() bool { return proxy.read("local/out") == "one=192.0.2.1 two=192.0.2.1 " })
+	proxy.await("both services are listed", func() bool {
+		return proxy.read("local/out") == "one=192.0.2.1 two=192.0.2.1 "
+	})
 
 	t.Log("Bad templates fail with a reason.")
 	p.runTemplateJob("strict", template(`{{ (parseJSON "{}").key }}`, "error_on_missing_key = true")).

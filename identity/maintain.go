@@ -42,7 +42,7 @@ func (k *Keyring) Run(ctx context.Context) error {
 			pause = retryInterval
 			if err.Error() != reported {
 				reported = err.Error()
-				k.cfg.Logger.Error("keyring problem; checking again every "+retryInterval.String(), "error", err)
+				k.cfg.Logger.Error("keyring problem; retrying", "interval", retryInterval, "error", err)
 			}
 		}
 		select {

@@ -33,7 +33,8 @@ func (k *Keyring) Seal(ctx context.Context, owner, secret string) (*cluster.Seal
 func (k *Keyring) Unseal(snap *cluster.Snapshot, sealed *cluster.SealedSecret) (string, error) {
 	key := snap.RootKey(nil, sealed.KeyID)
 	if key == nil {
-		return "", fmt.Errorf("cannot decrypt the secret of %s: root key %s is not in the keyring", sealed.Owner, sealed.KeyID)
+		return "", fmt.Errorf("cannot decrypt the secret of %s: root key %s is not in the keyring",
+			sealed.Owner, sealed.KeyID)
 	}
 	s, err := k.open(key)
 	if err != nil {

@@ -217,7 +217,8 @@ var (
 		{field: "TransparentProxy", name: "TransparentProxy", block: block{children: []child{
 			{field: "ExcludeInboundPorts", name: "ExcludeInboundPorts"},
 			{field: "ExcludeOutboundPorts", name: "ExcludeOutboundPorts"},
-			{field: "ExcludeOutboundCIDRs", name: "ExcludeOutboundCIDRs"}, {field: "ExcludeUIDs", name: "ExcludeUIDs"},
+			{field: "ExcludeOutboundCIDRs", name: "ExcludeOutboundCIDRs"},
+			{field: "ExcludeUIDs", name: "ExcludeUIDs"},
 		}}},
 		{field: "Expose", name: "Expose", block: block{children: []child{
 			{field: "Paths", name: "Paths", key: fieldKey("Path", "ListenerPort")},

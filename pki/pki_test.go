@@ -896,7 +896,7 @@ func TestIssuer(t *testing.T) {
 	k, err := NewKey()
 	must(t, err)
 	id := Identity{RoleNode, "global", "n1"}
-	chain, err := i.Issue(id, k.Public())
+	chain, err := i.Issue(id, k.Public(), 0)
 	must(t, err)
 	certs, err := ParseChain(chain)
 	must(t, err)

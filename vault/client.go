@@ -223,7 +223,8 @@ func version(status int, body []byte) string {
 	if json.Unmarshal(body, &secret) != nil {
 		secret.Data = body
 	}
-	return fmt.Sprintf("%d-%x", status, sha256.Sum256(fmt.Appendf(nil, "%s%s%s", secret.LeaseID, secret.Data, secret.Auth)))
+	sum := sha256.Sum256(fmt.Appendf(nil, "%s%s%s", secret.LeaseID, secret.Data, secret.Auth))
+	return fmt.Sprintf("%d-%x", status, sum)
 }
 
 // call sends a request with a JSON body and parses the secret in the response. The secret is nil if the body is empty.

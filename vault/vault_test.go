@@ -186,7 +186,8 @@ func TestHeaders(t *testing.T) {
 	for _, test := range []struct{ agent, job, want string }{{"", "", ""}, {"ml", "", "ml"}, {"ml", "ml/a", "ml/a"}} {
 		c := newClient(t, Config{Address: server.URL, Namespace: test.agent})
 		token, err := c.Login(t.Context(), test.job, "", "jwt")
-		if got, want := <-requests, fmt.Sprintf(`/v1/auth/jwt-nomad/login in %q as ""`, test.want); got != want || err != nil {
+		want := fmt.Sprintf(`/v1/auth/jwt-nomad/login in %q as ""`, test.want)
+		if got := <-requests; got != want || err != nil {
 			t.Errorf("got %s, %v; want %s", got, err, want)
 		}
 		_, err = c.Do(t.Context(), token, http.MethodGet, "kv/a", nil)

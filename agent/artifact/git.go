@@ -215,5 +215,6 @@ func runSSH(args []string) error {
 	} {
 		command = append(command, "-o", option)
 	}
+	//nolint:forbidigo // replaces this helper, which proc started
 	return syscall.Exec(program, append(command, args...), append(os.Environ(), "SHELL=/bin/sh"))
 }

@@ -188,7 +188,7 @@ func TestNoticeSurvivesAgentRestart(t *testing.T) {
 	n.wait(cluster.AllocClientComplete, "log", "up\nnotice\nsaved\n")
 }
 
-// TestTemplateChangesWithoutAgent checks that the next agent delivers a change that happened while no agent was running.
+// TestTemplateChangesWithoutAgent checks that the next agent delivers a change that no agent has seen.
 func TestTemplateChangesWithoutAgent(t *testing.T) {
 	n := newTestNode(t)
 	input := filepath.Join(n.dir, "alloc", "a", "alloc", "data", "in")

@@ -253,8 +253,8 @@ func (h *templatesHook) write(b *templateBlock, out *render.Output) (err error) 
 	return nil
 }
 
-// parseVariables reads NAME=value lines. Values follow Nomad's rules for quotes, escapes and comments. Names may contain
-// any character, as in an env block, so the library sees only a placeholder.
+// parseVariables reads NAME=value lines. Values follow Nomad's rules for quotes, escapes and comments. Names may
+// contain any character, as in an env block, so the library sees only a placeholder.
 func parseVariables(text []byte) (map[string]string, error) {
 	vars := map[string]string{}
 	for i, line := range strings.Split(string(text), "\n") {

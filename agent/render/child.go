@@ -313,7 +313,8 @@ func (x *execution) askAgent(backend source.Backend, target string) (string, err
 	if target == "" {
 		return "", nil
 	}
-	resp, err := agentClient.Post("http://"+string(backend), "text/plain", strings.NewReader(target)) //nolint:noctx // the agent enforces the time limit
+	//nolint:noctx // the agent enforces the time limit
+	resp, err := agentClient.Post("http://"+string(backend), "text/plain", strings.NewReader(target))
 	if err != nil {
 		return "", err
 	}

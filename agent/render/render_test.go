@@ -123,7 +123,8 @@ func TestLimits(t *testing.T) {
 	f.check(
 		strings.Repeat("x", MaxBytes+1), "error: the template is larger than 4 MiB",
 		`{{ sprig_repeat 5000000 "x" }}`, "error: the result is larger than 4 MiB",
-		`{{ $big := sprig_repeat 1000000000 "x" }}{{ range 1000000000000 }}{{ end }}`, "error: needs more than 256 MiB of memory",
+		`{{ $big := sprig_repeat 1000000000 "x" }}{{ range 1000000000000 }}{{ end }}`,
+		"error: needs more than 256 MiB of memory",
 		`{{ "still works" }}`, "still works",
 	)
 	f.pool.timeout = 500 * time.Millisecond

@@ -55,8 +55,11 @@ func networkRequest(g *cluster.TaskGroup, scope *cluster.ServiceScope) network.R
 		req.Ports = a.AllocatedResources.Shared.Ports
 	}
 	req.CNIArgs = [][2]string{
-		{"NOMAD_REGION", scope.Job.Region}, {"NOMAD_NAMESPACE", a.Namespace},
-		{"NOMAD_JOB_ID", cluster.Printable(a.JobID)}, {"NOMAD_GROUP_NAME", a.TaskGroup}, {"NOMAD_ALLOC_ID", a.ID},
+		{"NOMAD_REGION", scope.Job.Region},
+		{"NOMAD_NAMESPACE", a.Namespace},
+		{"NOMAD_JOB_ID", cluster.Printable(a.JobID)},
+		{"NOMAD_GROUP_NAME", a.TaskGroup},
+		{"NOMAD_ALLOC_ID", a.ID},
 	}
 	if block.CNI != nil {
 		for _, key := range slices.Sorted(maps.Keys(block.CNI.Args)) {

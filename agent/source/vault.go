@@ -164,7 +164,8 @@ func (s *Set) isKeyValue(secretPath string) bool {
 		if json.Unmarshal(e.state.Response.Body, &mount) != nil || mount.Data.Path == "" {
 			continue
 		}
-		if kv := mount.Data.Type == "kv" || mount.Data.Type == "generic"; kv && strings.HasPrefix(secretPath, mount.Data.Path) {
+		kv := mount.Data.Type == "kv" || mount.Data.Type == "generic"
+		if kv && strings.HasPrefix(secretPath, mount.Data.Path) {
 			return true
 		}
 	}

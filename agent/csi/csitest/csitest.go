@@ -49,7 +49,7 @@ func Main() {
 		err = server.Serve(listener)
 	}
 	fmt.Fprintln(os.Stderr, err)
-	os.Exit(1)
+	os.Exit(1) //nolint:forbidigo // this is the main function of the plugin
 }
 
 type plugin struct {

@@ -129,7 +129,7 @@ func (d *document[T]) get(refresh bool, fetch func() (T, error)) (T, error) {
 
 // unavailable logs why a request to the provider failed. The result omits the cause, because the caller is anonymous.
 func (p *Provider) unavailable(what string, cause error) error {
-	p.log.Warn("cannot "+what, "error", fmt.Sprintf("%.500s", cause))
+	p.log.Warn("a request to the identity provider failed", "request", what, "error", fmt.Sprintf("%.500s", cause))
 	return cluster.Errorf(cluster.CodeUnavailable, "auth method %s cannot %s: see the server's log", p.Method.Name, what)
 }
 
@@ -188,7 +188,8 @@ func (p *Provider) fetchKeys(ctx context.Context, address string) (keys []jose.J
 	defer res.Body.Close()
 	var set struct{ Keys []json.RawMessage }
 	if res.StatusCode != http.StatusOK || json.NewDecoder(res.Body).Decode(&set) != nil {
-		return nil, fmt.Errorf("%s returned status %d and no JWK set of at most %d bytes", address, res.StatusCode, maxResponse)
+		return nil, fmt.Errorf("%s returned status %d and no JWK set of at most %d bytes",
+			address, res.StatusCode, maxResponse)
 	}
 	for _, text := range set.Keys {
 		var key jose.JSONWebKey
