@@ -34,13 +34,19 @@ func TestPagesOfJobsWithControlCharacters(t *testing.T) {
 	if slices.Sort(got); !slices.Equal(got, want) || q.NextToken != "" {
 		t.Errorf("got %q and token %q, want %q", got, q.NextToken, want)
 	}
-	w.expect("null character", w.submit(sleeper("a\x00b"), "", nil), 500, "must not contain spaces or null characters")
+	r := w.submit(sleeper("a\x00b"), "", nil)
+	if r.status != 500 || !strings.Contains(r.body, "must not contain spaces or null characters") {
+		t.Errorf("null character: %d %s", r.status, r.body)
+	}
 }
 
 func TestNamesWithEscapedSlashes(t *testing.T) {
 	w := newTestServer(t)
-	for _, path := range []string{"/v1/node/pool/a%2Fb", "/v1/node/pool/default%2Fnodes", "/v1/namespace/a%2Fb"} {
-		w.expect(path, w.do("GET", path, ""), 404, "not found")
+	for path, text := range map[string]string{
+		"/v1/node/pool/a%2Fb": "node pool not found", "/v1/node/pool/default%2Fnodes": "node pool not found",
+		"/v1/namespace/a%2Fb": "Namespace not found",
+	} {
+		w.expect(path, w.do("GET", path, ""), 404, text)
 	}
 	w.expect("delete", w.do("DELETE", "/v1/node/pool/a%2Fb", ""), 500, "node pool a/b not found")
 }
@@ -53,8 +59,10 @@ func TestIncompleteJobRequests(t *testing.T) {
 	if err != nil || !slices.Contains(res.ValidationErrors, "id: is missing") {
 		t.Errorf("validate without ID: %+v, %v", res, err)
 	}
-	w.expect("no group", w.do("PUT", "/v1/job/nosuch/scale", `{"Count":1}`), 400, "missing task group name")
-	w.expect("no ID", w.do("PUT", "/v1/job//scale", `{"Count":1,"Target":{"Group":"g"}}`), 404, "no such route")
+	w.expect("no group", w.do("PUT", "/v1/job/nosuch/scale", `{"Count":1}`), 400,
+		"missing task group name for scaling action")
+	w.expect("no ID", w.do("PUT", "/v1/job//scale", `{"Count":1,"Target":{"Group":"g"}}`), 404,
+		"no such route: PUT /v1/job//scale")
 }
 
 func TestPreserveResources(t *testing.T) {
@@ -89,7 +97,7 @@ func TestStopAllocWithReschedule(t *testing.T) {
 	w.job("web")
 	for i, value := range []string{"false", "true"} {
 		w.alloc(allocID(i), "web", gpuNode, "")
-		w.expect(value, w.do("PUT", "/v1/allocation/"+allocID(i)+"/stop?reschedule="+value, ""), 200, "EvalID")
+		w.decode(w.do("PUT", "/v1/allocation/"+allocID(i)+"/stop?reschedule="+value, ""), new(nomad.AllocStopResponse))
 		got := w.store.State().Snapshot().Alloc(nil, allocID(i)).DesiredTransition
 		if got.Final() || (got.Reschedule != nil) != (value == "true") {
 			t.Errorf("reschedule=%s: got %s", value, pretty(t, got))

@@ -122,6 +122,20 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/search/fuzzy":               {"", `{"Text":"we","Context":"all","Namespace":"default"}`},
 	"/v1/jobs/statuses":              {"", `{"Jobs":[{"ID":"web","Namespace":"default"}],"IncludeChildren":true}`},
 	"/v1/acl/bootstrap":              {"", `{"BootstrapSecret":"no"}`},
+	"/v1/acl/token/onetime":          {"", ""},
+	"/v1/acl/token/onetime/exchange": {"", `{"OneTimeSecretID":"5ec2e700-0000-4000-8000-000000000009"}`},
+	"/v1/acl/role":                   {"", roleBody},
+	"/v1/acl/role/:id":               {"/v1/acl/role/" + someID, roleBody},
+	"/v1/acl/auth-method":            {"", authMethodBody},
+	"/v1/acl/auth-method/:name":      {"/v1/acl/auth-method/m", authMethodBody},
+	"/v1/acl/binding-rule":           {"", bindingRuleBody},
+	"/v1/acl/binding-rule/:id":       {"/v1/acl/binding-rule/" + someID, bindingRuleBody},
+	"/v1/acl/login":                  {"", `{"AuthMethodName":"other","LoginToken":"a.b.c"}`},
+	"/v1/acl/oidc/auth-url":          {"", `{"AuthMethodName":"other","RedirectURI":"http://localhost/a","ClientNonce":"n"}`},
+	"/v1/acl/oidc/complete-auth": {
+		"", `{"AuthMethodName":"other","RedirectURI":"http://localhost/a","ClientNonce":"n","State":"s","Code":"c"}`,
+	},
+	"/v1/acl/identity/client-introduction-token": {"", `{"TTL":60000000000,"NodeName":"n","NodePool":"default"}`},
 	"/v1/acl/policy/:name": {
 		"/v1/acl/policy/p", `{"Name":"p","Description":"d","Rules":"node { policy = \"read\" }",` +
 			`"JobACL":{"Namespace":"default","JobID":"web"}}`,
@@ -369,3 +383,14 @@ job "full" {
   }
 }
 `
+
+// Bodies that several entries of writeRoutes share.
+const (
+	someID   = "401e0000-0000-4000-8000-000000000001"
+	roleBody = `{"Name":"r","Description":"d","Policies":[{"Name":"p"}]}`
+
+	authMethodBody = `{"Name":"m","Type":"JWT","TokenLocality":"local","MaxTokenTTL":"1h","Default":false,` +
+		`"Config":{"JWKSURL":"https://localhost/keys","BoundAudiences":["a"],"ClockSkewLeeway":"1s",` +
+		`"ClaimMappings":{"a":"b"}}}`
+	bindingRuleBody = `{"AuthMethod":"m","Selector":"value.b == c","BindType":"role","BindName":"r"}`
+)

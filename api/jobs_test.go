@@ -314,9 +314,9 @@ func TestScale(t *testing.T) {
 		t.Errorf("unexpected scale status: %s, %v", pretty(t, status), err)
 	}
 	for text, body := range map[string]string{
-		"count -1 is not between 0 and 100000":                      `{"Count":-1,"Target":{"Group":"g"}}`,
-		"a scaling error event cannot set the count":                `{"Count":1,"Error":true,"Target":{"Group":"g"}}`,
-		`task group "" specified for scaling does not exist in job`: `{"Target":{}}`,
+		"count -1 is not between 0 and 100000":                       `{"Count":-1,"Target":{"Group":"g"}}`,
+		"a scaling error event cannot set the count":                 `{"Count":1,"Error":true,"Target":{"Group":"g"}}`,
+		`task group "x" specified for scaling does not exist in job`: `{"Target":{"Group":"x"}}`,
 	} {
 		if r := w.do("PUT", "/v1/job/web/scale", body); r.body != text {
 			t.Errorf("%s: %d %s", body, r.status, r.body)

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+	"unicode"
 
 	"github.com/rxvision/rxvision/errtext"
 )
@@ -71,6 +72,9 @@ func (rt router) find(method, path string) (*route, map[string]string, error) {
 	}
 	if matched != nil {
 		return nil, nil, errMethod
+	}
+	if plain, err := url.PathUnescape(path); err == nil && !strings.ContainsFunc(plain, unicode.IsControl) {
+		path = plain
 	}
 	return nil, nil, &statusError{http.StatusNotFound, fmt.Errorf("no such route: %s %s", origMethod, errtext.Clip(path))}
 }

@@ -42,6 +42,7 @@ func TestServingNeedsItsCapability(t *testing.T) {
 		"PUT /v1/job/*job/dispatch":       {"form", `{}`},
 		"PUT /v1/job/*job/periodic/force": {"nightly", `{}`},
 
+		"PUT /v1/jobs/statuses":                 {},
 		"PUT /v1/jobs/parse":                    {},
 		"PUT /v1/job/*job/evaluate":             {},
 		"PUT /v1/job/*job/stable":               {},

@@ -183,7 +183,6 @@ func TestNotSupported(t *testing.T) {
 		{"PUT", "/v1/system/gc"},
 		{"GET", "/v1/agent/monitor"},
 		{"GET", "/v1/client/metadata"},
-		{"DELETE", "/v1/evaluations"},
 		{"PUT", "/v1/agent/join"},
 		{"GET", "/v1/operator/snapshot"},
 	} {

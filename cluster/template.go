@@ -33,7 +33,7 @@ type Template struct {
 	// 0.1.0 stored.
 	Splay *time.Duration `json:",omitempty"`
 	// Uid and Gid own the file. They default to the task's user and group.
-	Uid *int `json:",omitempty"` //nolint:staticcheck // Nomad's field name
+	Uid *int `json:",omitempty"`
 	Gid *int `json:",omitempty"`
 }
 

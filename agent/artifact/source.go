@@ -82,7 +82,8 @@ func parseSource(text string, options map[string]string) (*source, error) {
 			"http://, https://, s3://, s3::https://, gcs::https://, git::https://, git::ssh:// or git://")
 	}
 	if s.subdir = strings.TrimLeft(s.subdir, "/"); s.subdir != "" && !filepath.IsLocal(s.subdir) {
-		return nil, fmt.Errorf("subdirectory %q leads out of the artifact: remove its \"..\" elements", errtext.Clip(s.subdir))
+		return nil, fmt.Errorf("subdirectory %q leads out of the artifact: remove its \"..\" elements",
+			errtext.Clip(s.subdir))
 	}
 	if len(options) > 0 {
 		query := s.url.Query()
