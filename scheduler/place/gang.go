@@ -34,6 +34,10 @@ func (p *planner) placeGang(g *group, nodes *search) {
 	if p.gangStillRunning(g) { // a gang restarts only after all previous members have exited
 		p.result.Queued[g.Name] = len(g.Wants)
 		p.requeued = true
+		if claims != nil { // replacing them would count as freed capacity, and cause another retry
+			p.keepClaims(g, claims...)
+			return
+		}
 		t := newPreemptor(p.preemptRequest(unplaced{group: g, nodes: nodes, wants: g.Wants}, false))
 		wasEvicted := func(w reconcile.Want) bool { return w.Prev != nil && evicted(w.Prev) }
 		if !slices.ContainsFunc(g.Wants, wasEvicted) && t.run() {
