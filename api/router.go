@@ -28,8 +28,8 @@ type router map[string][]*route
 
 func newRouter(table []route) router {
 	rt := router{}
-	for i := range table {
-		r := &table[i]
+	for _, entry := range table {
+		r := &entry // a copy, because all servers share the table
 		r.segments = strings.Split(r.pattern, "/")
 		rt[routeKey(r.segments)] = append(rt[routeKey(r.segments)], r)
 	}
