@@ -35,8 +35,8 @@ func blobs(tb testing.TB, s *Store) []Digest {
 			tb.Fatal(err)
 		}
 		stat, err := s.Stat(tb.Context(), info.Digest)
-		if err != nil || stat.Size != info.Size ||
-			!stat.ModTime.Truncate(time.Second).Equal(info.ModTime.Truncate(time.Second)) {
+		// S3 reports whole seconds in one response and milliseconds in the other.
+		if err != nil || stat.Size != info.Size || stat.ModTime.Sub(info.ModTime).Abs() > 2*time.Second {
 			tb.Errorf("List returned %+v, but Stat returned %+v, %v", info, stat, err)
 		}
 		all = append(all, info.Digest)
