@@ -19,7 +19,7 @@ import (
 func TestReservedCores(t *testing.T) {
 	all := node.CPUs()
 	if len(all) < 2 {
-		t.Skip("needs two CPUs")
+		t.Skip("this process may use only one CPU: run the tests with at least two")
 	}
 	s := newFleetServer(t)
 	dir := t.TempDir()

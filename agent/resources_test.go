@@ -22,7 +22,7 @@ import (
 func TestNUMACores(t *testing.T) {
 	all := node.CPUs()
 	if len(all) < 2 {
-		t.Skip("needs two CPUs")
+		t.Skip("this process may use only one CPU: run the tests with at least two")
 	}
 	s := newFleetServer(t)
 	cfg := testConfig(t, s)
@@ -48,7 +48,7 @@ func TestNUMACores(t *testing.T) {
 
 func TestHelperIsConfined(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("changing the user requires root")
+		t.Skip("changing the user requires root: run the tests as root")
 	}
 	s := newFleetServer(t)
 	a := startAgent(t, testConfig(t, s))
@@ -67,7 +67,7 @@ func TestHelperIsConfined(t *testing.T) {
 // and leaves nothing on disk.
 func TestSecretsInMemory(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("mounting a tmpfs requires root")
+		t.Skip("mounting a tmpfs requires root: run the tests as root")
 	}
 	s := newFleetServer(t)
 	cfg := testConfig(t, s)

@@ -22,7 +22,7 @@ func allowedCPUs(t *testing.T) (cpus []int) {
 		}
 	}
 	if len(cpus) < 2 {
-		t.Skip("needs two CPUs")
+		t.Skip("this process may use only one CPU: run the tests with at least two")
 	}
 	return cpus
 }

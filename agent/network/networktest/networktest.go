@@ -26,7 +26,7 @@ type Peer struct {
 func Require(t testing.TB) {
 	t.Helper()
 	if os.Geteuid() != 0 {
-		t.Skip("network namespaces require root")
+		t.Skip("network namespaces require root: run the tests as root")
 	}
 	for _, name := range []string{"nft", "ip", "nsenter", "busybox", "curl"} {
 		if _, err := exec.LookPath(name); err != nil {
@@ -46,7 +46,7 @@ func NewPeer(t testing.TB) *Peer {
 		err = holder.Start()
 	}
 	if err != nil {
-		t.Skipf("cannot create a network namespace: %v", err)
+		t.Skipf("cannot create a network namespace; run the tests with CAP_SYS_ADMIN: %v", err)
 	}
 	t.Cleanup(func() {
 		_ = input.Close()
