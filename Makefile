@@ -34,7 +34,7 @@ TEST_PACKAGES += docker.io podman catatonit runc iptables busybox-static docker-
 # The artifact tests clone repositories, and the test of the java driver compiles a program.
 TEST_PACKAGES += git openssh-client default-jdk-headless
 # The programs that jobs/platform and tools/platform run. The HAProxy that Debian starts itself listens on no port.
-PLATFORM_PACKAGES := haproxy postgresql redis-server prometheus curl jq procps
+PLATFORM_PACKAGES := haproxy postgresql redis-server prometheus prometheus-alertmanager curl jq procps
 TEST_PACKAGES += $(PLATFORM_PACKAGES)
 # A test restarts an agent under a user instance of systemd.
 TEST_PACKAGES += systemd

@@ -58,6 +58,11 @@ func testMain(m *testing.M) int {
 	if releaseDir != "" { // TestRelease needs no other build
 		return m.Run()
 	}
+	if dir := os.Getenv("RXVISION_TEST_BINARIES"); dir != "" { // for example, built without the race detector
+		binary = filepath.Join(dir, "rxvision")
+		lab = filepath.Join(dir, "rxlab")
+		return m.Run()
+	}
 	dir, err := os.MkdirTemp("", "rxvision-e2e-")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
