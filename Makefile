@@ -310,6 +310,7 @@ model: ## retrain the sample model with Debian's torch
 .PHONY: docs
 docs: ## generate docs/reference from the code
 	@mkdir -p docs/reference
+	go test ./metric -run '^TestNamesAreStable$$' -update
 	go test ./cmd/rxvision -run '^TestReference$$' -update
 	go test ./jobspec -run '^TestCompatibilityPage$$' -update
 

@@ -44,6 +44,7 @@ var imports = []rule{
 		"it writes cluster's codec from cluster's types",
 	},
 	{"errtext", nil, "it formats user input for error messages without interpreting it"},
+	{"metric", nil, "it only declares metrics, and every package that is not pure may import it"},
 	{"acl", []string{"errtext"}, "authorization is a pure function that any package may call"},
 	{"blob", nil, "it stores opaque bytes by digest"},
 	{"taskfs", nil, "it opens untrusted files and is independent of tasks"},
@@ -231,6 +232,7 @@ var imports = []rule{
 	},
 	{"aws", []string{"capacity", "firstboot"}, "it implements interfaces that are independent of any cloud"},
 	{"sim", []string{"*"}, "it runs the real logic but must not import a command"},
+	{"monitoring", nil, "it has only tests, which check the rules and runbooks"},
 	{"terraform", nil, "it has only tests, which run the modules as a user would"},
 	{"e2e", []string{"api/apiclient", "api/apitype", "oip", "oip/pb"}, "black-box tests use only the client API"},
 	{"cmd/internal/cli", nil, "command-line conventions; it is independent of any command"},
@@ -387,6 +389,14 @@ func ruleOf(pkg string) *rule {
 	return &imports[i]
 }
 
+// allowed returns the packages that the rule's package may import.
+func (r rule) allowed() []string {
+	if r.pkg == "metric" || slices.Contains(pure, r.pkg) {
+		return r.may
+	}
+	return append(slices.Clone(r.may), "metric")
+}
+
 func TestImportTable(t *testing.T) {
 	unknown := map[string]bool{}
 	for _, f := range sources(t) {
@@ -414,7 +424,8 @@ func TestImportTable(t *testing.T) {
 			switch {
 			case isHelper(dep) && !f.test:
 				t.Errorf("%s imports %s: only _test.go files may import a test helper", f.path, dep)
-			case isHelper(dep), slices.Contains(r.may, dep), slices.Contains(r.may, "*") && !strings.HasPrefix(dep, "cmd/"):
+			case isHelper(dep), slices.Contains(r.allowed(), dep):
+			case slices.Contains(r.may, "*") && !strings.HasPrefix(dep, "cmd/"):
 			default:
 				t.Errorf("%s imports %s\n\t%s may import %s: %s", f.path, dep, f.pkg, list(r.may), r.why)
 			}
@@ -567,7 +578,7 @@ func depguard() string {
 	}
 	for _, r := range imports {
 		var allow []string
-		for _, p := range r.may {
+		for _, p := range r.allowed() {
 			if p != "*" {
 				allow = append(allow, module+p+"$") // without $, depguard matches by prefix
 			}

@@ -9,6 +9,7 @@ import (
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/metric"
 )
 
 // metrics holds the agent's metrics. The artifact cache registers its metrics separately.
@@ -19,26 +20,16 @@ type metrics struct {
 }
 
 func newMetrics() *metrics {
-	m := &metrics{
-		restarts: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "rxvision_agent_task_restarts_total", Help: "Number of in-place task restarts.",
-		}),
-		connected: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "rxvision_agent_connected", Help: "1 while the agent is attached to a server.",
-		}),
+	return &metrics{
+		restarts:  metric.AgentTaskRestarts.New(),
+		connected: metric.AgentConnected.New(),
+		selfTests: metric.GPUSelfTests.Vec(),
 	}
-	m.selfTests = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "rxvision_gpu_self_tests_total", Help: "Self-tests of failed devices, by result: passed or failed.",
-	}, []string{"result"})
-	return m
 }
 
 // register registers the metrics. The pending callback returns the number of unacknowledged status updates.
 func (m *metrics) register(reg prometheus.Registerer, collector *nodeCollector, pending func() int) error {
-	waiting := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "rxvision_agent_updates_waiting",
-		Help: "Allocations whose latest status has not been acknowledged by a server.",
-	}, func() float64 { return float64(pending()) })
+	waiting := metric.AgentUpdatesWaiting.Func(func() float64 { return float64(pending()) })
 	for _, c := range []prometheus.Collector{m.restarts, m.connected, m.selfTests, waiting, collector} {
 		if err := reg.Register(c); err != nil {
 			return err
@@ -54,47 +45,19 @@ type nodeCollector struct {
 	gpus   gpu.Source
 }
 
-var (
-	descAllocs = prometheus.NewDesc("rxvision_agent_allocations", "Allocations on the node by client status.",
-		[]string{"status"}, nil)
-	descServe = prometheus.NewDesc("rxvision_agent_model_ready", "1 while the model of an allocation is ready.",
-		[]string{"alloc", "task", "model", "version"}, nil)
-
-	gpuLabels   = []string{"device"}
-	descHealthy = prometheus.NewDesc("rxvision_gpu_healthy", "1 while the device is healthy and can be allocated.",
-		gpuLabels, nil)
-	descUsed  = prometheus.NewDesc("rxvision_gpu_memory_used_bytes", "Device memory in use.", gpuLabels, nil)
-	descTotal = prometheus.NewDesc("rxvision_gpu_memory_total_bytes", "Total device memory.", gpuLabels, nil)
-	descBusy  = prometheus.NewDesc("rxvision_gpu_utilization_ratio",
-		"Fraction of time during which a kernel was running.", gpuLabels, nil)
-	descTemp  = prometheus.NewDesc("rxvision_gpu_temperature_celsius", "Temperature of the device.", gpuLabels, nil)
-	descPower = prometheus.NewDesc("rxvision_gpu_power_watts", "Power draw of the device.", gpuLabels, nil)
-
-	// GPU and host metrics under the names that Triton dashboards expect.
-	tritonLabels     = []string{"gpu_uuid"}
-	tritonUsed       = prometheus.NewDesc("nv_gpu_memory_used_bytes", "GPU used memory, in bytes.", tritonLabels, nil)
-	tritonTotal      = prometheus.NewDesc("nv_gpu_memory_total_bytes", "GPU total memory, in bytes.", tritonLabels, nil)
-	tritonBusy       = prometheus.NewDesc("nv_gpu_utilization", "GPU utilization rate, 0 to 1.", tritonLabels, nil)
-	tritonPower      = prometheus.NewDesc("nv_gpu_power_usage", "GPU power usage in watts.", tritonLabels, nil)
-	tritonLimit      = prometheus.NewDesc("nv_gpu_power_limit", "GPU power management limit in watts.", tritonLabels, nil)
-	tritonCPU        = prometheus.NewDesc("nv_cpu_utilization", "CPU utilization rate, 0 to 1.", nil, nil)
-	tritonHostMemory = prometheus.NewDesc("nv_cpu_memory_total_bytes", "CPU total memory, in bytes.", nil, nil)
-	tritonHostUsed   = prometheus.NewDesc("nv_cpu_memory_used_bytes", "CPU used memory, in bytes.", nil, nil)
-)
-
 func (c *nodeCollector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{
-		descAllocs, descServe, descHealthy, descUsed, descTotal, descBusy, descTemp, descPower,
-		tritonUsed, tritonTotal, tritonBusy, tritonPower, tritonLimit, tritonCPU, tritonHostMemory, tritonHostUsed,
+	for _, m := range []metric.Gauge{
+		metric.AgentAllocations, metric.AgentModelReady, metric.GPUHealthy, metric.GPUMemoryUsedBytes,
+		metric.GPUMemoryTotalBytes, metric.GPUUtilization, metric.GPUTemperature, metric.GPUPower,
+		metric.TritonGPUMemoryUsedBytes, metric.TritonGPUMemoryTotalBytes, metric.TritonGPUUtilization,
+		metric.TritonGPUPowerUsage, metric.TritonGPUPowerLimit, metric.TritonCPUUtilization,
+		metric.TritonCPUMemoryTotalBytes, metric.TritonCPUMemoryUsedBytes,
 	} {
-		ch <- d
+		ch <- m.Desc()
 	}
 }
 
 func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
-	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
-	}
 	counts := map[string]int{
 		cluster.AllocClientPending: 0, cluster.AllocClientRunning: 0, cluster.AllocClientComplete: 0,
 		cluster.AllocClientFailed: 0,
@@ -103,26 +66,27 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 		status, endpoints := r.Status()
 		counts[status]++
 		for _, s := range endpoints {
-			gauge(descServe, boolToFloat(s.Ready), r.ID(), s.Task, s.Model, strconv.FormatUint(s.Version, 10))
+			version := strconv.FormatUint(s.Version, 10)
+			ch <- metric.AgentModelReady.Sample(metric.Flag(s.Ready), r.ID(), s.Task, s.Model, version)
 		}
 	}
 	for status, n := range counts {
-		gauge(descAllocs, float64(n), status)
+		ch <- metric.AgentAllocations.Sample(float64(n), status)
 	}
 	for _, g := range c.node.Record().NodeResources.Devices {
 		for _, d := range g.Instances {
-			gauge(descHealthy, boolToFloat(d.Healthy), d.ID)
+			ch <- metric.GPUHealthy.Sample(metric.Flag(d.Healthy), d.ID)
 		}
 	}
 	host := node.ReadMemory()
-	gauge(tritonHostMemory, float64(host.Total))
-	gauge(tritonHostUsed, float64(host.Used))
+	ch <- metric.TritonCPUMemoryTotalBytes.Sample(float64(host.Total))
+	ch <- metric.TritonCPUMemoryUsedBytes.Sample(float64(host.Used))
 	if cpus := c.node.CPUStats(); len(cpus) > 0 {
 		busy := 0.0
 		for _, cpu := range cpus {
 			busy += cpu.TotalPercent / 100
 		}
-		gauge(tritonCPU, busy/float64(len(cpus)))
+		ch <- metric.TritonCPUUtilization.Sample(busy / float64(len(cpus)))
 	}
 	all, err := c.gpus.Stats()
 	if err != nil {
@@ -130,31 +94,24 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	for _, s := range all {
 		for _, m := range []struct {
-			desc  *prometheus.Desc
+			gauge metric.Gauge
 			value *int64
 			unit  float64
 		}{
-			{descUsed, s.UsedMiB, 1 << 20},
-			{descTotal, s.MemoryMiB, 1 << 20},
-			{descBusy, s.GPUPercent, 0.01},
-			{descTemp, s.TemperatureC, 1},
-			{descPower, s.PowerW, 1},
-			{tritonUsed, s.UsedMiB, 1 << 20},
-			{tritonTotal, s.MemoryMiB, 1 << 20},
-			{tritonBusy, s.GPUPercent, 0.01},
-			{tritonPower, s.PowerW, 1},
-			{tritonLimit, s.PowerLimitW, 1},
+			{metric.GPUMemoryUsedBytes, s.UsedMiB, 1 << 20},
+			{metric.GPUMemoryTotalBytes, s.MemoryMiB, 1 << 20},
+			{metric.GPUUtilization, s.GPUPercent, 0.01},
+			{metric.GPUTemperature, s.TemperatureC, 1},
+			{metric.GPUPower, s.PowerW, 1},
+			{metric.TritonGPUMemoryUsedBytes, s.UsedMiB, 1 << 20},
+			{metric.TritonGPUMemoryTotalBytes, s.MemoryMiB, 1 << 20},
+			{metric.TritonGPUUtilization, s.GPUPercent, 0.01},
+			{metric.TritonGPUPowerUsage, s.PowerW, 1},
+			{metric.TritonGPUPowerLimit, s.PowerLimitW, 1},
 		} {
 			if m.value != nil {
-				gauge(m.desc, float64(*m.value)*m.unit, s.UUID)
+				ch <- m.gauge.Sample(float64(*m.value)*m.unit, s.UUID)
 			}
 		}
 	}
-}
-
-func boolToFloat(b bool) float64 {
-	if b {
-		return 1
-	}
-	return 0
 }

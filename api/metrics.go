@@ -11,6 +11,8 @@ import (
 
 	"github.com/hashicorp/nomad/api"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/rxvision/rxvision/metric"
 )
 
 type metrics struct {
@@ -25,25 +27,12 @@ type metrics struct {
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
-		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "rxvision_http_requests_total", Help: "Completed requests, by route, method and status.",
-		}, []string{"route", "method", "code"}),
-		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "rxvision_http_request_seconds", Help: "Request duration, excluding blocking queries and streams.",
-			Buckets: prometheus.ExponentialBuckets(0.0005, 4, 9),
-		}, []string{"route"}),
-		open: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "rxvision_http_requests_open", Help: "Requests in flight.",
-		}),
-		blocking: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "rxvision_http_blocking_queries", Help: "Blocking queries waiting for a change.",
-		}),
-		eventStreams: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "rxvision_http_event_streams", Help: "Open event streams.",
-		}),
-		eventsLost: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "rxvision_http_event_streams_lost_total", Help: "Event streams ended because the reader fell behind.",
-		}),
+		requests:     metric.HTTPRequests.Vec(),
+		seconds:      metric.HTTPRequestSeconds.Vec(prometheus.ExponentialBuckets(0.0005, 4, 9)),
+		open:         metric.HTTPRequestsOpen.New(),
+		blocking:     metric.HTTPBlockingQueries.New(),
+		eventStreams: metric.HTTPEventStreams.New(),
+		eventsLost:   metric.HTTPEventStreamsLost.New(),
 	}
 	reg.MustRegister(m.requests, m.seconds, m.open, m.blocking, m.eventStreams, m.eventsLost)
 	return m

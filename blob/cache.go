@@ -19,6 +19,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sys/unix"
+
+	"github.com/rxvision/rxvision/metric"
 )
 
 const (
@@ -26,8 +28,6 @@ const (
 	partialMode   = 0o600
 	cacheMode     = 0o700 // models are private; workers see their own files through bind mounts
 	lockName      = "lock"
-
-	metricPrefix = "rxvision_blob_cache_"
 )
 
 // Fetch opens blob d at a byte offset, from a source of the caller's choice. Reads must fail once ctx is done. The
@@ -488,26 +488,23 @@ func (c *Cache) scan() error {
 
 // register creates the cache's metrics and registers them unless reg is nil.
 func (c *Cache) register(reg prometheus.Registerer) error {
-	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Name: metricPrefix + name, Help: help})
-	}
-	gauge := func(name, help string, value func() int64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: metricPrefix + name, Help: help}, func() float64 {
+	locked := func(value func() int64) func() float64 {
+		return func() float64 {
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			return float64(value())
-		})
+		}
 	}
-	c.hits = counter("hits_total", "Requests served from the cache.")
-	c.downloads = counter("downloads_total", "Downloads started or resumed.")
-	c.evictions = counter("evictions_total", "Blobs evicted to free space.")
+	c.hits = metric.BlobCacheHits.New()
+	c.downloads = metric.BlobCacheDownloads.New()
+	c.evictions = metric.BlobCacheEvictions.New()
 	if reg == nil {
 		return nil
 	}
 	for _, m := range []prometheus.Collector{
 		c.hits, c.downloads, c.evictions,
-		gauge("bytes", "Bytes on disk or reserved for downloads.", func() int64 { return c.used }),
-		gauge("limit_bytes", "Maximum size of the cache in bytes.", func() int64 { return c.limit }),
+		metric.BlobCacheBytes.Func(locked(func() int64 { return c.used })),
+		metric.BlobCacheLimitBytes.Func(locked(func() int64 { return c.limit })),
 	} {
 		if err := reg.Register(m); err != nil {
 			return fmt.Errorf("register metrics: %w", err)

@@ -1,6 +1,10 @@
 package capacity
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/rxvision/rxvision/metric"
+)
 
 type metrics struct {
 	active                  prometheus.Gauge
@@ -11,25 +15,12 @@ type metrics struct {
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
-		active: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "rxvision_capacity_active", Help: "1 while this controller plans, 0 while it waits for the lock.",
-		}),
-		errors: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "rxvision_capacity_errors_total", Help: "Rounds in which a call to the servers or the cloud failed.",
-		}),
-		actions: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "rxvision_capacity_actions_total", Help: "Actions taken, by result: ok or failed.",
-		}, []string{"action", "result"}),
-		instances: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "rxvision_capacity_instances", Help: "Instances by state: requested, starting, busy, idle or leaving.",
-		}, []string{"node_pool", "group", "state"}),
-		cost: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "rxvision_capacity_cost", Help: "Price per hour of a node pool's instances, including requested ones.",
-		}, []string{"node_pool"}),
-		queued: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "rxvision_capacity_waiting_allocations",
-			Help: "Allocations without a node, by cause: starting, quota, unfit, limited or stalled.",
-		}, []string{"node_pool", "cause"}),
+		active:    metric.CapacityActive.New(),
+		errors:    metric.CapacityErrors.New(),
+		actions:   metric.CapacityActions.Vec(),
+		instances: metric.CapacityInstances.Vec(),
+		cost:      metric.CapacityCost.Vec(),
+		queued:    metric.CapacityWaitingAllocations.Vec(),
 	}
 	reg.MustRegister(m.active, m.errors, m.actions, m.instances, m.cost, m.queued)
 	return m

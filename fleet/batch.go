@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/metric"
 )
 
 // Status reports from all nodes are written to the log in batches. A batch is committed when it reaches the age or
@@ -46,10 +47,7 @@ type batcher struct {
 func newBatcher(store Store, log *slog.Logger) *batcher {
 	return &batcher{
 		store: store, log: log, wake: make(chan struct{}, 1), full: make(chan struct{}, 1),
-		batches: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "rxvision_fleet_status_batch_allocations", Help: "Allocations per committed status batch.",
-			Buckets: prometheus.ExponentialBuckets(1, 2, 10),
-		}),
+		batches: metric.FleetStatusBatchAllocations.New(prometheus.ExponentialBuckets(1, 2, 10)),
 	}
 }
 

@@ -19,6 +19,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/fleet/pb"
+	"github.com/rxvision/rxvision/metric"
 )
 
 // Protocol limits and defaults.
@@ -194,40 +195,22 @@ func NewServer(cfg Config) *Server {
 		return err
 	})
 	s.metrics = &metrics{
-		silenced: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "rxvision_fleet_nodes_silent_total", Help: "Silent nodes that this leader marked down or disconnected.",
-		}, []string{"status"}),
-		refused: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "rxvision_fleet_sessions_refused_total",
-			Help: "Node sessions rejected because this server was cut off from the leader.",
-		}),
-		enrollments: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "rxvision_fleet_enrolments_total", Help: "Enrollment requests from nodes and gateways, by result.",
-		}, []string{"result"}),
+		silenced:    metric.FleetNodesSilent.Vec(),
+		refused:     metric.FleetSessionsRefused.New(),
+		enrollments: metric.FleetEnrollments.Vec(),
 	}
-	gauge := func(name, help string, value func() float64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
+	locked := func(value func() int) func() float64 {
+		return func() float64 {
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			return value()
-		})
+			return float64(value())
+		}
 	}
 	cfg.Registerer.MustRegister(
-		gauge("rxvision_fleet_nodes_connected", "Nodes connected to this server.", func() float64 {
-			return float64(len(s.sessions))
-		}),
-		gauge("rxvision_fleet_gateways_connected", "Gateways that watch routes on this server.", func() float64 {
-			return float64(s.gateways)
-		}),
-		gauge("rxvision_fleet_ttl_seconds", "How long a node may be silent before it is marked down.",
-			func() float64 { return s.TTL().Seconds() }),
-		gauge("rxvision_fleet_hold", "1 while replacements are paused because many nodes disconnected together.",
-			func() float64 {
-				if cfg.Store.State().Snapshot().FleetHold(nil) != nil {
-					return 1
-				}
-				return 0
-			}),
+		metric.FleetNodesConnected.Func(locked(func() int { return len(s.sessions) })),
+		metric.FleetGatewaysConnected.Func(locked(func() int { return s.gateways })),
+		metric.FleetTTLSeconds.Func(func() float64 { return s.TTL().Seconds() }),
+		metric.FleetHold.Func(func() float64 { return metric.Flag(cfg.Store.State().Snapshot().FleetHold(nil) != nil) }),
 		s.metrics.silenced, s.metrics.refused, s.metrics.enrollments, s.updates.batches,
 	)
 	return s

@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/rxvision/rxvision/gateway/cache"
 	"github.com/rxvision/rxvision/gateway/internal/lru"
 	"github.com/rxvision/rxvision/gateway/routing"
@@ -40,7 +42,7 @@ type Gateway struct {
 	shadows       *shadower
 	reporter      *reporter
 	unknownModels counts // requests that name no known model
-	totals        []total
+	totals        []prometheus.Collector
 }
 
 // New returns a gateway initialized with the routes saved on disk, if any.

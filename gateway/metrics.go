@@ -12,6 +12,7 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/metric"
 )
 
 // counts holds the metrics of one model. Requests for unknown models are all counted together, because clients can
@@ -69,38 +70,18 @@ func (t *tally) add(status int, took time.Duration) {
 	}
 }
 
-var (
-	requestsDesc = prometheus.NewDesc("rxvision_gateway_requests_total",
-		"Completed requests by model, call and HTTP status.", []string{"model", "call", "code"}, nil)
-	inFlightDesc = prometheus.NewDesc("rxvision_gateway_model_in_flight",
-		"Requests in flight from this gateway to a model's replicas.", []string{"model"}, nil)
-	durationDesc = prometheus.NewDesc("rxvision_gateway_request_duration_seconds",
-		"Time from the request headers to the last byte of the response.", []string{"model", "call"}, nil)
-)
-
-// cacheDescs describes Triton's response cache metrics: count and duration, first for misses and then for hits.
-var cacheDescs = [2][2]*prometheus.Desc{
-	{
-		describeCache("num_misses", "Response cache misses."),
-		describeCache("miss_duration", "Total duration of cache misses, in microseconds."),
-	},
-	{
-		describeCache("num_hits", "Response cache hits."),
-		describeCache("hit_duration", "Total duration of cache hits, in microseconds."),
-	},
-}
-
-func describeCache(name, help string) *prometheus.Desc {
-	return prometheus.NewDesc("nv_cache_"+name+"_per_model", help, []string{"model"}, nil)
+// cacheMetrics lists Triton's response cache metrics, first for misses and then for hits.
+var cacheMetrics = [2]struct{ count, duration metric.Counter }{
+	{metric.TritonCacheNumMisses, metric.TritonCacheMissDuration},
+	{metric.TritonCacheNumHits, metric.TritonCacheHitDuration},
 }
 
 // collect sends the metrics of a model to out.
 func (all *counts) collect(model string, out chan<- prometheus.Metric) {
-	for i, d := range cacheDescs { // only cached models have these
+	for i, m := range cacheMetrics { // only cached models have these
 		if e := &all.cache[i]; e.n.Load() > 0 {
-			out <- prometheus.MustNewConstMetric(d[0], prometheus.CounterValue, float64(e.n.Load()), model)
-			out <- prometheus.MustNewConstMetric(d[1], prometheus.CounterValue,
-				float64(e.nanos.Load())/float64(time.Microsecond), model)
+			out <- m.count.Sample(float64(e.n.Load()), model)
+			out <- m.duration.Sample(float64(e.nanos.Load())/float64(time.Microsecond), model)
 		}
 	}
 	for k := range all.calls {
@@ -110,7 +91,7 @@ func (all *counts) collect(model string, out chan<- prometheus.Metric) {
 			continue
 		}
 		for c := t.codes.Load(); c != nil; c = c.next {
-			out <- prometheus.MustNewConstMetric(requestsDesc, prometheus.CounterValue, float64(c.n.Load()), model, call,
+			out <- metric.GatewayRequests.Sample(float64(c.n.Load()), model, call,
 				strconv.Itoa(c.status))
 		}
 		total := uint64(0)
@@ -120,23 +101,23 @@ func (all *counts) collect(model string, out chan<- prometheus.Metric) {
 			bounds[(firstBound << i).Seconds()] = total
 		}
 		total += uint64(t.buckets[timeBounds].Load())
-		out <- prometheus.MustNewConstHistogram(durationDesc, total, time.Duration(t.nanos.Load()).Seconds(),
+		out <- metric.GatewayRequestSeconds.Sample(total, time.Duration(t.nanos.Load()).Seconds(),
 			bounds, model, call)
 	}
 }
 
 // Describe implements prometheus.Collector.
 func (g *Gateway) Describe(out chan<- *prometheus.Desc) {
-	out <- requestsDesc
-	out <- durationDesc
-	out <- inFlightDesc
+	out <- metric.GatewayRequests.Desc()
+	out <- metric.GatewayRequestSeconds.Desc()
+	out <- metric.GatewayModelInFlight.Desc()
 	canary.Describe(out)
-	for _, d := range cacheDescs {
-		out <- d[0]
-		out <- d[1]
+	for _, m := range cacheMetrics {
+		out <- m.count.Desc()
+		out <- m.duration.Desc()
 	}
-	for _, m := range g.totals {
-		out <- m.desc
+	for _, c := range g.totals {
+		c.Describe(out)
 	}
 }
 
@@ -155,44 +136,32 @@ func (g *Gateway) Collect(out chan<- prometheus.Metric) {
 			}
 		}
 		if replicas > 0 {
-			out <- prometheus.MustNewConstMetric(inFlightDesc, prometheus.GaugeValue, float64(inFlight), name)
+			out <- metric.GatewayModelInFlight.Sample(float64(inFlight), name)
 		}
 	}
-	for _, m := range g.totals {
-		out <- prometheus.MustNewConstMetric(m.desc, m.kind, m.value())
+	for _, c := range g.totals {
+		c.Collect(out)
 	}
 }
 
-// total is a gateway-wide metric.
-type total struct {
-	desc  *prometheus.Desc
-	kind  prometheus.ValueType
-	value func() float64
-}
-
+// describe creates the metrics that cover the whole gateway.
 func (g *Gateway) describe() {
-	add := func(kind prometheus.ValueType, name, help string, labels prometheus.Labels, value func() float64) {
-		g.totals = append(g.totals, total{prometheus.NewDesc("rxvision_gateway_"+name, help, nil, labels), kind, value})
+	count := func(c metric.Counter, load func() int64, labels ...string) prometheus.Collector {
+		return c.Func(func() float64 { return float64(load()) }, labels...)
 	}
-	count := func(name, help string, load func() int64) {
-		add(prometheus.CounterValue, name, help, nil, func() float64 { return float64(load()) })
+	g.totals = []prometheus.Collector{
+		metric.GatewayInFlight.Func(func() float64 { return float64(g.gate.inFlight()) }),
+		metric.GatewayHeld.Func(func() float64 { return float64(g.held.len()) }),
+		count(metric.GatewayRetries, g.retrier.retries.Load),
+		count(metric.GatewayHedges, g.retrier.hedges.Load),
+		count(metric.GatewayCacheFailures, g.cache.Failures),
+		count(metric.GatewayRecordsLost, g.records.lost.Load),
+		count(metric.GatewayLogLinesLost, g.access.lost.Load),
 	}
-	add(prometheus.GaugeValue, "in_flight", "Requests in flight.", nil, func() float64 {
-		return float64(g.gate.inFlight())
-	})
-	add(prometheus.GaugeValue, "held", "Requests waiting for a replica.", nil, func() float64 {
-		return float64(g.held.len())
-	})
-	count("retries_total", "Request retries.", g.retrier.retries.Load)
-	count("hedges_total", "Requests also sent to a second replica because the first was slow.", g.retrier.hedges.Load)
 	for reason := range g.outliers.Ejections() {
-		add(prometheus.CounterValue, "ejections_total", "Replica ejections by reason: unreachable, failing, slow.",
-			prometheus.Labels{"reason": reason},
-			func() float64 { return float64(g.outliers.Ejections()[reason]) })
+		ejections := func() int64 { return g.outliers.Ejections()[reason] }
+		g.totals = append(g.totals, count(metric.GatewayEjections, ejections, reason))
 	}
-	count("cache_failures_total", "Failed response cache operations.", g.cache.Failures)
-	count("records_lost_total", "Inference records dropped because writing failed or fell behind.", g.records.lost.Load)
-	count("log_lines_lost_total", "Access log lines dropped because writing fell behind.", g.access.lost.Load)
 }
 
 // finish counts and logs a completed call.

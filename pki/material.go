@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/rxvision/rxvision/metric"
 )
 
 const (
@@ -73,14 +75,8 @@ type loaded struct {
 func Load(cfg Config) (*Material, error) {
 	m := &Material{
 		cfg: cfg, log: cfg.Logger,
-		reloads: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "rxvision_tls_reloads_total", Help: "Reloads of certificate files, by result.",
-			ConstLabels: prometheus.Labels{"use": cfg.Use},
-		}, []string{"result"}),
-		refused: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "rxvision_tls_peers_refused_total", Help: "Connections rejected because of the peer's certificate.",
-			ConstLabels: prometheus.Labels{"use": cfg.Use},
-		}),
+		reloads: metric.TLSReloads.Vec(cfg.Use),
+		refused: metric.TLSPeersRefused.New(cfg.Use),
 	}
 	if m.log == nil {
 		m.log = slog.New(slog.DiscardHandler)
@@ -447,19 +443,14 @@ func exists(path string) bool {
 // expiry exports the seconds until each certificate expires. The value is negative after expiry.
 type expiry struct{ m *Material }
 
-func (e expiry) desc() *prometheus.Desc {
-	return prometheus.NewDesc("rxvision_tls_certificate_expiry_seconds", "Seconds until a certificate expires.",
-		[]string{"certificate"}, prometheus.Labels{"use": e.m.cfg.Use})
-}
-
-// Describe implements prometheus.Collector.
-func (e expiry) Describe(ch chan<- *prometheus.Desc) { ch <- e.desc() }
+// Describe implements prometheus.Collector. It sends no descriptor, so that one registry can hold several uses.
+func (expiry) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
 func (e expiry) Collect(ch chan<- prometheus.Metric) {
 	l := e.m.current.Load()
 	gauge := func(which string, c *x509.Certificate) {
-		ch <- prometheus.MustNewConstMetric(e.desc(), prometheus.GaugeValue, time.Until(c.NotAfter).Seconds(), which)
+		ch <- metric.TLSCertificateExpirySeconds.Sample(time.Until(c.NotAfter).Seconds(), e.m.cfg.Use, which)
 	}
 	if l.cert != nil {
 		gauge("own", l.cert.Leaf)

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/raftstore/datadir"
 	"github.com/rxvision/rxvision/raftstore/logstore"
 	"github.com/rxvision/rxvision/raftstore/snapshot"
@@ -59,7 +60,7 @@ type ReadOnly struct {
 func OpenReadOnly(cfg Config, cause *Unwritable) (_ *ReadOnly, err error) {
 	r := &ReadOnly{
 		cfg: cfg, log: cfg.Logger, cause: cause, recovered: make(chan struct{}), closing: make(chan struct{}),
-		gauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: diskWritable, Help: diskWritableHelp}),
+		gauge: metric.RaftDiskWritable.New(),
 	}
 	defer func() {
 		if err != nil {

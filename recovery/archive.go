@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/blob"
+	"github.com/rxvision/rxvision/metric"
 )
 
 const (
@@ -58,15 +59,9 @@ type Archiver struct {
 // NewArchiver returns an Archiver and registers its metrics.
 func NewArchiver(cfg ArchiveConfig) *Archiver {
 	a := &Archiver{
-		cfg: cfg,
-		lastSuccess: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "rxvision_archive_last_success_timestamp_seconds",
-			Help: "Unix time of the newest scheduled archive that this server has written or found as leader; 0 if none.",
-		}),
-		failures: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "rxvision_archive_failures_total",
-			Help: "Failed attempts to write a scheduled archive or to delete old ones.",
-		}),
+		cfg:         cfg,
+		lastSuccess: metric.ArchiveLastSuccess.New(),
+		failures:    metric.ArchiveFailures.New(),
 	}
 	cfg.Registerer.MustRegister(a.lastSuccess, a.failures)
 	return a

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/rxvision/rxvision/metric"
 )
 
 // Status describes a server's part in recovery.
@@ -119,60 +121,37 @@ type counters struct {
 	shipping            atomic.Bool
 }
 
-func flag(set bool) float64 {
-	if set {
-		return 1
-	}
-	return 0
-}
-
-func gauge(name, help string, value func() float64) prometheus.Collector {
-	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, value)
-}
-
-func counter(name, help string, value *atomic.Uint64) prometheus.Collector {
-	return prometheus.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help},
-		func() float64 { return float64(value.Load()) })
+func counter(c metric.Counter, value *atomic.Uint64) prometheus.Collector {
+	return c.Func(func() float64 { return float64(value.Load()) })
 }
 
 // statusMetrics returns the metrics that both roles have.
 func statusMetrics(status func() Status) []prometheus.Collector {
 	return []prometheus.Collector{
-		gauge("rxvision_recovery_standby", "1 if this server is a standby, 0 if it belongs to the active site.",
-			func() float64 { return flag(status().Standby) }),
-		gauge("rxvision_recovery_epoch", "Newest epoch that this server knows.",
-			func() float64 { return float64(status().Epoch.Number) }),
-		gauge("rxvision_recovery_lag_seconds",
-			"Age of the oldest change that the backup lacks; on a standby, time since it last caught up.",
-			func() float64 { return status().Lag.Seconds }),
-		gauge("rxvision_recovery_problems", "Number of problems that `rxvision recovery status` lists.",
-			func() float64 { return float64(len(status().Problems)) }),
+		metric.RecoveryStandby.Func(func() float64 { return metric.Flag(status().Standby) }),
+		metric.RecoveryEpoch.Func(func() float64 { return float64(status().Epoch.Number) }),
+		metric.RecoveryLagSeconds.Func(func() float64 { return status().Lag.Seconds }),
+		metric.RecoveryProblems.Func(func() float64 { return float64(len(status().Problems)) }),
 	}
 }
 
 // Metrics returns the Shipper's metrics, for the caller to register.
 func (s *Shipper) Metrics() []prometheus.Collector {
 	return append(statusMetrics(s.Status),
-		gauge("rxvision_recovery_lag_entries", "Log entries that the backup lacks.",
-			func() float64 { return float64(s.Status().Lag.Entries) }),
-		gauge("rxvision_recovery_lag_bytes", "Bytes of log that the backup lacks.",
-			func() float64 { return float64(s.Status().Lag.Bytes) }),
-		gauge("rxvision_recovery_fenced", "1 while this server rejects writes because it has no valid lease.",
-			func() float64 { return flag(s.Fenced()) }),
-		gauge("rxvision_recovery_shipping", "1 if this server is the one that ships the log.",
-			func() float64 { return flag(s.counters.shipping.Load()) }),
-		counter("rxvision_recovery_shipped_raw_bytes_total", "Bytes of log shipped, before compression.", &s.counters.raw),
-		counter("rxvision_recovery_shipped_bytes_total", "Bytes of log segments stored in the backup.", &s.counters.stored),
-		counter("rxvision_recovery_stored_bytes_total", "Bytes stored in the backup, including snapshots and models.",
-			&s.cfg.Backup.stored),
-		counter("rxvision_recovery_errors_total", "Failed attempts to write to the backup.", &s.counters.errors),
+		metric.RecoveryLagEntries.Func(func() float64 { return float64(s.Status().Lag.Entries) }),
+		metric.RecoveryLagBytes.Func(func() float64 { return float64(s.Status().Lag.Bytes) }),
+		metric.RecoveryFenced.Func(func() float64 { return metric.Flag(s.Fenced()) }),
+		metric.RecoveryShipping.Func(func() float64 { return metric.Flag(s.counters.shipping.Load()) }),
+		counter(metric.RecoveryShippedRawBytes, &s.counters.raw),
+		counter(metric.RecoveryShippedBytes, &s.counters.stored),
+		counter(metric.RecoveryStoredBytes, &s.cfg.Backup.stored),
+		counter(metric.RecoveryErrors, &s.counters.errors),
 	)
 }
 
 // Metrics returns the Standby's metrics, for the caller to register.
 func (s *Standby) Metrics() []prometheus.Collector {
 	return append(statusMetrics(s.Status),
-		gauge("rxvision_recovery_diverged", "1 if the standby's state hash differs from the source's.",
-			func() float64 { return flag(s.diverged.Load() != nil) }),
+		metric.RecoveryDiverged.Func(func() float64 { return metric.Flag(s.diverged.Load() != nil) }),
 	)
 }

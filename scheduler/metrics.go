@@ -6,6 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/metric"
 )
 
 // metrics holds the scheduler's Prometheus metrics. They are zero on followers.
@@ -26,35 +27,20 @@ type metrics struct {
 }
 
 func newMetrics() *metrics {
-	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Name: "rxvision_scheduler_" + name, Help: help})
-	}
 	return &metrics{
-		evals: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "rxvision_scheduler_evaluations", Help: "Open evaluations by state: ready, waiting (delayed), blocked.",
-		}, []string{"state"}),
-		planned: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "rxvision_scheduler_plan_seconds", Help: "Time to compute one plan, excluding the commit.",
-			Buckets: prometheus.ExponentialBuckets(20e-6, 4, 10),
-		}),
-		placed:  counter("placements_total", "Allocations placed or updated in place."),
-		stopped: counter("stops_total", "Allocations marked to stop."),
-		refused: counter("refused_nodes_total", "Nodes on which a plan no longer fit when it was committed."),
-		entries: counter("plan_entries_total", "Raft log entries that contain plans."),
-		failed:  counter("failed_evaluations_total", "Evaluations that failed after too many rejected plans."),
-		reaped:  counter("reaped_total", "Finished records deleted by garbage collection."),
+		evals:   metric.SchedulerEvaluations.Vec(),
+		planned: metric.SchedulerPlanSeconds.New(prometheus.ExponentialBuckets(20e-6, 4, 10)),
+		placed:  metric.SchedulerPlacements.New(),
+		stopped: metric.SchedulerStops.New(),
+		refused: metric.SchedulerRefusedNodes.New(),
+		entries: metric.SchedulerPlanEntries.New(),
+		failed:  metric.SchedulerFailedEvaluations.New(),
+		reaped:  metric.SchedulerReaped.New(),
 
-		launched: counter("launches_total", "Periodic jobs launched on schedule."),
+		launched: metric.SchedulerLaunches.New(),
 
-		scaling: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "rxvision_autoscaler_policies",
-			Help: "Enabled scaling policies by state: steady, changed, held (change deferred), missing-metric.",
-		}, []string{"state"}),
-		pending: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "rxvision_scheduler_pending",
-			Help: "Demand waiting for capacity, by node pool and resource: allocations, cpu (MHz), memory (MiB), " +
-				"or a device name (thousandths).",
-		}, []string{"node_pool", "resource"}),
+		scaling: metric.AutoscalerPolicies.Vec(),
+		pending: metric.SchedulerPending.Vec(),
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/oip"
 	"github.com/rxvision/rxvision/serve/ort"
 	"github.com/rxvision/rxvision/tracing"
@@ -92,8 +93,8 @@ func (h *histogram) add(d time.Duration) {
 	h[min(buckets, bits.Len64(uint64(max(0, d-1)/firstBound)))].Add(1)
 }
 
-// metric converts the histogram to a Prometheus metric.
-func (h *histogram) metric(desc *prometheus.Desc, sum int64, labels ...string) prometheus.Metric {
+// sample converts the histogram of a stage to a Prometheus metric.
+func (h *histogram) sample(sum int64, labels ...string) prometheus.Metric {
 	bounds := make(map[float64]uint64, buckets)
 	total := uint64(0)
 	for i := range buckets {
@@ -101,7 +102,7 @@ func (h *histogram) metric(desc *prometheus.Desc, sum int64, labels ...string) p
 		bounds[(firstBound << i).Seconds()] = total
 	}
 	total += uint64(h[buckets].Load())
-	return prometheus.MustNewConstHistogram(desc, total, time.Duration(sum).Seconds(), bounds, labels...)
+	return metric.InferenceStageSeconds.Sample(total, time.Duration(sum).Seconds(), bounds, labels...)
 }
 
 // succeeded records a successful request of n inferences. The output stage is recorded later, by s.sent.
@@ -191,66 +192,22 @@ type collector struct {
 	all []*statistics
 }
 
-var (
-	perModel = []string{"model", "version"}
-	counters = []struct {
-		desc  *prometheus.Desc
-		value func(*statistics) float64
-	}{
-		{
-			describe("request_success", "Successful inference requests."), func(s *statistics) float64 {
-				return float64(s.success.count.Load())
-			},
-		},
-		{
-			describe("count", "Inferences performed; a batch of n counts as n."),
-			func(s *statistics) float64 { return float64(s.inferences.Load()) },
-		},
-		{
-			describe("exec_count", "Executions of the model."), func(s *statistics) float64 {
-				n, _, _ := s.runs()
-				return float64(n)
-			},
-		},
-		{
-			describe("request_duration_us", "End-to-end time of successful requests, µs."),
-			func(s *statistics) float64 { return microseconds(&s.success) },
-		},
-		{
-			describe("queue_duration_us", "Time that successful requests spent queued, µs."),
-			func(s *statistics) float64 { return microseconds(&s.stages[1]) },
-		},
-		{
-			describe("compute_input_duration_us", "Time spent reading and decoding inputs, µs."),
-			func(s *statistics) float64 { return microseconds(&s.stages[0]) },
-		},
-		{
-			describe("compute_infer_duration_us", "Time spent running the model, µs."),
-			func(s *statistics) float64 { return microseconds(&s.stages[2]) },
-		},
-		{
-			describe("compute_output_duration_us", "Time spent encoding and writing outputs, µs."),
-			func(s *statistics) float64 { return microseconds(&s.stages[3]) },
-		},
-	}
-	failureDesc = describe("request_failure", "Failed inference requests, by reason.", "reason")
-	pendingDesc = describe("pending_request_count", "Queued inference requests.")
-	runningDesc = prometheus.NewDesc("rxvision_inference_running_request_count", "Inference requests currently running.",
-		perModel, nil)
-	stageDesc = prometheus.NewDesc("rxvision_inference_stage_duration_seconds",
-		"Duration of successful requests by stage: input, queue, compute, output.",
-		append(slices.Clone(perModel), "stage"), nil)
-	providerDesc = prometheus.NewDesc("rxvision_inference_provider_info",
-		"ONNX Runtime execution provider of each model, and the reason for any fallback.",
-		append(slices.Clone(perModel), "provider", "reason"), nil)
-	operationsDesc = prometheus.NewDesc("rxvision_inference_operations",
-		"Operations of each model, by execution provider. Unsupported GPU operations fall back to the CPU.",
-		append(slices.Clone(perModel), "provider"), nil)
-	batchDesc = prometheus.NewDesc("rxvision_inference_batch_size", "Rows per model run.", perModel, nil)
-)
-
-func describe(name, help string, more ...string) *prometheus.Desc {
-	return prometheus.NewDesc("nv_inference_"+name, help, append(slices.Clone(perModel), more...), nil)
+// counters lists the metrics that have one series for each model version.
+var counters = []struct {
+	counter metric.Counter
+	value   func(*statistics) float64
+}{
+	{metric.TritonRequestSuccess, func(s *statistics) float64 { return float64(s.success.count.Load()) }},
+	{metric.TritonInferenceCount, func(s *statistics) float64 { return float64(s.inferences.Load()) }},
+	{metric.TritonExecCount, func(s *statistics) float64 {
+		n, _, _ := s.runs()
+		return float64(n)
+	}},
+	{metric.TritonRequestDuration, func(s *statistics) float64 { return microseconds(&s.success) }},
+	{metric.TritonQueueDuration, func(s *statistics) float64 { return microseconds(&s.stages[1]) }},
+	{metric.TritonComputeInputDuration, func(s *statistics) float64 { return microseconds(&s.stages[0]) }},
+	{metric.TritonComputeInferDuration, func(s *statistics) float64 { return microseconds(&s.stages[2]) }},
+	{metric.TritonComputeOutputDuration, func(s *statistics) float64 { return microseconds(&s.stages[3]) }},
 }
 
 func microseconds(t *tally) float64 {
@@ -306,10 +263,10 @@ func (c *collector) Collect(out chan<- prometheus.Metric) {
 	}
 	for _, s := range all {
 		for _, m := range counters {
-			out <- prometheus.MustNewConstMetric(m.desc, prometheus.CounterValue, m.value(s), s.model, s.version)
+			out <- m.counter.Sample(m.value(s), s.model, s.version)
 		}
 		for i, name := range reasonNames {
-			out <- prometheus.MustNewConstMetric(failureDesc, prometheus.CounterValue, float64(s.failures[i].Load()),
+			out <- metric.TritonRequestFailure.Sample(float64(s.failures[i].Load()),
 				s.model, s.version, name)
 		}
 		waiting := 0
@@ -317,20 +274,20 @@ func (c *collector) Collect(out chan<- prometheus.Metric) {
 		if s.load != nil {
 			waiting, running = s.load()
 		}
-		out <- prometheus.MustNewConstMetric(pendingDesc, prometheus.GaugeValue, float64(waiting), s.model, s.version)
-		out <- prometheus.MustNewConstMetric(runningDesc, prometheus.GaugeValue, float64(running), s.model, s.version)
+		out <- metric.TritonPendingRequestCount.Sample(float64(waiting), s.model, s.version)
+		out <- metric.InferenceRunningRequestCount.Sample(float64(running), s.model, s.version)
 		if s.placement.Provider != "" {
-			out <- prometheus.MustNewConstMetric(providerDesc, prometheus.GaugeValue, 1, s.model, s.version,
+			out <- metric.InferenceProviderInfo.Sample(1, s.model, s.version,
 				s.placement.Provider, refusals(s.placement))
 		}
 		for _, n := range s.placement.Nodes {
-			out <- prometheus.MustNewConstMetric(operationsDesc, prometheus.GaugeValue, float64(n.Count), s.model,
+			out <- metric.InferenceOperations.Sample(float64(n.Count), s.model,
 				s.version, n.Provider)
 		}
 		for i, name := range stageNames {
-			out <- s.histograms[i].metric(stageDesc, s.stages[i].nanos.Load(), s.model, s.version, name)
+			out <- s.histograms[i].sample(s.stages[i].nanos.Load(), s.model, s.version, name)
 		}
 		count, rows, bounds := s.runs()
-		out <- prometheus.MustNewConstHistogram(batchDesc, uint64(count), float64(rows), bounds, s.model, s.version)
+		out <- metric.InferenceBatchSize.Sample(uint64(count), float64(rows), bounds, s.model, s.version)
 	}
 }

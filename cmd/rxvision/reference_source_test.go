@@ -6,17 +6,17 @@ import (
 	"go/parser"
 	"go/token"
 	"go/types"
-	"path"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/rxvision/rxvision/metric"
 )
 
-// Keys, metrics and routes are read from the source. Their tables are unexported, and a running process only exposes
-// the metrics that it has already used.
+// Keys and routes are read from the source, because their tables are unexported.
 
 // sourceIndex holds the syntax trees of the module's packages that are linked into rxvision. Build tags are ignored.
 type sourceIndex struct {
@@ -251,124 +251,33 @@ func (r *reference) MuxRoutes(dir string) (rows []string) {
 	return rows
 }
 
-var metricConstructor = regexp.MustCompile(`^prom\w+\.New(Desc|Counter|Gauge|Histogram|Summary|Untyped)(Vec|Func)?$`)
-
-// metricDoc describes a metric. Its kind is "desc" if a custom collector determines the type.
-type metricDoc struct {
-	name, kind, help string
-	labels           []string
-}
-
 // Metrics returns table rows for all metrics, by section heading.
-func (r *reference) Metrics() map[string][]string {
-	byPackage := map[string][]string{}
-	for dir, files := range r.source.files {
-		top, _, _ := strings.Cut(dir, "/")
-		for _, f := range files {
-			for _, m := range r.fileMetrics(dir, f) {
-				if m.help == "" {
-					r.t.Errorf("metric %s has no help text", m.name)
-				}
-				row := mdRow(mdCode(m.name), r.metricType(m), mdCodes(m.labels, ", "), mdEscape(m.help))
-				byPackage[top] = append(byPackage[top], row)
+func (*reference) Metrics() map[metric.Source][]string {
+	rows := map[metric.Source][]string{}
+	for _, m := range metric.All() {
+		var labels []string
+		for _, l := range m.Labels {
+			text := mdCode(l.Name)
+			if l.Values != nil {
+				text += " (" + strings.Join(l.Values, ", ") + ")"
 			}
+			labels = append(labels, text)
 		}
-	}
-	rows := map[string][]string{}
-	for pkg, heading := range r.descriptions("metric sections", sortedKeys(byPackage)) {
-		rows[heading] = slices.Compact(slices.Sorted(slices.Values(append(rows[heading], byPackage[pkg]...))))
+		row := mdRow(mdCode(m.Name), m.Type, string(m.Unit), strings.Join(labels, ", "), mdEscape(m.Help))
+		rows[m.Source] = append(rows[m.Source], row)
 	}
 	return rows
 }
 
-func (r *reference) metricType(m metricDoc) string {
-	if m.kind != "desc" {
-		return m.kind
-	}
-	for line := range strings.Lines(r.sections["metric types"]) {
-		kind, patterns, _ := strings.Cut(line, " | ")
-		for pattern := range strings.FieldsSeq(patterns) {
-			if ok, _ := path.Match(pattern, m.name); ok {
-				return kind
+// MetricLabels returns table rows for the labels that have no fixed set of values.
+func (*reference) MetricLabels() (rows []string) {
+	for _, m := range metric.All() {
+		for _, l := range m.Labels {
+			if l.Values == nil {
+				rows = append(rows, mdRow(mdCode(l.Name), l.Limit))
 			}
 		}
 	}
-	r.t.Errorf(`metric %s has no type: add it to section "metric types" of %s`, m.name, referenceFile)
-	return ""
-}
-
-// fileMetrics returns the metrics that a file declares, directly or through its own helper functions.
-func (r *reference) fileMetrics(dir string, f *ast.File) (metrics []metricDoc) {
-	const maxDepth = 2
-	helpers := fileFunctions(f)
-	resolved := map[*ast.CallExpr]bool{}
-	var visit func(ast.Node, bindings, int)
-	visit = func(body ast.Node, locals bindings, depth int) {
-		for _, call := range findNodes[*ast.CallExpr](body) {
-			callee := types.ExprString(call.Fun)
-			if match := metricConstructor.FindStringSubmatch(callee); match != nil {
-				m := r.source.metric(dir, strings.ToLower(match[1]), call.Args, locals)
-				resolved[call] = resolved[call] || m.name != ""
-				if m.name != "" {
-					metrics = append(metrics, m)
-				}
-			} else if fn := helpers[callee]; fn != nil && depth < maxDepth {
-				visit(fn.Body, r.source.bind(dir, fn, call, locals), depth+1)
-			}
-		}
-	}
-	visit(f, nil, 0)
-	for call, ok := range resolved {
-		if !ok {
-			r.t.Errorf("%s: cannot determine the metric name in %s: use a constant", dir, types.ExprString(call))
-		}
-	}
-	return metrics
-}
-
-// metric evaluates the arguments of a metric constructor.
-func (s *sourceIndex) metric(dir, kind string, args []ast.Expr, locals bindings) metricDoc {
-	if kind != "desc" { // rearrange to match NewDesc: name, help, labels
-		opts := literalFields(args[0])
-		args = append([]ast.Expr{opts["Name"], opts["Help"], opts["ConstLabels"]}, args[1:]...)
-	}
-	return metricDoc{
-		name:   strings.Join(s.eval(dir, args[0], locals), ""),
-		kind:   kind,
-		help:   strings.Join(s.eval(dir, args[1], locals), ""),
-		labels: s.eval(dir, &ast.CompositeLit{Elts: args[2:]}, locals),
-	}
-}
-
-// bind returns the values that a call passes to the parameters of fn.
-func (s *sourceIndex) bind(dir string, fn *ast.FuncLit, call *ast.CallExpr, locals bindings) bindings {
-	var params []*ast.Ident
-	for _, field := range fn.Type.Params.List {
-		params = append(params, field.Names...)
-	}
-	if len(params) == 0 {
-		return nil
-	}
-	bound := bindings{}
-	for i, arg := range call.Args {
-		name := params[min(i, len(params)-1)].Name // the last parameter may be variadic
-		bound[name] = append(bound[name], s.eval(dir, arg, locals)...)
-	}
-	return bound
-}
-
-// fileFunctions returns a file's functions and named closures.
-func fileFunctions(f *ast.File) map[string]*ast.FuncLit {
-	functions := map[string]*ast.FuncLit{}
-	for _, fn := range findNodes[*ast.FuncDecl](f) {
-		if fn.Recv == nil && fn.Body != nil {
-			functions[fn.Name.Name] = &ast.FuncLit{Type: fn.Type, Body: fn.Body}
-		}
-	}
-	for _, assign := range findNodes[*ast.AssignStmt](f) {
-		if fn, ok := assign.Rhs[0].(*ast.FuncLit); ok {
-			functions[types.ExprString(assign.Lhs[0])] = fn
-		}
-	}
-	return functions
+	slices.Sort(rows)
+	return slices.Compact(rows)
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/rxvision/rxvision/acl"
 	"github.com/rxvision/rxvision/fleet/pb"
 	"github.com/rxvision/rxvision/gateway/internal/lru"
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/oip"
 )
 
@@ -97,10 +98,7 @@ func NewTokenCache(tokens Tokens, reg prometheus.Registerer) *TokenCache {
 	c := &TokenCache{
 		tokens: tokens, slots: make(chan struct{}, maxLookups), known: lru.New[*tokenEntry](MaxTokens),
 		unknown: lru.New[*tokenEntry](maxUnknown),
-		lookups: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "rxvision_gateway_token_lookups_total",
-			Help: "Token lookups by result: known, unknown, stale (no response, cached result reused) or failed.",
-		}, []string{"result"}),
+		lookups: metric.GatewayTokenLookups.Vec(),
 	}
 	reg.MustRegister(c.lookups)
 	return c

@@ -10,6 +10,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/fleet/pb"
+	"github.com/rxvision/rxvision/metric"
 )
 
 // Outcome is the result of a request sent to a canary.
@@ -56,27 +57,18 @@ func (r *Rollout) Samples(since time.Duration) (samples []*pb.Sample) {
 	return samples
 }
 
-var (
-	canaryDesc = prometheus.NewDesc("rxvision_gateway_canary_requests_total",
-		"Requests sent to canaries, by model, version and outcome: answered, slow (over the latency limit), failed.",
-		[]string{"model", "version", "outcome"}, nil)
-	shadowDesc = prometheus.NewDesc("rxvision_gateway_shadow_requests_total",
-		"Requests replayed to canaries, by model, canary version and outcome: same, different, failed, dropped (not sent).",
-		[]string{"model", "version", "outcome"}, nil)
-)
-
 // outcomeNames maps each outcome to its metric and label value.
 var outcomeNames = [numOutcomes]struct {
-	desc *prometheus.Desc
-	name string
+	counter metric.Counter
+	name    string
 }{
-	{canaryDesc, "answered"},
-	{canaryDesc, "slow"},
-	{canaryDesc, "failed"},
-	{shadowDesc, "same"},
-	{shadowDesc, "different"},
-	{shadowDesc, "failed"},
-	{shadowDesc, "dropped"},
+	{metric.GatewayCanaryRequests, "answered"},
+	{metric.GatewayCanaryRequests, "slow"},
+	{metric.GatewayCanaryRequests, "failed"},
+	{metric.GatewayShadowRequests, "same"},
+	{metric.GatewayShadowRequests, "different"},
+	{metric.GatewayShadowRequests, "failed"},
+	{metric.GatewayShadowRequests, "dropped"},
 }
 
 // Metrics holds the outcome totals of one model. The zero value is ready to use.
@@ -91,8 +83,8 @@ func (m *Metrics) forVersion(version uint64) *outcomeCounts {
 
 // Describe sends the descriptors for the metrics produced by [Metrics.Collect].
 func Describe(out chan<- *prometheus.Desc) {
-	out <- canaryDesc
-	out <- shadowDesc
+	out <- metric.GatewayCanaryRequests.Desc()
+	out <- metric.GatewayShadowRequests.Desc()
 }
 
 // Collect sends the totals, labeled with the model's name.
@@ -104,7 +96,6 @@ func (m *Metrics) Collect(model string, out chan<- prometheus.Metric) {
 
 func (all *outcomeCounts) collect(model string, version uint64, out chan<- prometheus.Metric) {
 	for o, n := range outcomeNames {
-		out <- prometheus.MustNewConstMetric(n.desc, prometheus.CounterValue, float64(all[o].Load()), model,
-			strconv.FormatUint(version, 10), n.name)
+		out <- n.counter.Sample(float64(all[o].Load()), model, strconv.FormatUint(version, 10), n.name)
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/raftstore/datadir"
 )
 
@@ -237,8 +238,5 @@ func (d *Log) check(covered func() uint64) (first, corrupt uint64, err error) {
 }
 
 func appendSeconds() prometheus.Histogram {
-	return prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name: "rxvision_raftstore_append_seconds", Help: "Time to write and sync a batch of log entries.",
-		Buckets: prometheus.ExponentialBuckets(0.0001, 2, 16),
-	})
+	return metric.RaftAppendSeconds.New(prometheus.ExponentialBuckets(0.0001, 2, 16))
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/recovery"
 )
 
@@ -80,27 +81,13 @@ func (k *Keeper) DrillStatus() string {
 	return k.drills.String()
 }
 
-var (
-	drillSuccessDesc = prometheus.NewDesc("rxvision_recovery_drill_last_success_timestamp_seconds",
-		"Start of the last drill that passed, in Unix time; 0 if none has.", nil, nil)
-	drillFailedDesc = prometheus.NewDesc("rxvision_recovery_drill_failed_checks",
-		"Checks that failed in the last drill.", nil, nil)
-	drillDurationDesc = prometheus.NewDesc("rxvision_recovery_drill_duration_seconds",
-		"Duration of the last drill.", nil, nil)
-	drillLossDesc = prometheus.NewDesc("rxvision_recovery_drill_loss_seconds",
-		"Loss that the last drill measured.", nil, nil)
-	dumpDesc = prometheus.NewDesc("rxvision_recovery_database_dump_timestamp_seconds",
-		"Start of the newest dump of a database, in Unix time; 0 if there is none.", []string{"database"}, nil)
-	uncopiedDesc = prometheus.NewDesc("rxvision_recovery_uncopied_models",
-		"Model versions that the backup lacks.", nil, nil)
-)
-
 // Describe implements prometheus.Collector.
 func (k *Keeper) Describe(ch chan<- *prometheus.Desc) {
-	for _, desc := range []*prometheus.Desc{
-		drillSuccessDesc, drillFailedDesc, drillDurationDesc, drillLossDesc, dumpDesc, uncopiedDesc,
+	for _, m := range []metric.Gauge{
+		metric.RecoveryDrillLastSuccess, metric.RecoveryDrillFailedChecks, metric.RecoveryDrillSeconds,
+		metric.RecoveryDrillLossSeconds, metric.RecoveryDatabaseDump, metric.RecoveryUncopiedModels,
 	} {
-		ch <- desc
+		ch <- m.Desc()
 	}
 }
 
@@ -114,19 +101,16 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 	if !read {
 		return
 	}
-	gauge := func(desc *prometheus.Desc, value float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(desc, prometheus.GaugeValue, value, labels...)
-	}
-	gauge(uncopiedDesc, float64(len(versionsOf(k.uncopiedArtifacts()))))
+	ch <- metric.RecoveryUncopiedModels.Sample(float64(len(versionsOf(k.uncopiedArtifacts()))))
 	var success int64
 	if drills.LastSuccess != nil {
 		success = drills.LastSuccess.Time.Unix()
 	}
-	gauge(drillSuccessDesc, float64(success))
+	ch <- metric.RecoveryDrillLastSuccess.Sample(float64(success))
 	if last := drills.Last; last != nil {
-		gauge(drillFailedDesc, float64(len(last.Failed)))
-		gauge(drillDurationDesc, last.Duration.Seconds())
-		gauge(drillLossDesc, last.Loss.Seconds())
+		ch <- metric.RecoveryDrillFailedChecks.Sample(float64(len(last.Failed)))
+		ch <- metric.RecoveryDrillSeconds.Sample(last.Duration.Seconds())
+		ch <- metric.RecoveryDrillLossSeconds.Sample(last.Loss.Seconds())
 	}
 	times := map[string]int64{}
 	for _, name := range k.cfg.Databases {
@@ -136,6 +120,6 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 		times[name] = t.Unix()
 	}
 	for name, t := range times {
-		gauge(dumpDesc, float64(t), name)
+		ch <- metric.RecoveryDatabaseDump.Sample(float64(t), name)
 	}
 }
