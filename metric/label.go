@@ -30,6 +30,10 @@ var (
 	resource      = Label{Name: "resource", Limit: "allocations, cpu, memory and the names of devices"}
 	peer          = Label{Name: "peer", Limit: "servers in the Raft configuration"}
 	database      = Label{Name: "database", Limit: "databases in the backup"}
+	processName   = Label{Name: "name", Limit: "one for each process"}
+	release       = Label{Name: "version", Limit: "one for each process"}
+	dataDir       = Label{Name: "dir", Limit: "one for each process"}
+	vaultAddress  = Label{Name: "address", Limit: "one for each process"}
 	provider      = Label{Name: "provider", Limit: "execution providers of ONNX Runtime"}
 	fallback      = Label{Name: "reason", Limit: "one text for each loaded model"}
 	route         = Label{Name: "route", Limit: "patterns of the API's routes"}

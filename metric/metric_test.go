@@ -55,7 +55,8 @@ func TestLabelsAreBounded(t *testing.T) {
 	// Each of these names an object or a constant. Before you add one, make sure that no client can invent values, and
 	// that series disappear with their object.
 	reviewed := strings.Fields(`alloc code database device gpu_uuid group job method model namespace node node_id
-		node_pool peer provider quota reason resource route task version`)
+		node_pool peer provider quota reason resource route task version
+		address dir name`)
 	for _, m := range All() {
 		combinations := 1
 		for _, l := range m.Labels {
