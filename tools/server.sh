@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # server.sh NAME DIR finds or builds a HashiCorp server (nomad, consul or vault) for the tests and prints its path
 # on the last line. It uses the binary on PATH if its version matches the pin in tools/NAME/go.mod. Otherwise it
-# builds DIR/NAME-VERSION/NAME, which takes minutes on 2 cores, or seconds with a warm build cache.
+# builds DIR/NAME-VERSION/NAME, which takes minutes on 2 cores, or seconds with a warm build cache. Only for Vault does
+# conda-forge have the pinned version, so that is used if micromamba is installed.
 set -euo pipefail
 
 [ $# = 2 ] || { echo "usage: server.sh NAME DIR" >&2; exit 1; }
@@ -18,6 +19,10 @@ if path=$(command -v "$name") && is_pinned "$path"; then
 fi
 mkdir -p "$2"
 binary=$(cd "$2" && pwd)/$name-${version#v}/$name
+if [ "$name" = vault ] && ! is_pinned "$binary" && command -v micromamba >/dev/null; then
+	prefix=${binary%/*}/conda
+	if "$module/../conda.sh" "vault=${version#v}" "$prefix"; then ln -f "$prefix/bin/vault" "$binary"; fi
+fi
 if ! is_pinned "$binary"; then
 	echo "$name: building $version from its pinned modules; this takes a few minutes" >&2
 	start=$SECONDS

@@ -38,7 +38,7 @@ stub)
 	add nomad 2.6.1 "$out/stub" "$here/nomad.json"
 	;;
 real)
-	"$here/conda.sh" "terraform-provider-aws=$real_version" "$out/aws"
+	"$here/../conda.sh" "terraform-provider-aws=$real_version" "$out/aws"
 	add aws "$real_version" "$(find "$out/aws" -type f -name 'terraform-provider-aws*' -perm -u+x -print -quit)"
 	;;
 *)

@@ -23,7 +23,7 @@ on_path() {
 on_path tofu && exit 0
 mkdir -p "$1"
 prefix=$(cd "$1" && pwd)/opentofu
-if "$(dirname "$0")/conda.sh" "opentofu=$pinned" "$prefix"; then
+if "$(dirname "$0")/../conda.sh" "opentofu=$pinned" "$prefix"; then
 	echo "$prefix/bin/tofu"
 	exit 0
 fi
