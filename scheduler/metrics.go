@@ -24,6 +24,8 @@ type metrics struct {
 
 	scaling *prometheus.GaugeVec // policies by state
 	pending *prometheus.GaugeVec // by node pool and resource
+
+	census censusCollector
 }
 
 func newMetrics() *metrics {
@@ -51,6 +53,7 @@ func (m *metrics) register(r prometheus.Registerer) error {
 	var errs []error
 	for _, c := range []prometheus.Collector{
 		m.evals, m.planned, m.placed, m.stopped, m.refused, m.entries, m.failed, m.reaped, m.launched, m.scaling, m.pending,
+		&m.census,
 	} {
 		errs = append(errs, r.Register(c))
 	}

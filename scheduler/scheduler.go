@@ -150,6 +150,7 @@ func (s *Scheduler) schedule(ctx context.Context) error {
 	g.Go(func() error { return s.runWorkers(ctx, q, a) })
 	g.Go(func() error { return s.watchMix(ctx) })
 	g.Go(func() error { return s.watchPending(ctx) })
+	g.Go(func() error { return s.watchCensus(ctx) })
 	g.Go(func() error { return s.autoscale(ctx) })
 	g.Go(func() error { return s.watchDeployments(ctx) })
 	g.Go(func() error { return s.watchAnalyses(ctx) })

@@ -153,7 +153,9 @@ func testLogger(tb testing.TB) *slog.Logger {
 
 func startScheduler(tb testing.TB, store Store, cfg Config) (stop func()) {
 	cfg.Store = store
-	cfg.Registerer = prometheus.NewRegistry()
+	if cfg.Registerer == nil {
+		cfg.Registerer = prometheus.NewRegistry()
+	}
 	cfg.Logger = testLogger(tb)
 	s, err := New(cfg)
 	if err != nil {

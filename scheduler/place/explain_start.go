@@ -50,7 +50,7 @@ func (p explainer) startOf(g *group, s *cluster.GroupStatus, nodes *search) *clu
 	if s.Gang || p.job.AllAtOnce {
 		n = len(g.Wants)
 	}
-	if !p.everFits(nodes, n) {
+	if !p.fitsBeside(g.Spec, nodes, n, func(*host) []*cluster.Allocation { return nil }) {
 		return &cluster.Start{Never: true}
 	}
 	slots, _ := p.forecastGroup(g, n, nil)
@@ -103,15 +103,4 @@ func (p explainer) unknownStart(s *cluster.GroupStatus) *cluster.Start {
 		}
 	}
 	return start
-}
-
-// everFits reports whether n allocations would fit if the nodes were empty.
-func (p explainer) everFits(nodes *search, n int) bool {
-	for i := range nodes.list {
-		h := nodes.list[i].host
-		if n -= nodes.countFits(h.with(cluster.NewNodeUsage(h.node)), n); n <= 0 {
-			return true
-		}
-	}
-	return false
 }

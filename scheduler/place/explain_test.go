@@ -251,6 +251,10 @@ func TestExplainStart(t *testing.T) {
 	if s, g := x.Groups[0].Start, x.Groups[0]; !s.Never || len(g.Shortages) != 2 || g.Shortages[0].Nodes != 2 {
 		t.Errorf("oversized task: got %+v, %+v; want Never, with memory and GPU shortages", s, g.Shortages)
 	}
+	gang := strings.Replace(wantsGPU, "count=2", "count=3 gang topology=${node.unique.id} required", 1)
+	if _, x = explainText(t, full+gang); !x.Groups[0].Start.Never {
+		t.Errorf("gang that is larger than its required domain: got %+v, want Never", x.Groups[0].Start)
+	}
 	_, x = explainText(t, full+strings.Replace(wantsGPU, "device nvidia/gpu", "", 1))
 	g := x.Groups[0]
 	if g.Queued != 0 || len(g.Places) != 2 ||
