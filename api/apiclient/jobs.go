@@ -81,6 +81,9 @@ func (c *Client) Deployment(ctx context.Context, id string) (*nomad.Deployment, 
 // AllocationStub is the summary of an allocation in a list.
 type AllocationStub = nomad.AllocationListStub
 
+// JobStub is an entry in a list of jobs.
+type JobStub = nomad.JobListStub
+
 // Explain returns a job's status, the resources it is waiting for, and the jobs that hold those resources. An empty
 // namespace means the default namespace.
 func (c *Client) Explain(ctx context.Context, namespace, id string) (*cluster.Explanation, error) {

@@ -22,7 +22,7 @@ import (
 
 func newJob() *cobra.Command {
 	cmd := &cobra.Command{Use: "job", Short: "Run, watch and stop jobs"}
-	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobExplain(), newJobWhatIf())
+	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobStopPending(), newJobExplain(), newJobWhatIf())
 	return cmd
 }
 
