@@ -264,6 +264,10 @@ bench-haproxy: lab ort consul ## measure how fast HAProxy drops a dead gateway, 
 bench-recovery: lab nomad out/tools/versitygw ## measure lost writes and promotion time when a site is killed, the cost of shipping, and a large restore
 	@$(with_nomad); out/bin/rxlab bench recovery --nomad "$$(command -v nomad)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/recovery.json $(BENCHFLAGS)
 
+.PHONY: bench-monitoring
+bench-monitoring: lab ## measure what monitoring costs a server, such as a scrape with 100,000 allocations
+	@out/bin/rxlab bench scrape --commit "$$(git rev-parse --short HEAD)" --out out/bench/scrape.json $(BENCHFLAGS)
+
 .PHONY: bench-sched
 bench-sched: lab ## measure jobs placed per second through the API, Raft and the agent streams
 	@out/bin/rxlab bench sched --commit "$$(git rev-parse --short HEAD)" --out out/bench/sched.json $(BENCHFLAGS)
