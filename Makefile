@@ -142,6 +142,15 @@ test-recovery: ## test the backup with an outage of ten minutes, clocks that dif
 	RXVISION_TEST_RECOVERY=1 go test -count=1 -timeout 1h -v ./e2e \
 		-run '^TestBucketOutageOfTenMinutes$$|^TestClocksDiffer$$|^TestStandbyOfNextVersion$$'
 
+.PHONY: test-night-shift
+test-night-shift: debian ort nomad vault ## cause faults in a region under load, time their alerts and follow the runbooks; FAULT=REGEX selects faults
+	go test -count=1 -timeout 30m -v ./e2e -run '^TestNightShift$$/$(FAULT)'
+
+.PHONY: test-quiet-hour
+QUIET_FOR ?= 1h
+test-quiet-hour: debian ort nomad vault ## check that normal load and rolling updates cause no alert for QUIET_FOR (1h)
+	RXVISION_TEST_QUIET_FOR=$(QUIET_FOR) go test -count=1 -timeout 0 -v ./e2e -run '^TestQuietHour$$'
+
 # with_tofu tells the tests in terraform/ which program and which providers (stub or real) to use.
 with_tofu = TOFU=$$(tools/terraform/tofu.sh out/terraform); \
   TF_CLI_CONFIG_FILE=$$(tools/terraform/providers.sh $(1) out/terraform); export TOFU TF_CLI_CONFIG_FILE

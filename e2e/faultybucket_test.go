@@ -80,6 +80,12 @@ type bucketLink struct {
 
 // linkedSite is like site, but the servers reach the bucket through a link of their own.
 func (b *s3Backup) linkedSite(name, role string, size int, flags ...string) ([]*siteServer, *bucketLink) {
+	linked, link := b.linked()
+	return linked.site(name, role, size, flags...), link
+}
+
+// linked returns a copy of the backup whose URL leads through a new link.
+func (b *s3Backup) linked() (*backup, *bucketLink) {
 	proxy := httputil.NewSingleHostReverseProxy(b.endpoint)
 	proxy.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
 	link := &bucketLink{bucket: proxy, changed: make(chan struct{})}
@@ -90,7 +96,7 @@ func (b *s3Backup) linkedSite(name, role string, size int, flags ...string) ([]*
 	})
 	linked := *b.backup
 	linked.url = strings.Replace(b.url, b.endpoint.String(), server.URL, 1)
-	return linked.site(name, role, size, flags...), link
+	return &linked, link
 }
 
 // linkedServer starts a site of one server.

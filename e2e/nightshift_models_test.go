@@ -1,0 +1,40 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/rxvision/rxvision/serve/ort/onnxtest"
+)
+
+// wrongAnswers rolls out a version of the model that runs without errors, but has lost its weights.
+func wrongAnswers() *fault {
+	return &fault{
+		name:    "wrong_answers",
+		alert:   "RxvisionModelAnswersDiffer",
+		labels:  map[string]string{"namespace": "default", "job": "fashion", "model": "fashion", "version": "2"},
+		summary: []string{"Version 2 of model fashion", "answers differently"},
+		prepare: func(m *monitoredRegion) {
+			m.run("model", "push", "fashion", untrainedModel(m.t), "--labels", write(m.t, "labels.txt",
+				"T-shirt\nTrouser\nPullover\nDress\nCoat\nSandal\nShirt\nSneaker\nBag\nAnkle boot\n"))
+		},
+		inject: func(m *monitoredRegion) { m.run("job", "run", "--detach", m.modelJob("untrained")) },
+		// The canary gets every fifth request.
+		fixed: func(m *monitoredRegion) bool { return m.rightAnswers.Load() >= 100 },
+	}
+}
+
+// untrainedModel returns the path of a model with the input and output of the sample model, whose weights are zero.
+func untrainedModel(t *testing.T) string {
+	const pixels, classes, floatSize = 28 * 28, 10, 4
+	return onnxtest.Model{
+		Nodes: []onnxtest.Node{
+			{Op: "Flatten", Inputs: []string{"images"}, Outputs: []string{"pixels"}},
+			{Op: "MatMul", Inputs: []string{"pixels", "weights"}, Outputs: []string{"logits"}},
+		},
+		Initializers: []onnxtest.Tensor{{
+			Name: "weights", Elem: onnxtest.Float, Dims: []int64{pixels, classes}, Raw: make([]byte, pixels*classes*floatSize),
+		}},
+		Inputs:  []onnxtest.Value{{Name: "images", Elem: onnxtest.Float, Dims: []int64{-1, 1, 28, 28}}},
+		Outputs: []onnxtest.Value{{Name: "logits", Elem: onnxtest.Float, Dims: []int64{-1, classes}}},
+	}.Write(t)
+}
