@@ -39,6 +39,7 @@ var platformParts = []struct {
 	{"redis", `^redis-server `, false},
 	{"postgres", `^\S*/postgres -D `, false},
 	{"prometheus", `^prometheus `, false},
+	{"alertmanager", `^prometheus-alertmanager `, false},
 	{"logs", `^\S*/victoria-logs `, false},
 	{"haproxy", `^\S*/haproxy `, false},
 	{"consul", `^consul agent `, false},
@@ -53,6 +54,7 @@ func TestPlatformJobs(t *testing.T) {
 	p := startPlatformJobs(t)
 	p.region("until nomad job scale -detach fashion 2; do sleep 1; done") // refused until the deployment has finished
 	p.awaitHealthy()
+	p.checkAlerts()
 	p.checkScrapes()
 
 	rate := 20
@@ -85,7 +87,7 @@ func TestPlatformJobs(t *testing.T) {
 
 	jobs := []string{"gateways"}
 	if long {
-		jobs = []string{"servers", "agents", "gateways", "haproxy", "redis", "postgres", "prometheus", "logs"}
+		jobs = []string{"servers", "agents", "gateways", "haproxy", "redis", "postgres", "prometheus", "alertmanager", "logs"}
 	}
 	p.shell(`cp "$NOMAD_VAR_rxvision" "$NOMAD_VAR_rxvision-new"`)
 	workers := p.workers()
@@ -318,6 +320,7 @@ func (p *platformJobs) awaitHealthy() {
 			"rxvision?tag=http": 3, "rxvision-gateway?tag=http": 3, "rxvision-haproxy?tag=metrics": 1,
 			"rxvision-agent?": 1, "rxvision-postgres?": 1, "rxvision-redis?": 1, "rxvision-prometheus?": 1,
 			"rxvision-logs?": 1, "rxvision-model-fashion?": 2, "nomad?tag=http": 1, "nomad-client?": 1,
+			"rxvision-alertmanager?": 1,
 		} {
 			var passing []struct{}
 			if err := p.get("http://127.0.0.1:8500/v1/health/service/"+service+"&passing", &passing); err != nil {
@@ -351,6 +354,33 @@ func (p *platformJobs) checkScrapes() {
 			return fmt.Errorf("want %d targets that are up, got %v", want, reply.Data.Result)
 		}
 		return nil
+	})
+}
+
+// platformTestRule is a rule file of an operator. Its alert fires once the shipped rules have recorded a default.
+const platformTestRule = `groups:
+  - name: test
+    rules:
+      - alert: Test
+        expr: model:rxvision_success_ratio:objective
+        annotations: { summary: "The objective is {{ $value }}." }
+`
+
+// checkAlerts adds platformTestRule and waits until its alert has reached Alertmanager, which must require a password.
+func (p *platformJobs) checkAlerts() {
+	p.shell(fmt.Sprintf(`nomad job run -detach -var 'rule_files=[%q]' prometheus.nomad.hcl`,
+		write(p.t, "test.yml", platformTestRule)))
+	const address = "127.0.0.1:7654/api/v2/alerts"
+	if _, err := p.call(http.MethodGet, "https://"+address, nil); !strings.Contains(fmt.Sprint(err), "401") {
+		p.t.Errorf("Alertmanager without a password: got %v, want status 401", err)
+	}
+	password := p.shell("vault kv get -field=password rxvision-kv/alertmanager")
+	p.await("Alertmanager to get an alert", func() error {
+		body, err := p.call(http.MethodGet, "https://rxvision:"+password+"@"+address, nil)
+		if err == nil && !bytes.Contains(body, []byte("The objective is 0.999.")) {
+			err = fmt.Errorf("it has %s", body)
+		}
+		return err
 	})
 }
 
@@ -436,10 +466,11 @@ func (p *platformJobs) kill(name, pattern string) {
 
 // upgrade replaces all allocations of a job with ones that run the program rxvision-new.
 func (p *platformJobs) upgrade(job string) {
+	old := p.shell(`nomad job inspect -t '{{.Version}}' rxvision-` + job)
 	p.shell(`NOMAD_VAR_revision=2 NOMAD_VAR_rxvision=$NOMAD_VAR_rxvision-new nomad job run -detach ` + job + ".nomad.hcl")
 	p.await("the old allocations of "+job+" to end", func() error {
 		states, err := p.try(`nomad job allocs -t '{{range .}}{{.JobVersion}}:{{.ClientStatus}} {{end}}' rxvision-` + job)
-		done := strings.Contains(states, "1:running") && !regexp.MustCompile(`0:running|pending`).MatchString(states)
+		done := strings.Contains(states, ":running") && !regexp.MustCompile(old+`:running|pending`).MatchString(states)
 		if err == nil && !done {
 			err = fmt.Errorf("versions and states: %s", states)
 		}

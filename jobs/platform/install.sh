@@ -42,12 +42,14 @@ write_env() {
 		"$dir/ca.pem" "$1" >"$dir/env"
 }
 
-# create_password NAME stores a random password in Vault, unless one exists: cas=0 refuses to overwrite it.
-create_password() {
+# create_secret NAME FIELD VALUE stores a secret in Vault, unless it exists: cas=0 refuses to overwrite it.
+create_secret() {
 	local out
-	out=$(printf '{"options":{"cas":0},"data":{"password":"%s"}}' "$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n')" |
+	out=$(printf '{"options":{"cas":0},"data":{"%s":"%s"}}' "$2" "$3" |
 		vault write "rxvision-kv/data/$1" - 2>&1) || [[ $out = *check-and-set* ]] || { echo "$out"; return 1; }
 }
+
+create_password() { create_secret "$1" password "$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n')"; }
 
 has_leader() { curl -fsS --cacert "$NOMAD_CACERT" "$NOMAD_ADDR/v1/status/leader" | grep -q :; }
 
@@ -61,10 +63,13 @@ connect_database() {
 # 1. Vault: the root certificate, keys, policies and passwords.
 vault/setup.sh | tail -n 1
 vault read -field=certificate rxvision-pki/cert/ca >"$dir/ca.pem"
-for name in redis postgres prometheus logs; do await "Vault's key/value engine" create_password "$name"; done
+for name in redis postgres prometheus alertmanager logs; do
+	await "Vault's key/value engine" create_password "$name"
+done
+create_secret alert-receivers yaml 'receivers: [{name: page}, {name: ticket}]' # they notify nobody; see docs/alerts.md
 
 # 2. Everything that needs no token from the region.
-run servers haproxy gateways redis postgres prometheus logs
+run servers haproxy gateways redis postgres prometheus alertmanager logs
 token=
 [ ! -e "$dir/env" ] || token=$(region printenv NOMAD_TOKEN)
 write_env "$token"

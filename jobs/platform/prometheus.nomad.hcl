@@ -1,5 +1,5 @@
-# Prometheus, which scrapes the platform's processes as Consul lists them. Log in as "rxvision" with the password in
-# Vault's rxvision-kv/prometheus.
+# Prometheus, which scrapes the platform's processes as Consul lists them, and evaluates monitoring/rules. Log in as
+# "rxvision" with the password in Vault's rxvision-kv/prometheus.
 #
 # It needs the host volume rxvision-prometheus, at DATA_DIR/prometheus.
 
@@ -22,6 +22,17 @@ variable "data_dir" {
 variable "min_healthy_time" {
   description = "how long a new task must be healthy before an update continues"
   default     = "10s"
+}
+
+variable "rule_files" {
+  description = "absolute paths of further rule files on this machine, such as the objectives of your models"
+  type        = list(string)
+  default     = []
+}
+
+locals {
+  rules      = "../../monitoring/rules"
+  rule_files = concat([for name in fileset(local.rules, "*.yml") : "${local.rules}/${name}"], var.rule_files)
 }
 
 job "rxvision-prometheus" {
@@ -80,6 +91,7 @@ job "rxvision-prometheus" {
           "--web.listen-address=${NOMAD_ADDR_http}",
           "--storage.tsdb.path=${var.data_dir}/prometheus",
           "--storage.tsdb.retention.size=10GB",
+          "--rules.alert.resend-delay=10s", # alerts that fire before Alertmanager is found are lost until then
         ]
       }
 
@@ -152,11 +164,43 @@ job "rxvision-prometheus" {
       }
 
       template {
+        destination = "local/alertmanagers.yml"
+        change_mode = "noop" # Prometheus watches the file
+        data        = <<-EOF
+          - targets: [{{ range service "rxvision-alertmanager|any" }}"{{ .Address }}:{{ .Port }}",{{ end }}]
+        EOF
+      }
+
+      template {
+        destination = "secrets/alertmanager-password"
+        perms       = "640"
+        change_mode = "noop" # Prometheus reads the file for every request
+        data        = "{{ with secret \"rxvision-kv/data/alertmanager\" }}{{ .Data.data.password }}{{ end }}"
+      }
+
+      dynamic "template" {
+        for_each = local.rule_files
+        content {
+          destination    = "local/rules/${template.key}.yml"
+          data           = file(template.value)
+          left_delimiter = "{{{{" # the rules' own templates are for Prometheus
+        }
+      }
+
+      template {
         destination = "local/prometheus.yml"
         data        = <<-EOF
+          global: { scrape_interval: 10s, evaluation_interval: 10s }
+          rule_files: [rules/*.yml]
+          alerting:
+            alertmanagers:
+              - scheme: https
+                tls_config: { ca_file: ca.pem }
+                basic_auth: { username: rxvision, password_file: ../secrets/alertmanager-password }
+                file_sd_configs: [{ files: [alertmanagers.yml] }]
           scrape_configs:
             - job_name: rxvision
-              scrape_interval: 10s
+              honor_labels: true # in rxvision's own series, "job" names an rxvision job
               scheme: https
               tls_config: { ca_file: ca.pem }
               file_sd_configs: [{ files: [targets.yml] }]

@@ -100,7 +100,7 @@ client {
   cpu_total_compute = 8000 # enough for all jobs on a small machine
   options           = { "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean" }
 $(for i in 0 1 2; do host_volume "rxvision-server[$i]" "server-$i"; done)
-$(for name in postgres redis prometheus logs; do host_volume "rxvision-$name" "$name"; done)
+$(for name in postgres redis prometheus alertmanager logs; do host_volume "rxvision-$name" "$name"; done)
   host_volume "rxvision" { path = "$volumes" }
   meta {
     "rxvision.gpus"    = "all"

@@ -12,7 +12,7 @@ fail() { echo "platform: $*" >&2; exit 1; }
 [[ $# = 0 || $* = --empty ]] || fail "usage: run.sh [--empty]"
 [ "$(id -u)" = 0 ] || fail 'Nomad and the agent need root; run: sudo env "PATH=$PATH" make platform'
 busy=()
-for port in 4646 4647 4648 7646 7650 7651 7652 7653 8200 8300 8301 8443 8500 8600; do
+for port in 4646 4647 4648 7646 7650 7651 7652 7653 7654 8200 8300 8301 8443 8500 8600; do
 	if (: <"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then busy+=("$port"); fi
 done
 [ ${#busy[@]} = 0 ] || fail "ports in use: ${busy[*]}; stop the programs that listen there"

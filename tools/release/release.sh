@@ -34,7 +34,8 @@ for arch in amd64 arm64; do
 	install -D -m 644 -t "$tree/examples" models/fashion/fashion.onnx
 	install -m 644 testdata/fashion/0000-9.png "$tree/examples/boot.png"
 	install -D -m 644 -t "$tree/doc/licenses/fashion-mnist" testdata/fashion/README.md
-	git ls-files -z jobs | pack --null --files-from - -c | tar -x -C "$tree/examples"
+	git ls-files -z jobs monitoring ':!*.go' ':!*/testdata/*' |
+		pack --null --files-from - -c | tar -x -C "$tree/examples"
 	install -D -m 644 -t "$tree/doc" LICENSE CHANGELOG.md
 	install -D -m 644 -t "$tree/doc/licenses/onnxruntime" "$cache"/wheel/onnxruntime/{LICENSE,ThirdPartyNotices.txt}
 	for_arch $arch out/tools/licences -texts "$tree/doc/licenses" -sbom "$out/$name.cdx.json" -version "$version" \

@@ -17,3 +17,8 @@ path "rxvision-pki/issue/https" {
 path "rxvision-kv/data/prometheus" {
   capabilities = ["read"]
 }
+
+# The password with which it sends alerts.
+path "rxvision-kv/data/alertmanager" {
+  capabilities = ["read"]
+}

@@ -1,0 +1,158 @@
+# Alertmanager, with the routes in monitoring/alertmanager.yml and the receivers in Vault's rxvision-kv/alert-receivers.
+# Log in as "rxvision" with the password in rxvision-kv/alertmanager. See docs/alerts.md.
+#
+# It needs the host volume rxvision-alertmanager, at DATA_DIR/alertmanager.
+
+variable "datacenters" {
+  description = "Nomad datacenters in which to run"
+  type        = list(string)
+  default     = ["*"]
+}
+
+variable "revision" {
+  description = "any text; change it to restart the job's tasks one by one"
+  default     = ""
+}
+
+variable "data_dir" {
+  description = "directory that contains the host volumes"
+  default     = "/var/lib/rxvision-platform"
+}
+
+variable "min_healthy_time" {
+  description = "how long a new task must be healthy before an update continues"
+  default     = "10s"
+}
+
+job "rxvision-alertmanager" {
+  datacenters = var.datacenters
+
+  update {
+    max_parallel     = 1
+    min_healthy_time = var.min_healthy_time
+    auto_revert      = true
+  }
+
+  group "alertmanager" {
+    volume "data" {
+      type   = "host"
+      source = "rxvision-alertmanager"
+    }
+
+    network {
+      port "http" {
+        static = 7654
+      }
+    }
+
+    restart {
+      attempts = 10
+      interval = "5m"
+      delay    = "1s"
+      mode     = "delay"
+    }
+
+    service {
+      name = "rxvision-alertmanager"
+      port = "http"
+
+      check {
+        type     = "script"
+        task     = "alertmanager"
+        command  = "/bin/sh"
+        args     = ["-c", "curl -fsS -K secrets/curlrc https://$NOMAD_ADDR_http/-/ready || exit 2"]
+        interval = "2s"
+        timeout  = "3s"
+      }
+    }
+
+    task "alertmanager" {
+      driver       = "raw_exec"
+      kill_timeout = "30s"
+
+      config {
+        command = "/bin/sh"
+        args = [
+          "local/run-as.sh", "prometheus", "${var.data_dir}/alertmanager",
+          "prometheus-alertmanager",
+          "--config.file=secrets/alertmanager.yml",
+          "--web.config.file=secrets/web.yml",
+          "--web.listen-address=${NOMAD_ADDR_http}",
+          "--storage.path=${var.data_dir}/alertmanager",
+          "--cluster.listen-address=", # there is one instance
+        ]
+      }
+
+      env {
+        REVISION = var.revision
+      }
+
+      vault {
+        policies     = ["rxvision-alertmanager"]
+        env          = false
+        disable_file = true
+        change_mode  = "noop"
+      }
+
+      template {
+        destination = "secrets/tls.pem"
+        perms       = "640"
+        change_mode = "noop" # Alertmanager reads the file for every connection
+        data        = <<-EOF
+          {{ $ip := printf "ip_sans=%s" (env "NOMAD_IP_http") -}}
+          {{ with pkiCert "rxvision-pki/issue/https" "common_name=rxvision-alertmanager.service.consul" $ip -}}
+          {{ .Cert }}{{ .Key }}
+          {{- end }}
+        EOF
+      }
+
+      template {
+        destination = "secrets/web.yml"
+        perms       = "640"
+        change_mode = "noop" # the hash differs every time, and Alertmanager reloads the file
+        data        = <<-EOF
+          tls_server_config:
+            cert_file: tls.pem
+            key_file: tls.pem
+          basic_auth_users:
+            rxvision: "{{ with secret "rxvision-kv/data/alertmanager" }}{{ sprig_bcrypt .Data.data.password }}{{ end }}"
+        EOF
+      }
+
+      template {
+        destination = "secrets/curlrc"
+        perms       = "640"
+        change_mode = "noop"
+        data        = <<-EOF
+          cacert = local/ca.pem
+          user = "rxvision:{{ with secret "rxvision-kv/data/alertmanager" }}{{ .Data.data.password }}{{ end }}"
+        EOF
+      }
+
+      template {
+        destination = "secrets/alertmanager.yml"
+        perms       = "640"
+        data        = <<-EOF
+          ${split("\nreceivers:", file("../../monitoring/alertmanager.yml"))[0]}
+          {{ with secret "rxvision-kv/data/alert-receivers" }}{{ .Data.data.yaml }}{{ end }}
+        EOF
+      }
+
+      template {
+        destination = "local/ca.pem"
+        data        = "{{ with secret \"rxvision-pki/cert/ca\" }}{{ .Data.certificate }}{{ end }}"
+        change_mode = "noop" # only the check reads the file
+      }
+
+      template {
+        destination = "local/run-as.sh"
+        data        = file("run-as.sh")
+      }
+
+      resources {
+        cpu    = 50
+        memory = 128
+      }
+    }
+  }
+}
