@@ -43,6 +43,7 @@ type Agent struct {
 	nodeID    string
 	allocRoot string
 	runRoot   string
+	spoolRoot string
 
 	owned       ownership
 	budgetError atomic.Pointer[string] // see unenforced
@@ -83,6 +84,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 		gpus:      cfg.GPUs,
 		allocRoot: filepath.Join(cfg.DataDir, "alloc"),
 		runRoot:   filepath.Join(cfg.DataDir, "run"),
+		spoolRoot: filepath.Join(cfg.DataDir, "spool"),
 		metrics:   newMetrics(),
 	}
 	defer func() {
@@ -192,6 +194,10 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 	if err != nil {
 		return err
 	}
+	var spoolDir string
+	if cfg.SpoolLogs {
+		spoolDir = a.spoolRoot
+	}
 	a.drivers = task.NewDrivers(ctx, task.Options{
 		RawExec: cfg.RawExec, CgroupParent: cfg.Cgroup, Containers: cfg.Containers, CDIDirs: cfg.CDIDirs,
 		GPUIndexes: func(uuids []string) []int { return a.devices.Indexes(uuids) }, // openNode sets a.devices later
@@ -200,6 +206,7 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 		Spares: cfg.SpareWorkers, SpareDir: filepath.Join(a.runRoot, "spare"),
 		CheckDir: cfg.DataDir, Cache: a.cache, Fetch: a.uplink.Fetch,
 		SharedHost: a.owned.partial, Budgeted: a.owned.limited(), CPUs: a.owned.pinned,
+		SpoolDir: spoolDir, NodeName: cfg.Name,
 		Engines: cfg.Engines, NodeID: a.nodeID, DataDir: cfg.DataDir, Log: a.log,
 	})
 	if cfg.Drivers != nil {
@@ -342,9 +349,11 @@ func (a *Agent) Run(ctx context.Context) error {
 	if a.owned.limited() {
 		wg.Go(func() { a.keepBudget(ctx) })
 	}
+	spools := &spoolSweeper{dir: a.spoolRoot, unfinished: a.allocs.Unfinished, log: a.log}
+	wg.Go(func() { spools.run(ctx) })
 	disk := &diskWatcher{
 		dir: a.allocRoot, minFreeMB: a.cfg.MinFreeDiskMB,
-		node: a.node, allocs: a.allocs, cache: a.cache, store: a.store, log: a.log,
+		node: a.node, allocs: a.allocs, spools: spools, cache: a.cache, store: a.store, log: a.log,
 	}
 	wg.Go(func() { disk.watchSpace(ctx) })
 	wg.Go(func() { a.node.Run(ctx, a.allocs) })

@@ -46,7 +46,7 @@ var DefaultUsers = task.IDRange{First: 80000, Last: 89999}
 
 // Config configures an Agent. Empty fields take the defaults above.
 type Config struct {
-	DataDir  string      // holds state.db, artifacts/, alloc/ and run/; one agent at a time
+	DataDir  string      // holds state.db, artifacts/, alloc/, run/ and spool/; one agent at a time
 	Servers  []string    // host:port of the servers' gRPC listeners
 	HTTPAddr string      // address for /metrics and /health; "none" disables the listener
 	HTTPTLS  *tls.Config // TLS configuration for HTTPAddr; nil means plaintext
@@ -88,6 +88,8 @@ type Config struct {
 	// StopTasksOnExit stops all tasks when Run's context is canceled; the next agent starts them again. By default they
 	// keep running.
 	StopTasksOnExit bool
+	// SpoolLogs copies the output of tasks to DataDir/spool, from where a log collector ships it.
+	SpoolLogs bool
 	// DisableRemoteExec rejects `alloc exec`. It does not affect script checks.
 	DisableRemoteExec bool
 

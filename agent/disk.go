@@ -29,6 +29,7 @@ type diskWatcher struct {
 	minFreeMB int64 // 0 selects the default
 	node      *node.Monitor
 	allocs    *runner.Manager
+	spools    *spoolSweeper
 	cache     *blob.Cache
 	store     *store.DB
 	log       *slog.Logger
@@ -118,8 +119,8 @@ func (w *diskWatcher) freeSpace(bytes int64) bool {
 		log.Info("removed the directory of a finished allocation because the disk is nearly full")
 		removed = true
 		if _, missing := w.shortage(true); missing == 0 {
-			break
+			return true
 		}
 	}
-	return removed
+	return w.spools.sweep(time.Now(), 0) || removed // last, because these logs may not have been shipped
 }

@@ -124,7 +124,7 @@ func (r *Relay) Copy(stream io.Reader) (err error) {
 		if files.Name == "" {
 			continue
 		}
-		log, err := openRotator(files)
+		log, err := openLogFiles(files)
 		if err != nil {
 			return err
 		}

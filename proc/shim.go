@@ -333,7 +333,7 @@ func (s *shim) copyLog(l LogFiles, in *os.File) error {
 	}
 	var to io.WriteCloser = discard{}
 	if l.Name != "" {
-		r, err := openRotator(l)
+		r, err := openLogFiles(l)
 		if err != nil {
 			in.Close()
 			return err

@@ -63,6 +63,8 @@ type LogFiles struct {
 	Name     string // e.g. "web.stdout"
 	MaxFiles int    // 0 means DefaultLogFiles
 	MaxBytes int64  // per file; 0 means DefaultLogBytes
+
+	Spool Spool `json:",omitzero"`
 }
 
 // Defaults for LogFiles. They match those of Nomad's logs block.
@@ -122,6 +124,7 @@ func (s *Spec) validate() error {
 	for _, l := range []LogFiles{s.Stdout, s.Stderr} {
 		need(l.Name == "" || filepath.IsAbs(l.Dir), "log directory %q is not absolute", l.Dir)
 		need(l.Name == filepath.Base(l.Name) || l.Name == "", "log name %q is not a plain file name", l.Name)
+		need(l.Spool.Dir == "" || filepath.IsAbs(l.Spool.Dir), "spool directory %q is not absolute", l.Spool.Dir)
 		need(l.MaxFiles >= 0 && l.MaxBytes >= 0, "log limits of %q are negative", l.Name)
 	}
 	if s.Isolation != nil {

@@ -173,7 +173,7 @@ func (x *containerDriver) newState(c *Config, cfg *containerconfig.Config, image
 		PortMap:   map[string]int{},
 		Relay: proc.Relay{
 			Path: c.StatusFile + ".relay", Cgroup: x.d.cgroup(s.AllocID, s.Task),
-			Stdout: c.logFiles("stdout"), Stderr: c.logFiles("stderr"), Raw: cfg.TTY,
+			Stdout: x.d.logFiles(c, "stdout"), Stderr: x.d.logFiles(c, "stderr"), Raw: cfg.TTY,
 		},
 	}
 	for label, port := range cfg.PortMap {

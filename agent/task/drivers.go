@@ -58,6 +58,9 @@ type Options struct {
 	Cache    *blob.Cache // cache of model artifacts
 	Fetch    blob.Fetch
 
+	SpoolDir string // parent of each allocation's proc.Spool; "" for none
+	NodeName string // labels the spools
+
 	SharedHost bool  // the agent owns only a part of the host
 	Budgeted   bool  // CgroupParent has a proc.Budget
 	CPUs       []int // the cores that the agent owns; nil means all

@@ -1,6 +1,7 @@
 package task
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -34,8 +35,8 @@ func (d *Drivers) spec(c *Config, path string, args []string) proc.Spec {
 	if c.Exclusive {
 		s.Env = append(s.Env, "NOMAD_CPU_CORES="+CPUList(c.CPUs))
 	}
-	s.Stdout = c.logFiles("stdout")
-	s.Stderr = c.logFiles("stderr")
+	s.Stdout = d.logFiles(c, "stdout")
+	s.Stderr = d.logFiles(c, "stderr")
 	s.Cgroup = d.cgroup(c.Alloc.ID, c.Task.Name)
 	if s.Cgroup != "" && d.host.Limits && c.Alloc.AllocatedResources != nil {
 		if t := c.Alloc.AllocatedResources.Tasks[c.Task.Name]; t != nil {
@@ -77,7 +78,7 @@ func (d *Drivers) Confine(c *Config, s *proc.Spec) {
 }
 
 // logFiles returns the files for a stream, or the zero value if logs are disabled.
-func (c *Config) logFiles(stream string) proc.LogFiles {
+func (d *Drivers) logFiles(c *Config, stream string) proc.LogFiles {
 	files := proc.LogFiles{Dir: c.Dir.Logs(), Name: c.Task.Name + "." + stream}
 	if lc := c.Task.LogConfig; lc != nil {
 		if lc.Disabled {
@@ -86,7 +87,23 @@ func (c *Config) logFiles(stream string) proc.LogFiles {
 		files.MaxFiles = max(0, lc.MaxFiles)
 		files.MaxBytes = int64(max(0, lc.MaxFileSizeMB)) << 20
 	}
+	if d.opts.SpoolDir != "" {
+		files.Spool = proc.Spool{Dir: filepath.Join(d.opts.SpoolDir, c.Alloc.ID), Labels: d.logLabels(c, stream)}
+	}
 	return files
+}
+
+// logLabels returns the fields that identify a stream's lines in the log store, as a JSON object.
+func (d *Drivers) logLabels(c *Config, stream string) string {
+	component := "task"
+	if c.Task.Driver == DriverONNX {
+		component = "worker"
+	}
+	labels, _ := json.Marshal(map[string]string{ // strings always encode
+		"namespace": c.Alloc.Namespace, "job": c.Alloc.JobID, "group": c.Alloc.TaskGroup, "task": c.Task.Name,
+		"alloc": c.Alloc.ID, "node": d.opts.NodeName, "stream": stream, "component": component,
+	})
+	return string(labels)
 }
 
 // memory returns the task's memory limit in bytes, or 0 if there is none.

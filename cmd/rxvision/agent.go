@@ -159,6 +159,8 @@ SIGHUP reloads the CA file and the log level.`,
 		"serve and check models even if this host cannot isolate them; a malicious model then has the agent's privileges")
 	f.BoolVar(&c.StopTasksOnExit, "stop-tasks-on-exit", false,
 		"stop all tasks when the agent shuts down (default: tasks keep running)")
+	f.BoolVar(&c.SpoolLogs, "spool-logs", false,
+		"copy the output of tasks, with their labels, to DATA_DIR/spool for the log collector")
 	f.StringVar(&c.Cgroup, "cgroup", agent.DefaultCgroup, `parent cgroup (v2) for tasks, or "none" to disable cgroups`)
 	addGRPCServer(f, new(bool), " for workers")
 	f.StringVar(&ort, "ort-library", "",
