@@ -22,6 +22,8 @@ export GORACE ?= atexit_sleep_ms=0
 TEST_TIMEOUT ?= 40m
 PKG ?= ./...
 FUZZTIME ?= 20s
+# The collector builds faster without debug information.
+OTELCOL_FLAGS := -gcflags=all=-dwarf=false -gcflags=std= -ldflags=-w
 # Debian packages for the tests: a C compiler for cgo and the race detector, Chromium's software Vulkan driver for
 # WebGPU, Redis for the response cache, and a Python gRPC client.
 TEST_PACKAGES := gcc libc6-dev libvulkan1 chromium-common redis-server python3-grpcio python3-protobuf
@@ -94,10 +96,11 @@ release: out/tools/licences ## write archives, Debian packages, an image, SBOMs 
 with_nomad = nomad=$$(tools/server.sh nomad out/tools | tail -n 1) && export PATH="$${nomad%/*}:$$PATH"
 
 .PHONY: test
-test: debian build ort ocr nomad consul vault out/tools/victoria-logs out/tools/testreport out/tools/h2spec out/tools/licences ## install missing dependencies and run all tests with the race detector
+test: debian build ort ocr nomad consul vault out/tools/victoria-logs out/tools/otelcol out/tools/testreport out/tools/h2spec out/tools/licences ## install missing dependencies and run all tests with the race detector
 	@go list -deps -test $(PKG) >/dev/null
 	go vet $(PKG)
 	cd tools/testreport && go vet . && go test .
+	cd tools/otelcol && go test -vet=off $(OTELCOL_FLAGS) .
 	@$(with_nomad); set -x; go test -race -timeout $(TEST_TIMEOUT) $(TESTFLAGS) -json $(PKG) | out/tools/testreport -skips testdata/skips.txt
 ifeq ($(PKG),./...)
 	out/tools/licences ./cmd/rxvision | diff THIRD_PARTY.md - # update with make licences
@@ -345,12 +348,15 @@ nomad: ## build the pinned nomad for the tests, unless it is on PATH
 consul vault: ## build the pinned consul or vault, unless it is on PATH
 	@tools/server.sh $@ out/tools
 
+.PHONY: otelcol
+otelcol: out/tools/otelcol ## build out/tools/otelcol, the OpenTelemetry Collector that ships the logs
+
 .PHONY: debian
 debian:
 	@tools/debian.sh $(TEST_PACKAGES)
 
 .PHONY: platform-programs
-platform-programs: build ort out/tools/victoria-logs
+platform-programs: build ort out/tools/victoria-logs out/tools/otelcol
 	@tools/debian.sh $(PLATFORM_PACKAGES)
 
 .PHONY: clean
@@ -365,6 +371,10 @@ out/tools/licences: $(wildcard tools/licences/*)
 
 out/tools/victoria-logs: tools/victoria-logs/go.mod tools/victoria-logs/go.sum
 	@cd tools/victoria-logs && go build -ldflags=-w -o ../../$@ github.com/VictoriaMetrics/VictoriaLogs/app/victoria-logs
+	@touch $@
+
+out/tools/otelcol: $(wildcard tools/otelcol/*)
+	@cd tools/otelcol && GOGC=$${GOGC:-400} go build $(OTELCOL_FLAGS) -o ../../$@ .
 	@touch $@
 
 out/tools/versitygw: tools/versitygw/go.mod tools/versitygw/go.sum
