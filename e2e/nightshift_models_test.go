@@ -14,8 +14,8 @@ func wrongAnswers() *fault {
 		labels:  map[string]string{"namespace": "default", "job": "fashion", "model": "fashion", "version": "2"},
 		summary: []string{"Version 2 of model fashion", "answers differently"},
 		prepare: func(m *monitoredRegion) {
-			m.run("model", "push", "fashion", untrainedModel(m.t), "--labels", write(m.t, "labels.txt",
-				"T-shirt\nTrouser\nPullover\nDress\nCoat\nSandal\nShirt\nSneaker\nBag\nAnkle boot\n"))
+			labels := write(m.t, "labels.txt", "Top\nTrouser\nPullover\nDress\nCoat\nSandal\nShirt\nSneaker\nBag\nAnkle boot\n")
+			m.run("model", "push", "fashion", untrainedModel(m.t), "--labels", labels, "--mean", "0.29", "--std", "0.35")
 		},
 		inject: func(m *monitoredRegion) { m.run("job", "run", "--detach", m.modelJob("untrained")) },
 		// The canary gets every fifth request.
