@@ -18,9 +18,14 @@ inhibit_rules:
   - source_matchers: [alertname = RxvisionModelWithoutReplicas]
     target_matchers: [alertname =~ "RxvisionModel.*Budget.*"]
     equal: [model]
-  - source_matchers: [alertname =~ "RxvisionModel(Error|Latency)BudgetBurn"]
+  - source_matchers: [alertname =~ "RxvisionModel.*BudgetBurn"]
     target_matchers: [alertname = RxvisionModelBudgetDrain]
     equal: [model, objective]
+  - source_matchers: [alertname = RxvisionCertificateAlmostExpired]
+    target_matchers: [alertname = RxvisionCertificateExpiring]
+    equal: [instance, use, certificate]
+  - source_matchers: [alertname = RxvisionNoLeader]
+    target_matchers: [alertname =~ "Rxvision(ServerDown|BackupBehind)"]
 
 receivers:
   - name: page

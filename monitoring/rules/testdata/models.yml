@@ -191,6 +191,8 @@ tests:
       - series: 'rxvision_gateway_requests_total{model="tried", call="infer", code="503"}'
         values: 0 1+0x20
     alert_rule_test:
+      - eval_time: 20s
+        alertname: RxvisionModelWithoutReplicas
       - eval_time: 1m
         alertname: RxvisionModelWithoutReplicas
         exp_alerts:
