@@ -1,7 +1,9 @@
 package canary
 
 import (
+	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 
@@ -24,6 +26,24 @@ func TestShares(t *testing.T) {
 		if n := got[rollouts[i]]; n != want {
 			t.Errorf("rollout %s has %d requests, want %d", rollouts[i].Id, n, want)
 		}
+	}
+}
+
+// A model that is updated every day must not gain series every day.
+func TestMetricsOfOldRolloutsDisappear(t *testing.T) {
+	var metrics Metrics
+	long := &pb.Trial{Id: "long", Version: 1}
+	var rollouts []*Rollout
+	for version := uint64(2); version <= 9; version++ {
+		rollouts = Update(rollouts, []*pb.Trial{long, {Id: fmt.Sprint(version), Version: version}}, &metrics)
+	}
+	Update(rollouts, []*pb.Trial{long}, &metrics)
+	var got []uint64
+	for _, v := range metrics.versions {
+		got = append(got, v.version)
+	}
+	if want := []uint64{1, 8, 9}; !slices.Equal(got, want) {
+		t.Errorf("versions %v have metrics, want %v", got, want)
 	}
 }
 

@@ -1,6 +1,7 @@
 package canary
 
 import (
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -73,12 +74,45 @@ var outcomeNames = [numOutcomes]struct {
 
 // Metrics holds the outcome totals of one model. The zero value is ready to use.
 type Metrics struct {
-	versions sync.Map // version number → *outcomeCounts
+	mu       sync.Mutex
+	versions []versionCounts // in the order in which their latest rollouts began
 }
 
-func (m *Metrics) forVersion(version uint64) *outcomeCounts {
-	counts, _ := m.versions.LoadOrStore(version, new(outcomeCounts))
-	return counts.(*outcomeCounts)
+type versionCounts struct {
+	version uint64
+	counts  *outcomeCounts
+}
+
+// keptVersions is the number of versions without a rollout whose totals are still exported. Prometheus would otherwise
+// miss the last outcomes of a rollout, which explain why it ended.
+const keptVersions = 2
+
+// begin returns the totals of a version whose rollout begins.
+func (m *Metrics) begin(version uint64) *outcomeCounts {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	entry := versionCounts{version, new(outcomeCounts)}
+	if i := slices.IndexFunc(m.versions, func(v versionCounts) bool { return v.version == version }); i >= 0 {
+		entry = m.versions[i]
+		m.versions = slices.Delete(m.versions, i, i+1)
+	}
+	m.versions = append(m.versions, entry)
+	return entry.counts
+}
+
+// trim forgets all but the last few versions that none of the rollouts has.
+func (m *Metrics) trim(rollouts []*Rollout) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	finished := 0
+	for i := len(m.versions) - 1; i >= 0; i-- {
+		if slices.ContainsFunc(rollouts, func(r *Rollout) bool { return r.total == m.versions[i].counts }) {
+			continue
+		}
+		if finished++; finished > keptVersions {
+			m.versions = slices.Delete(m.versions, i, i+1)
+		}
+	}
 }
 
 // Describe sends the descriptors for the metrics produced by [Metrics.Collect].
@@ -89,8 +123,11 @@ func Describe(out chan<- *prometheus.Desc) {
 
 // Collect sends the totals, labeled with the model's name.
 func (m *Metrics) Collect(model string, out chan<- prometheus.Metric) {
-	for version, counts := range m.versions.Range {
-		counts.(*outcomeCounts).collect(model, version.(uint64), out)
+	m.mu.Lock()
+	versions := slices.Clone(m.versions)
+	m.mu.Unlock()
+	for _, v := range versions {
+		v.counts.collect(model, v.version, out)
 	}
 }
 

@@ -37,10 +37,11 @@ func Update(previous []*Rollout, specs []*pb.Trial, metrics *Metrics) []*Rollout
 		if i := slices.IndexFunc(previous, func(p *Rollout) bool { return p.Id == spec.Id }); i >= 0 {
 			r.counters = previous[i].counters
 		} else {
-			r.counters = &counters{total: metrics.forVersion(spec.Version)}
+			r.counters = &counters{total: metrics.begin(spec.Version)}
 		}
 		rollouts = append(rollouts, r)
 	}
+	metrics.trim(rollouts)
 	return rollouts
 }
 
