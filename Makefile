@@ -101,6 +101,7 @@ test: debian build ort ocr nomad consul vault out/tools/victoria-logs out/tools/
 	go vet $(PKG)
 	cd tools/testreport && go vet . && go test .
 	cd tools/otelcol && go test -vet=off $(OTELCOL_FLAGS) .
+	cd tools/dashboards && go vet . && go test -count=1 .
 	@$(with_nomad); set -x; go test -race -timeout $(TEST_TIMEOUT) $(TESTFLAGS) -json $(PKG) | out/tools/testreport -skips testdata/skips.txt
 ifeq ($(PKG),./...)
 	out/tools/licences ./cmd/rxvision | diff THIRD_PARTY.md - # update with make licences
@@ -329,6 +330,10 @@ docs: ## generate docs/reference from the code
 	go test ./metric -run '^TestNamesAreStable$$' -update
 	go test ./cmd/rxvision -run '^TestReference$$' -update
 	go test ./jobspec -run '^TestCompatibilityPage$$' -update
+
+.PHONY: dashboards
+dashboards: ## generate the Grafana dashboards in monitoring/dashboards
+	cd tools/dashboards && go run . ../../monitoring/dashboards
 
 .PHONY: proto
 proto: ## regenerate the Go code for all .proto files
