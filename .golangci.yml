@@ -250,6 +250,11 @@ linters:
           files: ["**/scheduler/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees the store and the metrics through interfaces that it declares"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/scheduler/place$", "github.com/rxvision/rxvision/metric$"]
+        cost:
+          list-mode: lax
+          files: ["**/cost/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees the store and the utilization of GPUs through its configuration"}]
+          allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/metric$"]
         diag:
           list-mode: lax
           files: ["**/diag/*.go", "!$test"]

@@ -82,6 +82,7 @@ var imports = []rule{
 		[]string{"cluster", "cron", "scheduler/place"},
 		"it sees the store and the metrics through interfaces that it declares",
 	},
+	{"cost", []string{"cluster"}, "it sees the store and the utilization of GPUs through its configuration"},
 	{"diag", []string{"cluster"}, "it describes the process that it runs in, whatever its role"},
 	{"identity", []string{"cluster"}, "it sees the store through an interface that it declares"},
 	{"pki", nil, "it handles certificates and identities for any caller"},

@@ -645,6 +645,7 @@ var routes = []route{
 		method: put, pattern: "/v1/operator/recovery/promote", access: need(scopeRegion, acl.Management).orBackupKey(),
 		handle: (*Server).promoteSite,
 	},
+	{method: get, pattern: "/v1/costs", access: need(scopeAnywhere, acl.ListJobs), handle: (*Server).readCosts},
 	{
 		method: get, pattern: "/v1/operator/demand", access: access{scope: scopeRegion}.orAll(acl.OperatorRead, acl.NodeRead),
 		handle: (*Server).readDemand,

@@ -348,6 +348,8 @@ func (t *tx) apply(cmd Command) (res Result, rejected *Error) {
 		rejected = t.deleteHostVolume(c)
 	case *DeleteVolumeClaim:
 		rejected = t.deleteVolumeClaim(c)
+	case *RecordCosts:
+		rejected = t.recordCosts(c)
 	default:
 		panic(fmt.Sprintf("command %T has no rule", cmd))
 	}

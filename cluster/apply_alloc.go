@@ -325,6 +325,7 @@ func (t *tx) putAlloc(a, old *Allocation, desired bool) {
 	t.put(TableAllocs, a)
 	if old != nil && old.Occupies() && !a.Occupies() {
 		t.touch(IndexCapacity)
+		t.releaseGPUs(old)
 	}
 	if old == nil || old.Occupies() != a.Occupies() {
 		t.updateClaims(a)

@@ -561,6 +561,7 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 			}[r.IntN(4)])
 		case 18:
 			do(randomDevice(r, nodes[r.IntN(len(nodes))]))
+			do(randomCosts(h, r))
 		case 0, 1:
 			j := testJob(key.ID, 1+r.IntN(3))
 			if j.Namespace = key.Namespace; r.IntN(2) == 0 {
@@ -839,6 +840,9 @@ func TestGoldenBytes(t *testing.T) {
 		&UpsertCSIVolume{Volume: testCSIVolume("default", "v")}, &DeleteCSIVolume{Namespace: "default", ID: "v", Force: true},
 		&UpdateCSIAttachment{Namespace: "default", VolumeID: "v", NodeID: "n", Step: CSIAttaching, ExternalNodeID: "i-1"},
 		&DeleteHostVolume{Namespace: "default", ID: "v", MarkOnly: true}, &DeleteVolumeClaim{Namespace: "default", ID: "c"},
+		&RecordCosts{Period: 2, To: 3, Month: "2026-12", More: true, Charges: []Charge{
+			{CostAccount{"default", "a", "m", "H100"}, GPUTime{1, 2, 3, 4}},
+		}},
 		&OrderDevice{NodeID: "n", DeviceID: "GPU-0", Order: &DeviceOrder{Order: DeviceCordon, Move: true, Reason: "fan"}},
 	} {
 		*c.stamp() = Stamp{RequestID: "r", Time: 1}

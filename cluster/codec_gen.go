@@ -359,6 +359,10 @@ var (
 		Timeout     time.Duration
 		FailOnError bool
 	}{})
+	_ = Charge(struct {
+		Account CostAccount
+		Time    GPUTime
+	}{})
 	_ = CheckRestart(struct {
 		Limit          int
 		Grace          time.Duration
@@ -401,6 +405,29 @@ var (
 		LTarget string
 		RTarget string
 		Operand string
+	}{})
+	_ = Cost(struct {
+		Month   string
+		Account CostAccount
+		Time    GPUTime
+		Period  uint64
+	}{})
+	_ = CostAccount(struct {
+		Namespace string
+		Job       string
+		Model     string
+		GPU       string
+	}{})
+	_ = CostLedger(struct {
+		Period   uint64
+		Through  Time
+		Pending  Time
+		Timeline string
+		Months   []CostMonth
+	}{})
+	_ = CostMonth(struct {
+		Month    string
+		Recorded time.Duration
 	}{})
 	_ = CreateIntroToken(struct {
 		Stamp
@@ -677,6 +704,25 @@ var (
 		Reason      string
 		CreateIndex uint64
 		ModifyIndex uint64
+	}{})
+	_ = GPUHolding(struct {
+		AllocID string
+		NodeID  string
+		Start   Time
+		End     Time
+		Shares  []GPUShare
+	}{})
+	_ = GPUShare(struct {
+		Account    CostAccount
+		DeviceID   string
+		DeviceType string
+		Milli      int64
+	}{})
+	_ = GPUTime(struct {
+		Used        int64
+		Idle        int64
+		Unmeasured  int64
+		Unrequested int64
 	}{})
 	_ = Gang(struct {
 		Topology []string
@@ -1178,6 +1224,14 @@ var (
 		Jobs        []JobKey
 		Versions    []JobVersionKey
 		Nodes       []string
+	}{})
+	_ = RecordCosts(struct {
+		Stamp
+		Period  uint64
+		To      Time
+		Month   string
+		Charges []Charge
+		More    bool
 	}{})
 	_ = RegisterJob(struct {
 		Stamp
@@ -1931,6 +1985,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendCanaryAnalysisUpdate(b, v), true
 	case *ChangeScript:
 		return appendChangeScript(b, v), true
+	case *Charge:
+		return appendCharge(b, v), true
 	case *CheckRestart:
 		return appendCheckRestart(b, v), true
 	case *Checkpoint:
@@ -1945,6 +2001,14 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendConnect(b, v), true
 	case *Constraint:
 		return appendConstraint(b, v), true
+	case *Cost:
+		return appendCost(b, v), true
+	case *CostAccount:
+		return appendCostAccount(b, v), true
+	case *CostLedger:
+		return appendCostLedger(b, v), true
+	case *CostMonth:
+		return appendCostMonth(b, v), true
 	case *CreateIntroToken:
 		return appendCreateIntroToken(b, v), true
 	case *CreateModelVersion:
@@ -2029,6 +2093,12 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendExposePath(b, v), true
 	case *FleetHold:
 		return appendFleetHold(b, v), true
+	case *GPUHolding:
+		return appendGPUHolding(b, v), true
+	case *GPUShare:
+		return appendGPUShare(b, v), true
+	case *GPUTime:
+		return appendGPUTime(b, v), true
 	case *Gang:
 		return appendGang(b, v), true
 	case *Gateway:
@@ -2165,6 +2235,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendQuotaLimit(b, v), true
 	case *Reap:
 		return appendReap(b, v), true
+	case *RecordCosts:
+		return appendRecordCosts(b, v), true
 	case *RegisterJob:
 		return appendRegisterJob(b, v), true
 	case *RegisterNode:
@@ -2414,6 +2486,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeCanaryAnalysisUpdate(d, v)
 	case *ChangeScript:
 		decodeChangeScript(d, v)
+	case *Charge:
+		decodeCharge(d, v)
 	case *CheckRestart:
 		decodeCheckRestart(d, v)
 	case *Checkpoint:
@@ -2428,6 +2502,14 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeConnect(d, v)
 	case *Constraint:
 		decodeConstraint(d, v)
+	case *Cost:
+		decodeCost(d, v)
+	case *CostAccount:
+		decodeCostAccount(d, v)
+	case *CostLedger:
+		decodeCostLedger(d, v)
+	case *CostMonth:
+		decodeCostMonth(d, v)
 	case *CreateIntroToken:
 		decodeCreateIntroToken(d, v)
 	case *CreateModelVersion:
@@ -2512,6 +2594,12 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeExposePath(d, v)
 	case *FleetHold:
 		decodeFleetHold(d, v)
+	case *GPUHolding:
+		decodeGPUHolding(d, v)
+	case *GPUShare:
+		decodeGPUShare(d, v)
+	case *GPUTime:
+		decodeGPUTime(d, v)
 	case *Gang:
 		decodeGang(d, v)
 	case *Gateway:
@@ -2648,6 +2736,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeQuotaLimit(d, v)
 	case *Reap:
 		decodeReap(d, v)
+	case *RecordCosts:
+		decodeRecordCosts(d, v)
 	case *RegisterJob:
 		decodeRegisterJob(d, v)
 	case *RegisterNode:
@@ -2899,6 +2989,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyCanaryAnalysisUpdate)
 	case *ChangeScript:
 		return codec.CopyPtr(v, copyChangeScript)
+	case *Charge:
+		return codec.CopyPtr(v, copyCharge)
 	case *CheckRestart:
 		return codec.CopyPtr(v, copyCheckRestart)
 	case *Checkpoint:
@@ -2913,6 +3005,14 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyConnect)
 	case *Constraint:
 		return codec.CopyPtr(v, copyConstraint)
+	case *Cost:
+		return codec.CopyPtr(v, copyCost)
+	case *CostAccount:
+		return codec.CopyPtr(v, copyCostAccount)
+	case *CostLedger:
+		return codec.CopyPtr(v, copyCostLedger)
+	case *CostMonth:
+		return codec.CopyPtr(v, copyCostMonth)
 	case *CreateIntroToken:
 		return codec.CopyPtr(v, copyCreateIntroToken)
 	case *CreateModelVersion:
@@ -2997,6 +3097,12 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyExposePath)
 	case *FleetHold:
 		return codec.CopyPtr(v, copyFleetHold)
+	case *GPUHolding:
+		return codec.CopyPtr(v, copyGPUHolding)
+	case *GPUShare:
+		return codec.CopyPtr(v, copyGPUShare)
+	case *GPUTime:
+		return codec.CopyPtr(v, copyGPUTime)
 	case *Gang:
 		return codec.CopyPtr(v, copyGang)
 	case *Gateway:
@@ -3133,6 +3239,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyQuotaLimit)
 	case *Reap:
 		return codec.CopyPtr(v, copyReap)
+	case *RecordCosts:
+		return codec.CopyPtr(v, copyRecordCosts)
 	case *RegisterJob:
 		return codec.CopyPtr(v, copyRegisterJob)
 	case *RegisterNode:
@@ -6173,6 +6281,38 @@ func copyChangeScript(v *ChangeScript) {
 	v.Args = codec.CopyList(v.Args, nil)
 }
 
+func appendCharge(b []byte, v *Charge) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = appendCostAccount(append(b, "\xa7"+"Account"...), &v.Account)
+	b = appendGPUTime(append(b, "\xa4"+"Time"...), &v.Time)
+	return b
+}
+
+var keysOfCharge = []string{
+	"Account",
+	"Time",
+}
+
+func decodeCharge(d *codec.Decoder, v *Charge) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCharge, &next) {
+		case 0: // Account
+			decodeCostAccount(d, &v.Account)
+		case 1: // Time
+			decodeGPUTime(d, &v.Time)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCharge(v *Charge) {
+}
+
 func appendCheckRestart(b []byte, v *CheckRestart) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -6537,6 +6677,163 @@ func decodeConstraint(d *codec.Decoder, v *Constraint) {
 }
 
 func copyConstraint(v *Constraint) {
+}
+
+func appendCost(b []byte, v *Cost) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = appendCostAccount(append(b, "\xa7"+"Account"...), &v.Account)
+	b = codec.AppendStr(append(b, "\xa5"+"Month"...), v.Month)
+	b = codec.AppendUint(append(b, "\xa6"+"Period"...), v.Period)
+	b = appendGPUTime(append(b, "\xa4"+"Time"...), &v.Time)
+	return b
+}
+
+var keysOfCost = []string{
+	"Account",
+	"Month",
+	"Period",
+	"Time",
+}
+
+func decodeCost(d *codec.Decoder, v *Cost) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCost, &next) {
+		case 0: // Account
+			decodeCostAccount(d, &v.Account)
+		case 1: // Month
+			v.Month = d.Str()
+		case 2: // Period
+			v.Period = d.Uint()
+		case 3: // Time
+			decodeGPUTime(d, &v.Time)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCost(v *Cost) {
+}
+
+func appendCostAccount(b []byte, v *CostAccount) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendStr(append(b, "\xa3"+"GPU"...), v.GPU)
+	b = codec.AppendStr(append(b, "\xa3"+"Job"...), v.Job)
+	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	return b
+}
+
+var keysOfCostAccount = []string{
+	"GPU",
+	"Job",
+	"Model",
+	"Namespace",
+}
+
+func decodeCostAccount(d *codec.Decoder, v *CostAccount) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCostAccount, &next) {
+		case 0: // GPU
+			v.GPU = d.Str()
+		case 1: // Job
+			v.Job = d.Str()
+		case 2: // Model
+			v.Model = d.Str()
+		case 3: // Namespace
+			v.Namespace = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCostAccount(v *CostAccount) {
+}
+
+func appendCostLedger(b []byte, v *CostLedger) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendList(append(b, "\xa6"+"Months"...), v.Months, func(b []byte, v CostMonth) []byte { return appendCostMonth(b, &v) })
+	b = codec.AppendInt(append(b, "\xa7"+"Pending"...), int64(v.Pending))
+	b = codec.AppendUint(append(b, "\xa6"+"Period"...), v.Period)
+	b = codec.AppendInt(append(b, "\xa7"+"Through"...), int64(v.Through))
+	b = codec.AppendStr(append(b, "\xa8"+"Timeline"...), v.Timeline)
+	return b
+}
+
+var keysOfCostLedger = []string{
+	"Months",
+	"Pending",
+	"Period",
+	"Through",
+	"Timeline",
+}
+
+func decodeCostLedger(d *codec.Decoder, v *CostLedger) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCostLedger, &next) {
+		case 0: // Months
+			v.Months = codec.DecodeList(d, decodeCostMonth)
+		case 1: // Pending
+			v.Pending = Time(d.Int())
+		case 2: // Period
+			v.Period = d.Uint()
+		case 3: // Through
+			v.Through = Time(d.Int())
+		case 4: // Timeline
+			v.Timeline = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCostLedger(v *CostLedger) {
+	v.Months = codec.CopyList(v.Months, nil)
+}
+
+func appendCostMonth(b []byte, v *CostMonth) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xa5"+"Month"...), v.Month)
+	b = codec.AppendInt(append(b, "\xa8"+"Recorded"...), int64(v.Recorded))
+	return b
+}
+
+var keysOfCostMonth = []string{
+	"Month",
+	"Recorded",
+}
+
+func decodeCostMonth(d *codec.Decoder, v *CostMonth) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCostMonth, &next) {
+		case 0: // Month
+			v.Month = d.Str()
+		case 1: // Recorded
+			v.Recorded = time.Duration(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCostMonth(v *CostMonth) {
 }
 
 func appendCreateIntroToken(b []byte, v *CreateIntroToken) []byte {
@@ -8933,6 +9230,131 @@ func decodeFleetHold(d *codec.Decoder, v *FleetHold) {
 }
 
 func copyFleetHold(v *FleetHold) {
+}
+
+func appendGPUHolding(b []byte, v *GPUHolding) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
+	b = codec.AppendInt(append(b, "\xa3"+"End"...), int64(v.End))
+	b = codec.AppendStr(append(b, "\xa6"+"NodeID"...), v.NodeID)
+	b = codec.AppendList(append(b, "\xa6"+"Shares"...), v.Shares, func(b []byte, v GPUShare) []byte { return appendGPUShare(b, &v) })
+	b = codec.AppendInt(append(b, "\xa5"+"Start"...), int64(v.Start))
+	return b
+}
+
+var keysOfGPUHolding = []string{
+	"AllocID",
+	"End",
+	"NodeID",
+	"Shares",
+	"Start",
+}
+
+func decodeGPUHolding(d *codec.Decoder, v *GPUHolding) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfGPUHolding, &next) {
+		case 0: // AllocID
+			v.AllocID = d.Str()
+		case 1: // End
+			v.End = Time(d.Int())
+		case 2: // NodeID
+			v.NodeID = d.Str()
+		case 3: // Shares
+			v.Shares = codec.DecodeList(d, decodeGPUShare)
+		case 4: // Start
+			v.Start = Time(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyGPUHolding(v *GPUHolding) {
+	v.Shares = codec.CopyList(v.Shares, nil)
+}
+
+func appendGPUShare(b []byte, v *GPUShare) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = appendCostAccount(append(b, "\xa7"+"Account"...), &v.Account)
+	b = codec.AppendStr(append(b, "\xa8"+"DeviceID"...), v.DeviceID)
+	b = codec.AppendStr(append(b, "\xaa"+"DeviceType"...), v.DeviceType)
+	b = codec.AppendInt(append(b, "\xa5"+"Milli"...), v.Milli)
+	return b
+}
+
+var keysOfGPUShare = []string{
+	"Account",
+	"DeviceID",
+	"DeviceType",
+	"Milli",
+}
+
+func decodeGPUShare(d *codec.Decoder, v *GPUShare) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfGPUShare, &next) {
+		case 0: // Account
+			decodeCostAccount(d, &v.Account)
+		case 1: // DeviceID
+			v.DeviceID = d.Str()
+		case 2: // DeviceType
+			v.DeviceType = d.Str()
+		case 3: // Milli
+			v.Milli = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyGPUShare(v *GPUShare) {
+}
+
+func appendGPUTime(b []byte, v *GPUTime) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendInt(append(b, "\xa4"+"Idle"...), v.Idle)
+	b = codec.AppendInt(append(b, "\xaa"+"Unmeasured"...), v.Unmeasured)
+	b = codec.AppendInt(append(b, "\xab"+"Unrequested"...), v.Unrequested)
+	b = codec.AppendInt(append(b, "\xa4"+"Used"...), v.Used)
+	return b
+}
+
+var keysOfGPUTime = []string{
+	"Idle",
+	"Unmeasured",
+	"Unrequested",
+	"Used",
+}
+
+func decodeGPUTime(d *codec.Decoder, v *GPUTime) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfGPUTime, &next) {
+		case 0: // Idle
+			v.Idle = d.Int()
+		case 1: // Unmeasured
+			v.Unmeasured = d.Int()
+		case 2: // Unrequested
+			v.Unrequested = d.Int()
+		case 3: // Used
+			v.Used = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyGPUTime(v *GPUTime) {
 }
 
 func appendGang(b []byte, v *Gang) []byte {
@@ -12892,6 +13314,63 @@ func copyReap(v *Reap) {
 	v.Jobs = codec.CopyList(v.Jobs, nil)
 	v.Nodes = codec.CopyList(v.Nodes, nil)
 	v.Versions = codec.CopyList(v.Versions, nil)
+}
+
+func appendRecordCosts(b []byte, v *RecordCosts) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 8)
+	b = codec.AppendList(append(b, "\xa7"+"Charges"...), v.Charges, func(b []byte, v Charge) []byte { return appendCharge(b, &v) })
+	b = codec.AppendStr(append(b, "\xa5"+"Month"...), v.Month)
+	b = codec.AppendBool(append(b, "\xa4"+"More"...), v.More)
+	b = codec.AppendUint(append(b, "\xa6"+"Period"...), v.Period)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendInt(append(b, "\xa2"+"To"...), int64(v.To))
+	return b
+}
+
+var keysOfRecordCosts = []string{
+	"Charges",
+	"Month",
+	"More",
+	"Period",
+	"RequestID",
+	"Rules",
+	"Time",
+	"To",
+}
+
+func decodeRecordCosts(d *codec.Decoder, v *RecordCosts) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfRecordCosts, &next) {
+		case 0: // Charges
+			v.Charges = codec.DecodeList(d, decodeCharge)
+		case 1: // Month
+			v.Month = d.Str()
+		case 2: // More
+			v.More = d.Bool()
+		case 3: // Period
+			v.Period = d.Uint()
+		case 4: // RequestID
+			v.RequestID = d.Text()
+		case 5: // Rules
+			v.Rules = d.Uint()
+		case 6: // Time
+			v.Time = d.Int()
+		case 7: // To
+			v.To = Time(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyRecordCosts(v *RecordCosts) {
+	v.Charges = codec.CopyList(v.Charges, nil)
 }
 
 func appendRegisterJob(b []byte, v *RegisterJob) []byte {

@@ -61,6 +61,7 @@ const (
 
 	KindDeleteEvals Kind = 110
 	KindStartEpoch  Kind = 120
+	KindRecordCosts Kind = 130
 
 	KindSetModelNamespaces Kind = 51
 
@@ -462,6 +463,8 @@ func newCommand(k Kind) Command {
 		return new(DeleteHostVolume)
 	case KindDeleteVolumeClaim:
 		return new(DeleteVolumeClaim)
+	case KindRecordCosts:
+		return new(RecordCosts)
 	}
 	return nil
 }

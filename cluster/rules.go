@@ -35,7 +35,7 @@ func minRules(c Command) uint64 {
 		return 0 // it must always be possible to upgrade or remove an outdated server
 	case *UpsertCSIVolume, *DeleteCSIVolume, *UpdateCSIAttachment:
 		return containerRules
-	case *UpsertHostVolume, *DeleteHostVolume, *DeleteVolumeClaim, *DeleteEvals, *StartEpoch:
+	case *UpsertHostVolume, *DeleteHostVolume, *DeleteVolumeClaim, *DeleteEvals, *StartEpoch, *RecordCosts:
 		return containerRules
 	case *AddRootKey, *UpdateRootKey, *DeleteRootKey, *PutVariable, *DeleteVariable, *UpdateVariableLock, *RekeyVariables:
 		return containerRules

@@ -58,6 +58,7 @@ func TestOlderServerBlocksNewerCommands(t *testing.T) {
 		&UpsertHostVolume{}:                containerRules,
 		&DeleteEvals{}:                     containerRules,
 		&UpsertCSIVolume{}:                 containerRules,
+		&RecordCosts{}:                     containerRules,
 		&RegisterServer{}:                  0,
 		&RemoveServer{}:                    0,
 	}

@@ -311,6 +311,9 @@ var Tables = []*Table{
 	csiVolumeTable,
 	csiAttachmentTable,
 	volumeClaimTable,
+	costLedgerTable,
+	costTable,
+	gpuHoldingTable,
 	{
 		Name: TableScalingEvents, Record: 19, New: func() any { return new(JobScaling) },
 		key: func(v any) string { s := v.(*JobScaling); return s.Namespace + sep + s.JobID },

@@ -45,7 +45,8 @@ count 2
 0.bar1 131072
 0.pci 00000000:0A:00.0
 0.temp 41
-0.gpu 17
+0.gpu% 17
+0.mem% 3
 1.uuid GPU-bbbbbbbb-0000-0000-0000-000000000000
 1.name NVIDIA H100 80GB HBM3
 1.mem 81559
@@ -53,7 +54,8 @@ count 2
 1.bar1 131072
 1.pci 00000000:0B:00.0
 1.temp 42
-1.gpu 0
+1.gpu% 0
+1.mem% 0
 `)
 	return []string{"--nvml-library", buildFakeNVML(t)}, []string{"RX_FAKE_NVML=" + script}
 }

@@ -428,3 +428,38 @@ func TestThousandNodes(t *testing.T) {
 		t.Errorf("got stats %+v, want 50 running allocations and some acknowledged reports", st)
 	}
 }
+
+// A node reports the utilization of its own GPUs only, and every server can look it up afterward.
+func TestUtilizationReachesEveryServer(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		r := newRegion(t, 3, nil)
+		n, _ := r.at("s2").join(nodeA)
+		withGPU := record(nodeA)
+		withGPU.NodeResources.Devices = []*cluster.NodeDeviceResource{
+			{Vendor: "nvidia", Type: "gpu", Name: "T4", Instances: []*cluster.NodeDevice{{ID: "own"}}},
+		}
+		n.send(&pb.NodeMessage{Message: &pb.NodeMessage_Node{Node: &pb.NodeChanged{Node: cluster.Marshal(withGPU)}}})
+		s1 := r.members["s1"].srv
+		r.until(5*time.Second, "the GPU is registered and the servers are connected", func() bool {
+			snap := r.members["s2"].srv.cfg.Store.State().Snapshot()
+			return s1.Connected(nodeA) && snap.Node(nil, nodeA).Device("own") != nil
+		})
+		n.send(&pb.NodeMessage{Message: &pb.NodeMessage_Samples{Samples: &pb.Samples{Samples: []*pb.Sample{
+			{Of: "foreign", Metric: cluster.MetricDeviceUtilization, Value: 99},
+			{Of: "own", Metric: cluster.MetricDeviceUtilization, Value: 20},
+			{Of: "own", Metric: cluster.MetricDeviceUtilization, Value: 40},
+		}}}})
+		var at time.Time
+		r.until(sampleStep, "a peer has the mean", func() bool {
+			at = time.Now()
+			percent, ok := s1.Utilization(nodeA, "own", at)
+			return ok && percent == 30
+		})
+		if _, ok := s1.Utilization(nodeA, "foreign", at); ok {
+			t.Error("the server accepted a sample of a GPU that the node does not have")
+		}
+		if _, ok := s1.Utilization(nodeA, "own", at.Add(sampleStep)); ok {
+			t.Error("a step without samples has a utilization")
+		}
+	})
+}

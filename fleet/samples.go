@@ -15,9 +15,10 @@ import (
 	"github.com/rxvision/rxvision/fleet/pb"
 )
 
-// Samples are the allocation and model metrics that drive autoscaling. Nodes and gateways send them to their server,
-// which forwards them to its peers in session reports. Every server keeps the last few minutes of all samples, so a
-// new leader already has them. Samples are never written to the log.
+// Samples are the metrics of allocations and models that drive autoscaling, and the utilization of GPUs for cost
+// reports. Nodes and gateways send them to their server, which forwards them to its peers in session reports. Every
+// server keeps the last few minutes of all samples, so a new leader already has them. Samples are never written to the
+// log.
 
 // Limits on stored samples.
 const (
@@ -28,8 +29,8 @@ const (
 	maxSampleID     = 256    // bytes per name
 )
 
-// seriesKey identifies one metric of one subject (an allocation or model), as measured by one source (a node or
-// gateway).
+// seriesKey identifies one metric of one subject (an allocation, model or device), as measured by one source (a node
+// or gateway).
 type seriesKey struct{ subject, metric, source string }
 
 // series holds one aggregate for each sampleStep interval, oldest first.
@@ -224,6 +225,27 @@ func (w *window) latest(subject, metric string, age time.Duration, now time.Time
 		}
 	}
 	return total, known
+}
+
+// Utilization returns the mean utilization of a node's GPU, in percent, during the sampleStep that includes the given
+// time. It returns false if the node sent no sample in that step.
+func (s *Server) Utilization(nodeID, deviceID string, at time.Time) (percent float64, ok bool) {
+	return s.samples.meanAt(seriesKey{deviceID, cluster.MetricDeviceUtilization, nodeID}, at)
+}
+
+func (w *window) meanAt(k seriesKey, at time.Time) (mean float64, known bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	x := w.all[k]
+	if x == nil {
+		return 0, false
+	}
+	for _, step := range slices.Backward(x.steps) {
+		if step.at == at.UnixNano()/int64(sampleStep) {
+			return step.sum / float64(step.n), true
+		}
+	}
+	return 0, false
 }
 
 // Total converts a per-second rate into a count for the given period, summed across sources. For example, 10 requests

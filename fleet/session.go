@@ -499,7 +499,11 @@ func (c *session) receive(stream pb.Fleet_AttachServer) error {
 			c.change <- n
 		case *pb.NodeMessage_Samples:
 			snap := c.server.cfg.Store.State().Snapshot()
+			node := snap.Node(nil, c.nodeID)
 			own := slices.DeleteFunc(m.Samples.Samples, func(x *pb.Sample) bool {
+				if x.Metric == cluster.MetricDeviceUtilization {
+					return node == nil || node.Device(x.Of) == nil
+				}
 				a := snap.Alloc(nil, x.Of)
 				return a == nil || a.NodeID != c.nodeID
 			})

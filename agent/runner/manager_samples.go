@@ -4,15 +4,19 @@ import (
 	"slices"
 	"time"
 
-	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/fleet/pb"
 )
 
-// Samples measures the running allocations. It returns the metrics needed by their scaling policies.
+// Samples returns the utilization of each GPU, and the metrics that the scaling policies of running allocations need.
 func (m *Manager) Samples(now time.Time) (out []*pb.Sample) {
-	var gpus map[string]gpu.Stats // read on first use
+	gpus := m.env.GPUs.Stats()
+	for id, s := range gpus {
+		if s.GPUPercent != nil {
+			out = append(out, &pb.Sample{Of: id, Metric: cluster.MetricDeviceUtilization, Value: float64(*s.GPUPercent)})
+		}
+	}
 	for _, r := range m.All() {
 		r.mu.Lock()
 		g := r.group()
@@ -37,9 +41,6 @@ func (m *Manager) Samples(now time.Time) (out []*pb.Sample) {
 			}
 		}
 		if requested(cluster.MetricGPU, cluster.MetricGPUMemory) {
-			if gpus == nil {
-				gpus = m.env.GPUs.Stats()
-			}
 			var busy, used mean
 			for _, t := range g.Tasks {
 				for _, id := range task.Devices(alloc, t.Name) {

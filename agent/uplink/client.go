@@ -38,7 +38,7 @@ const (
 	maxTTL          = time.Hour
 	keepAlive       = 10 * time.Second // detects a frozen server; the minimum that gRPC allows
 
-	sampleInterval = 2 * time.Second        // interval between autoscaling samples
+	sampleInterval = 2 * time.Second        // interval between samples
 	signPoll       = 100 * time.Millisecond // poll interval while waiting for a server to sign
 	fetchWait      = 5 * time.Second        // how long a download waits for any server to become reachable
 )
@@ -68,7 +68,7 @@ type Allocs interface {
 	Apply(*pb.Desired) error
 	// RecordContact records that the node reached the servers at the given time.
 	RecordContact(at time.Time, ttl time.Duration)
-	// Samples returns measurements for autoscaling.
+	// Samples returns measurements for autoscaling and cost reports.
 	Samples(now time.Time) []*pb.Sample
 }
 
@@ -85,6 +85,7 @@ type Client struct {
 	updates    *updates
 	heartbeats heartbeatTracker
 	pool       *dial.Pool
+	samples    chan []*pb.Sample // passes measurements to the current session
 
 	mu      sync.Mutex
 	client  pb.FleetClient  // the current session's client, or nil
@@ -93,7 +94,7 @@ type Client struct {
 
 // New returns a client that is not connected yet.
 func New(cfg Config) *Client {
-	c := &Client{cfg: cfg, updates: newUpdates(cfg.Revision)}
+	c := &Client{cfg: cfg, updates: newUpdates(cfg.Revision), samples: make(chan []*pb.Sample)}
 	c.pool = dial.NewPool(cfg.Servers, c.dialOptions)
 	return c
 }
@@ -129,6 +130,9 @@ func (c *Client) Flush(ctx context.Context, allocID string, timeout time.Duratio
 // Run keeps a stream to a random server until ctx is canceled. When a healthy session breaks, it tries another server
 // almost immediately. Failed attempts back off exponentially, but a server that becomes reachable is tried at once.
 func (c *Client) Run(ctx context.Context, local Local) {
+	var sampler sync.WaitGroup
+	defer sampler.Wait()
+	sampler.Go(func() { c.sample(ctx, local.Allocs) })
 	at := attempt{cursor: c.pool.Cursor()}
 	defer at.cursor.Stay()
 	var wait time.Duration
@@ -158,6 +162,29 @@ func (c *Client) Run(ctx context.Context, local Local) {
 		wait = at.backoff()
 		at.tries++
 		c.cfg.Log.Warn("no connection to a server; tasks keep running", "server", address, "error", err, "retry_in", wait)
+	}
+}
+
+// sample measures the allocations and GPUs periodically, until ctx is done. It runs apart from the sessions, because
+// measuring can block on a busy disk or a hanging GPU driver. That must delay neither heartbeats nor a new session.
+func (c *Client) sample(ctx context.Context, allocs Allocs) {
+	ticker := time.NewTicker(sampleInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return
+		}
+		samples := allocs.Samples(time.Now())
+		if len(samples) == 0 {
+			continue
+		}
+		select {
+		case c.samples <- samples:
+		case <-time.After(sampleInterval): // there is no session, and old samples are useless
+		case <-ctx.Done():
+		}
 	}
 }
 

@@ -20,6 +20,7 @@ type session struct {
 	local      Local
 	updates    *updates
 	heartbeats *heartbeatTracker
+	samples    <-chan []*pb.Sample
 	stream     pb.Fleet_AttachClient
 	ttls       chan time.Duration // passes the newest TTL to the sender; capacity 1
 
@@ -46,6 +47,7 @@ func (c *Client) runSession(ctx context.Context, local Local, server dial.Choice
 		local:      local,
 		updates:    c.updates,
 		heartbeats: &c.heartbeats,
+		samples:    c.samples,
 		ttls:       make(chan time.Duration, 1),
 		calls:      &calls{handle: local.Handle, log: c.cfg.Log, client: client},
 		attempt:    at,
@@ -126,10 +128,8 @@ func (s *session) serve(ctx context.Context, cancel context.CancelCauseFunc) (se
 	s.updates.newStream()
 	ttl := s.attempt.ttl
 	var sender sync.WaitGroup
-	samples := make(chan []*pb.Sample)
-	sender.Go(func() { s.sample(ctx, samples) })
 	sender.Go(func() {
-		if err := s.send(ctx, ttl, samples); err != nil {
+		if err := s.send(ctx, ttl); err != nil {
 			cancel(err)
 		}
 	})
@@ -212,32 +212,8 @@ func (s *session) onWelcome(w *pb.Welcome) error {
 	return nil
 }
 
-// sample measures the allocations periodically. It runs apart from send, because an allocation is locked while its
-// state is written. A busy disk must not delay heartbeats.
-func (s *session) sample(ctx context.Context, out chan<- []*pb.Sample) {
-	measure := time.NewTicker(sampleInterval)
-	defer measure.Stop()
-	for {
-		var samples []*pb.Sample
-		select {
-		case <-measure.C:
-			samples = s.local.Allocs.Samples(time.Now())
-		case <-ctx.Done():
-			return
-		}
-		if len(samples) == 0 {
-			continue
-		}
-		select {
-		case out <- samples:
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
 // send is the stream's only sender. It must not wait for anything but the stream.
-func (s *session) send(ctx context.Context, ttl time.Duration, measured <-chan []*pb.Sample) error {
+func (s *session) send(ctx context.Context, ttl time.Duration) error {
 	beat := time.NewTicker(ttl / 4)
 	defer beat.Stop()
 	for {
@@ -251,7 +227,7 @@ func (s *session) send(ctx context.Context, ttl time.Duration, measured <-chan [
 		case <-beat.C:
 			s.heartbeats.start(time.Now())
 			m.Message = &pb.NodeMessage_Heartbeat{Heartbeat: &pb.Heartbeat{}}
-		case samples := <-measured:
+		case samples := <-s.samples:
 			m.Message = &pb.NodeMessage_Samples{Samples: &pb.Samples{Samples: samples}}
 		case <-s.local.Node.Changed():
 			m.Message = &pb.NodeMessage_Node{Node: &pb.NodeChanged{Node: cluster.Marshal(s.local.Node.Record())}}

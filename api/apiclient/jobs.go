@@ -103,3 +103,9 @@ func (c *Client) WhatIf(ctx context.Context, namespace string, job *nomad.Job) (
 	out := new(apitype.WhatIf)
 	return out, c.call(ctx, http.MethodPut, []string{"jobs", "what-if"}, &nomad.JobPlanRequest{Job: job}, out)
 }
+
+// Costs returns a month's GPU costs in a namespace ("*" for all). An empty month means the current one.
+func (c *Client) Costs(ctx context.Context, month, namespace string) (*apitype.CostReport, error) {
+	var out apitype.CostReport
+	return &out, c.get(ctx, []string{"costs"}, url.Values{"month": {month}, "namespace": {namespace}}, &out)
+}

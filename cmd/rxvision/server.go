@@ -32,6 +32,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/cli"
 	"github.com/rxvision/rxvision/cmd/internal/local"
+	"github.com/rxvision/rxvision/cost"
 	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/fleet"
 	"github.com/rxvision/rxvision/fleet/pb"
@@ -59,7 +60,7 @@ type serverConfig struct {
 	maxModel                                   int64
 	logLevel                                   string
 	retention                                  scheduler.Retention
-	heartbeatTTL                               time.Duration
+	heartbeatTTL, costInterval                 time.Duration
 	prometheus                                 string
 	limits                                     api.Limits
 	consul                                     platformConsul
@@ -166,6 +167,8 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 	f.DurationVar(&r.NodeGCThreshold, "node-gc-threshold", 24*time.Hour, "how long to keep nodes that are down")
 	f.DurationVar(&c.heartbeatTTL, "min-heartbeat-ttl", fleet.DefaultTTL,
 		"time without a heartbeat before a node is marked down; large regions wait longer")
+	f.DurationVar(&c.costInterval, "cost-interval", cost.DefaultInterval,
+		"interval between updates of the GPU cost report and its metrics; at least twice the scrape interval")
 	f.StringVar(&c.prometheus, "prometheus-address", "",
 		"URL of the Prometheus server that evaluates rx_canary_query, such as http://prometheus:9090")
 	l := &c.limits
@@ -243,6 +246,9 @@ func (c serverConfig) check() error {
 	}
 	if d := c.heartbeatTTL; d < time.Second || d > maxHeartbeatTTL {
 		addError("--min-heartbeat-ttl %s: want a duration from 1s to %s", d, maxHeartbeatTTL)
+	}
+	if d := c.costInterval; d < cost.MinInterval || d > cost.MaxInterval {
+		addError("--cost-interval %s: want a duration from %s to %s", d, cost.MinInterval, cost.MaxInterval)
 	}
 	errs = append(errs, c.archives.check())
 	errs = append(errs, c.limits.Problems()...)
@@ -658,6 +664,10 @@ func serveStore(
 	if err != nil {
 		return err
 	}
+	meter := cost.New(cost.Config{
+		Store: store, Utilization: nodes.Utilization, Interval: c.costInterval, Logger: log.With("part", "cost"),
+		Registerer: reg,
+	})
 	store.SetQueryHandler(leaderQueryHandler(sched, c.shipper, store.ID()))
 	plans := planner{new(scheduler.DryRuns), store}
 	apiConf := api.Config{
@@ -711,6 +721,7 @@ func serveStore(
 	g.Go(func() error { return nodes.Run(ctx) })
 	g.Go(func() error { return sched.Run(ctx) })
 	g.Go(func() error { return scheduler.ExpireLocks(ctx, store, schedConf.Logger) })
+	g.Go(func() error { return meter.Run(ctx) })
 	g.Go(func() error { return keyring.Run(ctx) })
 	g.Go(func() error { return api.KeepEvents(ctx, store) })
 	if models != nil {

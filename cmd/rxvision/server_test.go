@@ -20,6 +20,7 @@ func TestServerReportsAllErrors(t *testing.T) {
 		"--bootstrap-expect", "4", "--region", "no/region", "--retry-join", "s1", "--http-addr", "0.0.0.0:7646",
 		"--raft-advertise", "nonsense", "--node-gc-threshold", "0s", "--min-heartbeat-ttl", "3ms", "--tls-cert", "s1.pem",
 		"--prometheus-address", "prometheus:9090", "--max-uploads", "0", "--client-share", "101",
+		"--cost-interval", "1s",
 	}
 	if err := cmd.ParseFlags(args); err != nil {
 		t.Fatal(err)
@@ -34,7 +35,7 @@ func TestServerReportsAllErrors(t *testing.T) {
 		"--name is required", `--log-level "loud"`, "--job-gc-interval -5m", "--node-gc-threshold 0s",
 		"--min-heartbeat-ttl 3ms", `"port" is not a valid port`, `--retry-join "s2:raft"`,
 		"--prometheus-address: want a URL", "--tls-ca is required", "--max-uploads 0", "--client-share 101",
-		"--tls-key is required", "--node-ca-cert is required", "--node-ca-key is required",
+		"--tls-key is required", "--node-ca-cert is required", "--node-ca-key is required", "--cost-interval 1s",
 	} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("missing error: %s", want)

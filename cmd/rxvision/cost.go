@@ -1,0 +1,71 @@
+package main
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/rxvision/rxvision/api/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/cli"
+)
+
+func newCost() *cobra.Command {
+	var (
+		c                clientFlags
+		month, namespace string
+	)
+	cmd := &cobra.Command{
+		Use:   "cost",
+		Short: "Print a month's GPU seconds by namespace, job and model, as CSV",
+		Long: `Prints the GPU seconds that each job requested in a month, and how many of them it used or left
+idle. Lines without a namespace hold the GPU seconds that no job requested. Months begin and end
+at midnight UTC. A note on standard error states how much of the month the report covers.
+
+The report includes the namespaces in which the token has list-jobs. The lines without a
+namespace also require node:read.`,
+		Example: "  rxvision cost --month 2026-12 > gpu-2026-12.csv",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			client, err := c.client()
+			if err != nil {
+				return err
+			}
+			report, err := client.Costs(cmd.Context(), month, namespace)
+			if err != nil {
+				return err
+			}
+			if c.json {
+				return cli.PrintJSON(cmd.OutOrStdout(), report)
+			}
+			if err := report.WriteCSV(cmd.OutOrStdout()); err != nil {
+				return err
+			}
+			_, err = fmt.Fprintln(cmd.ErrOrStderr(), costCoverage(report))
+			return err
+		},
+	}
+	c.add(cmd)
+	cmd.Flags().StringVar(&month, "month", "", "month of the report, as YYYY-MM (default: the current month)")
+	cmd.Flags().StringVar(&namespace, "namespace", cluster.AllNamespaces, `namespace of the report, or "*" for all`)
+	return cmd
+}
+
+// costCoverage describes how much of its month a report covers.
+func costCoverage(r *apitype.CostReport) string {
+	start, err := time.Parse(cluster.MonthLayout, r.Month)
+	if err != nil || r.RecordedSeconds == 0 {
+		return fmt.Sprintf("No GPU time was recorded in %s.", cluster.Printable(r.Month))
+	}
+	end := start.AddDate(0, 1, 0)
+	text := "The month is closed."
+	if through := r.Through.Std(); through.Before(end) {
+		end = through
+		text = fmt.Sprintf("The month is recorded up to %s UTC.", timeText(int64(r.Through)))
+	}
+	if missing := end.Sub(start) - time.Duration(r.RecordedSeconds)*time.Second; missing > 0 {
+		return fmt.Sprintf("%s It lacks %s: before the first GPU, or during an outage or a restore.", text, missing)
+	}
+	return text + " It has no gaps."
+}
