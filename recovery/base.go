@@ -122,6 +122,23 @@ const (
 	minSegmentLife = 3 * staleAfter
 )
 
+// Prune deletes the bases and segments beyond the retention, and returns the oldest time that can still be restored.
+// It may run while a server writes to the backup.
+func (b *Backup) Prune(ctx context.Context, r Retention) (time.Time, error) {
+	bases, err := b.numbers(ctx, basesDir)
+	if err == nil && len(bases) > 0 {
+		_, err = b.readBase(ctx, bases[len(bases)-1]) // delete nothing with the key of another backup
+	}
+	if err != nil {
+		return time.Time{}, err
+	}
+	oldest, err := b.prune(ctx, r, time.Now())
+	if err != nil {
+		return time.Time{}, err
+	}
+	return oldest.Time, nil
+}
+
 // prune deletes the bases and segments beyond the retention, and returns the oldest base that is left. The argument
 // now is the time of the newest base.
 func (b *Backup) prune(ctx context.Context, r Retention, now time.Time) (*Base, error) {

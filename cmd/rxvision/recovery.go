@@ -32,6 +32,7 @@ func newRecovery() *cobra.Command {
 	cmd.AddCommand(
 		newRecoveryCreateKey(), newRecoveryStatus(), newRecoveryPromote(), newRecoveryLog(), newRecoveryRestore(),
 		newRecoveryDrill(), newRecoveryUnpack(), newRecoverySaveCA(), newRecoveryDatabase(), newRecoveryCheckpoints(),
+		newRecoveryPrune(),
 	)
 	return cmd
 }
