@@ -132,8 +132,11 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if err := a.openTemplates(); err != nil {
 		return nil, err
 	}
-	collector := &nodeCollector{allocs: a.allocs, node: a.node, gpus: a.gpus}
+	collector := &nodeCollector{allocs: a.allocs, node: a.node, gpus: a.gpus, devices: a.devices}
 	if err := a.metrics.register(cfg.Metrics, collector, a.uplink.Pending); err != nil {
+		return nil, err
+	}
+	if err := a.registerHealth(); err != nil {
 		return nil, err
 	}
 	if cfg.HTTPAddr != "none" {

@@ -8,10 +8,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/prometheus/common/expfmt"
+
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/spot"
 	"github.com/rxvision/rxvision/agent/task"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/metric"
 )
 
 // TestBrokenDevice checks that a GPU fault appears in the node record and in the task's events, and survives an agent
@@ -42,6 +46,16 @@ func TestBrokenDevice(t *testing.T) {
 			device(0).Healthy
 	})
 	s.waitEvent(t, alloc.ID, "t", task.EventDevice, "Device GPU-1 is unhealthy: XID 79")
+	text, err := testutil.CollectAndFormat(&nodeCollector{a.allocs, a.node, a.gpus, a.devices}, expfmt.TypeTextPlain,
+		metric.GPUErrors.Name, metric.GPUFault.Name)
+	for _, want := range []string{
+		`errors_total{device="GPU-1",kind="off-bus"} 1`, `errors_total{device="GPU-0",kind="off-bus"} 0`,
+		`fault{device="GPU-1",kind="off-bus"} 1`,
+	} {
+		if !strings.Contains(string(text), want) {
+			t.Errorf("the metrics lack %s: %v\n%s", want, err, text)
+		}
+	}
 	if fake.SelfTests() > 0 {
 		t.Error("the device was tested while in use")
 	}

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"errors"
 	"strconv"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -9,6 +10,7 @@ import (
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/metric"
 )
 
@@ -38,11 +40,24 @@ func (m *metrics) register(reg prometheus.Registerer, collector *nodeCollector, 
 	return nil
 }
 
+// registerHealth registers the metrics that identify the agent, and those about its disk and Vault.
+func (a *Agent) registerHealth() error {
+	reg := a.cfg.Metrics
+	err := errors.Join(
+		reg.Register(metric.ProcessInfo.Func(func() float64 { return 1 }, "agent", a.node.Record().Name, a.cfg.Version)),
+		reg.Register(diag.NewDisk(a.cfg.DataDir)))
+	if v := a.hooks.Sources.Vault; v != nil {
+		err = errors.Join(err, reg.Register(v.Collector()))
+	}
+	return err
+}
+
 // nodeCollector collects allocation counts and GPU telemetry on each scrape.
 type nodeCollector struct {
-	allocs *runner.Manager
-	node   *node.Monitor
-	gpus   gpu.Source
+	allocs  *runner.Manager
+	node    *node.Monitor
+	gpus    gpu.Source
+	devices *node.Devices
 }
 
 func (c *nodeCollector) Describe(ch chan<- *prometheus.Desc) {
@@ -51,10 +66,11 @@ func (c *nodeCollector) Describe(ch chan<- *prometheus.Desc) {
 		metric.GPUMemoryTotalBytes, metric.GPUUtilization, metric.GPUTemperature, metric.GPUPower,
 		metric.TritonGPUMemoryUsedBytes, metric.TritonGPUMemoryTotalBytes, metric.TritonGPUUtilization,
 		metric.TritonGPUPowerUsage, metric.TritonGPUPowerLimit, metric.TritonCPUUtilization,
-		metric.TritonCPUMemoryTotalBytes, metric.TritonCPUMemoryUsedBytes,
+		metric.TritonCPUMemoryTotalBytes, metric.TritonCPUMemoryUsedBytes, metric.AgentInfo, metric.GPUFault,
 	} {
 		ch <- m.Desc()
 	}
+	ch <- metric.GPUErrors.Desc()
 }
 
 func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
@@ -73,9 +89,15 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 	for status, n := range counts {
 		ch <- metric.AgentAllocations.Sample(float64(n), status)
 	}
-	for _, g := range c.node.Record().NodeResources.Devices {
+	record := c.node.Record()
+	ch <- metric.AgentInfo.Sample(1, record.Name, record.ID, record.NodePool)
+	c.devices.FaultCounts(func(device, kind string, n int) { ch <- metric.GPUErrors.Sample(float64(n), device, kind) })
+	for _, g := range record.NodeResources.Devices {
 		for _, d := range g.Instances {
 			ch <- metric.GPUHealthy.Sample(metric.Flag(d.Healthy), d.ID)
+			if !d.Healthy {
+				ch <- metric.GPUFault.Sample(1, d.ID, gpu.FaultKind(d.HealthDescription))
+			}
 		}
 	}
 	host := node.ReadMemory()

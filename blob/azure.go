@@ -50,5 +50,6 @@ func convertAzureError(err error) error {
 	case bloberror.HasCode(err, bloberror.BlobAlreadyExists, bloberror.ConditionNotMet):
 		return ErrExists
 	}
-	return fmt.Errorf("status %d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), resp.ErrorCode)
+	err = fmt.Errorf("status %d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), resp.ErrorCode)
+	return responseError{err, resp.StatusCode}
 }

@@ -91,6 +91,9 @@ type gcsError struct {
 
 func (e *gcsError) Error() string { return fmt.Sprintf("status %d: %s", e.status, e.message) }
 
+// HTTPStatusCode implements statusError.
+func (e *gcsError) HTTPStatusCode() int { return e.status }
+
 // convertGCSError converts the two answers that callers depend on.
 func convertGCSError(err error) error {
 	e, ok := errors.AsType[*gcsError](err)

@@ -16,6 +16,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -295,6 +296,32 @@ func TestOpenObjectsErrors(t *testing.T) {
 		_, err := OpenObjects(t.Context(), url, nil)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), s3test.Secret) {
 			t.Errorf("OpenObjects(%q) = %v, want an error about %q without the secret", url, err, want)
+		}
+	}
+}
+
+func TestCauseOf(t *testing.T) {
+	check := func(scheme string, respond http.HandlerFunc, want Cause) {
+		t.Helper()
+		o, _ := scripted(t, scheme, "", respond)
+		if err := o.Create(t.Context(), "a", []byte("data")); CauseOf(err) != want {
+			t.Errorf("%s: got the cause %q, want %q: %v", scheme, CauseOf(err), want, err)
+		}
+	}
+	for _, scheme := range []string{"s3", "gs", "azblob"} {
+		check(scheme, answer(507, "Full"), CauseFull)
+		check(scheme, answer(403, "AccessDenied"), CauseDenied)
+		check(scheme, answer(503, "SlowDown"), CauseUnreachable)
+		check(scheme, func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, CauseUnreachable)
+		check(scheme, answer(404, "NoSuchBucket"), CauseOther)
+	}
+	check("s3", answer(403, "QuotaExceeded"), CauseFull)
+	check("s3", answer(400, "ExpiredToken"), CauseDenied)
+	for errno, want := range map[error]Cause{
+		syscall.EDQUOT: CauseFull, syscall.EACCES: CauseDenied, syscall.EROFS: CauseDenied, syscall.EIO: CauseOther,
+	} {
+		if got := CauseOf(wrapNoSpace(&os.PathError{Err: errno})); got != want {
+			t.Errorf("%v: got the cause %q, want %q", errno, got, want)
 		}
 	}
 }

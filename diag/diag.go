@@ -1,5 +1,5 @@
-// Package diag lets an operator look inside a running server or agent: its log, its runtime profiles and its host.
-// The caller is responsible for access control.
+// Package diag lets an operator look inside a running server or agent: its log, its runtime profiles, its host and
+// its disk. The caller is responsible for access control.
 package diag
 
 import (

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
 )
 
 // Lifetimes of certificates signed by servers. Gateways and workers must survive a server outage, so they renew early,
@@ -45,7 +47,7 @@ type Issuer struct {
 	seen    []stamp
 }
 
-// NewIssuer loads the node CA and reports all problems together.
+// NewIssuer loads the node CA and reports all problems together. It adds its metrics to those of the Material.
 func NewIssuer(cfg IssuerConfig) (*Issuer, error) {
 	cfg.NodeLife = cmp.Or(cfg.NodeLife, DefaultNodeLife)
 	cfg.GatewayLife = cmp.Or(cfg.GatewayLife, DefaultGatewayLife)
@@ -58,7 +60,21 @@ func NewIssuer(cfg IssuerConfig) (*Issuer, error) {
 	if err := i.Reload(); err != nil {
 		return nil, err
 	}
+	if reg := cfg.Material.cfg.Registerer; reg != nil {
+		return i, reg.Register(issuerExpiry{expiry{cfg.Material}, i})
+	}
 	return i, nil
+}
+
+// issuerExpiry exports when the node CA expires.
+type issuerExpiry struct {
+	expiry
+	issuer *Issuer
+}
+
+// Collect implements prometheus.Collector.
+func (e issuerExpiry) Collect(ch chan<- prometheus.Metric) {
+	e.collect(ch, "node-ca", e.issuer.current.Load().Cert)
 }
 
 // Reload reloads the node CA. On error, the previous CA stays in use.

@@ -449,11 +449,8 @@ func (expiry) Describe(chan<- *prometheus.Desc) {}
 // Collect implements prometheus.Collector.
 func (e expiry) Collect(ch chan<- prometheus.Metric) {
 	l := e.m.current.Load()
-	gauge := func(which string, c *x509.Certificate) {
-		ch <- metric.TLSCertificateExpirySeconds.Sample(time.Until(c.NotAfter).Seconds(), e.m.cfg.Use, which)
-	}
 	if l.cert != nil {
-		gauge("own", l.cert.Leaf)
+		e.collect(ch, "own", l.cert.Leaf)
 	}
 	newest := (*x509.Certificate)(nil)
 	for _, c := range l.cas {
@@ -462,6 +459,15 @@ func (e expiry) Collect(ch chan<- prometheus.Metric) {
 		}
 	}
 	if newest != nil {
-		gauge("ca", newest)
+		e.collect(ch, "ca", newest)
 	}
+}
+
+func (e expiry) collect(ch chan<- prometheus.Metric, which string, c *x509.Certificate) {
+	life := Lifetime(c)
+	if life <= 0 { // another issuer, which does not backdate as far
+		life = c.NotAfter.Sub(c.NotBefore)
+	}
+	ch <- metric.TLSCertificateExpirySeconds.Sample(time.Until(c.NotAfter).Seconds(), e.m.cfg.Use, which)
+	ch <- metric.TLSCertificateLifetime.Sample(life.Seconds(), e.m.cfg.Use, which)
 }

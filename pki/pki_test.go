@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -19,8 +20,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	dto "github.com/prometheus/client_model/go"
 	"go.uber.org/goleak"
+
+	"github.com/rxvision/rxvision/metric"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -938,4 +942,22 @@ func TestIssuer(t *testing.T) {
 			t.Errorf("%s: %v", want, err)
 		}
 	}
+}
+
+func TestLifetimeMetrics(t *testing.T) {
+	r := newRegion(t, "global")
+	reg := prometheus.NewRegistry()
+	cert, key := r.issue(r.ca, RoleServer, "s1", time.Minute)
+	m, err := Load(Config{CA: r.caFile, Cert: cert, Key: key, Role: RoleServer, Use: "wire", Registerer: reg})
+	must(t, err)
+	_, err = NewIssuer(IssuerConfig{Cert: r.nodeCA, Key: r.nKey, Material: m})
+	must(t, err)
+	want := fmt.Sprintf(`
+# HELP %[1]s %[2]s
+# TYPE %[1]s gauge
+%[1]s{certificate="ca",use="wire"} 3600
+%[1]s{certificate="node-ca",use="wire"} 3600
+%[1]s{certificate="own",use="wire"} 60
+`, metric.TLSCertificateLifetime.Name, metric.TLSCertificateLifetime.Help)
+	must(t, testutil.GatherAndCompare(reg, strings.NewReader(want), metric.TLSCertificateLifetime.Name))
 }

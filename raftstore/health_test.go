@@ -1,9 +1,14 @@
 package raftstore
 
 import (
+	"strings"
 	"testing"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/prometheus/common/expfmt"
+
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/metric"
 )
 
 func TestHealth(t *testing.T) {
@@ -39,6 +44,9 @@ func TestHealth(t *testing.T) {
 	if res := mustApply(t, s, &cluster.SetAutopilotConfig{Config: c, CheckIndex: true}); res.Updated {
 		t.Error("the configuration was updated despite an index mismatch")
 	}
+	if n := testutil.CollectAndCount(peerCollector{s}); n > 0 && !s.IsLeader() {
+		t.Errorf("a follower has %d series about its peers", n)
+	}
 	dead := g.leader() // as the leader, it reported a last contact of 0
 	g.crash(dead)
 	eventually(t, "the dead server's last contact is reported", func() bool {
@@ -52,5 +60,11 @@ func TestHealth(t *testing.T) {
 			}
 		}
 		return false
+	})
+	eventually(t, "the new leader's metrics name the dead server", func() bool {
+		text, err := testutil.CollectAndFormat(peerCollector{g.leader()}, expfmt.TypeTextPlain,
+			metric.RaftPeerHealthy.Name, metric.RaftHealthyVoters.Name, metric.RaftTolerance.Name)
+		has := func(line string) bool { return err == nil && strings.Contains(string(text), line+"\n") }
+		return has(`{peer="`+dead.cfg.Name+`"} 0`) && has("healthy_voters 2") && has("failure_tolerance 0")
 	})
 }

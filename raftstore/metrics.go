@@ -28,6 +28,7 @@ func newMetrics(s *Store) *metrics {
 			metric.RaftLeader.Func(func() float64 { return metric.Flag(s.IsLeader()) }),
 			metric.RaftDiskWritable.Func(func() float64 { return metric.Flag(s.DiskState().OK) }),
 			s.disk.Collector(),
+			peerCollector{s},
 		},
 	}
 }

@@ -63,7 +63,7 @@ func NewArchiver(cfg ArchiveConfig) *Archiver {
 		lastSuccess: metric.ArchiveLastSuccess.New(),
 		failures:    metric.ArchiveFailures.New(),
 	}
-	cfg.Registerer.MustRegister(a.lastSuccess, a.failures)
+	cfg.Registerer.MustRegister(a.lastSuccess, a.failures, metric.ArchiveInterval.Func(cfg.Interval.Seconds))
 	return a
 }
 

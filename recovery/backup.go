@@ -16,8 +16,10 @@ import (
 	"time"
 
 	"github.com/klauspost/compress/zstd"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/blob"
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/raftstore/datadir"
 )
 
@@ -74,10 +76,18 @@ type Backup struct {
 	bucket Bucket
 	keys   *Keys
 	stored atomic.Uint64 // bytes written
+
+	failures *prometheus.CounterVec // of requests, by cause
 }
 
 // New returns the backup in a bucket.
-func New(bucket Bucket, keys *Keys) *Backup { return &Backup{bucket: timedBucket{bucket}, keys: keys} }
+func New(bucket Bucket, keys *Keys) *Backup {
+	failures := metric.BucketFailures.Vec()
+	for _, cause := range []blob.Cause{blob.CauseFull, blob.CauseDenied, blob.CauseUnreachable, blob.CauseOther} {
+		failures.WithLabelValues(string(cause)) // a series that starts at 0 shows its first increase
+	}
+	return &Backup{bucket: timedBucket{bucket, failures}, keys: keys, failures: failures}
+}
 
 // Bucket returns the backup's bucket. Every request to it has a timeout.
 func (b *Backup) Bucket() Bucket { return b.bucket }
@@ -282,7 +292,20 @@ func (b *Backup) DeleteDir(ctx context.Context, dir string) error {
 }
 
 // timedBucket limits the duration of each request, so that a connection that hangs is replaced.
-type timedBucket struct{ Bucket }
+// It also counts the requests that fail.
+type timedBucket struct {
+	Bucket
+	failures *prometheus.CounterVec
+}
+
+// count returns err, and counts it unless it is a regular answer or the caller has given up.
+func (t timedBucket) count(err error) error {
+	answered := err == nil || errors.Is(err, blob.ErrNotFound) || errors.Is(err, blob.ErrExists)
+	if !answered && !errors.Is(err, context.Canceled) {
+		t.failures.WithLabelValues(string(blob.CauseOf(err))).Inc()
+	}
+	return err
+}
 
 func withTimeout(ctx context.Context, bytes int) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, requestTimeout+time.Duration(bytes)*time.Second/minRate)
@@ -291,31 +314,33 @@ func withTimeout(ctx context.Context, bytes int) (context.Context, context.Cance
 func (t timedBucket) Get(ctx context.Context, key string) ([]byte, error) {
 	ctx, cancel := withTimeout(ctx, partSize)
 	defer cancel()
-	return t.Bucket.Get(ctx, key)
+	data, err := t.Bucket.Get(ctx, key)
+	return data, t.count(err)
 }
 
 func (t timedBucket) Put(ctx context.Context, key string, data []byte) error {
 	ctx, cancel := withTimeout(ctx, len(data))
 	defer cancel()
-	return t.Bucket.Put(ctx, key, data)
+	return t.count(t.Bucket.Put(ctx, key, data))
 }
 
 func (t timedBucket) Create(ctx context.Context, key string, data []byte) error {
 	ctx, cancel := withTimeout(ctx, len(data))
 	defer cancel()
-	return t.Bucket.Create(ctx, key, data)
+	return t.count(t.Bucket.Create(ctx, key, data))
 }
 
 func (t timedBucket) Delete(ctx context.Context, key string) error {
 	ctx, cancel := withTimeout(ctx, 0)
 	defer cancel()
-	return t.Bucket.Delete(ctx, key)
+	return t.count(t.Bucket.Delete(ctx, key))
 }
 
 func (t timedBucket) List(ctx context.Context, dir string) ([]blob.Object, error) {
 	ctx, cancel := withTimeout(ctx, partSize)
 	defer cancel()
-	return t.Bucket.List(ctx, dir)
+	objects, err := t.Bucket.List(ctx, dir)
+	return objects, t.count(err)
 }
 
 // sleep waits for d and reports whether ctx is still live.

@@ -21,6 +21,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
+
+	"github.com/rxvision/rxvision/blob"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/recovery/memcluster"
 )
@@ -216,6 +219,47 @@ func TestPointInTime(t *testing.T) {
 		want := "UpsertNamespaces confidential-6, UpsertNamespaces confidential-7, UpsertNamespaces confidential-8"
 		if got := strings.Join(listed, ", "); got != want {
 			r.Errorf("changes: got %q, want %q", got, want)
+		}
+	})
+}
+
+// TestPruneFullBucket checks that an operator can free space while no server can write.
+func TestPruneFullBucket(t *testing.T) {
+	runRegion(t, func(r *region) {
+		r.conf.SnapshotInterval = time.Minute
+		r.conf.Retention = Retention{Age: time.Hour, Count: 100}
+		s, _ := r.lead()
+		points := r.write(24, 21*time.Second)
+		r.bucket.on(func(method, _ string, request func() error) error {
+			if method == "put" || method == "create" {
+				return blob.ErrNoSpace
+			}
+			return request()
+		})
+		points = append(points, r.write(2, 10*time.Second)...)
+		r.reports(s.Status(), "no space")
+		if testutil.ToFloat64(r.backup.failures.WithLabelValues("full")) == 0 {
+			r.Error("the failures were not counted")
+		}
+
+		before := r.objects(basesDir)
+		_, otherKey := newKeyFiles(t)
+		_, err := New(r.bucket, mustParseKeys(t, otherKey)).Prune(r.Context(), Retention{})
+		if mustFail(r, err, "another key"); !slices.Equal(r.objects(basesDir), before) {
+			r.Error("snapshots were deleted with the wrong key")
+		}
+		const age = 200 * time.Second
+		oldest, err := r.backup.Prune(r.Context(), Retention{Age: age, Count: 100})
+		must(r, err)
+		if reach := time.Since(oldest); reach < age || reach > age+2*time.Minute {
+			r.Errorf("the backup reaches back %s, want a little over %s", reach, age)
+		}
+		r.bucket.heal()
+		r.pass(10 * time.Second)
+		for _, p := range points {
+			if p.time.After(oldest) {
+				r.restores(Target{Index: p.index}, p.hash)
+			}
 		}
 	})
 }

@@ -138,6 +138,7 @@ func statusMetrics(status func() Status) []prometheus.Collector {
 // Metrics returns the Shipper's metrics, for the caller to register.
 func (s *Shipper) Metrics() []prometheus.Collector {
 	return append(statusMetrics(s.Status),
+		s.cfg.Backup.failures,
 		metric.RecoveryLagEntries.Func(func() float64 { return float64(s.Status().Lag.Entries) }),
 		metric.RecoveryLagBytes.Func(func() float64 { return float64(s.Status().Lag.Bytes) }),
 		metric.RecoveryFenced.Func(func() float64 { return metric.Flag(s.Fenced()) }),
@@ -152,6 +153,7 @@ func (s *Shipper) Metrics() []prometheus.Collector {
 // Metrics returns the Standby's metrics, for the caller to register.
 func (s *Standby) Metrics() []prometheus.Collector {
 	return append(statusMetrics(s.Status),
+		s.cfg.Backup.failures,
 		metric.RecoveryDiverged.Func(func() float64 { return metric.Flag(s.diverged.Load() != nil) }),
 	)
 }

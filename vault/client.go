@@ -20,6 +20,7 @@ import (
 	"net/url"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/vault/api"
@@ -71,6 +72,7 @@ type Client struct {
 	created   time.Time // polls happen at multiples of cfg.Refresh after this time
 
 	revocations revocationQueue
+	state       atomic.Pointer[string] // result of the last health check
 
 	mu     sync.Mutex
 	shared map[sharedKey]*sharedRead
@@ -265,45 +267,21 @@ func (c *Client) call(ctx context.Context, t Token, target string, in map[string
 	return secret, nil
 }
 
-// Intervals of Run.
-const (
-	healthInterval = time.Minute
-	retryInterval  = 5 * time.Second
-)
+// retryInterval is the time between attempts while Vault fails.
+const retryInterval = 5 * time.Second
 
-// Run retries failed revocations until ctx is canceled. It also passes the node attributes that describe Vault to
-// report, whenever Vault responds.
+// Run retries failed revocations and checks Vault's health until ctx is canceled. It passes the node attributes that
+// describe Vault to report, whenever Vault responds.
 func (c *Client) Run(ctx context.Context, report func(attributes map[string]string)) {
 	defer c.closeIdle()
-	var checked time.Time
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { c.watchHealth(ctx, report) })
 	for {
-		if time.Since(checked) >= healthInterval {
-			if attributes := c.attributes(ctx); attributes != nil {
-				checked = time.Now()
-				report(attributes)
-			}
-		}
 		c.retryRevocations(ctx)
 		if !sleep(ctx, retryInterval) {
 			return
 		}
-	}
-}
-
-// attributes returns the node attributes that describe Vault, under Nomad's names. It returns nil if Vault does not
-// respond or is sealed.
-func (c *Client) attributes(ctx context.Context) map[string]string {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	health, err := c.api.WithNamespace("").Sys().HealthWithContext(ctx)
-	if err != nil || health.Sealed || len(health.Version+health.ClusterID+health.ClusterName) > maxErrorBytes {
-		return nil
-	}
-	return map[string]string{
-		"vault.accessible":   "true",
-		"vault.version":      strings.TrimPrefix(health.Version, "Vault "),
-		"vault.cluster_id":   health.ClusterID,
-		"vault.cluster_name": health.ClusterName,
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"os"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -102,10 +103,13 @@ func explain(path string, err error) error {
 	return fmt.Errorf("%s: %w", path, err)
 }
 
-// Run renews the token until ctx is done, and then closes idle connections. It stops renewing a token only if Vault
-// reports that it is not renewable, as for a batch token or one that never expires.
+// Run renews the token and checks Vault's health until ctx is done, and then closes idle connections. It stops renewing
+// a token only if Vault reports that it is not renewable, as for a batch token or one that never expires.
 func (s *Session) Run(ctx context.Context) {
 	defer s.client.closeIdle()
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { s.client.watchHealth(ctx, func(map[string]string) {}) })
 	var current Token
 	for {
 		if t, err := s.token(); err == nil && t.Value != current.Value { // requests report a missing token

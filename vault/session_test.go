@@ -1,10 +1,18 @@
 package vault
 
 import (
+	"context"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"strings"
+	"sync"
 	"testing"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
+	"github.com/prometheus/common/expfmt"
+
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/vault/vaulttest"
 )
 
@@ -40,4 +48,31 @@ func TestRefusals(t *testing.T) {
 			t.Errorf("status %d from a proxy counted as a revocation", status)
 		}
 	}
+}
+
+func TestState(t *testing.T) {
+	t.Parallel()
+	s := vaulttest.Start(t)
+	c, err := New(Config{Address: strings.Replace(s.URL, "://", "://user:password@", 1)})
+	must(t, err)
+	t.Cleanup(c.closeIdle)
+	check := func(want string) {
+		t.Helper()
+		ctx, cancel := context.WithCancel(t.Context())
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		defer cancel()
+		wg.Go(func() { c.watchHealth(ctx, func(map[string]string) {}) })
+		await(t, "the state is "+want, func() bool {
+			text, err := testutil.CollectAndFormat(c.Collector(), expfmt.TypeTextPlain, metric.VaultState.Name)
+			must(t, err)
+			current := fmt.Sprintf("{address=%q,state=%q} 1\n", s.URL, want)
+			return strings.Contains(string(text), current) && strings.Count(string(text), "} 0\n") == 2
+		})
+	}
+	check("ok")
+	s.Seal()
+	check("sealed")
+	s.Kill()
+	check("unreachable")
 }

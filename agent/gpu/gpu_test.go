@@ -5,11 +5,14 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"go.uber.org/goleak"
+
+	"github.com/rxvision/rxvision/metric"
 )
 
 // atExit holds functions to run after the last test.
@@ -212,5 +215,20 @@ func TestRealGPU(t *testing.T) {
 	stop := watchUntil(src, func(e Event) { t.Logf("event %+v", e) })
 	if err := stop(); err != nil {
 		t.Errorf("watch: %v", err)
+	}
+}
+
+func TestFaultKind(t *testing.T) {
+	for want, xids := range map[string][]uint64{
+		"ecc": {48, 92, 94, 95, 140}, "row-remap": {63, 64}, "off-bus": {79}, "nvlink": {74, 149}, "xid": {62, 119, 1234},
+	} {
+		for _, xid := range xids {
+			if got := FaultKind(xidFault(xid).reason); got != want {
+				t.Errorf("XID %d has the kind %q, want %q", xid, got, want)
+			}
+		}
+	}
+	if label, _ := metric.GPUErrors.Label("kind"); !slices.Equal(label.Values, FaultKinds) {
+		t.Errorf("the metric has the kinds %q, want %q", label.Values, FaultKinds)
 	}
 }

@@ -3,6 +3,7 @@ package gpu
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 )
 
@@ -118,4 +119,25 @@ func xidFault(xid uint64) fault {
 		text = "see NVIDIA's XID catalog"
 	}
 	return fault{reason: fmt.Sprintf("XID %d: %s", xid, text), xid: xid}
+}
+
+// FaultKinds lists the results of FaultKind.
+var FaultKinds = []string{"ecc", "row-remap", "off-bus", "nvlink", "xid", "other"}
+
+// FaultKind classifies the reason why a device is unhealthy. It works on the text, because only the text survives a
+// restart of the agent.
+func FaultKind(reason string) string {
+	for _, k := range []struct{ text, kind string }{
+		{"ECC", "ecc"},
+		{"contained memory error", "ecc"},
+		{"row remapping", "row-remap"},
+		{"fallen off the bus", "off-bus"},
+		{"NVLink", "nvlink"},
+		{"XID", "xid"},
+	} {
+		if strings.Contains(reason, k.text) {
+			return k.kind
+		}
+	}
+	return "other"
 }

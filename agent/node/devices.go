@@ -151,6 +151,23 @@ type deviceFaults struct {
 	mu     sync.Mutex
 	reason map[string]string
 	parts  map[string][]string // the UUIDs of the device itself and of its slices
+	counts map[faultKey]int    // faults since the agent started
+}
+
+type faultKey struct{ device, kind string }
+
+// FaultCounts calls report with the number of faults of each kind, for each installed GPU and MIG slice.
+func (d *Devices) FaultCounts(report func(device, kind string, n int)) {
+	f := &d.faults
+	f.mu.Lock()
+	parts := f.parts // replaced, but never modified
+	counts := maps.Clone(f.counts)
+	f.mu.Unlock()
+	for id := range parts {
+		for _, kind := range gpu.FaultKinds {
+			report(id, kind, counts[faultKey{id, kind}])
+		}
+	}
 }
 
 // Nodes returns the device files that a task needs for the GPUs with the given UUIDs.
@@ -183,6 +200,7 @@ func (d *Devices) restoreFaults() error {
 		return err
 	}
 	d.faults.reason = faults
+	d.faults.counts = map[faultKey]int{}
 	for _, id := range slices.Sorted(maps.Keys(faults)) {
 		d.cfg.Source.Fail(id, faults[id])
 	}
@@ -204,6 +222,9 @@ func (d *Devices) recordFaults(inv gpu.Inventory) {
 		delete(next, id)
 		if !h.Healthy && len(next) < maxFaults {
 			next[id] = h.Reason
+			if f.reason[id] != h.Reason {
+				f.counts[faultKey{id, gpu.FaultKind(h.Reason)}]++
+			}
 		}
 	}
 	for _, dev := range inv.Devices {
@@ -216,6 +237,7 @@ func (d *Devices) recordFaults(inv gpu.Inventory) {
 		}
 	}
 	f.parts = parts
+	maps.DeleteFunc(f.counts, func(k faultKey, _ int) bool { return parts[k.device] == nil })
 	if maps.Equal(f.reason, next) {
 		return
 	}

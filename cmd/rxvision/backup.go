@@ -310,7 +310,7 @@ func (c serverConfig) serveStandby(
 		defer blobs.Close()
 	}
 	keeper, keyring := c.newKeeper(standby, blobs, log)
-	reg := newMetrics()
+	reg := c.newMetrics()
 	reg.MustRegister(append(standby.Metrics(), keeper)...)
 	l, err := net.Listen("tcp", c.http)
 	if err != nil {

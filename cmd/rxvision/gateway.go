@@ -246,6 +246,8 @@ func runGateway(ctx context.Context, c gatewayConfig) error {
 		return err
 	}
 	defer c.vault.close()
+	c.vault.register(c.Registry)
+	c.Registry.MustRegister(processInfo("gateway", c.Name))
 	if c.recordSecret != "" {
 		c.RecordCredentials = c.vault.credentials(c.recordSecret)
 	}

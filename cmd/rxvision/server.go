@@ -38,6 +38,7 @@ import (
 	"github.com/rxvision/rxvision/fleet/pb"
 	"github.com/rxvision/rxvision/http1"
 	"github.com/rxvision/rxvision/jobspec/evaluator"
+	"github.com/rxvision/rxvision/metric"
 	"github.com/rxvision/rxvision/pki"
 	"github.com/rxvision/rxvision/raftstore"
 	"github.com/rxvision/rxvision/raftstore/transport"
@@ -440,7 +441,8 @@ func runServer(ctx context.Context, c serverConfig, log *slog.Logger, reload *re
 	c.standbys = new(errgroup.Group)
 	defer func() { _ = c.standbys.Wait() }() // fails only for settings that check rejects
 	for {
-		reg := newMetrics()
+		reg := c.newMetrics()
+		reg.MustRegister(metric.RaftExpectedVoters.Func(func() float64 { return float64(c.expect) }))
 		keys, err := loadServerKeys(c, log, reg)
 		if err != nil {
 			return err
@@ -791,6 +793,19 @@ func sweep(ctx context.Context, store *raftstore.Store, models *registry.Registr
 
 // lateBlobs lets the fleet server refer to the registry, which is created later.
 type lateBlobs struct{ fleet.Blobs }
+
+// newMetrics returns a registry with the metrics that a server has in every role.
+func (c serverConfig) newMetrics() *prometheus.Registry {
+	reg := newMetrics()
+	reg.MustRegister(processInfo("server", c.name), diag.NewDisk(c.dataDir))
+	c.vault.register(reg)
+	return reg
+}
+
+// processInfo returns the collector that identifies a process.
+func processInfo(component, name string) prometheus.Collector {
+	return metric.ProcessInfo.Func(func() float64 { return 1 }, component, name, cli.Version)
+}
 
 // newMetrics returns a Prometheus registry with the process and Go runtime collectors.
 func newMetrics() *prometheus.Registry {

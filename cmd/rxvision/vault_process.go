@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/spf13/pflag"
 
 	"github.com/rxvision/rxvision/blob"
@@ -129,6 +130,13 @@ func (v *processVault) open(ctx context.Context, log *slog.Logger, users map[str
 	}
 	v.start(v.session.Run)
 	return nil
+}
+
+// register registers the state of Vault, if the process uses it.
+func (v *processVault) register(reg prometheus.Registerer) {
+	if v.session != nil {
+		reg.MustRegister(v.session.Collector())
+	}
 }
 
 // neededBy returns the name of a flag that needs Vault, or "". The map holds all such flags except --vault-pki.

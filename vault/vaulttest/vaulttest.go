@@ -198,6 +198,9 @@ func (s *Server) Seal() {
 	s.must(s.Sys().Seal())
 }
 
+// UnsealKey returns the only key that unseals the server.
+func (s *Server) UnsealKey() string { return s.unsealKey }
+
 // Unseal unseals the server.
 func (s *Server) Unseal() {
 	s.t.Helper()
