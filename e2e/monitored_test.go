@@ -238,7 +238,7 @@ func (m *monitoredRegion) newAgent(name string, flags ...string) *monitoredProce
 	for i := range monitoredGPUs {
 		for _, line := range []string{
 			fmt.Sprintf("uuid GPU-%s-%d", name, i), "name NVIDIA H100 80GB HBM3", "mem 81559", "used 1024", "temp 41",
-			"gpu 60", "power 250000",
+			"gpu% 60", "mem% 10", "power 250000",
 		} {
 			gpus += fmt.Sprintf("%d.%s\n", i, line)
 		}
