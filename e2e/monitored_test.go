@@ -104,11 +104,11 @@ func (m *monitoredRegion) start() {
 	}
 	m.run("model", "push", "fashion", filepath.Join(root, "models/fashion/fashion.onnx"))
 	m.run("job", "run", m.modelJob("first"))
-	m.await("the model answers", m.classify)
+	m.await("the model answers", func() bool { return m.classify("fashion") })
 	m.startLoad()
 	m.prometheus.start(m.region)
-	m.await("Prometheus has recorded requests", func() bool {
-		return len(m.query(`rate(rxvision_gateway_requests_total{model="fashion"}[1m]) > 0`)) > 0
+	m.await("Prometheus has recorded the burn rates of both objectives", func() bool {
+		return len(m.query(`model_objective:rxvision_budget_burn:ratio5m{model="fashion"}`)) == 2
 	})
 }
 
@@ -331,8 +331,8 @@ var monitoredImage = sync.OnceValue(func() string {
 })
 
 // classify sends an image to the gateway and reports whether the answer is right.
-func (m *monitoredRegion) classify() bool {
-	status, body, err := send(http.MethodPost, "http://"+m.gateway.address+"/v1/models/fashion/classify?top_k=1",
+func (m *monitoredRegion) classify(model string) bool {
+	status, body, err := send(http.MethodPost, "http://"+m.gateway.address+"/v1/models/"+model+"/classify?top_k=1",
 		map[string]string{"X-Nomad-Token": m.token}, strings.NewReader(monitoredImage()))
 	return err == nil && status == http.StatusOK && strings.Contains(body, "Ankle boot")
 }
@@ -342,7 +342,7 @@ func (m *monitoredRegion) startLoad() {
 	l := &platformLoad{done: make(chan struct{})}
 	m.t.Cleanup(func() { l.stop() })
 	l.every(m.t, 100*time.Millisecond, func() {
-		if m.classify() {
+		if m.classify("fashion") {
 			m.rightAnswers.Add(1)
 		} else {
 			m.rightAnswers.Store(0)

@@ -1,7 +1,11 @@
 package e2e
 
 import (
+	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/rxvision/rxvision/serve/ort/onnxtest"
 )
@@ -20,6 +24,39 @@ func wrongAnswers() *fault {
 		inject: func(m *monitoredRegion) { m.run("job", "run", "--detach", m.modelJob("untrained")) },
 		// The canary gets every fifth request.
 		fixed: func(m *monitoredRegion) bool { return m.rightAnswers.Load() >= 100 },
+	}
+}
+
+// stoppedModel stops the job of a second model, which clients still call.
+func stoppedModel() *fault {
+	const model = "shoes"
+	labels := map[string]string{"model": model}
+	return &fault{
+		name:    "stopped_model",
+		alert:   "RxvisionModelWithoutReplicas",
+		labels:  labels,
+		summary: []string{"Model shoes has no ready replica"},
+		side:    []string{"RxvisionModelErrorBudgetBurn", "RxvisionModelLatencyBudgetBurn", "RxvisionModelBudgetDrain"},
+		section: "The job was stopped, or its new version fails",
+		env:     []string{"NAMESPACE=default", "JOB=" + model},
+		prepare: func(m *monitoredRegion) {
+			job := readGuideFile(m.t, filepath.Join(root, "jobs/examples/fashion.nomad.hcl"))
+			m.run("model", "push", model, filepath.Join(root, "models/fashion/fashion.onnx"))
+			m.run("job", "run", write(m.t, "job.hcl", strings.ReplaceAll(job, "fashion", model)))
+			clients := &platformLoad{done: make(chan struct{})}
+			m.t.Cleanup(func() { clients.stop() })
+			clients.every(m.t, time.Second, func() { m.classify(model) })
+		},
+		inject: func(m *monitoredRegion) { m.run("job", "stop", model) },
+		// Alertmanager inhibits this alert, but it must fire.
+		repair: func(m *monitoredRegion) {
+			m.await("the error budget burns", func() bool {
+				return slices.ContainsFunc(m.prometheus.active(m.t), func(a promAlert) bool {
+					return a.is("RxvisionModelErrorBudgetBurn", labels) && a.State == "firing"
+				})
+			})
+		},
+		fixed: func(m *monitoredRegion) bool { return m.classify(model) },
 	}
 }
 

@@ -18,7 +18,7 @@ const alertDeadline = 2 * time.Minute
 // nightFaults returns the faults of TestNightShift.
 func nightFaults() []*fault {
 	return []*fault{
-		wrongAnswers(),
+		wrongAnswers(), stoppedModel(),
 	}
 }
 
@@ -44,7 +44,7 @@ type fault struct {
 	alert   string            // name of the alert that must fire
 	labels  map[string]string // labels that it must have
 	summary []string          // text that its summary must contain
-	side    []string          // names of other alerts that the fault may cause, with any labels
+	side    []string          // names of other alerts that the fault may cause; see explains
 	section string            // heading of the subsection of the runbook's Fix section, if it has several
 	env     []string          // for the runbook's commands, in addition to operatorEnv and the alert's labels
 
@@ -176,11 +176,14 @@ func markdownSection(t *testing.T, text, heading string) string {
 	return section
 }
 
-// explains reports whether the fault may have caused an alert.
+// explains reports whether the fault may have caused an alert. Rules look back, so a side alert may begin up to a
+// minute after the fault has ended. If it concerns a model, the fault must concern the same one.
 func (f *fault) explains(a promAlert) bool {
 	started := !f.began.IsZero() && a.seen.After(f.began)
-	over := !f.ended.IsZero() && a.ActiveAt.After(f.ended)
-	return started && !over && (a.is(f.alert, f.labels) || slices.Contains(f.side, a.Labels["alertname"]))
+	over := !f.ended.IsZero() && a.ActiveAt.After(f.ended.Add(time.Minute))
+	sameModel := a.Labels["model"] == "" || a.Labels["model"] == f.labels["model"]
+	side := sameModel && slices.Contains(f.side, a.Labels["alertname"])
+	return started && !over && (side || a.is(f.alert, f.labels))
 }
 
 // checkNoFalseAlert fails the test for each alert that has fired and that none of the faults explains.
