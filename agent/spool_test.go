@@ -13,7 +13,8 @@ import (
 func TestSpoolSweep(t *testing.T) {
 	now := time.Now()
 	s := &spoolSweeper{
-		dir: t.TempDir(), unfinished: func(id string) bool { return id == "running" }, log: slog.New(slog.DiscardHandler),
+		dir: t.TempDir(), unfinished: func(id string) bool { return id == "running" },
+		log: slog.New(slog.DiscardHandler),
 	}
 	for id, age := range map[string]time.Duration{
 		"running": 2 * spoolRetention, "expired": spoolRetention, "older": time.Minute, "newest": time.Second,

@@ -63,7 +63,8 @@ func (r logRecord) wantFields(t *testing.T, sets ...logRecord) {
 		maps.Copy(want, set)
 	}
 	got := maps.Clone(r)
-	for name := range strings.FieldsSeq("_time _stream _stream_id severity_number severity_text scope.name scope.version") {
+	const added = "_time _stream _stream_id severity_number severity_text scope.name scope.version"
+	for name := range strings.FieldsSeq(added) {
 		delete(got, name)
 	}
 	if !maps.Equal(got, want) {
@@ -113,10 +114,10 @@ func TestShipLogs(t *testing.T) {
 				l.await(1, "node:=test-host stream:=stderr level:=info component:="+component)
 			}
 			l.await(1, "job:=links component:=task linked")
-			checkLogOutage(t, l, passwordFile)
 			if got := l.query(`component:=task (unwanted OR planted OR "host file")`); len(got) > 0 {
 				t.Errorf("lines that must not be shipped: %v", got)
 			}
+			checkLogOutage(t, l, passwordFile)
 		})
 	}
 }
@@ -174,6 +175,7 @@ func checkLogOutage(t *testing.T, l *logPipeline, passwordFile string) {
 	const (
 		buffered = 100 // lines whose only copy is in the buffer
 		lines    = 10_000
+		used     = "otelcol_exporter_queue_size"
 		numbered = `seq %d | sed "s/$/ $(printf %%01000d 0)/"`
 	)
 	l.store.stop(syscall.SIGKILL)
@@ -193,8 +195,8 @@ func checkLogOutage(t *testing.T, l *logPipeline, passwordFile string) {
 		t.Fatalf("the spool has not rotated: %v", err)
 	}
 	for _, sig := range []syscall.Signal{syscall.SIGKILL, syscall.SIGTERM} {
-		l.p.await("the buffer is full", func() bool { return l.metric("otelcol_exporter_queue_size") > 0.9*testBufferBytes })
-		if size := l.metric("otelcol_exporter_queue_size"); size > l.metric("otelcol_exporter_queue_capacity") {
+		l.p.await("the buffer is full", func() bool { return l.metric(used) > 0.9*testBufferBytes })
+		if size := l.metric(used); size > l.metric("otelcol_exporter_queue_capacity") {
 			t.Errorf("the buffer has grown to %v bytes", size)
 		}
 		l.collector.stop(sig)
@@ -214,7 +216,7 @@ func checkLogOutage(t *testing.T, l *logPipeline, passwordFile string) {
 	setPassword(l.password)
 
 	for job, n := range map[string]int{"buffered": buffered, "outage": lines} {
-		l.await(1, fmt.Sprintf(`job:=%s component:=task | extract "<n> " | count_uniq(n) lines | filter lines:=%d`, job, n))
+		l.await(n, "job:="+job+` component:=task | extract "<n> " | uniq by (n)`)
 	}
 	if sent := l.metric("otelcol_exporter_sent_log_records_total"); sent == 0 {
 		t.Error("the metric that the alerts use counts no sent lines")

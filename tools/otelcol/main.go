@@ -40,7 +40,8 @@ func factories() (f otelcol.Factories, err error) {
 	if f.Extensions, err = otelcol.MakeFactoryMap(filestorage.NewFactory()); err != nil {
 		return f, err
 	}
-	if f.Receivers, err = otelcol.MakeFactoryMap(filelogreceiver.NewFactory(), journaldreceiver.NewFactory()); err != nil {
+	f.Receivers, err = otelcol.MakeFactoryMap(filelogreceiver.NewFactory(), journaldreceiver.NewFactory())
+	if err != nil {
 		return f, err
 	}
 	if f.Processors, err = otelcol.MakeFactoryMap(newFieldsFactory()); err != nil {

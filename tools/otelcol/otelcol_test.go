@@ -46,8 +46,9 @@ func TestExtract(t *testing.T) {
 		if c.message == "" {
 			c.message = c.line
 		}
-		if got := record.Attributes().AsRaw(); record.Body().Str() != c.message || !reflect.DeepEqual(got, c.want) {
-			t.Errorf("%.80s: got %.80q with %v, want %.80q with %v", c.line, record.Body().Str(), got, c.message, c.want)
+		message := record.Body().Str()
+		if got := record.Attributes().AsRaw(); message != c.message || !reflect.DeepEqual(got, c.want) {
+			t.Errorf("%.80s: got %.80q with %v, want %.80q with %v", c.line, message, got, c.message, c.want)
 		}
 	}
 }

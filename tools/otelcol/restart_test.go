@@ -60,7 +60,8 @@ func TestKilledWhileStarting(t *testing.T) {
 
 	ctx := t.Context()
 	telemetry := component.TelemetrySettings{
-		Logger: zap.NewNop(), MeterProvider: metricnoop.NewMeterProvider(), TracerProvider: tracenoop.NewTracerProvider(),
+		Logger: zap.NewNop(), MeterProvider: metricnoop.NewMeterProvider(),
+		TracerProvider: tracenoop.NewTracerProvider(),
 	}
 	files := filestorage.NewFactory()
 	filesID := component.NewID(files.Type())
