@@ -200,6 +200,7 @@ plugin "gpus" {}`, filepath.Dir(plugin), port, freePort(t), freePort(t), secrets
 
 func (h *sharedHost) nomadCommand(args ...string) *exec.Cmd {
 	cmd := exec.Command(nomadBinary(h.t), args...)
+	cmd.Dir = filepath.Join(root, "jobs/platform") // the job files read other files there
 	cmd.Env = append(os.Environ(), "NOMAD_ADDR="+h.theirs.Address())
 	return cmd
 }
@@ -218,7 +219,7 @@ func (h *sharedHost) runAgents(vars ...string) (alloc *nomadapi.Allocation) {
 	for _, v := range slices.Concat(h.vars, vars) {
 		args = append(args, "-var", v)
 	}
-	h.realNomad(append(args, filepath.Join(root, "jobs/platform/agents.nomad.hcl"))...)
+	h.realNomad(append(args, "agents.nomad.hcl")...)
 	h.await("Nomad runs the agent", func() bool {
 		running := h.running(h.theirs, "rxvision-agents")
 		if len(running) == 1 {

@@ -41,6 +41,7 @@ var platformParts = []struct {
 	{"prometheus", `^prometheus `, false},
 	{"alertmanager", `^prometheus-alertmanager `, false},
 	{"logs", `^\S*/victoria-logs `, false},
+	{"collector", `^\S*/otelcol `, false},
 	{"haproxy", `^\S*/haproxy `, false},
 	{"consul", `^consul agent `, false},
 	{"vault", `^vault server `, false},
@@ -56,6 +57,7 @@ func TestPlatformJobs(t *testing.T) {
 	p.awaitHealthy()
 	p.checkAlerts()
 	p.checkScrapes()
+	p.checkShippedLogs()
 
 	rate := 20
 	if long {
@@ -87,7 +89,10 @@ func TestPlatformJobs(t *testing.T) {
 
 	jobs := []string{"gateways"}
 	if long {
-		jobs = []string{"servers", "agents", "gateways", "haproxy", "redis", "postgres", "prometheus", "alertmanager", "logs"}
+		jobs = []string{
+			"servers", "agents", "gateways", "haproxy", "redis", "postgres", "prometheus", "alertmanager", "logs",
+			"collector",
+		}
 	}
 	p.shell(`cp "$NOMAD_VAR_rxvision" "$NOMAD_VAR_rxvision-new"`)
 	workers := p.workers()
@@ -320,7 +325,7 @@ func (p *platformJobs) awaitHealthy() {
 			"rxvision?tag=http": 3, "rxvision-gateway?tag=http": 3, "rxvision-haproxy?tag=metrics": 1,
 			"rxvision-agent?": 1, "rxvision-postgres?": 1, "rxvision-redis?": 1, "rxvision-prometheus?": 1,
 			"rxvision-logs?": 1, "rxvision-model-fashion?": 2, "nomad?tag=http": 1, "nomad-client?": 1,
-			"rxvision-alertmanager?": 1,
+			"rxvision-alertmanager?": 1, "rxvision-collector?": 1,
 		} {
 			var passing []struct{}
 			if err := p.get("http://127.0.0.1:8500/v1/health/service/"+service+"&passing", &passing); err != nil {
@@ -350,7 +355,7 @@ func (p *platformJobs) checkScrapes() {
 		if err := p.get("https://rxvision:"+password+"@127.0.0.1:7652/api/v1/query?query=up==1", &reply); err != nil {
 			return err
 		}
-		if want := 3 + 3 + 1 + 1; len(reply.Data.Result) != want { // servers, gateways, the agent, HAProxy
+		if want := 3 + 3 + 1 + 1 + 1; len(reply.Data.Result) != want { // servers, gateways, agent, HAProxy, collector
 			return fmt.Errorf("want %d targets that are up, got %v", want, reply.Data.Result)
 		}
 		return nil
@@ -379,6 +384,21 @@ func (p *platformJobs) checkAlerts() {
 		body, err := p.call(http.MethodGet, "https://rxvision:"+password+"@"+address, nil)
 		if err == nil && !bytes.Contains(body, []byte("The objective is 0.999.")) {
 			err = fmt.Errorf("it has %s", body)
+		}
+		return err
+	})
+}
+
+// checkShippedLogs waits until the store has lines from the model's workers and from the platform's programs.
+func (p *platformJobs) checkShippedLogs() {
+	password := p.shell("vault kv get -field=password rxvision-kv/logs")
+	p.await("the collector to ship the logs", func() error {
+		body, err := p.call(http.MethodGet,
+			"https://rxvision:"+password+"@127.0.0.1:7653/select/logsql/query?query=node:*|uniq(component)", nil)
+		for name := range strings.FieldsSeq("worker server agent gateway haproxy postgres redis prometheus collector") {
+			if err == nil && !bytes.Contains(body, []byte(strconv.Quote(name))) {
+				err = fmt.Errorf("no lines from %s among %s", name, body)
+			}
 		}
 		return err
 	})
@@ -602,7 +622,7 @@ func (p *platformJobs) stores() map[string]platformStore {
 		"redis":    {p, redis + "SADD load $v", redis + "SMEMBERS load"},
 		"logs": {
 			p, `printf '{"_msg":"%s"}\n' $v | ` + curl + "--data-binary @- https://127.0.0.1:7653/insert/jsonline",
-			curl + "'https://127.0.0.1:7653/select/logsql/query?query=*' | jq -r ._msg",
+			curl + "'https://127.0.0.1:7653/select/logsql/query?query=-component:*' | jq -r ._msg",
 		},
 	}
 }

@@ -135,8 +135,7 @@ job "rxvision-agents" {
       config {
         command = "/bin/sh"
         args = concat([
-          # Nomad lets every user write to these directories.
-          "-c", "chown $(id -u) . local secrets && chmod 755 . local secrets && exec \"$@\"", "sh",
+          "local/run-as.sh", "-",
           var.rxvision, "agent",
           "--name=${node.unique.name}",
           "--datacenter=${node.datacenter}",
@@ -147,6 +146,7 @@ job "rxvision-agents" {
           "--http-tls-key=${NOMAD_SECRETS_DIR}/tls.pem",
           "--server=consul://rxvision",
           "--consul-register",
+          "--spool-logs", # for collector.nomad.hcl
           "--tls-ca=${NOMAD_TASK_DIR}/ca.pem",
           "--intro-token-file=${NOMAD_SECRETS_DIR}/intro-token",
 
@@ -197,6 +197,11 @@ job "rxvision-agents" {
           {{ .Cert }}{{ .Key }}
           {{- end }}
         EOF
+      }
+
+      template {
+        destination = "local/run-as.sh"
+        data        = file("run-as.sh")
       }
 
       resources {

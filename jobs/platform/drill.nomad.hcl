@@ -75,9 +75,10 @@ job "rxvision-drill" {
       kill_timeout = "30s"
 
       config {
-        command = var.rxvision
+        command = "/bin/sh"
         args = concat([
-          "recovery", "drill",
+          "local/run-as.sh", "-",
+          var.rxvision, "recovery", "drill",
           "--backup=${var.backup}",
           "--recovery-key-file=secrets/recovery.key",
           "--address=${var.drill_address}",
@@ -129,6 +130,11 @@ job "rxvision-drill" {
         destination = "local/ca.pem"
         data        = "{{ with secret \"rxvision-pki/cert/ca\" }}{{ .Data.certificate }}{{ end }}"
         change_mode = "noop"
+      }
+
+      template {
+        destination = "local/run-as.sh"
+        data        = file("run-as.sh")
       }
 
       resources {

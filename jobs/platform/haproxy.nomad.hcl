@@ -182,8 +182,7 @@ job "rxvision-haproxy" {
         config {
           command = "/bin/sh"
           args = [
-            # Nomad lets every user write to these directories.
-            "-c", "chown $(id -u) . local secrets && chmod 755 . local secrets && exec \"$@\"", "sh",
+            "local/run-as.sh", "-",
             var.haproxy, "-W", "-db", "-f", "local/haproxy.cfg", "-x", local.socket,
           ]
         }
@@ -241,6 +240,11 @@ job "rxvision-haproxy" {
             {{ .Cert }}{{ .CA }}{{ .Key }}
             {{- end }}
           EOT
+        }
+
+        template {
+          destination = "local/run-as.sh"
+          data        = file("run-as.sh")
         }
 
         resources {

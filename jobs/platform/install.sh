@@ -69,7 +69,7 @@ done
 create_secret alert-receivers yaml 'receivers: [{name: page}, {name: ticket}]' # they notify nobody; see docs/alerts.md
 
 # 2. Everything that needs no token from the region.
-run servers haproxy gateways redis postgres prometheus alertmanager logs
+run servers haproxy gateways redis postgres prometheus alertmanager logs collector
 token=
 [ ! -e "$dir/env" ] || token=$(region printenv NOMAD_TOKEN)
 write_env "$token"

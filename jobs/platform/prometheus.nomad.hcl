@@ -156,6 +156,9 @@ job "rxvision-prometheus" {
           {{ end }}{{ range service "rxvision-agent|any" }}
           {{ template "target" . }}
             labels: { job: rxvision-agent }
+          {{ end }}{{ range service "rxvision-collector|any" }}
+          {{ template "target" . }}
+            labels: { job: rxvision-collector }
           {{ end }}{{ range service "metrics.rxvision-haproxy|any" }}
           {{ template "target" . }}
             labels: { job: rxvision-haproxy, __scheme__: http }

@@ -103,8 +103,9 @@ $(for i in 0 1 2; do host_volume "rxvision-server[$i]" "server-$i"; done)
 $(for name in postgres redis prometheus alertmanager logs; do host_volume "rxvision-$name" "$name"; done)
   host_volume "rxvision" { path = "$volumes" }
   meta {
-    "rxvision.gpus"    = "all"
-    "rxvision.gateway" = "yes"
+    "rxvision.gpus"      = "all"
+    "rxvision.gateway"   = "yes"
+    "rxvision.collector" = "yes"
   }
 }
 plugin "raw_exec" {
@@ -128,6 +129,8 @@ export VAULT_ADDR=$VAULT_ADDR VAULT_TOKEN=$vault_token
 export NOMAD_ADDR=$NOMAD_ADDR NOMAD_TOKEN=$nomad_token
 export NOMAD_VAR_rxvision=$dir/bin/rxvision NOMAD_VAR_victoria_logs=$dir/bin/victoria-logs
 export NOMAD_VAR_server_user=nobody NOMAD_VAR_gateway_user=nobody NOMAD_VAR_logs_user=nobody
+export NOMAD_VAR_otelcol=$dir/bin/otelcol NOMAD_VAR_collector_user=nobody
+export NOMAD_VAR_collector_url=https://127.0.0.1:7653/insert/opentelemetry/v1/logs
 export NOMAD_VAR_data_dir=$volumes NOMAD_VAR_blobs='file://$volumes/models?shared=true'
 export NOMAD_VAR_vault_addr=$VAULT_ADDR NOMAD_VAR_redis_addr=127.0.0.1:7651 POSTGRES_ADDR=127.0.0.1:7650
 export NOMAD_VAR_bind=127.0.0.1 NOMAD_VAR_socket_dir=$dir NOMAD_VAR_min_healthy_time=2s

@@ -38,7 +38,7 @@ clean_up() {
 trap clean_up EXIT
 trap 'exit 0' INT TERM HUP
 chmod 755 "$dir"
-install -D -t "$dir/bin" out/bin/rxvision out/tools/victoria-logs
+install -D -t "$dir/bin" out/bin/rxvision out/tools/victoria-logs out/tools/otelcol
 ln -s "${programs[@]}" "$dir/bin"
 install -D "${RXVISION_ORT_LIBRARY:-out/lib/libonnxruntime.so.1}" "$dir/lib/libonnxruntime.so.1"
 
