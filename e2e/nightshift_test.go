@@ -19,6 +19,7 @@ const alertDeadline = 2 * time.Minute
 func nightFaults() []*fault {
 	return []*fault{
 		wrongAnswers(), stoppedModel(),
+		stuckGang(), lostNode(), floodedQueue(),
 	}
 }
 
