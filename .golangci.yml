@@ -310,6 +310,11 @@ linters:
           files: ["**/recovery/asset/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees the keyring and the certificates through functions"}]
           allow: ["github.com/rxvision/rxvision/blob$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/recovery$", "github.com/rxvision/rxvision/taskfs$", "github.com/rxvision/rxvision/metric$"]
+        audit:
+          list-mode: lax
+          files: ["**/audit/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it writes events and is independent of routes and tokens"}]
+          allow: ["github.com/rxvision/rxvision/raftstore/datadir$", "github.com/rxvision/rxvision/metric$"]
         recovery-memcluster:
           list-mode: lax
           files: ["**/recovery/memcluster/*.go", "!$test"]
@@ -504,7 +509,7 @@ linters:
           list-mode: lax
           files: ["**/api/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees store, scheduler and fleet through interfaces that it declares"}]
-          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/diag$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/api/internal/login$", "github.com/rxvision/rxvision/metric$"]
+          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/diag$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/api/internal/login$", "github.com/rxvision/rxvision/audit$", "github.com/rxvision/rxvision/metric$"]
         importer:
           list-mode: lax
           files: ["**/importer/*.go", "!$test"]

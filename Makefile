@@ -278,8 +278,9 @@ bench-recovery: lab nomad out/tools/versitygw ## measure lost writes and promoti
 	@$(with_nomad); out/bin/rxlab bench recovery --nomad "$$(command -v nomad)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/recovery.json $(BENCHFLAGS)
 
 .PHONY: bench-monitoring
-bench-monitoring: lab ## measure what monitoring costs a server, such as a scrape with 100,000 allocations
+bench-monitoring: lab ## measure what monitoring costs a server: a scrape with 100,000 allocations, and the audit log
 	@out/bin/rxlab bench scrape --commit "$$(git rev-parse --short HEAD)" --out out/bench/scrape.json $(BENCHFLAGS)
+	@out/bin/rxlab bench audit --commit "$$(git rev-parse --short HEAD)" --out out/bench/audit.json $(BENCHFLAGS)
 
 .PHONY: bench-sched
 bench-sched: lab ## measure jobs placed per second through the API, Raft and the agent streams

@@ -105,6 +105,7 @@ var imports = []rule{
 		[]string{"blob", "cluster", "recovery", "taskfs"},
 		"it sees the keyring and the certificates through functions",
 	},
+	{"audit", []string{"raftstore/datadir"}, "it writes events and is independent of routes and tokens"},
 	{"recovery/memcluster", []string{"cluster", "raftstore"}, "it stands in for a Raft cluster in tests"},
 	{"fleet/dial", []string{"pki"}, "it chooses a server and is independent of the protocol"},
 	{
@@ -213,7 +214,7 @@ var imports = []rule{
 		"api", []string{
 			"errtext", "api/apitype", "api/internal/auth", "api/internal/limit", "api/internal/query", "cluster", "cron",
 			"jobspec", "acl", "diag", "identity", "pki", "registry", "features", "ui",
-			"scheduler/place/constraint", "api/internal/login",
+			"scheduler/place/constraint", "api/internal/login", "audit",
 		}, "it sees store, scheduler and fleet through interfaces that it declares",
 	},
 	{

@@ -301,6 +301,7 @@ func (s *Server) commitToken(r *request, cmd cluster.Command, token *cluster.ACL
 	if err != nil {
 		return nil, err
 	}
+	r.object = token.AccessorID
 	t := *token
 	t.CreateIndex = res.Index
 	t.ModifyIndex = res.Index
@@ -342,7 +343,8 @@ func (s *Server) createToken(r *request) (any, error) {
 	if keys := s.cfg.Keyring; keys != nil && keys.CanSeal() {
 		// Operators must be able to create tokens while the keyring is broken.
 		if sealed, err := keys.Seal(r.Context(), cluster.TokenOwner(token.AccessorID), secret); err != nil {
-			s.log.Warn("the secret of a new token cannot be read again later", "accessor", token.AccessorID, "error", err)
+			s.logger(r).Warn("the secret of a new token cannot be read again later",
+				"accessor", token.AccessorID, "error", err)
 		} else {
 			cmd.Secrets = append(cmd.Secrets, sealed)
 		}

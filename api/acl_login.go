@@ -114,7 +114,7 @@ func (s *Server) completeOIDC(r *request) (any, error) {
 func (s *Server) issueToken(r *request, m *cluster.AuthMethod, claims login.Claims) (any, error) {
 	user, err := login.MapClaims(&m.Config, claims)
 	if m.Config.VerboseLogging {
-		s.log.Info("verified claims", "auth_method", m.Name, "claims", claims, "mapped", user)
+		s.logger(r).Info("verified claims", "auth_method", m.Name, "claims", claims, "mapped", user)
 	}
 	if err != nil {
 		return nil, err
@@ -138,7 +138,7 @@ func (s *Server) issueToken(r *request, m *cluster.AuthMethod, claims login.Clai
 	token.ExpirationTime = token.CreateTime + m.MaxTokenTTL
 	out, err := s.commitToken(r, &cluster.UpsertACLTokens{Tokens: []*cluster.ACLToken{token}}, token, secret)
 	if err == nil {
-		s.log.Info("login", "auth_method", m.Name, "subject", claims["sub"], "accessor", token.AccessorID)
+		s.logger(r).Info("login", "auth_method", m.Name, "subject", claims["sub"], "accessor", token.AccessorID)
 	}
 	return out, err
 }
@@ -195,6 +195,7 @@ func (s *Server) exchangeOneTimeToken(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	r.object = token.AccessorID
 	body := map[string]any{"Index": res.Index, "Token": showToken(snap, token, string(secret))}
 	return &response{body: body, index: res.Index}, nil
 }

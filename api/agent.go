@@ -93,8 +93,8 @@ type healthReply struct {
 	Client *health `json:"client,omitempty"`
 }
 
-// agentHealth responds with 200 if the server has a leader and a writable disk, and with 500 otherwise. The body is
-// JSON in both cases.
+// agentHealth responds with 200 if the server has a leader and a writable disk, and its audit log admits calls.
+// Otherwise it responds with 500. The body is JSON in both cases.
 func (s *Server) agentHealth(r *request) (any, error) {
 	var reply healthReply
 	switch what := r.query.Get("type"); what {
@@ -107,6 +107,11 @@ func (s *Server) agentHealth(r *request) (any, error) {
 			if err := s.cfg.Servers.Disk(); err != nil {
 				reply.Server.OK = false
 				reply.Server.Message = err.Error()
+			}
+		}
+		if s.cfg.Audit != nil {
+			if err := auditError(s.cfg.Audit.Refusing()); err != nil {
+				reply.Server = &health{Message: err.Error()}
 			}
 		}
 	case "client":

@@ -104,7 +104,7 @@ func (s *Server) execInTask(r *request, a *cluster.Allocation, t *cluster.Task, 
 	if err != nil {
 		return err
 	}
-	s.log.Info("exec session started", "alloc", a.ID, "task", t.Name, "client", s.requester(r).Client,
+	s.logger(r).Info("exec session started", "alloc", a.ID, "task", t.Name, "client", s.requester(r).Client,
 		"program", errtext.Clip(req.Args[0])) // the arguments may contain secrets
 	return relayExec(r.Context(), ws, session, authorize)
 }

@@ -62,7 +62,16 @@ type null struct{}
 func (null) MarshalJSON() ([]byte, error) { return []byte("null"), nil }
 
 // ServeHTTP implements http.Handler.
-func (s *Server) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
+func (s *Server) ServeHTTP(w http.ResponseWriter, hr *http.Request) { s.handle(w, hr, nil) }
+
+// Forbid responds to a request with status 403 and the given reason. A handler in front of the server calls it instead
+// of responding itself, so that the request is logged and audited.
+func (s *Server) Forbid(w http.ResponseWriter, hr *http.Request, reason error) {
+	s.handle(w, hr, cluster.Errorf(cluster.CodeForbidden, "%v", reason))
+}
+
+// handle responds to a request: with the error forbidden if that is not nil, and otherwise through the request's route.
+func (s *Server) handle(w http.ResponseWriter, hr *http.Request, forbidden error) {
 	start := time.Now()
 	s.metrics.open.Inc()
 	defer s.metrics.open.Dec()
@@ -81,10 +90,13 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 		rec.body = &trackedBody{ReadCloser: hr.Body}
 		hr.Body = rec.body
 	}
-	r := &request{Request: hr, params: params, http: rec}
-	if err == nil {
+	r := &request{Request: hr, route: route, params: params, http: rec, start: start}
+	s.assignIDs(r)
+	if err = cmp.Or(forbidden, err); err == nil {
 		err = s.serve(rec, r, route)
 	}
+	// A request that failed before its handler has no event yet. Even its error is withheld without one.
+	err = cmp.Or(s.auditReceived(r, false), err)
 	abort := false
 	switch {
 	case err == nil:
@@ -97,7 +109,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 		rec.status = statusGone
 	case rec.status != 0: // the headers are already sent, so only aborting the connection can signal the error
 		abort = true
-	case websocket.IsWebSocketUpgrade(hr) && sameOrigin(hr):
+	case forbidden == nil && websocket.IsWebSocketUpgrade(hr) && sameOrigin(hr):
 		s.rejectSocket(r, err)
 		rec.status = statusOf(err) // for logs and metrics
 	default:
@@ -108,8 +120,9 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 		rec.status = cmp.Or(rec.status, http.StatusSwitchingProtocols)
 		rec.streaming = true
 	}
+	s.auditComplete(r, rec.status, err)
 	s.metrics.done(name, method, rec.status, rec.streaming || r.waited, start)
-	s.logRequest(hr, rec.status, time.Since(start), err)
+	s.logRequest(r, rec.status, time.Since(start), err)
 	if abort {
 		panic(http.ErrAbortHandler)
 	}
@@ -121,36 +134,39 @@ const statusGone = 499
 // logRequest logs server-side failures as warnings. All other requests, including client errors, are logged at debug
 // level. The text of a client error is not logged, because it may quote the request, and any token with agent:read can
 // read the log.
-func (s *Server) logRequest(r *http.Request, status int, took time.Duration, err error) {
+func (s *Server) logRequest(r *request, status int, took time.Duration, err error) {
 	level := slog.LevelDebug
-	attrs := []slog.Attr{
-		slog.String("method", r.Method), slog.String("path", r.URL.Path), slog.Int("status", status),
-		slog.Duration("took", took), slog.String("remote", r.RemoteAddr),
-	}
-	if err != nil {
+	if err != nil && !errors.Is(err, errAudit) { // the audit log reports its failure once
 		switch cluster.CodeOf(err) {
 		case cluster.CodeInternal, cluster.CodeNoLeader, cluster.CodeUnavailable:
 			if statusOf(err) >= http.StatusInternalServerError && status != statusGone {
 				level = slog.LevelWarn
 			}
 		}
+	}
+	if !s.log.Enabled(r.Context(), level) {
+		return
+	}
+	attrs := []slog.Attr{
+		slog.String("method", safeMethod(r.Method)), slog.String("path", s.safePath(r)), slog.Int("status", status),
+		slog.Duration("took", took), slog.String("remote", r.RemoteAddr),
+	}
+	if err != nil {
 		text := string(cluster.CodeOf(err))
 		if level == slog.LevelWarn {
-			text = err.Error()
+			text = s.scrub(r, err.Error())
 		}
 		attrs = append(attrs, slog.String("error", text))
 	}
-	s.log.LogAttrs(r.Context(), level, "request", attrs...)
+	s.logger(r).LogAttrs(r.Context(), level, "request", attrs...)
 }
 
 // serve runs one handler and writes what it returns.
 func (s *Server) serve(w *recorder, r *request, route *route) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			if p == http.ErrAbortHandler { //nolint:errorlint // net/http compares this exact value
-				panic(p)
-			}
-			s.log.Error("handler panicked", "path", r.URL.Path, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
+			s.logger(r).Error("handler panicked",
+				"path", s.safePath(r), "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
 			err = errors.New("internal error: see the server's log")
 		}
 	}()
@@ -164,6 +180,9 @@ func (s *Server) serve(w *recorder, r *request, route *route) (err error) {
 	}
 	r.access = route.access
 	if err := s.authorize(r); err != nil {
+		return err
+	}
+	if err := s.auditReceived(r, true); err != nil {
 		return err
 	}
 	defer func() {

@@ -85,6 +85,7 @@ func (s *Server) commitIntroToken(r *request, token *cluster.IntroToken) (*apity
 	if err != nil {
 		return nil, err
 	}
+	r.object = token.ID
 	token.CreateTime = time.Now().UnixNano()
 	token.CreateIndex = res.Index
 	token.ModifyIndex = res.Index

@@ -123,6 +123,7 @@ func authorizeJob(r *request, j *api.Job) error {
 	if j.ID == nil || *j.ID == "" {
 		return badRequest("Job ID must be specified")
 	}
+	r.object = *j.ID
 	if id, ok := r.params["job"]; ok && id != *j.ID {
 		return badRequest("Job ID does not match")
 	}

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/rxvision/rxvision/acl"
 	"github.com/rxvision/rxvision/api/internal/auth"
@@ -19,9 +20,16 @@ import (
 type request struct {
 	*http.Request
 	http   http.ResponseWriter
+	route  *route            // nil if none matches
 	params map[string]string // path parameters
 	query  url.Values
 	socket *socket // set once the connection has become a WebSocket
+
+	start        time.Time
+	id, traceID  string // see assignIDs
+	idFromClient bool
+	object       string // for the audit log: the ID of the job or token that the path does not name
+	audit        auditState
 
 	namespace string
 	opts      query.Options

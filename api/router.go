@@ -21,16 +21,18 @@ type route struct {
 	socket  bool // the handler responds over a WebSocket
 
 	segments []string
+	audit    auditRule
 }
 
 // router indexes routes by the path segment after /v1.
 type router map[string][]*route
 
-func newRouter(table []route) router {
+func newRouter(table []route, filters []AuditFilter) router {
 	rt := router{}
 	for _, entry := range table {
 		r := &entry // a copy, because all servers share the table
 		r.segments = strings.Split(r.pattern, "/")
+		r.audit = newAuditRule(r, filters)
 		rt[routeKey(r.segments)] = append(rt[routeKey(r.segments)], r)
 	}
 	return rt

@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/api/internal/limit"
 	"github.com/rxvision/rxvision/api/internal/login"
 	"github.com/rxvision/rxvision/api/internal/query"
+	"github.com/rxvision/rxvision/audit"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/identity"
@@ -146,6 +147,7 @@ type Config struct {
 
 	ID         string // this server's ID, as reported by Servers
 	Name       string
+	Address    string // advertised address of the HTTP API
 	Region     string
 	Datacenter string
 	Version    string // rxvision version
@@ -155,6 +157,9 @@ type Config struct {
 	ACL ACL
 	// EnableDebug serves profiles and host details even if ACLs are disabled.
 	EnableDebug bool
+	// Audit records all calls that match none of AuditFilters. It is optional.
+	Audit        *audit.Log
+	AuditFilters []AuditFilter
 
 	Logger *slog.Logger
 	// Registry receives the API's metrics. The route /v1/metrics exports every metric in the registry.
@@ -218,7 +223,10 @@ func New(cfg Config) *Server {
 		pendingSockets: l.limiter("unauthenticated WebSockets", maxPendingSockets),
 		zeroIndexes:    rate.NewLimiter(rate.Every(time.Second), 10),
 	}
-	s.routes = newRouter(routes)
+	s.routes = newRouter(routes, cfg.AuditFilters)
+	if cfg.Audit != nil {
+		cfg.Registry.MustRegister(cfg.Audit)
+	}
 	return s
 }
 
@@ -238,6 +246,7 @@ func NewHTTPServer(addr string, handler http.Handler) *http.Server {
 	return &http.Server{
 		Addr: addr, Handler: handler,
 		ReadHeaderTimeout: headerTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeader,
+		DisableGeneralOptionsHandler: true, // "OPTIONS *" must not bypass the audit log
 	}
 }
 

@@ -140,7 +140,8 @@ func (s *Server) addVolume(r *request, spec *cluster.HostVolume) error {
 		// have been recorded.
 		if res.Err != nil && !v.Registered() {
 			if err := s.cfg.Volumes.DeleteVolume(r.Context(), &v); err != nil {
-				s.log.Warn("cannot remove the directory of a rejected volume", "node", n.ID, "volume", v.ID, "error", err)
+				s.logger(r).Warn("cannot remove the directory of a rejected volume",
+					"node", n.ID, "volume", v.ID, "error", err)
 			}
 		}
 		if cluster.CodeOf(err) != cluster.CodeConflict || attempt == maxVolumeAttempts {

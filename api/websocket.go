@@ -10,6 +10,7 @@ import (
 
 	"github.com/gorilla/websocket"
 
+	"github.com/rxvision/rxvision/api/apitype"
 	"github.com/rxvision/rxvision/api/internal/limit"
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
@@ -43,7 +44,7 @@ func (r *request) upgrade() (*socket, error) {
 		return r.socket, nil
 	}
 	upgrader := websocket.Upgrader{CheckOrigin: sameOrigin, HandshakeTimeout: writeTimeout}
-	conn, err := upgrader.Upgrade(r.http, r.Request, nil)
+	conn, err := upgrader.Upgrade(r.http, r.Request, http.Header{apitype.RequestIDHeader: {r.id}})
 	if err != nil {
 		return nil, badRequest("%v", err) // Upgrade has already responded
 	}

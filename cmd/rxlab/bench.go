@@ -45,7 +45,7 @@ afterwards. Run it in the project's directory.`,
 		newBenchControl(&b), newBenchSched(&b), newBenchPlace(&b), newBenchDay(&b), newBenchContainers(&b),
 		newBenchTemplates(&b), newBenchAPI(&b), newBenchHAProxy(&b), newBenchRecovery(&b), newBenchCost(&b),
 		newBenchScrape(&b),
-		newBenchNodes(), newBenchPlain(), newBenchPress(),
+		newBenchAudit(&b), newBenchNodes(), newBenchPlain(), newBenchPress(),
 	)
 	return cmd
 }
@@ -55,6 +55,8 @@ type sample struct {
 	perSecond float64
 	p50, p99  time.Duration
 }
+
+var errNoSamples = errors.New("no requests were measured")
 
 // closedLoop runs n clients concurrently. Each client calls f again as soon as its previous call returns. After a
 // warm-up, closedLoop measures the calls for the given duration. It stops at the first error.
@@ -113,7 +115,7 @@ func closedLoop(
 		return sample{}, failure
 	}
 	if len(all) == 0 {
-		return sample{}, cmp.Or(ctx.Err(), errors.New("no requests were measured"))
+		return sample{}, cmp.Or(ctx.Err(), errNoSamples)
 	}
 	slices.Sort(all)
 	return sample{float64(len(all)) / took.Seconds(), all[len(all)/2], all[len(all)*99/100]}, nil

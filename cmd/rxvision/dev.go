@@ -37,6 +37,7 @@ type devConfig struct {
 	hostNetworks                            []string
 	demo                                    bool
 	agentArgs                               []string // passed to the agent unchanged
+	serverArgs                              []string // passed to the server unchanged
 	hostVolumes                             []string
 	disableExec, enableDebug                bool
 	demoDir                                 string
@@ -54,6 +55,8 @@ func newDev() *cobra.Command {
 	catalogFlags := consulFlags(&catalog)
 	var secrets vault.Config
 	catalogFlags.AddFlagSet(vaultFlags(&secrets))
+	var auditing auditConfig
+	auditFlags := auditing.flags()
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run the whole platform on this machine",
@@ -76,6 +79,15 @@ over, or "rxvision dev --stop" to stop them.`,
 				return err
 			}
 			c.agentArgs = append(c.agentArgs, args...)
+			if err := auditing.check(); err != nil {
+				return err
+			}
+			if auditing.file != "" {
+				if auditing.file, err = filepath.Abs(auditing.file); err != nil {
+					return err
+				}
+			}
+			c.serverArgs = listArgs(auditFlags)
 			dropDefaultRPCAddr(c.gatewayAddr, &c.gatewayRPC, cmd.Flags().Changed("gateway-grpc-addr"))
 			if c.stop {
 				return stopDev(cmd.Context(), c, cmd.OutOrStdout())
@@ -101,6 +113,7 @@ over, or "rxvision dev --stop" to stop them.`,
 		"path of the NVIDIA Management Library (default: libnvidia-ml.so.1, if installed)")
 	f.StringVar(&c.logLevel, "log-level", "info", "log level: debug, info, warn or error")
 	f.BoolVar(&c.enableDebug, "enable-debug", false, enableDebugUsage)
+	f.AddFlagSet(auditFlags)
 	f.AddFlagSet(policy)
 	f.AddFlagSet(catalogFlags)
 	f.StringArrayVar(&c.hostVolumes, "host-volume", nil, hostVolumeHelp)
@@ -167,7 +180,7 @@ func (c devConfig) children() []devChild {
 		server = append(server, "--enable-debug")
 	}
 	return []devChild{
-		{Name: "server", Args: append(server, common...)},
+		{Name: "server", Args: slices.Concat(server, c.serverArgs, common)},
 		{Name: "agent", Args: node},
 		{Name: "gateway", Args: append([]string{
 			"gateway", "--data-dir", filepath.Join(c.dataDir, "gateway"), "--server", c.rpc,

@@ -68,6 +68,7 @@ type serverConfig struct {
 	keyring                                    keyringConfig
 	backup                                     backupConfig
 	archives                                   archiveConfig
+	audit                                      auditConfig
 	vault                                      processVault
 	blobsSecret                                string
 	blobKeys                                   blob.Credentials // set by runServer
@@ -153,6 +154,7 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 		"path in Vault of the credentials for --blobs, such as rxvision-kv/data/blobs (default: from the environment)")
 	f.Int64Var(&c.maxModel, "max-model-bytes", registry.DefaultMaxModel, "maximum size of a model artifact, in bytes")
 	c.archives.addFlags(f)
+	f.AddFlagSet(c.audit.flags())
 	c.keyring.addFlags(f)
 	c.vault.addFlags(f)
 	c.backup.addFlags(f)
@@ -251,7 +253,7 @@ func (c serverConfig) check() error {
 	if d := c.costInterval; d < cost.MinInterval || d > cost.MaxInterval {
 		addError("--cost-interval %s: want a duration from %s to %s", d, cost.MinInterval, cost.MaxInterval)
 	}
-	errs = append(errs, c.archives.check())
+	errs = append(errs, c.archives.check(), c.audit.check())
 	errs = append(errs, c.limits.Problems()...)
 	errs = append(errs, c.keyring.check(), c.checkVault(), c.backup.check())
 	if c.prometheus != "" {
@@ -414,6 +416,11 @@ func runServer(ctx context.Context, c serverConfig, log *slog.Logger, reload *re
 		defer stop()
 		wg.Go(func() { runGC(until) })
 	}
+	closeAudit, err := c.audit.open(c.dataDir, log)
+	if err != nil {
+		return err
+	}
+	defer closeAudit()
 	if err := c.vault.open(ctx, log, c.vaultUsers()); err != nil {
 		return err
 	}
@@ -556,22 +563,26 @@ func serveReadOnly(
 // handler fills in the store-independent fields of conf and returns the HTTP API handler.
 func (c serverConfig) handler(conf api.Config) http.Handler {
 	conf.Name = c.name
+	conf.Address = c.httpAdvertise
 	conf.Region = c.region
 	conf.Datacenter = c.datacenter
 	conf.Version = cli.Version
 	conf.Limits = c.limits
 	conf.Process = c.process
 	conf.EnableDebug = c.enableDebug
+	conf.Audit = c.audit.log
+	conf.AuditFilters = c.audit.filters
 	conf.JobParser = evaluator.New()
 	conf.Drivers = []string{"onnx", "raw_exec", "exec", "docker", "podman", "java"}
+	server := api.New(conf)
 	if !c.dev {
 		// Only dev mode needs an origin check. In other modes, a malicious web page could call the API only if it had a
 		// token and the browser trusted the server's certificate.
-		return api.New(conf)
+		return server
 	}
 	origins, _ := http1.NewOrigins(c.http, "") // cannot fail: there are no origins to parse
-	return origins.Guard(api.New(conf), func(w http.ResponseWriter, why error) {
-		http.Error(w, why.Error(), http.StatusForbidden)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		origins.Guard(server, func(w http.ResponseWriter, why error) { server.Forbid(w, r, why) }).ServeHTTP(w, r)
 	})
 }
 

@@ -84,6 +84,11 @@ variable "archives_secret" {
   default     = ""
 }
 
+variable "audit_mode" {
+  description = "audit log in DATA_DIR/server-N/audit/audit.log: enforced, best-effort or off"
+  default     = "enforced"
+}
+
 variable "server_args" {
   description = "further arguments of rxvision server, such as --vault-ca or --consul-token-file"
   type        = list(string)
@@ -196,6 +201,8 @@ job "rxvision-servers" {
           "--vault-token-file=secrets/vault_token",
           "--vault-pki=rxvision-pki",
           "--keyring-transit-key=rxvision-transit/keyring",
+          "--audit-mode=${var.audit_mode}",
+          "--audit-exclude=GET /v1/agent/health,GET /v1/metrics",
         ], local.backup_args, local.archive_args, var.server_args)
       }
 
