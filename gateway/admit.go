@@ -32,9 +32,9 @@ func (g *Gateway) admit(c *call, header func(name string) string) error {
 	if requiredCapabilities[c.kind] == nil {
 		return nil
 	}
-	infers := c.kind == kindInfer || c.kind == kindClassify || c.kind == kindPredict
-	if infers {
+	if c.infers() {
 		c.span = g.cfg.Tracer.Start(kindNames[c.kind], c.startedAt, header(tracing.Parent), header(tracing.State))
+		c.span.SetRequest(c.requestID)
 	}
 	identity, err := g.identify(c, header)
 	if err != nil {
@@ -42,7 +42,7 @@ func (g *Gateway) admit(c *call, header func(name string) string) error {
 	}
 	c.usage, err = g.clients.enter(identity, c.startedAt)
 	hasRollouts := c.route != nil && len(c.route.Rollouts) > 0
-	if err == nil && hasRollouts && infers {
+	if err == nil && hasRollouts && c.infers() {
 		c.rollout = c.route.Assign(c.ref, header)
 		c.drawn = c.rollout == nil || !c.rollout.Requested(header)
 	}

@@ -54,6 +54,7 @@ type call struct {
 	rolloutID    string // set if a canary responded
 	alloc        string
 	attempts     int
+	requestID    string        // set for inferences
 	span         *tracing.Span // nil if not traced
 
 	priority     uint64        // 1 is the highest; 0 means none
@@ -66,6 +67,25 @@ type call struct {
 	hasSlot  bool    // holds an in-flight slot
 	in, out  *[]byte // request and response buffers
 	reserved int64   // bytes charged to the memory limit
+}
+
+// infers reports whether the call runs a model.
+func (c *call) infers() bool {
+	return c.kind == kindInfer || c.kind == kindClassify || c.kind == kindPredict
+}
+
+// ids returns the IDs for log lines about the call.
+func (c *call) ids() tracing.IDs { return tracing.IDs{Request: c.requestID, Span: c.span} }
+
+// level returns the level of the call's access log line.
+func (c *call) level(status int, err error) slog.Level {
+	switch {
+	case c.kind == kindReady && err == nil:
+		return slog.LevelDebug // load balancers ask several times a second
+	case c.infers() && status >= http.StatusInternalServerError:
+		return slog.LevelError
+	}
+	return slog.LevelInfo
 }
 
 // trace ends the call's span.

@@ -10,12 +10,14 @@ import (
 	"unicode/utf8"
 
 	"github.com/rxvision/rxvision/errtext"
+	"github.com/rxvision/rxvision/tracing"
 )
 
 const (
 	flushEvery  = time.Second
 	flushAt     = 64 << 10 // buffered bytes that trigger an early flush
 	maxLogBytes = 4 << 20  // beyond this, lines are dropped and counted
+	maxLogError = 2 << 10  // bytes; a replica chooses the text of its errors
 )
 
 // accessLog writes one line per request in the format of slog.JSONHandler. Writes are batched, because a system call
@@ -40,7 +42,8 @@ func (l *accessLog) add(now time.Time, c *call, status int, took time.Duration, 
 		return
 	}
 	b := now.AppendFormat(append(l.lines, `{"time":"`...), time.RFC3339Nano)
-	b = append(b, `","level":"INFO","msg":"request"`...)
+	b = append(append(b, `","level":"`...), c.level(status, err).String()...)
+	b = append(b, `","msg":"request"`...)
 	b = logText(b, "method", c.method)
 	b = logText(b, "path", errtext.Clip(c.path))
 	b = logNumber(b, "status", int64(status))
@@ -55,11 +58,15 @@ func (l *accessLog) add(now time.Time, c *call, status int, took time.Duration, 
 		}
 		b = logNumber(b, "attempts", int64(c.attempts))
 	}
-	if id := c.span.ID(); id != "" {
-		b = logText(b, "trace_id", id)
+	if c.requestID != "" {
+		b = logText(b, tracing.RequestKey, c.requestID)
+	}
+	if c.span != nil {
+		b = logText(b, tracing.TraceKey, c.span.ID())
+		b = logText(b, tracing.SpanKey, c.span.SpanID())
 	}
 	if err != nil {
-		b = logText(b, "error", err.Error())
+		b = logText(b, "error", errtext.ClipTo(err.Error(), maxLogError))
 	}
 	before := len(l.lines)
 	l.lines = append(b, "}\n"...)

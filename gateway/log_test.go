@@ -16,7 +16,7 @@ func TestAccessLog(t *testing.T) {
 	now := time.Now()
 	c := &call{
 		method: "POST", path: "/v2/models/\x01\"\\ü\u2028/infer\xff", client: "[::1]:5", model: "m", version: 3,
-		alloc: "a", attempts: 2,
+		alloc: "a", attempts: 2, requestID: `r"1`,
 	}
 	failure := errors.New("line one\nline <two>")
 	var got, want bytes.Buffer
@@ -27,7 +27,7 @@ func TestAccessLog(t *testing.T) {
 	r := slog.NewRecord(now, slog.LevelInfo, "request", 0)
 	r.Add("method", c.method, "path", c.path, "status", 200, "took", time.Millisecond,
 		"client", c.client, "model", c.model,
-		"version", c.version, "alloc", c.alloc, "attempts", c.attempts, "error", failure)
+		"version", c.version, "alloc", c.alloc, "attempts", c.attempts, "request_id", c.requestID, "error", failure)
 	if err := h.Handle(t.Context(), r); err != nil {
 		t.Fatal(err)
 	}

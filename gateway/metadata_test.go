@@ -31,13 +31,17 @@ import (
 
 // startWorker runs a real worker until stop is called.
 func startWorker(t *testing.T, c serve.Config) (addr string, stop func()) {
+	return startLoggingWorker(t, slog.New(slog.DiscardHandler), c)
+}
+
+func startLoggingWorker(t *testing.T, log *slog.Logger, c serve.Config) (addr string, stop func()) {
 	c.Listen = "127.0.0.1:0"
 	c.Library = onnxtest.Library(t)
 	ctx, cancel := context.WithCancel(context.Background())
 	address := make(chan string, 1)
 	ended := make(chan error, 1)
 	go func() {
-		ended <- serve.Run(ctx, c, slog.New(slog.DiscardHandler), prometheus.NewRegistry(), func(a string) { address <- a })
+		ended <- serve.Run(ctx, c, log, prometheus.NewRegistry(), func(a string) { address <- a })
 	}()
 	stop = sync.OnceFunc(func() {
 		cancel()

@@ -2,7 +2,6 @@ package gateway
 
 import (
 	"io"
-	"log/slog"
 	"math/bits"
 	"strconv"
 	"sync/atomic"
@@ -176,11 +175,7 @@ func (g *Gateway) finish(c *call, status int, err error) {
 		all = countsOf(c.route)
 	}
 	all.calls[c.kind].add(status, took)
-	level := slog.LevelInfo
-	if c.kind == kindReady && err == nil {
-		level = slog.LevelDebug // load balancers ask several times a second
-	}
-	if g.cfg.AccessLog != io.Discard && g.log.Enabled(c.ctx, level) {
+	if g.cfg.AccessLog != io.Discard && g.log.Enabled(c.ctx, c.level(status, err)) {
 		g.access.add(now, c, status, took, err)
 	}
 }

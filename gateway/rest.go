@@ -17,6 +17,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/http1"
 	"github.com/rxvision/rxvision/oip"
+	"github.com/rxvision/rxvision/tracing"
 )
 
 const metricsPath = "/metrics"
@@ -130,6 +131,10 @@ func (g *Gateway) serve(x *http1.Exchange) {
 		})
 		return
 	}
+	if c.infers() {
+		c.requestID = tracing.RequestID(x.Header(tracing.RequestHeader))
+		x.SetHeader(tracing.RequestHeader, c.requestID)
+	}
 	defer g.free(c)
 	cancel, err := c.applyTimeout(x.Header(oip.HeaderTimeout))
 	var value any
@@ -159,7 +164,9 @@ func (g *Gateway) serve(x *http1.Exchange) {
 				x.SetHeader(name, v)
 			}
 		}
-		err = x.Respond(status, a.Body)
+		if err = x.Respond(status, a.Body); status >= http.StatusBadRequest {
+			err = a.asError()
+		}
 	case isEncoded:
 		err = e.write(x)
 	case value == nil: // health checks have no body
@@ -172,7 +179,7 @@ func (g *Gateway) serve(x *http1.Exchange) {
 
 // Headers that are forwarded to workers and back to clients.
 var (
-	requestHeaders  = []string{"Content-Type", oip.HeaderLength, "X-Request-Id"}
+	requestHeaders  = []string{"Content-Type", oip.HeaderLength}
 	responseHeaders = []string{"Content-Type", oip.HeaderLength, "Retry-After"}
 )
 

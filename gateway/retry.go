@@ -13,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/http1"
 	"github.com/rxvision/rxvision/oip"
+	"github.com/rxvision/rxvision/tracing"
 )
 
 // maxAttempts limits the attempts per request. An attempt does not count if it fails with errNotStarted.
@@ -196,7 +197,7 @@ func (r *retrier) checkCrash(c *call, at attempt, err error) error {
 		return nil
 	}
 	if c.suspect != nil && r.suspects.quarantine(c.suspect) {
-		r.log.Warn("request may have crashed two replicas; quarantining it",
+		r.log.With(c.ids().Attr()).Warn("request may have crashed two replicas; quarantining it",
 			"model", c.model, "alloc", at.replica.Alloc, "error", err)
 		return oip.Errorf(502, "model %q: this request may have crashed two replicas "+
 			"and will not be retried: %v", c.model, err)
@@ -224,8 +225,11 @@ func (r *retrier) release(c *call) {
 // try makes one attempt and records it in the call.
 func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 	v := at.version
+	id := http1.Field{Name: tracing.RequestHeader, Value: c.requestID}
 	if deadline, ok := c.ctx.Deadline(); ok {
-		at.header = append(at.header, http1.Field{Name: oip.HeaderTimeout, Value: formatTimeout(time.Until(deadline))})
+		at.header = append(at.header, id, http1.Field{Name: oip.HeaderTimeout, Value: formatTimeout(time.Until(deadline))})
+	} else {
+		at.header = append(at.header, id)
 	}
 	c.attempts++
 	if c.attempts > 1 {

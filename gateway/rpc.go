@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/http2"
 	"github.com/rxvision/rxvision/oip"
 	"github.com/rxvision/rxvision/oip/pb"
+	"github.com/rxvision/rxvision/tracing"
 )
 
 // Limits for a gRPC connection.
@@ -99,7 +100,7 @@ func rpcCall[T any](ctx context.Context, g *Gateway, c *call, f func(*call) (T, 
 	c.ctx, c.startedAt, c.method, c.client = ctx, time.Now(), http.MethodPost, g.clientOf(ctx)
 	c.path, _ = grpc.Method(ctx)
 	// A stream has no timeout, but each request on it does.
-	if c.path == pb.GRPCInferenceService_ModelStreamInfer_FullMethodName {
+	if oip.IsStream(ctx) {
 		var cancel context.CancelFunc
 		c.ctx, cancel = context.WithTimeoutCause(ctx, g.cfg.Timeout, http1.ErrRequestTimeout)
 		defer cancel()
@@ -123,6 +124,7 @@ func rpcCall[T any](ctx context.Context, g *Gateway, c *call, f func(*call) (T, 
 // ModelInfer implements oip.InferServer.
 func (g inferService) ModelInfer(ctx context.Context, in *oip.InferCall) (response *oip.Response, err error) {
 	c := &call{kind: kindInfer, model: in.Model, ref: in.Version}
+	c.requestID = tracing.RPCRequestID(ctx, oip.IsStream(ctx), in.ID)
 	defer func() {
 		if response == nil { // also covers panics
 			g.free(c)

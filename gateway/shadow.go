@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/http1"
+	"github.com/rxvision/rxvision/tracing"
 )
 
 const (
@@ -38,6 +39,7 @@ type shadowRequest struct {
 	header           []http1.Field
 	body, response   []byte
 	responseEncoding string // see bodyEncoding
+	ids              tracing.IDs
 }
 
 func (r *shadowRequest) size() int64 { return int64(len(r.body) + len(r.response)) }
@@ -60,7 +62,8 @@ func (s *shadower) add(c *call, header []http1.Field, body [][]byte, a *replicaR
 			continue
 		}
 		request := &shadowRequest{
-			v, slices.Clone(header), slices.Concat(body...), slices.Clone(a.Body), bodyEncoding(a.Header),
+			v, append(slices.Clip(header), http1.Field{Name: tracing.RequestHeader, Value: c.requestID}),
+			slices.Concat(body...), slices.Clone(a.Body), bodyEncoding(a.Header), c.ids(),
 		}
 		select {
 		case s.waiting <- request:
@@ -84,7 +87,7 @@ func (s *shadower) run(ctx context.Context) {
 			rollout := r.canaries.Rollout
 			rollout.Count(outcome)
 			if difference != "" && rollout.ShouldLog(time.Now()) {
-				s.log.Info("canary response differs from the incumbent's",
+				s.log.With(r.ids.Attr()).Info("canary response differs from the incumbent's",
 					"trial", rollout.Id, "model", r.canaries.Metadata.Name,
 					"version", rollout.Version, "incumbent", rollout.Incumbent, "difference", difference)
 			}

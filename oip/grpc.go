@@ -241,6 +241,12 @@ func RegisterServer(s grpc.ServiceRegistrar, infer InferServer, fallback pb.GRPC
 	s.RegisterService(&desc, &service{fallback, infer})
 }
 
+// IsStream reports whether ctx belongs to a stream of inferences.
+func IsStream(ctx context.Context) bool {
+	method, _ := grpc.Method(ctx)
+	return method == pb.GRPCInferenceService_ModelStreamInfer_FullMethodName
+}
+
 // RegisterReflection registers the gRPC reflection service, which grpcurl and proxies use to discover methods.
 func RegisterReflection(s grpc.ServiceRegistrar) {
 	options := reflection.ServerOptions{Services: services{}}

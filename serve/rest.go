@@ -232,7 +232,10 @@ func (w *worker) only(method string, h func(http.ResponseWriter, *http.Request) 
 		if err == nil {
 			return
 		}
-		status := w.statusOf(r.Context().Err() != nil, r.URL.Path, err)
+		status := statusOf(r.Context(), err)
+		if status == http.StatusInternalServerError {
+			w.log.Error("request failed", "path", r.URL.Path, "error", err)
+		}
 		if retryable(status) {
 			rw.Header().Set("Retry-After", retryAfter)
 		}
@@ -240,16 +243,15 @@ func (w *worker) only(method string, h func(http.ResponseWriter, *http.Request) 
 	})
 }
 
-// statusOf returns the HTTP status for err. It logs internal errors.
-func (w *worker) statusOf(gone bool, path string, err error) int {
+// statusOf returns the HTTP status for the error of a request.
+func statusOf(ctx context.Context, err error) int {
 	status := oip.StatusOf(err)
 	switch {
 	case status == 0 && errors.Is(err, context.DeadlineExceeded):
 		return http.StatusGatewayTimeout
-	case gone && status == 0:
+	case status == 0 && ctx.Err() != nil:
 		return http.StatusServiceUnavailable // the client has disconnected
 	case status == 0:
-		w.log.Error("request failed", "path", path, "error", err)
 		return http.StatusInternalServerError
 	}
 	return status
@@ -312,18 +314,21 @@ func (w *worker) infer(x *http1.Exchange) {
 	if done {
 		return
 	}
+	ids := tracing.IDs{Request: tracing.RequestID(x.Header(tracing.RequestHeader))}
+	x.SetHeader(tracing.RequestHeader, ids.Request)
 	if err != nil {
 		err = oip.Errorf(http.StatusForbidden, "%s", err)
 	} else {
 		err = w.tokens.admit(x.Header)
 	}
 	if err == nil {
-		err = w.inferHTTP(x)
+		err = w.inferHTTP(x, &ids)
 	}
 	if err == nil {
 		return
 	}
-	status := w.statusOf(x.Context().Err() != nil, x.Path(), err)
+	model, _, _ := parseInferPath(x.Path())
+	status := w.inferFailed(x.Context(), model, ids, err)
 	if retryable(status) {
 		x.SetHeader("Retry-After", retryAfter)
 	}
@@ -335,19 +340,26 @@ func (w *worker) infer(x *http1.Exchange) {
 	_ = x.Respond(status, body)                                    // fails only if the client has disconnected
 }
 
-// inferHTTP reads an inference request, runs it and writes the response. If it returns an error, nothing has been
-// written.
-func (w *worker) inferHTTP(x *http1.Exchange) (err error) {
-	start := time.Now()
-	path, predicts := strings.CutSuffix(x.Path(), oip.PredictSuffix)
+// parseInferPath returns the model and version in an inference path, and reports whether it is a V1 path.
+func parseInferPath(path string) (name, version string, predicts bool) {
+	path, predicts = strings.CutSuffix(path, oip.PredictSuffix)
 	// This also works for V1 paths, because modelsV1 has the same length as modelsPath.
-	name, version, _ := strings.Cut(strings.TrimSuffix(path[len(modelsPath):], inferPath), "/versions/")
+	name, version, _ = strings.Cut(strings.TrimSuffix(path[len(modelsPath):], inferPath), "/versions/")
+	return name, version, predicts
+}
+
+// inferHTTP reads an inference request, runs it and writes the response. If it returns an error, nothing has been
+// written. It stores the request's span in ids.
+func (w *worker) inferHTTP(x *http1.Exchange, ids *tracing.IDs) (err error) {
+	start := time.Now()
+	name, version, predicts := parseInferPath(x.Path())
 	s, m, err := w.repository.find(name, version)
 	if err != nil {
 		return err
 	}
 	defer m.life.RUnlock()
-	span := w.trace(s, start, x.Header(tracing.Parent), x.Header(tracing.State))
+	span := w.trace(s, start, ids.Request, x.Header(tracing.Parent), x.Header(tracing.State))
+	ids.Span = span
 	defer func() {
 		if err != nil {
 			s.stats.failedWith(err, time.Since(start))

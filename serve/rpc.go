@@ -63,18 +63,24 @@ func (w inferenceService) ModelInfer(ctx context.Context, c *oip.InferCall) (_ *
 	if start.IsZero() { // messages on a stream have no arrival time
 		start = read
 	}
+	ids := tracing.IDs{Request: tracing.RPCRequestID(ctx, oip.IsStream(ctx), c.ID)}
+	defer func() {
+		if err != nil {
+			err = oip.Errorf(w.inferFailed(ctx, c.Model, ids, err), "%s", err)
+		}
+	}()
 	s, m, err := w.repository.find(c.Model, c.Version)
 	if err != nil {
 		return nil, err
 	}
 	defer m.life.RUnlock()
 	header := func(name string) string { return strings.Join(metadata.ValueFromIncomingContext(ctx, name), ",") }
-	span := w.trace(s, start, header(tracing.Parent), header(tracing.State))
+	span := w.trace(s, start, ids.Request, header(tracing.Parent), header(tracing.State))
+	ids.Span = span
 	defer func() {
 		span.End(err)
 		if err != nil {
 			s.stats.failedWith(err, time.Since(start))
-			err = oip.Errorf(w.statusOf(ctx.Err() != nil, c.Model, err), "%s", err)
 		}
 	}()
 	result, t, err := w.runModel(span.NewContext(ctx), m, &c.Request)

@@ -28,7 +28,9 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/time/rate"
 
+	"github.com/rxvision/rxvision/errtext"
 	"github.com/rxvision/rxvision/http1"
 	"github.com/rxvision/rxvision/modelconfig"
 	"github.com/rxvision/rxvision/oip"
@@ -179,6 +181,7 @@ func (c *Config) origins() (*http1.Origins, error) {
 type worker struct {
 	config     Config
 	log        *slog.Logger
+	rejections *rate.Limiter // see rejectionsPerSecond
 	repository *repository
 	loaded     atomic.Bool // initial loading has finished
 	missing    []string    // repository models that failed to load at startup
@@ -284,6 +287,7 @@ func run(
 
 func newWorker(c Config, log *slog.Logger, reg *prometheus.Registry, open opener) (*worker, error) {
 	w := &worker{config: c, log: log, bodies: budget{limit: c.BodyMemory}, tokens: newTokens(c.Tokens)}
+	w.rejections = rate.NewLimiter(rejectionsPerSecond, rejectionBurst)
 	var err error
 	if w.origins, err = c.origins(); err != nil {
 		return nil, err
@@ -469,9 +473,33 @@ func (w *worker) unload(name string, dependents bool) error {
 }
 
 // trace starts the span of an inference.
-func (w *worker) trace(s *served, start time.Time, traceparent, tracestate string) *tracing.Span {
-	return w.config.Tracer.Start("infer", start, traceparent, tracestate, slog.String("rxvision.model", s.Name),
+func (w *worker) trace(s *served, start time.Time, id, traceparent, tracestate string) *tracing.Span {
+	span := w.config.Tracer.Start("infer", start, traceparent, tracestate, slog.String("rxvision.model", s.Name),
 		slog.String("rxvision.version", s.Version))
+	span.SetRequest(id)
+	return span
+}
+
+// Limits of the log lines about inferences that fail for reasons other than an internal error. Without them, bad
+// requests or an overload would slow the worker down.
+const (
+	rejectionsPerSecond = 10
+	rejectionBurst      = 100
+)
+
+// inferFailed logs a failed inference and returns its HTTP status.
+func (w *worker) inferFailed(ctx context.Context, model string, ids tracing.IDs, err error) int {
+	status := statusOf(ctx, err)
+	level := slog.LevelError
+	if status != http.StatusInternalServerError {
+		if !w.rejections.Allow() {
+			return status
+		}
+		level = slog.LevelWarn
+	}
+	w.log.LogAttrs(ctx, level, "inference failed", slog.String("model", errtext.Clip(model)), slog.Int("status", status),
+		slog.String("error", err.Error()), ids.Attr())
+	return status
 }
 
 // runModel queues a request and runs it on m. The caller must release the reply.

@@ -166,6 +166,8 @@ type Span struct {
 	tracer trace.Tracer
 	ctx    context.Context // context that carries the span below
 	span   trace.Span      // propagates the trace even if it is not recording
+
+	ids []attribute.KeyValue // see SetRequest
 }
 
 // Start starts the span of a request. It joins the trace identified by traceparent and tracestate (W3C Trace
@@ -208,8 +210,8 @@ func (s *Span) startChild(name string, kind trace.SpanKind) *Span {
 	if s == nil || !s.span.IsRecording() {
 		return s
 	}
-	child := &Span{tracer: s.tracer}
-	child.ctx, child.span = s.tracer.Start(s.ctx, name, trace.WithSpanKind(kind))
+	child := &Span{tracer: s.tracer, ids: s.ids}
+	child.ctx, child.span = s.tracer.Start(s.ctx, name, trace.WithSpanKind(kind), trace.WithAttributes(s.ids...))
 	return child
 }
 
@@ -218,7 +220,7 @@ func (s *Span) RecordChild(name string, start time.Time, took time.Duration) {
 	if s == nil || !s.span.IsRecording() {
 		return
 	}
-	_, child := s.tracer.Start(s.ctx, name, trace.WithTimestamp(start))
+	_, child := s.tracer.Start(s.ctx, name, trace.WithTimestamp(start), trace.WithAttributes(s.ids...))
 	child.End(trace.WithTimestamp(start.Add(took)))
 }
 
