@@ -485,6 +485,11 @@ linters:
           files: ["**/api/apiclient/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "a client must not link the server"}]
           allow: ["github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/metric$"]
+        logsearch:
+          list-mode: lax
+          files: ["**/logsearch/*.go", "!$test"]
+          deny: [{pkg: "github.com/rxvision/rxvision", desc: "it hides the log store and knows nothing about tokens"}]
+          allow: ["github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/metric$"]
         api-internal-auth:
           list-mode: lax
           files: ["**/api/internal/auth/*.go", "!$test"]
@@ -509,7 +514,7 @@ linters:
           list-mode: lax
           files: ["**/api/*.go", "!$test"]
           deny: [{pkg: "github.com/rxvision/rxvision", desc: "it sees store, scheduler and fleet through interfaces that it declares"}]
-          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/diag$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/api/internal/login$", "github.com/rxvision/rxvision/audit$", "github.com/rxvision/rxvision/metric$"]
+          allow: ["github.com/rxvision/rxvision/errtext$", "github.com/rxvision/rxvision/api/apitype$", "github.com/rxvision/rxvision/api/internal/auth$", "github.com/rxvision/rxvision/api/internal/limit$", "github.com/rxvision/rxvision/api/internal/query$", "github.com/rxvision/rxvision/cluster$", "github.com/rxvision/rxvision/cron$", "github.com/rxvision/rxvision/jobspec$", "github.com/rxvision/rxvision/acl$", "github.com/rxvision/rxvision/diag$", "github.com/rxvision/rxvision/identity$", "github.com/rxvision/rxvision/pki$", "github.com/rxvision/rxvision/registry$", "github.com/rxvision/rxvision/features$", "github.com/rxvision/rxvision/ui$", "github.com/rxvision/rxvision/scheduler/place/constraint$", "github.com/rxvision/rxvision/api/internal/login$", "github.com/rxvision/rxvision/audit$", "github.com/rxvision/rxvision/logsearch$", "github.com/rxvision/rxvision/metric$"]
         importer:
           list-mode: lax
           files: ["**/importer/*.go", "!$test"]

@@ -206,6 +206,7 @@ var imports = []rule{
 	},
 	{"api/apitype", []string{"cluster"}, "server and client share it, so it depends on neither"},
 	{"api/apiclient", []string{"cluster", "api/apitype"}, "a client must not link the server"},
+	{"logsearch", []string{"api/apitype", "cluster", "errtext"}, "it hides the log store and knows nothing about tokens"},
 	{"api/internal/auth", []string{"cluster", "acl", "identity"}, "it identifies callers and is independent of routes"},
 	{"api/internal/login", []string{"cluster", "identity"}, "it verifies users and is independent of routes"},
 	{"api/internal/limit", []string{"cluster"}, "it counts slots and is independent of routes"},
@@ -214,7 +215,7 @@ var imports = []rule{
 		"api", []string{
 			"errtext", "api/apitype", "api/internal/auth", "api/internal/limit", "api/internal/query", "cluster", "cron",
 			"jobspec", "acl", "diag", "identity", "pki", "registry", "features", "ui",
-			"scheduler/place/constraint", "api/internal/login", "audit",
+			"scheduler/place/constraint", "api/internal/login", "audit", "logsearch",
 		}, "it sees store, scheduler and fleet through interfaces that it declares",
 	},
 	{

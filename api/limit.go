@@ -21,6 +21,8 @@ type Limits struct {
 	Downloads       int // artifact and snapshot downloads, each of which holds an open file
 	Plans           int // job plans and explanations; excess requests are queued
 	Parses          int // job file evaluations; excess requests are queued
+	LogSearches     int // searches of the log store; excess requests are queued
+	LogFollows      int // searches that keep following new lines
 	Connections     int // open connections; capped at 3/4 of the process's file limit
 
 	// ClientShare and NamespaceShare cap how much of each limit one client or namespace may use. Each is a percentage
@@ -40,6 +42,8 @@ var DefaultLimits = Limits{
 	Downloads:       1000,
 	Plans:           2, // kept low because planning a very large job is expensive
 	Parses:          4,
+	LogSearches:     8,
+	LogFollows:      64,
 	Connections:     16_384,
 	ClientShare:     25,
 	NamespaceShare:  50,
@@ -58,6 +62,8 @@ func (l Limits) Problems() (problems []error) {
 		{"max-downloads", l.Downloads},
 		{"max-plans", l.Plans},
 		{"max-parses", l.Parses},
+		{"max-log-searches", l.LogSearches},
+		{"max-log-follows", l.LogFollows},
 		{"max-connections", l.Connections},
 		{"min-upload-rate", l.UploadRate},
 	} {
@@ -85,6 +91,8 @@ func (l Limits) withDefaults() Limits {
 		Downloads:       cmp.Or(l.Downloads, d.Downloads),
 		Plans:           cmp.Or(l.Plans, d.Plans),
 		Parses:          cmp.Or(l.Parses, d.Parses),
+		LogSearches:     cmp.Or(l.LogSearches, d.LogSearches),
+		LogFollows:      cmp.Or(l.LogFollows, d.LogFollows),
 		Connections:     cmp.Or(l.Connections, d.Connections),
 		ClientShare:     cmp.Or(l.ClientShare, d.ClientShare),
 		NamespaceShare:  cmp.Or(l.NamespaceShare, d.NamespaceShare),

@@ -380,6 +380,11 @@ var routes = []route{
 	{method: put, pattern: "/v1/search", access: need(scopeVisible), handle: (*Server).search},
 	{method: put, pattern: "/v1/search/fuzzy", access: need(scopeVisible), handle: (*Server).searchFuzzy},
 	{method: get, pattern: "/v1/event/stream", access: need(scopeVisible), handle: (*Server).streamEvents},
+	// rxvision extension
+	{
+		method: get, pattern: "/v1/logs", access: need(scopeAnywhere, acl.ReadLogs, acl.ReadFS, acl.AgentRead),
+		handle: (*Server).searchLogs,
+	},
 
 	// Access control.
 	{method: put, pattern: "/v1/acl/bootstrap", access: need(scopeOpen), handle: ifACL((*Server).bootstrapACL)},

@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/diag"
 	"github.com/rxvision/rxvision/identity"
+	"github.com/rxvision/rxvision/logsearch"
 	"github.com/rxvision/rxvision/registry"
 )
 
@@ -144,6 +145,7 @@ type Config struct {
 	Process   *diag.Process
 	Recovery  Recovery
 	Demand    DemandFunc
+	Logs      *logsearch.Store
 
 	ID         string // this server's ID, as reported by Servers
 	Name       string
@@ -186,6 +188,8 @@ type Server struct {
 	// running.
 	blocked, nodeCalls, uploads, downloads, plans, parses, queued *limit.Limiter
 
+	logSearches, logFollows *limit.Limiter
+
 	pendingSockets *limit.Limiter // see maxPendingSockets
 	logins         *limit.Limiter // see maxLogins
 	loginRate      *rate.Limiter
@@ -217,6 +221,9 @@ func New(cfg Config) *Server {
 		queued:    l.limiter("job plans and job file evaluations", maxQueued),
 		metrics:   newMetrics(cfg.Registry),
 		prom:      promhttp.HandlerFor(cfg.Registry, promhttp.HandlerOpts{}),
+
+		logSearches: l.limiter("log searches", l.LogSearches),
+		logFollows:  l.limiter("log follows", l.LogFollows),
 
 		logins:         l.limiter("logins", maxLogins),
 		loginRate:      rate.NewLimiter(loginsPerSecond, loginBurst),

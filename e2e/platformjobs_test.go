@@ -58,6 +58,7 @@ func TestPlatformJobs(t *testing.T) {
 	p.checkAlerts()
 	p.checkScrapes()
 	p.checkShippedLogs()
+	p.checkLogSearch()
 
 	rate := 20
 	if long {

@@ -63,6 +63,7 @@ type serverConfig struct {
 	retention                                  scheduler.Retention
 	heartbeatTTL, costInterval                 time.Duration
 	prometheus                                 string
+	logStore                                   logStoreConfig
 	limits                                     api.Limits
 	consul                                     platformConsul
 	keyring                                    keyringConfig
@@ -174,6 +175,7 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 		"interval between updates of the GPU cost report and its metrics; at least twice the scrape interval")
 	f.StringVar(&c.prometheus, "prometheus-address", "",
 		"URL of the Prometheus server that evaluates rx_canary_query, such as http://prometheus:9090")
+	c.logStore.addFlags(f)
 	l := &c.limits
 	defaults := api.DefaultLimits
 	f.IntVar(&l.BlockingQueries, "max-blocking-queries", defaults.BlockingQueries,
@@ -188,6 +190,10 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 		"maximum number of job plans and explanations computed concurrently; excess requests wait")
 	f.IntVar(&l.Parses, "max-parses", defaults.Parses,
 		"maximum number of job files parsed concurrently; excess requests wait")
+	f.IntVar(&l.LogSearches, "max-log-searches", defaults.LogSearches,
+		"maximum number of concurrent searches of the log store; excess requests wait")
+	f.IntVar(&l.LogFollows, "max-log-follows", defaults.LogFollows,
+		"maximum number of log searches that follow new lines; excess requests get HTTP 429")
 	f.IntVar(&l.Connections, "max-connections", defaults.Connections,
 		"maximum number of open HTTP API connections; excess connections are closed")
 	f.IntVar(&l.ClientShare, "client-share", defaults.ClientShare,
@@ -255,6 +261,7 @@ func (c serverConfig) check() error {
 	}
 	errs = append(errs, c.archives.check(), c.audit.check())
 	errs = append(errs, c.limits.Problems()...)
+	errs = append(errs, c.logStore.check())
 	errs = append(errs, c.keyring.check(), c.checkVault(), c.backup.check())
 	if c.prometheus != "" {
 		if _, err := newPrometheus(c.prometheus); err != nil {
@@ -568,6 +575,7 @@ func (c serverConfig) handler(conf api.Config) http.Handler {
 	conf.Datacenter = c.datacenter
 	conf.Version = cli.Version
 	conf.Limits = c.limits
+	conf.Logs, _ = c.logStore.open() // fails only for settings that check rejects
 	conf.Process = c.process
 	conf.EnableDebug = c.enableDebug
 	conf.Audit = c.audit.log

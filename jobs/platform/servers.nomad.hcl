@@ -89,6 +89,11 @@ variable "audit_mode" {
   default     = "enforced"
 }
 
+variable "log_store" {
+  description = "URL of the VictoriaLogs server that rxvision logs searches; empty disables searching"
+  default     = "https://rxvision-logs.service.consul:7653"
+}
+
 variable "server_args" {
   description = "further arguments of rxvision server, such as --vault-ca or --consul-token-file"
   type        = list(string)
@@ -203,6 +208,9 @@ job "rxvision-servers" {
           "--keyring-transit-key=rxvision-transit/keyring",
           "--audit-mode=${var.audit_mode}",
           "--audit-exclude=GET /v1/agent/health,GET /v1/metrics",
+          "--log-store=${var.log_store}",
+          "--log-store-ca=local/ca.pem",
+          "--log-store-password-file=secrets/logs-password",
         ], local.backup_args, local.archive_args, var.server_args)
       }
 
@@ -220,6 +228,13 @@ job "rxvision-servers" {
         destination = "local/ca.pem"
         data        = "{{ with secret \"rxvision-pki/cert/ca\" }}{{ .Data.certificate }}{{ end }}"
         change_mode = "noop" # rxvision reloads the file
+      }
+
+      template {
+        destination = "secrets/logs-password"
+        perms       = "640"
+        data        = var.log_store == "" ? "none" : "{{ with secret \"rxvision-kv/data/logs\" }}{{ .Data.data.password }}{{ end }}"
+        change_mode = "noop" # rxvision reads the file for each search
       }
 
       template {

@@ -68,6 +68,11 @@ path "rxvision-kv/data/archives" {
   capabilities = ["read"]
 }
 
+# The log store's password, for --log-store-password-file.
+path "rxvision-kv/data/logs" {
+  capabilities = ["read"]
+}
+
 path "sys/leases/renew" {
   capabilities = ["update"]
 }

@@ -1,0 +1,205 @@
+package main
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/rxvision/rxvision/api/apiclient"
+	"github.com/rxvision/rxvision/api/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/logsearch"
+)
+
+func newLogs() *cobra.Command {
+	var (
+		flags  clientFlags
+		search apiclient.LogSearch
+	)
+	cmd := &cobra.Command{
+		Use:   "logs [QUERY]",
+		Short: "Search and follow the logs of tasks and of the platform",
+		Long: `Prints the newest log lines that match all terms of the query, oldest first.
+
+  job=train  level!=debug       the field has, or does not have, this value
+  task=~^work  msg!~"step \d+"  the field matches, or does not match, a regular expression
+  timeout  "out of memory"      the message or error contains these words, in any case
+
+The standard fields are namespace, job, group, task, alloc, node, stream, component, level,
+model, trace_id, span_id, request_id and msg. The keys of JSON lines are fields too.
+
+Task lines require read-logs in their namespace. The platform's lines require agent:read, and
+audit lines require a management token. The servers need a log store (--log-store).`,
+		Example: `  rxvision logs 'job=train level=error' --since 1h --follow
+  rxvision logs 'component=gateway status=~^5' --since 2d --until 1d
+  rxvision logs --namespace '*' trace_id=0af7651916cd43dd8448eb211c80319c`,
+		Args: cobra.ArbitraryArgs,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			search.Query = strings.Join(args, " ")
+			return runLogs(cmd, flags, search)
+		},
+	}
+	flags.addServer(cmd)
+	f := cmd.Flags()
+	f.BoolVar(&flags.json, "json", false, "print each line as a JSON object")
+	f.StringVar(&search.Namespace, "namespace", "",
+		`namespace of the tasks, or "*" for all (default: the query's, then $NOMAD_NAMESPACE, then "default")`)
+	f.StringVar(&search.Since, "since", "",
+		"start of the period: a duration before now, such as 30m or 2d, or an RFC 3339 time (default: 1h before its end)")
+	f.StringVar(&search.Until, "until", "", "end of the period, in the same form as --since (default: now)")
+	f.IntVar(&search.Limit, "limit", apitype.DefaultLogLines,
+		fmt.Sprintf("maximum number of past lines, up to %d", apitype.MaxLogLines))
+	f.BoolVarP(&search.Follow, "follow", "f", false, "keep printing new lines until interrupted")
+	return cmd
+}
+
+func runLogs(cmd *cobra.Command, flags clientFlags, search apiclient.LogSearch) error {
+	query, err := logsearch.Parse(search.Query)
+	if search.Limit < 1 {
+		err = errors.Join(err, fmt.Errorf("--limit %d: use at least 1; to see only new lines, use --since 0s", search.Limit))
+	}
+	if err != nil {
+		return err
+	}
+	if search.Namespace == "" && query.Mentions("namespace") {
+		search.Namespace = cluster.AllNamespaces
+	}
+	search.Namespace = cmp.Or(namespaceOr(search.Namespace), cluster.DefaultNamespace)
+	client, err := flags.client()
+	if err != nil {
+		return err
+	}
+	out := cmd.OutOrStdout()
+	found := false
+	err = client.SearchLogs(cmd.Context(), search, func(event apitype.LogEvent) error {
+		if event.Line == nil {
+			_, err := fmt.Fprintln(cmd.ErrOrStderr(), escapeLog(event.Notice))
+			return err
+		}
+		found = true
+		if flags.json {
+			return json.NewEncoder(out).Encode(event.Line)
+		}
+		_, err := io.WriteString(out, formatLogLine(event.Line, search.Namespace == cluster.AllNamespaces))
+		return err
+	})
+	switch {
+	case search.Follow && cmd.Context().Err() != nil: // an interrupt is the normal way to stop
+		return nil
+	case err == nil && !found:
+		_, err = fmt.Fprintf(cmd.ErrOrStderr(), "no matching lines in namespace %q: %s\n", search.Namespace,
+			cmp.Or(query.Hint(), "try an earlier --since, or another --namespace"))
+	}
+	return err
+}
+
+// colorSequence matches the escape sequences with which programs color their output.
+var colorSequence = regexp.MustCompile("\x1b\\[[0-9;]*m")
+
+// formatLogLine returns a line's time, level, source, message and remaining fields. Further lines of the message are
+// indented, so that a task cannot imitate the lines of others.
+func formatLogLine(line *apitype.LogLine, withNamespace bool) string {
+	fields := line.Fields
+	source := fields["component"]
+	shown := []string{"level", "component", "stream", "node"}
+	if logsearch.ClassOf(source) == logsearch.Task {
+		source = fmt.Sprintf("%s/%s[%s]", fields["job"], fields["task"], short(fields["alloc"]))
+		if withNamespace {
+			source = fields["namespace"] + "/" + source
+		}
+		shown = append(shown, "namespace", "job", "group", "task", "alloc")
+	} else if fields["node"] != "" {
+		source += "[" + fields["node"] + "]"
+	}
+	var b strings.Builder
+	fmt.Fprintf(&b, "%s %-5s %s ", line.Time.UTC().Format("2006-01-02T15:04:05.000Z"),
+		escapeLog(strings.ToUpper(cmp.Or(fields["level"], "-"))), escapeLog(cmp.Or(source, "-")))
+	message := strings.TrimRight(colorSequence.ReplaceAllString(line.Message, ""), "\r\n")
+	for i, part := range strings.Split(message, "\n") {
+		if i > 0 {
+			b.WriteString("\n    ")
+		}
+		b.WriteString(escapeLog(part))
+	}
+	for _, name := range sortedKeys(fields) {
+		if !slices.Contains(shown, name) {
+			fmt.Fprintf(&b, " %s=%s", quoteLog(name), quoteLog(fields[name]))
+		}
+	}
+	return b.String() + "\n"
+}
+
+// escapeLog escapes the characters that could control a terminal or reorder the text. It does so even if the output is
+// not a terminal, because it may reach one through a pipe.
+func escapeLog(text string) string {
+	var b strings.Builder
+	for _, r := range text {
+		if strconv.IsGraphic(r) || r == '\t' {
+			b.WriteRune(r)
+		} else {
+			b.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
+		}
+	}
+	return b.String()
+}
+
+// quoteLog quotes the name or value of a field if it would otherwise be ambiguous or unsafe.
+func quoteLog(text string) string {
+	if quoted := strconv.Quote(text); len(quoted) > len(text)+2 || strings.ContainsAny(text, " =") {
+		return quoted
+	}
+	return text
+}
+
+// logStoreConfig holds the server's settings for searching logs.
+type logStoreConfig logsearch.Config
+
+func (c *logStoreConfig) addFlags(f *pflag.FlagSet) {
+	f.StringVar(&c.URL, "log-store", "",
+		`URL of the VictoriaLogs server that "rxvision logs" searches, such as https://logs.example.com:9428`)
+	f.StringVar(&c.CAFile, "log-store-ca", "", "PEM file of the CA of --log-store (default: the system's CAs)")
+	f.StringVar(&c.User, "log-store-user", "rxvision", "user name for --log-store")
+	f.StringVar(&c.PasswordFile, "log-store-password-file", "",
+		"file with the password for --log-store, read for each search (default: no authentication)")
+}
+
+// open returns the store, or nil if there is none.
+func (c logStoreConfig) open() (*logsearch.Store, error) {
+	if c.URL == "" {
+		return nil, nil
+	}
+	store, err := logsearch.New(logsearch.Config(c))
+	if err != nil {
+		return nil, fmt.Errorf("--log-store: %w", err)
+	}
+	return store, nil
+}
+
+func (c logStoreConfig) check() error {
+	if c.URL == "" {
+		return nil
+	}
+	_, err := c.open()
+	errs := []error{err}
+	if c.CAFile != "" {
+		if _, err := readCertPool(c.CAFile); err != nil {
+			errs = append(errs, fmt.Errorf("--log-store-ca: %w", err))
+		}
+	}
+	if c.PasswordFile != "" {
+		if _, err := os.ReadFile(c.PasswordFile); err != nil {
+			errs = append(errs, fmt.Errorf("--log-store-password-file: %w", err))
+		}
+	}
+	return errors.Join(errs...)
+}
