@@ -84,6 +84,7 @@ func TestShipLogs(t *testing.T) {
 			l.store.args = append(l.store.args, "-httpAuth.username=rxvision", "-httpAuth.password="+l.password)
 			l.collector.env = append(l.collector.env, "COLLECTOR_PASSWORD_FILE="+passwordFile,
 				"COLLECTOR_BUFFER_BYTES="+strconv.Itoa(testBufferBytes))
+			l.p.env = append(l.p.env, "RXVISION_AUDIT_MODE=best-effort")
 			l.p.start()
 
 			// The collector is not running yet, so these tasks and their directories are gone before it sees them.
@@ -113,6 +114,7 @@ func TestShipLogs(t *testing.T) {
 			for _, component := range []string{"server", "agent", "gateway"} {
 				l.await(1, "node:=test-host stream:=stderr level:=info component:="+component)
 			}
+			l.await(2, "component:=audit node:=test-host payload_request_endpoint:"+strconv.Quote(twins[0]))
 			l.await(1, "job:=links component:=task linked")
 			if got := l.query(`component:=task (unwanted OR planted OR "host file")`); len(got) > 0 {
 				t.Errorf("lines that must not be shipped: %v", got)
