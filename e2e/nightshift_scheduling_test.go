@@ -103,6 +103,7 @@ func lostNode() *fault {
 func floodedQueue() *fault {
 	const (
 		tenant  = "sweep"
+		backlog = 400 // too few for an alert; submitted in advance, because submitting takes long on a busy machine
 		jobs    = 530
 		clients = 8
 	)
@@ -110,6 +111,17 @@ func floodedQueue() *fault {
 		j := sleepingJob(fmt.Sprint("trial-", i), "batch", "default", 1, 0)
 		j["Namespace"] = tenant
 		return map[string]any{"Job": j}
+	}
+	flood := func(m *monitoredRegion, from, to int) {
+		var submitting sync.WaitGroup
+		for client := range clients {
+			submitting.Go(func() {
+				for i := from + client; i < to; i += clients {
+					m.tryPut("/v1/jobs", job(i)) // there are enough jobs for a few to fail
+				}
+			})
+		}
+		submitting.Wait()
 	}
 	statuses := func(m *monitoredRegion) map[string]int {
 		var list []struct{ Status string }
@@ -132,18 +144,9 @@ func floodedQueue() *fault {
 			m.submit("/v1/namespace", map[string]any{"Name": tenant, "Quota": tenant})
 			m.submit("/v1/jobs", job(0))
 			m.await("the first job runs", func() bool { return statuses(m)["running"] == 1 })
+			flood(m, 1, backlog)
 		},
-		inject: func(m *monitoredRegion) {
-			var submitting sync.WaitGroup
-			for client := range clients {
-				submitting.Go(func() {
-					for i := client; i < jobs; i += clients {
-						m.tryPut("/v1/jobs", job(i+1)) // there are enough jobs for a few to fail
-					}
-				})
-			}
-			submitting.Wait()
-		},
+		inject: func(m *monitoredRegion) { flood(m, backlog, jobs) },
 		fixed: func(m *monitoredRegion) bool {
 			counts := statuses(m)
 			return counts["running"] == 1 && counts["pending"] == 0
