@@ -548,6 +548,9 @@ func TestWildcardOmitsDeniedNamespaces(t *testing.T) {
 		if method != "GET" && route.Pattern != "/v1/search" {
 			continue
 		}
+		if route.Pattern == "/v1/logs" { // needs a log store; TestLogSearch covers it
+			continue
+		}
 		path += "?namespace=*"
 		r := g.request(method, path, body, rest)
 		if mentionsDev(r) {

@@ -31,11 +31,11 @@ var prefixedSecret = regexp.MustCompile(
 // loggedParams lists the query parameters whose values are logged.
 var loggedParams = wordSet(`action address algo all alloc allocID cas consistent diff_tag diff_version diffs
 	eval_priority follow force format full global id index job limit log_level namespace no_shutdown_delay node node_id
-	offset origin path per_page plain prefix pretty prune purge region reschedule seconds server_id stale status task
-	topic tty type version wait ws_handshake`)
+	offset origin path per_page plain prefix pretty prune purge region reschedule seconds server_id since stale status
+	task topic tty type until version wait ws_handshake`)
 
 // hiddenParams lists the query parameters of which only the name is logged. Unknown names could be secrets themselves.
-var hiddenParams = wordSet(`choose command description filter idempotency_token next_token`)
+var hiddenParams = wordSet(`choose command description filter idempotency_token next_token query`)
 
 // routeWords holds the fixed segments of all routes.
 var routeWords = map[string]bool{}

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -120,6 +121,9 @@ func formatLogLine(line *apitype.LogLine, withNamespace bool) string {
 		shown = append(shown, "namespace", "job", "group", "task", "alloc")
 	} else if fields["node"] != "" {
 		source += "[" + fields["node"] + "]"
+	}
+	if at, err := time.Parse(time.RFC3339Nano, fields["time"]); err == nil && at.Equal(line.Time) {
+		shown = append(shown, "time")
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s %-5s %s ", line.Time.UTC().Format("2006-01-02T15:04:05.000Z"),

@@ -15,7 +15,7 @@ func TestFormatLogLine(t *testing.T) {
 			"level": "error", "stream": "stderr", "node": "n1", "gpu": "1",
 		}},
 		"-     server[n1] placed job=train why=\"no GPU\"\n": {Message: "placed", Fields: map[string]string{
-			"component": "server", "node": "n1", "job": "train", "why": "no GPU",
+			"component": "server", "node": "n1", "job": "train", "why": "no GPU", "time": "2026-12-24T19:00:00.005+01:00",
 		}},
 		`\A    ml/\x1bc/[] red\x1b]0;title\a\r\u009b\u202e` + "\n    " + `forged "k\n"="\x1b[2J"` + "\n": {
 			Message: "\x1b[31mred\x1b[0m\x1b]0;title\a\r\u009b\u202e\nforged",
