@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"regexp/syntax"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,6 +20,8 @@ import (
 const (
 	maxQueryBytes = 2048
 	maxTerms      = 32
+	// maxRegexpCost limits all regular expressions of a query together; see regexpCost.
+	maxRegexpCost = 2000
 )
 
 // knownFields lists the fields that the collector sets. Lines may have any others.
@@ -52,10 +55,11 @@ func Parse(text string) (Query, error) {
 	}
 	var q Query
 	var errs []error
+	budget := maxRegexpCost
 	for text = strings.TrimSpace(text); text != ""; text = strings.TrimSpace(text) {
 		t, rest, err := cutTerm(text)
 		if err == nil {
-			err = t.check()
+			err = t.check(&budget)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("query term %#q: %w", errtext.Clip(text[:len(text)-len(rest)]), err))
@@ -148,7 +152,8 @@ func checkWord(word string) error {
 	return nil
 }
 
-func (t term) check() error {
+// check validates the term, and subtracts the cost of its regular expression from the budget.
+func (t term) check(budget *int) error {
 	switch {
 	case t.operator == "" && t.value == "":
 		return errors.New("the phrase is empty")
@@ -156,12 +161,40 @@ func (t term) check() error {
 	case !fieldName.MatchString(t.field):
 		return errors.New("a field starts with a letter and has only letters, digits and _.-; put text in double quotes")
 	case strings.HasSuffix(t.operator, "~"):
-		_, err := regexp.Compile(t.value)
-		return err
+		re, err := syntax.Parse(t.value, syntax.Perl)
+		if err != nil {
+			return err
+		}
+		cost := regexpCost(re)
+		if cost > *budget {
+			return errors.New("the regular expressions are too complex: use * or + instead of large counts such as {100}")
+		}
+		*budget -= cost
 	case t.field == "level" && t.value != "" && !slices.Contains(levels, t.value):
 		return errors.New("use the level debug, info, warn or error")
 	}
 	return nil
+}
+
+// regexpCost estimates the work that the store, which all tenants share, does to prepare a regular expression. It
+// expands counted repetitions, and visits the characters of each class in the result. The unit is one expanded node.
+func regexpCost(re *syntax.Regexp) int {
+	const runesPerUnit, maxRunes = 1250, 125_000 // the later characters have no case, and are skipped
+	cost := 1
+	if re.Op == syntax.OpCharClass {
+		runes := 0
+		for pair := range slices.Chunk(re.Rune, 2) {
+			runes += int(pair[1]-pair[0]) + 1
+		}
+		cost += min(runes, maxRunes) / runesPerUnit
+	}
+	for _, sub := range re.Sub {
+		cost += regexpCost(sub)
+	}
+	if re.Op == syntax.OpRepeat {
+		cost *= max(re.Min, re.Max, 1) // the parser limits the product of nested counts to 1,000
+	}
+	return cost
 }
 
 // Mentions reports whether any term is about the field.
