@@ -395,6 +395,7 @@ func (s *Server) changeToken(r *request, req *nomad.ACLToken) (any, error) {
 	if old == nil {
 		return nil, badRequest("cannot find token %s", errtext.Clip(req.AccessorID))
 	}
+	r.object = old.AccessorID
 	token := &cluster.ACLToken{
 		AccessorID: old.AccessorID, Name: req.Name, Type: req.Type, Policies: req.Policies, Roles: roles,
 		Global: req.Global,

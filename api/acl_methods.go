@@ -117,6 +117,7 @@ func (s *Server) putMethod(r *request) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
+	r.object = req.Name
 	if name, ok := r.params["name"]; ok && name != req.Name {
 		return nil, badRequest("ACL auth-method name does not match request path")
 	}
@@ -260,6 +261,7 @@ func (s *Server) putRule(r *request) (any, error) {
 		AuthMethod: cmp.Or(req.AuthMethod, old.AuthMethod), BindType: cmp.Or(req.BindType, old.BindType),
 		BindName: req.BindName,
 	}
+	r.object = v.ID
 	if v.BindType != cluster.BindManagement {
 		v.BindName = cmp.Or(req.BindName, old.BindName)
 	}

@@ -79,6 +79,7 @@ func (s *Server) putRole(r *request) (any, error) {
 		return nil, badRequest("ACL role ID does not match request path")
 	}
 	v := &cluster.ACLRole{ID: cmp.Or(req.ID, uuid.NewString()), Name: req.Name, Description: req.Description}
+	r.object = v.ID
 	for _, link := range req.Policies {
 		if link != nil {
 			v.Policies = append(v.Policies, link.Name)

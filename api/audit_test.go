@@ -211,6 +211,8 @@ func TestAuditEvents(t *testing.T) {
 	for _, c := range []struct{ request, body, token, want string }{
 		{"GET /v1/job/web", "", reader, asReader + "GET /v1/job/web default 200"},
 		{"POST /v1/jobs", job, manager, asManager + "POST /v1/jobs dev train 200"},
+		{"PUT /v1/namespace", `{"Name":"lab"}`, manager, asManager + "PUT /v1/namespace default lab 200"},
+		{"PUT /v1/node/pools", `{"Name":"gpu"}`, manager, asManager + "PUT /v1/node/pools default gpu 200"},
 		{"PUT /v1/jobs", "{", manager, asManager + "PUT /v1/jobs default 400 invalid"},
 		{
 			"DELETE /v1/job/web?purge=true&x=y", "", reader,

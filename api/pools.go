@@ -107,6 +107,7 @@ func (s *Server) putPool(r *request) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
+	r.object = req.Name
 	if name, ok := r.params["pool"]; ok && name != req.Name {
 		return nil, badRequest("Node pool name does not match request path")
 	}

@@ -28,7 +28,7 @@ type request struct {
 	start        time.Time
 	id, traceID  string // see assignIDs
 	idFromClient bool
-	object       string // for the audit log: the ID of the job or token that the path does not name
+	object       string // for the audit log: the name or ID of the target, if the path need not have it
 	audit        auditState
 
 	namespace string

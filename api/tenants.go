@@ -64,6 +64,7 @@ func (s *Server) putNamespace(r *request) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
+	r.object = req.Name
 	if name, ok := r.params["name"]; ok && name != req.Name {
 		return nil, badRequest("Namespace name does not match request path")
 	}
@@ -192,6 +193,7 @@ func (s *Server) putQuota(r *request) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
+	r.object = req.Name
 	if name, ok := r.params["name"]; ok && name != req.Name {
 		return nil, badRequest("Quota name does not match request path")
 	}

@@ -44,6 +44,7 @@ func (s *Server) putVolume(r *request, register bool) (any, error) {
 	if err := r.decode(&req); err != nil {
 		return nil, err
 	}
+	r.object = cmp.Or(req.Volume.ID, req.Volume.Name)
 	req.Volume.Namespace = cmp.Or(req.Volume.Namespace, r.namespace)
 	if err := r.allowIn(req.Volume.Namespace); err != nil {
 		return nil, err

@@ -78,7 +78,7 @@ func TestShipLogs(t *testing.T) {
 	for protocol := range logPaths {
 		t.Run(protocol, func(t *testing.T) {
 			t.Parallel()
-			l := newLogPipeline(newPlatform(t), protocol)
+			l := newLogPipeline(newPlatform(t, "--audit-mode", "best-effort"), protocol)
 			l.password = "correct-horse"
 			passwordFile := write(t, "password", l.password+"\n")
 			l.store.args = append(l.store.args, "-httpAuth.username=rxvision", "-httpAuth.password="+l.password)
@@ -115,6 +115,10 @@ func TestShipLogs(t *testing.T) {
 				l.await(1, "node:=test-host stream:=stderr level:=info component:="+component)
 			}
 			l.await(2, "component:=audit node:=test-host payload_request_endpoint:"+strconv.Quote(twins[0]))
+			if _, _, err := send("GET", l.p.http()+"/v1/regions", map[string]string{"X-Request-Id": "a1"}, nil); err != nil {
+				t.Error(err)
+			}
+			l.await(2, "component:=audit request_id:=a1")
 			l.await(1, "job:=links component:=task linked")
 			if got := l.query(`component:=task (unwanted OR planted OR "host file")`); len(got) > 0 {
 				t.Errorf("lines that must not be shipped: %v", got)
