@@ -215,7 +215,7 @@ var imports = []rule{
 		"api", []string{
 			"errtext", "api/apitype", "api/internal/auth", "api/internal/limit", "api/internal/query", "cluster", "cron",
 			"jobspec", "acl", "diag", "identity", "pki", "registry", "features", "ui",
-			"scheduler/place/constraint", "api/internal/login", "audit", "logsearch",
+			"scheduler/place/constraint", "api/internal/login", "audit", "tracing", "logsearch",
 		}, "it sees store, scheduler and fleet through interfaces that it declares",
 	},
 	{

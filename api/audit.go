@@ -15,6 +15,7 @@ import (
 	"github.com/rxvision/rxvision/audit"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/errtext"
+	"github.com/rxvision/rxvision/tracing"
 )
 
 // AuditFilter excludes events from the audit log. It matches routes rather than paths, so a client cannot escape the
@@ -170,7 +171,7 @@ func (s *Server) describeCall(r *request) audit.Call {
 		RemoteAddr: r.RemoteAddr, UserAgent: s.scrub(r, r.UserAgent()), Server: s.cfg.Name, ServerAddr: s.cfg.Address,
 	}
 	if r.idFromClient { // it may not be unique
-		c.ID = newID()
+		c.ID = tracing.RequestID("")
 	}
 	if r.route != nil {
 		c.Route = r.route.pattern

@@ -1,43 +1,22 @@
 package api
 
 import (
-	"encoding/binary"
 	"log/slog"
-	"math/rand/v2"
 	"strings"
 
-	"github.com/google/uuid"
-
-	"github.com/rxvision/rxvision/api/apitype"
+	"github.com/rxvision/rxvision/tracing"
 )
 
-// maxRequestID is the maximum length of a client's request ID, in bytes.
-const maxRequestID = 128
-
-// assignIDs sets the request's ID and trace ID. It ignores invalid values from the client.
+// assignIDs sets the request's ID and trace ID. It ignores invalid values from the client, and IDs with a secret.
 func (s *Server) assignIDs(r *request) {
-	r.id = r.Header.Get(apitype.RequestIDHeader)
-	r.idFromClient = validRequestID(r.id) && s.scrub(r, r.id) == r.id
-	if !r.idFromClient {
-		r.id = newID()
+	given := r.Header.Get(tracing.RequestHeader)
+	if s.scrub(r, given) != given {
+		given = ""
 	}
-	r.traceID = traceID(r.Header.Get("Traceparent"))
-	r.http.Header().Set(apitype.RequestIDHeader, r.id)
-}
-
-func validRequestID(id string) bool {
-	invisible := func(c rune) bool { return c <= ' ' || c > '~' }
-	return id != "" && len(id) <= maxRequestID && !strings.ContainsFunc(id, invisible)
-}
-
-// newID returns a random UUID. It is cheaper than uuid.NewString, but must not be used as a secret.
-func newID() string {
-	var id uuid.UUID
-	binary.LittleEndian.PutUint64(id[:8], rand.Uint64())
-	binary.LittleEndian.PutUint64(id[8:], rand.Uint64())
-	id[6] = id[6]&0x0f | 0x40 // version 4
-	id[8] = id[8]&0x3f | 0x80
-	return id.String()
+	r.id = tracing.RequestID(given)
+	r.idFromClient = r.id == given
+	r.traceID = traceID(r.Header.Get("Traceparent")) // the canonical form saves an allocation
+	r.http.Header().Set(tracing.RequestHeader, r.id)
 }
 
 // traceID returns the trace ID in a traceparent header (W3C Trace Context), or "" if there is no valid one.
@@ -56,7 +35,7 @@ func traceID(header string) string {
 // logger returns the logger for lines about a request.
 func (s *Server) logger(r *request) *slog.Logger {
 	if r.traceID == "" {
-		return s.log.With("request_id", r.id)
+		return s.log.With(tracing.RequestKey, r.id)
 	}
-	return s.log.With("request_id", r.id, "trace_id", r.traceID)
+	return s.log.With(tracing.RequestKey, r.id, tracing.TraceKey, r.traceID)
 }

@@ -10,11 +10,11 @@ import (
 
 	"github.com/gorilla/websocket"
 
-	"github.com/rxvision/rxvision/api/apitype"
 	"github.com/rxvision/rxvision/api/internal/limit"
 	"github.com/rxvision/rxvision/api/internal/query"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/errtext"
+	"github.com/rxvision/rxvision/tracing"
 )
 
 const (
@@ -44,7 +44,7 @@ func (r *request) upgrade() (*socket, error) {
 		return r.socket, nil
 	}
 	upgrader := websocket.Upgrader{CheckOrigin: sameOrigin, HandshakeTimeout: writeTimeout}
-	conn, err := upgrader.Upgrade(r.http, r.Request, http.Header{apitype.RequestIDHeader: {r.id}})
+	conn, err := upgrader.Upgrade(r.http, r.Request, http.Header{tracing.RequestHeader: {r.id}})
 	if err != nil {
 		return nil, badRequest("%v", err) // Upgrade has already responded
 	}

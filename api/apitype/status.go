@@ -9,10 +9,6 @@ import (
 // CodeHeader carries the error code, so that a client can reconstruct the server's error whatever the status.
 const CodeHeader = "X-Rxvision-Code"
 
-// RequestIDHeader carries the ID under which a request appears in the server's log and the audit log. A client may
-// choose the ID. Every response returns the one in use.
-const RequestIDHeader = "X-Request-Id"
-
 // OldestEventHeader carries the oldest log index that an event stream can start at. A reader that asked for a lower
 // index may have missed events.
 const OldestEventHeader = "X-Rxvision-Oldest-Index"
