@@ -20,6 +20,7 @@ func nightFaults() []*fault {
 	return []*fault{
 		wrongAnswers(), stoppedModel(),
 		stuckGang(), lostNode(), floodedQueue(),
+		brokenGPU(), slowDisk(), expiringCertificate(), sealedVault(), deadFollower(), fullBucket(),
 	}
 }
 
