@@ -53,7 +53,7 @@ func (d *Disk) Describe(ch chan<- *prometheus.Desc) {
 func (d *Disk) Collect(ch chan<- prometheus.Metric) {
 	var fs unix.Statfs_t
 	if unix.Statfs(d.dir, &fs) == nil { // otherwise the probe fails too
-		ch <- metric.DiskSize.Sample(float64(fs.Blocks)*float64(fs.Bsize), d.dir)
+		ch <- metric.DiskSize.Sample(float64(fs.Blocks-fs.Bfree+fs.Bavail)*float64(fs.Bsize), d.dir)
 		ch <- metric.DiskFree.Sample(float64(fs.Bavail)*float64(fs.Bsize), d.dir)
 	}
 	took, failed := d.poll()

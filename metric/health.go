@@ -23,7 +23,7 @@ var (
 // The file system of the data directory. Gateways do not report it.
 var (
 	DiskSize = gauge(Shared, "rxvision_disk_size_bytes", Bytes,
-		"Size of the file system that holds the data directory of a server or agent.", dataDir)
+		"Size of the file system that holds the data directory of a server or agent, without reserved space.", dataDir)
 	DiskFree = gauge(Shared, "rxvision_disk_free_bytes", Bytes,
 		"Space that is available in the data directory of a server or agent.", dataDir)
 	DiskProbe = gauge(Shared, "rxvision_disk_probe_seconds", Seconds,
