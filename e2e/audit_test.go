@@ -120,3 +120,27 @@ func TestAuditLogInDev(t *testing.T) {
 			slices.Contains(calls, "OperationComplete OPTIONS REDACTED 404")
 	})
 }
+
+// TestAuditLogOfAStandby checks that one log covers a server before, during and after its promotion.
+func TestAuditLogOfAStandby(t *testing.T) {
+	t.Parallel()
+	b := newBackup(t)
+	east := b.site("east", "backup", 1)[0].start()
+	west := b.site("west", "standby", 1, "--audit-mode", "enforced")[0].start()
+	east.write("first")
+	west.awaitJob("first")
+	east.awaitShipped()
+	east.kill()
+	west.rxvision(0, "recovery", "promote", "--old-site-stopped")
+	west.write("second")
+	for _, want := range []string{
+		"OperationComplete GET /v1/job/first 200",
+		"OperationComplete PUT /v1/operator/recovery/promote 200",
+		"OperationComplete PUT /v1/jobs second 200",
+	} {
+		b.await("the log has "+want, func() bool {
+			_, calls := auditedCalls(t, filepath.Join(west.data, "audit", "audit.log"))
+			return slices.Contains(calls, want)
+		})
+	}
+}
