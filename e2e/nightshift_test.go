@@ -55,6 +55,8 @@ type fault struct {
 
 // TestNightShift causes faults in a region under load. For each, an alert that names the cause must reach the receiver
 // in time, and the commands in its runbook must remove the fault. No other alert may fire.
+//
+// The dashboards are checked afterwards in the same region, because the faults have given their panels data.
 func TestNightShift(t *testing.T) {
 	t.Parallel()
 	m := newMonitoredRegion(t)
@@ -66,11 +68,17 @@ func TestNightShift(t *testing.T) {
 			f.configure(m)
 		}
 	}
+	m.configureForDashboards()
 	m.start()
 	for _, wave := range slices.Sorted(maps.Keys(waves)) {
 		m.runWave(waves[wave])
 	}
 	m.checkNoFalseAlert(faults)
+	t.Run("dashboards", func(t *testing.T) {
+		m := m.in(t)
+		m.checkDashboards()
+		m.checkDeclarations()
+	})
 }
 
 // runWave runs a subtest for each fault. They do not call t.Parallel, which would limit them to the number of CPUs.
