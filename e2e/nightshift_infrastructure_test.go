@@ -51,7 +51,7 @@ func brokenGPU() *fault {
 
 // slowDisk has the kernel throttle the writes of the last server to its own file system.
 func slowDisk() *fault {
-	const victim, writesPerSecond = 2, 2
+	const victim, writesPerSecond = 2, 1
 	var (
 		slow  *disk
 		group string
