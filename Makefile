@@ -105,14 +105,19 @@ test: debian build ort ocr nomad consul vault out/tools/victoria-logs out/tools/
 	@$(with_nomad); set -x; go test -race -timeout $(TEST_TIMEOUT) $(TESTFLAGS) -json $(PKG) | out/tools/testreport -skips testdata/skips.txt
 ifeq ($(PKG),./...)
 	out/tools/licences ./cmd/rxvision | diff THIRD_PARTY.md - # update with make licences
-	@# These tests run without the race detector: virtual time (golang.org/issue/78156), Raft servers that change
-	@# address, and the simulator seeds, which would take 15 minutes with it.
+	@# The night shift mostly waits for alerts, so it runs beside the other tests.
+	$(MAKE) -j2 test-night-shift test-without-race
+endif
+
+# These tests run without the race detector: virtual time (golang.org/issue/78156), Raft servers that change
+# address, and the simulator seeds, which would take 15 minutes with it.
+.PHONY: test-without-race
+test-without-race:
 	@set -x; go test -timeout $(TEST_TIMEOUT) -json ./fleet ./recovery | out/tools/testreport -skips testdata/skips.txt
 	@set -x; go test -timeout $(TEST_TIMEOUT) -run 'TestSeeds|TestFencing' -json ./sim | out/tools/testreport -skips testdata/skips.txt
 	@set -x; go test -timeout $(TEST_TIMEOUT) -run TestRestartAllOnNewPorts -json ./raftstore | out/tools/testreport -skips testdata/skips.txt
 	tools/nomad-api-suite/run.sh out/bin/rxvision out/nomad-api-suite core
 	$(MAKE) test-infrastructure
-endif
 
 .PHONY: test-long
 test-long: export RXVISION_TEST_LONG := 1
@@ -146,14 +151,19 @@ test-recovery: ## test the backup with an outage of ten minutes, clocks that dif
 	RXVISION_TEST_RECOVERY=1 go test -count=1 -timeout 1h -v ./e2e \
 		-run '^TestBucketOutageOfTenMinutes$$|^TestClocksDiffer$$|^TestStandbyOfNextVersion$$'
 
+# The race detector would slow down the dozen processes whose alerts these tests time.
+with_plain_programs = RXVISION_TEST_BINARIES=$(CURDIR)/out/bin
+
 .PHONY: test-night-shift
-test-night-shift: debian ort nomad vault ## cause faults in a region under load, time their alerts and follow the runbooks; FAULT=REGEX selects faults
-	go test -count=1 -timeout 30m -v ./e2e -run '^TestNightShift$$/$(FAULT)'
+test-night-shift: debian build ort nomad vault out/tools/testreport ## cause faults in a region under load, time their alerts and follow the runbooks; FAULT=REGEX selects faults
+	$(with_plain_programs) RXVISION_TEST_NIGHT_SHIFT=1 go test -count=1 -timeout 30m -json ./e2e \
+		-run '^TestNightShift$$/$(FAULT)' | \
+		out/tools/testreport -skips <(echo 'e2e TestNightShift/slow_disk # needs loop devices and cgroup v1')
 
 .PHONY: test-quiet-hour
 QUIET_FOR ?= 1h
-test-quiet-hour: debian ort nomad vault ## check that normal load and rolling updates cause no alert for QUIET_FOR (1h)
-	RXVISION_TEST_QUIET_FOR=$(QUIET_FOR) go test -count=1 -timeout 0 -v ./e2e -run '^TestQuietHour$$'
+test-quiet-hour: debian build ort nomad vault ## check that normal load and rolling updates cause no alert for QUIET_FOR (1h)
+	$(with_plain_programs) RXVISION_TEST_QUIET_FOR=$(QUIET_FOR) go test -count=1 -timeout 0 -v ./e2e -run '^TestQuietHour$$'
 
 # with_tofu tells the tests in terraform/ which program and which providers (stub or real) to use.
 with_tofu = TOFU=$$(tools/terraform/tofu.sh out/terraform); \

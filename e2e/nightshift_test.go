@@ -58,7 +58,9 @@ type fault struct {
 //
 // The dashboards are checked afterwards in the same region, because the faults have given their panels data.
 func TestNightShift(t *testing.T) {
-	t.Parallel()
+	if os.Getenv("RXVISION_TEST_NIGHT_SHIFT") == "" {
+		t.Skip("this test needs programs without the race detector: run `make test-night-shift`")
+	}
 	m := newMonitoredRegion(t)
 	faults := nightFaults()
 	waves := map[int][]*fault{}
