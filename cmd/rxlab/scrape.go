@@ -87,6 +87,7 @@ func (c *scrapeFlags) run(ctx context.Context, report *bench.Report) (err error)
 		})
 	}
 	add("median", "ms", "100", ms(percentile(full.times, 50)), ms(percentile(empty.times, 50)))
+	add("p95", "ms", "100", ms(percentile(full.times, 95)), ms(percentile(empty.times, 95)))
 	add("worst", "ms", "100", ms(percentile(full.times, 100)), ms(percentile(empty.times, 100)))
 	add("uncompressed size", "B", "", float64(len(full.last)), float64(len(empty.last)))
 	add("series", "", "", float64(full.series()), float64(empty.series()))
