@@ -102,7 +102,7 @@ test: debian build ort ocr nomad consul vault out/tools/victoria-logs out/tools/
 	cd tools/testreport && go vet . && go test .
 	cd tools/otelcol && go test -vet=off $(OTELCOL_FLAGS) .
 	cd tools/dashboards && go vet . && go test -count=1 .
-	@$(with_nomad); set -x; go test -race -timeout $(TEST_TIMEOUT) $(TESTFLAGS) -json $(PKG) | out/tools/testreport -skips testdata/skips.txt
+	@$(with_nomad); set -x; go test -race -vet=off -timeout $(TEST_TIMEOUT) $(TESTFLAGS) -json $(PKG) | out/tools/testreport -skips testdata/skips.txt
 ifeq ($(PKG),./...)
 	out/tools/licences ./cmd/rxvision | diff THIRD_PARTY.md - # update with make licences
 	@# The night shift mostly waits for alerts, so it runs beside the other tests.

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -336,13 +337,26 @@ func (f file) imports() (paths []string) {
 	return paths
 }
 
-// sources parses every Go file in this module. It skips nested modules, hidden directories, testdata and build
-// output.
-func sources(t *testing.T) (files []file) {
+// sources returns every Go file in this module. All tests share the syntax trees, and must not modify them.
+func sources(t *testing.T) []file {
 	t.Helper()
+	files, err := parseOnce()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(files) < 2 {
+		t.Fatal("found no sources: run the test in the root of the module")
+	}
+	return slices.Clone(files)
+}
+
+var parseOnce = sync.OnceValues(parseSources)
+
+// parseSources skips nested modules, hidden directories, testdata and build output.
+func parseSources() (files []file, err error) {
 	set := token.NewFileSet()
 	root := os.DirFS(".")
-	err := fs.WalkDir(root, ".", func(name string, d fs.DirEntry, err error) error {
+	err = fs.WalkDir(root, ".", func(name string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
@@ -370,13 +384,7 @@ func sources(t *testing.T) (files []file) {
 		files = append(files, file{name, path.Dir(name), strings.HasSuffix(name, "_test.go"), syntax, set})
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if len(files) < 2 {
-		t.Fatal("found no sources: run the test in the root of the module")
-	}
-	return files
+	return files, err
 }
 
 // isHelper reports whether pkg is a test helper package, such as serve/ort/onnxtest. Helpers import nothing from this
