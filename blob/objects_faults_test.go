@@ -112,6 +112,28 @@ func TestWritesBesideDeletions(t *testing.T) {
 	wantListing(t, o, "", "")
 }
 
+// TestListBesideDeletions lists a directory whose files vanish after their names have been read.
+func TestListBesideDeletions(t *testing.T) {
+	dir := t.TempDir()
+	o := openObjects(t, "file://"+dir)
+	const files = 2000
+	for i := range files + 1 {
+		wantError(t, os.WriteFile(fmt.Sprint(dir, "/", i), nil, 0o600), nil)
+	}
+	var deleted atomic.Bool
+	go func() {
+		defer deleted.Store(true)
+		for i := range files {
+			_ = os.Remove(fmt.Sprint(dir, "/", i)) // the last listing checks this
+		}
+	}()
+	for !deleted.Load() {
+		_, err := o.List(t.Context(), "")
+		wantError(t, err, nil)
+	}
+	wantListing(t, o, "", fmt.Sprint(files, ":0"))
+}
+
 // scripted opens a bucket whose server answers every request with respond, and counts the requests.
 func scripted(t *testing.T, scheme, parameters string, respond http.HandlerFunc) (*Objects, *atomic.Int32) {
 	requests := new(atomic.Int32)

@@ -230,12 +230,15 @@ func readObjects(root *os.Root, dir string, firstOnly bool) ([]Object, error) {
 	defer file.Close()
 	var objects []Object
 	for !firstOnly || len(objects) == 0 {
-		infos, err := file.Readdir(1) // skips files that were deleted meanwhile
+		infos, err := file.Readdir(1)
 		if errors.Is(err, io.EOF) || isMissing(err) {
 			break
 		}
 		if err != nil {
 			return nil, err
+		}
+		if len(infos) == 0 {
+			continue // the file was deleted meanwhile; despite its documentation, Readdir then returns no error
 		}
 		switch info := infos[0]; {
 		case info.Mode().IsRegular():
