@@ -23,7 +23,7 @@ func TestRunbookCommands(t *testing.T) {
 		for _, m := range command.FindAllStringSubmatch(strings.ReplaceAll(string(text), "\\\n", ""), -1) {
 			checked++
 			cmd, args, err := root.Find(strings.Fields(m[1]))
-			if err != nil || cmd.HasSubCommands() {
+			if err != nil || !cmd.Runnable() {
 				t.Errorf("%s: no such command: rxvision %s", name, m[1])
 				continue
 			}

@@ -93,7 +93,11 @@ func Run(ctx context.Context, newRoot func() *cobra.Command, args []string, out,
 	if cause := context.Cause(ctx); cause != nil && errors.Is(err, context.Canceled) {
 		err = cause // prefer the cause, which names the signal
 	}
-	fmt.Fprintf(errOut, "%s: %s\n", root.Name(), strings.TrimRight(err.Error(), "\n"))
+	text := strings.TrimRight(err.Error(), "\n")
+	if problem, names, ok := strings.Cut(text, "\n\nDid you mean this?\n"); ok { // cobra's suggestions
+		text = problem + ": did you mean " + strings.Join(strings.Fields(names), " or ") + "?"
+	}
+	fmt.Fprintf(errOut, "%s: %s\n", root.Name(), text)
 	return ExitError
 }
 
