@@ -610,20 +610,31 @@ func badSnapshots(t *testing.T, p *platform) {
 	p.nomad(1, "operator", "snapshot", "inspect", bad)
 }
 
-// gzipBomb returns 1 GiB of zeros, compressed with gzip.
+// gzipBomb returns 1 GiB of zeros, compressed with gzip. It repeats one compressed block, because compressing all of it
+// takes minutes with the race detector.
 func gzipBomb(t *testing.T) []byte {
+	const blocks = 1 << 10
 	var compressed bytes.Buffer
 	z := gzip.NewWriter(&compressed)
 	zeros := make([]byte, 1<<20)
-	for range 1 << 10 {
-		if _, err := z.Write(zeros); err != nil {
-			t.Fatal(err)
+	add := func() []byte {
+		start := compressed.Len()
+		if _, err := z.Write(zeros); err != nil || z.Flush() != nil {
+			t.Fatal("cannot compress:", err)
 		}
+		return slices.Clone(compressed.Bytes()[start:])
 	}
+	add() // the header and the first block
+	compressed.Write(bytes.Repeat(add(), blocks-2))
 	if err := z.Close(); err != nil {
 		t.Fatal(err)
 	}
-	return compressed.Bytes()
+	var sum uint32
+	for range blocks {
+		sum = crc32.Update(sum, crc32.IEEETable, zeros)
+	}
+	bomb := compressed.Bytes()[:compressed.Len()-8] // replace the checksum and the size
+	return bits.LittleEndian.AppendUint32(bits.LittleEndian.AppendUint32(bomb, sum), blocks<<20)
 }
 
 // slowClients opens many connections that never finish their requests. Well-behaved clients must still be served.
