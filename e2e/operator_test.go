@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -146,10 +147,11 @@ func (r *operatedRegion) monitor() {
 	}
 	node := start("-node-id", r.nodeID, "-json")
 	server := start("-server-id", "s2.global")
+	request := regexp.MustCompile(`\[DEBUG] request: part=api request_id=\w+ method=GET path=/v1/client/stats`)
 	r.await("both monitors show debug lines", func() bool {
 		r.get(1, "/v1/client/stats?node_id="+r.nodeID, new(any))
 		return strings.Contains(node.String(), `"@message":"call received"`) &&
-			strings.Contains(server.String(), "[DEBUG] request: part=api method=GET path=/v1/client/stats")
+			request.MatchString(server.String())
 	})
 }
 
