@@ -13,7 +13,7 @@ import (
 )
 
 // TestFirstAnswer runs `make run` twice, as a new user would, and prints the time to the first inference results. In
-// CI, or if RXVISION_MEASURE is set, the first run has an empty Go build cache. The times depend on the machine, so
+// the long variant, the first run has an empty Go build cache, which adds minutes. The times depend on the machine, so
 // the test only requires that results arrive.
 func TestFirstAnswer(t *testing.T) {
 	ort := ortLibrary(t)
@@ -23,7 +23,7 @@ func TestFirstAnswer(t *testing.T) {
 		env = append(env, "RXVISION_"+name+"_ADDR="+freeAddr(t))
 	}
 	what := "first start, warm build cache"
-	if os.Getenv("CI") != "" || os.Getenv("RXVISION_MEASURE") != "" {
+	if os.Getenv("RXVISION_TEST_LONG") != "" {
 		what = "first start, empty build cache"
 		env = append(env, "GOCACHE="+filepath.Join(dir, "gocache"))
 	}
