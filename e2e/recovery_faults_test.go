@@ -627,6 +627,11 @@ func TestShipperAndLeaderChange(t *testing.T) {
 	link.set(onUploads("", delayResponses(200*time.Millisecond))) // keeps an upload in flight
 	load := startWrites(2*writePause, east...)
 	for _, role := range []string{"shipper", "leader"} {
+		// A server that was down for long has been removed, and rejoins without a vote at first.
+		b.await("all servers vote", func() bool {
+			var health struct{ Voters []string }
+			return east[0].get("/v1/operator/autopilot/health", &health) && len(health.Voters) == len(east)
+		})
 		var victim *siteServer
 		b.await("there is a "+role, func() bool {
 			for _, s := range east {
