@@ -55,6 +55,7 @@ var actions = []action{
 	{1, (*user).schedulerConfig},
 	{1, (*user).nodePool},
 	{4, (*user).deleteEval},
+	{2, (*user).recordCosts},
 	{1, (*user).autopilotConfig},
 	{1, (*user).registerServer},
 	{1, (*user).removeServer},
@@ -382,6 +383,21 @@ func (u *user) deleteEval(snap *cluster.Snapshot) cluster.Command {
 		return nil
 	}
 	return &cluster.DeleteEvals{IDs: []string{pick(u.w, finished).ID}}
+}
+
+// recordCosts continues the cost ledger: with a gap at first and after a restore, and otherwise with a charge.
+func (*user) recordCosts(snap *cluster.Snapshot) cluster.Command {
+	ledger := snap.CostLedger(nil)
+	if ledger == nil {
+		return &cluster.RecordCosts{Period: 1, To: 1}
+	}
+	c := &cluster.RecordCosts{Period: ledger.Period + 1, To: ledger.Through.Add(time.Second)}
+	if ledger.Timeline == snap.Timeline(nil) {
+		account := cluster.CostAccount{Namespace: cluster.DefaultNamespace, Job: "train"}
+		c.Month = "2026-12"
+		c.Charges = []cluster.Charge{{Account: account, Time: cluster.GPUTime{Used: 600, Idle: 400}}}
+	}
+	return c
 }
 
 // job returns a random job. Each job is small relative to a node, but together they exceed the cluster's capacity.
