@@ -261,7 +261,7 @@ func TestOpenRefuses(t *testing.T) {
 func smallDisk(t *testing.T) (dir string, fill, free func()) {
 	dir = t.TempDir()
 	if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=24m"); err != nil {
-		t.Skipf("mounting a small file system needs root: %v", err)
+		t.Skipf("cannot mount a small file system (%v): run the test as root", err)
 	}
 	t.Cleanup(func() { must(t, syscall.Unmount(dir, syscall.MNT_DETACH)) })
 	filler := filepath.Join(dir, "filler")

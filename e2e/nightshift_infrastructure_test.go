@@ -67,7 +67,7 @@ func slowDisk() *fault {
 	f.configure = func(m *monitoredRegion) { slow = newDisk(m.t, m.servers[victim].data) }
 	f.prepare = func(m *monitoredRegion) {
 		if slow == nil {
-			m.t.Skip("a slow disk needs root and a loop device")
+			m.t.Skip("a slow disk needs a loop device: run the test as root on a host with /dev/loop-control")
 		}
 		group = newBlkioGroup(m.t)
 		m.await("s3 is a follower", func() bool { // a slow leader would delay the other faults' commands
@@ -106,7 +106,7 @@ func slowDisk() *fault {
 func newBlkioGroup(t *testing.T) (dir string) {
 	dir, err := os.MkdirTemp("/sys/fs/cgroup/blkio", "rxvision-test-")
 	if err != nil {
-		t.Skipf("a slow disk needs root and the controller blkio of cgroup v1: %v", err)
+		t.Skipf("cannot throttle a disk (%v): run the test as root on a host with cgroup v1's blkio controller", err)
 	}
 	t.Cleanup(func() {
 		for pid := range strings.FieldsSeq(readGuideFile(t, filepath.Join(dir, "cgroup.procs"))) {

@@ -170,7 +170,9 @@ func checkSelectors(expr string) (faults []string) {
 			continue
 		}
 		for _, parts := range matcher.FindAllStringSubmatch(s[2], -1) {
-			name, operator, pattern := parts[1], parts[2], parts[3]
+			name := parts[1]
+			operator := parts[2]
+			pattern := parts[3]
 			label, declared := m.Label(name)
 			if !strings.HasSuffix(operator, "~") {
 				pattern = regexp.QuoteMeta(pattern)

@@ -102,7 +102,7 @@ func extract(record plog.LogRecord, source pcommon.Map) {
 		if taken && own.AsString() == fields[key] {
 			continue
 		}
-		// VictoriaLogs gives a meaning to the empty name and to names such as _msg and _stream.
+		// VictoriaLogs reserves the empty name and names such as _msg and _stream.
 		if taken || name == "" || name[0] == '_' || name == "level" {
 			name = renamedPrefix + name
 		}
