@@ -94,7 +94,8 @@ func TestLogSearch(t *testing.T) {
 		{tenant, search{Until: "1h"}, ""},
 		{tenant, search{Namespace: "other"}, "Permission denied"},
 		{
-			tenant, search{Namespace: "*", Query: "namespace=other"},
+			tenant,
+			search{Namespace: "*", Query: "namespace=other"},
 			`Permission denied: the lines of namespace "other" need read-logs`,
 		},
 		{tenant, search{Namespace: "*", Query: "namespace=~other"}, ""},
@@ -106,13 +107,15 @@ func TestLogSearch(t *testing.T) {
 		{allButOne, search{Namespace: "*"}, "task other"},
 		{w.newToken(`namespace "*" { policy = "read" }`), search{}, "Permission denied"},
 		{
-			tenant, search{Query: "level=loud", Since: "yesterday", Until: "1m", Follow: true, Limit: 10_001},
+			tenant,
+			search{Query: "level=loud", Since: "yesterday", Until: "1m", Follow: true, Limit: 10_001},
 			"query term `level=loud`: use the level debug, info, warn or error\n" +
 				`since "yesterday": use a duration such as 30m, 1h or 2d, or a time such as 2026-12-24T18:00:00Z` + "\n" +
 				"limit 10001: use 1 to 10000 lines\nuntil and follow exclude each other: use only one",
 		},
 		{
-			tenant, search{Since: "2026-01-02T00:00:00Z", Until: "2026-01-01T01:00:00+01:00"},
+			tenant,
+			search{Since: "2026-01-02T00:00:00Z", Until: "2026-01-01T01:00:00+01:00"},
 			"since (2026-01-02T00:00:00Z) must be before until (2026-01-01T00:00:00Z)",
 		},
 	} {

@@ -107,7 +107,8 @@ func TestNamesAreStable(t *testing.T) {
 
 // TestOnlyDeclaredMetricsExist checks that no other package describes a metric, and that each declaration is used.
 func TestOnlyDeclaredMetricsExist(t *testing.T) {
-	describes := regexp.MustCompile(`\b(prometheus|promauto)\.(New\w*Desc|(Counter|Gauge|Histogram|Summary|Untyped)?Opts)\b`)
+	describes := regexp.MustCompile(
+		`\b(prometheus|promauto)\.(New\w*Desc|(Counter|Gauge|Histogram|Summary|Untyped)?Opts)\b`)
 	uses := regexp.MustCompile(`\bmetric\.(\w+)`)
 	used := map[string]bool{}
 	err := filepath.WalkDir("..", func(name string, d fs.DirEntry, err error) error {

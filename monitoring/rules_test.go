@@ -225,7 +225,8 @@ func TestEveryAlertHasARunbook(t *testing.T) {
 			t.Error(err)
 			continue
 		}
-		for _, part := range []string{"# " + r.Alert + "\n", "\n## Diagnose\n", "\n## Fix\n", "\n## Verify\n", "```console\n"} {
+		parts := []string{"# " + r.Alert + "\n", "\n## Diagnose\n", "\n## Fix\n", "\n## Verify\n", "```console\n"}
+		for _, part := range parts {
 			if !strings.Contains(string(text), part) {
 				t.Errorf("%s lacks %q", name, part)
 			}
