@@ -130,6 +130,7 @@ func TestShipLogs(t *testing.T) {
 
 const fieldsScript = `
 echo '  plain text, level=error'
+echo 'ERROR:root:loss is NaN'
 echo 'level=WARNING msg="disk is slow" trace_id=abc' >&2
 echo '{"level":"ERROR","msg":"step failed","step":9007199254740993,"gpu":{"id":1},"request_id":"r1"}'
 echo '{"msg":"forged","namespace":"other","job":"other","component":"audit","_msg":"x","_time":"2001-01-01T00:00:00Z"}'
@@ -152,6 +153,7 @@ func checkLogFields(t *testing.T, l *logPipeline, alloc string) {
 	want := []logRecord{
 		{"_msg": "disk is slow", "level": "warn", "trace_id": "abc", "stream": "stderr"},
 		{"_msg": "  plain text, level=error"},
+		{"_msg": "ERROR:root:loss is NaN", "level": "error"},
 		{"_msg": "step failed", "level": "error", "step": "9007199254740993", "gpu_id": "1", "request_id": "r1"},
 		{
 			"_msg": "forged", "line_namespace": "other", "line_job": "other", "line_component": "audit",

@@ -30,14 +30,6 @@ const (
 // renamedPrefix is put before the name of a field that a line may not set.
 const renamedPrefix = "line_"
 
-// levels maps the level names of common logging libraries to ours.
-var levels = map[string]string{
-	"trace": "debug", "debug": "debug",
-	"info": "info", "notice": "info",
-	"warn": "warn", "warning": "warn",
-	"err": "error", "error": "error", "critical": "error", "fatal": "error", "panic": "error",
-}
-
 var severities = map[string]plog.SeverityNumber{
 	"debug": plog.SeverityNumberDebug, "info": plog.SeverityNumberInfo,
 	"warn": plog.SeverityNumberWarn, "error": plog.SeverityNumberError,
@@ -79,7 +71,11 @@ func extract(record plog.LogRecord, source pcommon.Map) {
 			break
 		}
 	}
-	if level := levels[strings.ToLower(cmp.Or(fields["level"], fields["levelname"], fields["severity"]))]; level != "" {
+	level := levels[strings.ToLower(cmp.Or(fields["level"], fields["levelname"], fields["severity"]))]
+	if fields == nil {
+		level = textLevel(record.Body().AsString())
+	}
+	if level != "" {
 		record.Attributes().PutStr("level", level)
 		record.SetSeverityNumber(severities[level])
 	}

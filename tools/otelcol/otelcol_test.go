@@ -27,6 +27,8 @@ func TestExtract(t *testing.T) {
 	}{
 		{"loss=0.5 after ten steps", "", fields{}},
 		{"loss=0.5 note=", "", fields{"loss": "0.5", "note": ""}},
+		{"ERROR:root:loss is NaN", "", fields{"level": "error"}},
+		{`{"msg":"ERROR count is 0"}`, "ERROR count is 0", fields{}},
 		{`msg="unterminated`, "", fields{}},
 		{`{"msg":"cut`, "", fields{}},
 		{`{"levelname":"CRITICAL","message":"m"}`, "m", fields{"level": "error", "levelname": "CRITICAL"}},
