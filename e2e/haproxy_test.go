@@ -31,13 +31,27 @@ func TestHAProxy(t *testing.T) {
 	t.Parallel()
 	b := startBalancer(t)
 	b.serveModels()
-	first := b.startGateways(8, "6s")
 	b.deploy("client_rate=2", "client_connections=2", "max_body_bytes=1000")
+	t.Log("sending requests before the first gateway is up")
+	var first []*balancedGateway
+	rest := b.client("127.0.0.7", 1)
+	rpc := b.grpcClient("127.0.0.8")
+	b.checkWait(func() { first = b.startGateways(8, "6s") }, map[string]func() error{
+		"REST": func() error { return b.echo(rest, 0, echoed) },
+		"gRPC": func() error { _, err := rpc.ModelInfer(t.Context(), grpcRequest("echo")); return err },
+	})
 	b.awaitState("UP", addrsOf(first)...)
 	t.Log("checking limits")
 	b.checkLimits()
 
+	t.Log("sending requests before Consul lists a server")
+	server := strings.TrimPrefix(b.region.url(0), "https://")
+	b.must(b.consul.Agent().ServiceDeregister(server))
 	b.deploy()
+	operator := b.client("127.0.0.1", 1)
+	b.checkWait(func() { b.register("rxvision", server) }, map[string]func() error{
+		"API": func() error { return operator.expect(http.MethodGet, b.api+"/v1/status/leader", "", "200 ") },
+	})
 	b.awaitState("UP", addrsOf(first)...)
 	t.Log("checking protocols and retries")
 	b.checkProtocols()
@@ -175,6 +189,30 @@ func grpcRequest(model string) *pb.ModelInferRequest {
 	return &pb.ModelInferRequest{ModelName: model, Inputs: []*pb.ModelInferRequest_InferInputTensor{{
 		Name: "x", Datatype: "FP32", Shape: []int64{1, 1}, Contents: &pb.InferTensorContents{Fp32Contents: []float32{1}},
 	}}}
+}
+
+// checkWait repeats each request until it succeeds, which requires the instances that start adds. HAProxy may give up
+// on a request only after three seconds.
+func (b *balancer) checkWait(start func(), requests map[string]func() error) {
+	var clients sync.WaitGroup
+	defer clients.Wait()
+	for name, send := range requests {
+		clients.Go(func() {
+			for attempt := 1; ; attempt++ {
+				sent := time.Now()
+				err := send()
+				if err == nil {
+					return
+				}
+				if waited := time.Since(sent); waited < 2900*time.Millisecond || attempt == 40 {
+					b.t.Errorf("%s, attempt %d, failed after %v: %v", name, attempt, waited, err)
+					return
+				}
+			}
+		})
+	}
+	time.Sleep(500 * time.Millisecond) // lets the first requests find no instance
+	start()
 }
 
 func (b *balancer) checkLimits() {

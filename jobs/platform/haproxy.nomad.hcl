@@ -219,6 +219,11 @@ job "rxvision-haproxy" {
           data        = file("haproxy.cfg")
         }
 
+        template {
+          destination = "local/haproxy.lua"
+          data        = file("haproxy.lua")
+        }
+
         # SIGUSR2 starts a new worker on the same sockets. The old one finishes its connections.
         template {
           destination   = "local/ca.pem"
