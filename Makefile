@@ -96,7 +96,9 @@ release: out/tools/licences ## write archives, Debian packages, an image, SBOMs 
 with_nomad = nomad=$$(tools/server.sh nomad out/tools | tail -n 1) && export PATH="$${nomad%/*}:$$PATH"
 
 .PHONY: test
-test: debian build ort ocr nomad consul vault out/tools/victoria-logs out/tools/otelcol out/tools/testreport out/tools/h2spec out/tools/licences ## install missing dependencies and run all tests with the race detector
+test: debian ## install missing dependencies and run all tests with the race detector
+	@# Two at a time, so that one compiles while the other downloads or links.
+	@$(MAKE) -j2 build ort ocr nomad consul vault $(addprefix out/tools/,otelcol victoria-logs h2spec licences testreport)
 	@go list -deps -test $(PKG) >/dev/null
 	go vet $(PKG)
 	cd tools/testreport && go vet . && go test .
