@@ -191,8 +191,8 @@ func grpcRequest(model string) *pb.ModelInferRequest {
 	}}}
 }
 
-// checkWait repeats each request until it succeeds, which requires the instances that start adds. HAProxy may give up
-// on a request only after three seconds.
+// checkWait sends requests while HAProxy has no instance for them, and then calls start to add one. It repeats each
+// request until it succeeds. No attempt may fail in less than three seconds.
 func (b *balancer) checkWait(start func(), requests map[string]func() error) {
 	var clients sync.WaitGroup
 	defer clients.Wait()
