@@ -37,6 +37,10 @@
 // leader is merely slow, meaning that it still sends Raft messages but does not acknowledge reports. While there is no
 // leader, a server is cut off only if it cannot reach any peer.
 //
+// A server also counts as cut off while its state is more than maxStateAge older than that of most servers, for example
+// because its disk is slow. It still responds to heartbeats, so nothing else would make its nodes and gateways leave.
+// Comparing with most servers, rather than with the leader, keeps an overloaded region from sending all nodes there.
+//
 // A cut-off server disconnects its nodes so that they move to other servers. However, it accepts a node that has
 // already tried every server. The last surviving server therefore still has nodes and can forward calls to them.
 //

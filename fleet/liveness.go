@@ -18,6 +18,8 @@ type view struct {
 	reported time.Time // time of the latest report
 	held     map[string]time.Time
 	gone     map[string]time.Time
+	progress progress
+	cutOff   bool // the peer turns nodes away
 }
 
 // effectiveContact returns the time from which to measure a node's silence. Normally this is when the peer last saw the

@@ -161,10 +161,7 @@ func TestCutOffServerShedsNodes(t *testing.T) {
 		time.Sleep(7 * time.Second)
 		r.cutOff("s3", true)
 		r.neverDown(10*time.Second, numNodes)
-		m := r.members["s3"]
-		m.srv.mu.Lock()
-		left := len(m.srv.sessions)
-		m.srv.mu.Unlock()
+		left := len(r.sessionsOf("s3"))
 		if left != 0 || s.Stats().Attached != numNodes {
 			t.Errorf("%d nodes are left on the server that is cut off, %d are attached", left, s.Stats().Attached)
 		}

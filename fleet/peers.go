@@ -47,7 +47,7 @@ const (
 )
 
 var (
-	errCutOff  = status.Error(codes.Unavailable, "this server is fenced or cut off from the leader: use another one")
+	errCutOff  = status.Error(codes.Unavailable, "this server is fenced, cut off or far behind: use another one")
 	errBalance = status.Error(codes.Unavailable, "this server holds more nodes than others: use another one")
 )
 
@@ -209,9 +209,10 @@ func (s *Server) report(ctx context.Context, p *peer) error {
 // sessionsReport returns the sessions that have changed since the last report, or all sessions if full is true. It
 // records the reported contact times in the sent map.
 func (s *Server) sessionsReport(sent map[string]time.Time, full bool) *pb.SessionsReport {
-	r := &pb.SessionsReport{Full: full}
+	r := &pb.SessionsReport{Full: full, Index: s.cfg.Store.State().Snapshot().Index(nil)}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	r.CutOff = s.cutOff
 	now := time.Now()
 	entry := func(id string, seen time.Time) *pb.NodeHeard {
 		return &pb.NodeHeard{Node: id, AgeMs: uint32(max(now.Sub(seen), 0) / time.Millisecond)}
@@ -235,20 +236,24 @@ func (s *Server) sessionsReport(sent map[string]time.Time, full bool) *pb.Sessio
 	return r
 }
 
-// checkCutOff disconnects nodes while this server is fenced or has no contact with the leader.
+// checkCutOff disconnects nodes while this server is fenced, has no contact with the leader or lags behind.
 func (s *Server) checkCutOff(now time.Time) {
 	fenced := s.fenced()
-	cut := fenced || s.lostLeader(now)
+	lagging := s.checkProgress(now)
+	cut := fenced || lagging || s.lostLeader(now)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
 	case cut == s.cutOff:
 	case fenced:
 		s.log.Error("this server is fenced: nodes and gateways look for a promoted site")
+	case lagging:
+		s.log.Error("far behind the other servers: redirecting nodes to them; check this server's disk and load",
+			"limit", maxStateAge)
 	case cut:
 		s.log.Error("cut off from the leader: redirecting nodes to other servers")
 	default:
-		s.log.Warn("contact with the leader restored")
+		s.log.Warn("in step with the leader again: accepting nodes")
 	}
 	s.cutOff = cut
 	if !cut {
@@ -288,7 +293,7 @@ func (s *Server) lostLeader(now time.Time) bool {
 	return !isLeader && len(s.peers) > 0 && now.Sub(last) > limit
 }
 
-// isCutOff reports whether this server is fenced or cut off from the leader.
+// isCutOff reports whether this server is fenced, cut off from the leader or lagging.
 func (s *Server) isCutOff() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -303,7 +308,7 @@ func (s *Server) balance(now time.Time) {
 	servers := 1
 	nodes := len(s.sessions)
 	for id := range s.peers {
-		if v := s.views[id]; v != nil && now.Sub(v.reported) <= s.TTL()/2 {
+		if v := s.views[id]; v != nil && v.takesNodes(now, s.TTL()) {
 			servers++
 			nodes += len(v.held)
 		}
@@ -323,6 +328,11 @@ func (s *Server) balance(now time.Time) {
 			move--
 		}
 	}
+}
+
+// takesNodes reports whether the peer is alive and accepts new sessions.
+func (v *view) takesNodes(now time.Time, ttl time.Duration) bool {
+	return now.Sub(v.reported) <= ttl/2 && !v.cutOff
 }
 
 // peerService implements pb.PeersServer.
@@ -391,6 +401,8 @@ func (s *Server) endStale(r *pb.SessionsReport, now time.Time) {
 // apply merges r into the view and reports whether r contains a newly connected node.
 func (v *view) apply(r *pb.SessionsReport, now time.Time) (fresh bool) {
 	v.reported = now
+	v.progress.index = r.Index
+	v.cutOff = r.CutOff
 	at := func(n *pb.NodeHeard) time.Time { return now.Add(-time.Duration(n.AgeMs) * time.Millisecond) }
 	for _, n := range r.Held {
 		if _, was := v.held[n.Node]; !was {

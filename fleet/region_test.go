@@ -168,14 +168,19 @@ func (r *region) change(f func()) {
 	f()
 	for _, m := range r.members {
 		for !m.lags && m.at < len(r.log) {
-			m.at++
-			if _, err := m.state.Apply(uint64(m.at), r.log[m.at-1]); err != nil {
-				r.Errorf("%s: %v", m.id, err)
-			}
+			m.applyNext()
 		}
 	}
 	close(r.changed)
 	r.changed = make(chan struct{})
+}
+
+// applyNext applies one entry of the log. The caller must hold mu.
+func (m *member) applyNext() {
+	m.at++
+	if _, err := m.state.Apply(uint64(m.at), m.log[m.at-1]); err != nil {
+		m.Errorf("%s: %v", m.id, err)
+	}
 }
 
 func (r *region) lead(id string) { r.change(func() { r.leader = id }) }

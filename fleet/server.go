@@ -150,7 +150,7 @@ type Server struct {
 	// runningSince is when this server started or last resumed after a stall. A node's silence before that time is
 	// ignored, because the server was not listening.
 	runningSince time.Time
-	cutOff       bool             // no contact with the leader, or fenced
+	cutOff       bool             // no contact with the leader, lagging or fenced
 	views        map[string]*view // sessions reported by peers, by server ID
 	peers        map[string]*peer // by server ID
 	pendingCalls map[string]*call // by call ID

@@ -16,7 +16,7 @@ var (
 	FleetNodesSilent = counter(Server, "rxvision_fleet_nodes_silent_total", Count,
 		"Silent nodes that this leader marked down or disconnected.", oneOf("status", "down", "disconnected"))
 	FleetSessionsRefused = counter(Server, "rxvision_fleet_sessions_refused_total", Count,
-		"Node sessions rejected because this server was cut off from the leader.")
+		"Node sessions rejected because this server was fenced, cut off from the leader or far behind.")
 	FleetStatusBatchAllocations = histogram(Server, "rxvision_fleet_status_batch_allocations", Count,
 		"Allocations per committed status batch.")
 	FleetTTLSeconds = gauge(Server, "rxvision_fleet_ttl_seconds", Seconds,

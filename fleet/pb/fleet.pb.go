@@ -194,10 +194,12 @@ type SessionsReport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Server        string                 `protobuf:"bytes,1,opt,name=server,proto3" json:"server,omitempty"` // the caller's ID, in the first report
 	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
-	Full          bool                   `protobuf:"varint,3,opt,name=full,proto3" json:"full,omitempty"`      // all sessions, rather than changes
-	Held          []*NodeHeard           `protobuf:"bytes,4,rep,name=held,proto3" json:"held,omitempty"`       // nodes connected to the caller
-	Gone          []*NodeHeard           `protobuf:"bytes,5,rep,name=gone,proto3" json:"gone,omitempty"`       // nodes that recently disconnected from the caller
-	Samples       []*Sample              `protobuf:"bytes,6,rep,name=samples,proto3" json:"samples,omitempty"` // samples from the caller's nodes and gateways since the last report
+	Full          bool                   `protobuf:"varint,3,opt,name=full,proto3" json:"full,omitempty"`                   // all sessions, rather than changes
+	Held          []*NodeHeard           `protobuf:"bytes,4,rep,name=held,proto3" json:"held,omitempty"`                    // nodes connected to the caller
+	Gone          []*NodeHeard           `protobuf:"bytes,5,rep,name=gone,proto3" json:"gone,omitempty"`                    // nodes that recently disconnected from the caller
+	Samples       []*Sample              `protobuf:"bytes,6,rep,name=samples,proto3" json:"samples,omitempty"`              // samples from the caller's nodes and gateways since the last report
+	Index         uint64                 `protobuf:"varint,7,opt,name=index,proto3" json:"index,omitempty"`                 // index of the caller's state
+	CutOff        bool                   `protobuf:"varint,8,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"` // the caller turns nodes away
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -272,6 +274,20 @@ func (x *SessionsReport) GetSamples() []*Sample {
 		return x.Samples
 	}
 	return nil
+}
+
+func (x *SessionsReport) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *SessionsReport) GetCutOff() bool {
+	if x != nil {
+		return x.CutOff
+	}
+	return false
 }
 
 // NodeHeard holds the time since a node was last seen. Ages need no synchronized clocks.
@@ -3703,14 +3719,16 @@ const file_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x03 \x01(\x03R\x05ttlMs\" \n" +
 	"\n" +
 	"TunnelData\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\"\xe7\x01\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\"\x96\x02\n" +
 	"\x0eSessionsReport\x12\x16\n" +
 	"\x06server\x18\x01 \x01(\tR\x06server\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04full\x18\x03 \x01(\bR\x04full\x120\n" +
 	"\x04held\x18\x04 \x03(\v2\x1c.rxvision.fleet.v1.NodeHeardR\x04held\x120\n" +
 	"\x04gone\x18\x05 \x03(\v2\x1c.rxvision.fleet.v1.NodeHeardR\x04gone\x123\n" +
-	"\asamples\x18\x06 \x03(\v2\x19.rxvision.fleet.v1.SampleR\asamples\"6\n" +
+	"\asamples\x18\x06 \x03(\v2\x19.rxvision.fleet.v1.SampleR\asamples\x12\x14\n" +
+	"\x05index\x18\a \x01(\x04R\x05index\x12\x17\n" +
+	"\acut_off\x18\b \x01(\bR\x06cutOff\"6\n" +
 	"\tNodeHeard\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x15\n" +
 	"\x06age_ms\x18\x02 \x01(\rR\x05ageMs\"!\n" +
