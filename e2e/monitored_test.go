@@ -332,9 +332,16 @@ var monitoredImage = sync.OnceValue(func() string {
 
 // classify sends an image to the gateway and reports whether the answer is right.
 func (m *monitoredRegion) classify(model string) bool {
+	_, right := m.infer(model)
+	return right
+}
+
+// infer is like classify, but also reports whether the model has answered at all.
+func (m *monitoredRegion) infer(model string) (answered, right bool) {
 	status, body, err := send(http.MethodPost, "http://"+m.gateway.address+"/v1/models/"+model+"/classify?top_k=1",
 		map[string]string{"X-Nomad-Token": m.token}, strings.NewReader(monitoredImage()))
-	return err == nil && status == http.StatusOK && strings.Contains(body, "Ankle boot")
+	answered = err == nil && status == http.StatusOK
+	return answered, answered && strings.Contains(body, "Ankle boot")
 }
 
 // startLoad starts the normal load, which runs until the test ends: inferences, writes, and batch jobs that use a GPU.

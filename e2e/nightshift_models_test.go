@@ -21,7 +21,15 @@ func wrongAnswers() *fault {
 			labels := write(m.t, "labels.txt", "Top\nTrouser\nPullover\nDress\nCoat\nSandal\nShirt\nSneaker\nBag\nAnkle boot\n")
 			m.run("model", "push", "fashion", untrainedModel(m.t), "--labels", labels, "--mean", "0.29", "--std", "0.35")
 		},
-		inject: func(m *monitoredRegion) { m.run("job", "run", "--detach", m.modelJob("untrained")) },
+		inject: func(m *monitoredRegion) {
+			m.run("job", "run", "--detach", m.modelJob("untrained"))
+			// The canary gets copies of requests, and so causes the alert, before it is healthy enough to serve clients.
+			m.await("a client gets a wrong answer", func() bool {
+				answered, right := m.infer("fashion")
+				return answered && !right
+			})
+			m.rightAnswers.Store(0)
+		},
 		// The canary gets every fifth request.
 		fixed: func(m *monitoredRegion) bool { return m.rightAnswers.Load() >= 100 },
 	}
