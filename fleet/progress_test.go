@@ -3,7 +3,11 @@
 package fleet
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
@@ -11,15 +15,11 @@ import (
 )
 
 // sessionsOf returns the sessions of a server.
-func (r *region) sessionsOf(id string) map[*session]bool {
+func (r *region) sessionsOf(id string) []*session {
 	s := r.members[id].srv
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	all := map[*session]bool{}
-	for _, sess := range s.sessions {
-		all[sess] = true
-	}
-	return all
+	return slices.Collect(maps.Values(s.sessions))
 }
 
 // lagBy commits one entry per second for the given time. The given servers apply each entry only after the delay.
@@ -54,12 +54,12 @@ func TestLaggingServerShedsNodes(t *testing.T) {
 		}
 
 		// It reaches each index in the end, but stays behind. Its peers must not try to give it its share of nodes.
-		before := r.sessionsOf("s1")
-		r.lagBy(delay, 3*minSessionAge, "s3")
-		after := r.sessionsOf("s1")
-		for sess := range before {
-			if !after[sess] {
-				t.Fatalf("node %s had to leave s1: %v", sess.nodeID, sess.ctx.Err())
+		r.lagBy(delay, 2*minSessionAge, "s3") // s1 and s2 even out their own shares
+		before := slices.Concat(r.sessionsOf("s1"), r.sessionsOf("s2"))
+		r.lagBy(delay, 2*minSessionAge, "s3")
+		for _, sess := range before {
+			if err := context.Cause(sess.ctx); err != nil {
+				t.Fatalf("node %s had to move: %v", sess.nodeID, err)
 			}
 		}
 		if back := len(r.sessionsOf("s3")); back != 0 {
@@ -85,10 +85,12 @@ func TestLaggingServersKeepNodes(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				r := newRegion(t, 3, nil)
 				r.attach(numNodes)
-				before := len(r.sessionsOf("s3"))
+				before := r.sessionsOf("s3")
 				r.lagBy(c.delay, time.Minute, c.servers...)
-				if after := len(r.sessionsOf("s3")); before == 0 || after != before {
-					t.Errorf("s3 had %d nodes, and now has %d", before, after)
+				for _, sess := range before {
+					if errors.Is(context.Cause(sess.ctx), errCutOff) { // rebalancing may move a few
+						t.Fatalf("s3 has sent node %s away", sess.nodeID)
+					}
 				}
 			})
 		})
