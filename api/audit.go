@@ -103,7 +103,7 @@ func (s *Server) auditReceived(r *request, authorized bool) error {
 	case a.rule.alwaysServed:
 		a.delivery = audit.Buffered
 	case a.rule.changes && authorized:
-		a.delivery = audit.Synced
+		a.delivery = audit.Synced // the log lowers this to what its mode offers
 	default:
 		a.delivery = audit.Written
 	}

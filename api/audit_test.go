@@ -74,7 +74,7 @@ func newAuditedServer(t *testing.T, dir string, exclude ...string) *auditedServe
 	}
 	t.Cleanup(func() { out.Close() })
 	logger := slog.New(slog.NewTextHandler(out, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	log, err := audit.Open(audit.Config{Path: g.file, Enforced: true, Logger: logger})
+	log, err := audit.Open(audit.Config{Path: g.file, Delivery: audit.Written, Logger: logger})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -514,8 +514,11 @@ func BenchmarkAudit(b *testing.B) {
 				b.Fatal(err)
 			}
 			if mode != "off" {
-				path := filepath.Join(b.TempDir(), "audit.log")
-				if c.Audit, err = audit.Open(audit.Config{Path: path, Enforced: mode == "enforced", Logger: c.Logger}); err != nil {
+				config := audit.Config{Path: filepath.Join(b.TempDir(), "audit.log"), Logger: c.Logger}
+				if mode == "enforced" {
+					config.Delivery = audit.Written
+				}
+				if c.Audit, err = audit.Open(config); err != nil {
 					b.Fatal(err)
 				}
 				defer c.Audit.Close()

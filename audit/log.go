@@ -24,8 +24,9 @@ import (
 // Config configures a Log. All fields are required.
 type Config struct {
 	Path string
-	// Enforced makes Received fail if its event cannot be written. Otherwise callers never wait or fail.
-	Enforced bool
+	// Delivery is the most that a call waits for. With Buffered, the log is best effort: callers never wait or fail.
+	// Otherwise the log is enforced: Received fails if its event cannot be delivered.
+	Delivery Delivery
 	Rotation Rotation
 	Logger   *slog.Logger
 }
@@ -37,7 +38,7 @@ type Rotation struct {
 	MaxFiles int           // number of rotated files to keep
 }
 
-// Delivery is how far an event must get before its call continues. A log that is not enforced treats all as Buffered.
+// Delivery is how far an event must get before its call continues. A log lowers it to its Config.Delivery.
 type Delivery int
 
 // The deliveries, from weakest to strongest.
@@ -69,7 +70,7 @@ var (
 
 // Log is an audit log. It is safe for concurrent use, and is a prometheus.Collector.
 type Log struct {
-	enforced bool
+	delivery Delivery
 	log      *slog.Logger
 	timeout  time.Duration // stallTimeout, except in tests
 	out      *output       // owned by the writer
@@ -140,7 +141,7 @@ func Open(c Config) (*Log, error) {
 
 func newLog(c Config, timeout time.Duration) *Log {
 	return &Log{
-		enforced: c.Enforced, log: c.Logger, timeout: timeout,
+		delivery: c.Delivery, log: c.Logger, timeout: timeout,
 		out:  &output{path: c.Path, rotation: c.Rotation, log: c.Logger},
 		wake: make(chan struct{}, 1), wakeSyncer: make(chan struct{}, 1),
 		stop: make(chan struct{}), stopped: make(chan struct{}),
@@ -177,9 +178,7 @@ func (l *Log) Omit(c *Call) {
 
 // add buffers an event and waits for its delivery.
 func (l *Log) add(c *Call, stage string, d Delivery) error {
-	if !l.enforced {
-		d = Buffered
-	}
+	d = min(d, l.delivery)
 	now := time.Now()
 	var scratch [1024]byte
 	line := c.appendEvent(scratch[:0], stage, now)
@@ -248,9 +247,11 @@ func signal(c chan struct{}) {
 	}
 }
 
+func (l *Log) enforced() bool { return l.delivery != Buffered }
+
 // Refusing returns the reason why the log refuses calls, or nil if it admits them.
 func (l *Log) Refusing() error {
-	if !l.enforced {
+	if !l.enforced() {
 		return nil
 	}
 	return l.err()
@@ -279,7 +280,7 @@ func (l *Log) fail(err error) {
 	l.failure = err
 	l.mu.Unlock()
 	if first {
-		l.log.Error("cannot write the audit log", "refusing_calls", l.enforced, "error", err)
+		l.log.Error("cannot write the audit log", "refusing_calls", l.enforced(), "error", err)
 	}
 }
 

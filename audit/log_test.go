@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -25,7 +26,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func config(t testing.TB, dir string) Config {
 	return Config{
-		Path: filepath.Join(dir, "audit", "audit.log"), Enforced: true,
+		Path: filepath.Join(dir, "audit", "audit.log"), Delivery: Synced,
 		Logger: slog.New(slog.NewTextHandler(t.Output(), nil)),
 	}
 }
@@ -307,7 +308,7 @@ func TestBestEffortOnAFullDisk(t *testing.T) {
 	t.Parallel()
 	dir, fill, free := smallDisk(t)
 	c := config(t, dir)
-	c.Enforced = false
+	c.Delivery = Buffered
 	fill()
 	l, closeLog := start(t, c)
 	const calls = 100
@@ -370,6 +371,43 @@ func TestFailedSync(t *testing.T) {
 	if events := read(t, c.Path); !slices.Contains(events, "b>") {
 		t.Errorf("events after the recovery: %q", events)
 	}
+}
+
+func TestWrittenLogWaitsForNoSync(t *testing.T) {
+	t.Parallel()
+	c := config(t, t.TempDir())
+	c.Delivery = Written
+	l := startOnPipe(t, c, time.Minute)
+	result := make(chan error)
+	go func() { result <- record(l, "a", Synced) }()
+	await(t, "the call waits", func() bool { return len(l.wake) == 1 })
+	go l.run()
+	must(t, <-result) // a sync would have failed
+}
+
+// TestPowerFailure reads the log from a copy of its block device, which lacks whatever is only in the page cache.
+func TestPowerFailure(t *testing.T) {
+	t.Parallel()
+	run := func(name string, args ...string) {
+		t.Helper()
+		if out, err := exec.CommandContext(t.Context(), name, args...).CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v: %s", name, err, out)
+		}
+	}
+	mount := func(image string) (dir string) {
+		dir = t.TempDir()
+		if out, err := exec.CommandContext(t.Context(), "mount", "-o", "loop", image, dir).CombinedOutput(); err != nil {
+			t.Skipf("cannot mount a loop device (%v: %s): run the test as root", err, out)
+		}
+		t.Cleanup(func() { must(t, syscall.Unmount(dir, syscall.MNT_DETACH)) })
+		return dir
+	}
+	image := filepath.Join(t.TempDir(), "disk")
+	run("mkfs.ext4", "-q", image, "16M")
+	l, _ := start(t, config(t, mount(image)))
+	must(t, l.Received(&Call{ID: "change"}, Synced))
+	run("cp", image, image+".cut")
+	expect(t, "change>", config(t, mount(image+".cut")).Path)
 }
 
 func TestHangingDisk(t *testing.T) {

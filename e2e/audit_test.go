@@ -126,7 +126,7 @@ func TestAuditLogOfAStandby(t *testing.T) {
 	t.Parallel()
 	b := newBackup(t)
 	east := b.site("east", "backup", 1)[0].start()
-	west := b.site("west", "standby", 1, "--audit-mode", "enforced")[0].start()
+	west := b.site("west", "standby", 1, "--audit-mode", "synced")[0].start()
 	east.write("first")
 	west.awaitJob("first")
 	east.awaitShipped()

@@ -17,7 +17,7 @@ import (
 )
 
 // auditModes lists the values of --audit-mode. The first is the baseline.
-var auditModes = [...]string{"off", "best-effort", "enforced"}
+var auditModes = [...]string{"off", "best-effort", "enforced", "synced"}
 
 type auditFlags struct {
 	*benchFlags
@@ -30,9 +30,9 @@ func newBenchAudit(b *benchFlags) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "audit",
 		Short: "Measure what the audit log costs in API throughput",
-		Long: `Starts three regions of one server each, with TLS and ACLs. Their audit logs are off, best-effort
-and enforced. The servers take short turns in changing order, so that noise affects all alike. The
-clients first read a job, and then register new jobs. Each set of rounds starts new servers.
+		Long: `Starts one region for each value of --audit-mode, with one server, TLS and ACLs. The servers take
+short turns in changing order, so that noise affects all alike. The clients first read a job, and then
+register new jobs. Each set of rounds starts new servers.
 
 The ratio compares the mean rates of all rounds. A server may sync its log after its turn, which
 the ratio misses. The CPU time per call includes that work.`,
@@ -47,8 +47,8 @@ the ratio misses. The CPU time per call includes that work.`,
 	}
 	f := cmd.Flags()
 	f.IntVar(&c.clients, "clients", 32, "number of concurrent clients")
-	f.IntVar(&c.sets, "sets", 4, "number of times to start new servers")
-	f.IntVar(&c.rounds, "rounds", 18, "number of turns of each server, per set and workload")
+	f.IntVar(&c.sets, "sets", 16, "number of times to start new servers")
+	f.IntVar(&c.rounds, "rounds", 20, "number of turns of each server, per set and workload")
 	f.DurationVar(&c.each, "each", 150*time.Millisecond, "duration of one turn")
 	return cmd
 }
@@ -147,8 +147,8 @@ func (c *auditFlags) takeTurns(ctx context.Context, w *auditWorkload, planes []*
 	if err := addCPU(-1); err != nil {
 		return err
 	}
-	// In these orders, each server has each position and each predecessor equally often.
-	orders := [][]int{{0, 1, 2}, {1, 2, 0}, {2, 0, 1}, {0, 2, 1}, {2, 1, 0}, {1, 0, 2}}
+	// In these orders, each server has each position, and each predecessor within a round, equally often.
+	orders := [][]int{{0, 1, 3, 2}, {1, 2, 0, 3}, {2, 3, 1, 0}, {3, 0, 2, 1}}
 	for round := -1; round < c.rounds; round++ { // the first round opens the connections
 		for _, i := range orders[(round+1)%len(orders)] {
 			r := &w.results[i]

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -15,12 +14,15 @@ import (
 	"github.com/rxvision/rxvision/audit"
 )
 
-// The values of --audit-mode.
-const (
-	auditOff        = "off"
-	auditEnforced   = "enforced"
-	auditBestEffort = "best-effort"
-)
+// auditOff is the default of --audit-mode.
+const auditOff = "off"
+
+// auditDeliveries has the other values of --audit-mode.
+var auditDeliveries = map[string]audit.Delivery{
+	"best-effort": audit.Buffered,
+	"enforced":    audit.Written,
+	"synced":      audit.Synced,
+}
 
 // minAuditBytes keeps rotations, each of which syncs the disk, rare.
 const minAuditBytes = 64 << 10
@@ -40,7 +42,8 @@ type auditConfig struct {
 func (a *auditConfig) flags() *pflag.FlagSet {
 	f := pflag.NewFlagSet("audit", pflag.ContinueOnError)
 	f.StringVar(&a.mode, "audit-mode", auditOff,
-		"audit log of API calls: off, enforced (refuses calls that it cannot record) or best-effort")
+		"audit log of API calls: off, best-effort, enforced (refuses calls that it cannot record) or synced "+
+			"(also syncs the log before each change)")
 	f.StringVar(&a.file, "audit-file", "",
 		"path of the audit log (default: audit/audit.log in the server's data directory)")
 	f.Int64Var(&a.rotation.Bytes, "audit-rotate-bytes", defaultAuditRotation.Bytes,
@@ -58,8 +61,8 @@ func (a auditConfig) check() error {
 	_, err := a.parseFilters()
 	errs := []error{err}
 	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
-	if !slices.Contains([]string{auditOff, auditEnforced, auditBestEffort}, a.mode) {
-		addError("--audit-mode %q: use off, enforced or best-effort", a.mode)
+	if _, on := auditDeliveries[a.mode]; !on && a.mode != auditOff {
+		addError("--audit-mode %q: use off, best-effort, enforced or synced", a.mode)
 	}
 	r := a.rotation
 	if r.Bytes != 0 && r.Bytes < minAuditBytes {
@@ -100,7 +103,7 @@ func (a *auditConfig) open(dataDir string, log *slog.Logger) (closeLog func(), e
 	log = log.With("part", "audit")
 	a.log, err = audit.Open(audit.Config{
 		Path:     cmp.Or(a.file, filepath.Join(dataDir, "audit", "audit.log")),
-		Enforced: a.mode == auditEnforced, Rotation: a.rotation, Logger: log,
+		Delivery: auditDeliveries[a.mode], Rotation: a.rotation, Logger: log,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open the audit log: %w", err)

@@ -12,7 +12,7 @@ func TestAuditSettings(t *testing.T) {
 		t.Fatal(err)
 	}
 	const want = `--audit-exclude "/v1/job/web" matches no route: write * in place of a name or ID, as in /v1/job/*/summary
---audit-mode "on": use off, enforced or best-effort
+--audit-mode "on": use off, best-effort, enforced or synced
 --audit-rotate-bytes 100: want at least 65536, or 0
 --audit-rotate-duration 1ms: want at least 1s, or 0
 --audit-rotate-max-files -1: want a positive number, or 0`

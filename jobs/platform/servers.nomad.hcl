@@ -85,7 +85,7 @@ variable "archives_secret" {
 }
 
 variable "audit_mode" {
-  description = "audit log in DATA_DIR/server-N/audit/audit.log: enforced, best-effort or off"
+  description = "audit log in DATA_DIR/server-N/audit/audit.log: synced, enforced, best-effort or off"
   default     = "enforced"
 }
 
