@@ -408,6 +408,19 @@ func TestPowerFailure(t *testing.T) {
 	must(t, l.Received(&Call{ID: "change"}, Synced))
 	run("cp", image, image+".cut")
 	expect(t, "change>", config(t, mount(image+".cut")).Path)
+
+	// An event for which nobody waits must reach the device before the kernel writes it back, after 30 seconds.
+	must(t, l.Received(&Call{ID: "unhurried"}, Written))
+	for end := time.Now().Add(20 * syncInterval); ; time.Sleep(syncInterval / 4) {
+		device, err := os.ReadFile(image)
+		must(t, err)
+		if bytes.Contains(device, []byte("unhurried")) {
+			break
+		}
+		if time.Now().After(end) {
+			t.Fatal("the log did not sync by itself")
+		}
+	}
 }
 
 func TestHangingDisk(t *testing.T) {

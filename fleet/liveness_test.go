@@ -129,12 +129,7 @@ func TestServersShareTheNodes(t *testing.T) {
 		r := newRegion(t, 3, nil)
 		r.attach(nodes)
 		time.Sleep(7 * time.Second)
-		held := func(id string) int {
-			m := r.members[id]
-			m.srv.mu.Lock()
-			defer m.srv.mu.Unlock()
-			return len(m.srv.sessions)
-		}
+		held := func(id string) int { return len(r.sessionsOf(id)) }
 		r.kill("s3")
 		r.neverDown(30*time.Second, nodes)
 		r.start("s3", nil)
