@@ -397,7 +397,7 @@ func TestPowerFailure(t *testing.T) {
 	mount := func(image string) (dir string) {
 		dir = t.TempDir()
 		if out, err := exec.CommandContext(t.Context(), "mount", "-o", "loop", image, dir).CombinedOutput(); err != nil {
-			t.Skipf("cannot mount a loop device (%v: %s): run the test as root", err, out)
+			t.Skipf("cannot mount a loop device (%v: %s): run as root on a host with /dev/loop-control", err, out)
 		}
 		t.Cleanup(func() { must(t, syscall.Unmount(dir, syscall.MNT_DETACH)) })
 		return dir
