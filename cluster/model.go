@@ -3,6 +3,7 @@ package cluster
 import (
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -61,6 +62,10 @@ func (m *Model) Allows(namespace string) bool {
 	return slices.Contains(m.AllowedNamespaces, namespace) || slices.Contains(m.AllowedNamespaces, AllNamespaces)
 }
 
+// PlatformFiles is the platform of a model version that is a folder of weights, for a server other than our worker.
+// Such a version always has a manifest, whose paths are those of the folder. It has no inputs or outputs.
+const PlatformFiles = "files"
+
 // ModelVersion is an immutable model artifact and the metadata extracted from it. The artifact is an ONNX file or a
 // ModelManifest.
 type ModelVersion struct {
@@ -68,7 +73,7 @@ type ModelVersion struct {
 	Version     uint64 // 1, 2, 3…
 	Digest      string // sha256:<hex>
 	Size        int64  // bytes
-	Platform    string // onnxruntime_onnx or ensemble
+	Platform    string // onnxruntime_onnx, ensemble or PlatformFiles
 	Inputs      []TensorSpec
 	Outputs     []TensorSpec
 	Properties  map[string]string // custom metadata of the ONNX file
@@ -156,6 +161,16 @@ func ValidModelName(name string) error {
 			"invalid model name %q: use 1 to 128 letters, digits, '_', '.', '-', starting with a letter or digit", name)
 	}
 	return nil
+}
+
+// RegistryName returns the name under which the registry holds a model. Registry names have no slash, so Hugging Face's
+// Org/Name is stored as Org--Name. Any other text is returned unchanged.
+func RegistryName(name string) string {
+	org, rest, _ := strings.Cut(name, "/")
+	if org == "" || rest == "" || strings.Contains(rest, "/") {
+		return name
+	}
+	return org + "--" + rest
 }
 
 // ValidAlias returns an error if alias is not a valid alias.

@@ -394,7 +394,8 @@ var (
 	modelAlias = modelName
 )
 
-// ParseModelRef parses NAME (the newest version), NAME@ALIAS or NAME:VERSION.
+// ParseModelRef parses NAME (the newest version), NAME@ALIAS or NAME:VERSION. NAME may be Org/Name; see
+// cluster.RegistryName.
 func ParseModelRef(ref string) (*cluster.ModelRef, error) {
 	m := &cluster.ModelRef{Reference: ref, Name: ref}
 	if name, alias, ok := strings.Cut(ref, "@"); ok {
@@ -412,7 +413,7 @@ func ParseModelRef(ref string) (*cluster.ModelRef, error) {
 		m.Name = name
 		m.Version = n
 	}
-	if !modelName.MatchString(m.Name) {
+	if m.Name = cluster.RegistryName(m.Name); !modelName.MatchString(m.Name) {
 		return nil, fmt.Errorf("%s is not a valid model reference: use NAME, NAME@ALIAS or NAME:VERSION, "+
 			"where NAME is 1 to 128 letters, digits, _ . and -, starting with a letter or digit", quote(ref))
 	}
