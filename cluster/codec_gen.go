@@ -925,6 +925,14 @@ var (
 		Versions int
 		Age      time.Duration
 	}{})
+	_ = ModelServer(struct {
+		Protocol string
+		Port     string
+		Slots    int
+		Name     string
+		Health   string
+		Drain    time.Duration
+	}{})
 	_ = ModelVersion(struct {
 		Model       string
 		Version     uint64
@@ -1432,6 +1440,7 @@ var (
 		CSIPluginConfig *TaskCSIPlugin
 		Actions         []*Action
 		Model           *ModelRef
+		Server          *ModelServer
 		Features        *TaskFeatures
 		Affinities      []*Affinity
 		DispatchPayload *DispatchPayloadConfig
@@ -1882,6 +1891,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendModelRef(b, v), true
 	case *ModelRetention:
 		return appendModelRetention(b, v), true
+	case *ModelServer:
+		return appendModelServer(b, v), true
 	case *ModelVersion:
 		return appendModelVersion(b, v), true
 	case *NUMA:
@@ -2352,6 +2363,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeModelRef(d, v)
 	case *ModelRetention:
 		decodeModelRetention(d, v)
+	case *ModelServer:
+		decodeModelServer(d, v)
 	case *ModelVersion:
 		decodeModelVersion(d, v)
 	case *NUMA:
@@ -2747,6 +2760,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyModelRef)
 	case *ModelRetention:
 		return codec.CopyPtr(v, copyModelRetention)
+	case *ModelServer:
+		return codec.CopyPtr(v, copyModelServer)
 	case *ModelVersion:
 		return codec.CopyPtr(v, copyModelVersion)
 	case *NUMA:
@@ -9936,6 +9951,54 @@ func decodeModelRetention(d *codec.Decoder, v *ModelRetention) {
 func copyModelRetention(v *ModelRetention) {
 }
 
+func appendModelServer(b []byte, v *ModelServer) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 6)
+	b = codec.AppendInt(append(b, "\xa5"+"Drain"...), int64(v.Drain))
+	b = codec.AppendStr(append(b, "\xa6"+"Health"...), v.Health)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xa4"+"Port"...), v.Port)
+	b = codec.AppendStr(append(b, "\xa8"+"Protocol"...), v.Protocol)
+	b = codec.AppendInt(append(b, "\xa5"+"Slots"...), int64(v.Slots))
+	return b
+}
+
+var keysOfModelServer = []string{
+	"Drain",
+	"Health",
+	"Name",
+	"Port",
+	"Protocol",
+	"Slots",
+}
+
+func decodeModelServer(d *codec.Decoder, v *ModelServer) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfModelServer, &next) {
+		case 0: // Drain
+			v.Drain = time.Duration(d.Int())
+		case 1: // Health
+			v.Health = d.Str()
+		case 2: // Name
+			v.Name = d.Str()
+		case 3: // Port
+			v.Port = d.Str()
+		case 4: // Protocol
+			v.Protocol = d.Str()
+		case 5: // Slots
+			v.Slots = int(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyModelServer(v *ModelServer) {
+}
+
 func appendModelVersion(b []byte, v *ModelVersion) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -13835,6 +13898,9 @@ func appendTask(b []byte, v *Task) []byte {
 	if len(v.Secrets) > 0 {
 		n++
 	}
+	if v.Server != nil {
+		n++
+	}
 	if len(v.Services) > 0 {
 		n++
 	}
@@ -13891,6 +13957,9 @@ func appendTask(b []byte, v *Task) []byte {
 	if len(v.Secrets) > 0 {
 		b = codec.AppendList(append(b, "\xa7"+"Secrets"...), v.Secrets, appendSecret)
 	}
+	if v.Server != nil {
+		b = appendModelServer(append(b, "\xa6"+"Server"...), v.Server)
+	}
 	if len(v.Services) > 0 {
 		b = codec.AppendList(append(b, "\xa8"+"Services"...), v.Services, appendService)
 	}
@@ -13931,6 +14000,7 @@ var keysOfTask = []string{
 	"Resources",
 	"RestartPolicy",
 	"Secrets",
+	"Server",
 	"Services",
 	"ShutdownDelay",
 	"Templates",
@@ -13995,17 +14065,19 @@ func decodeTask(d *codec.Decoder, v *Task) {
 			v.RestartPolicy = codec.DecodeShared(d, func(d *codec.Decoder) *RestartPolicy { return codec.DecodePtr(d, decodeRestartPolicy) })
 		case 23: // Secrets
 			v.Secrets = codec.DecodeBlock(d, decodeSecret)
-		case 24: // Services
+		case 24: // Server
+			v.Server = codec.DecodePtr(d, decodeModelServer)
+		case 25: // Services
 			v.Services = codec.DecodeBlock(d, decodeService)
-		case 25: // ShutdownDelay
+		case 26: // ShutdownDelay
 			v.ShutdownDelay = time.Duration(d.Int())
-		case 26: // Templates
+		case 27: // Templates
 			v.Templates = codec.DecodeBlock(d, decodeTemplate)
-		case 27: // User
+		case 28: // User
 			v.User = d.Str()
-		case 28: // Vault
+		case 29: // Vault
 			v.Vault = codec.DecodePtr(d, decodeVault)
-		case 29: // VolumeMounts
+		case 30: // VolumeMounts
 			v.VolumeMounts = codec.DecodeBlock(d, decodeVolumeMount)
 		default:
 			d.Skip()
@@ -14032,6 +14104,7 @@ func copyTask(v *Task) {
 	v.Resources = codec.CopyPtr(v.Resources, copyResources)
 	v.RestartPolicy = codec.CopyPtr(v.RestartPolicy, nil)
 	v.Secrets = codec.CopyList(v.Secrets, func(v **Secret) { *v = codec.CopyPtr(*v, copySecret) })
+	v.Server = codec.CopyPtr(v.Server, nil)
 	v.Services = codec.CopyList(v.Services, func(v **Service) { *v = codec.CopyPtr(*v, copyService) })
 	v.Templates = codec.CopyList(v.Templates, func(v **Template) { *v = codec.CopyPtr(*v, copyTemplate) })
 	v.Vault = codec.CopyPtr(v.Vault, copyVault)

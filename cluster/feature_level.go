@@ -59,6 +59,7 @@ var features = []struct {
 		return g.Gang != nil && g.HasPort(nil, GangPort) || g.anyTask((*Task).sizesExecShm)
 	}},
 	{24, "features in config", (*TaskGroup).ReadsFeatures},
+	{25, "rx_model", (*TaskGroup).RunsModelServer},
 }
 
 // String returns the name of the feature.

@@ -210,8 +210,9 @@ type Task struct {
 	// CSIPluginConfig is nil unless the task is a CSI plugin.
 	CSIPluginConfig *TaskCSIPlugin `json:",omitempty"`
 	Actions         []*Action      `json:",omitempty"`
-	// Model is the model that an onnx task serves; nil for other drivers.
-	Model *ModelRef `json:",omitempty"`
+	// Model is the model that the task serves, or nil. A task with a Model uses the onnx driver or has a Server.
+	Model  *ModelRef    `json:",omitempty"`
+	Server *ModelServer `json:",omitempty"`
 	// Features is nil unless gateways fill inputs of the model from a feature store.
 	Features *TaskFeatures `json:",omitempty"`
 	// Affinities apply to the whole group.
@@ -225,7 +226,7 @@ type Task struct {
 	Identities      []*WorkloadIdentity    `json:",omitempty"` // named identities
 }
 
-// ModelRef identifies the model that an onnx task serves. Reference is the text from the task's `config { model }`:
+// ModelRef identifies the model that a task serves. Reference is the text from `config { model }` or from rx_model:
 // NAME (the newest version), NAME@ALIAS or NAME:VERSION. Registering the job pins the reference, which means that the
 // resolved Version and Digest are stored in the job version. Moving an alias therefore never changes the model of a
 // running allocation.
@@ -610,6 +611,11 @@ func (j *Job) Detach() error {
 				continue
 			}
 			ref := fmt.Sprintf("%s:%d", t.Model.Name, t.Model.Version)
+			t.Model.Reference = ref
+			t.Model.Alias = ""
+			if t.Server != nil {
+				continue // its config does not name the model
+			}
 			config := map[string]json.RawMessage{} // preserves number formatting
 			err := json.Unmarshal(t.Config, &config)
 			if err == nil {
@@ -621,8 +627,6 @@ func (j *Job) Detach() error {
 			if err != nil {
 				return fmt.Errorf("config of task %s: %w", t.Name, err)
 			}
-			t.Model.Reference = ref
-			t.Model.Alias = ""
 		}
 	}
 	return nil

@@ -54,7 +54,9 @@ func needsThirdRules(c Command) bool {
 	case *ClaimConsulName:
 		return true
 	case *RegisterJob:
-		isNew := func(g *cluster.TaskGroup) bool { return g != nil && (g.Checkpoints != nil || g.ReadsFeatures()) }
+		isNew := func(g *cluster.TaskGroup) bool {
+			return g != nil && (g.Checkpoints != nil || g.ReadsFeatures() || g.RunsModelServer())
+		}
 		return c.Job != nil && slices.ContainsFunc(c.Job.TaskGroups, isNew)
 	case *DeleteModel, *ExpireModelVersions, *ForgetArtifacts:
 		return true

@@ -369,7 +369,7 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 	testsConfig := a.Canary() && b.canaries.stable[k]
 	task := servingTask(b.snap, a)
 	if b.configs[k] == nil && !testsConfig {
-		b.configs[k] = task.Config
+		b.configs[k] = modelConfig(task)
 	}
 	if j := b.snap.Job(nil, a.JobKey()); j != nil && a.Serving.Ready && !a.Canary() {
 		for g, r := range j.Models() {
@@ -378,14 +378,29 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 			}
 		}
 	}
-	b.endpoints[k] = append(b.endpoints[k], &pb.Endpoint{
+	e := &pb.Endpoint{
 		AllocId:  a.ID,
 		NodeId:   a.NodeID,
 		Address:  a.Serving.Address,
 		Ready:    a.Serving.Ready,
 		Trial:    b.canaries.analysisOf[a.ID],
 		Features: b.addFeatures(k, a.Namespace, task.Features),
-	})
+	}
+	if s := task.Server; s != nil {
+		e.Protocol = s.Protocol
+		e.Slots = uint32(s.Slots)
+		e.ServedName = s.Name
+	}
+	b.endpoints[k] = append(b.endpoints[k], e)
+}
+
+// modelConfig returns the model configuration that gateways get for a task. The config of a task with its own server
+// describes a command, which may hold secrets and is of no use to them.
+func modelConfig(t *cluster.Task) []byte {
+	if t.Server != nil {
+		return []byte{}
+	}
+	return t.Config
 }
 
 // addFeatures adds the features of a task in a namespace to a version, and returns the value for pb.Endpoint. Each
@@ -424,7 +439,7 @@ func (b *routeBuilder) addGroup(j *cluster.Job, g *cluster.TaskGroup) {
 		if coming {
 			b.wakes[k] = true
 			if b.configs[k] == nil {
-				b.configs[k] = t.Config
+				b.configs[k] = modelConfig(t)
 				b.addFeatures(k, j.Namespace, t.Features)
 			}
 		}
@@ -562,7 +577,8 @@ func (r *modelRoute) version(v *cluster.ModelVersion) *pb.VersionRoute {
 
 func sameEndpoint(a, b *pb.Endpoint) bool {
 	sameReplica := a.AllocId == b.AllocId && a.NodeId == b.NodeId && a.Address == b.Address
-	return sameReplica && a.Ready == b.Ready && a.Trial == b.Trial && a.Features == b.Features
+	sameServer := a.Protocol == b.Protocol && a.Slots == b.Slots && a.ServedName == b.ServedName
+	return sameReplica && sameServer && a.Ready == b.Ready && a.Trial == b.Trial && a.Features == b.Features
 }
 
 func sameAnalysis(a, b *pb.Trial) bool { return proto.Equal(a, b) }

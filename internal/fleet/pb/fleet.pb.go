@@ -3424,13 +3424,17 @@ func (x *VersionRoute) GetFeatures() [][]byte {
 }
 
 type Endpoint struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	AllocId       string                 `protobuf:"bytes,1,opt,name=alloc_id,json=allocId,proto3" json:"alloc_id,omitempty"`
-	NodeId        string                 `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"` // host:port
-	Ready         bool                   `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
-	Trial         string                 `protobuf:"bytes,5,opt,name=trial,proto3" json:"trial,omitempty"`        // analysis ID of a canary, which also gets requests for its version if no other replica serves it
-	Features      uint32                 `protobuf:"varint,6,opt,name=features,proto3" json:"features,omitempty"` // position in VersionRoute.features, from 1; 0 means none
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	AllocId  string                 `protobuf:"bytes,1,opt,name=alloc_id,json=allocId,proto3" json:"alloc_id,omitempty"`
+	NodeId   string                 `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Address  string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"` // host:port
+	Ready    bool                   `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
+	Trial    string                 `protobuf:"bytes,5,opt,name=trial,proto3" json:"trial,omitempty"`        // analysis ID of a canary, which also gets requests for its version if no other replica serves it
+	Features uint32                 `protobuf:"varint,6,opt,name=features,proto3" json:"features,omitempty"` // position in VersionRoute.features, from 1; 0 means none
+	// The rest describes a server behind a proxy; see cluster.ModelServer. The address is then the proxy's.
+	Protocol      string `protobuf:"bytes,7,opt,name=protocol,proto3" json:"protocol,omitempty"`                       // "oip" or "openai"; empty for a worker
+	Slots         uint32 `protobuf:"varint,8,opt,name=slots,proto3" json:"slots,omitempty"`                            // limits the requests in progress; 0 means no limit
+	ServedName    string `protobuf:"bytes,9,opt,name=served_name,json=servedName,proto3" json:"served_name,omitempty"` // the server's own name for the model
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3505,6 +3509,27 @@ func (x *Endpoint) GetFeatures() uint32 {
 		return x.Features
 	}
 	return 0
+}
+
+func (x *Endpoint) GetProtocol() string {
+	if x != nil {
+		return x.Protocol
+	}
+	return ""
+}
+
+func (x *Endpoint) GetSlots() uint32 {
+	if x != nil {
+		return x.Slots
+	}
+	return 0
+}
+
+func (x *Endpoint) GetServedName() string {
+	if x != nil {
+		return x.ServedName
+	}
+	return ""
 }
 
 type ArtifactRequest struct {
@@ -4208,14 +4233,18 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x05wakes\x18\x04 \x01(\bR\x05wakes\x12\x16\n" +
 	"\x06config\x18\x05 \x01(\fR\x06config\x12\x1a\n" +
 	"\bobstacle\x18\x06 \x01(\tR\bobstacle\x12\x1a\n" +
-	"\bfeatures\x18\a \x03(\fR\bfeatures\"\xa0\x01\n" +
+	"\bfeatures\x18\a \x03(\fR\bfeatures\"\xf3\x01\n" +
 	"\bEndpoint\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x14\n" +
 	"\x05ready\x18\x04 \x01(\bR\x05ready\x12\x14\n" +
 	"\x05trial\x18\x05 \x01(\tR\x05trial\x12\x1a\n" +
-	"\bfeatures\x18\x06 \x01(\rR\bfeatures\"A\n" +
+	"\bfeatures\x18\x06 \x01(\rR\bfeatures\x12\x1a\n" +
+	"\bprotocol\x18\a \x01(\tR\bprotocol\x12\x14\n" +
+	"\x05slots\x18\b \x01(\rR\x05slots\x12\x1f\n" +
+	"\vserved_name\x18\t \x01(\tR\n" +
+	"servedName\"A\n" +
 	"\x0fArtifactRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\"7\n" +
