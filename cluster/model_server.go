@@ -8,6 +8,9 @@ const (
 	ProtocolOpenAI = "openai" // the OpenAI API
 )
 
+// MaxServerSlots limits ModelServer.Slots.
+const MaxServerSlots = 4096
+
 // ModelServer describes a task that serves its Model with a program of its own, such as vLLM or Triton. Gateways reach
 // that program through a proxy, which the agent runs beside the task.
 type ModelServer struct {

@@ -39,7 +39,7 @@ func (g *TaskGroup) RunStartedAt(states map[string]*TaskState) (at Time) {
 }
 
 // MaxShutdownTime returns the longest time that an allocation takes to stop: the sum of all shutdown delays and kill
-// timeouts, and of the time to save its work.
+// timeouts, and of the time to save its work and to finish open requests.
 func (g *TaskGroup) MaxShutdownTime() (d time.Duration) {
 	if g.ShutdownDelay != nil {
 		d = *g.ShutdownDelay
@@ -49,6 +49,9 @@ func (g *TaskGroup) MaxShutdownTime() (d time.Duration) {
 	}
 	for _, t := range g.Tasks {
 		d += t.ShutdownDelay + t.KillTimeout
+		if t.Server != nil {
+			d += t.Server.Drain
+		}
 	}
 	return d
 }

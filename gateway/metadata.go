@@ -55,9 +55,32 @@ func (g *Gateway) queryReplica(ctx context.Context, e *routing.Replica, path str
 	return nil
 }
 
-// configuration fetches a model's configuration from a replica. If the model is scaled to zero, the call wakes the
-// model and waits for a replica. Waking is worthwhile because clients usually send inferences right after this call.
-func (g *Gateway) configuration(c *call) (text json.RawMessage, err error) {
+// configuration fetches a model's configuration from a replica.
+func (g *Gateway) configuration(c *call) (json.RawMessage, error) {
+	return g.askAnyReplica(c, "/config")
+}
+
+// describedByServer returns the metadata of a version whose replicas are other servers.
+func (g *Gateway) describedByServer(c *call, v *routing.Version) (m oip.ModelMetadata, err error) {
+	if known := v.Described.Load(); known != nil {
+		return *known, nil
+	}
+	text, err := g.askAnyReplica(c, "")
+	if err != nil {
+		return m, err
+	}
+	if err := json.Unmarshal(text, &m); err != nil {
+		return m, oip.Errorf(http.StatusBadGateway, "cannot decode the replica's response: %v", err)
+	}
+	if slices.Equal(m.Versions, v.Metadata.Versions) { // during a rollout, another version may have answered
+		v.Described.Store(new(m))
+	}
+	return m, nil
+}
+
+// askAnyReplica fetches the JSON below the model's path from a replica. If the model is scaled to zero, the call wakes
+// the model and waits for a replica. Waking is worthwhile because clients usually send inferences right afterwards.
+func (g *Gateway) askAnyReplica(c *call, suffix string) (text json.RawMessage, err error) {
 	var ticket holdTicket
 	defer g.held.leave(&ticket)
 	for {
@@ -84,8 +107,8 @@ func (g *Gateway) configuration(c *call) (text json.RawMessage, err error) {
 			return cmp.Compare(ejectionRank(a, now), ejectionRank(b, now))
 		})
 		for _, h := range hosts[:min(len(hosts), maxAttempts)] {
-			err = g.queryReplica(c.ctx, h.Replica, h.Path+"/config", &text)
-			if err == nil && h.Features != nil {
+			err = g.queryReplica(c.ctx, h.Replica, h.Path+suffix, &text)
+			if err == nil && h.Features != nil && suffix != "" {
 				return configWithKeys(h.Features, text)
 			}
 			if status := oip.StatusOf(err); status != http.StatusBadGateway && status != http.StatusServiceUnavailable {
@@ -281,6 +304,11 @@ func (g *Gateway) metadata(c *call) (m oip.ModelMetadata, v *routing.Version, er
 	v = routing.Preferred(versions)
 	c.version = v.Number
 	m = v.Metadata
+	if v.Described != nil {
+		if m, err = g.describedByServer(c, v); err != nil {
+			return m, nil, err
+		}
+	}
 	if c.ref == "" {
 		m.Versions = nil
 		for _, v := range slices.Backward(versions) {

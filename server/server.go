@@ -298,6 +298,7 @@ func (p *process) newAPI(conf api.Config) *api.Server {
 	conf.SingleUser = c.SingleUser
 	conf.EnableDebug = c.EnableDebug
 	conf.ConsulTaskIdentity = c.ConsulTaskIdentity
+	conf.TLS = !c.Dev
 	conf.ACL.Enabled = c.ACL && !c.Dev
 	conf.Logger = p.log.With("part", "api")
 	conf.Process = p.diag

@@ -91,8 +91,8 @@ type State struct {
 	Digest   string `json:",omitempty"` // onnx: the artifact in use
 	Size     int64  `json:",omitempty"`
 	Manifest bool   `json:",omitempty"` // onnx: the artifact is a manifest
-	Address  string `json:",omitempty"` // onnx: the worker's listen address, host:port
-	TLS      bool   `json:",omitempty"` // onnx: the worker uses TLS
+	Address  string `json:",omitempty"` // host:port of the model's worker or proxy
+	TLS      bool   `json:",omitempty"` // the worker or proxy uses TLS
 	IP       string `json:",omitempty"` // containers: the address on the engine's network
 
 	StopSignal syscall.Signal `json:",omitempty"` // replaces the driver's default stop signal
@@ -147,6 +147,8 @@ type Config struct {
 	// Certify obtains a model worker's certificate. If Certify is nil, the worker does not use TLS. The driver calls
 	// Certify after fetching the model, because a certificate obtained earlier could expire during the fetch.
 	Certify func(context.Context) (*TLSFiles, error)
+
+	proxyAddress string // see StartProxy
 }
 
 func (c *Config) notice(format string, args ...any) {
@@ -182,5 +184,8 @@ func StopSignal(t *cluster.Task, run State) (syscall.Signal, error) {
 }
 
 func (c *Config) state(driver string) State {
-	return State{Driver: driver, AllocID: c.Alloc.ID, Task: c.Task.Name}
+	return State{
+		Driver: driver, AllocID: c.Alloc.ID, Task: c.Task.Name,
+		Address: c.proxyAddress, TLS: c.proxyAddress != "" && c.Certify != nil,
+	}
 }

@@ -39,8 +39,8 @@ const (
 	workerJitter = 1. / 12
 )
 
-// certificateHook provides and renews a model worker's TLS certificate. The worker reloads the files by itself. Those
-// files are the hook's persisted state.
+// certificateHook provides and renews the TLS certificate of a model's worker or proxy, which reloads the files by
+// itself. Those files are the hook's persisted state.
 type certificateHook struct{ base }
 
 func newCertificate(b base) Hook { return &certificateHook{base: b} }
@@ -48,11 +48,15 @@ func newCertificate(b base) Hook { return &certificateHook{base: b} }
 func (h *certificateHook) dir() string { return filepath.Join(h.task.PrivateDir(), "tls") }
 
 func (h *certificateHook) BeforeStart(_ context.Context, c *driver.Config) error {
-	if h.node.Certifier == nil || c.Task.Driver != driver.DriverONNX {
+	if h.node.Certifier == nil || c.Task.Model == nil {
 		return nil
 	}
+	owner := c.Owner
+	if c.Task.Server != nil {
+		owner = h.node.Drivers.ProxyOwner(c)
+	}
 	c.Certify = func(ctx context.Context) (*driver.TLSFiles, error) {
-		if err := makePrivate(h.dir(), c.Owner); err != nil {
+		if err := makePrivate(h.dir(), owner); err != nil {
 			return nil, err
 		}
 		return h.node.Certifier.Ensure(ctx, c.Alloc.ID, h.dir(), true)

@@ -39,6 +39,7 @@ var hooks = []entry{
 	{"devices", newDevices},
 	{"certificate", newCertificate},
 	{"probe", newProbe},
+	{"proxy", newProxy},
 	{"notice", newNotice},
 }
 

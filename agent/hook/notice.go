@@ -40,8 +40,11 @@ func newNotice(b base) Hook {
 }
 
 // getsNotice reports whether a stop of the allocation would notify the task. In a group that saves its work, sidecars
-// keep running while the main tasks save.
+// keep running while the main tasks save. A model server gets no signal while it has open requests; see proxyHook.
 func getsNotice(s Spec) bool {
+	if s.Task.Server != nil {
+		return false
+	}
 	if !s.Group.SavesOnStop() {
 		return s.Alloc.DesiredStatus == cluster.AllocDesiredEvict
 	}

@@ -74,7 +74,7 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 		}
 		conclusive := ok || failures >= probeFailures
 		if conclusive && serving.Ready != ok {
-			if ok && spec.Task.GPUs() > 0 {
+			if ok && spec.Task.GPUs() > 0 && spec.Task.Server == nil {
 				if e, err := h.placementEvent(ctx, run.State()); err != nil {
 					h.log.Warn("cannot learn where the model runs", "model", model.Name, "error", err)
 				} else {

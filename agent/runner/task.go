@@ -486,8 +486,8 @@ func (t *taskRunner) terminate(ctx context.Context, h driver.Handle, cause stopC
 	t.terminating.Store(true)
 	delay := t.announceDelay(cause, groupRestarts)
 	t.owner.flushServices(ctx)
-	t.hooks.BeforeKill(ctx)
-	if !t.awaitDelay(ctx, h, delay) {
+	t.beforeKill(ctx, cause)
+	if ctx.Err() != nil || !t.awaitDelay(ctx, h, delay) {
 		return ctx.Err() == nil
 	}
 

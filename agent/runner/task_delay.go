@@ -49,3 +49,14 @@ func (t *taskRunner) awaitDelay(ctx context.Context, h driver.Handle, delay time
 	}
 	return true
 }
+
+// beforeKill runs the hooks ahead of the kill signal. They wait less if the agent is stopping too, or if the task is
+// unhealthy and may never finish its requests.
+func (t *taskRunner) beforeKill(ctx context.Context, cause stopCause) {
+	if cause == suspended || cause == unhealthy {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, maxSuspendDelay)
+		defer cancel()
+	}
+	t.hooks.BeforeKill(ctx)
+}

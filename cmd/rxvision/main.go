@@ -61,7 +61,7 @@ Exit codes:
 		newJob(), newCheckpoint(), newModel(), newFeature(), newInfer(), newLogs(), newBench())
 	group("Run a cluster", newServer(), newAgent(), newGateway(), newWorker(), newFirstBoot(), newRuntime(), newDoctor())
 	group("Administer a cluster", newNode(), newCost(), newSnapshot(), newRecovery(), newTLS(), newKeyring(), newImport())
-	root.AddCommand(newVersion())
+	root.AddCommand(newVersion(), newModelProxy())
 	root.Version = versionLine()
 	root.SetVersionTemplate("{{.Version}}\n")
 	root.Flags().Bool("version", false, "print the version")

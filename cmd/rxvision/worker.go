@@ -84,15 +84,21 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 	f.StringVar(&m.Version, "version", "1", "model version in URLs")
 	f.StringVar(&config, "model-config", "",
 		"Triton model configuration, as a config.pbtxt path or inline JSON (default: tuned automatically)")
+	identityFlags(cmd, &identity)
+	f.BoolVar(&check, "check", false, "load the model, print its metadata and exit")
+	f.StringVar(&probe, "probe", "", "execution provider to test instead of serving a model (used by agents)")
+	f.BoolVar(&spare, "spare", false, "load ONNX Runtime and wait for the agent to assign a model (used by agents)")
+	return cmd
+}
+
+// identityFlags adds the flags with which an agent passes a certificate.
+func identityFlags(cmd *cobra.Command, identity *worker.Identity) {
+	f := cmd.Flags()
 	f.StringVar(&identity.CA,
 		"tls-ca", "", "PEM file of the region's CA; enables mTLS and admits only gateways and this node's agent")
 	f.StringVar(&identity.Cert, "tls-cert", "", "PEM file of the worker's certificate")
 	f.StringVar(&identity.Key, "tls-key", "", "PEM file of the private key for --tls-cert")
 	f.StringVar(&identity.Node, "tls-node", "", "ID of the node whose agent may connect")
-	f.BoolVar(&check, "check", false, "load the model, print its metadata and exit")
-	f.StringVar(&probe, "probe", "", "execution provider to test instead of serving a model (used by agents)")
-	f.BoolVar(&spare, "spare", false, "load ONNX Runtime and wait for the agent to assign a model (used by agents)")
-	return cmd
 }
 
 // probeProvider runs a tiny model on an execution provider. If that fails, it prints the reason as JSON.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"sync/atomic"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/canary"
@@ -87,6 +88,10 @@ func newVersion(model string, route *pb.VersionRoute) (*Version, []*Features, er
 		Wakes:     route.Wakes,
 		Obstacle:  route.Obstacle,
 		Features:  features[min(1, len(route.Features))],
+	}
+	var server struct{ Protocol string }
+	if json.Unmarshal(route.Config, &server) == nil && server.Protocol == cluster.ProtocolOIP {
+		v.Described = new(atomic.Pointer[oip.ModelMetadata])
 	}
 	if v.Cached {
 		v.CacheKey = fmt.Sprintf("%s/%d/%s/%x", model, route.Version, record.Digest, sha256.Sum256(route.Config))

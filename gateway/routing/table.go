@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/canary"
@@ -58,6 +59,10 @@ type Version struct {
 	// send. While jobs or their versions differ, it describes one replica; see FeaturesOf.
 	Features        *Features
 	replicaFeatures map[*Replica]*Features
+
+	// Described is nil unless the replicas are other servers of the Open Inference Protocol. Only they know the model's
+	// inputs and outputs, and it caches their answer.
+	Described *atomic.Pointer[oip.ModelMetadata]
 
 	Ready    []*Replica
 	Starting int    // live replicas that are not ready

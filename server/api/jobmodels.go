@@ -12,7 +12,7 @@ import (
 	"github.com/rxvision/rxvision/server/registry"
 )
 
-// unknownModels reports the unregistered models that a job's onnx tasks refer to. It works on the submitted api.Job,
+// unknownModels reports the unregistered models that a job's tasks refer to. It works on the submitted api.Job,
 // because an invalid job cannot be converted to a cluster.Job. To avoid revealing which models exist, unknownModels
 // skips those that the caller lacks permission to serve. checkServe rejects jobs that use such models.
 func (r *request) unknownModels(snap *state.Snapshot, in *api.Job) (problems jobspec.Problems) {
@@ -21,20 +21,25 @@ func (r *request) unknownModels(snap *state.Snapshot, in *api.Job) (problems job
 			continue
 		}
 		for _, t := range g.Tasks {
-			if t == nil || t.Driver != jobspec.DriverONNX {
+			if t == nil {
 				continue
 			}
-			name, _ := t.Config["model"].(string)
+			key := "meta." + jobspec.MetaModel
+			name := t.Meta[jobspec.MetaModel]
+			if t.Driver == jobspec.DriverONNX {
+				key = "config.model"
+				name, _ = t.Config["model"].(string)
+			}
 			ref, err := jobspec.ParseModelRef(name)
-			if err != nil || t.Config["ensemble_scheduling"] != nil {
-				continue // jobspec reports invalid references, and ensembles are registered with the job
+			if err != nil || t.Config["ensemble_scheduling"] != nil || t.Meta[jobspec.MetaModelSource] != "" {
+				continue // jobspec reports invalid references, and the others are registered with the job
 			}
 			if !r.may(acl.ModelServe, "", ref.Name) {
 				continue
 			}
 			if _, err := snap.ResolveModel(ref); err != nil {
 				problems = append(problems, jobspec.Problem{
-					Path: fmt.Sprintf("group.%s.task.%s.config.model", *g.Name, t.Name), Text: err.Error(),
+					Path: fmt.Sprintf("group.%s.task.%s.%s", *g.Name, t.Name, key), Text: err.Error(),
 				})
 			}
 		}
@@ -46,16 +51,17 @@ func (r *request) unknownModels(snap *state.Snapshot, in *api.Job) (problems job
 // step.
 func (r *request) mayReadModel(model string) bool { return r.may(acl.ModelRead, "", model) }
 
-// inlineEnsembles builds the ensembles (pipelines of models) that are defined in j's tasks. It updates each such task
-// to refer to its ensemble, but stores nothing. In the returned snapshot, model references resolve as if j had been
-// registered.
+// inlineEnsembles builds the model versions that are defined in j's tasks: ensembles (pipelines of models), and the
+// versions of servers that bring their own weights. It updates each such task to refer to its version, but stores
+// nothing. In the returned snapshot, model references resolve as if j had been registered.
 func (s *Server) inlineEnsembles(r *request, j *cluster.Job) ([]*registry.Ensemble, *state.Snapshot, error) {
 	var ensembles []*registry.Ensemble
 	snap := s.cfg.Store.State().Snapshot()
 	for _, g := range j.TaskGroups {
 		for _, t := range g.Tasks {
 			config := jobspec.Graph(t)
-			if config == nil {
+			source := t.Meta[jobspec.MetaModelSource]
+			if config == nil && source == "" {
 				continue
 			}
 			// Catch up before building the first ensemble. The model version of each step is chosen from this server's
@@ -67,7 +73,14 @@ func (s *Server) inlineEnsembles(r *request, j *cluster.Job) ([]*registry.Ensemb
 				snap = s.cfg.Store.State().Snapshot()
 			}
 			path := fmt.Sprintf("group.%s.task.%s.config", g.Name, t.Name)
-			e, err := registry.NewEnsemble(snap, t.Model.Name, config, r.mayReadModel)
+			var e *registry.Ensemble
+			var err error
+			if source != "" {
+				path = fmt.Sprintf("group.%s.task.%s.meta.%s", g.Name, t.Name, jobspec.MetaModelSource)
+				e, err = registry.NewExternal(t.Model.Name, source)
+			} else {
+				e, err = registry.NewEnsemble(snap, t.Model.Name, config, r.mayReadModel)
+			}
 			if err != nil {
 				return nil, nil, cluster.Errorf(cluster.CodeOf(err), "%s: %v", path, err)
 			}
@@ -108,9 +121,13 @@ func (s *Server) applyRegistration(r *request, cmd *state.RegisterJob) (state.Re
 	}
 	for _, e := range ensembles {
 		if !r.may(acl.ModelPush, "", e.Version.Model) {
+			what := "an ensemble"
+			if e.Version.Platform == cluster.PlatformFiles {
+				what = "a version"
+			}
 			return state.Result{}, cluster.Errorf(cluster.CodeForbidden,
-				"Permission denied: %s defines an ensemble, and registering it as model %q needs %s",
-				e.Path, e.Version.Model, acl.ModelPush)
+				"Permission denied: %s defines %s, and registering it as model %q needs %s",
+				e.Path, what, e.Version.Model, acl.ModelPush)
 		}
 	}
 	models, err := s.models()

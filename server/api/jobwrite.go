@@ -41,7 +41,7 @@ func jobWriteResponse(res state.Result, warnings string) *response {
 func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*cluster.Job, []string, error) {
 	s.applyNamespaceDefaults(in)
 	j, warnings, err := jobspec.FromAPI(in, jobspec.Options{
-		Drivers: s.cfg.Drivers, Region: s.cfg.Region, ConsulTaskIdentity: s.cfg.ConsulTaskIdentity,
+		Drivers: s.cfg.Drivers, Region: s.cfg.Region, ConsulTaskIdentity: s.cfg.ConsulTaskIdentity, TLS: s.cfg.TLS,
 	})
 	var problems jobspec.Problems
 	if err != nil && !errors.As(err, &problems) {

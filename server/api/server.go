@@ -167,6 +167,8 @@ type Config struct {
 	Drivers []string
 	// ConsulTaskIdentity adds the identity consul_default to tasks with a consul block.
 	ConsulTaskIdentity bool
+	// TLS reports whether gateways reach the models over TLS, as they do outside development mode.
+	TLS bool
 
 	ACL ACL
 	// EnableDebug serves profiles and host details even if ACLs are disabled.

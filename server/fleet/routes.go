@@ -395,10 +395,11 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 }
 
 // modelConfig returns the model configuration that gateways get for a task. The config of a task with its own server
-// describes a command, which may hold secrets and is of no use to them.
+// describes a command, which may hold secrets and is of no use to them. They learn only the protocol, which they
+// need even while there are no replicas.
 func modelConfig(t *cluster.Task) []byte {
 	if t.Server != nil {
-		return []byte{}
+		return []byte(`{"protocol":"` + t.Server.Protocol + `"}`)
 	}
 	return t.Config
 }

@@ -45,7 +45,7 @@ func (c *checker) canaryAnalysis(job *cluster.Job, g *cluster.TaskGroup, path st
 			c.errorf(at(name), "has no effect without canaries: set update { canary }")
 		case !servesModel(g):
 			c.errorf(at(name),
-				"has no effect: no task in the group serves a model (driver onnx), so there is no traffic to split")
+				"has no effect: no task in the group serves a model (onnx or rx_model), so there is no traffic to split")
 		}
 	}
 	if len(in) == 0 {

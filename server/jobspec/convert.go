@@ -21,6 +21,8 @@ type Options struct {
 	Region string
 	// ConsulTaskIdentity adds the identity consul_default to tasks that have a consul block, or whose group has one.
 	ConsulTaskIdentity bool
+	// TLS is false in development mode, where every process on the host can reach the models anyway.
+	TLS bool
 }
 
 // DefaultRegion is used when neither the job nor Options specifies a region.
@@ -28,8 +30,8 @@ const DefaultRegion = "global"
 
 // FromAPI validates a submitted job and converts it to its stored form. It fills in Nomad's documented defaults and
 // merges the job's update, reschedule and migrate blocks into each group. It also adds a serving port to groups with
-// an onnx task. The conversion is deterministic, and resubmitting a marshaled result yields the same result. FromAPI
-// does not modify job.
+// a model. The conversion is deterministic, and resubmitting a marshaled result yields the same result. FromAPI does
+// not modify job.
 //
 // If the job is invalid, the error has type Problems and lists every problem. Otherwise FromAPI also returns any
 // warnings for the user.
@@ -234,6 +236,7 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 	c.fitLogs(g, join(path, "ephemeral_disk.size"))
 	c.checkMainTask(g, path)
 	c.gangNetwork(g, in, path)
+	c.checkModelServer(g, path)
 	c.servingPorts(g, path)
 	c.checkScalingMetrics(g, join(path, "scaling"))
 	g.Trial = c.canaryAnalysis(out, g, join(path, "meta"))
@@ -307,6 +310,7 @@ func (c *checker) task(
 	c.notNegative(t.KillTimeout, join(path, "kill_timeout"))
 	c.notNegative(t.ShutdownDelay, join(path, "shutdown_delay"))
 	c.driver(g, t, in.Config, path)
+	c.modelServer(t, path)
 	artifacts := nonNil(in.Artifacts)
 	for i, a := range artifacts {
 		t.Artifacts = append(t.Artifacts, c.artifact(a, element(join(path, "artifact"), i, len(artifacts))))

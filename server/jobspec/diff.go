@@ -29,7 +29,7 @@ const (
 // For a new job, old is nil; for a deleted job, new is nil. If contextual is set, changed blocks also list their
 // unchanged fields. If plan is not nil, groups and tasks are annotated with the planned actions.
 //
-// Fields managed by the server (status, version, indexes) are ignored. The model versions of an onnx task are
+// Fields managed by the server (status, version, indexes) are ignored. The model versions of a task are
 // compared only if both jobs have pinned one.
 func Diff(old, new *cluster.Job, contextual bool, plan *cluster.PlanAnnotations) *api.JobDiff {
 	d := differ{contextual}

@@ -208,7 +208,8 @@ func (c *checker) config(t *cluster.Task, config map[string]any, path string) {
 // serves an existing model from the registry.
 func Graph(t *cluster.Task) []byte {
 	var config map[string]json.RawMessage
-	if t.Model == nil || json.Unmarshal(t.Config, &config) != nil || config["ensemble_scheduling"] == nil {
+	if t.Model == nil || t.Server != nil || json.Unmarshal(t.Config, &config) != nil ||
+		config["ensemble_scheduling"] == nil {
 		return nil
 	}
 	maps.DeleteFunc(config, func(name string, _ json.RawMessage) bool {
@@ -420,8 +421,11 @@ func ParseModelRef(ref string) (*cluster.ModelRef, error) {
 	return m, nil
 }
 
-// ServingPort returns the label of the port that an onnx task's worker listens on.
+// ServingPort returns the label of the port on which gateways reach a task's model.
 func ServingPort(t *cluster.Task) string {
+	if t.Server != nil {
+		return t.Server.Port
+	}
 	var config struct{ Port string }
 	if json.Unmarshal(t.Config, &config) != nil || config.Port == "" {
 		return defaultServingPort
@@ -429,12 +433,12 @@ func ServingPort(t *cluster.Task) string {
 	return config.Port
 }
 
-// servingPorts ensures that each onnx task in a group has its own port. If the default port is needed but not
+// servingPorts ensures that each task with a model has its own port. If the default port is needed but not
 // declared, it is added as a dynamic port.
 func (c *checker) servingPorts(g *cluster.TaskGroup, path string) {
 	user := map[string]string{}
 	for _, t := range g.Tasks {
-		if t.Driver != DriverONNX || t.Config == nil {
+		if t.Server == nil && (t.Driver != DriverONNX || t.Config == nil) {
 			continue
 		}
 		label := ServingPort(t)
@@ -442,6 +446,9 @@ func (c *checker) servingPorts(g *cluster.TaskGroup, path string) {
 			continue // the task's own port
 		}
 		at := join(path, "task."+t.Name+".config.port")
+		if t.Server != nil {
+			at = join(path, "task."+t.Name+".meta.rx_model_port")
+		}
 		if other, taken := user[label]; taken {
 			c.errorf(at, "tasks %s and %s would both listen on port %s; use a different port for one of them",
 				quote(other), quote(t.Name), quote(label))

@@ -51,6 +51,14 @@ var metaKeys = map[string]level{
 	"rx_checkpoint_retention": levelGroup, // age at which a checkpoint is deleted, default 720h
 	"rx_gang":                 levelGroup, // "true": place all of the group's allocations or none; see gang.go
 	"rx_max_run_duration":     levelGroup, // time limit from the start of the main tasks; then the allocation fails
+	"rx_model":                levelTask,  // the model that the task's own server serves; see modelserver.go
+	"rx_model_drain":          levelTask,
+	"rx_model_health":         levelTask,
+	"rx_model_name":           levelTask,
+	"rx_model_port":           levelTask,
+	"rx_model_protocol":       levelTask,
+	"rx_model_slots":          levelTask,
+	"rx_model_source":         levelTask,
 	"rx_movable":              levelGroup, // whether an allocation may be moved to another node to free capacity
 	"rx_min_runtime":          levelGroup, // how long a newly started allocation is protected from preemption
 	"rx_preempt_grace":        levelGroup, // time between the preemption notice and the kill, default 30s

@@ -113,7 +113,7 @@ func (c *checker) checkNetworkUsers(g *cluster.TaskGroup, path string) {
 		}
 	}
 	for _, t := range g.Tasks {
-		if t.Driver == DriverONNX && n.Mode == cluster.NetworkNone {
+		if t.Model != nil && n.Mode == cluster.NetworkNone {
 			c.errorf(join(at, "mode"), `is "none", so gateways could not reach the model of task %s: use "bridge"`,
 				quote(t.Name))
 		}

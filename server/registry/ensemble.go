@@ -12,8 +12,8 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 )
 
-// Ensemble is a model version that a job defines in a task's config. It exists only in memory until RegisterJob is
-// called.
+// Ensemble is a model version that a job defines: see NewEnsemble and NewExternal. It exists only in memory until
+// RegisterJob is called.
 type Ensemble struct {
 	Version *cluster.ModelVersion // the version number, inputs and outputs are not set yet
 	Path    string                // location of the ensemble in the job; set by the caller, for error messages
@@ -37,7 +37,26 @@ func NewEnsemble(
 	if f.Models, err = f.steps(snap, name, allowed); err != nil {
 		return nil, err
 	}
-	manifest, err := json.Marshal(&f.ModelManifest)
+	return newInline(name, &f.ModelManifest, config)
+}
+
+// NewExternal builds the version of a model whose server brings its own weights. Its only file holds the source, which
+// is any text that tells the versions apart.
+func NewExternal(name, source string) (*Ensemble, error) {
+	text := []byte(source + "\n")
+	file := cluster.ModelFile{Path: "SOURCE", Digest: blob.Sum(text).String(), Size: int64(len(text))}
+	e, err := newInline(name, &cluster.ModelManifest{Files: []cluster.ModelFile{file}}, text)
+	if err != nil {
+		return nil, err
+	}
+	e.Version.Platform = cluster.PlatformFiles
+	e.Version.Properties = map[string]string{"source": source}
+	return e, nil
+}
+
+// newInline builds a version whose manifest lists one file, with the given contents.
+func newInline(name string, files *cluster.ModelManifest, config []byte) (*Ensemble, error) {
+	manifest, err := json.Marshal(files)
 	if err != nil {
 		return nil, fmt.Errorf("manifest of model %q: %w", name, err)
 	}
@@ -45,7 +64,7 @@ func NewEnsemble(
 		Model:    name,
 		Digest:   blob.Sum(manifest).String(),
 		Size:     int64(len(manifest)),
-		Manifest: &f.ModelManifest,
+		Manifest: files,
 	}
 	return &Ensemble{Version: v, config: config, manifest: manifest}, nil
 }
@@ -95,6 +114,9 @@ func (r *Registry) stage(ctx context.Context, e *Ensemble) (held []blob.Digest, 
 	held = append(held, manifest)
 	if known := r.cfg.Store.State().Snapshot().VersionByDigest(e.Version.Model, e.Version.Digest); known != nil {
 		e.Version = known
+		return held, nil
+	}
+	if e.Version.Platform == cluster.PlatformFiles {
 		return held, nil
 	}
 	return held, r.check(ctx, e.Version)

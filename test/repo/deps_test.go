@@ -96,7 +96,9 @@ var rules = []rule{
 	{"raftstore/recovery/asset", []string{"recovery"}, "it sees the keyring and the certificates through functions"},
 	{"raftstore/recovery/memcluster", []string{"raftstore"}, "it stands in for a Raft cluster in tests"},
 
-	{"agent/driver", []string{"engine", "grant"}, "a driver starts one task and is independent of the servers"},
+	{"agent/driver", []string{
+		"engine", "grant", "modelproxy",
+	}, "a driver starts one task and is independent of the servers"},
 	{"agent/artifact", []string{"egress", "grant"}, "it downloads into a scratch directory and is independent of tasks"},
 	{"agent/network", []string{"egress", "grant"}, "it changes the host's network and is independent of tasks"},
 	{"agent/egress", []string{"grant"}, "it checks addresses and is independent of tasks"},

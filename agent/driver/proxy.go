@@ -1,0 +1,117 @@
+package driver
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+
+	"github.com/rxvision/rxvision/agent/modelproxy"
+	"github.com/rxvision/rxvision/internal/proc"
+)
+
+// Limits of the proxy in front of a model server. They come on top of the task's resources.
+const (
+	proxyMemory   = 2 << 30 // bytes; it uses about 20 MiB, plus the bodies of OIP requests
+	proxyLogBytes = 1 << 20
+)
+
+// proxyAddresses returns the address at which gateways reach a task's proxy, and the proxy's configuration.
+//
+// The proxy and the server use the same port number on different IP addresses. The scheduler has reserved that number,
+// and a server that tries to listen on all addresses fails, instead of bypassing the proxy.
+func (c *Config) proxyAddresses() (address string, p modelproxy.Config, err error) {
+	t := c.Task
+	p = modelproxy.Config{Model: t.Model.Name, Version: t.Model.Version, Server: *t.Server}
+	if address, p.Listen, err = c.address(t.Server.Port); err != nil {
+		return "", p, err
+	}
+	host, _, _ := net.SplitHostPort(address) // both have just been joined
+	_, port, _ := net.SplitHostPort(p.Listen)
+
+	if c.Network.Namespace == "" {
+		if c.Certify != nil {
+			return "", p, errors.New(`in network mode "host", every task on the node could reach the model server: ` +
+				`set mode = "bridge" in the group's network block`)
+		}
+		p.Backend = net.JoinHostPort("127.0.0.2", port)
+		if host == "127.0.0.2" {
+			p.Backend = net.JoinHostPort("127.0.0.3", port)
+		}
+		return address, p, nil
+	}
+
+	own := c.Network.Address
+	if status := c.Alloc.NetworkStatus; status != nil && status.AddressIPv6 != "" && net.ParseIP(host).To4() == nil {
+		own = status.AddressIPv6
+	}
+	if own == "" {
+		return "", p, errors.New("the group's network has no address, so gateways could not reach the model server")
+	}
+	p.Listen = net.JoinHostPort(own, port)
+	p.Backend = net.JoinHostPort("127.0.0.1", port)
+	return address, p, nil
+}
+
+// StartProxy starts the proxy in front of a task's model server, and adds the server's address to the task's
+// environment. The State of the task's next run has the proxy's address. The function save stores the proxy's own State
+// for RecoverProxy.
+func (d *Drivers) StartProxy(ctx context.Context, c *Config, save func(State) error) (Handle, error) {
+	address, p, err := c.proxyAddresses()
+	if err != nil {
+		return nil, err
+	}
+	config, err := json.Marshal(p)
+	if err != nil {
+		return nil, err
+	}
+	spec := proc.Spec{
+		Path: d.executable(), Args: []string{"model-proxy", string(config)}, Dir: "/",
+		Env:        []string{"GOMAXPROCS=4", "GOMEMLIMIT=" + strconv.Itoa(proxyMemory/2)},
+		StatusFile: c.StatusFile + ".proxy", NetNamespace: c.Network.Namespace,
+		Stderr: proc.LogFiles{Dir: c.Dir.Logs(), Name: c.Task.Name + ".proxy", MaxFiles: 2, MaxBytes: proxyLogBytes},
+		Cgroup: d.cgroup(c.Alloc.ID+"-proxy", c.Task.Name),
+	}
+	if spec.Cgroup != "" && d.host.Limits {
+		spec.Limits = proc.Limits{MemoryBytes: proxyMemory, PIDs: maxProcesses}
+	}
+	if owner := d.ProxyOwner(c); owner != AgentUser {
+		spec.User = fmt.Sprintf("%d:%d", owner.UID, owner.GID)
+		spec.Isolation = &proc.Isolation{}
+		if spec.Path != selfProgram {
+			spec.Isolation.Mounts = []proc.Mount{hostMount(spec.Path)}
+		}
+	}
+	if c.Certify != nil {
+		tls, err := c.Certify(ctx)
+		if err != nil {
+			return nil, transient{fmt.Errorf("get the proxy's certificate: %w", err)}
+		}
+		spec.Args = append(spec.Args, "-tls-cert", tls.Cert, "-tls-key", tls.Key, "-tls-ca", tls.CA, "-tls-node", tls.Node)
+		if spec.Isolation != nil {
+			spec.Isolation.Mounts = append(spec.Isolation.Mounts, proc.Mount{Source: tls.Dir})
+		}
+	}
+
+	host, port, _ := net.SplitHostPort(p.Backend)
+	c.Env.Add(map[string]string{
+		"RX_MODEL_HOST": host, "RX_MODEL_PORT": port,
+		"RX_MODEL_NAME": p.Server.Name, "RX_MODEL_SLOTS": strconv.Itoa(p.Server.Slots),
+	})
+	c.notice("The model server must listen on %s only. It is ready once GET %s succeeds", p.Backend, p.Server.Health)
+	c.proxyAddress = address
+	return handle(startProcess(proc.Start, spec, c.state(c.Task.Driver), save, nil))
+}
+
+// ProxyOwner returns the user that a task's proxy runs as: the allocation's own, if the host can isolate processes.
+func (d *Drivers) ProxyOwner(c *Config) Owner {
+	if !d.host.Isolation || c.Group == 0 {
+		return AgentUser
+	}
+	return Owner{c.Group, c.Group}
+}
+
+// RecoverProxy is like Driver.Recover for a process from StartProxy.
+func RecoverProxy(s State) (Handle, error) { return handle(recoverProcess(s, nil)) }

@@ -1,0 +1,248 @@
+package modelproxy
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/rxvision/rxvision/internal/inference/oip"
+)
+
+// maxBody limits each response, and all buffered requests together, in bytes.
+const maxBody = 256 << 20
+
+// serverPath returns the path of the model at the server. It names no version, because the server has its own numbers.
+func (p *proxy) serverPath() string { return "/v2/models/" + url.PathEscape(p.Server.Name) }
+
+func (p *proxy) version() string { return strconv.FormatUint(p.Version, 10) }
+
+// infer does for a gateway what a worker does. It takes every encoding that gateways send, queues the request until a
+// slot is free, and answers under the model's name and version in the registry.
+func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
+	switch {
+	case r.ContentLength < 0 || r.ContentLength > maxBody:
+		discard(r)
+		return p.fail(w, oip.TooLarge(r.ContentLength, maxBody, ""))
+	case !p.memory.TryAcquire(r.ContentLength):
+		discard(r)
+		return p.fail(w, oip.Errorf(http.StatusTooManyRequests, "request memory limit reached; retry later"))
+	}
+	defer p.memory.Release(r.ContentLength)
+	request, err := readRequest(r)
+	if err != nil {
+		return p.fail(w, err)
+	}
+
+	start := time.Now()
+	release, err := p.awaitSlot(r.Context(), request.Timeout())
+	if err != nil {
+		return p.fail(w, err)
+	}
+	defer release()
+	queued := time.Since(start).Microseconds()
+	response, err := p.call(r, request)
+	release()
+	switch {
+	case notSent(err):
+		return p.decline(w, r, declinedUnavailable)
+	case oip.StatusOf(err) != 0:
+		return p.fail(w, err)
+	case err != nil:
+		p.abort(r, err) // as when a worker crashes
+	}
+
+	response.ModelName = p.Model
+	response.ModelVersion = p.version()
+	response.ID = request.ID
+	parts, err := encodeResponse(w.Header(), r, request, response)
+	if err != nil {
+		return p.fail(w, err)
+	}
+	if p.Server.Slots > 0 { // otherwise the queue is the server's, and unknown
+		w.Header().Set(oip.HeaderQueueTime, strconv.FormatInt(queued, 10))
+		p.stats.queued.Add(queued)
+	}
+	w.Header().Set("Content-Length", strconv.FormatInt(size(parts), 10))
+	_, _ = parts.WriteTo(w) // fails only if the gateway has left
+	return http.StatusOK
+}
+
+// awaitSlot is like acquire, but gives up after the request's own queue timeout, unless that is 0.
+func (p *proxy) awaitSlot(ctx context.Context, timeout time.Duration) (release func(), err error) {
+	if timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, timeout)
+		defer cancel()
+	}
+	if release, err = p.acquire(ctx); err != nil {
+		return nil, oip.Errorf(http.StatusGatewayTimeout, "the request timed out while all %d slots were taken",
+			p.Server.Slots)
+	}
+	return release, nil
+}
+
+func isMessage(r *http.Request) bool { return r.Header.Get("Content-Type") == oip.ContentProtobuf }
+
+func readRequest(r *http.Request) (*oip.Request, error) {
+	body := make([]byte, r.ContentLength)
+	if _, err := io.ReadFull(r.Body, body); err != nil {
+		return nil, err
+	}
+	if isMessage(r) {
+		call, err := oip.DecodeCall(body)
+		if err != nil {
+			return nil, err
+		}
+		return &call.Request, nil
+	}
+	length, err := oip.ParseHeaderLength(r.Header.Get(oip.HeaderLength))
+	if err != nil {
+		return nil, err
+	}
+	if length == 0 {
+		return nil, oip.Errorf(http.StatusBadRequest,
+			"a model with its own server needs named inputs: remove the header %s: 0", oip.HeaderLength)
+	}
+	return oip.DecodeRequest(body, length)
+}
+
+// encodeResponse encodes a response as the gateway's request r asks, and sets the headers that describe the encoding.
+func encodeResponse(h http.Header, r *http.Request, request *oip.Request, response *oip.Response) (net.Buffers, error) {
+	if isMessage(r) {
+		h.Set("Content-Type", oip.ContentProtobuf)
+		return response.EncodeMessage()
+	}
+	head, tail, err := response.Encode(nil, request)
+	return joinParts(h, head, tail), err
+}
+
+// joinParts returns the body of an encoded request or response, and sets the headers that describe it.
+func joinParts(h http.Header, head []byte, tail [][]byte) net.Buffers {
+	h.Set("Content-Type", "application/json")
+	if tail != nil {
+		h.Set("Content-Type", "application/octet-stream")
+		h.Set(oip.HeaderLength, strconv.Itoa(len(head)))
+	}
+	return append(net.Buffers{head}, tail...)
+}
+
+func size(parts net.Buffers) (n int64) {
+	for _, part := range parts {
+		n += int64(len(part))
+	}
+	return n
+}
+
+// takesBinary reports whether the server has Triton's extension for binary tensors. Others get JSON.
+func (p *proxy) takesBinary(ctx context.Context) (bool, error) {
+	if known := p.binary.Load(); known != nil {
+		return *known, nil
+	}
+	var server oip.ServerMetadata
+	err := p.query(ctx, "/v2", &server)
+	if err != nil && oip.StatusOf(err) != http.StatusNotFound {
+		return false, err
+	}
+	binary := slices.Contains(server.Extensions, "binary_tensor_data")
+	p.binary.Store(&binary)
+	return binary, nil
+}
+
+// call runs a request on the server. An error without a status means that the connection failed.
+func (p *proxy) call(r *http.Request, request *oip.Request) (*oip.Response, error) {
+	binary, err := p.takesBinary(r.Context())
+	if err != nil {
+		return nil, err
+	}
+	sent := *request
+	sent.BinaryOutput = binary
+	sent.Outputs = slices.Clone(request.Outputs)
+	for i := range sent.Outputs {
+		sent.Outputs[i].Binary = binary
+	}
+	head, tail, err := sent.Encode(nil, binary)
+	if err != nil {
+		return nil, oip.Errorf(http.StatusBadRequest, "%s", err)
+	}
+
+	req, err := p.post(r, p.serverPath()+"/infer", nil, 0)
+	if err != nil {
+		return nil, err
+	}
+	parts := joinParts(req.Header, head, tail)
+	req.ContentLength = size(parts)
+	req.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(new(slices.Clone(parts))), nil }
+	req.Body, _ = req.GetBody()
+	req.Header["Idempotency-Key"] = nil // not sent; lets the transport retry if the server has closed an idle connection
+	resp, err := p.transport.RoundTrip(req)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+
+	body := bytes.NewBuffer(make([]byte, 0, min(max(resp.ContentLength, 0), maxBody)+bytes.MinRead))
+	_, err = body.ReadFrom(http.MaxBytesReader(nil, resp.Body, maxBody))
+	switch {
+	case errors.As(err, new(*http.MaxBytesError)):
+		return nil, oip.Errorf(http.StatusBadGateway, "the model's response exceeds the limit of %d bytes", maxBody)
+	case err != nil:
+		return nil, err
+	case resp.StatusCode != http.StatusOK:
+		return nil, serverError(resp.StatusCode, body.Bytes())
+	}
+	length, err := oip.ParseHeaderLength(resp.Header.Get(oip.HeaderLength))
+	var response *oip.Response
+	if err == nil {
+		response, err = oip.DecodeResponse(body.Bytes(), length)
+	}
+	if err != nil {
+		return nil, oip.Errorf(http.StatusBadGateway, "cannot decode the model server's response: %v", err)
+	}
+	return response, nil
+}
+
+// describe returns a handler for the model's metadata, or for the JSON object at a path below it.
+func (p *proxy) describe(suffix string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		fields := map[string]json.RawMessage{}
+		if err := p.query(r.Context(), p.serverPath()+suffix, &fields); err != nil {
+			p.fail(w, err)
+			return
+		}
+		if fields == nil {
+			p.fail(w, errors.New("the model server describes the model as null"))
+			return
+		}
+		fields["name"] = fmt.Appendf(nil, "%q", p.Model)
+		if suffix == "" {
+			fields["versions"] = fmt.Appendf(nil, "[%q]", p.version())
+		}
+		respond(w, http.StatusOK, fields)
+	}
+}
+
+// statistics reports the model's statistics, but not those of other models in the same server. The sum over the
+// server's own versions counts as the registry's version.
+func (p *proxy) statistics(w http.ResponseWriter, r *http.Request) {
+	var all oip.StatisticsResponse
+	if err := p.query(r.Context(), p.serverPath()+"/stats", &all); err != nil {
+		p.fail(w, err)
+		return
+	}
+	sum := oip.ModelStatistics{Name: p.Model, Version: p.version()}
+	for i, m := range all.Models {
+		if m.Name == p.Server.Name {
+			sum.Add(&all.Models[i])
+		}
+	}
+	respond(w, http.StatusOK, oip.StatisticsResponse{Models: []oip.ModelStatistics{sum}})
+}

@@ -1,0 +1,131 @@
+package jobspec
+
+import (
+	"cmp"
+	"encoding/json"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// Keys in the meta block of a task that serves a model with its own server.
+const (
+	MetaModel       = "rx_model"
+	MetaModelSource = "rx_model_source"
+)
+
+const (
+	defaultServerDrain = 5 * time.Minute
+	maxServerDrain     = time.Hour
+	maxServerText      = 1024 // bytes in a name, a path or a source
+)
+
+// modelServer parses the rx_model keys of a task, and sets its Model and Server.
+func (c *checker) modelServer(t *cluster.Task, path string) {
+	path = join(path, "meta")
+	ref, serves := t.Meta[MetaModel]
+	for _, key := range sortedKeys(t.Meta) {
+		value := t.Meta[key]
+		switch {
+		case metaKeys[key] != levelTask || !strings.HasPrefix(key, MetaModel+"_"):
+		case !serves:
+			c.errorf(join(path, key), "has no effect without %s", MetaModel)
+		case value == "" || len(value) > maxServerText || strings.ContainsFunc(value, unicode.IsControl):
+			c.errorf(join(path, key), "must be one line of 1 to %d bytes", maxServerText)
+		case hasReference(value):
+			c.errorf(join(path, key), "cannot refer to a node's variables: servers and gateways read it too")
+		}
+	}
+	if !serves {
+		return
+	}
+	if t.Driver == DriverONNX {
+		c.errorf(join(path, MetaModel), "is for tasks with their own server: the onnx driver takes model in its config")
+		return
+	}
+	model, err := ParseModelRef(ref)
+	if err != nil {
+		c.errorf(join(path, MetaModel), "%v", err)
+		return
+	}
+	if t.Meta[MetaModelSource] != "" && (model.Alias != "" || model.Version != 0) {
+		c.errorf(join(path, MetaModel), "%s: expected a name without a version or alias, because %s registers a version",
+			quote(ref), MetaModelSource)
+	}
+
+	s := &cluster.ModelServer{
+		Protocol: t.Meta["rx_model_protocol"],
+		Port:     cmp.Or(t.Meta["rx_model_port"], defaultServingPort),
+		Name:     cmp.Or(t.Meta["rx_model_name"], model.Name),
+		Health:   t.Meta["rx_model_health"],
+		Drain:    cmp.Or(c.metaDuration(t.Meta, "rx_model_drain", path, maxServerDrain), defaultServerDrain),
+	}
+	if _, err := url.ParseRequestURI(s.Health); s.Health != "" && (err != nil || s.Health[0] != '/') {
+		c.errorf(join(path, "rx_model_health"), "%s is not a path such as /health", quote(s.Health))
+	}
+	switch s.Protocol {
+	case cluster.ProtocolOIP:
+		s.Health = cmp.Or(s.Health, "/v2/models/"+url.PathEscape(s.Name)+"/ready")
+	case cluster.ProtocolOpenAI:
+		s.Health = cmp.Or(s.Health, "/health")
+	default:
+		c.errorf(join(path, "rx_model_protocol"),
+			`is %s: use "openai" for the OpenAI API, or "oip" for the Open Inference Protocol`, quote(s.Protocol))
+	}
+	if text, has := t.Meta["rx_model_slots"]; has {
+		if s.Slots, err = strconv.Atoi(text); err != nil || s.Slots < 1 || s.Slots > cluster.MaxServerSlots {
+			c.errorf(join(path, "rx_model_slots"), "%s must be a number between 1 and %d",
+				quote(text), cluster.MaxServerSlots)
+		}
+	}
+	t.Model = model
+	t.Server = s
+}
+
+// needsOwnNetwork reports whether a task's model server must run in a network namespace of its group. In the node's,
+// all tasks of the node could reach it. A container has a network of its own, where the proxy could not.
+func (c *checker) needsOwnNetwork(t *cluster.Task) bool {
+	return t.Server != nil && (c.options.TLS || t.Driver == DriverDocker || t.Driver == DriverPodman)
+}
+
+// checkModelServer checks the group of a task with its own model server. It must run before servingPorts, because it
+// chooses the network mode of a group without a network block.
+func (c *checker) checkModelServer(g *cluster.TaskGroup, path string) {
+	for _, t := range g.Tasks {
+		if t.Server == nil {
+			continue
+		}
+		at := join(path, "task."+t.Name+".meta."+MetaModel)
+		for _, other := range g.Tasks {
+			if other != t && other.Model != nil {
+				c.errorf(at, "task %s serves a model too: move one of them to another group", quote(other.Name))
+			}
+		}
+		if g.Gang != nil {
+			c.errorf(at, "cannot be used in a gang: every allocation of the group must be able to answer requests")
+		}
+		if t.Lifecycle.Once() {
+			c.errorf(at, "cannot be used in a task that runs once: remove its lifecycle block")
+		}
+		var config struct {
+			Mode any `json:"network_mode"`
+		}
+		if json.Unmarshal(t.Config, &config) == nil && config.Mode != nil && config.Mode != "" {
+			c.errorf(join(path, "task."+t.Name+".config.network_mode"),
+				"would take the model server out of the group's network, where its proxy runs: remove it")
+		}
+
+		switch {
+		case !c.needsOwnNetwork(t):
+		case len(g.Networks) == 0:
+			g.Networks = []*cluster.NetworkResource{{Mode: cluster.NetworkBridge}}
+		case !g.Network().Private():
+			c.errorf(join(path, "network.mode"),
+				`is "host", but only its proxy may reach the model server of task %s: use "bridge"`, quote(t.Name))
+		}
+	}
+}
