@@ -161,7 +161,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
-LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer nomad-api-suite-extra
+LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
 test-long: ## run the slow tests, for hours; help-all lists the parts, which also run alone; requires root and make deps
@@ -248,6 +248,11 @@ test-buckets: out/tools/versitygw out/tools/fake-gcs-server #: test package blob
 .PHONY: test-cuda
 test-cuda: ort cuda #: install the CUDA runtime, and serve models with it on a stub driver; x86-64 only
 	@$(call go_test,long/cuda,-run '^TestCUDA(Runtime)?$$' ./worker/ort ./test/e2e)
+
+.PHONY: test-triton
+test-triton: ort clients #: call a real Triton through a gateway with tritonclient; x86-64 only
+	@tools/triton/get.sh out/triton >/dev/null
+	@$(call go_test,long/triton,-run '^TestRealTriton$$' ./test/e2e)
 
 .PHONY: test-perf-analyzer
 test-perf-analyzer: ort #: run Triton's load generator against a worker and a gateway; x86-64 only

@@ -179,3 +179,26 @@ func TestAliasFollowersAreHidden(t *testing.T) {
 		t.Errorf("with a management token: %d %s", r.status, r.body)
 	}
 }
+
+// TestOwnServerPermissions checks that a task which runs the job's own code needs the right to read the model's files.
+func TestOwnServerPermissions(t *testing.T) {
+	g := newACLServer(t)
+	g.registerServer("s", state.CurrentRules)
+	for _, c := range []struct{ source, capabilities, want string }{
+		{"", `"read"`, `serves model "fashion", which needs model:serve`},
+		{"", `"serve"`, `gets the files of model "fashion", which needs model:read`},
+		{"hf://a/b", `"read", "serve"`, `defines a version, and registering it as model "fashion" needs model:push`},
+		{"", `"read", "serve"`, "EvalID"},
+	} {
+		j := sleeper("own")
+		meta := map[string]string{"rx_model": "fashion", "rx_model_protocol": "oip"}
+		if c.source != "" {
+			meta["rx_model_source"] = c.source
+		}
+		j.TaskGroups[0].Tasks[0].Meta = meta
+		token := g.token(`namespace "default" { policy = "write" } model "fashion" { capabilities = [` + c.capabilities + `] }`)
+		if r := g.request("PUT", "/v1/jobs", pretty(t, map[string]any{"Job": j}), token); !strings.Contains(r.body, c.want) {
+			t.Errorf("with %s: got %d %s, want %q", c.capabilities, r.status, r.body, c.want)
+		}
+	}
+}

@@ -45,6 +45,10 @@ func TestMain(m *testing.M) {
 		}
 		return
 	}
+	if len(os.Args) > 2 && os.Args[1] == modelServerCommand {
+		fmt.Fprintln(os.Stderr, serveTestModel(os.Args[2]))
+		os.Exit(1)
+	}
 	os.Exit(testMain(m))
 }
 
