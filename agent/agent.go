@@ -213,7 +213,7 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 		HostPaths:  cfg.HostPaths, Users: cfg.Users, HostUsers: cfg.HostUsers, Unisolated: cfg.Unisolated,
 		Executable: cfg.Executable, WorkerEnv: cfg.WorkerEnv, ORTLibrary: cfg.ORTLibrary, CoreMHz: host.CoreMHz(),
 		Spares: cfg.SpareWorkers, SpareDir: filepath.Join(a.runRoot, "spare"),
-		CheckDir: cfg.DataDir, Cache: a.cache, Fetch: a.uplink.Fetch,
+		CheckDir: cfg.DataDir, Cache: a.cache, Fetch: a.uplink.Fetch, ModelsChanged: func() { a.node.Refresh() },
 		SharedHost: a.owned.partial, Budgeted: a.owned.limited(), CPUs: a.owned.pinned,
 		IdleGPU: a.idleGPU, SpoolDir: spoolDir, NodeName: cfg.Name,
 		Engines: cfg.Engines, NodeID: a.nodeID, DataDir: cfg.DataDir, Log: a.log,
@@ -385,6 +385,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	if err := a.allocs.Start(); err != nil {
 		return errors.Join(err, a.close())
 	}
+	a.drivers.SweepModels(a.allocs.Unfinished)
 	var wg sync.WaitGroup
 	if a.listener != nil {
 		wg.Go(func() { a.serveHTTP(ctx) })

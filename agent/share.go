@@ -139,7 +139,7 @@ func (o *ownership) ownMemory(s Share) error {
 }
 
 func (o *ownership) ownDisk(s Share, cacheBytes int64) error {
-	o.cacheBytes = cmp.Or(cacheBytes, DefaultCacheBytes)
+	o.cacheBytes = cmp.Or(cacheBytes, max(DefaultCacheBytes, o.DiskMB<<20/2)) // it shrinks when the disk fills up
 	switch {
 	case s.DiskMB == 0:
 		return nil

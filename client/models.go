@@ -21,6 +21,18 @@ type PushOptions struct {
 	Namespace, JobID, AllocID string
 }
 
+func (o PushOptions) query() url.Values {
+	query := url.Values{}
+	for name, value := range map[string]string{
+		"description": o.Description, "namespace": o.Namespace, "job": o.JobID, "alloc": o.AllocID,
+	} {
+		if value != "" {
+			query.Set(name, value)
+		}
+	}
+	return query
+}
+
 // Push uploads an ONNX file as the next version of a model. The size is in bytes. Push returns the new version, or an
 // existing version with identical content. If progress is not nil, it is called with the number of bytes sent so far.
 func (c *Client) Push(
@@ -53,15 +65,8 @@ func (c *Client) push(
 	if progress != nil {
 		body = &progressReader{body: body, size: size, report: progress}
 	}
-	query := url.Values{}
-	for name, value := range map[string]string{
-		"description": opts.Description, "namespace": opts.Namespace,
-		"job": opts.JobID, "alloc": opts.AllocID, "format": format,
-	} {
-		if value != "" {
-			query.Set(name, value)
-		}
-	}
+	query := opts.query()
+	query.Set("format", format)
 	res, err := c.do(ctx, http.MethodPut, []string{"models", model}, query, io.LimitReader(body, size), size)
 	if err != nil {
 		return nil, err

@@ -902,8 +902,9 @@ var (
 		ModifyIndex uint64
 	}{})
 	_ = ModelManifest(struct {
-		Files  []ModelFile
-		Models []*ModelRef
+		Files    []ModelFile
+		Models   []*ModelRef
+		Platform string
 	}{})
 	_ = ModelOrigin(struct {
 		Namespace  string
@@ -9785,10 +9786,16 @@ func appendModelManifest(b []byte, v *ModelManifest) []byte {
 	if len(v.Models) > 0 {
 		n++
 	}
+	if v.Platform != "" {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendList(append(b, "\xa5"+"Files"...), v.Files, func(b []byte, v ModelFile) []byte { return appendModelFile(b, &v) })
 	if len(v.Models) > 0 {
 		b = codec.AppendList(append(b, "\xa6"+"Models"...), v.Models, appendModelRef)
+	}
+	if v.Platform != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"Platform"...), v.Platform)
 	}
 	return b
 }
@@ -9796,6 +9803,7 @@ func appendModelManifest(b []byte, v *ModelManifest) []byte {
 var keysOfModelManifest = []string{
 	"Files",
 	"Models",
+	"Platform",
 }
 
 func decodeModelManifest(d *codec.Decoder, v *ModelManifest) {
@@ -9806,6 +9814,8 @@ func decodeModelManifest(d *codec.Decoder, v *ModelManifest) {
 			v.Files = codec.DecodeList(d, decodeModelFile)
 		case 1: // Models
 			v.Models = codec.DecodeBlock(d, decodeModelRef)
+		case 2: // Platform
+			v.Platform = d.Str()
 		default:
 			d.Skip()
 		}

@@ -92,6 +92,8 @@ type ModelManifest struct {
 	// Models lists the models that an ensemble calls, directly or through other ensembles. Each appears once and is
 	// pinned to a version. The list is sorted by name.
 	Models []*ModelRef `json:",omitempty"`
+	// Platform is PlatformFiles for a folder of weights, whose paths are not in Triton's layout. Otherwise it is empty.
+	Platform string `json:",omitempty"`
 }
 
 // ModelFile is a file in a model directory, stored as a separate artifact. Path is slash-separated and relative to

@@ -40,6 +40,7 @@ type active struct {
 	archives *blob.Objects // nil if there are no scheduled archives
 	// checkpointData holds the objects of checkpoints. It is nil if there is no artifact store.
 	checkpointData *blob.Objects
+	receipts       *blob.Objects // of uploaded model files; nil if there is no artifact store
 
 	// assemble sets the following fields.
 	keyring *identity.Keyring
@@ -67,6 +68,10 @@ func (s *instance) serveActive(ctx context.Context, store *raftstore.Store) (err
 			return fmt.Errorf("--blobs: open the checkpoint store: %w", err)
 		}
 		defer func() { err = errors.Join(err, a.checkpointData.Close()) }()
+		if a.receipts, err = a.blobs.Sub(ctx, "uploads"); err != nil {
+			return fmt.Errorf("--blobs: open the list of uploads: %w", err)
+		}
+		defer func() { err = errors.Join(err, a.receipts.Close()) }()
 	}
 	if a.archives, err = s.openArchiveBucket(ctx); err != nil {
 		return err
@@ -254,7 +259,7 @@ func (a *active) confirmLead(ctx context.Context) error {
 func (a *active) newRegistry() *registry.Registry {
 	conf := registry.Config{
 		Store: a.store, Blobs: a.blobs, Checker: a.nodes, MaxModel: a.conf.MaxModelBytes, MaxPushes: a.conf.Limits.Uploads,
-		Logger: a.log.With("part", "registry"), KeepDeleted: a.conf.KeepDeletedModels,
+		Logger: a.log.With("part", "registry"), KeepDeleted: a.conf.KeepDeletedModels, Receipts: a.receipts,
 	}
 	if a.keeper != nil {
 		conf.Backup = a.keeper

@@ -61,6 +61,8 @@ type Options struct {
 	CheckDir string
 	Cache    *blob.Cache // cache of model artifacts
 	Fetch    blob.Fetch
+	// ModelsChanged is called when cluster.AttrCachedModels may have a new entry. It may be nil.
+	ModelsChanged func()
 
 	SpoolDir string // parent of each allocation's proc.Spool; "" for none
 	NodeName string // labels the spools
@@ -71,7 +73,7 @@ type Options struct {
 
 	Engines EngineOptions
 	NodeID  string       // marks this agent's containers
-	DataDir string       // directory for the lists of pulled images
+	DataDir string       // directory for the lists of pulled images, and for the tasks' models
 	Log     *slog.Logger // may be nil
 }
 
@@ -81,6 +83,7 @@ type Drivers struct {
 	host   proc.Capabilities
 	byName map[string]Driver
 	spares spares
+	mounts modelMounts
 
 	providers  providers
 	containers map[string]*containerDriver
@@ -89,6 +92,7 @@ type Drivers struct {
 // NewDrivers probes the host, which takes about 100 ms, and creates the drivers.
 func NewDrivers(ctx context.Context, o Options) *Drivers {
 	d := &Drivers{opts: o}
+	d.openModelMounts()
 	d.openEngines()
 	var probes sync.WaitGroup
 	probes.Go(func() { d.host = proc.Probe(ctx, o.CgroupParent) })
@@ -147,6 +151,9 @@ func (d *Drivers) Fingerprints() (map[string]*cluster.DriverInfo, map[string]str
 		}
 	}
 	d.providers.copyTo(attrs)
+	if models := d.cachedModels(); models != "" {
+		attrs[cluster.AttrCachedModels] = models
+	}
 	return infos, attrs
 }
 

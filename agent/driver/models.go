@@ -19,63 +19,97 @@ import (
 )
 
 // modelFiles lists the files of a model and its dependencies. It maps paths in Triton's repository layout
-// (NAME/config.pbtxt, NAME/VERSION/model.onnx) to paths in the cache.
+// (NAME/config.pbtxt, NAME/VERSION/model.onnx) to paths in the cache. A folder of weights keeps its own paths.
 type modelFiles map[string]string
 
 // fetchModel fetches a model and its dependencies into the cache. They stay pinned until the returned function is
 // called.
 func (d *Drivers) fetchModel(ctx context.Context, m *cluster.ModelRef) (files modelFiles, release func(), err error) {
-	var held []func()
-	all := func() {
-		for _, r := range held {
-			r()
-		}
+	list, releaseManifests, err := d.listModel(ctx, m)
+	if err != nil {
+		return nil, nil, err
 	}
+	defer releaseManifests()
+	return d.fetchFiles(ctx, list)
+}
+
+// releases collects the functions that unpin artifacts.
+type releases []func()
+
+func (all releases) call() {
+	for _, release := range all {
+		release()
+	}
+}
+
+// listModel returns the files of a model and its dependencies, with their paths as in modelFiles. It fetches only the
+// manifests, which stay pinned until the returned function is called.
+func (d *Drivers) listModel(
+	ctx context.Context, m *cluster.ModelRef,
+) (files []cluster.ModelFile, release func(), err error) {
+	var held releases
 	defer func() {
 		if err != nil {
-			all()
+			held.call()
 		}
 	}()
-	files = modelFiles{}
-	get := func(digest string, size int64) (string, error) {
-		cachePath, r, err := d.artifact(ctx, digest, size)
-		if err == nil {
-			held = append(held, r)
-		}
-		return cachePath, err
-	}
 	for queue := []*cluster.ModelRef{m}; len(queue) > 0; queue = queue[1:] {
 		next := queue[0]
-		cachePath, err := get(next.Digest, next.Size)
+		version := strconv.FormatUint(max(1, next.Version), 10) // a model being checked has no version yet
+		own := cluster.ModelFile{Path: path.Join(next.Name, version, "model.onnx"), Digest: next.Digest, Size: next.Size}
+		if !next.Manifest {
+			files = append(files, own)
+			continue
+		}
+
+		cachePath, release, err := d.artifact(ctx, next.Digest, next.Size)
 		if err != nil {
 			return nil, nil, err
 		}
-		version := strconv.FormatUint(max(1, next.Version), 10) // a model being checked has no version yet
-		if !next.Manifest {
-			files[path.Join(next.Name, version, "model.onnx")] = cachePath
-			continue
-		}
-		// Add the manifest to the version directory. An ensemble has no other file there.
-		files[path.Join(next.Name, version, "manifest.json")] = cachePath
+		held = append(held, release)
 		manifest, err := readManifest(cachePath, next.Size)
 		if err != nil {
 			return nil, nil, fmt.Errorf("manifest of model %s: %w", next.Name, err)
 		}
+		if manifest.Platform == cluster.PlatformFiles {
+			return manifest.Files, held.call, cluster.ValidFolder(manifest.Files)
+		}
+
+		// Add the manifest to the version directory. An ensemble has no other file there.
+		own.Path = path.Join(next.Name, version, "manifest.json")
+		files = append(files, own)
 		for _, f := range manifest.Files {
-			name := path.Join(next.Name, f.Path)
 			if inVersion, ok := strings.CutPrefix(f.Path, "1/"); ok {
-				name = path.Join(next.Name, version, inVersion)
+				f.Path = path.Join(version, inVersion)
 			}
-			if files[name], err = get(f.Digest, f.Size); err != nil {
-				return nil, nil, fmt.Errorf("%s: %w", name, err)
-			}
+			f.Path = path.Join(next.Name, f.Path)
+			files = append(files, f)
 		}
 		// Follow only the top-level manifest's dependencies. They already include the steps of nested ensembles.
 		if next == m {
 			queue = append(queue, manifest.Models...)
 		}
 	}
-	return files, all, nil
+	return files, held.call, nil
+}
+
+// fetchFiles fetches files into the cache. They stay pinned until the returned function is called.
+func (d *Drivers) fetchFiles(ctx context.Context, list []cluster.ModelFile) (modelFiles, func(), error) {
+	files := modelFiles{}
+	var held releases
+	for _, f := range list {
+		cachePath, release, err := d.artifact(ctx, f.Digest, f.Size)
+		if err != nil {
+			held.call()
+			if len(list) > 1 {
+				err = fmt.Errorf("%s: %w", f.Path, err)
+			}
+			return nil, nil, err
+		}
+		files[f.Path] = cachePath
+		held = append(held, release)
+	}
+	return files, held.call, nil
 }
 
 func readManifest(file string, size int64) (*cluster.ModelManifest, error) {
@@ -110,7 +144,7 @@ func (m modelFiles) mounts(dir string) []proc.Mount {
 	return all
 }
 
-// link hard-links the model files into dir. It is used for workers that are not isolated.
+// link hard-links the model files into dir.
 func (m modelFiles) link(dir string) error {
 	if err := os.RemoveAll(dir); err != nil {
 		return err
@@ -131,6 +165,7 @@ func (m modelFiles) link(dir string) error {
 const (
 	fetchAttempts = 4
 	fetchDelay    = 500 * time.Millisecond // doubled each time
+	fetchProgress = 16 << 20               // bytes; an attempt that gains this much starts the count again
 )
 
 // artifact fetches an artifact into the cache. The artifact stays pinned until the returned function is called.
@@ -142,8 +177,13 @@ func (d *Drivers) artifact(ctx context.Context, digest string, size int64) (path
 	if err != nil {
 		return "", nil, err
 	}
+	var furthest int64
 	for i, delay := 1, fetchDelay; ; i, delay = i+1, 2*delay {
 		path, release, err = d.opts.Cache.Get(ctx, sum, size, d.opts.Fetch)
+		if err != nil && d.opts.Cache.Present(sum) >= furthest+fetchProgress {
+			furthest = d.opts.Cache.Present(sum)
+			i, delay = 1, fetchDelay
+		}
 		noCapacity := errors.Is(err, blob.ErrTooLarge) || errors.Is(err, blob.ErrCacheFull) ||
 			errors.Is(err, blob.ErrNoSpace)
 		lastAttempt := i == fetchAttempts || ctx.Err() != nil

@@ -22,6 +22,7 @@ var hooks = []entry{
 	{"checkpoint_dir", newCheckpointDir},
 	{"checkpoint", newCheckpoint},
 	{"env", newEnv},
+	{"model", newModel},
 	{"cores", newCores},
 	{"mesh", newMesh},
 	{"identity", newIdentity},

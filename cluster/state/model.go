@@ -345,6 +345,9 @@ func (s *Snapshot) PinModels(j *cluster.Job) *cluster.Error {
 				continue
 			}
 			v, err := s.ResolveModel(task.Model)
+			if err == nil && v.Platform == cluster.PlatformFiles && !task.MountsModel() {
+				err = errNotONNX(v)
+			}
 			if err != nil {
 				problems = append(problems, fmt.Sprintf("group.%s.task.%s.config.model: %v", g.Name, task.Name, err))
 				continue
@@ -359,6 +362,11 @@ func (s *Snapshot) PinModels(j *cluster.Job) *cluster.Error {
 		return cluster.Errorf(cluster.CodeUnknownModel, "%s", strings.Join(problems, "\n"))
 	}
 	return nil
+}
+
+func errNotONNX(v *cluster.ModelVersion) error {
+	return fmt.Errorf("version %d of model %q is a folder of weights, which the onnx driver cannot load: push an ONNX "+
+		"export, or run a server such as llama.cpp or vLLM in a task of another driver", v.Version, v.Model)
 }
 
 func byDigest(r *cluster.ModelRef) bool { return strings.Contains(r.Reference, "@sha256:") }

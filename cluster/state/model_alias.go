@@ -144,6 +144,9 @@ func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *
 	if t.stamp.Rules < thirdRules {
 		return move, nil
 	}
+	if rejected := t.checkLoadable(m, c.Alias, v); rejected != nil {
+		return nil, rejected
+	}
 	changes, rejected := t.breakingChanges(m, c.Alias, served, v)
 	if rejected != nil || move.To == current {
 		return move, rejected
@@ -157,6 +160,24 @@ func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *
 			v.Version, m.Name, c.Alias, served.Version, strings.Join(changes[:min(len(changes), maxListed)], ", "))
 	}
 	return move, nil
+}
+
+// checkLoadable rejects a folder of weights as the version of an alias that an onnx task follows.
+func (s *Snapshot) checkLoadable(m *cluster.Model, alias string, v *cluster.ModelVersion) *cluster.Error {
+	if v.Platform != cluster.PlatformFiles {
+		return nil
+	}
+	loads := func(t *cluster.Task) bool {
+		return t.Model != nil && !t.MountsModel() && t.Model.Name == m.Name && t.Model.Alias == alias
+	}
+	for _, j := range s.aliasFollowers(m, alias) {
+		for _, g := range j.TaskGroups {
+			if slices.ContainsFunc(g.Tasks, loads) {
+				return cluster.Errorf(cluster.CodeInvalid, "%s follows alias %q: %v", describeJob(j, m), alias, errNotONNX(v))
+			}
+		}
+	}
+	return nil
 }
 
 // putAlias stores a model with one alias changed. Version 0 removes the alias.

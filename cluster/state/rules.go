@@ -53,6 +53,9 @@ func needsThirdRules(c Command) bool {
 	switch c := c.(type) {
 	case *ClaimConsulName:
 		return true
+	case *CreateModelVersion:
+		v := c.Version
+		return v != nil && (v.Platform == cluster.PlatformFiles || v.Manifest != nil && v.Manifest.Platform != "")
 	case *RegisterJob:
 		isNew := func(g *cluster.TaskGroup) bool {
 			return g != nil && (g.Checkpoints != nil || g.ReadsFeatures() || g.RunsModelServer())

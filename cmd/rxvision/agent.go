@@ -165,7 +165,8 @@ func (a *agentFlags) addStorageFlags(f *pflag.FlagSet) {
 		"free space in the data directory, in MiB, below which the node accepts no new allocations (default: "+
 			"1024 or 5% of the disk, whichever is less)")
 	f.Int64Var(&c.CacheBytes, "artifact-cache-bytes", 0,
-		"maximum size of the artifact cache, in bytes (default: 32 GiB or half of --reserve-disk, whichever is less)")
+		"maximum size of the artifact cache, in bytes (default: half of the disk, at least 32 GiB; "+
+			"with --reserve-disk, half of that, at most 32 GiB)")
 	f.Int64Var(&c.ArtifactLimits.MaxBytes, "artifact-max-bytes", artifact.DefaultMaxBytes,
 		"maximum size of a job's artifact, both packed and unpacked, in bytes")
 	f.IntVar(&c.ArtifactLimits.MaxFiles, "artifact-max-files", artifact.DefaultMaxFiles,

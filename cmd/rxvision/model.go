@@ -32,6 +32,15 @@ func newModel() *cobra.Command {
 	cmd.AddCommand(newModelURL())
 	cmd.AddCommand(newModelPromote(), newModelRollback(), newModelHistory(), newModelDelete(), newModelRetain())
 	cmd.AddCommand(newModelLink(), newModelUnlink())
+	for _, sub := range cmd.Commands() {
+		run := sub.RunE
+		sub.RunE = func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 { // the first argument always names a model
+				args[0] = cluster.RegistryName(args[0])
+			}
+			return run(cmd, args)
+		}
+	}
 	return cmd
 }
 
@@ -40,16 +49,20 @@ func newModelPush() *cobra.Command {
 		c        clientFlags
 		opts     client.PushOptions
 		images   imageFlags
+		folders  folderFlags
 		features []string
 	)
 	cmd := &cobra.Command{
-		Use:   "push NAME FILE.onnx|DIR|hf://ORG/MODEL",
-		Short: "Register an ONNX model as the next version of a model",
+		Use:   "push NAME FILE|DIR|hf://ORG/MODEL",
+		Short: "Register an ONNX model or other weights as the next version of a model",
 		Long: `Uploads a model, checks it in a sandboxed process on a node, and registers it as the next
 version. A model that cannot be served is rejected with the reason, and nothing is kept.
 Pushing identical content again returns the existing version.
 
 ` + modelSourceHelp + `
+
+` + folderHelp + `
+A NAME such as Org/Name is stored as Org--Name.
 
 Of a directory in Triton's layout, the latest version is pushed, with the files beside config.pbtxt.
 For an ensemble, steps in sibling directories are pushed first. The ensemble is pinned to the
@@ -65,6 +78,7 @@ They keep the job, job version, allocation and evaluation as long as the model v
 		Example: `  rxvision model push fashion examples/fashion/fashion.onnx
   rxvision model push resnet resnet18.onnx --mean 0.485,0.456,0.406 --std 0.229,0.224,0.225 --labels imagenet.txt
   rxvision model push minilm hf://Xenova/all-MiniLM-L6-v2
+  rxvision model push smol hf://HuggingFaceTB/SmolLM2-135M-Instruct --files
   rxvision model push ocr out/ocr-repository/ocr
   rxvision model push -alloc $NOMAD_ALLOC_ID fashion out.onnx      # from a training task`,
 		Args: cobra.ExactArgs(2),
@@ -77,6 +91,22 @@ They keep the job, job version, allocation and evaluation as long as the model v
 			if err := cluster.ValidModelName(args[0]); err != nil {
 				return err
 			}
+			parameters, err := images.parameters()
+			if err != nil {
+				return err
+			}
+			if parameters, err = addFeatureOrder(parameters, features); err != nil {
+				return err
+			}
+			switch folder, err := folders.find(cmd, args[1]); {
+			case err != nil:
+				return err
+			case folder != nil && len(parameters) > 0:
+				return fmt.Errorf("%s is no ONNX model: remove the flags for images and features", args[1])
+			case folder != nil:
+				return pushFolder(cmd, api, args[0], folder, opts, c.json)
+			}
+
 			source, err := findModel(cmd, args[1])
 			if err != nil {
 				return err
@@ -84,16 +114,8 @@ They keep the job, job version, allocation and evaluation as long as the model v
 			report := func(v *cluster.ModelVersion) {
 				printWarnings(cmd.ErrOrStderr(), v)
 				if !c.json {
-					fmt.Fprintf(cmd.OutOrStdout(), "model %s version %d: %s, %s\n",
-						v.Model, v.Version, cli.FormatBytes(v.Bytes()), v.Digest)
+					printVersion(cmd.OutOrStdout(), v)
 				}
-			}
-			parameters, err := images.parameters()
-			if err != nil {
-				return err
-			}
-			if parameters, err = addFeatureOrder(parameters, features); err != nil {
-				return err
 			}
 			var v *cluster.ModelVersion
 			if source.file == "" {
@@ -121,6 +143,7 @@ They keep the job, job version, allocation and evaluation as long as the model v
 	f.StringArrayVar(&features, "features", nil,
 		"features that an input holds, as INPUT=VIEW:FEATURE,... in the order of training; repeat it for each input")
 	images.add(f)
+	folders.add(f)
 	return cmd
 }
 
@@ -193,6 +216,10 @@ func pushSingleFile(
 		return nil, fmt.Errorf("%s: %w", file, err)
 	}
 	return v, nil
+}
+
+func printVersion(w io.Writer, v *cluster.ModelVersion) {
+	fmt.Fprintf(w, "model %s version %d: %s, %s\n", v.Model, v.Version, cli.FormatBytes(v.Bytes()), v.Digest)
 }
 
 // printWarnings prints the flaws that the check of a model version has found.
@@ -300,7 +327,7 @@ func aliasText(aliases map[string]uint64) string {
 func newModelShow() *cobra.Command {
 	var c clientFlags
 	cmd := &cobra.Command{
-		Use: "show NAME", Short: "Show a model's versions and the inputs and outputs of the latest one",
+		Use: "show NAME", Short: "Show a model's versions, and the tensors or files of the latest one",
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			api, err := c.client()
@@ -331,6 +358,9 @@ func newModelShow() *cobra.Command {
 				return err
 			}
 			newest := m.Versions[0]
+			if newest.Platform == cluster.PlatformFiles {
+				return printFiles(out, newest)
+			}
 			printWarnings(cmd.ErrOrStderr(), newest)
 			if steps := newest.Steps(); len(steps) > 0 {
 				rows = nil

@@ -48,7 +48,7 @@ func addServerFlags(f *pflag.FlagSet, c *server.Config) {
 			"a directory in --data-dir for a single server, otherwise none)")
 	f.StringVar(&c.BlobsSecret, "blobs-vault-secret", "",
 		"path in Vault of the credentials for --blobs, such as rxvision-kv/data/blobs (default: from the environment)")
-	f.Int64Var(&c.MaxModelBytes, "max-model-bytes", c.MaxModelBytes, "maximum size of a model artifact, in bytes")
+	f.Int64Var(&c.MaxModelBytes, "max-model-bytes", c.MaxModelBytes, "maximum size of a model version, in bytes")
 	f.DurationVar(&c.KeepDeletedModels, "keep-deleted-models", c.KeepDeletedModels,
 		"how long to keep the files of a deleted model version, for snapshots that you save yourself; "+
 			"the backup and scheduled archives extend it")

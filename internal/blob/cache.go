@@ -152,6 +152,35 @@ func (c *Cache) Get(ctx context.Context, d Digest, size int64, fetch Fetch) (pat
 	return c.path(d), sync.OnceFunc(func() { c.unpin(e) }), nil
 }
 
+// Pin protects blobs from eviction until release is called, whether or not they are in the cache yet. It reads no file,
+// and skips invalid digests.
+func (c *Cache) Pin(digests []string) (release func()) {
+	var pinned []*entry
+	for _, text := range digests {
+		if d, err := ParseDigest(text); err == nil {
+			pinned = append(pinned, c.pin(d))
+		}
+	}
+	return sync.OnceFunc(func() {
+		for _, e := range pinned {
+			c.unpin(e)
+		}
+	})
+}
+
+// Present returns how many bytes of blob d are on disk. They may not be verified yet.
+func (c *Cache) Present(d Digest) int64 {
+	for _, path := range []string{c.path(d) + partialSuffix, c.path(d)} {
+		if info, err := os.Lstat(path); err == nil {
+			return info.Size()
+		}
+	}
+	return 0
+}
+
+// Limit returns the capacity of the cache in bytes.
+func (c *Cache) Limit() int64 { return c.limit }
+
 // ensure blocks until e's file is verified, either by this call or by a concurrent Get.
 func (c *Cache) ensure(ctx context.Context, e *entry, size int64, fetch Fetch) error {
 	for {
@@ -193,7 +222,10 @@ func (c *Cache) load(ctx context.Context, e *entry, size int64, fetch Fetch) err
 		if err := c.reserve(e, size); err != nil {
 			return err
 		}
-		err := c.download(ctx, e.digest, size, fetch)
+		err := c.makeRoom(e.digest, size)
+		if err == nil {
+			err = c.download(ctx, e.digest, size, fetch)
+		}
 		c.refreshSize(e)
 		if err != nil {
 			return err
@@ -459,7 +491,7 @@ func (c *Cache) scan() error {
 	for _, file := range files {
 		d, ok := fromHex(strings.TrimSuffix(file.Name(), partialSuffix))
 		if !ok || !file.Type().IsRegular() {
-			if file.Name() != lockName {
+			if file.Name() != lockName && filepath.Ext(file.Name()) != indexSuffix {
 				c.log.Warn("ignoring unknown file in the blob cache", "path", filepath.Join(c.dir, file.Name()))
 			}
 			continue

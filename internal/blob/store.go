@@ -112,8 +112,8 @@ func (s *Store) Shared() bool { return s.shared }
 // Put rewrites a blob that already exists. This repairs a corrupt copy and updates ModTime, which protects the blob
 // from a concurrent garbage collection.
 //
-// Put returns ErrTooLarge if r has more than limit bytes, and ErrNoSpace if the disk is full. Errors from r are
-// wrapped. Uploads to object storage are staged in os.TempDir, because the key is unknown until all data has been
+// Put returns ErrTooLarge if r has more than limit bytes, and ErrNoSpace if the disk is nearly full. Errors from r
+// are wrapped. Uploads to object storage are staged in os.TempDir, because the key is unknown until all data has been
 // hashed.
 func (s *Store) Put(ctx context.Context, r io.Reader, limit int64) (Digest, int64, error) {
 	if limit < 0 {
@@ -140,7 +140,7 @@ func (s *Store) put(ctx context.Context, r io.Reader, limit int64) (d Digest, n 
 	}
 	defer discard()
 	hash := sha256.New()
-	if n, err = copyBytes(ctx, io.MultiWriter(f, hash), r, limit); err != nil {
+	if n, err = copyBytes(ctx, io.MultiWriter(&spaceWriter{Writer: f, store: s}, hash), r, limit); err != nil {
 		return d, n, err
 	}
 	hash.Sum(d.sum[:0])
@@ -150,7 +150,19 @@ func (s *Store) put(ctx context.Context, r io.Reader, limit int64) (d Digest, n 
 	if _, err = f.Seek(0, io.SeekStart); err != nil {
 		return d, n, err
 	}
-	return d, n, s.bucket.Upload(ctx, key(d), f, &blob.WriterOptions{ContentType: contentType})
+	return d, n, s.bucket.Upload(ctx, key(d), f, uploadOptions(n))
+}
+
+// uploadOptions returns the options for an object of size bytes. S3 takes at most 10,000 parts, so the default of 5 MB
+// would end at 50 GB. Fewer of the larger parts are in memory at once.
+func uploadOptions(size int64) *blob.WriterOptions {
+	const maxParts, minPart = 9000, 4 << 20
+	o := &blob.WriterOptions{ContentType: contentType}
+	if part := size/maxParts + 1; part > minPart {
+		o.BufferSize = int(max(part, 4*minPart))
+		o.MaxConcurrency = 2
+	}
+	return o
 }
 
 // stageUnnamed creates an unlinked temporary file, which disappears even if the process crashes.

@@ -16,6 +16,8 @@ import (
 
 // fakeModels is an in-memory registry. It accepts any model whose content does not start with "bad".
 type fakeModels struct {
+	api.Models // folders are tested with the real registry
+
 	store api.Store
 	mu    sync.Mutex
 	blobs map[string][]byte

@@ -37,8 +37,9 @@ type (
 )
 
 const (
-	listQuery = "q state offset limit"
-	pushQuery = "namespace description format job alloc"
+	listQuery   = "q state offset limit"
+	folderQuery = "namespace description job alloc"
+	pushQuery   = "namespace description format job alloc"
 )
 
 type nodeChange struct {
@@ -74,6 +75,9 @@ var operations = map[string]operation{
 	"GET /v1/models":                             {"prefix", nil, []cluster.Model{}},
 	"GET /v1/models/:model":                      {"", nil, apitype.ModelInfo{}},
 	"PUT /v1/models/:model":                      {pushQuery, binary{}, cluster.ModelVersion{}},
+	"PUT /v1/models/:model/uploads":              {"namespace job alloc", apitype.Folder{}, []string{}},
+	"PUT /v1/models/:model/uploads/:digest":      {"", binary{}, struct{}{}},
+	"PUT /v1/models/:model/folder":               {folderQuery, apitype.Folder{}, cluster.ModelVersion{}},
 	"DELETE /v1/models/:model":                   {"", nil, struct{}{}},
 	"GET /v1/models/:model/versions/:version":    {"", nil, cluster.ModelVersion{}},
 	"DELETE /v1/models/:model/versions/:version": {"", nil, struct{}{}},

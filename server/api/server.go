@@ -115,6 +115,13 @@ type Models interface {
 		ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, archive io.Reader,
 		may func(model string) bool,
 	) (*cluster.ModelVersion, error)
+	// MissingFiles, Upload and PushFiles are the steps that push a folder of weights.
+	MissingFiles(ctx context.Context, name string, files []cluster.ModelFile) (digests []string, err error)
+	Upload(ctx context.Context, name, digest string, size int64, body io.Reader) error
+	PushFiles(
+		ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, source string,
+		files []cluster.ModelFile,
+	) (*cluster.ModelVersion, error)
 	// RegisterJob applies cmd together with the job's ensembles: either the job and all of its ensembles are recorded,
 	// or nothing is.
 	RegisterJob(ctx context.Context, cmd *state.RegisterJob, ensembles []*registry.Ensemble) (state.Result, error)

@@ -231,6 +231,10 @@ func (f *modelDir) steps(
 			problems = append(problems, fmt.Sprintf("%s: %v", at, err))
 			continue
 		}
+		if v.Platform == cluster.PlatformFiles {
+			problems = append(problems, fmt.Sprintf("%s: version %d is a folder of weights: use an ONNX model", at, v.Version))
+			continue
+		}
 		ref.Pin(v)
 		ref.Reference = fmt.Sprintf("%s:%d", ref.Name, ref.Version)
 		need(ref, at)

@@ -1,6 +1,6 @@
 // Package registry implements model pushes. It stores the uploaded file (the artifact), checks that a node can load it,
 // and records the version in the replicated state. Models with more than one file are pushed as a directory; see
-// [Registry.PushDir].
+// [Registry.PushDir]. Weights for other servers are stored unchecked; see [Registry.PushFiles].
 //
 // An artifact is durable before any version refers to it. A model that fails its check is not recorded, and its
 // artifacts are deleted. If servers share the blob store, deletion waits for Sweep. Servers never load a model.
@@ -20,8 +20,8 @@ import (
 	"github.com/rxvision/rxvision/internal/blob"
 )
 
-// DefaultMaxModel is the default size limit for an artifact, in bytes.
-const DefaultMaxModel = 16 << 30
+// DefaultMaxModel is the default size limit for the files of a version, in bytes.
+const DefaultMaxModel = 1 << 40
 
 // DefaultMaxPushes is the default limit on concurrent pushes per server.
 const DefaultMaxPushes = 8
@@ -40,6 +40,7 @@ type Blobs interface {
 	Delete(ctx context.Context, d blob.Digest) error
 	List(ctx context.Context) iter.Seq2[blob.Info, error]
 	Shared() bool
+	Fits(size int64) error
 }
 
 // Checker loads a model in a sandboxed process on a node and returns its platform, inputs, outputs and properties.
@@ -52,6 +53,7 @@ type Checker interface {
 type Config struct {
 	Store     Store
 	Blobs     Blobs
+	Receipts  *blob.Objects // of uploads, shared by all servers; needed only for folders
 	Checker   Checker
 	MaxModel  int64
 	MaxPushes int
@@ -152,16 +154,8 @@ func (r *Registry) startPush(name string) (done func(), err error) {
 // deletion until the caller calls r.release.
 func (r *Registry) put(ctx context.Context, body io.Reader, limit int64) (blob.Digest, int64, error) {
 	digest, size, err := r.cfg.Blobs.Put(ctx, body, limit)
-	switch {
-	case errors.Is(err, blob.ErrTooLarge):
-		return digest, 0, cluster.Errorf(cluster.CodeTooLarge,
-			"the model exceeds the limit of %d bytes: raise the server's --max-model-bytes", r.cfg.MaxModel)
-	case errors.Is(err, blob.ErrNoSpace):
-		r.cfg.Logger.Warn("not enough disk space to store a model", "error", err)
-		return digest, 0, cluster.Errorf(cluster.CodeUnavailable,
-			"the disk of the server's model store is full: nothing was stored; free some space and try again")
-	case err != nil:
-		return digest, 0, cluster.Errorf(cluster.CodeUnavailable, "the model could not be stored: %v", err)
+	if err != nil {
+		return digest, 0, r.storeError(err)
 	}
 
 	if err := r.hold(ctx, digest); err != nil {
@@ -175,8 +169,25 @@ func (r *Registry) put(ctx context.Context, body io.Reader, limit int64) (blob.D
 	return digest, size, nil
 }
 
+// storeError explains an error of the blob store.
+func (r *Registry) storeError(err error) error {
+	switch {
+	case errors.Is(err, blob.ErrTooLarge):
+		return cluster.Errorf(cluster.CodeTooLarge,
+			"the model exceeds the limit of %d bytes: raise the server's --max-model-bytes", r.cfg.MaxModel)
+	case errors.Is(err, blob.ErrNoSpace):
+		r.cfg.Logger.Warn("not enough disk space to store a model", "error", err)
+		return cluster.Errorf(cluster.CodeUnavailable,
+			"the disk of the server's model store is full: nothing was stored; free some space and try again")
+	}
+	return cluster.Errorf(cluster.CodeUnavailable, "the model could not be stored: %v", err)
+}
+
 // check loads v on a node and fills in v's metadata. The caller must have a hold on each of v's artifacts; see r.put.
 func (r *Registry) check(ctx context.Context, v *cluster.ModelVersion) error {
+	if v.Platform == cluster.PlatformFiles {
+		return nil
+	}
 	ref := &cluster.ModelRef{Name: v.Model}
 	ref.Pin(v)
 	read, err := r.cfg.Checker.CheckModel(ctx, ref)

@@ -24,7 +24,7 @@ const (
 // Sweep applies the retention of models, and deletes the files that neither the state nor a restore can need. It needs
 // the complete state, so call it only on the leader.
 func (r *Registry) Sweep(ctx context.Context) error {
-	return errors.Join(r.expire(ctx), r.collectRetired(ctx), r.collectOrphans(ctx))
+	return errors.Join(r.expire(ctx), r.collectRetired(ctx), r.collectOrphans(ctx), r.collectReceipts(ctx))
 }
 
 // collectOrphans deletes artifacts that are unreferenced, not held by a push, and more than a day old. They remain
@@ -79,13 +79,7 @@ func (r *Registry) hold(ctx context.Context, d blob.Digest) error {
 // In two cases, there may be references that this server cannot see yet: other servers share the blob store, or a
 // recent write may still commit. Deletion is then left to Sweep.
 func (r *Registry) release(d blob.Digest) {
-	r.mu.Lock()
-	r.pending[d]--
-	if r.pending[d] == 0 {
-		delete(r.pending, d)
-	}
-	r.mu.Unlock()
-
+	r.unhold(d)
 	if r.cfg.Blobs.Shared() {
 		return
 	}
@@ -94,6 +88,15 @@ func (r *Registry) release(d blob.Digest) {
 		defer r.mu.Unlock()
 		return time.Since(r.inDoubt) > sweepAge && !r.retired(d)
 	})
+}
+
+// unhold drops a hold, and leaves the artifact to Sweep.
+func (r *Registry) unhold(d blob.Digest) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.pending[d]--; r.pending[d] == 0 {
+		delete(r.pending, d)
+	}
 }
 
 // collect deletes an artifact if no push holds it, no version refers to it, and safe returns true. It keeps new holds

@@ -1,4 +1,4 @@
-// Package hub downloads ONNX models from the Hugging Face Hub into a local cache.
+// Package hub downloads ONNX models from the Hugging Face Hub into a local cache, and streams folders of other weights.
 package hub
 
 import (
@@ -139,12 +139,20 @@ func (c *Client) resolve(ctx context.Context, a Address) (string, error) {
 	return info.SHA, nil
 }
 
-// download fetches the model at a commit, and sets a.Path to its ONNX file.
-func (c *Client) download(ctx context.Context, a *Address) (file string, err error) {
+// listFile holds the list of a commit's files, in the commit's directory.
+const listFile = "files.json"
+
+// directory returns the cache's directory for a's commit.
+func (c *Client) directory(a Address) string {
 	// The endpoint is part of the name, so that a mirror cannot plant files for another.
 	endpoint := sha256.Sum256([]byte(c.Endpoint))
-	dir := filepath.Join(c.Cache, fmt.Sprintf("%s-%s-%x", path.Base(a.Repository), a.Revision, endpoint[:4]))
-	entries, err := c.list(ctx, *a, filepath.Join(dir, "files.json"))
+	return filepath.Join(c.Cache, fmt.Sprintf("%s-%s-%x", path.Base(a.Repository), a.Revision, endpoint[:4]))
+}
+
+// download fetches the model at a commit, and sets a.Path to its ONNX file.
+func (c *Client) download(ctx context.Context, a *Address) (file string, err error) {
+	dir := c.directory(*a)
+	entries, err := c.list(ctx, *a, filepath.Join(dir, listFile))
 	if err != nil {
 		return "", err
 	}
@@ -272,8 +280,7 @@ func (c *Client) fetch(ctx context.Context, a Address, e entry, file string) err
 		}
 	}
 
-	route := &url.URL{Path: "/" + a.Repository + "/resolve/" + a.Revision + "/" + e.Path}
-	err := c.get(ctx, route.EscapedPath(), func(_ http.Header, body io.Reader) error {
+	err := c.get(ctx, a.route(e), func(_ http.Header, body io.Reader) error {
 		return writeFile(file, func(w io.Writer) error { return e.copy(w, body, c.Progress(e.Path)) })
 	})
 	if err != nil {
@@ -356,11 +363,25 @@ func (c *Client) get(ctx context.Context, route string, read func(http.Header, i
 	if response.StatusCode != http.StatusOK {
 		return c.statusError(response)
 	}
-	body := &watchedReader{Reader: response.Body, report: func(int64) { stalled.Reset(c.Timeout) }}
+	stalled.Stop()
+	body := timedReader{response.Body, stalled, c.Timeout}
 	if err := read(response.Header, body); err != nil {
 		return cmp.Or(context.Cause(ctx), err)
 	}
 	return nil
+}
+
+// timedReader runs a timer during each read. The time that the consumer takes does not count.
+type timedReader struct {
+	io.Reader
+	timer   *time.Timer
+	timeout time.Duration
+}
+
+func (r timedReader) Read(p []byte) (int, error) {
+	r.timer.Reset(r.timeout)
+	defer r.timer.Stop()
+	return r.Reader.Read(p)
 }
 
 // keepTokenAtHub follows a redirect. It removes the token for any other origin, which net/http does not do for a

@@ -1,0 +1,243 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/sleep"
+)
+
+// MountModel is where an isolated task sees its model.
+const MountModel = "/model"
+
+// modelProgress is the pause between two reports on a download.
+const modelProgress = 30 * time.Second
+
+// Names in the directory of a task's model, DATA/models/ALLOC.TASK.
+const (
+	pinsFile = "digests"       // the files in use, for the next agent
+	gateDir  = "private"       // only the task's user can enter it
+	filesDir = "private/model" // hard links into the cache
+)
+
+// modelMounts tracks the models that tasks have in a directory.
+type modelMounts struct {
+	root   string
+	cached *blob.Index // by digest of the version; nil if there is no cache
+
+	mu    sync.Mutex
+	unpin map[string]func() // by name of the directory
+}
+
+// openModelMounts pins the files that the tasks of the previous agent use, before anything can evict them.
+func (d *Drivers) openModelMounts() {
+	m := &d.mounts
+	m.root = filepath.Join(d.opts.DataDir, "models")
+	m.unpin = map[string]func(){}
+	if d.opts.Cache == nil || d.opts.DataDir == "" {
+		return
+	}
+
+	m.cached = d.opts.Cache.Index("models", cluster.MaxCachedModels)
+	entries, _ := os.ReadDir(m.root) // it may not exist
+	for _, e := range entries {
+		text, _ := os.ReadFile(filepath.Join(m.root, e.Name(), pinsFile)) // missing until the model is complete
+		d.pinModel(e.Name(), strings.Fields(string(text)))
+	}
+}
+
+// pinModel replaces the files that a task keeps in the cache.
+func (d *Drivers) pinModel(key string, digests []string) {
+	unpin := d.opts.Cache.Pin(digests)
+	d.mounts.mu.Lock()
+	defer d.mounts.mu.Unlock()
+	if previous := d.mounts.unpin[key]; previous != nil {
+		previous()
+	}
+	d.mounts.unpin[key] = unpin
+}
+
+// MountModel fetches the task's model and adds it to c, read-only, at the path in RXVISION_MODEL_DIR. A folder of
+// weights keeps its paths, and any other version forms a model repository of Triton. The files stay in the cache until
+// ReleaseModel, even if the agent restarts. Calls of progress do not overlap.
+func (d *Drivers) MountModel(ctx context.Context, c *Config, progress func(text string)) error {
+	ref := c.Task.Model
+	if d.mounts.cached == nil {
+		return errors.New("this node has no artifact cache")
+	}
+	key := c.Alloc.ID + "." + c.Task.Name
+	files, release, err := d.listModel(ctx, ref)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	sizes := map[string]int64{ref.Digest: ref.Size}
+	for _, f := range files {
+		sizes[f.Digest] = f.Size
+	}
+	digests := slices.Collect(maps.Keys(sizes))
+	d.pinModel(key, digests) // or fetching one file could evict another
+	stop, err := d.watchFetch(ctx, ref, sizes, progress)
+	if err != nil {
+		return err
+	}
+	paths, releaseFiles, err := d.fetchFiles(ctx, files)
+	stop()
+	if err != nil {
+		return err
+	}
+	defer releaseFiles()
+
+	dir := filepath.Join(d.mounts.root, key)
+	if err := buildModelDir(dir, paths, digests, c); err != nil {
+		return err
+	}
+	d.mounts.cached.Put(ref.Digest, sizes)
+	if d.opts.ModelsChanged != nil {
+		d.opts.ModelsChanged()
+	}
+
+	seen := filepath.Join(dir, filesDir)
+	if c.Task.Driver != DriverRawExec {
+		c.Mounts = append(c.Mounts, Mount{Source: seen, Target: MountModel, ReadOnly: true, SELinuxLabel: "z"})
+		seen = MountModel
+	}
+	c.Env.Add(map[string]string{"RXVISION_MODEL_DIR": seen})
+	return nil
+}
+
+// watchFetch reports how much of a model the node has, now and then periodically until stop is called. It fails if the
+// model can never fit.
+func (d *Drivers) watchFetch(
+	ctx context.Context, ref *cluster.ModelRef, sizes map[string]int64, progress func(string),
+) (stop func(), err error) {
+	var total int64
+	for _, size := range sizes {
+		total += size
+	}
+	if limit := d.opts.Cache.Limit(); total > limit {
+		return nil, fmt.Errorf("it has %d bytes, but the node's cache holds %d: raise the agent's --artifact-cache-bytes",
+			total, limit)
+	}
+
+	report := func() {
+		var present int64
+		for digest := range sizes {
+			sum, _ := blob.ParseDigest(digest) // the fetch reports the error
+			present += d.opts.Cache.Present(sum)
+		}
+		if present >= total {
+			progress(fmt.Sprintf("Verifying model %s version %d in the node's cache", ref.Name, ref.Version))
+			return
+		}
+		progress(fmt.Sprintf("Downloading model %s version %d: %d of %d MiB",
+			ref.Name, ref.Version, present>>20, (total-1)>>20+1))
+	}
+	report()
+
+	ctx, cancel := context.WithCancel(ctx)
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for sleep.For(ctx, modelProgress) {
+			report()
+		}
+	})
+	return func() {
+		cancel()
+		wg.Wait()
+	}, nil
+}
+
+// buildModelDir creates the directory of a task's model anew.
+func buildModelDir(dir string, paths modelFiles, digests []string, c *Config) error {
+	files := filepath.Join(dir, filesDir)
+	if err := removeModelDir(dir); err != nil {
+		return err
+	}
+	if err := paths.link(files); err != nil {
+		return err
+	}
+	err := filepath.WalkDir(files, func(name string, e fs.DirEntry, err error) error {
+		if err != nil || !e.IsDir() {
+			return err
+		}
+		return os.Chmod(name, 0o755) // the task may run as any user
+	})
+	err = errors.Join(err, os.WriteFile(filepath.Join(dir, pinsFile), []byte(strings.Join(digests, "\n")), 0o600))
+	if err != nil || c.Task.Driver != DriverRawExec {
+		return err
+	}
+
+	// The task uses the host's path. Root ignores the files' mode, so mount them read-only if the agent may.
+	if unix.Mount(files, files, "", unix.MS_BIND, "") == nil {
+		const flags = unix.MS_REMOUNT | unix.MS_BIND | unix.MS_RDONLY | unix.MS_NOSUID | unix.MS_NODEV
+		_ = unix.Mount("", files, "", flags, "")
+	}
+	if c.Owner.UID <= 0 {
+		return nil
+	}
+	return errors.Join(
+		os.Chown(filepath.Join(dir, gateDir), c.Owner.UID, -1), os.Chmod(dir, 0o711), os.Chmod(filepath.Dir(dir), 0o711))
+}
+
+func removeModelDir(dir string) error {
+	_ = unix.Unmount(filepath.Join(dir, filesDir), unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) // fails if nothing is mounted
+	return os.RemoveAll(dir)
+}
+
+// ReleaseModel undoes MountModel for a task that has finished, so that the cache may evict the files.
+func (d *Drivers) ReleaseModel(allocID, task string) {
+	key := allocID + "." + task
+	d.mounts.mu.Lock()
+	unpin := d.mounts.unpin[key]
+	delete(d.mounts.unpin, key)
+	d.mounts.mu.Unlock()
+	if unpin == nil {
+		return
+	}
+
+	defer unpin()
+	if err := removeModelDir(filepath.Join(d.mounts.root, key)); err != nil && d.opts.Log != nil {
+		d.opts.Log.Warn("cannot remove the directory of a task's model", "alloc", allocID, "error", err)
+	}
+}
+
+// SweepModels releases the models that a previous agent left behind for allocations that have finished.
+func (d *Drivers) SweepModels(unfinished func(allocID string) bool) {
+	d.mounts.mu.Lock()
+	keys := slices.Collect(maps.Keys(d.mounts.unpin))
+	d.mounts.mu.Unlock()
+
+	for _, key := range keys {
+		if allocID, task, _ := strings.Cut(key, "."); !unfinished(allocID) {
+			d.ReleaseModel(allocID, task)
+		}
+	}
+}
+
+// cachedModels returns the value of cluster.AttrCachedModels.
+func (d *Drivers) cachedModels() string {
+	if d.mounts.cached == nil {
+		return ""
+	}
+	var keys []string
+	for _, digest := range d.mounts.cached.Complete() {
+		keys = append(keys, cluster.CacheKey(digest))
+	}
+	slices.Sort(keys) // using a model again must not change the node's record
+	return strings.Join(keys, ",")
+}

@@ -1,0 +1,31 @@
+package hook
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/rxvision/rxvision/agent/driver"
+)
+
+// modelHook gives a task that brings its own server the files of its model. They stay until the task has finished.
+type modelHook struct{ base }
+
+func newModel(b base) Hook { return &modelHook{base: b} }
+
+func (h *modelHook) BeforeStart(ctx context.Context, c *driver.Config) error {
+	if !c.Task.MountsModel() {
+		return nil
+	}
+	progress := func(text string) { h.task.Emit(driver.MessageEvent(driver.EventDownloading, text)) }
+	if err := h.node.Drivers.MountModel(ctx, c, progress); err != nil {
+		return retryable(driver.EventDownloadFailed, "download_error",
+			fmt.Errorf("model %s version %d: %w", c.Task.Model.Name, c.Task.Model.Version, err))
+	}
+	return nil
+}
+
+func (h *modelHook) Close(finished bool) {
+	if spec := h.task.Spec(); finished && spec.Task != nil && spec.Task.MountsModel() {
+		h.node.Drivers.ReleaseModel(spec.Alloc.ID, spec.Task.Name)
+	}
+}
