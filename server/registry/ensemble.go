@@ -45,7 +45,8 @@ func NewEnsemble(
 func NewExternal(name, source string) (*Ensemble, error) {
 	text := []byte(source + "\n")
 	file := cluster.ModelFile{Path: "SOURCE", Digest: blob.Sum(text).String(), Size: int64(len(text))}
-	e, err := newInline(name, &cluster.ModelManifest{Files: []cluster.ModelFile{file}}, text)
+	manifest := &cluster.ModelManifest{Platform: cluster.PlatformFiles, Files: []cluster.ModelFile{file}}
+	e, err := newInline(name, manifest, text)
 	if err != nil {
 		return nil, err
 	}
