@@ -70,7 +70,7 @@ func (d *Drivers) StartProxy(ctx context.Context, c *Config, save func(State) er
 	spec := proc.Spec{
 		Path: d.executable(), Args: []string{"model-proxy", string(config)}, Dir: "/",
 		Env:        []string{"GOMAXPROCS=4", "GOMEMLIMIT=" + strconv.Itoa(proxyMemory/2)},
-		StatusFile: c.StatusFile + ".proxy", NetNamespace: c.Network.Namespace,
+		StatusFile: c.StatusFile + ".proxy", NetNamespace: c.Network.Namespace, CPUs: c.CPUs,
 		Stderr: proc.LogFiles{Dir: c.Dir.Logs(), Name: c.Task.Name + ".proxy", MaxFiles: 2, MaxBytes: proxyLogBytes},
 		Cgroup: d.cgroup(c.Alloc.ID+"-proxy", c.Task.Name),
 	}
