@@ -330,7 +330,7 @@ func (a *Agent) createManager(host node.Host) {
 		Checkpoints: a.uplink.Checkpoints,
 		Downloader: &artifact.Downloader{
 			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(), Policy: a.networks.MayConnect,
-			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"),
+			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"), Cache: artifact.NewCache(a.cache, a.log),
 		},
 	}
 	if a.owned.limited() || a.owned.wasLimited {

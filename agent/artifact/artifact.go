@@ -76,6 +76,7 @@ type Downloader struct {
 	KnownHosts string     // SSH host keys, in addition to /etc/ssh/ssh_known_hosts; the file need not exist
 	Host       proc.Capabilities
 	Policy     egress.Policy // may be nil
+	Cache      *Cache        // may be nil
 }
 
 // A Request describes one artifact. Its variables are already expanded.
@@ -88,6 +89,7 @@ type Request struct {
 	Insecure bool   // do not verify TLS certificates
 
 	Namespace string // of the job
+	Secret    bool   // no copy of the files may stay on the disk
 	HostFiles bool   // the source may be a file of the host
 	User      int    // ID of a dedicated user for the process; 0 means nobody
 	Scratch   string // directory that Get creates and removes; no task may have access to its parent
@@ -125,7 +127,13 @@ func (d *Downloader) Get(ctx context.Context, r Request, install func(*taskfs.Di
 		MaxBytes: cmp.Or(d.Limits.MaxBytes, DefaultMaxBytes), MaxFiles: cmp.Or(d.Limits.MaxFiles, DefaultMaxFiles),
 		Timeout: cmp.Or(d.Limits.Timeout, DefaultTimeout),
 	}}
-	if err := d.run(ctx, j, scratch, src.getter != getterFile); err != nil {
+	download := func() error { return d.run(ctx, j, scratch, src.getter != getterFile) }
+	if key := cacheKey(r, src); key != "" && d.Cache != nil {
+		err = d.Cache.fill(ctx, key, scratch, download)
+	} else {
+		err = download()
+	}
+	if err != nil {
 		return errors.New(errtext.ClipTo(src.redact(err.Error(), r.Headers), maxMessage))
 	}
 	result, err := scratch.Sub(resultDir)

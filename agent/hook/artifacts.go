@@ -97,6 +97,7 @@ func (h *artifactsHook) get(ctx context.Context, a *cluster.Artifact, c *driver.
 		Source: c.Env.Expand(a.GetterSource), Options: map[string]string{}, Headers: map[string]string{},
 		Mode: a.GetterMode, Insecure: a.GetterInsecure, Namespace: c.Alloc.Namespace,
 		HostFiles: mayReadHost(c), User: c.Group, Scratch: filepath.Join(c.Private, "artifact"),
+		Secret: cluster.PathWithin(dir, c.Dir.Secrets()),
 	}
 	for name, value := range a.GetterOptions {
 		r.Options[name] = c.Env.Expand(value)

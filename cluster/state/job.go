@@ -3,6 +3,7 @@ package state
 import (
 	"bytes"
 	"cmp"
+	"maps"
 	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -625,6 +626,9 @@ func (t *tx) reuseEval(j *cluster.Job) bool {
 func sameForPlacement(old, n *cluster.Node) bool {
 	plain := func(n *cluster.Node) []byte {
 		c := *n
+		c.Attributes = map[string]string{}
+		maps.Copy(c.Attributes, n.Attributes)
+		delete(c.Attributes, cluster.AttrCachedModels) // only a preference, which changes with every download
 		c.Events = nil
 		c.Status = ""
 		c.StatusDescription = ""

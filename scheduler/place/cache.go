@@ -337,6 +337,8 @@ func (d *demand) key(spread bool) []byte {
 	text(d.drivers...)
 	number(int64(len(d.providers)))
 	text(d.providers...)
+	number(int64(len(d.models)))
+	text(d.models...)
 	number(int64(len(d.features)))
 	for _, a := range d.features {
 		number(int64(a))

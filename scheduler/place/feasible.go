@@ -19,6 +19,7 @@ type demand struct {
 	mhz, cores        cluster.Overlap // CPU requested in MHz and in whole cores; see cpuOn
 	drivers           []string
 	providers         []string // execution providers that must load on the node
+	models            []string // cluster.CacheKey of the versions that tasks mount
 	features          []cluster.FeatureLevel
 	constraints       []*cluster.Constraint
 	distinctHosts     bool // job-level distinct_hosts
@@ -60,6 +61,9 @@ func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
 		d.affinities = append(d.affinities, t.Affinities...)
 		if !slices.Contains(d.drivers, t.Driver) {
 			d.drivers = append(d.drivers, t.Driver)
+		}
+		if t.MountsModel() {
+			d.models = append(d.models, cluster.CacheKey(t.Model.Digest))
 		}
 		if t.Resources == nil {
 			continue

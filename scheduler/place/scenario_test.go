@@ -667,6 +667,9 @@ func (w *world) version(l *line, version uint64) *cluster.Job {
 		if hook := l.str("hook", ""); hook != "" {
 			t.Lifecycle = &cluster.TaskLifecycle{Hook: hook, Sidecar: l.has("sidecar")}
 		}
+		if digest := l.str("model", ""); digest != "" {
+			t.Model = &cluster.ModelRef{Name: "m", Digest: digest}
+		}
 		t.KillTimeout = l.dur("kill_timeout", 5*time.Second)
 		lastGroup().Tasks = append(lastGroup().Tasks, t)
 	case "port":

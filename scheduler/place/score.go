@@ -3,6 +3,7 @@ package place
 import (
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/scheduler/place/constraint"
@@ -34,6 +35,12 @@ const (
 
 	scoreLinks = "device-links" // extension: interconnect quality between a task's GPUs
 	scoreMixed = "mixed-models" // extension: penalty if a task would get GPUs of different models
+
+	// scoreCached is an extension for a node that has the files of the group's models. Its value, cachedBonus, is added
+	// to the sum without counting as a score, so that it dilutes no other. It outweighs most differences in packing, but
+	// not an affinity.
+	scoreCached = "cached-model"
+	cachedBonus = 750
 
 	thousand = 1000
 )
@@ -77,6 +84,7 @@ type candidate struct {
 	version   uint32 // host version at the time of scoring
 	spare     bool   // the node has free devices, and the demand needs none
 	mixed     bool   // a request would get devices of different models
+	cached    bool   // the node has the files of the demand's models
 }
 
 // newCandidates returns the hosts that are feasible for d.
@@ -120,7 +128,9 @@ func newCandidates(hosts []*host, d *demand, spread bool) *candidates {
 			continue
 		}
 		c.at[i] = int32(len(c.list))
-		c.list = append(c.list, candidate{host: h, affinity: int32(d.affinity(n)), mixed: d.assigner.MixesModels(n)})
+		c.list = append(c.list, candidate{
+			host: h, affinity: int32(d.affinity(n)), mixed: d.assigner.MixesModels(n), cached: d.cachedOn(n),
+		})
 	}
 	c.linked = d.assigner.NeedsLinks() && anyLinked(c.list)
 	if !spread {
@@ -358,10 +368,27 @@ func (s *search) norm(x *choice) int64 {
 		sum -= thousand
 		n++
 	}
+	if x.savesDownload() {
+		sum += cachedBonus
+	}
 	if n == 1 {
 		return sum // common case
 	}
 	return sum / n
+}
+
+// savesDownload reports whether scoreCached applies. It must not pile replicas onto one node, or return one to where it
+// failed.
+func (a *choice) savesDownload() bool { return a.cached && a.group == 0 && !a.avoid }
+
+// cachedOn reports whether d mounts models, and n has the files of all.
+func (d *demand) cachedOn(n *cluster.Node) bool {
+	for _, key := range d.models {
+		if !strings.Contains(n.Attributes[cluster.AttrCachedModels], key) {
+			return false
+		}
+	}
+	return len(d.models) > 0
 }
 
 func (s *search) antiAffinity(x *choice) int64 {
@@ -390,6 +417,9 @@ func (s *search) scores(x *choice) map[string]int64 {
 	}
 	if len(s.spreads) > 0 {
 		scores[scoreSpreads] = x.spread
+	}
+	if x.savesDownload() {
+		scores[scoreCached] = cachedBonus
 	}
 	if x.mixed {
 		scores[scoreMixed] = -thousand

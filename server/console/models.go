@@ -93,6 +93,7 @@ type Version struct {
 	Inputs, Outputs []cluster.TensorSpec
 	Origin          *cluster.ModelOrigin
 	MLflow          []*cluster.MLflowImport
+	Files           []cluster.ModelFile // of a folder of weights; only for the newest version
 }
 
 // ModelPage returns the page of a model. The caller must have model:read.
@@ -115,6 +116,10 @@ func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
 				MLflow: v.MLflow,
 			})
 		}
+	}
+
+	if len(versions) > 0 && versions[0].Platform == cluster.PlatformFiles {
+		out.Versions[0].Files = versions[0].Manifest.Files
 	}
 
 	visible := inNamespaces(caller, acl.ReadJob)

@@ -178,6 +178,7 @@ export function Model({ name }: { name: string }) {
               ))}
               <div className="columns">
                 {may(model, "model:infer") &&
+                  !versions[0]?.Files &&
                   (model.Ready > 0 || model.Jobs) &&
                   (session.Gateway ? (
                     <TryIt model={model} />
@@ -211,7 +212,20 @@ export function Model({ name }: { name: string }) {
                       ]}
                     />
                   </Card>
-                  {versions[0] && (
+                  {versions[0]?.Files && (
+                    <Card title={`Files of version ${versions[0].Version}`}>
+                      <Table
+                        rows={versions[0].Files}
+                        id={(file) => file.Path}
+                        empty={null}
+                        columns={[
+                          ["File", (file) => <code>{file.Path}</code>],
+                          ["Size", (file) => bytes(file.Size), "tight"],
+                        ]}
+                      />
+                    </Card>
+                  )}
+                  {versions[0] && !versions[0].Files && (
                     <Card title={`Tensors of version ${versions[0].Version}`}>
                       <Facts of={{ Inputs: tensors(versions[0].Inputs), Outputs: tensors(versions[0].Outputs) }} />
                     </Card>
