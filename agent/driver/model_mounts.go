@@ -194,9 +194,19 @@ func buildModelDir(dir string, paths modelFiles, digests []string, c *Config) er
 		os.Chown(filepath.Join(dir, gateDir), c.Owner.UID, -1), os.Chmod(dir, 0o711), os.Chmod(filepath.Dir(dir), 0o711))
 }
 
-func removeModelDir(dir string) error {
+func unmountModelDir(dir string) {
 	_ = unix.Unmount(filepath.Join(dir, filesDir), unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) // fails if nothing is mounted
+}
+
+func removeModelDir(dir string) error {
+	unmountModelDir(dir)
 	return os.RemoveAll(dir)
+}
+
+// UnmountModel removes the mount that a task has on the host once it has exited, so that an agent that stops its tasks
+// leaves none behind. The files stay in the cache.
+func (d *Drivers) UnmountModel(allocID, task string) {
+	unmountModelDir(filepath.Join(d.mounts.root, allocID+"."+task))
 }
 
 // ReleaseModel undoes MountModel for a task that has finished, so that the cache may evict the files.

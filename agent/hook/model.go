@@ -24,6 +24,12 @@ func (h *modelHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	return nil
 }
 
+func (h *modelHook) AfterExit() {
+	if spec := h.task.Spec(); spec.Task != nil && spec.Task.MountsModel() {
+		h.node.Drivers.UnmountModel(spec.Alloc.ID, spec.Task.Name)
+	}
+}
+
 func (h *modelHook) Close(finished bool) {
 	if spec := h.task.Spec(); finished && spec.Task != nil && spec.Task.MountsModel() {
 		h.node.Drivers.ReleaseModel(spec.Alloc.ID, spec.Task.Name)

@@ -24,9 +24,7 @@ func TestPushFolder(t *testing.T) {
 	}
 	want := func(text string, code int, args ...string) {
 		t.Helper()
-		if got := p.rxvision(code, args...); !strings.Contains(got, text) {
-			t.Errorf("%v: got %q, want %q", args, got, text)
-		}
+		p.rxvision(code, args...).has(t, text)
 	}
 
 	want("uploaded 7 B", 0, "model", "push", "Org/M", dir)
