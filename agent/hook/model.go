@@ -7,7 +7,7 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 )
 
-// modelHook gives a task that brings its own server the files of its model. They stay until the task has finished.
+// modelHook mounts the model of a task that brings its own server. The files stay until the task has finished.
 type modelHook struct{ base }
 
 func newModel(b base) Hook { return &modelHook{base: b} }
