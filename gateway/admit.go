@@ -26,6 +26,10 @@ var requiredCapabilities = [kinds][]acl.Capability{
 	kindInfer:         {acl.ModelInfer},
 	kindClassify:      {acl.ModelInfer},
 	kindPredict:       {acl.ModelInfer},
+	kindChat:          {acl.ModelInfer},
+	kindCompletions:   {acl.ModelInfer},
+	kindResponses:     {acl.ModelInfer},
+	kindEmbeddings:    {acl.ModelInfer},
 
 	// These calls name no model, so any feature view admits them. They check each view later.
 	kindFeatures:       {acl.FeatureRead},
@@ -83,6 +87,7 @@ func (g *Gateway) identify(c *call, header func(name string) string) (identity s
 		if err != nil {
 			return "", err
 		}
+		c.caller = identity
 	}
 	if identity == "" {
 		identity = hostOf(c.client)

@@ -9,6 +9,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 )
 
@@ -34,12 +35,17 @@ const (
 	kindModelSettings // the trace settings of one model
 	kindFeatures      // Feast's route for reading features
 	kindFeatureCatalog
+	kindChat // this and the following kinds belong to the OpenAI API
+	kindCompletions
+	kindResponses
+	kindEmbeddings
 	kinds
 )
 
 var kindNames = [kinds]string{
 	"server", "live", "ready", "metadata", "model_ready", "infer", "classify", "config", "statistics", "all_statistics",
 	"index", "models", "predict", "control", "settings", "model_settings", "features", "feature_catalog",
+	"chat", "completions", "responses", "embeddings",
 }
 
 // call is the protocol-independent state of one request, including the fields for its access log line.
@@ -49,6 +55,7 @@ type call struct {
 	kind         kind
 	method, path string
 	client       string // remote address, or the address that a trusted proxy reported
+	caller       string // identity of the token; empty for anonymous callers
 	model        string
 	project      string          // of Feast, if the call reads features
 	route        *routing.Model  // nil if the model is unknown
@@ -72,14 +79,18 @@ type call struct {
 	features  *featureValues    // nil until they have been read
 	filledFor *routing.Features // the features in the last attempt, or nil
 
+	tokens openai.Usage
+
 	hasSlot  bool    // holds an in-flight slot
 	in, out  *[]byte // request and response buffers
 	reserved int64   // bytes charged to the memory limit
 }
 
 // infers reports whether the call runs a model.
-func (c *call) infers() bool {
-	return c.kind == kindInfer || c.kind == kindClassify || c.kind == kindPredict
+func (c *call) infers() bool { return c.kind.infers() }
+
+func (k kind) infers() bool {
+	return k == kindInfer || k == kindClassify || k == kindPredict || k >= kindChat
 }
 
 // traced reports whether the call gets a request ID and a span.
@@ -106,6 +117,13 @@ func (c *call) trace(status int, err error) {
 	}
 	if status < http.StatusInternalServerError { // client errors do not fail the span
 		err = nil
+	}
+	if c.kind >= kindChat {
+		c.span.End(err, slog.Int("http.response.status_code", status), slog.String("rxvision.model", errtext.Clip(c.model)),
+			slog.Uint64("rxvision.version", c.version), slog.String("rxvision.alloc", c.alloc),
+			slog.String("rxvision.trial", c.rolloutID), slog.Int64("gen_ai.usage.input_tokens", c.tokens.Prompt),
+			slog.Int64("gen_ai.usage.output_tokens", c.tokens.Completion))
+		return
 	}
 	c.span.End(err, slog.Int("http.response.status_code", status), slog.String("rxvision.model", errtext.Clip(c.model)),
 		slog.Uint64("rxvision.version", c.version),

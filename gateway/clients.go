@@ -19,6 +19,7 @@ const maxClients = 100_000
 type clientLimiter struct {
 	rate            float64 // requests per second; 0 means unlimited
 	burst, inFlight int     // an inFlight of 0 means unlimited
+	perMinute       int64   // tokens of language models; 0 means unlimited
 
 	mu  sync.Mutex
 	all lru.Cache[string, *clientUsage]
@@ -29,6 +30,8 @@ type clientUsage struct {
 	tokens   float64
 	at       time.Time
 	inFlight int
+
+	paidAt time.Time // when the rate will have paid for the tokens of language models that the client has used
 }
 
 // enter admits a request, or returns an error with a retry delay. Call l.leave when the request finishes.
@@ -43,7 +46,7 @@ func (l *clientLimiter) peek(identity string, now time.Time) error {
 }
 
 func (l *clientLimiter) check(identity string, now time.Time, enter bool) (*clientUsage, error) {
-	if l.rate == 0 && l.inFlight == 0 {
+	if l.rate == 0 && l.inFlight == 0 && l.perMinute == 0 {
 		return nil, nil
 	}
 	l.mu.Lock()
@@ -85,6 +88,37 @@ func (l *clientLimiter) leave(c *clientUsage) {
 		defer l.mu.Unlock()
 		c.inFlight--
 	}
+}
+
+// checkTokens returns an error while a client has used more than a minute's worth of tokens in advance.
+func (l *clientLimiter) checkTokens(c *clientUsage, now time.Time) error {
+	if l.perMinute == 0 {
+		return nil
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !c.paidAt.After(now.Add(time.Minute)) {
+		return nil
+	}
+	wait := c.paidAt.Sub(now) - time.Minute
+	return &retryAfterError{
+		oip.Errorf(429, "client limit of %d tokens per minute exceeded (the gateway's --client-tokens-per-minute); "+
+			"retry in %s", l.perMinute, wait.Round(time.Second)), wait,
+	}
+}
+
+// spendTokens charges a client for a finished request. Only then is the number of tokens known.
+func (l *clientLimiter) spendTokens(c *clientUsage, tokens int64) {
+	if l.perMinute == 0 {
+		return
+	}
+	const maxMinutes = 24 * 60 // for one request, whatever its server claims
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now := time.Now(); c.paidAt.Before(now) {
+		c.paidAt = now
+	}
+	c.paidAt = c.paidAt.Add(time.Duration(min(float64(tokens)/float64(l.perMinute), maxMinutes) * float64(time.Minute)))
 }
 
 // hostOf strips the port from an address, since one client connects from many ports.

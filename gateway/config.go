@@ -25,7 +25,8 @@ const (
 	DefaultMaxInFlight = 4096             // concurrent requests; see gate for what happens to further ones
 	DefaultMaxHeld     = 2048             // requests waiting for a replica; further ones get 503
 	DefaultHold        = 10 * time.Second // how long to wait for a replica if none is starting
-	DefaultTimeout     = 60 * time.Second // per request, end to end
+	DefaultTimeout     = 60 * time.Second // per request; for the OpenAI API, until the first token and per pause
+	DefaultStreamDrain = 5 * time.Minute  // for open streams at shutdown
 
 	headerTimeout = 10 * time.Second
 	idleTimeout   = 2 * time.Minute
@@ -62,6 +63,8 @@ type Config struct {
 	// DrainDelay is how long the gateway keeps serving after it was told to stop. Readiness checks fail during that
 	// time, so that a load balancer can take the gateway out of rotation.
 	DrainDelay time.Duration
+	// StreamDrain limits how long a stopping gateway waits for requests to the OpenAI API.
+	StreamDrain time.Duration
 	// TrustedProxies lists the networks whose X-Forwarded-For header is taken as the client's address.
 	TrustedProxies []netip.Prefix
 
@@ -73,6 +76,8 @@ type Config struct {
 	// token, or by its address if it has no token.
 	ClientRate                  float64
 	ClientBurst, ClientInFlight int
+	// ClientTokens limits each client's prompt and completion tokens per minute. Zero means unlimited.
+	ClientTokens int64
 
 	// Cache stores the responses of models that enable caching. The default is an in-process store.
 	// Run closes it when it is an io.Closer.

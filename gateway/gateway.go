@@ -19,7 +19,8 @@ type Gateway struct {
 	cfg Config
 	log *slog.Logger
 
-	stopping atomic.Bool // set once Run has been told to stop
+	stopping   atomic.Bool  // set once Run has been told to stop
+	generating atomic.Int64 // requests to the OpenAI API in progress
 
 	// Admission.
 	clients clientLimiter
@@ -52,6 +53,7 @@ func New(cfg Config) (*Gateway, error) {
 	setDefault(&cfg.MaxBodies, bodiesLimit(cfg.MaxBody, debug.SetMemoryLimit(-1)))
 	setDefault(&cfg.Hold, DefaultHold)
 	setDefault(&cfg.Timeout, DefaultTimeout)
+	setDefault(&cfg.StreamDrain, DefaultStreamDrain)
 	setDefault(&cfg.ClientBurst, max(1, int(cfg.ClientRate)))
 	r, err := routing.NewRouter(cfg.RoutesFile, newCounts)
 	if err != nil {
@@ -67,7 +69,7 @@ func New(cfg Config) (*Gateway, error) {
 		held:     newHoldQueue(cfg.MaxHeld, cfg.Hold),
 		queries:  make(chan struct{}, maxQueries),
 		clients: clientLimiter{
-			rate: cfg.ClientRate, burst: cfg.ClientBurst, inFlight: cfg.ClientInFlight,
+			rate: cfg.ClientRate, burst: cfg.ClientBurst, inFlight: cfg.ClientInFlight, perMinute: cfg.ClientTokens,
 			all: lru.New[string, *clientUsage](maxClients),
 		},
 	}

@@ -98,6 +98,7 @@ func (q *holdQueue) leave(ticket *holdTicket) {
 	}
 	q.mu.Unlock()
 	<-q.slots
+	*ticket = holdTicket{}
 }
 
 // len returns the number of waiting requests.

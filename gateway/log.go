@@ -58,6 +58,10 @@ func (l *accessLog) add(now time.Time, c *call, status int, took time.Duration, 
 		}
 		b = logNumber(b, "attempts", int64(c.attempts))
 	}
+	if c.tokens.Prompt+c.tokens.Completion > 0 {
+		b = logNumber(b, "prompt_tokens", c.tokens.Prompt)
+		b = logNumber(b, "completion_tokens", c.tokens.Completion)
+	}
 	if c.project != "" {
 		b = logText(b, "project", c.project)
 	}

@@ -179,7 +179,7 @@ func TestModelQueries(t *testing.T) {
 		{"m", "POST", "/v1/models/m/versions/production:predict", `{"instances":[{"x":[1]}]}`, 400, "shape"},
 		{"m", "POST", "/v1/models/m:predict", `{"instances":[{"y":[1]}]}`, 400, `unknown input \"y\"`},
 		{"other", "POST", "/v1/models/m:predict", `{"instances":[[1,2]]}`, 403, "denied"},
-		{"m", "GET", "/v1/models", "", 200, `{"models":["m"]}`},
+		{"m", "GET", "/v1/models", "", 200, `{"models":["m"],"object":"list","data":[]}`},
 		{"m", "GET", "/v1/models/m", "", 200, `{"name":"m","ready":true}`},
 		{"m", "POST", "/v1/models/m:explain", "{}", 404, "unknown endpoint POST /v1/models/m:explain"},
 		{"m", "GET", "/v2/models/m", "", 200, `"replicas":[{"alloc":"alloc-0","execution":{"provider":"cpu"`},

@@ -19,6 +19,11 @@ import (
 type counts struct {
 	calls [kinds]tally
 	cache [2]event // misses and hits of the response cache
+
+	// These concern the OpenAI API.
+	firstToken tally
+	tokens     tokenLedger
+	slots      slotQueue
 }
 
 // newCounts returns the initial value of routing.Model.Metrics. Use countsOf to read that field.
@@ -93,16 +98,24 @@ func (all *counts) collect(model string, out chan<- prometheus.Metric) {
 			out <- metric.GatewayRequests.Sample(float64(c.n.Load()), model, call,
 				strconv.Itoa(c.status))
 		}
-		total := uint64(0)
-		bounds := make(map[float64]uint64, timeBounds)
-		for i := range timeBounds {
-			total += uint64(t.buckets[i].Load())
-			bounds[(firstBound << i).Seconds()] = total
-		}
-		total += uint64(t.buckets[timeBounds].Load())
-		out <- metric.GatewayRequestSeconds.Sample(total, time.Duration(t.nanos.Load()).Seconds(),
-			bounds, model, call)
+		out <- t.sample(metric.GatewayRequestSeconds, model, call)
 	}
+	if all.firstToken.codes.Load() != nil {
+		out <- all.firstToken.sample(metric.GatewayFirstTokenSeconds, model)
+	}
+	all.tokens.collect(out)
+}
+
+// sample returns the latencies as a histogram.
+func (t *tally) sample(h metric.Histogram, labels ...string) prometheus.Metric {
+	total := uint64(0)
+	bounds := make(map[float64]uint64, timeBounds)
+	for i := range timeBounds {
+		total += uint64(t.buckets[i].Load())
+		bounds[(firstBound << i).Seconds()] = total
+	}
+	total += uint64(t.buckets[timeBounds].Load())
+	return h.Sample(total, time.Duration(t.nanos.Load()).Seconds(), bounds, labels...)
 }
 
 // Describe implements prometheus.Collector.
@@ -112,6 +125,9 @@ func (g *Gateway) Describe(out chan<- *prometheus.Desc) {
 	out <- metric.GatewayModelInFlight.Desc()
 	out <- metric.GatewaySkewTime.Desc()
 	out <- metric.GatewaySkewValues.Desc()
+	out <- metric.GatewayFirstTokenSeconds.Desc()
+	out <- metric.GatewayTokens.Desc()
+	out <- metric.GatewayCachedTokens.Desc()
 	canary.Describe(out)
 	for _, m := range cacheMetrics {
 		out <- m.count.Desc()

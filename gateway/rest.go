@@ -138,7 +138,14 @@ func (g *Gateway) serve(x *http1.Exchange) {
 	c := &call{ctx: x.Context(), startedAt: time.Now(), method: x.Method(), path: x.Path()}
 	c.client = g.clientAddress(x.RemoteAddr(), x.Header)
 	var known bool
-	if c.kind, c.model, c.ref, known = parsePath(c.path); !known {
+	if c.kind, known = openAIKind(c.path); known {
+		g.serveOpenAI(x, c)
+		return
+	}
+	if m := g.retrievedModel(c); m != nil {
+		c.kind = kindModelReady
+		c.model = m.Name
+	} else if c.kind, c.model, c.ref, known = parsePath(c.path); !known {
 		_ = respondJSON(x, http.StatusNotFound, oip.ErrorResponse{
 			Error: fmt.Sprintf("unknown endpoint %s %s; GET /v2 describes this server",
 				errtext.Clip(c.method), errtext.Clip(c.path)),
@@ -257,16 +264,15 @@ func (g *Gateway) dispatch(x *http1.Exchange, c *call) (any, error) {
 		return index(models, request.Ready), nil
 	case kindModels:
 		models, err := g.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
-		list := oip.ModelList{Models: []string{}}
-		for _, m := range models {
-			list.Models = append(list.Models, m.Name)
-		}
-		return list, err
+		return listModels(models), err
 	case kindPredict:
 		return g.predict(x, c)
 	case kindControl:
 		return nil, errControl
 	case kindModelReady:
+		if g.retrievedModel(c) != nil {
+			return g.retrieveModel(c), nil
+		}
 		return oip.ReadyResponse{Name: c.model, Ready: true}, g.modelReady(c)
 	case kindClassify:
 		return g.photo(x, c)

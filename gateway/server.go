@@ -34,6 +34,7 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 		background.Go(func() { g.shadows.run(backgroundCtx) })
 	}
 	defer g.upstream.client.Close()
+	defer g.upstream.streams.CloseIdleConnections()
 	if store, ok := g.cfg.Cache.(io.Closer); ok {
 		defer store.Close()
 	}
@@ -61,9 +62,14 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	case err = <-served:
 		running--
 	}
-	drainCtx, cancel := context.WithTimeoutCause(backgroundCtx, drainTimeout, errShuttingDown)
+	drainCtx, cancel := context.WithTimeoutCause(backgroundCtx, g.cfg.StreamDrain, errShuttingDown)
 	defer cancel()
-	defer context.AfterFunc(drainCtx, grpcServer.Stop)()
+	drainCtx, abort := context.WithCancelCause(drainCtx)
+	defer abort(nil)
+	background.Go(func() {
+		defer abort(errShuttingDown)
+		g.awaitDrain(drainCtx, grpcServer.Stop)
+	})
 	grpcServer.GracefulStop()
 	for _, s := range servers {
 		if e := s.Shutdown(drainCtx); !errors.Is(e, errShuttingDown) {
@@ -76,16 +82,36 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	return err
 }
 
+// awaitDrain waits for drainTimeout, calls stopRPC, and then waits for the requests to the OpenAI API. It returns early
+// when ctx is done.
+func (g *Gateway) awaitDrain(ctx context.Context, stopRPC func()) {
+	wait := func(d time.Duration) {
+		select {
+		case <-time.After(d):
+		case <-ctx.Done():
+		}
+	}
+	wait(drainTimeout)
+	stopRPC()
+	if n := g.generating.Load(); n > 0 && ctx.Err() == nil {
+		g.log.Info("waiting for open streams", "streams", n, "limit", g.cfg.StreamDrain)
+	}
+	for g.generating.Load() > 0 && ctx.Err() == nil {
+		wait(pollInterval)
+	}
+}
+
 // errStopping fails readiness checks during Config.DrainDelay.
 var errStopping = oip.Errorf(503, "the gateway is shutting down")
 
-// errShuttingDown cancels requests that outlast drainTimeout.
+// errShuttingDown cancels requests that outlast the drain.
 var errShuttingDown = errors.New("request aborted: the gateway is shutting down")
 
-// httpServer returns a server that uses the http1 fast path for everything except metrics.
+// httpServer returns a server that uses the http1 fast path for everything except metrics and the OpenAI API.
 func (g *Gateway) httpServer() *http1.Server {
 	return &http1.Server{
-		Match: func(_, path string) bool { return path != metricsPath }, Handler: g.serve, Fallback: g.fallbackHandler(),
+		Match:   func(_, path string) bool { return path != metricsPath && !isOpenAIPath(path) },
+		Handler: g.serve, Fallback: g.fallbackHandler(), Streams: isOpenAIPath,
 		TLS: g.cfg.TLS, ErrorLog: g.log,
 		HeaderTimeout: headerTimeout, BodyTimeout: g.cfg.Timeout, RequestTimeout: g.cfg.Timeout, IdleTimeout: idleTimeout,
 		WriteTimeout: g.cfg.Timeout, // a client that stops reading must not pin the response forever

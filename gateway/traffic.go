@@ -20,7 +20,7 @@ type traffic struct {
 
 func (all *counts) traffic() (sum traffic) {
 	for k := range all.calls {
-		if name := kindNames[k]; name != "infer" && name != "classify" && name != "predict" {
+		if !kind(k).infers() {
 			continue
 		}
 		t := &all.calls[k]

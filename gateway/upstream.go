@@ -27,6 +27,7 @@ const (
 // upstream sends single requests to replicas and reports the results to the outlier detector.
 type upstream struct {
 	client    *http1.Client
+	streams   *http.Transport // for the OpenAI API
 	outliers  *routing.OutlierDetector
 	workerTLS func(allocID string) *tls.Config // nil for plain text
 	maxBody   int64
@@ -35,6 +36,7 @@ type upstream struct {
 func newUpstream(cfg Config, outliers *routing.OutlierDetector) *upstream {
 	u := &upstream{outliers: outliers, workerTLS: cfg.WorkerTLS, maxBody: cfg.MaxBody}
 	u.client = &http1.Client{Dial: u.dial, MaxIdle: cfg.MaxInFlight, IdleTimeout: workerIdle, MaxHeader: maxHeader}
+	u.streams = u.newStreamTransport(cfg.MaxInFlight)
 	return u
 }
 

@@ -113,7 +113,8 @@ func addGatewayLimitFlags(f *pflag.FlagSet, g *gateway.Config) {
 	f.DurationVar(&g.Hold, "hold", gateway.DefaultHold,
 		"how long to queue a request while replicas are unreachable or cannot be placed; if a replica is starting, "+
 			"--timeout applies instead")
-	f.DurationVar(&g.Timeout, "timeout", gateway.DefaultTimeout, "overall timeout for a request")
+	f.DurationVar(&g.Timeout, "timeout", gateway.DefaultTimeout,
+		"overall timeout for a request; for the OpenAI API, timeout for the first token and for each pause")
 	f.DurationVar(&g.HedgeAfter, "hedge-after", 0,
 		"delay before a slow request is also sent to a second replica; the first response wins (default: no hedging)")
 	f.Float64Var(&g.ClientRate, "client-rate", 0,
@@ -122,6 +123,10 @@ func addGatewayLimitFlags(f *pflag.FlagSet, g *gateway.Config) {
 	f.DurationVar(&g.DrainDelay, "drain-delay", 0,
 		"how long to keep serving after SIGTERM while /v2/health/ready fails, so that a load balancer can react "+
 			"(default: stop at once)")
+	f.DurationVar(&g.StreamDrain, "stream-drain", gateway.DefaultStreamDrain,
+		"how long open streams of the OpenAI API may continue after SIGTERM")
+	f.Int64Var(&g.ClientTokens, "client-tokens-per-minute", 0,
+		"maximum prompt and completion tokens per minute for one client; further requests get HTTP 429 (default: no limit)")
 	f.IntVar(&g.ClientBurst, "client-burst", 0, "burst size for --client-rate, in requests (default: one second's worth)")
 	f.IntVar(&g.ClientInFlight, "client-in-flight", 0,
 		"maximum number of concurrent requests from one client; excess requests get HTTP 429 (default: no limit)")

@@ -28,6 +28,12 @@ type Authorizer interface {
 	Authorize(ctx context.Context, secret, model string, anyOf ...acl.Capability) (identity string, err error)
 }
 
+// AnyModel asks an Authorizer whether the caller has acl.ModelInfer for at least one model.
+const AnyModel = ""
+
+// ErrUnknownToken is the error for a token that does not exist or has expired.
+var ErrUnknownToken = oip.Errorf(http.StatusForbidden, "ACL token not found")
+
 // Holder is the identity and permissions behind a token.
 type Holder struct {
 	Accessor string // empty for anonymous callers
@@ -42,7 +48,11 @@ type Holder struct {
 func (h *Holder) allow(model string, anyOf []acl.Capability) (string, error) {
 	switch {
 	case h == nil || !h.Expires.IsZero() && !time.Now().Before(h.Expires):
-		return "", oip.Errorf(http.StatusForbidden, "ACL token not found")
+		return "", ErrUnknownToken
+	case model == AnyModel && slices.Equal(anyOf, []acl.Capability{acl.ModelInfer}):
+		if !h.ACL.AllowSome(acl.ModelInfer) {
+			return "", oip.Errorf(http.StatusForbidden, "Permission denied: the token may call no model")
+		}
 	case slices.Contains(anyOf, acl.FeatureRead) && model == "":
 		if !h.ACL.AllowSome(acl.FeatureRead) {
 			return "", oip.Errorf(http.StatusForbidden, "Permission denied: the token needs a feature_view rule")

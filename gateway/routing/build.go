@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/canary"
@@ -63,10 +64,13 @@ func (r *Router) buildModel(route *pb.ModelRoute, live map[string]*Replica) (*Mo
 // replica returns the existing replica for an endpoint, or a new one.
 func (r *Router) replica(ep *pb.Endpoint) *Replica {
 	key := ep.AllocId + " " + ep.Address
-	if e := r.reuse[key]; e != nil {
+	if e := r.reuse[key]; e != nil && e.Namespace == ep.Namespace {
 		return e
 	}
-	return &Replica{Alloc: ep.AllocId, Address: ep.Address, Key: key}
+	return &Replica{
+		Alloc: ep.AllocId, Address: ep.Address, Key: key, Namespace: ep.Namespace,
+		Protocol: ep.Protocol, ServedName: ep.ServedName, Slots: int64(ep.Slots),
+	}
 }
 
 // newVersion builds a Version from its route. The caller adds the replicas, whose numbers index the features.
@@ -93,6 +97,9 @@ func newVersion(model string, route *pb.VersionRoute) (*Version, []*Features, er
 	if json.Unmarshal(route.Config, &server) == nil && server.Protocol == cluster.ProtocolOIP {
 		v.Described = new(atomic.Pointer[oip.ModelMetadata])
 	}
+	v.Protocol = server.Protocol
+	v.OpenAI = v.Protocol == cluster.ProtocolOpenAI
+	v.Created = time.Unix(0, record.CreateTime)
 	if v.Cached {
 		v.CacheKey = fmt.Sprintf("%s/%d/%s/%x", model, route.Version, record.Digest, sha256.Sum256(route.Config))
 	}

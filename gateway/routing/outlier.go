@@ -58,6 +58,11 @@ func (h *health) Failures() int64 { return h.failures.Load() }
 func (h *health) Succeeded(took time.Duration) {
 	h.nanos.Add(int64(took))
 	h.responses.Add(1)
+	h.Recovered()
+}
+
+// Recovered records a response whose latency says nothing about the replica.
+func (h *health) Recovered() {
 	if h.failures.Load() != 0 {
 		h.failures.Store(0)
 	}

@@ -12,6 +12,12 @@ import (
 type Replica struct {
 	Alloc, Address string
 	Key            string // Alloc, a space, and Address
+	Namespace      string
+
+	// These describe a server behind a proxy; see pb.Endpoint.
+	Protocol, ServedName string
+	Slots                int64
+	busyUntil            atomic.Int64 // Unix nanoseconds; see MarkBusy
 
 	InFlight atomic.Int64 // requests from this gateway; maintained by the sender
 	health

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/canary"
@@ -59,6 +60,10 @@ type Version struct {
 	// send. While jobs or their versions differ, it describes one replica; see FeaturesOf.
 	Features        *Features
 	replicaFeatures map[*Replica]*Features
+
+	Protocol string // of the servers behind the proxies; empty for workers
+	OpenAI   bool   // the version serves a route of the OpenAI API
+	Created  time.Time
 
 	// Described is nil unless the replicas are other servers of the Open Inference Protocol. Only they know the model's
 	// inputs and outputs, and it caches their answer.

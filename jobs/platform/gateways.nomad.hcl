@@ -169,7 +169,7 @@ job "rxvision-gateways" {
 
     task "gateway" {
       driver       = "raw_exec"
-      kill_timeout = "30s"
+      kill_timeout = "5m15s" # for open streams; Nomad limits this to the client's max_kill_timeout
 
       config {
         command = "/bin/sh"

@@ -5,7 +5,7 @@
 #
 #   --drain-delay=3s               fail the health check, and keep serving until HAProxy has noticed
 #   --trusted-proxy=CIDR           HAProxy's addresses, so that per-client limits apply to the real clients
-#   kill_timeout = "20s"           or more: the drain delay, and 10 s for requests in flight
+#   kill_timeout = "20s"           or more: the drain delay, and 10 s for requests in flight or --stream-drain
 #
 # The servers need shutdown_delay = "3s".
 
@@ -197,7 +197,7 @@ job "rxvision-haproxy" {
       task "haproxy" {
         driver       = "raw_exec"
         kill_signal  = "SIGUSR1" # finish the open connections, then exit
-        kill_timeout = "90s"     # Nomad limits this to the client's max_kill_timeout, by default 30 s
+        kill_timeout = "5m"      # Nomad limits this to the client's max_kill_timeout, by default 30 s
 
         config {
           command = "/bin/sh"

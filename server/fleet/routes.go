@@ -379,12 +379,13 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 		}
 	}
 	e := &pb.Endpoint{
-		AllocId:  a.ID,
-		NodeId:   a.NodeID,
-		Address:  a.Serving.Address,
-		Ready:    a.Serving.Ready,
-		Trial:    b.canaries.analysisOf[a.ID],
-		Features: b.addFeatures(k, a.Namespace, task.Features),
+		AllocId:   a.ID,
+		Namespace: a.Namespace,
+		NodeId:    a.NodeID,
+		Address:   a.Serving.Address,
+		Ready:     a.Serving.Ready,
+		Trial:     b.canaries.analysisOf[a.ID],
+		Features:  b.addFeatures(k, a.Namespace, task.Features),
 	}
 	if s := task.Server; s != nil {
 		e.Protocol = s.Protocol

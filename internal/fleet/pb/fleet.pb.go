@@ -3435,6 +3435,7 @@ type Endpoint struct {
 	Protocol      string `protobuf:"bytes,7,opt,name=protocol,proto3" json:"protocol,omitempty"`                       // "oip" or "openai"; empty for a worker
 	Slots         uint32 `protobuf:"varint,8,opt,name=slots,proto3" json:"slots,omitempty"`                            // limits the requests in progress; 0 means no limit
 	ServedName    string `protobuf:"bytes,9,opt,name=served_name,json=servedName,proto3" json:"served_name,omitempty"` // the server's own name for the model
+	Namespace     string `protobuf:"bytes,10,opt,name=namespace,proto3" json:"namespace,omitempty"`                    // of the allocation, for counting tokens
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3528,6 +3529,13 @@ func (x *Endpoint) GetSlots() uint32 {
 func (x *Endpoint) GetServedName() string {
 	if x != nil {
 		return x.ServedName
+	}
+	return ""
+}
+
+func (x *Endpoint) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
 	}
 	return ""
 }
@@ -4233,7 +4241,7 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x05wakes\x18\x04 \x01(\bR\x05wakes\x12\x16\n" +
 	"\x06config\x18\x05 \x01(\fR\x06config\x12\x1a\n" +
 	"\bobstacle\x18\x06 \x01(\tR\bobstacle\x12\x1a\n" +
-	"\bfeatures\x18\a \x03(\fR\bfeatures\"\xf3\x01\n" +
+	"\bfeatures\x18\a \x03(\fR\bfeatures\"\x91\x02\n" +
 	"\bEndpoint\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x18\n" +
@@ -4244,7 +4252,9 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\bprotocol\x18\a \x01(\tR\bprotocol\x12\x14\n" +
 	"\x05slots\x18\b \x01(\rR\x05slots\x12\x1f\n" +
 	"\vserved_name\x18\t \x01(\tR\n" +
-	"servedName\"A\n" +
+	"servedName\x12\x1c\n" +
+	"\tnamespace\x18\n" +
+	" \x01(\tR\tnamespace\"A\n" +
 	"\x0fArtifactRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\"7\n" +

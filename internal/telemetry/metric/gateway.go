@@ -2,7 +2,7 @@ package metric
 
 var gatewayCall = oneOf("call", "server", "live", "ready", "metadata", "model_ready", "infer", "classify", "config",
 	"statistics", "all_statistics", "index", "models", "predict", "control", "settings", "model_settings", "features",
-	"feature_catalog")
+	"feature_catalog", "chat", "completions", "responses", "embeddings")
 
 // Metrics of gateways.
 var (
@@ -38,6 +38,13 @@ var (
 	GatewayFeatureValues = counter(Gateway, "rxvision_gateway_feature_values_total", Count,
 		"Feature values read for distinct entities, by status: present, null, not_found, outside_max_age.",
 		project, featureView, oneOf("status", "present", "null", "not_found", "outside_max_age"))
+	GatewayFirstTokenSeconds = histogram(Gateway, "rxvision_gateway_first_token_seconds", Seconds,
+		"Time from the headers of a request to the OpenAI API to its first token, including the queue.", model)
+	GatewayTokens = counter(Gateway, "rxvision_gateway_model_tokens_total", Count,
+		"Tokens of the OpenAI API, by model, namespace of the serving job, client and kind: prompt, completion.",
+		model, namespace, tokenClient, oneOf("kind", "prompt", "completion"))
+	GatewayCachedTokens = counter(Gateway, "rxvision_gateway_model_cached_tokens_total", Count,
+		"Prompt tokens that the replica found in its cache.", model, namespace, tokenClient)
 	GatewayHedges = counter(Gateway, "rxvision_gateway_hedges_total", Count,
 		"Requests also sent to a second replica because the first was slow.")
 	GatewayHeld = gauge(Gateway, "rxvision_gateway_held", Count,

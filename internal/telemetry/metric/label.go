@@ -20,6 +20,7 @@ var (
 	alloc         = Label{Name: "alloc", Limit: "allocations on the node"}
 	quota         = Label{Name: "quota", Limit: "quotas"}
 	model         = Label{Name: "model", Limit: "existing models; empty for requests that name none of them"}
+	tokenClient   = Label{Name: "client", Limit: "1,000 authenticated clients for each model, active within a day"}
 	project       = Label{Name: "project", Limit: "Feast projects in the gateway's configuration"}
 	featureView   = Label{Name: "view", Limit: "feature views in the registry"}
 	version       = Label{Name: "version", Limit: "versions of a model that have been served"}

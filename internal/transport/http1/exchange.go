@@ -213,6 +213,16 @@ func (x *Exchange) Respond(status int, parts ...[]byte) error {
 	return err
 }
 
+// Stream returns the writer of a request that net/http serves, with the headers that have been set. It replaces
+// [Exchange.Respond]. It must not be called for a path that [Server.Match] selects.
+func (x *Exchange) Stream() http.ResponseWriter {
+	x.responded = true
+	for _, f := range x.fields {
+		x.w.Header().Set(f.Name, f.Value)
+	}
+	return x.w
+}
+
 // respondFallback implements Respond for requests served by net/http.
 func (x *Exchange) respondFallback(status, length int, bodiless bool, parts [][]byte) error {
 	h := x.w.Header()

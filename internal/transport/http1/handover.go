@@ -99,7 +99,7 @@ func (s *Server) serveFallback(w http.ResponseWriter, r *http.Request) {
 		http.NotFound(w, r)
 		return
 	}
-	if s.RequestTimeout > 0 {
+	if s.RequestTimeout > 0 && (s.Streams == nil || !s.Streams(r.URL.Path)) {
 		ctx, cancel := context.WithTimeoutCause(r.Context(), s.RequestTimeout, ErrRequestTimeout)
 		defer cancel()
 		r = r.WithContext(ctx)

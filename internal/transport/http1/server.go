@@ -23,6 +23,8 @@ type Server struct {
 	Match    func(method, path string) bool // selects plain requests for Handler; path is decoded
 	Handler  Handler
 	Fallback http.Handler
+	// Streams, if not nil, selects the paths for which Fallback sets its own time limits instead of RequestTimeout.
+	Streams func(path string) bool
 
 	// TLS, if not nil, is used for every connection. Include "h2" in NextProtos to offer HTTP/2.
 	TLS *tls.Config

@@ -1,0 +1,61 @@
+package openai
+
+import (
+	"encoding/json"
+	"net/http"
+	"strings"
+
+	"github.com/rxvision/rxvision/internal/errtext"
+)
+
+const maxMessage = 2 << 10 // bytes of a server's error that is not in OpenAI's format
+
+// Failure returns the JSON of an error in OpenAI's format.
+func Failure(status int, message string) []byte {
+	kind := "invalid_request_error"
+	var code any
+	switch {
+	case status == http.StatusUnauthorized:
+		code = "invalid_api_key"
+	case status == http.StatusNotFound:
+		code = "model_not_found"
+	case status == http.StatusTooManyRequests:
+		kind = "rate_limit_error"
+		code = "rate_limit_exceeded"
+	case status >= http.StatusInternalServerError:
+		kind = "server_error"
+	}
+	return marshal(map[string]any{"error": map[string]any{"message": message, "type": kind, "param": nil, "code": code}})
+}
+
+// ReadFailure returns the message of a server's error, and the error in OpenAI's format. It also understands
+// {"error": TEXT}, FastAPI's {"detail": …} and plain text.
+func ReadFailure(status int, body []byte) (message string, failure []byte) {
+	var standard struct{ Error struct{ Message string } }
+	if json.Unmarshal(body, &standard) == nil && standard.Error.Message != "" {
+		return standard.Error.Message, body
+	}
+	message = strings.TrimSpace(string(body))
+	for _, key := range []string{"message", "detail", "error"} {
+		if value := member(body, key); value != nil && json.Unmarshal(value, &message) != nil {
+			message = string(value)
+		}
+	}
+	if message == "" {
+		message = http.StatusText(status)
+	}
+	message = errtext.ClipTo(message, maxMessage)
+	return message, Failure(status, message)
+}
+
+// FailureEvent returns the event that ends a broken stream. Clients raise an error when they read it.
+func FailureEvent(path string, failure []byte) []byte {
+	var event map[string]any
+	_ = json.Unmarshal(failure, &event) // it comes from Failure or ReadFailure
+	if path != PathResponses {
+		return []byte("data: " + string(marshal(event)) + "\n\n")
+	}
+	event["type"] = "error"
+	event["message"], _ = ReadFailure(http.StatusBadGateway, failure)
+	return []byte("event: error\ndata: " + string(marshal(event)) + "\n\n")
+}
