@@ -249,14 +249,18 @@ func (d *drill) checkModels(ctx context.Context) (text string, err error) {
 		}
 		names = append(names, name)
 	}
+	if names == nil {
+		return "found " + errtext.Count(files, "file") + "; loaded no model", nil
+	}
 	return fmt.Sprintf("found %s; loaded and ran %s", errtext.Count(files, "file"), strings.Join(names, ", ")), nil
 }
 
-// sampleModels returns up to n versions: the newest, and others at random.
+// sampleModels returns up to n versions that a worker can load: the newest, and others at random.
 func sampleModels(snap *state.Snapshot, n int) (all []*cluster.ModelVersion) {
 	for _, m := range snap.Models(nil) {
 		all = append(all, snap.ModelVersions(nil, m.Name)...)
 	}
+	all = slices.DeleteFunc(all, func(v *cluster.ModelVersion) bool { return v.Platform == cluster.PlatformFiles })
 	slices.SortFunc(all, func(a, b *cluster.ModelVersion) int { return cmp.Compare(b.CreateIndex, a.CreateIndex) })
 	others := all[min(1, len(all)):]
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })

@@ -8,7 +8,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -62,13 +61,13 @@ func TestPushFolder(t *testing.T) {
 }`, program, modelServerCommand)))
 	readyReplica(t, p.get, "own")
 
-	var version cluster.ModelVersion
+	var version struct{ Digest string }
 	var nodes []struct{ ID string }
 	p.get("/v1/models/Org--M/versions/2", &version)
 	p.get("/v1/nodes", &nodes)
 	p.await("the node lists the model", func() bool {
 		var node json.RawMessage
 		p.get("/v1/node/"+nodes[0].ID, &node)
-		return strings.Contains(string(node), cluster.CacheKey(version.Digest))
+		return strings.Contains(string(node), strings.TrimPrefix(version.Digest, "sha256:")[:12])
 	})
 }
