@@ -6,25 +6,36 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"io"
+	"log/slog"
 	"sync"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/server/api"
 	"github.com/rxvision/rxvision/server/registry"
 )
 
 // fakeModels is an in-memory registry. It accepts any model whose content does not start with "bad".
 type fakeModels struct {
-	api.Models // folders are tested with the real registry
+	api.Models // a real registry, for folders
 
 	store api.Store
 	mu    sync.Mutex
 	blobs map[string][]byte
 }
 
+// folderBody lists an empty file, which newFakeModels has uploaded for the model "folder".
+var folderBody = `{"Source":"s","Files":[{"Path":"a","Size":0,"Digest":"` + blob.Sum(nil).String() + `"}]}`
+
 func newFakeModels(store api.Store) *fakeModels {
-	return &fakeModels{store: store, blobs: map[string][]byte{}}
+	blobs, _ := blob.OpenStore(context.Background(), "mem://", nil) // cannot fail
+	receipts, _ := blob.OpenObjects(context.Background(), "mem://", nil)
+	folders := registry.New(registry.Config{
+		Store: store, Blobs: blobs, Receipts: receipts, Logger: slog.New(slog.DiscardHandler),
+	})
+	_ = folders.Upload(context.Background(), "folder", blob.Sum(nil).String(), 0, bytes.NewReader(nil)) // see folderBody
+	return &fakeModels{Models: folders, store: store, blobs: map[string][]byte{}}
 }
 
 func (f *fakeModels) Push(
