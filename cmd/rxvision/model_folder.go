@@ -62,14 +62,15 @@ func (f *folderFlags) find(cmd *cobra.Command, address string) (*client.Folder, 
 	if err != nil {
 		return nil, err
 	}
-	folder := &client.Folder{Resend: f.resend, Read: func(_ context.Context, name string, read func(io.Reader) error) error {
+	folder := &client.Folder{Resend: f.resend}
+	folder.Read = func(_ context.Context, name string, read func(io.Reader) error) error {
 		file, err := os.Open(filepath.Join(dir, name))
 		if err != nil {
 			return err
 		}
 		defer file.Close()
 		return read(file)
-	}}
+	}
 	for _, name := range names {
 		info, err := os.Stat(filepath.Join(dir, name))
 		if err != nil {

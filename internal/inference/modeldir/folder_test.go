@@ -20,7 +20,8 @@ func TestSelectFiles(t *testing.T) {
 		{
 			"safetensors are preferred",
 			".gitattributes config.json model.safetensors onnx/model.onnx original/params.json pytorch_model.bin",
-			Selection{}, "[config.json model.safetensors] <nil>",
+			Selection{},
+			"[config.json model.safetensors] <nil>",
 		},
 		{"several quantizations", gguf, Selection{}, `choose with --include among ["Q8/m-Q8_0-*" "m-Q4_K_M.gguf"]`},
 		{"shards are one model", gguf, Selection{Exclude: []string{"*Q4*"}}, "00002-of-00002.gguf mmproj-f16.gguf] <nil>"},
