@@ -252,7 +252,7 @@ test-cuda: ort cuda #: install the CUDA runtime, and serve models with it on a s
 .PHONY: test-triton
 test-triton: ort clients #: call a real Triton through a gateway with tritonclient; x86-64 only
 	@tools/triton/get.sh out/triton >/dev/null
-	@$(call go_test,long/triton,-run '^TestRealTriton$$' ./test/e2e)
+	@$(call go_test,long/triton,-run '^Test(RealTriton|OwnServerFollowsAlias)$$' ./test/e2e)
 
 .PHONY: test-perf-analyzer
 test-perf-analyzer: ort #: run Triton's load generator against a worker and a gateway; x86-64 only

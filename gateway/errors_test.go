@@ -259,7 +259,10 @@ func TestLimitsAreNamed(t *testing.T) {
 		},
 		{missing(routing.Version{Starting: 2}), `model "m": 2 replicas are starting, none is ready yet`},
 		{missing(routing.Version{Wakes: true}), `model "m": a replica has been requested but has not started yet`},
-		{missing(routing.Version{}), `model "m" is registered, but no job serves it; run one with the onnx driver or rx_model`},
+		{
+			missing(routing.Version{}),
+			`model "m" is registered, but no job serves it; run one with the onnx driver or rx_model`,
+		},
 		{
 			second(tokens.Authorize(t.Context(), "secret", "m", acl.ModelInfer)),
 			"the token cannot be checked: no server is reachable; retry later",

@@ -48,6 +48,7 @@ func (h *proxyHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	h.unwatched = true
 	proxy, err := h.node.Drivers.StartProxy(ctx, c, func(s driver.State) error {
 		h.state.Run = &s
+		h.state.Draining = 0
 		h.save(h.state)
 		return nil
 	})

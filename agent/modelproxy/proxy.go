@@ -182,7 +182,7 @@ func (p *proxy) counted(handler func(http.ResponseWriter, *http.Request) int) ht
 	}
 }
 
-// decline tells the gateway to try another replica. It returns the status.
+// decline makes the gateway try another replica. It returns the status.
 func (p *proxy) decline(w http.ResponseWriter, r *http.Request, why string) int {
 	discard(r)
 	w.Header().Set(headerDeclined, why)

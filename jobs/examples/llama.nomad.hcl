@@ -32,6 +32,7 @@ job "llama" {
           "--host", "${RX_MODEL_HOST}", "--port", "${RX_MODEL_PORT}",
           "--parallel", "${RX_MODEL_SLOTS}", "--ctx-size", "8192", # the slots divide the context
           "--threads-http", "8", # more than the slots, so that health checks get through
+          "--threads", "1", # raise it together with cpu
           "--no-ui",
         ]
       }

@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/enginetest"
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -83,20 +82,25 @@ func testModelJob(t *testing.T, driver, host, meta, group string) string {
 
 const ownHost = "${RX_MODEL_HOST}"
 
+type servingAlloc struct {
+	ID, DesiredStatus string
+	NetworkStatus     struct{ Address string }
+	Serving           struct {
+		Address string
+		Ready   bool
+	}
+}
+
 // readyReplica waits until a job has a ready replica, and returns it.
-func readyReplica(t *testing.T, get func(path string, out any), job string) (a cluster.Allocation) {
+func readyReplica(t *testing.T, get func(path string, out any), job string) (a servingAlloc) {
 	t.Helper()
 	rxtest.Await(t, "a replica of "+job+" is ready", func() bool {
-		var list []struct{ ID, DesiredStatus string }
+		var list []struct{ ID string }
 		get("/v1/job/"+job+"/allocations", &list)
-		return slices.ContainsFunc(list, func(s struct{ ID, DesiredStatus string }) bool {
-			var found struct {
-				Serving       *cluster.Serving
-				NetworkStatus *cluster.NetworkStatus
-			}
-			get("/v1/allocation/"+s.ID, &found)
-			a = cluster.Allocation{ID: s.ID, Serving: found.Serving, NetworkStatus: found.NetworkStatus}
-			return s.DesiredStatus == "run" && a.Serving != nil && a.Serving.Ready
+		return slices.ContainsFunc(list, func(s struct{ ID string }) bool {
+			a = servingAlloc{}
+			get("/v1/allocation/"+s.ID, &a)
+			return a.DesiredStatus == "run" && a.Serving.Ready
 		})
 	})
 	return a
@@ -310,4 +314,72 @@ func TestRealTriton(t *testing.T) {
 		return status == http.StatusServiceUnavailable
 	})
 	call("2")
+}
+
+// TestLlamaExample stops the example job during a stream, which llama-server would cut off at its signal.
+func TestLlamaExample(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("llm"))
+	p := newPlatform(t)
+	p.start()
+	p.rxvision(0, "model", "push", "chat", "out/llm/smol.gguf")
+	p.rxvision(0, "job", "run", "-var", "llama_server="+rxtest.Path("out/tools/llama/bin/llama-server"),
+		"-var", "file=smol.gguf", "jobs/examples/llama.nomad.hcl")
+	replica := readyReplica(t, p.get, "llama")
+	resp, err := http.Post("http://"+replica.Serving.Address+"/v1/completions", "application/json",
+		strings.NewReader(`{"prompt":"Once upon a time","stream":true,"max_tokens":500,"ignore_eos":true}`))
+	rxtest.Must(t, err)
+	defer resp.Body.Close()
+	p.rxvision(0, "job", "stop", "--detach", "llama")
+	stream, err := io.ReadAll(resp.Body)
+	rxtest.Must(t, err)
+	result{text: string(stream[max(0, len(stream)-2000):])}.has(t, `"completion_tokens":500`, "data: [DONE]")
+	p.awaitEvent(replica.ID, "Waiting up to 5m0s for open requests")
+	p.awaitEvent(replica.ID, "Task successfully killed")
+}
+
+// TestOwnServerFollowsAlias rolls out a version from the registry under load, with canary analysis.
+func TestOwnServerFollowsAlias(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("triton"))
+	p := newPlatform(t)
+	p.start()
+	p.rxvision(0, "model", "push", "fashion", "examples/fashion/fashion.onnx")
+	p.rxvision(0, "model", "alias", "fashion", "production", "1")
+	p.rxvision(0, "job", "run", write(t, "own.hcl", fmt.Sprintf(`job "own" {
+  group "g" {
+    meta {
+      rx_canary_steps      = "50%% 5s"
+      rx_canary_max_errors = "1%%"
+    }
+    update {
+      canary           = 1
+      auto_promote     = true
+      min_healthy_time = "1s"
+    }
+    task "t" {
+      driver = "raw_exec"
+      env { RXVISION_ORT_LIBRARY = %q }
+      config {
+        command = %q
+        args = ["serve", "--repository", "${RXVISION_MODEL_DIR}", "--listen", "${RX_MODEL_HOST}:${RX_MODEL_PORT}"]
+      }
+      meta {
+        rx_model          = "fashion@production"
+        rx_model_protocol = "oip"
+        rx_model_slots    = "2"
+      }
+    }
+  }
+}`, ortLibrary(t), binary)))
+	first := readyReplica(t, p.get, "own")
+	load := startLoad(t, p, 4)
+
+	model, err := os.ReadFile(rxtest.Path("examples/fashion/fashion.onnx"))
+	rxtest.Must(t, err)
+	const docString = "\x32\x01x" // field 6 of a ModelProto
+	p.rxvision(0, "model", "push", "fashion", write(t, "fashion.onnx", string(model)+docString))
+	p.rxvision(0, "model", "alias", "fashion", "production", "2")
+	p.awaitEvent(first.ID, "Task successfully killed")
+	load.finish(t)
+	_, body, _ := send("GET", p.gateway()+"/v2/models/fashion/versions/production", nil, nil)
+	result{text: body}.has(t, `"versions":["2"]`)
 }
