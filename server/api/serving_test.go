@@ -196,7 +196,8 @@ func TestOwnServerPermissions(t *testing.T) {
 			meta["rx_model_source"] = c.source
 		}
 		j.TaskGroups[0].Tasks[0].Meta = meta
-		token := g.token(`namespace "default" { policy = "write" } model "fashion" { capabilities = [` + c.capabilities + `] }`)
+		token := g.token(`namespace "default" { policy = "write" }
+			model "fashion" { capabilities = [` + c.capabilities + `] }`)
 		if r := g.request("PUT", "/v1/jobs", pretty(t, map[string]any{"Job": j}), token); !strings.Contains(r.body, c.want) {
 			t.Errorf("with %s: got %d %s, want %q", c.capabilities, r.status, r.body, c.want)
 		}

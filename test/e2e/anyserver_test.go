@@ -31,7 +31,8 @@ func serveTestModel(address string) error {
 	}
 	text("GET /health", "")
 	text("GET /v2/models/inner/ready", "")
-	text("GET /v2/models/inner", `{"name":"inner","platform":"test","inputs":[{"name":"x","datatype":"FP32","shape":[-1]}]}`)
+	text("GET /v2/models/inner",
+		`{"name":"inner","platform":"test","inputs":[{"name":"x","datatype":"FP32","shape":[-1]}]}`)
 	mux.HandleFunc("POST /v2/models/inner/infer", func(w http.ResponseWriter, r *http.Request) {
 		var request struct{ Inputs json.RawMessage }
 		if err := json.NewDecoder(r.Body).Decode(&request); err != nil {
