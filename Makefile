@@ -126,7 +126,7 @@ RACE := -race -gcflags=all=-dwarf=false
 WITHOUT_RACE := ./client/... ./cluster ./cluster/state ./cmd/... ./monitoring ./packer/... ./terraform ./test/...
 WITHOUT_RACE += ./scheduler/place/... ./server/drill ./server/jobspec/...
 WITHOUT_RACE += $(addprefix ./internal/,acl cli/... containerconfig cron errtext taskfs telemetry/metric)
-WITHOUT_RACE += $(addprefix ./internal/inference/,hub modelconfig modeldir oip/... onnxfile vision)
+WITHOUT_RACE += $(addprefix ./internal/inference/,embedding hub modelconfig modeldir oip/... onnxfile tokenizer vision)
 # $(call packages,filter) and $(call packages,filter-out) return the packages in PKG that are, or are not, among those.
 # Both add rxtest, so that neither list is empty.
 packages = $(call $(1),$(shell go list -e $(WITHOUT_RACE)),$(shell go list -e $(PKG))) ./internal/rxtest
@@ -161,6 +161,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
+LONG_PARTS += test-embeddings
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -192,6 +193,11 @@ test-guides: platform-programs ocr feast #: run the console blocks of all guides
 test-models: build ort python #: export five pretrained models and compare their answers on real photos with PyTorch's; downloads 7 GB
 	@tools/models/run.sh out/models
 	@$(call go_test,long/models,-run '^Test(PretrainedModels|.*Equal(Pillows|TheLibraries))$$' ./internal/inference/photo ./test/e2e)
+
+.PHONY: test-embeddings
+test-embeddings: build ort python #: compare token IDs and text embeddings with tokenizers and sentence-transformers; downloads 8 GB
+	@for what in tokens models; do out/tools/python/bin/python -B tools/embeddings/reference.py $$what out/embeddings/$$what || exit; done
+	@$(call go_test,long/embeddings,-run '^TestPublished' ./internal/inference/tokenizer ./worker)
 
 .PHONY: test-training
 test-training: build ort python out/fashion-mnist #: train, preempt, resume and promote with the real PyTorch and MLflow; downloads 7 GB
@@ -329,6 +335,11 @@ with_nomad = nomad=$$(tools/server.sh nomad out/tools | tail -n 1) && export PAT
 bench-serve: lab ort #: compare worker and gateway with bare ONNX Runtime and other servers: requests/s, latency, CPU
 	@for what in ocr peers; do tools/npm.sh $$what out/$$what || echo "bench: skipping benchmarks that need $$what"; done
 	@out/bin/rxlab bench serve --commit "$$(git rev-parse --short HEAD)" --out out/bench/serve.json $(BENCHFLAGS)
+
+.PHONY: bench-embeddings
+bench-embeddings: build ort python #: compare MiniLM's texts per CPU second with sentence-transformers and infinity
+	@tools/python/get.sh tools/embeddings/infinity.txt out/tools/infinity
+	@out/tools/python/bin/python -B tools/embeddings/bench.py out
 
 .PHONY: bench-rest
 bench-rest: lab ort #: compare a worker's REST requests/s with a plain Go server, using wrk; median of ten alternating runs

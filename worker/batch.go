@@ -68,10 +68,12 @@ type queuePolicy struct {
 
 // job is a request prepared for the batcher.
 type job struct {
-	inputs   []oip.Tensor  // in the model's order, as returned by Bind
-	outputs  []string      // requested outputs; empty means all
-	rows     int64         // first dimension of all inputs; 0 if the request cannot be batched
-	alone    bool          // the request overrides a default value, so it can neither share a run nor be split
+	inputs  []oip.Tensor // in the model's order, as returned by Bind
+	outputs []string     // requested outputs; empty means all
+	rows    int64        // first dimension of all inputs; 0 if the request cannot be batched
+	alone   bool         // the request overrides a default value, so it can neither share a run nor be split
+	// textRows is the batch size for texts of this length, and 0 for other requests. It replaces the tuned size.
+	textRows int64
 	priority uint64        // 1 is the highest; 0 means the default
 	timeout  time.Duration // the request's own queue timeout; 0 means none
 	pos      sequencePos   // position in a sequence
@@ -411,6 +413,9 @@ func (b *batcher) form(now time.Time) (*batch, time.Duration) {
 		if c.ctx.Err() != nil {
 			continue // canceled; about to leave the queue
 		}
+		if next.rows == 0 && c.textRows > 0 {
+			maxRows = c.textRows
+		}
 		if next.rows == 0 || next.rows+c.rows <= maxRows && c.canJoin(next.calls[0]) {
 			next.calls = append(next.calls, c)
 			next.rows += c.rows
@@ -473,7 +478,7 @@ func (b *batcher) trimToPreferred(next *batch) bool {
 // canJoin reports whether two calls can share a run. They must request the same outputs, and their input shapes may
 // differ only in the first dimension.
 func (c *call) canJoin(other *call) bool {
-	if c.unbatched || other.unbatched || !slices.Equal(c.outputs, other.outputs) {
+	if c.unbatched || other.unbatched || c.textRows != other.textRows || !slices.Equal(c.outputs, other.outputs) {
 		return false
 	}
 	for i := range c.inputs {
@@ -515,7 +520,7 @@ func (b *batcher) lead(next *batch) {
 		rows = 1
 	}
 	b.stats.ran(rows, took)
-	tuning := b.tuner != nil && !b.tuner.done.Load()
+	tuning := b.tuner != nil && !b.tuner.done.Load() && next.calls[0].textRows == 0
 	if tuning && ok && !next.calls[0].unbatched {
 		b.tuner.observe(next.calls[0].kind(), next.rows, took)
 	}

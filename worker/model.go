@@ -37,6 +37,8 @@ type model struct {
 	config    *pb.ModelConfig
 	sequences *sequences          // nil if the model keeps no state between requests
 	record    *vision.Record      // image settings; nil if the model takes no images
+	text      *textModel          // nil if the model embeds no texts
+	noText    error               // why text is nil
 	labels    map[string][]string // class labels, by output name
 	placement ort.Placement       // where the model runs, and why
 	threads   string              // explains the thread count, if it was tuned
@@ -267,6 +269,10 @@ func load(
 		return nil, err
 	}
 	m.recordSource()
+	m.resolveText(ctx)
+	for _, warning := range m.textWarnings() {
+		log.Warn("check the model's text settings", "model", source.Name, "reason", warning)
+	}
 	if m.record != nil && !filepath.IsAbs(vision.DecoderLibrary(library)) {
 		log.Warn("libvips.so.42 is not beside ONNX Runtime; images fail unless the system has it", "model", source.Name)
 	}
@@ -362,6 +368,9 @@ func (m *model) schedule(ctx context.Context, s *settings, stats *statistics, lo
 	}
 	if s.unbatched != "" || s.policy.maxRows == 1 {
 		return nil
+	}
+	if m.text != nil {
+		m.decideTextBatching(ctx, log)
 	}
 	m.batcher.disabled.Store(&undecided)
 	quick, cancel := context.WithTimeout(ctx, autoTime)
@@ -636,7 +645,7 @@ func Check(ctx context.Context, source Model, repository, library string) (oip.M
 	if err != nil {
 		return oip.ModelMetadata{}, err
 	}
-	if warnings := m.warnings(ctx, sample); warnings != nil {
+	if warnings := append(m.warnings(ctx, sample), m.textWarnings()...); warnings != nil {
 		m.metadata.Properties[modelconfig.WarningsProperty] = strings.Join(warnings, "\n")
 	}
 	m.metadata.Execution = nil // these details describe this process, not the model

@@ -28,19 +28,7 @@ const maxSettingsFile = 8 << 20
 
 // resolveImages finds the model's image settings, and adds them to its metadata.
 func (m *model) resolveImages() (err error) {
-	dir := filepath.Dir(m.path)
-	nested := filepath.Base(dir) == "onnx" || versionOf(filepath.Base(dir)) > 0 // the layouts of Hugging Face and Triton
-	read := func(name string) ([]byte, error) {
-		f, err := os.Open(filepath.Join(dir, name))
-		if errors.Is(err, fs.ErrNotExist) && nested {
-			f, err = os.Open(filepath.Join(filepath.Dir(dir), name))
-		}
-		if err != nil {
-			return nil, errors.Unwrap(err) // do not reveal the server's paths to clients
-		}
-		defer f.Close()
-		return io.ReadAll(io.LimitReader(f, maxSettingsFile))
-	}
+	read := func(name string) ([]byte, error) { return m.readBeside(name, maxSettingsFile) }
 	overrides := map[string]string{}
 	for key, p := range m.config.Parameters {
 		if strings.HasPrefix(key, modelconfig.ImagePrefix) {
@@ -179,4 +167,19 @@ func requestedOutputs(all []oip.Tensor, requested []oip.Output) ([]oip.Tensor, e
 		wanted = append(wanted, o.Name)
 	}
 	return selectOutputs(all, wanted), nil
+}
+
+// readBeside returns up to limit bytes of a settings file that belongs to the model's ONNX file.
+func (m *model) readBeside(name string, limit int64) ([]byte, error) {
+	dir := filepath.Dir(m.path)
+	nested := filepath.Base(dir) == "onnx" || versionOf(filepath.Base(dir)) > 0 // the layouts of Hugging Face and Triton
+	f, err := os.Open(filepath.Join(dir, name))
+	if errors.Is(err, fs.ErrNotExist) && nested {
+		f, err = os.Open(filepath.Join(filepath.Dir(dir), name))
+	}
+	if err != nil {
+		return nil, errors.Unwrap(err) // do not reveal the server's paths to clients
+	}
+	defer f.Close()
+	return io.ReadAll(io.LimitReader(f, limit))
 }

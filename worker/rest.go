@@ -45,7 +45,7 @@ func isInfer(method, path string) bool {
 		return false
 	}
 	isV2 := strings.HasPrefix(path, modelsPath) && strings.HasSuffix(path, inferPath)
-	return isV2 || isPredict(path) || taskOf(path) != ""
+	return isV2 || isPredict(path) || taskOf(path) != "" || path == embeddingsPath
 }
 
 // taskOf returns the task in a path for images, such as /v1/models/m/classify. For other paths it returns "".
@@ -69,6 +69,7 @@ func (w *worker) routes(reg *prometheus.Registry) http.Handler {
 	w.addServerRoutes(mux)
 	w.addModelRoutes(mux, infer)
 	w.addV1Routes(mux, infer)
+	mux.Handle(embeddingsPath, infer)
 	w.addRepositoryRoutes(mux)
 	mux.Handle("/metrics", w.onlyHandler(http.MethodGet, promhttp.HandlerFor(reg, promhttp.HandlerOpts{})))
 	mux.HandleFunc("/", w.notFound)
@@ -368,13 +369,19 @@ func (w *worker) infer(x *http1.Exchange) {
 	} else {
 		err = w.tokens.admit(x.Header)
 	}
-	if err == nil {
+	var model string
+	embeds := x.Path() == embeddingsPath
+	if err == nil && embeds {
+		model, err = w.embedHTTP(x, &ids)
+	} else if err == nil {
 		err = w.inferHTTP(x, &ids)
 	}
 	if err == nil {
 		return
 	}
-	model, _, _ := parseInferPath(x.Path())
+	if !embeds {
+		model, _, _ = parseInferPath(x.Path())
+	}
 	status := w.inferFailed(x.Context(), model, ids, err)
 	if retryable(status) {
 		x.SetHeader("Retry-After", retryAfter)
@@ -384,7 +391,10 @@ func (w *worker) infer(x *http1.Exchange) {
 	}
 	x.SetHeader("Content-Type", "application/json")
 	body, _ := json.Marshal(oip.ErrorResponse{Error: err.Error()}) // cannot fail
-	_ = x.Respond(status, body)                                    // fails only if the client has disconnected
+	if embeds {
+		body = embeddingError(status, err)
+	}
+	_ = x.Respond(status, body) // fails only if the client has disconnected
 }
 
 // parseInferPath returns the model and version in an inference path, and reports whether it is a V1 path.

@@ -55,12 +55,13 @@ func newInfer() *cobra.Command {
 	var (
 		server  modelServer
 		tensors string
+		texts   []string
 		photos  photoOptions
 		asJSON  bool
 	)
 	cmd := &cobra.Command{
 		Use:   "infer MODEL [IMAGE...]",
-		Short: "Run a model on images, other files or tensors",
+		Short: "Run a model on images, texts, other files or tensors",
 		Long: `Sends inference requests to a model and prints the results. Specify MODEL as NAME, NAME@ALIAS
 or NAME:VERSION.
 
@@ -69,6 +70,8 @@ embedding of each image (JPEG, PNG, WebP, TIFF, GIF or BMP).
 
 If the model or ensemble has a single BYTES input, each file is sent unchanged. The output shows
 one row per detected object and the first values of larger tensors. Use --json to see all values.
+
+With --text, the command prints the embedding of each text.
 
 With --tensors, the command sends an Open Inference Protocol request from a JSON file and prints
 the response.`,
@@ -87,6 +90,10 @@ the response.`,
 			client := target.Client()
 			model, version := splitModel(args[0])
 			switch {
+			case texts != nil && (tensors != "" || len(args) > 1):
+				return errors.New("--text cannot be combined with files or --tensors: repeat --text for each text")
+			case texts != nil:
+				return inferTexts(cmd.Context(), client, args[0], texts, asJSON, cmd.OutOrStdout())
 			case tensors != "" && len(args) > 1:
 				return fmt.Errorf("expected files or --tensors, got %s and --tensors %s", strings.Join(args[1:], " "), tensors)
 			case tensors != "":
@@ -115,6 +122,7 @@ the response.`,
 	f := cmd.Flags()
 	server.add(f)
 	f.StringVar(&tensors, "tensors", "", "file containing a JSON inference request, or - for standard input")
+	f.StringArrayVar(&texts, "text", nil, "text to embed; repeat the flag for several texts")
 	f.IntVar(&photos.topK, "top-k", 0,
 		"number of classes or detections to print per image (default: the best class, or all detections)")
 	f.StringVar(&photos.threshold, "threshold", "",
@@ -236,12 +244,9 @@ func printClassified(w io.Writer, results []classified) error {
 	var rows [][]string
 	heading := "IMAGE|LABEL|CONFIDENCE|LATENCY"
 	for _, r := range results {
-		if n := len(r.Embedding); n > 0 {
+		if len(r.Embedding) > 0 {
 			heading = "IMAGE|EMBEDDING|LATENCY"
-			first := strings.Trim(fmt.Sprintf("%.3f", r.Embedding[:min(n, 4)]), "[]")
-			rows = append(rows, []string{
-				r.Image, fmt.Sprintf("%s … %d values; use --json to see all", first, n), fmt.Sprintf("%.1f ms", r.LatencyMS),
-			})
+			rows = append(rows, []string{r.Image, summarizeEmbedding(r.Embedding), fmt.Sprintf("%.1f ms", r.LatencyMS)})
 		} else if len(r.Classes) == 0 {
 			rows = append(rows, []string{r.Image, "nothing found", "", fmt.Sprintf("%.1f ms", r.LatencyMS)})
 		}
@@ -365,6 +370,10 @@ func call(ctx context.Context, client *oip.Client, method, path string, body []b
 		var e oip.ErrorResponse
 		if json.Unmarshal(response, &e) == nil && e.Error != "" {
 			return nil, oip.Errorf(resp.StatusCode, "%s", e.Error)
+		}
+		var nested struct{ Error struct{ Message string } } // OpenAI's format
+		if json.Unmarshal(response, &nested) == nil && nested.Error.Message != "" {
+			return nil, oip.Errorf(resp.StatusCode, "%s", nested.Error.Message)
 		}
 		return nil, oip.Errorf(resp.StatusCode, "%s: %s", resp.Status, bytes.TrimSpace(response))
 	}

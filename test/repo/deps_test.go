@@ -64,6 +64,8 @@ var rules = []rule{
 	{"internal/inference/vision", []string{
 		"inference/modelconfig", "inference/oip",
 	}, "it describes images and never parses one"},
+	{"internal/inference/tokenizer", nil, "text in, token IDs out"},
+	{"internal/inference/embedding", []string{"inference/tokenizer"}, "it reads settings and never runs a model"},
 	{"internal/inference/photo", []string{"inference/oip", "inference/vision"}, "files in, tensors out"},
 	{"internal/bootstrap", []string{
 		"blob", "consul", "fleet/dial", "fleet/pb", "pki", "transport/http1", "vault",

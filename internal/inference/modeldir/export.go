@@ -27,7 +27,11 @@ const (
 )
 
 // settingsFiles lists the files in which Hugging Face's libraries describe a model's inputs and outputs.
-var settingsFiles = []string{"config.json", "preprocessor_config.json", "processor_config.json"}
+var settingsFiles = []string{
+	"config.json", "preprocessor_config.json", "processor_config.json",
+	"tokenizer.json", "tokenizer_config.json",
+	"modules.json", "sentence_bert_config.json", "config_sentence_transformers.json", "1_Pooling/config.json",
+}
 
 // ErrNoModel is returned for a folder without an ONNX file.
 var ErrNoModel = errors.New("it has no ONNX file")

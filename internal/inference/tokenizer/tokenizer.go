@@ -1,0 +1,332 @@
+// Package tokenizer turns text into the token IDs that Hugging Face's library computes from a tokenizer.json.
+// It implements WordPiece, Unigram and byte-level BPE, and refuses any component that it does not know.
+package tokenizer
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+)
+
+// Limits that bound the time and memory for untrusted files and texts.
+const (
+	MaxFile = 64 << 20  // bytes of a tokenizer.json
+	MaxText = 256 << 10 // bytes of a text
+
+	maxPiece  = 256 // bytes of an added token, a piece or a replacement
+	maxSteps  = 16  // components of a sequence, and special tokens around a text
+	maxGrowth = 16  // factor by which normalization may lengthen a text; NFKD needs 11
+)
+
+// Tokenizer encodes texts. It is safe for concurrent use.
+type Tokenizer struct {
+	raw, normalized addedTokens // matched before and after normalization
+	normalizers     []normalizer
+	splitters       []splitter
+	model           model
+	before, after   []int32 // special tokens around each text
+	size            int
+}
+
+// component holds the fields of any normalizer, pre-tokenizer or post-processor.
+type component struct {
+	Type                                   string
+	Normalizers, Pretokenizers, Processors []component
+
+	CleanText    bool  `json:"clean_text"`
+	Chinese      bool  `json:"handle_chinese_chars"`
+	StripAccents *bool `json:"strip_accents"`
+	Lowercase    bool
+	Charsmap     []byte `json:"precompiled_charsmap"`
+	Pattern      struct{ String, Regex string }
+	Content      string
+	StripLeft    bool `json:"strip_left"`
+	StripRight   bool `json:"strip_right"`
+
+	Replacement    string
+	PrependScheme  string `json:"prepend_scheme"`
+	AddPrefixSpace *bool  `json:"add_prefix_space"`
+	UseRegex       *bool  `json:"use_regex"`
+	Split          *bool
+
+	Cls, Sep      pair[int32]
+	Single        []struct{ SpecialToken, Sequence *templateItem }
+	SpecialTokens map[string]struct{ IDs []int32 } `json:"special_tokens"`
+}
+
+type templateItem struct {
+	ID     string
+	TypeID int `json:"type_id"`
+}
+
+// pair is a JSON array of a token and a number.
+type pair[T any] struct {
+	token string
+	value T
+}
+
+func (p *pair[T]) UnmarshalJSON(text []byte) error {
+	return json.Unmarshal(text, &[2]any{&p.token, &p.value})
+}
+
+// flatten returns the components of c in order, without the sequences that hold them. c may be nil.
+func (c *component) flatten() (all []component) {
+	if c == nil {
+		return nil
+	}
+	if c.Type != "Sequence" {
+		return []component{*c}
+	}
+	for _, inner := range slices.Concat(c.Normalizers, c.Pretokenizers, c.Processors) {
+		if all = append(all, inner.flatten()...); len(all) > maxSteps {
+			break
+		}
+	}
+	return all
+}
+
+// isSet returns the value of an option that is true by default.
+func isSet(option *bool) bool { return option == nil || *option }
+
+func unsupported(kind, name string) error {
+	return fmt.Errorf("the %s %.60q is not supported", kind, name)
+}
+
+// Parse reads a tokenizer.json. If lowercase is true, texts are lower-cased first. The file's settings for padding and
+// truncation are ignored, as transformers does.
+func Parse(text []byte, lowercase bool) (*Tokenizer, error) {
+	if len(text) > MaxFile {
+		return nil, fmt.Errorf("larger than %d bytes", MaxFile)
+	}
+	var sections struct {
+		Added         json.RawMessage `json:"added_tokens"`
+		Normalizer    json.RawMessage
+		PreTokenizer  json.RawMessage `json:"pre_tokenizer"`
+		PostProcessor json.RawMessage `json:"post_processor"`
+		Model         modelFile
+	}
+	if err := json.Unmarshal(text, &sections); err != nil {
+		return nil, err
+	}
+	normalizers, err1 := parseComponents(sections.Normalizer)
+	splitters, err2 := parseComponents(sections.PreTokenizer)
+	processors, err3 := parseComponents(sections.PostProcessor)
+	if err := errors.Join(err1, err2, err3); err != nil {
+		return nil, err
+	}
+
+	t := new(Tokenizer)
+	if lowercase && !slices.ContainsFunc(normalizers, func(c component) bool { return c.Type == "Lowercase" }) {
+		t.normalizers = append(t.normalizers, lower)
+	}
+	for _, c := range normalizers {
+		n, err := newNormalizer(c)
+		if err != nil {
+			return nil, err
+		}
+		t.normalizers = append(t.normalizers, n)
+	}
+	for i, c := range splitters {
+		s, err := newSplitter(c, i == len(splitters)-1)
+		if err != nil {
+			return nil, err
+		}
+		t.splitters = append(t.splitters, s)
+	}
+	for _, c := range processors {
+		if err := t.addProcessor(c); err != nil {
+			return nil, err
+		}
+	}
+
+	var vocab map[string]int32
+	var err error
+	if t.model, vocab, err = sections.Model.build(); err != nil {
+		return nil, err
+	}
+	for _, id := range vocab {
+		t.size = max(t.size, int(id)+1)
+	}
+	return t, t.addTokens(sections.Added, vocab)
+}
+
+func parseComponents(text json.RawMessage) ([]component, error) {
+	const maxObjects = 4096 // an empty object takes hundreds of bytes once it is parsed
+	if len(text) == 0 {
+		return nil, nil
+	}
+	if strings.Count(string(text), ",") > maxObjects {
+		return nil, fmt.Errorf("a component has more than %d values", maxObjects)
+	}
+	var c *component
+	if err := json.Unmarshal(text, &c); err != nil {
+		return nil, err
+	}
+	all := c.flatten()
+	if len(all) > maxSteps {
+		return nil, fmt.Errorf("a sequence has more than %d components", maxSteps)
+	}
+	return all, nil
+}
+
+func (t *Tokenizer) addProcessor(c component) error {
+	if c.Type == "ByteLevel" { // changes only offsets
+		return nil
+	}
+	if len(t.before)+len(t.after) > 0 {
+		return unsupported("second post-processor", c.Type)
+	}
+	if c.Type == "BertProcessing" || c.Type == "RobertaProcessing" {
+		t.before, t.after = []int32{c.Cls.value}, []int32{c.Sep.value}
+		return nil
+	}
+	if c.Type != "TemplateProcessing" {
+		return unsupported("post-processor", c.Type)
+	}
+
+	side := &t.before
+	for _, item := range c.Single {
+		switch {
+		case item.Sequence != nil && *item.Sequence == templateItem{ID: "A"} && side == &t.before:
+			side = &t.after
+		case item.SpecialToken != nil && item.SpecialToken.TypeID == 0 && len(*side) < maxSteps:
+			*side = append(*side, c.SpecialTokens[item.SpecialToken.ID].IDs...)
+		default:
+			return errors.New("the template must hold the text once, a few special tokens, and only type ID 0")
+		}
+	}
+	if side != &t.after {
+		return errors.New("the template lacks the text")
+	}
+	return nil
+}
+
+// Size returns the highest token ID plus one.
+func (t *Tokenizer) Size() int { return t.size }
+
+// Encode returns at most limit token IDs, including the special tokens. It drops the end of a longer text. It fails if
+// the text is not UTF-8 or is longer than MaxText, or if the limit leaves no room for it.
+func (t *Tokenizer) Encode(text string, limit int) ([]int32, error) {
+	room := limit - len(t.after)
+	switch {
+	case len(text) > MaxText:
+		return nil, fmt.Errorf("the text has %d bytes, but the limit is %d: split it", len(text), MaxText)
+	case !utf8.ValidString(text):
+		return nil, errors.New("the text is not UTF-8")
+	case room <= len(t.before):
+		return nil, fmt.Errorf("a limit of %d tokens leaves no room for text", limit)
+	}
+
+	ids := slices.Clone(t.before)
+	var err error
+	token := func(id int32) bool {
+		ids = append(ids, id)
+		return len(ids) < room
+	}
+	word := func(s string) bool {
+		ids = t.model(ids, s)
+		return len(ids) < room
+	}
+	for _, split := range slices.Backward(t.splitters) {
+		next := word
+		word = func(s string) bool { return s == "" || split(s, next) }
+	}
+	t.raw.split(text, token, func(s string) bool {
+		s, err = t.normalize(s)
+		return err == nil && t.normalized.split(s, token, word)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return slices.Concat(ids[:min(room, len(ids))], t.after), nil
+}
+
+func (t *Tokenizer) normalize(s string) (string, error) {
+	limit := maxGrowth * len(s)
+	for _, n := range t.normalizers {
+		if s = n(s); len(s) > limit {
+			return "", fmt.Errorf("normalization makes the text more than %d times as long", maxGrowth)
+		}
+	}
+	return s, nil
+}
+
+// addedToken is a token that is recognized before the text is split into words, such as [MASK].
+type addedToken struct {
+	ID                         int32
+	Content                    string
+	SingleWord                 bool `json:"single_word"`
+	Lstrip, Rstrip, Normalized bool
+}
+
+type addedTokens struct {
+	byContent map[string]addedToken
+	lengths   [256][]int // of the tokens that start with a byte, ascending
+}
+
+func (t *Tokenizer) addTokens(text json.RawMessage, vocab map[string]int32) error {
+	var all []addedToken
+	if err := unmarshalList(text, &all); err != nil {
+		return fmt.Errorf("added_tokens: %w", err)
+	}
+	t.raw.byContent = map[string]addedToken{}
+	t.normalized.byContent = map[string]addedToken{}
+	for _, a := range all {
+		if id, known := vocab[a.Content]; known {
+			a.ID = id
+		}
+		set, content := &t.raw, a.Content
+		if a.Normalized && len(content) <= maxPiece {
+			set = &t.normalized
+			content, _ = t.normalize(content) // empty after an error
+		}
+		if a.SingleWord || content == "" || len(content) > maxPiece {
+			return fmt.Errorf("added token %.60q: expected 1 to %d bytes, without single_word", a.Content, maxPiece)
+		}
+
+		set.byContent[content] = a
+		lengths := &set.lengths[content[0]]
+		if i, found := slices.BinarySearch(*lengths, len(content)); !found {
+			*lengths = slices.Insert(*lengths, i, len(content))
+		}
+		t.size = max(t.size, int(a.ID)+1)
+	}
+	return nil
+}
+
+// split passes the added tokens in s and the text between them to the two functions, until one returns false.
+func (a *addedTokens) split(s string, token func(int32) bool, text func(string) bool) bool {
+	for i := 0; i < len(s); i++ {
+		found, n := a.longest(s[i:])
+		if n == 0 {
+			continue
+		}
+		before := s[:i]
+		s = s[i+n:]
+		i = -1
+		if found.Lstrip {
+			before = strings.TrimRightFunc(before, unicode.IsSpace)
+		}
+		if found.Rstrip {
+			s = strings.TrimLeftFunc(s, unicode.IsSpace)
+		}
+		if before != "" && !text(before) || !token(found.ID) {
+			return false
+		}
+	}
+	return s == "" || text(s)
+}
+
+// longest returns the longest token at the start of s and its length, which is 0 if there is none.
+func (a *addedTokens) longest(s string) (addedToken, int) {
+	for _, n := range slices.Backward(a.lengths[s[0]]) {
+		if found, ok := a.byContent[s[:min(n, len(s))]]; ok {
+			return found, min(n, len(s))
+		}
+	}
+	return addedToken{}, 0
+}
