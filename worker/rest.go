@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
@@ -392,7 +393,7 @@ func (w *worker) infer(x *http1.Exchange) {
 	x.SetHeader("Content-Type", "application/json")
 	body, _ := json.Marshal(oip.ErrorResponse{Error: err.Error()}) // cannot fail
 	if embeds {
-		body = embeddingError(status, err)
+		body = openai.Failure(status, err.Error())
 	}
 	_ = x.Respond(status, body) // fails only if the client has disconnected
 }

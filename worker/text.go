@@ -417,13 +417,3 @@ func (w *worker) embedHTTP(x *http1.Exchange, ids *tracing.IDs) (name string, er
 	s.stats.sent(t.output)
 	return name, nil
 }
-
-// embeddingError returns the body of an error in OpenAI's format.
-func embeddingError(status int, err error) []byte {
-	kind := "invalid_request_error"
-	if status >= http.StatusInternalServerError {
-		kind = "server_error"
-	}
-	body, _ := json.Marshal(map[string]any{"error": map[string]string{"message": err.Error(), "type": kind}})
-	return body
-}
