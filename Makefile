@@ -38,7 +38,7 @@ TEST_PACKAGES += docker.io podman catatonit runc iptables busybox-static docker-
 # The artifact tests clone repositories, and the test of the java driver compiles a program.
 TEST_PACKAGES += git openssh-client default-jdk-headless
 # The programs that jobs/platform and tools/platform run.
-PLATFORM_PACKAGES := haproxy postgresql redis-server prometheus prometheus-alertmanager curl jq procps
+PLATFORM_PACKAGES := haproxy postgresql pgbackrest redis-server prometheus prometheus-alertmanager curl jq procps
 TEST_PACKAGES += $(PLATFORM_PACKAGES)
 # A test restarts an agent under a user instance of systemd.
 TEST_PACKAGES += systemd
@@ -210,7 +210,7 @@ test-features: build ort feast #: compare served features with the real Feast's 
 .PHONY: test-platform
 test-platform: platform-programs feast #: install the platform under Nomad, kill each part and upgrade each job under load; ship logs
 	cd tools/otelcol && go test -vet=off $(OTELCOL_FLAGS) .
-	@$(call go_test,long/platform,-run '^Test(PlatformJobs|PlatformFeast|ShipLogs|ShipJournal|SearchLogs)$$' ./test/e2e)
+	@$(call go_test,long/platform,-run '^Test(PlatformJobs|PlatformFeast|PostgresFailOver|ShipLogs|ShipJournal|SearchLogs)$$' ./test/e2e)
 
 .PHONY: test-console
 test-console: lab ort nomad #: drive the console with Chromium against real regions, and test the CDN; screenshots go to out/console

@@ -308,6 +308,7 @@ func withAssets(s recovery.Status, keeper *asset.Keeper) recovery.Status {
 		s.Missing = slices.Concat(s.Missing, keeper.Missing())
 	}
 	s.Drill = keeper.DrillStatus()
+	s.Postgres = keeper.PostgresStatus()
 	s.Problems = slices.Concat(s.Problems, keeper.Problems())
 	return s
 }

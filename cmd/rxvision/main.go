@@ -27,7 +27,7 @@ func main() {
 	evaluator.Main()   // never returns if this process is a job file evaluator
 	interpolate.Main() // never returns if this process evaluates the expressions of a task
 	render.Main()      // never returns if this process is a template renderer
-	os.Exit(cli.Main(newRoot, "server", "agent", "gateway", "node autoscale"))
+	os.Exit(cli.Main(newRoot, "server", "agent", "gateway", "node autoscale", "recovery database run"))
 }
 
 func newRoot() *cobra.Command {

@@ -179,6 +179,9 @@ func printRecoveryStatus(w io.Writer, s recovery.Status) error {
 		line("Lag", "%.1f s, %d entries, %s", s.Lag.Seconds, s.Lag.Entries, cli.FormatBytes(int64(s.Lag.Bytes)))
 		line("Oldest", "%s", instant(s.Oldest))
 	}
+	for _, server := range s.Postgres {
+		line("Postgres", "%s", server)
+	}
 	line("Drill", "%s", s.Drill)
 	if len(s.Missing) == 0 {
 		line("Missing", "nothing")

@@ -1,10 +1,15 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
+	"os/signal"
+	"path/filepath"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/raftstore/recovery"
 	"github.com/rxvision/rxvision/raftstore/recovery/asset"
+	"github.com/rxvision/rxvision/server"
 )
 
 // Files that "recovery unpack" writes for a server.
@@ -130,10 +136,53 @@ func newRecoveryDatabase() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "database",
 		Short: "Back up and restore PostgreSQL databases",
-		Long: `Runs pg_dump and pg_restore, and keeps the dumps encrypted in the backup. Specify the database
-server and the user in PostgreSQL's environment variables, such as PGHOST, PGUSER and PGPASSWORD.`,
+		Long: `"run" backs up a server continuously. For a server that you do not run yourself, "save" and "restore"
+use pg_dump and pg_restore, and keep the dumps encrypted in the backup. They find the server
+and the user in PostgreSQL's environment variables, such as PGHOST, PGUSER and PGPASSWORD.`,
 	}
-	cmd.AddCommand(newDatabaseSave(), newDatabaseRestore())
+	cmd.AddCommand(newDatabaseRun(), newDatabaseSave(), newDatabaseRestore())
+	return cmd
+}
+
+func newDatabaseRun() *cobra.Command {
+	var (
+		flags backupFlags
+		c     asset.PostgresConfig
+	)
+	cmd := &cobra.Command{
+		Use:   "run -- COMMAND...",
+		Short: "Run PostgreSQL as the primary that archives its log in the backup, or as its standby",
+		Long: `At the active site, the server archives its log and hourly base backups with pgBackRest. At another
+site, it replays them, and is promoted when that site becomes active. A server without data is
+restored from the backup. The platform's job "postgres" uses this command.
+
+COMMAND must run postgres with the data in DIR/data and a socket in DIR, and pass on the options
+that are appended. If the region has no database yet, it must create the data directory.`,
+		Args: cobra.MinimumNArgs(1),
+		RunE: flags.run(func(cmd *cobra.Command, args []string, b *recovery.Backup, _ string) error {
+			if !filepath.IsAbs(c.Dir) || c.RetainDays < 1 {
+				return fmt.Errorf("--dir %q and --retain-days %d: want an absolute path and at least 1", c.Dir, c.RetainDays)
+			}
+			reload := make(chan os.Signal, 1)
+			signal.Notify(reload, syscall.SIGHUP)
+			defer signal.Stop(reload)
+			c.Backup = b
+			c.URL = flags.url
+			c.Site = cmp.Or(c.Site, server.DefaultSite)
+			c.Command = args
+			c.Signals = reload
+			c.Output = cmd.ErrOrStderr()
+			c.Logger = slog.New(slog.NewJSONHandler(c.Output, nil))
+			return asset.RunPostgres(cmd.Context(), c)
+		}),
+	}
+	flags.add(cmd)
+	addPostgresBin(cmd, &c.Bin)
+	f := cmd.Flags()
+	f.StringVar(&c.Site, "site", server.DefaultSite, "name of this site, as given to its servers")
+	f.StringVar(&c.Dir, "dir", "", "directory for the data directory, the socket and pgBackRest's configuration")
+	f.IntVar(&c.Port, "port", 5432, "port of the PostgreSQL server")
+	f.IntVar(&c.RetainDays, "retain-days", 7, "number of days for which to keep base backups and the log")
 	return cmd
 }
 

@@ -27,7 +27,7 @@ func newRecoveryDrill() *cobra.Command {
 		Short: "Restore the backup in a temporary directory and check it",
 		Long: `Restores the newest state, verifies every record and the state hash, and measures what would be
 lost now. It then decrypts the variables, issues a certificate, loads a sample of the models,
-reads the checkpoints, and restores the databases into a temporary PostgreSQL server.
+reads the checkpoints, and restores the dumps and PostgreSQL's archive into temporary servers.
 
 A check that cannot run fails, unless you name it in --skip. The drill changes nothing except
 its own result in the bucket, which servers report in "recovery status" and in their metrics.`,
@@ -36,6 +36,7 @@ its own result in the bucket, which servers report in "recovery status" and in t
 		RunE: flags.run(func(cmd *cobra.Command, _ []string, b *recovery.Backup, tmp string) error {
 			d.Dir = tmp
 			d.Backup = b
+			d.URL = flags.url
 			d.ORTLibrary = local.ORTLibrary(d.ORTLibrary)
 			d.Live = func() (*client.Client, error) {
 				if live.address == "" && os.Getenv("NOMAD_ADDR") == "" {

@@ -51,7 +51,7 @@ variable "drill_memory" {
 variable "drill_args" {
   description = "further arguments of rxvision recovery drill"
   type        = list(string)
-  default     = ["--database=jobs"]
+  default     = []
 }
 
 variable "drill_cpu" {

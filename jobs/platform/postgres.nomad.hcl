@@ -2,6 +2,39 @@
 #
 # There is one instance, so clients must reconnect after an update. It needs the host volume rxvision-postgres, at
 # DATA_DIR/postgres.
+#
+# With the servers' variables backup or standby, and site, it archives its log in the backup, or follows the active
+# site. The host then needs pgBackRest. See docs/recover/back-up-models-and-keys.md.
+
+variable "rxvision" {
+  description = "path of the rxvision program on the hosts"
+  default     = "/usr/bin/rxvision"
+}
+
+variable "backup" {
+  description = "bucket for the continuous backup, shared by all sites, such as s3://BUCKET?region=REGION"
+  default     = ""
+}
+
+variable "backup_secret" {
+  description = "path in Vault of that bucket's credentials"
+  default     = ""
+}
+
+variable "site" {
+  description = "name of this site, which the other site must not have; required for a standby"
+  default     = ""
+}
+
+variable "standby" {
+  description = "replaces backup in a standby site; after a promotion, set backup instead"
+  default     = ""
+}
+
+variable "postgres_retain_days" {
+  description = "number of days for which the backup keeps base backups and the log"
+  default     = 7
+}
 
 variable "legacy_tokens" {
   description = "whether Nomad gives tasks their tokens without workload identities, which it can up to version 1.9"
@@ -55,6 +88,22 @@ variable "feast_projects" {
   default     = {}
 }
 
+locals {
+  backup = var.backup == "" ? var.standby : var.backup
+  backup_command = local.backup == "" ? [] : [
+    "local/run-as.sh", "-",
+    var.rxvision, "recovery", "database", "run",
+    "--backup=${local.backup}",
+    "--backup-key-file=secrets/root.backup.key",
+    "--site=${var.site}",
+    "--dir=${var.data_dir}/postgres",
+    "--port=7650",
+    "--postgres-bin=${var.postgres_bin}",
+    "--retain-days=${var.postgres_retain_days}",
+    "--", "/bin/sh",
+  ]
+}
+
 job "rxvision-postgres" {
   datacenters = var.datacenters
 
@@ -104,10 +153,10 @@ job "rxvision-postgres" {
 
       config {
         command = "/bin/sh"
-        args = [
-          "local/run-as.sh", "postgres", "${var.data_dir}/postgres",
-          "/bin/sh", "local/start.sh", var.postgres_bin, "${var.data_dir}/postgres/data",
-        ]
+        args = concat(local.backup_command, [
+          "local/run-as.sh", "postgres", "${var.data_dir}/postgres", "--pdeathsig=INT",
+          "/bin/sh", "local/start.sh", var.postgres_bin, "${var.data_dir}/postgres",
+        ])
       }
 
       env {
@@ -159,50 +208,37 @@ job "rxvision-postgres" {
       template {
         destination = "secrets/password"
         perms       = "640"
-        change_mode = "noop" # used only to create the database
+        change_mode = "noop"
         data        = "{{ with secret \"rxvision-kv/data/postgres\" }}{{ .Data.data.password }}{{ end }}"
       }
 
       template {
         destination = "local/pg_hba.conf"
-        data        = "hostssl all all all scram-sha-256\n"
+        data        = "local all postgres peer\nhostssl all all all scram-sha-256\n"
       }
 
       template {
         destination = "local/start.sh"
+        data        = file("postgres.sh")
+      }
+
+      template {
+        destination = "secrets/root.backup.key"
+        perms       = "600"
+        change_mode = "noop"
+        data        = local.backup == "" ? "none" : "{{ with secret \"rxvision-kv/data/backup-key\" }}{{ .Data.data.key }}{{ end }}"
+      }
+
+      template {
+        destination = "secrets/bucket.env"
+        perms       = "600"
+        env         = true
         data        = <<-EOF
-          set -eu
-          bin=$1 data=$2
-          if [ ! -d "$data" ]; then
-            rm -rf "$data.new"
-            "$bin/initdb" --pgdata "$data.new" --pwfile secrets/password --auth scram-sha-256 --encoding UTF8 --no-locale
-            printf 'CREATE ROLE jobs\nCREATE DATABASE jobs OWNER jobs\n' |
-              "$bin/postgres" --single -D "$data.new" -c exit_on_error=on postgres
-            mv "$data.new" "$data"
-          fi
-          # MLflow has a database of its own, which the users for jobs cannot open. Each step can be repeated.
-          password=$(cat secrets/mlflow-password)
-          if [ "$password" != none ] && [ ! -e "$data/mlflow.created" ]; then
-            printf 'CREATE ROLE mlflow\nCREATE DATABASE mlflow OWNER mlflow\n' | "$bin/postgres" --single -D "$data" postgres
-            printf "ALTER ROLE mlflow LOGIN PASSWORD '%s'\nREVOKE ALL ON DATABASE mlflow FROM PUBLIC\n" "$password" |
-              "$bin/postgres" --single -D "$data" -c exit_on_error=on -c log_min_error_statement=panic postgres
-            touch "$data/mlflow.created"
-          fi
-          # So has Feast's registry. It holds pickled Python, so those who only serve features must not write it.
-          password=$(cat secrets/feast-password)
-          if [ "$password" != none ] && [ ! -e "$data/feast.created" ]; then
-            printf 'CREATE ROLE feast\nCREATE ROLE feast_reader\nCREATE DATABASE feast OWNER feast\n' |
-              "$bin/postgres" --single -D "$data" postgres
-            {
-              printf "ALTER ROLE %s LOGIN PASSWORD '%s'\n" feast "$password" feast_reader "$(cat secrets/feast-reader-password)"
-              printf 'REVOKE ALL ON DATABASE feast FROM PUBLIC\nGRANT CONNECT ON DATABASE feast TO feast_reader\n'
-              printf 'ALTER DEFAULT PRIVILEGES FOR ROLE feast GRANT SELECT ON TABLES TO feast_reader\n'
-            } | "$bin/postgres" --single -D "$data" -c exit_on_error=on -c log_min_error_statement=panic feast
-            touch "$data/feast.created"
-          fi
-          exec "$bin/postgres" -D "$data" -h "$NOMAD_IP_db" -p "$NOMAD_PORT_db" -c unix_socket_directories= \
-            -c hba_file="$NOMAD_TASK_DIR/pg_hba.conf" -c ssl=on \
-            -c ssl_cert_file="$NOMAD_SECRETS_DIR/tls.pem" -c ssl_key_file="$NOMAD_SECRETS_DIR/tls.pem"
+          {{ with "${var.backup_secret}" }}{{ with secret . }}{{ $keys := or .Data.data .Data -}}
+          AWS_ACCESS_KEY_ID={{ $keys.access_key | toJSON }}
+          AWS_SECRET_ACCESS_KEY={{ $keys.secret_key | toJSON }}
+          AWS_SESSION_TOKEN={{ or $keys.session_token $keys.security_token "" | toJSON }}
+          {{- end }}{{ end }}
         EOF
       }
 

@@ -1,7 +1,7 @@
 #!/bin/sh
 # run-as.sh USER DIR COMMAND… gives USER the data directory DIR and read access to the task's secrets, then runs
 # COMMAND as that user. Nomad's own "user" setting cannot do this, because Nomad writes templates as root. Options for
-# setpriv may precede COMMAND.
+# setpriv may precede COMMAND. Secrets whose names start with "root." keep their permissions.
 #
 # run-as.sh - COMMAND… keeps the user. Both forms protect the task's directories and offer its logs to the collector.
 set -eu
@@ -37,6 +37,6 @@ install -d -m 700 -o "$user" -g "$group" "$dir"
 # The set-group-ID bit makes renewed certificates inherit the group.
 chgrp -R "$group" "$NOMAD_SECRETS_DIR"
 chmod 2750 "$NOMAD_SECRETS_DIR"
-find "$NOMAD_SECRETS_DIR" -type f -exec chmod 640 {} +
+find "$NOMAD_SECRETS_DIR" -type f ! -name 'root.*' -exec chmod 640 {} +
 
 exec setpriv --reuid "$user" --regid "$group" --init-groups --no-new-privs "$@"

@@ -32,7 +32,7 @@ groups:
       - alert: RxvisionBackupProblem
         expr: |
           max(min_over_time(rxvision_recovery_problems[5m]) > 0 and rxvision_recovery_problems > 0)
-          unless on () ALERTS{alertname=~"Rxvision(BackupFailing|BackupBehind|ServerFenced|Standby.*)", alertstate="firing"}
+          unless on () ALERTS{alertname=~"Rxvision(BackupFailing|BackupBehind|ServerFenced|Standby.*|Postgres.*)", alertstate="firing"}
         for: 1m
         labels: {severity: ticket}
         annotations:
@@ -61,8 +61,32 @@ groups:
           summary: The backup has lacked model versions for half an hour, currently {{ $value }}.
           runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionModelsUncopied.md
 
+      # The value is up to 45 seconds old. It is 0 until the first base backup has ended.
+      - alert: RxvisionPostgresArchiveStalled
+        expr: |
+          time() - max(rxvision_recovery_postgres_timestamp_seconds{role="primary"}) > 90
+          and (
+            max(rxvision_recovery_postgres_timestamp_seconds{role="primary"}) > 0
+            or max(rxvision_recovery_postgres_timestamp_seconds{role="primary"} offset 30m)
+          )
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: PostgreSQL's log is not reaching the backup.
+          runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionPostgresArchiveStalled.md
+
   - name: rxvision-standbys
     rules:
+      - alert: RxvisionPostgresStandbyBehind
+        expr: |
+          max(rxvision_recovery_postgres_timestamp_seconds{role="primary"})
+          - max(rxvision_recovery_postgres_timestamp_seconds{role="standby"}) > 90
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: PostgreSQL's standby is not replaying the archived log.
+          runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionPostgresStandbyBehind.md
+
       - alert: RxvisionStandbyBehind
         expr: |
           max by (instance) (rxvision_recovery_lag_seconds > 30 and rxvision_recovery_standby == 1)
@@ -105,7 +129,7 @@ groups:
             scheduled archive cannot be written{{ end }}.
           runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionArchiveStale.md
 
-      # jobs/platform/dump.nomad.hcl runs every 15 minutes. A new database has an hour for its first dump.
+      # A new database has an hour for its first dump.
       - alert: RxvisionDumpStale
         expr: |
           time() - max by (database) (rxvision_recovery_database_dump_timestamp_seconds) > 3600

@@ -147,6 +147,12 @@ func (b *Backup) Put(ctx context.Context, name string, data []byte) error {
 	return err
 }
 
+// Create is like Put, but returns blob.ErrExists if the name is taken.
+func (b *Backup) Create(ctx context.Context, name string, data []byte) error {
+	_, err := b.write(ctx, b.bucket.Create, name, data)
+	return err
+}
+
 // Get returns what Put stored. Its errors include blob.ErrNotFound and *DamageError.
 func (b *Backup) Get(ctx context.Context, name string) ([]byte, error) {
 	data, _, err := b.read(ctx, name)

@@ -56,8 +56,7 @@ func (b *Backup) claim(ctx context.Context, e *Epoch) error {
 	if err != nil {
 		return err
 	}
-	_, err = b.write(ctx, b.bucket.Create, epochName(e.Number), data)
-	return err
+	return b.Create(ctx, epochName(e.Number), data)
 }
 
 // NewestEpoch returns the newest epoch, or the zero Epoch if there is none.

@@ -28,6 +28,8 @@ type Status struct {
 	Problems []string
 	// Drill summarizes the results of drills. Package asset keeps them, so the caller fills it in.
 	Drill string `json:",omitempty"`
+	// Postgres describes each PostgreSQL server that uses the backup. The caller fills it in too.
+	Postgres []string `json:",omitempty"`
 
 	// These fields are set on the active site.
 	Sync    bool      `json:",omitempty"`

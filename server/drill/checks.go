@@ -325,3 +325,9 @@ func (d *drill) restoreDatabase(ctx context.Context, scratch *asset.ScratchPostg
 	return fmt.Sprintf("restored %s of %s from a dump that is %s old",
 		errtext.Count(len(strings.Fields(tables)), "table"), name, age.Round(time.Second)), err
 }
+
+// checkPostgres restores the server whose log is archived in the backup.
+func (d *drill) checkPostgres(ctx context.Context) (string, error) {
+	text, err := asset.DrillPostgres(ctx, d.Backup, d.URL, d.PostgresBin)
+	return cmp.Or(text, "no server archives its log in the backup"), err
+}

@@ -29,6 +29,7 @@ const (
 // Config describes a drill. Errors name the corresponding flags of `rxvision recovery drill`.
 type Config struct {
 	Backup *recovery.Backup
+	URL    string // of the backup's bucket
 	Dir    string // an empty private directory; the caller removes it
 	// Live returns a client of the live region, against which the loss is measured. If it fails, the drill estimates the
 	// loss from the age of the backup.
@@ -72,6 +73,7 @@ var checks = []check{
 	{"models", (*drill).checkModels, true},
 	{"checkpoints", (*drill).checkCheckpoints, true},
 	{"databases", (*drill).checkDatabases, false},
+	{"postgres", (*drill).checkPostgres, false},
 }
 
 // OptionalChecks returns the names of the checks that can be skipped.

@@ -67,9 +67,7 @@ func (p *platformJobs) checkRoleBinding() {
 // watchMemory follows the peak memory of the platform's tasks. The returned function logs the peaks, and checks that
 // each leaves a quarter of the task's memory free.
 func (p *platformJobs) watchMemory() (check func()) {
-	patterns := map[string]string{
-		"dump": `^\S*/rxvision\S* recovery database `, "drill": `^\S*/rxvision\S* recovery drill `,
-	}
+	patterns := map[string]string{"drill": `^\S*/rxvision\S* recovery drill `}
 	for _, part := range platformParts {
 		if !slices.Contains([]string{"worker", "consul", "vault", "nomad"}, part.name) {
 			patterns[part.name] = part.pattern

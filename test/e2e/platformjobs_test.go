@@ -126,7 +126,7 @@ func testPlatformJobs(t *testing.T, option string) {
 	if err := missingLines(p.region("nomad var list -out=terse"), p.written); err != nil {
 		t.Errorf("variables: %v", err)
 	}
-	p.checkBackupJobs("", "Saved database jobs")
+	p.checkBackupJobs("", "jobs, postgres")
 	checkMemory()
 	p.checkSecondInstall()
 	if !t.Failed() { // otherwise keep the logs for printing

@@ -85,5 +85,5 @@ client.set_registered_model_alias("imported", "champion", "1")'`)
 		p.t.Errorf("a job's user opens MLflow's database: %s, %v", out, err)
 	}
 
-	p.checkBackupJobs(settings, "Saved database mlflow")
+	p.checkBackupJobs(settings, "jobs, mlflow, postgres")
 }

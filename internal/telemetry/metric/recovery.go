@@ -30,6 +30,9 @@ var (
 		"Log entries that the backup lacks.")
 	RecoveryLagSeconds = gauge(Server, "rxvision_recovery_lag_seconds", Seconds,
 		"Age of the oldest change that the backup lacks; on a standby, time since it last caught up.")
+	RecoveryPostgres = gauge(Server, "rxvision_recovery_postgres_timestamp_seconds", Timestamp,
+		"Unix time up to which PostgreSQL's primary has archived its log, or its standby has replayed it; 0 if unknown.",
+		Label{Name: "role", Values: []string{"primary", "standby"}})
 	RecoveryProblems = gauge(Server, "rxvision_recovery_problems", Count,
 		"Number of problems that `rxvision recovery status` lists.")
 	RecoveryShippedBytes = counter(Server, "rxvision_recovery_shipped_bytes_total", Bytes,

@@ -24,3 +24,16 @@ path "rxvision-kv/data/feast-database" {
 path "rxvision-kv/data/feast_reader-database" {
   capabilities = ["read"]
 }
+
+# The backup's key, and the bucket's credentials for the variable backup_secret.
+path "rxvision-kv/data/backup-key" {
+  capabilities = ["read"]
+}
+
+path "rxvision-kv/data/backup" {
+  capabilities = ["read"]
+}
+
+path "rxvision-aws/creds/backup" {
+  capabilities = ["read"]
+}

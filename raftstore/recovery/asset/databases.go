@@ -109,6 +109,8 @@ func (p Postgres) run(ctx context.Context, in io.Reader, out io.Writer, program 
 	cmd.Stderr = &stderr
 	err := runToEnd(cmd)
 	switch {
+	case program == "pgbackrest" && errors.Is(err, exec.ErrNotFound):
+		return fmt.Errorf("%w: install pgBackRest", err)
 	case errors.Is(err, exec.ErrNotFound), errors.Is(err, os.ErrNotExist):
 		return fmt.Errorf("%w: install PostgreSQL, and pass the directory of its programs in --postgres-bin", err)
 	case err != nil:

@@ -86,6 +86,7 @@ func (k *Keeper) Describe(ch chan<- *prometheus.Desc) {
 	for _, m := range []metric.Gauge{
 		metric.RecoveryDrillLastSuccess, metric.RecoveryDrillFailedChecks, metric.RecoveryDrillSeconds,
 		metric.RecoveryDrillLossSeconds, metric.RecoveryDatabaseDump, metric.RecoveryUncopiedModels,
+		metric.RecoveryPostgres,
 	} {
 		ch <- m.Desc()
 	}
@@ -97,6 +98,7 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 	read := k.read
 	drills := k.drills
 	dumps := k.dumps
+	postgres := k.postgres
 	k.mu.Unlock()
 	if !read {
 		return
@@ -111,6 +113,9 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 		ch <- metric.RecoveryDrillFailedChecks.Sample(float64(len(last.Failed)))
 		ch <- metric.RecoveryDrillSeconds.Sample(last.Duration.Seconds())
 		ch <- metric.RecoveryDrillLossSeconds.Sample(last.Loss.Seconds())
+	}
+	for role, r := range postgres {
+		ch <- metric.RecoveryPostgres.Sample(float64(max(r.Through.Unix(), 0)), role)
 	}
 	times := map[string]int64{}
 	for _, name := range k.cfg.Databases {

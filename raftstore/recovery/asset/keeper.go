@@ -2,7 +2,7 @@
 // checkpoints and databases.
 //
 // A [Keeper] runs in each server. It copies what servers can reach, and reports what the backup lacks. Commands copy
-// the rest, with [Postgres.Save]. The file DESIGN.md explains the decisions.
+// the rest, with [Postgres.Save] and [RunPostgres]. The file DESIGN.md explains the decisions.
 package asset
 
 import (
@@ -67,6 +67,7 @@ type Keeper struct {
 	copied   map[string]map[string]bool // names of the known objects, by directory
 	dumps    map[string]time.Time       // time of the newest dump, by database
 	drills   Drills
+	postgres postgresReports
 	read     bool                          // the backup has been read once
 	readErr  error                         // from the last attempt to read it
 	tlsStale bool                          // the files have changed since they were copied
@@ -201,10 +202,15 @@ func (k *Keeper) refresh(ctx context.Context, audit bool) error {
 	if err != nil {
 		return err
 	}
+	postgres, err := readReports(ctx, k.cfg.Backup)
+	if err != nil {
+		return err
+	}
 	drills, err := ReadDrills(ctx, k.cfg.Backup)
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.dumps = dumps
+	k.postgres = postgres
 	k.read = true
 	if err == nil {
 		k.drills = drills
@@ -289,7 +295,8 @@ func (k *Keeper) Problems() (problems []string) {
 	if last := k.drills.Last; last != nil && len(last.Failed) > 0 {
 		problems = append(problems, "the last drill failed: see its output, and run `rxvision recovery drill` again")
 	}
-	return problems
+	_, postgres := k.postgres.describe(time.Now())
+	return append(problems, postgres...)
 }
 
 // summary joins the first few names.

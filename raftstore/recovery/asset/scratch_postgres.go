@@ -53,7 +53,16 @@ func StartScratchPostgres(ctx context.Context, bin string) (_ *ScratchPostgres, 
 	if err != nil {
 		return nil, err
 	}
-	server := s.admin.command(ctx, "postgres", "-D", "data", "-h", "", "-k", dir, "-F")
+	if err := s.start(ctx); err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+// start starts the server with further options, and waits until it has finished its recovery.
+func (s *ScratchPostgres) start(ctx context.Context, options ...string) error {
+	options = append([]string{"-D", "data", "-h", "", "-k", s.admin.dir, "-F"}, options...)
+	server := s.admin.command(ctx, "postgres", options...)
 	server.Cancel = func() error { return server.Process.Signal(syscall.SIGQUIT) } // also ends its children
 	server.SysProcAttr.Pdeathsig = syscall.SIGQUIT
 	var log tail
@@ -65,12 +74,12 @@ func StartScratchPostgres(ctx context.Context, bin string) (_ *ScratchPostgres, 
 		exit = runToEnd(server)
 	}()
 	for {
-		if _, err := s.admin.Query(ctx, "postgres", "SELECT 1"); err == nil {
-			return s, nil
+		if out, err := s.admin.Query(ctx, "postgres", "SELECT pg_is_in_recovery()"); err == nil && out == "f" {
+			return nil
 		}
 		select {
 		case <-s.exited:
-			return nil, errors.Join(fmt.Errorf("the temporary PostgreSQL server exited: %s", &log), exit)
+			return errors.Join(fmt.Errorf("the temporary PostgreSQL server exited: %s", &log), exit)
 		case <-time.After(pollInterval):
 		}
 	}
