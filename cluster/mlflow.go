@@ -20,9 +20,14 @@ type ModelLink struct {
 	Aliases     map[string]LinkedAlias
 	Synced      bool   // the registries have been reconciled at least once
 	Problem     string // why they cannot be reconciled now; "" if they can
+	Epoch       uint64 // of the backup, when they were last reconciled; 0 without a backup
 	CreateIndex uint64
 	ModifyIndex uint64
 }
+
+// PromotedSince reports whether a site has been promoted since the link was last reconciled, given the current epoch.
+// MLflow may then have lost its last changes.
+func (l *ModelLink) PromotedSince(epoch uint64) bool { return l.Synced && epoch > max(l.Epoch, 1) }
 
 // LinkedAlias is an alias in both registries.
 type LinkedAlias struct {

@@ -22,6 +22,7 @@ import (
 	"github.com/rxvision/rxvision/raftstore/recovery"
 	"github.com/rxvision/rxvision/raftstore/recovery/asset"
 	"github.com/rxvision/rxvision/server/identity"
+	"github.com/rxvision/rxvision/server/mlflow"
 )
 
 const (
@@ -309,6 +310,7 @@ func withAssets(s recovery.Status, keeper *asset.Keeper) recovery.Status {
 	}
 	s.Drill = keeper.DrillStatus()
 	s.Postgres = keeper.PostgresStatus()
+	s.MLflow = mlflow.Summary(keeper.State().Snapshot(), s.Epoch.Number)
 	s.Problems = slices.Concat(s.Problems, keeper.Problems())
 	return s
 }

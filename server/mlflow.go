@@ -61,6 +61,9 @@ func (a *active) newBridge() *mlflow.Bridge {
 	if a.models != nil {
 		conf.Registry = a.models
 	}
+	if a.shipper != nil {
+		conf.Epoch = func() uint64 { return a.shipper.Status().Epoch.Number }
+	}
 	return mlflow.New(conf)
 }
 

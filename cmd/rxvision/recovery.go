@@ -182,6 +182,9 @@ func printRecoveryStatus(w io.Writer, s recovery.Status) error {
 	for _, server := range s.Postgres {
 		line("Postgres", "%s", server)
 	}
+	if s.MLflow != "" {
+		line("MLflow", "%s", s.MLflow)
+	}
 	line("Drill", "%s", s.Drill)
 	if len(s.Missing) == 0 {
 		line("Missing", "nothing")

@@ -1,4 +1,4 @@
-# Copies the new rows of each Feast project from its sources to the online store.
+# Copies the new rows of each Feast project from its sources to the online store, or all rows if that is empty.
 # See docs/operate/add-gpus-to-nomad.md. It needs a node with the meta key "rxvision.feast".
 
 variable "legacy_tokens" {
@@ -105,8 +105,7 @@ job "rxvision-feast-materialize" {
           command = "/bin/sh"
           args = [
             "local/run-as.sh", var.feast_user, "local/home",
-            "/bin/sh", "-c", "exec \"$0\" --chdir=secrets materialize-incremental \"$(date -u +%FT%T+00:00)\"",
-            "${var.feast_bin}/feast",
+            "${var.feast_bin}/python", "local/materialize.py",
           ]
         }
 
@@ -170,6 +169,11 @@ job "rxvision-feast-materialize" {
             {{- end }}{{ end }}
             ${join("\n", [for name, value in var.feast_env : "${name}=${jsonencode(value)}"])}
           EOF
+        }
+
+        template {
+          destination = "local/materialize.py"
+          data        = file("feast/materialize.py")
         }
 
         template {

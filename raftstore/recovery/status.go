@@ -30,6 +30,8 @@ type Status struct {
 	Drill string `json:",omitempty"`
 	// Postgres describes each PostgreSQL server that uses the backup. The caller fills it in too.
 	Postgres []string `json:",omitempty"`
+	// MLflow summarizes whether the aliases of linked models agree with MLflow. The caller fills it in too.
+	MLflow string `json:",omitempty"`
 
 	// These fields are set on the active site.
 	Sync    bool      `json:",omitempty"`

@@ -10,6 +10,7 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -184,8 +185,11 @@ func (b *Bridge) report(ctx context.Context, model string, problem error) error 
 	if problem != nil {
 		l.Problem = fmt.Sprintf("%.1000s", problem)
 	}
-	l.Synced = l.Synced || problem == nil || errors.Is(problem, errNotRegistered)
-	if l.Problem == old.Problem && l.Synced == old.Synced {
+	if problem == nil || errors.Is(problem, errNotRegistered) {
+		l.Synced = true
+		l.Epoch = b.cfg.Epoch()
+	}
+	if l.Problem == old.Problem && l.Synced == old.Synced && l.Epoch == old.Epoch {
 		return nil
 	}
 	if problem != nil && old.Problem == "" {
@@ -272,6 +276,8 @@ func (b *Bridge) reconcileAlias(ctx context.Context, started *cluster.ModelLink,
 
 	last := s.link.Aliases[alias]
 	switch {
+	case s.remote.id() != last.MLflow && s.local != 0 && s.link.PromotedSince(b.cfg.Epoch()):
+		return s.writeBack(ctx, "replaced after a promotion, because MLflow may have lost its last changes")
 	case s.remote.id() != last.MLflow:
 		err := s.request(ctx, last)
 		if refused, ok := errors.AsType[refusal](err); ok {
@@ -282,6 +288,40 @@ func (b *Bridge) reconcileAlias(ctx context.Context, started *cluster.ModelLink,
 		return s.writeBack(ctx, undone(snap, s.link.Model, alias, last.Version))
 	}
 	return nil
+}
+
+// Summary describes the links in one line for the status of the backup, given its epoch. It returns "" if there are
+// none.
+func Summary(snap *state.Snapshot, epoch uint64) string {
+	const maxNames = 10
+	var waiting, lacking []string
+	links := snap.ModelLinks()
+	for _, l := range links {
+		if !l.Synced || l.Problem != "" || l.PromotedSince(epoch) {
+			waiting = append(waiting, l.Model)
+		}
+		for _, name := range slices.Sorted(maps.Keys(l.Aliases)) {
+			if a := l.Aliases[name]; a.Version != 0 && a.MLflow.Version == "" {
+				lacking = append(lacking, l.Model+"@"+name)
+			}
+		}
+	}
+	if len(links) == 0 {
+		return ""
+	}
+
+	text := fmt.Sprintf("%d of %d linked models are reconciled", len(links)-len(waiting), len(links))
+	add := func(what string, names []string) {
+		if len(names) > maxNames {
+			names = append(names[:maxNames], "and others")
+		}
+		if len(names) > 0 {
+			text += "; " + what + " " + strings.Join(names, ", ")
+		}
+	}
+	add("see `rxvision model link` for", waiting)
+	add("MLflow lacks the versions of", lacking)
+	return text
 }
 
 // A refusal is the reason why a request can never succeed. Any other error leads to a retry.

@@ -55,6 +55,15 @@ func TestPlatformFeast(t *testing.T) {
 	p.shell(settings + "./install.sh " + p.dir + "/region localhost")
 	p.runPeriodic("rxvision-feast-materialize")
 
+	// After a promotion, the registry says that the rows are materialized, but the online store is empty.
+	const redis = `REDISCLI_AUTH=$(vault kv get -field=password rxvision-kv/feast-redis) ` +
+		`redis-cli --tls --insecure -p 7659 --user feast -n 1 `
+	p.shell(redis + "flushdb; nomad job periodic force -detach rxvision-feast-materialize")
+	p.await("the online store to be filled again", func() error {
+		_, err := p.try(redis + "get rxvision:materialized:clinic | grep complete")
+		return err
+	})
+
 	p.region("rxvision model push progression " + dir + "/model.onnx")
 	region := "source " + p.dir + "/region/env; "
 	p.await("the servers to accept the job", func() error {
@@ -85,6 +94,8 @@ func TestPlatformFeast(t *testing.T) {
 			t.Errorf("%s: got %q, want %q", script, got, want)
 		}
 	}
+
+	p.checkBackupJobs(settings, "feast, jobs, postgres")
 }
 
 // runPeriodic runs a periodic job of the platform now, waits until a run has succeeded, and returns its output.

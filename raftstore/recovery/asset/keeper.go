@@ -79,6 +79,9 @@ func New(cfg Config) *Keeper {
 	return &Keeper{cfg: cfg, copied: map[string]map[string]bool{}, busy: map[blob.Digest]chan struct{}{}}
 }
 
+// State returns the state whose assets the keeper copies.
+func (k *Keeper) State() *state.State { return k.cfg.State() }
+
 // Run tracks the contents of the backup, and restores the models that the server's store lacks, until ctx is done.
 // Call it on every server, active or standby.
 func (k *Keeper) Run(ctx context.Context) error {
