@@ -898,6 +898,7 @@ var (
 		Aliases     map[string]LinkedAlias
 		Synced      bool
 		Problem     string
+		Epoch       uint64
 		CreateIndex uint64
 		ModifyIndex uint64
 	}{})
@@ -9725,9 +9726,10 @@ func appendModelLink(b []byte, v *ModelLink) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 8)
+	b = codec.AppendMapLen(b, 9)
 	b = codec.AppendMap(append(b, "\xa7"+"Aliases"...), v.Aliases, func(b []byte, v LinkedAlias) []byte { return appendLinkedAlias(b, &v) })
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	b = codec.AppendUint(append(b, "\xa5"+"Epoch"...), v.Epoch)
 	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
@@ -9740,6 +9742,7 @@ func appendModelLink(b []byte, v *ModelLink) []byte {
 var keysOfModelLink = []string{
 	"Aliases",
 	"CreateIndex",
+	"Epoch",
 	"Model",
 	"ModifyIndex",
 	"Name",
@@ -9756,17 +9759,19 @@ func decodeModelLink(d *codec.Decoder, v *ModelLink) {
 			v.Aliases = codec.DecodeMap(d, decodeLinkedAlias)
 		case 1: // CreateIndex
 			v.CreateIndex = d.Uint()
-		case 2: // Model
+		case 2: // Epoch
+			v.Epoch = d.Uint()
+		case 3: // Model
 			v.Model = d.Str()
-		case 3: // ModifyIndex
+		case 4: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 4: // Name
+		case 5: // Name
 			v.Name = d.Str()
-		case 5: // Namespace
+		case 6: // Namespace
 			v.Namespace = d.Str()
-		case 6: // Problem
+		case 7: // Problem
 			v.Problem = d.Str()
-		case 7: // Synced
+		case 8: // Synced
 			v.Synced = d.Bool()
 		default:
 			d.Skip()

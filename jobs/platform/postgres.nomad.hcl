@@ -89,8 +89,9 @@ variable "feast_projects" {
 }
 
 locals {
-  backup = var.backup == "" ? var.standby : var.backup
-  backup_command = local.backup == "" ? [] : [
+  backup      = var.backup == "" ? var.standby : var.backup
+  as_postgres = ["local/run-as.sh", "postgres", "${var.data_dir}/postgres"]
+  supervised = concat([
     "local/run-as.sh", "-",
     var.rxvision, "recovery", "database", "run",
     "--backup=${local.backup}",
@@ -101,7 +102,7 @@ locals {
     "--postgres-bin=${var.postgres_bin}",
     "--retain-days=${var.postgres_retain_days}",
     "--", "/bin/sh",
-  ]
+  ], local.as_postgres, ["--pdeathsig=INT"])
 }
 
 job "rxvision-postgres" {
@@ -153,8 +154,7 @@ job "rxvision-postgres" {
 
       config {
         command = "/bin/sh"
-        args = concat(local.backup_command, [
-          "local/run-as.sh", "postgres", "${var.data_dir}/postgres", "--pdeathsig=INT",
+        args = concat(local.backup == "" ? local.as_postgres : local.supervised, [
           "/bin/sh", "local/start.sh", var.postgres_bin, "${var.data_dir}/postgres",
         ])
       }

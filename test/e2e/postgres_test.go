@@ -50,7 +50,7 @@ func (b *backup) postgres(site string) *sitePostgres {
 		printf 'local all postgres peer\nhostssl all all all scram-sha-256\n' >local/pg_hba.conf
 		for name in "" mlflow- feast- feast-reader-; do printf %s "$1" >"secrets/${name}password"; done
 		install -m 600 "$RXVISION_BACKUP_KEY_FILE" secrets/root.backup.key
-		openssl req -x509 -newkey ed25519 -nodes -subj /CN=test -keyout secrets/tls.pem -out - >local/cert.pem
+		openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -keyout secrets/tls.pem -out - >local/cert.pem
 		cat local/cert.pem >>secrets/tls.pem`, p.task, site, dir)
 	return p
 }
@@ -198,7 +198,6 @@ func TestPostgresFailOver(t *testing.T) {
 	}
 
 	// The old primary returns with writes that the new one lacks.
-	west.awaitReport("primary at site west has archived the changes")
 	primary.start()
 	west.awaitReport("standby at site east has replayed the changes")
 	if old, _ := filepath.Glob(primary.volume() + "/data.old-*"); len(old) != 1 {

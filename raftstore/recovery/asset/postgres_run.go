@@ -119,7 +119,7 @@ func (s *supervisor) run(ctx context.Context) error {
 	defer stop(nil)
 	args := s.cfg.Command[1:len(s.cfg.Command):len(s.cfg.Command)]
 	for _, setting := range []string{
-		"archive_mode=on", "archive_timeout=" + archiveTimeout.String(), "wal_retrieve_retry_interval=2s",
+		"archive_mode=on", "archive_timeout=" + archiveTimeout.String(),
 		"archive_command=" + shellCommand(`archive-push "%p"`), "restore_command=" + shellCommand(`archive-get %f "%p"`),
 	} {
 		args = append(args, "-c", setting)
@@ -266,7 +266,7 @@ func (s *supervisor) step(running context.Context) error {
 		}
 		s.backingUp = true
 		s.base = primary.Base
-		s.report = postgresReport{Through: primary.Through}
+		s.report = postgresReport{Through: primary.Through, Segment: primary.Segment}
 		s.reported = time.Time{}
 		s.backups.Go(func() { s.backUp(running) })
 	}
@@ -332,9 +332,11 @@ func (s *supervisor) checkArchive(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("unexpected state of the archiver %q: %w", out, err)
 	}
-	const segmentName = 24 // other files have an extension
-	if len(archived) == segmentName {
-		s.report.Segment = archived
+	// The label of a base backup is archived after the segment that it is named for. Other files have other extensions.
+	if segment, extension, _ := strings.Cut(archived, "."); segment != "" {
+		if extension == "" || strings.HasSuffix(extension, "backup") {
+			s.report.Segment = max(s.report.Segment, segment)
+		}
 	}
 
 	s.mu.Lock()
