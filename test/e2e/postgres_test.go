@@ -204,6 +204,15 @@ func TestPostgresFailOver(t *testing.T) {
 		t.Errorf("the old data is in %q, want one directory", old)
 	}
 
+	b.await("a base backup of the new primary", func() bool {
+		time.Sleep(time.Second)
+		return strings.Contains(b.run("setpriv", nil, 0, "--reuid=postgres", "--regid=postgres", "--init-groups",
+			"pgbackrest", "--config="+standby.volume()+"/pgbackrest.conf", "info").text, "wal start/stop: 00000002")
+	})
+	if text := west.rxvision(-1, "recovery", "status").text; strings.Contains(text, "pgbackrest") {
+		t.Errorf("the status after the promotion has an error of pgBackRest:\n%s", text)
+	}
+
 	// A new host at the active site restores the database instead of starting empty.
 	standby.kill()
 	fresh := b.postgres("west").start()

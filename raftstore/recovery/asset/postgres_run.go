@@ -387,6 +387,10 @@ func (s *supervisor) backUpIfDue(ctx context.Context) (newest time.Time, err err
 	if timeline != found.timeline || time.Since(found.full) > fullInterval {
 		kind = "full"
 	}
+	// pgBackRest refuses a promoted server until its first checkpoint, which PostgreSQL spreads over minutes.
+	if _, err := s.Query(ctx, "postgres", "CHECKPOINT"); err != nil {
+		return newest, err
+	}
 	s.cfg.Logger.Info("making a base backup of PostgreSQL", "type", kind)
 	// PostgreSQL's archiver may be pausing for a minute, after its attempts before the stanza existed.
 	if _, err := s.pgBackRest(ctx, "backup", "--type="+kind, "--archive-timeout=120"); err != nil {
