@@ -83,7 +83,7 @@ alias("champion", register("linear", linear(2)))`)
 	py.expect(`["champion=1", "spare=2"]`,
 		`sorted(f"{k}={v}" for k, v in client.get_registered_model("linear").aliases.items())`)
 
-	// MLflow gives the lost number to other weights, which become a new version here.
+	// MLflow reuses the lost number for other weights, which become a new version here.
 	py.expect("3", `register("linear", linear(5))`)
 	py.run(`alias("next", 3)`)
 	awaitServed(west, aliases{Champion: 1, Spare: 2, Next: 4})
