@@ -162,6 +162,7 @@ integration-without-race: out/tools/testreport
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
 LONG_PARTS += test-embeddings
+LONG_PARTS += test-llm
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -202,6 +203,10 @@ test-embeddings: build ort python #: compare token IDs and text embeddings with 
 .PHONY: test-training
 test-training: build ort python out/fashion-mnist #: train, preempt, resume and promote with the real PyTorch and MLflow; downloads 7 GB
 	@$(call go_test,long/training,-run '^TestTraining' ./test/e2e)
+
+.PHONY: test-llm
+test-llm: build ort llm #: call llama-server and `transformers serve` with OpenAI's client, and update everything under 200 streams; downloads 8 GB
+	@$(call go_test,long/llm,-run '^Test(LLM|Llama)' ./test/e2e)
 
 .PHONY: test-features
 test-features: build ort feast #: compare served features with the real Feast's server and training join; downloads 1 GB
@@ -446,6 +451,11 @@ bench-platform: platform-programs nomad consul vault #: time `make platform` to 
 bench-training: build ort python #: measure checkpoints and promotions with the real PyTorch and MLflow
 	@$(call go_test,long/bench-training,-run '^TestBenchTraining' ./test/e2e)
 
+.PHONY: bench-llm
+bench-llm: build ort llm out/tools/testreport #: measure broken streams, cancellation, tokens per CPU second against nginx, and prefix affinity
+	@tools/debian.sh haproxy nginx-light
+	@$(call go_test,long/bench-llm,-run '^TestBenchLLM$$' ./test/e2e)
+
 .PHONY: bench-go
 bench-go: #: run the Go benchmarks
 	@mkdir -p out/bench
@@ -503,6 +513,11 @@ clients: debian #: install the pinned tritonclient and kserve in out/clients, fo
 .PHONY: python
 python: #: install the pinned PyTorch, MLflow and other Python libraries in out/tools/python (7 GB)
 	@tools/python/get.sh tools/python/requirements.txt out/tools/python
+
+.PHONY: llm
+llm: python #: install llama.cpp in out/tools/llama with micromamba, and write small language models to out/llm (1.4 GB)
+	@tools/conda.sh 'llama.cpp=9222=cpu*' out/tools/llama
+	@HF_HUB_DISABLE_TELEMETRY=1 out/tools/python/bin/python -B tools/llm/models.py out/llm
 
 .PHONY: feast
 feast: #: install the pinned Feast, DuckDB and scikit-learn in out/tools/feast (1 GB)

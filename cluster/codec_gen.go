@@ -373,8 +373,10 @@ var (
 		FailOnError bool
 	}{})
 	_ = Charge(struct {
-		Account CostAccount
-		Time    GPUTime
+		Account          CostAccount
+		Time             GPUTime
+		PromptTokens     int64
+		CompletionTokens int64
 	}{})
 	_ = CheckRestart(struct {
 		Limit          int
@@ -473,16 +475,19 @@ var (
 		AllocID   string
 	}{})
 	_ = Cost(struct {
-		Month   string
-		Account CostAccount
-		Time    GPUTime
-		Period  uint64
+		Month            string
+		Account          CostAccount
+		Time             GPUTime
+		Period           uint64
+		PromptTokens     int64
+		CompletionTokens int64
 	}{})
 	_ = CostAccount(struct {
 		Namespace string
 		Job       string
 		Model     string
 		GPU       string
+		Client    string
 	}{})
 	_ = CostLedger(struct {
 		Period   uint64
@@ -5814,14 +5819,29 @@ func appendCharge(b []byte, v *Charge) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 2)
+	n := 2
+	if v.CompletionTokens != 0 {
+		n++
+	}
+	if v.PromptTokens != 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = appendCostAccount(append(b, "\xa7"+"Account"...), &v.Account)
+	if v.CompletionTokens != 0 {
+		b = codec.AppendInt(append(b, "\xb0"+"CompletionTokens"...), v.CompletionTokens)
+	}
+	if v.PromptTokens != 0 {
+		b = codec.AppendInt(append(b, "\xac"+"PromptTokens"...), v.PromptTokens)
+	}
 	b = appendGPUTime(append(b, "\xa4"+"Time"...), &v.Time)
 	return b
 }
 
 var keysOfCharge = []string{
 	"Account",
+	"CompletionTokens",
+	"PromptTokens",
 	"Time",
 }
 
@@ -5831,7 +5851,11 @@ func decodeCharge(d *codec.Decoder, v *Charge) {
 		switch d.Field(keysOfCharge, &next) {
 		case 0: // Account
 			decodeCostAccount(d, &v.Account)
-		case 1: // Time
+		case 1: // CompletionTokens
+			v.CompletionTokens = d.Int()
+		case 2: // PromptTokens
+			v.PromptTokens = d.Int()
+		case 3: // Time
 			decodeGPUTime(d, &v.Time)
 		default:
 			d.Skip()
@@ -6543,18 +6567,33 @@ func appendCost(b []byte, v *Cost) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 4)
+	n := 4
+	if v.CompletionTokens != 0 {
+		n++
+	}
+	if v.PromptTokens != 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = appendCostAccount(append(b, "\xa7"+"Account"...), &v.Account)
+	if v.CompletionTokens != 0 {
+		b = codec.AppendInt(append(b, "\xb0"+"CompletionTokens"...), v.CompletionTokens)
+	}
 	b = codec.AppendStr(append(b, "\xa5"+"Month"...), v.Month)
 	b = codec.AppendUint(append(b, "\xa6"+"Period"...), v.Period)
+	if v.PromptTokens != 0 {
+		b = codec.AppendInt(append(b, "\xac"+"PromptTokens"...), v.PromptTokens)
+	}
 	b = appendGPUTime(append(b, "\xa4"+"Time"...), &v.Time)
 	return b
 }
 
 var keysOfCost = []string{
 	"Account",
+	"CompletionTokens",
 	"Month",
 	"Period",
+	"PromptTokens",
 	"Time",
 }
 
@@ -6564,11 +6603,15 @@ func decodeCost(d *codec.Decoder, v *Cost) {
 		switch d.Field(keysOfCost, &next) {
 		case 0: // Account
 			decodeCostAccount(d, &v.Account)
-		case 1: // Month
+		case 1: // CompletionTokens
+			v.CompletionTokens = d.Int()
+		case 2: // Month
 			v.Month = d.Str()
-		case 2: // Period
+		case 3: // Period
 			v.Period = d.Uint()
-		case 3: // Time
+		case 4: // PromptTokens
+			v.PromptTokens = d.Int()
+		case 5: // Time
 			decodeGPUTime(d, &v.Time)
 		default:
 			d.Skip()
@@ -6583,7 +6626,14 @@ func appendCostAccount(b []byte, v *CostAccount) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 4)
+	n := 4
+	if v.Client != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.Client != "" {
+		b = codec.AppendStr(append(b, "\xa6"+"Client"...), v.Client)
+	}
 	b = codec.AppendStr(append(b, "\xa3"+"GPU"...), v.GPU)
 	b = codec.AppendStr(append(b, "\xa3"+"Job"...), v.Job)
 	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
@@ -6592,6 +6642,7 @@ func appendCostAccount(b []byte, v *CostAccount) []byte {
 }
 
 var keysOfCostAccount = []string{
+	"Client",
 	"GPU",
 	"Job",
 	"Model",
@@ -6602,13 +6653,15 @@ func decodeCostAccount(d *codec.Decoder, v *CostAccount) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfCostAccount, &next) {
-		case 0: // GPU
+		case 0: // Client
+			v.Client = d.Str()
+		case 1: // GPU
 			v.GPU = d.Str()
-		case 1: // Job
+		case 2: // Job
 			v.Job = d.Str()
-		case 2: // Model
+		case 3: // Model
 			v.Model = d.Str()
-		case 3: // Namespace
+		case 4: // Namespace
 			v.Namespace = d.Str()
 		default:
 			d.Skip()

@@ -42,12 +42,14 @@ type CostAccount struct {
 	Job       string // the parent, for a child of a periodic or parameterized job
 	Model     string // the model that the task serves, if any
 	GPU       string // the product name, such as "NVIDIA H100 80GB HBM3"
+	// Client is set only in the accounts of tokens, which have no job or GPU. It is the caller of the model.
+	Client string `json:",omitempty"`
 }
 
-// Compare orders accounts by namespace, job, model and GPU.
+// Compare orders accounts by namespace, job, model, GPU and client.
 func (a CostAccount) Compare(b CostAccount) int {
 	return cmp.Or(cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.Job, b.Job), cmp.Compare(a.Model, b.Model),
-		cmp.Compare(a.GPU, b.GPU))
+		cmp.Compare(a.GPU, b.GPU), cmp.Compare(a.Client, b.Client))
 }
 
 // GPUTime is an amount of GPU time in milliseconds. One whole GPU provides 1,000 per second.
@@ -66,18 +68,24 @@ func (t GPUTime) Plus(o GPUTime) GPUTime {
 	return GPUTime{t.Used + o.Used, t.Idle + o.Idle, t.Unmeasured + o.Unmeasured, t.Unrequested + o.Unrequested}
 }
 
-// Charge is the GPU time of one account.
+// Charge is the GPU time or the tokens of one account.
 type Charge struct {
 	Account CostAccount
 	Time    GPUTime
+
+	PromptTokens     int64 `json:",omitempty"`
+	CompletionTokens int64 `json:",omitempty"`
 }
 
-// Cost is the total GPU time of one account in one month.
+// Cost is the total GPU time or tokens of one account in one month.
 type Cost struct {
 	Month   string
 	Account CostAccount
 	Time    GPUTime
 	Period  uint64 // the last period that the total includes
+
+	PromptTokens     int64 `json:",omitempty"`
+	CompletionTokens int64 `json:",omitempty"`
 }
 
 // GPUHolding describes the GPUs that an allocation holds or has held.

@@ -4,9 +4,12 @@ import (
 	"context"
 	"log/slog"
 	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/routing"
@@ -27,6 +30,9 @@ type reporter struct {
 	router  *routing.Router
 	held    *holdQueue
 	log     *slog.Logger
+
+	mu     sync.Mutex   // serializes reportTokens
+	unsent []*pb.Sample // tokens that no server has received
 }
 
 // run reports replica load, queue times, held requests and canary outcomes until ctx ends. Reports are not retried.
@@ -73,6 +79,7 @@ func (r *reporter) run(ctx context.Context) {
 					samples = append(samples, &pb.Sample{Of: e.Alloc, Metric: cluster.MetricQueueTime, Value: ms})
 				}
 			}
+			r.reportTokens(ctx)
 			now := time.Now()
 			for _, m := range r.router.Table().Models {
 				for _, t := range m.Rollouts {
@@ -84,6 +91,35 @@ func (r *reporter) run(ctx context.Context) {
 			polls = 0
 			sent = now
 		}
+	}
+}
+
+// reportTokens sends the tokens since the last report, for the cost report. While no server is reachable, they add up.
+// After any other error they are dropped, because they may have arrived and must not be charged twice.
+func (r *reporter) reportTokens(ctx context.Context) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
+	defer cancel()
+	for collected := false; ; {
+		if len(r.unsent) == 0 && !collected {
+			collected = true
+			for _, m := range r.router.Table().Models {
+				r.unsent = append(r.unsent, countsOf(m).tokens.samples(time.Now())...)
+			}
+		}
+		if len(r.unsent) == 0 {
+			return
+		}
+		part := r.unsent[:min(len(r.unsent), maxReported)]
+		_, err := pb.NewFleetClient(r.servers).Report(ctx, &pb.Samples{Source: r.name, Samples: part})
+		if status.Code(err) == codes.Unavailable {
+			return
+		}
+		if err != nil {
+			r.log.Warn("failed to report tokens; the cost report may lack them", "error", err)
+		}
+		r.unsent = r.unsent[len(part):]
 	}
 }
 

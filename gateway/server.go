@@ -24,6 +24,7 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	defer g.cfg.Features.Close()
 	defer background.Wait()
 	defer stopBackground()
+	defer g.reporter.reportTokens(backgroundCtx)
 	background.Go(func() { g.router.Run(backgroundCtx, g.cfg.Servers, g.cfg.Name, g.log) })
 	background.Go(func() { g.reporter.run(backgroundCtx) })
 	background.Go(func() { g.outliers.Run(backgroundCtx, g.router) })

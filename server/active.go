@@ -117,7 +117,7 @@ func (a *active) assemble() (err error) {
 		return err
 	}
 	a.meter = cost.New(cost.Config{
-		Store: a.store, Utilization: a.nodes.Utilization, Interval: c.CostInterval,
+		Store: a.store, Utilization: a.nodes.Utilization, Tokens: a.nodes.TokensUsed, Interval: c.CostInterval,
 		Logger: a.log.With("part", "cost"), Registerer: a.metrics,
 	})
 	a.store.SetQueryHandler(leaderQueryHandler(a.sched, a.shipper, a.store.ID()))

@@ -26,6 +26,11 @@ type Cost struct {
 	IdleSeconds        float64
 	UnmeasuredSeconds  float64
 	UnrequestedSeconds float64
+
+	// A line with a Client has no job or GPU. It counts the tokens that the namespace's jobs served to that caller.
+	Client           string `json:",omitempty"`
+	PromptTokens     int64  `json:",omitempty"`
+	CompletionTokens int64  `json:",omitempty"`
 }
 
 // WriteCSV writes a header and one line for each cost.
@@ -33,6 +38,7 @@ func (r *CostReport) WriteCSV(w io.Writer) error {
 	lines := [][]string{{
 		"month", "namespace", "job", "model", "gpu",
 		"requested_seconds", "used_seconds", "idle_seconds", "unmeasured_seconds", "unrequested_seconds",
+		"client", "prompt_tokens", "completion_tokens",
 	}}
 	number := func(seconds float64) string { return strconv.FormatFloat(seconds, 'f', 3, 64) }
 	for _, c := range r.Costs {
@@ -40,6 +46,7 @@ func (r *CostReport) WriteCSV(w io.Writer) error {
 			textCell(r.Month), textCell(c.Namespace), textCell(c.Job), textCell(c.Model), textCell(c.GPU),
 			number(c.RequestedSeconds), number(c.UsedSeconds), number(c.IdleSeconds), number(c.UnmeasuredSeconds),
 			number(c.UnrequestedSeconds),
+			textCell(c.Client), strconv.FormatInt(c.PromptTokens, 10), strconv.FormatInt(c.CompletionTokens, 10),
 		})
 	}
 	return csv.NewWriter(w).WriteAll(lines)

@@ -52,7 +52,11 @@ var gpuHoldingTable = &Table{
 }
 
 func costKey(month string, a cluster.CostAccount) string {
-	return month + sep + a.Namespace + sep + a.Job + sep + a.Model + sep + a.GPU
+	key := month + sep + a.Namespace + sep + a.Job + sep + a.Model + sep + a.GPU
+	if a.Client != "" {
+		key += sep + a.Client
+	}
+	return key
 }
 
 // CostLedger returns the ledger, or nil if the region has never had a GPU.
@@ -206,12 +210,17 @@ func (c *RecordCosts) check(ledger *cluster.CostLedger, timeline string) *cluste
 // addCharges adds the charges of c to the accounts that do not include its period yet.
 func (t *tx) addCharges(c *RecordCosts) {
 	for _, charge := range c.Charges {
-		total := &cluster.Cost{Month: c.Month, Account: charge.Account, Time: charge.Time, Period: c.Period}
+		total := &cluster.Cost{
+			Month: c.Month, Account: charge.Account, Time: charge.Time, Period: c.Period,
+			PromptTokens: charge.PromptTokens, CompletionTokens: charge.CompletionTokens,
+		}
 		if old := t.Cost(c.Month, charge.Account); old != nil {
 			if old.Period == c.Period {
 				continue
 			}
 			total.Time = total.Time.Plus(old.Time)
+			total.PromptTokens += old.PromptTokens
+			total.CompletionTokens += old.CompletionTokens
 		}
 		t.put(TableCosts, total)
 	}

@@ -53,6 +53,10 @@ func needsThirdRules(c Command) bool {
 	switch c := c.(type) {
 	case *ClaimConsulName:
 		return true
+	case *RecordCosts:
+		return slices.ContainsFunc(c.Charges, func(x cluster.Charge) bool {
+			return x.Account.Client != "" || x.PromptTokens != 0 || x.CompletionTokens != 0
+		})
 	case *CreateModelVersion:
 		v := c.Version
 		return v != nil && (v.Platform == cluster.PlatformFiles || v.Manifest != nil && v.Manifest.Platform != "")

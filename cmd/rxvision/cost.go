@@ -18,10 +18,12 @@ func newCost() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "cost",
-		Short: "Print a month's GPU seconds by namespace, job and model, as CSV",
+		Short: "Print a month's GPU seconds and tokens by namespace, job and model, as CSV",
 		Long: `Prints the GPU seconds that each job requested in a month, and how many of them it used or left
 idle. Lines without a namespace hold the GPU seconds that no job requested. Months begin and end
 at midnight UTC. A note on standard error states how much of the month the report covers.
+
+Lines with a client hold the tokens that a namespace's language models served to that caller.
 
 The report includes the namespaces in which the token has list-jobs. The lines without a
 namespace also require node:read.`,

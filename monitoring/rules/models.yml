@@ -15,7 +15,7 @@ groups:
         expr: 0.8
 
       - record: model:rxvision_requests:rate1m
-        expr: sum by (model) (rate(rxvision_gateway_requests_total{model!="", call=~"infer|classify|predict"}[1m]))
+        expr: sum by (model) (rate(rxvision_gateway_requests_total{model!="", call=~"infer|classify|predict|chat|completions|responses|embeddings"}[1m]))
 
       - record: model_objective:rxvision_budget:ratio
         labels:
@@ -47,7 +47,7 @@ groups:
           objective: errors
         expr: |
           sum by (model) (
-            rate(rxvision_gateway_requests_total{model!="", call=~"infer|classify|predict", code=~"5.."}[1m])
+            rate(rxvision_gateway_requests_total{model!="", call=~"infer|classify|predict|chat|completions|responses|embeddings", code=~"5.."}[1m])
           ) or 0 * model:rxvision_requests:rate1m
       # count_values turns the limit into the label "le". The sum rounds like Go's Duration.Seconds, which made that label.
       - record: model_objective:rxvision_bad_requests:rate1m
@@ -55,9 +55,9 @@ groups:
           objective: latency
         expr: |
           sum by (model) (
-            rate(rxvision_gateway_request_duration_seconds_count{call=~"infer|classify|predict"}[1m])
+            rate(rxvision_gateway_request_duration_seconds_count{call=~"infer|classify|predict|embeddings"}[1m])
           ) - sum by (model) (
-            rate(rxvision_gateway_request_duration_seconds_bucket{call=~"infer|classify|predict"}[1m])
+            rate(rxvision_gateway_request_duration_seconds_bucket{call=~"infer|classify|predict|embeddings"}[1m])
               and on (model, le) count_values by (model) ("le",
                 floor(model:rxvision_latency_limit:nanoseconds / 1e9) + model:rxvision_latency_limit:nanoseconds % 1e9 / 1e9
               )
@@ -124,7 +124,7 @@ groups:
       - alert: RxvisionModelWithoutReplicas
         expr: |
           sum by (model) (increase(rxvision_gateway_requests_total{
-            model!="", call=~"infer|classify|predict", code=~"503|504"
+            model!="", call=~"infer|classify|predict|chat|completions|responses|embeddings", code=~"503|504"
           }[2m])) >= 5
           unless on (model) rxvision_gateway_model_in_flight
         for: 20s

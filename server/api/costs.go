@@ -69,6 +69,7 @@ func (r *request) costReport(snap *state.Snapshot, month string) *apitype.CostRe
 				RequestedSeconds: seconds(c.Time.Requested()), UsedSeconds: seconds(c.Time.Used),
 				IdleSeconds: seconds(c.Time.Idle), UnmeasuredSeconds: seconds(c.Time.Unmeasured),
 				UnrequestedSeconds: seconds(c.Time.Unrequested),
+				Client:             a.Client, PromptTokens: c.PromptTokens, CompletionTokens: c.CompletionTokens,
 			})
 		}
 	}

@@ -11,7 +11,8 @@ import (
 )
 
 const costHeader = "month,namespace,job,model,gpu," +
-	"requested_seconds,used_seconds,idle_seconds,unmeasured_seconds,unrequested_seconds\n"
+	"requested_seconds,used_seconds,idle_seconds,unmeasured_seconds,unrequested_seconds," +
+	"client,prompt_tokens,completion_tokens\n"
 
 func TestCosts(t *testing.T) {
 	g := newACLServer(t)
@@ -24,11 +25,13 @@ func TestCosts(t *testing.T) {
 			Time:    cluster.GPUTime{Used: 1001, Idle: 2000, Unmeasured: 30},
 		},
 		{Account: cluster.CostAccount{Namespace: "dev", Job: "hidden", GPU: "T4"}, Time: cluster.GPUTime{Idle: 7}},
+		{Account: cluster.CostAccount{Namespace: "dev", Model: "llm", Client: "alice"}, PromptTokens: 70, CompletionTokens: 30},
 	}})
 	const (
-		spare  = "2026-12,,,,T4,0.000,0.000,0.000,0.000,0.500\n"
-		web    = "2026-12,default,web,fashion,T4,3.031,1.001,2.000,0.030,0.000\n"
-		hidden = "2026-12,dev,hidden,,T4,0.007,0.000,0.007,0.000,0.000\n"
+		spare  = "2026-12,,,,T4,0.000,0.000,0.000,0.000,0.500,,0,0\n"
+		web    = "2026-12,default,web,fashion,T4,3.031,1.001,2.000,0.030,0.000,,0,0\n"
+		hidden = "2026-12,dev,,llm,,0.000,0.000,0.000,0.000,0.000,alice,70,30\n" +
+			"2026-12,dev,hidden,,T4,0.007,0.000,0.007,0.000,0.000,,0,0\n"
 	)
 	admin := g.managementToken()
 	tenant := g.token(`namespace "default" { policy = "read" }`)

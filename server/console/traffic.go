@@ -66,9 +66,10 @@ func PastTraffic(
 	for i, name := range models {
 		quoted[i] = regexp.QuoteMeta(name)
 	}
+	const calls = "infer|classify|predict|chat|completions|responses|embeddings"
 	rate := func(metric, labels string) string {
-		return fmt.Sprintf(`rate(rxvision_gateway_%s{model=~%q,call=~"infer|classify|predict"%s}[%ds])`,
-			metric, strings.Join(quoted, "|"), labels, int(max(step, time.Minute).Seconds()))
+		return fmt.Sprintf(`rate(rxvision_gateway_%s{model=~%q,call=~%q%s}[%ds])`,
+			metric, strings.Join(quoted, "|"), calls, labels, int(max(step, time.Minute).Seconds()))
 	}
 	const latency = "request_duration_seconds"
 	for _, q := range []struct {

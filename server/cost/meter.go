@@ -54,10 +54,11 @@ type Store interface {
 // time. It returns false if the utilization is unknown.
 type UtilizationFunc func(nodeID, deviceID string, at time.Time) (percent float64, ok bool)
 
-// Config configures a Meter. Only Interval is optional.
+// Config configures a Meter. Only Tokens and Interval are optional.
 type Config struct {
 	Store       Store
 	Utilization UtilizationFunc
+	Tokens      TokensFunc
 	Interval    time.Duration // length of a period, rounded down to a multiple of MinInterval
 	Logger      *slog.Logger
 	Registerer  prometheus.Registerer
@@ -112,10 +113,13 @@ func (m *Meter) record(ctx context.Context, now time.Time) error {
 	to := now.UTC().Truncate(step)
 	ledger := snap.CostLedger(nil)
 	if ledger == nil {
-		if !hasGPUs(snap) {
-			return nil
+		if hasGPUs(snap) {
+			return m.skip(ctx, 1, to)
 		}
-		return m.skip(ctx, 1, to)
+		if from := to.Add(-2 * step); len(m.tokenCharges(snap, from, to)) > 0 {
+			return m.skip(ctx, 1, from)
+		}
+		return nil
 	}
 	from := ledger.Through.Std()
 	// A restored state may list allocations that finished long ago. So may a state that nobody could update for a long
@@ -139,7 +143,7 @@ func (m *Meter) record(ctx context.Context, now time.Time) error {
 	p := period{from: ledger.Through, to: cluster.TimeOf(to), now: cluster.TimeOf(now), utilization: m.cfg.Utilization}
 	month := from.Format(cluster.MonthLayout)
 	charges := limitAccounts(snap, month, p.charges(snap))
-	for rest, more := charges, true; more; {
+	for rest, more := slices.Concat(charges, m.tokenCharges(snap, from, to)), true; more; {
 		n := fitting(rest)
 		more = n < len(rest)
 		cmd := &state.RecordCosts{Period: ledger.Period + 1, To: p.to, Month: month, Charges: rest[:n], More: more}
@@ -170,6 +174,7 @@ func fitting(charges []cluster.Charge) int {
 	size := 0
 	for i, c := range charges {
 		size += chargeBytes + len(c.Account.Namespace) + len(c.Account.Job) + len(c.Account.Model) + len(c.Account.GPU)
+		size += len(c.Account.Client)
 		if size > commandBytes && i > 0 {
 			return i
 		}

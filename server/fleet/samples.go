@@ -90,7 +90,7 @@ func (w *window) add(samples []*pb.Sample, source string, forward bool, now time
 		if source == "" {
 			k.source = s.Source
 		}
-		nameTooLong := max(len(k.subject), len(k.metric), len(k.source)) > maxSampleID
+		nameTooLong := len(k.subject) > pb.MaxTokenSubject || max(len(k.metric), len(k.source)) > maxSampleID
 		if nameTooLong || math.IsNaN(s.Value) || math.IsInf(s.Value, 0) {
 			return status.Error(codes.InvalidArgument, "invalid sample: name too long or value not finite")
 		}

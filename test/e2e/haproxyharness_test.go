@@ -109,6 +109,7 @@ consul { address = %q, auto_advertise = false, server_auto_join = false, client_
 vault { enabled = true, address = %q, token = %q }
 client {
   cpu_total_compute = 4000
+  max_kill_timeout = "6m"
   options {
     "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean"
     "driver.allowlist" = "raw_exec"

@@ -3,7 +3,7 @@ package main
 import "fmt"
 
 // inference matches the gateway's calls that run a model, as the objectives in monitoring/rules/models.yml do.
-const inference = `call=~"infer|classify|predict"`
+const inference = `call=~"infer|classify|predict|chat|completions|responses|embeddings"`
 
 // rate returns the rate of a counter, over a window that Grafana adapts to the zoom level.
 func rate(selector string) string { return "rate(" + selector + "[$__rate_interval])" }

@@ -131,6 +131,7 @@ client {
   enabled           = true
   network_interface = "lo"
   cgroup_parent     = "${dir##*/}.slice"
+  max_kill_timeout  = "6m" # gateways and HAProxy wait for open streams
   cpu_total_compute = 8000 # enough for all jobs on a small machine
   memory_total_mb   = 20000
   options           = { "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean" }
