@@ -46,6 +46,9 @@ func (c *checker) canaryAnalysis(job *cluster.Job, g *cluster.TaskGroup, path st
 		case !servesModel(g):
 			c.errorf(at(name),
 				"has no effect: no task in the group serves a model (onnx or rx_model), so there is no traffic to split")
+		case name == "shadow" && slices.ContainsFunc(g.Tasks, servesOpenAI):
+			c.errorf(at(name),
+				"has no effect with the OpenAI API: answers differ even at temperature 0, so they are not compared")
 		}
 	}
 	if len(in) == 0 {
@@ -104,6 +107,10 @@ func (c *checker) checkCanaryKeys(t *cluster.CanaryAnalysis, in map[string]strin
 	if stepsOnly && slices.ContainsFunc(t.Steps, func(s *cluster.CanaryAnalysisStep) bool { return s.Share == 0 }) {
 		c.errorf(at("steps"), "a share of 0%% requires %[1]sheader or %[1]sshadow", cluster.MetaCanary)
 	}
+}
+
+func servesOpenAI(t *cluster.Task) bool {
+	return t != nil && t.Server != nil && t.Server.Protocol == cluster.ProtocolOpenAI
 }
 
 // servesModel reports whether any task in the group serves a model.
