@@ -80,7 +80,7 @@ func TestCostCSVHasNoFormulas(t *testing.T) {
 		if err := report.WriteCSV(&got); err != nil {
 			t.Fatal(err)
 		}
-		if want := costHeader + "2026-12,," + want + ",,,0.000,0.000,0.000,0.000,0.000\n"; got.String() != want {
+		if want := costHeader + "2026-12,," + want + ",,,0.000,0.000,0.000,0.000,0.000,,0,0\n"; got.String() != want {
 			t.Errorf("job %q: got\n%s\nwant\n%s", job, &got, want)
 		}
 	}

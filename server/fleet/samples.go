@@ -25,9 +25,9 @@ const (
 	sampleStep      = 5 * time.Second // samples within a step are averaged
 	sampleRetention = 10 * time.Minute
 	maxSeries       = 200_000
-	maxChartSeries  = 40_000 // in addition to maxSeries, so that the console's charts cannot displace other samples
-	maxSamples      = 20_000 // per message
-	maxSampleID     = 256    // bytes per name
+	maxChartSeries  = 40_000             // in addition to maxSeries, so that the console's charts cannot displace other samples
+	maxSamples      = 20_000             // per message
+	maxSampleID     = pb.MaxTokenSubject // bytes per name
 )
 
 // seriesKey identifies one metric of one subject (an allocation, model or device), as measured by one source (a node
@@ -90,7 +90,7 @@ func (w *window) add(samples []*pb.Sample, source string, forward bool, now time
 		if source == "" {
 			k.source = s.Source
 		}
-		nameTooLong := len(k.subject) > pb.MaxTokenSubject || max(len(k.metric), len(k.source)) > maxSampleID
+		nameTooLong := max(len(k.subject), len(k.metric), len(k.source)) > maxSampleID
 		if nameTooLong || math.IsNaN(s.Value) || math.IsInf(s.Value, 0) {
 			return status.Error(codes.InvalidArgument, "invalid sample: name too long or value not finite")
 		}

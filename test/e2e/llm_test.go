@@ -49,7 +49,7 @@ func (p *platform) runLlama(model, file string, count, slots int) (logs string) 
         command = %[4]q
         args = ["--model", "${RXVISION_MODEL_DIR}/%[5]s", "--host", "${RX_MODEL_HOST}", "--port", "${RX_MODEL_PORT}",
           "--parallel", "%[3]d", "--ctx-size", "%[6]d", "--threads", "1", "--threads-http", "%[7]d", "--no-ui",
-          "--metrics", "--log-file", "%[8]s/${RX_MODEL_PORT}"]
+          "--metrics", "--log-file", "%[8]s/${RX_MODEL_HOST}:${RX_MODEL_PORT}"]
       }
       resources {
         cpu    = 50
@@ -108,6 +108,7 @@ func TestLLMClients(t *testing.T) {
       env {
         HF_HUB_OFFLINE  = "1"
         HF_HOME         = "${NOMAD_TASK_DIR}"
+        TMPDIR          = "/tmp" # the task's own is too long a path for PyTorch's socket
         OMP_NUM_THREADS = "1"
       }
       config {
@@ -115,14 +116,23 @@ func TestLLMClients(t *testing.T) {
         args = ["-m", "transformers.cli.transformers", "serve", %[1]q, "--device", "cpu", "--dtype", "float32",
           "--host", "${RX_MODEL_HOST}", "--port", "${RX_MODEL_PORT}"]
       }
-      resources { memory = 2000 }
+      resources {
+        cpu    = 1500
+        memory = 4000
+      }
     }
   }
 }`, rxtest.Path("out/llm/smol"), rxtest.Path("out/tools/python/bin/python"))))
 	p.rxvision(0, "model", "push", "Org/llama", "out/llm/smol.gguf")
 	p.runLlama("Org/llama", "smol.gguf", 1, 2)
 	p.awaitLlama(1)
-	readyReplica(t, p.get, "transformers")
+	replica := readyReplica(t, p.get, "transformers")
+	defer func() {
+		if t.Failed() {
+			_, log, _ := send(http.MethodGet, p.http()+"/v1/client/fs/cat/"+replica.ID+"?path=alloc/logs/t.stderr.0", nil, nil)
+			t.Logf("transformers printed:\n%s", log)
+		}
+	}()
 
 	p.command(rxtest.Path("out/tools/python/bin/python"), "-B", "test/e2e/testdata/clients/with_openai.py", p.gateway()).
 		has(t, "all passed")
@@ -265,6 +275,8 @@ func TestBenchLLM(t *testing.T) {
 	replicas := b.dev.awaitLlama(4)
 	b.measureAffinity(figures, gateways, replicas, logs)
 
+	t.Log(figures)
+
 	logs = b.dev.runLlama("tiny", "tiny.gguf", 1, 4)
 	replicas = b.dev.awaitLlama(1)
 	b.measureCancellation(figures, logs)
@@ -290,7 +302,7 @@ func TestBenchLLM(t *testing.T) {
 	rxtest.Must(t, os.WriteFile(filepath.Join(root, "out/bench/llm.json"), text, 0o644))
 }
 
-// generations returns how many generations each replica has started, by its server's port.
+// generations returns how many generations each replica has started, by its server's address.
 func generations(logs string) map[string]int {
 	counts := map[string]int{}
 	files, _ := os.ReadDir(logs)
@@ -301,7 +313,9 @@ func generations(logs string) map[string]int {
 }
 
 // measureAffinity holds conversations through both gateways in turn, and then directly with one replica each.
-func (b *balancer) measureAffinity(figures map[string]float64, gateways []*balancedGateway, replicas []string, logs string) {
+func (b *balancer) measureAffinity(
+	figures map[string]float64, gateways []*balancedGateway, replicas []string, logs string,
+) {
 	const users, conversations, turns = 8, 25, 6
 	cachedShare := func(url func(user, turn int) string) float64 {
 		var prompt, cached atomic.Int64
@@ -355,12 +369,12 @@ func (b *balancer) measureAffinity(figures map[string]float64, gateways []*balan
 
 // measureCancellation abandons requests through HAProxy while the only replica is busy with another one.
 func (b *balancer) measureCancellation(figures map[string]float64, logs string) {
-	var port string
-	for port = range generations(logs) {
+	var addr string
+	for addr = range generations(logs) {
 	}
 	await := func(running int) {
 		b.dev.await(fmt.Sprint(running, " slots are in use"), func() bool {
-			_, metrics, _ := send(http.MethodGet, "http://127.0.0.1:"+port+"/metrics", nil, nil)
+			_, metrics, _ := send(http.MethodGet, "http://"+addr+"/metrics", nil, nil)
 			return strings.Contains(metrics, fmt.Sprintf("llamacpp:requests_processing %d\n", running))
 		})
 	}
@@ -390,7 +404,7 @@ func (b *balancer) measureCancellation(figures map[string]float64, logs string) 
 		await(0)
 	}
 	all.Wait()
-	figures["generations_per_request"] = float64(generations(logs)[port]) / float64(requests)
+	figures["generations_per_request"] = float64(generations(logs)[addr]) / float64(requests)
 }
 
 // measureRelay compares the CPU time of a gateway with that of nginx. Both end TLS, and call the same replica.
