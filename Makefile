@@ -452,7 +452,7 @@ bench-training: build ort python #: measure checkpoints and promotions with the 
 	@$(call go_test,long/bench-training,-run '^TestBenchTraining' ./test/e2e)
 
 .PHONY: bench-llm
-bench-llm: build ort llm out/tools/testreport #: measure broken streams, cancellation, tokens per CPU second against nginx, and prefix affinity
+bench-llm: build ort llm bench-embeddings out/tools/testreport #: measure broken streams, cancellation, tokens per CPU second against nginx, and prefix affinity
 	@tools/debian.sh haproxy nginx-light
 	@$(call go_test,long/bench-llm,-run '^TestBenchLLM$$' ./test/e2e)
 

@@ -13,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/openai"
 )
 
 // buildModel builds a Model from its route, carrying state over from the current table. It also adds the model's
@@ -98,7 +99,7 @@ func newVersion(model string, route *pb.VersionRoute) (*Version, []*Features, er
 		v.Described = new(atomic.Pointer[oip.ModelMetadata])
 	}
 	v.Protocol = server.Protocol
-	v.OpenAI = v.Protocol == cluster.ProtocolOpenAI
+	v.OpenAI = v.Protocol == cluster.ProtocolOpenAI || record.Properties[openai.EmbeddingProperty] != ""
 	v.Created = time.Unix(0, record.CreateTime)
 	if v.Cached {
 		v.CacheKey = fmt.Sprintf("%s/%d/%s/%x", model, route.Version, record.Digest, sha256.Sum256(route.Config))
