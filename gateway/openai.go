@@ -19,8 +19,8 @@ import (
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
-// openAIKind returns the kind of call for a path of the OpenAI API that runs a model.
-func openAIKind(path string) (kind, bool) {
+// parseOpenAIPath returns the kind of call for a path of the OpenAI API that runs a model.
+func parseOpenAIPath(path string) (kind, bool) {
 	switch path {
 	case openai.PathChat:
 		return kindChat, true
@@ -35,11 +35,11 @@ func openAIKind(path string) (kind, bool) {
 }
 
 func isOpenAIPath(path string) bool {
-	_, ok := openAIKind(path)
+	_, ok := parseOpenAIPath(path)
 	return ok
 }
 
-// serveOpenAI handles a request to one of the routes of openAIKind. Only net/http serves those.
+// serveOpenAI handles a request to one of the routes of parseOpenAIPath. Only net/http serves those.
 func (g *Gateway) serveOpenAI(x *http1.Exchange, c *call) {
 	g.generating.Add(1)
 	defer g.generating.Add(-1)

@@ -138,7 +138,7 @@ func (g *Gateway) serve(x *http1.Exchange) {
 	c := &call{ctx: x.Context(), startedAt: time.Now(), method: x.Method(), path: x.Path()}
 	c.client = g.clientAddress(x.RemoteAddr(), x.Header)
 	var known bool
-	if c.kind, known = openAIKind(c.path); known {
+	if c.kind, known = parseOpenAIPath(c.path); known {
 		g.serveOpenAI(x, c)
 		return
 	}
