@@ -12,7 +12,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/oip"
 )
 
-// slotQueue gives the free slots of one model's replicas to requests, oldest first.
+// slotQueue assigns the free slots of one model's replicas to requests, oldest first.
 type slotQueue struct {
 	mu    sync.Mutex
 	lines map[slotLine][]*slotWaiter // sorted by arrival

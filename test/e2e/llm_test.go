@@ -23,7 +23,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -73,12 +72,16 @@ func (p *platform) awaitLlama(count int) (addrs []string) {
 		p.get("/v1/job/llama/allocations", &list)
 		addrs = nil
 		for _, a := range list {
-			var found struct{ Serving *cluster.Serving }
+			var found struct {
+				Serving struct {
+					Address string
+					Ready   bool
+				}
+			}
 			if a.ClientStatus == "complete" {
 				continue
 			}
-			if p.get("/v1/allocation/"+a.ID, &found); a.JobVersion != job.Version || found.Serving == nil ||
-				!found.Serving.Ready {
+			if p.get("/v1/allocation/"+a.ID, &found); a.JobVersion != job.Version || !found.Serving.Ready {
 				time.Sleep(200 * time.Millisecond)
 				return false
 			}
