@@ -154,7 +154,8 @@ func TestOpenAINamesAndTokens(t *testing.T) {
 	wantText(t, <-received, `"stream":true`)
 
 	status, body, header := post(t, srv.URL+openai.PathChat, []byte(`{"model":"Org/Name"}`))
-	wantText(t, body, "client limit of 101 tokens per minute exceeded (the gateway's --client-tokens-per-minute); retry in 5")
+	wantText(t, body,
+		"client limit of 101 tokens per minute exceeded (the gateway's --client-tokens-per-minute); retry in 5")
 	if status != 429 || header.Get("Retry-After") == "" {
 		t.Errorf("over the token limit: got %d %v, want 429 with Retry-After", status, header)
 	}
@@ -225,7 +226,10 @@ func TestOpenAIFailures(t *testing.T) {
 			want: "\n\n" + `data: {"error":{"code":null,"message":"the answer of model \"m\" broke off: replica`,
 		},
 		{name: "ends early, not streamed", body: chatWhole, first: emits(wordEvent), want: "broke", attempts: 1, failures: 1},
-		{name: "error event", first: emits(wordEvent, "data: {\"error\":\"full\"}\n\n"), want: `"message":"full"`, attempts: 1},
+		{
+			name: "error event", first: emits(wordEvent, "data: {\"error\":\"full\"}\n\n"), want: `"message":"full"`,
+			attempts: 1,
+		},
 		{
 			name: "no stream", first: echo, attempts: 1,
 			want: `the server of model \"m\" does not stream: remove \"stream\"`,

@@ -25,7 +25,10 @@ func TestCosts(t *testing.T) {
 			Time:    cluster.GPUTime{Used: 1001, Idle: 2000, Unmeasured: 30},
 		},
 		{Account: cluster.CostAccount{Namespace: "dev", Job: "hidden", GPU: "T4"}, Time: cluster.GPUTime{Idle: 7}},
-		{Account: cluster.CostAccount{Namespace: "dev", Model: "llm", Client: "alice"}, PromptTokens: 70, CompletionTokens: 30},
+		{
+			Account:      cluster.CostAccount{Namespace: "dev", Model: "llm", Client: "alice"},
+			PromptTokens: 70, CompletionTokens: 30,
+		},
 	}})
 	const (
 		spare  = "2026-12,,,,T4,0.000,0.000,0.000,0.000,0.500,,0,0\n"
