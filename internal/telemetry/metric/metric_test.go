@@ -56,7 +56,7 @@ func TestLabelsAreBounded(t *testing.T) {
 	// that series disappear with their object.
 	reviewed := strings.Fields(`alloc code database device gpu_uuid group job method model namespace node node_id
 		node_pool peer provider quota reason resource route task version
-		address dir name feature project view`)
+		address dir name feature project view client`)
 	for _, m := range All() {
 		combinations := 1
 		for _, l := range m.Labels {
