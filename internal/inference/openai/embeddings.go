@@ -42,12 +42,14 @@ func (in *EmbeddingInputs) UnmarshalJSON(text []byte) error {
 		var item json.RawMessage
 		var one EmbeddingInput
 		err := d.Decode(&item)
-		if bytes.HasPrefix(item, []byte(`"`)) {
+		isText := bytes.HasPrefix(item, []byte(`"`))
+		if isText {
 			err = json.Unmarshal(item, &one.Text)
 		} else if err == nil {
 			err = json.Unmarshal(item, &one.Tokens)
 		}
-		if err != nil || item[0] == 'n' || len(*in) == MaxEmbeddingInputs {
+		hasNull := !isText && bytes.Contains(item, []byte("null")) // encoding/json reads it as token 0
+		if err != nil || hasNull || len(*in) == MaxEmbeddingInputs {
 			return fmt.Errorf("input: expected a text, a list of token IDs, or a list of up to %d of them",
 				MaxEmbeddingInputs)
 		}
