@@ -77,6 +77,11 @@ func (s *Server) inlineEnsembles(r *request, j *cluster.Job) ([]*registry.Ensemb
 			var err error
 			if source != "" {
 				path = fmt.Sprintf("group.%s.task.%s.meta.%s", g.Name, t.Name, jobspec.MetaModelSource)
+				if r.may(acl.ModelPush, "", t.Model.Name) && hasPushedVersion(snap, t.Model.Name) {
+					return nil, nil, cluster.Errorf(cluster.CodeInvalid,
+						"%s: model %q has pushed weights: remove this key to serve them, or choose another name",
+						path, t.Model.Name)
+				}
 				e, err = registry.NewExternal(t.Model.Name, source)
 			} else {
 				e, err = registry.NewEnsemble(snap, t.Model.Name, config, r.mayReadModel)
@@ -147,4 +152,15 @@ func (s *Server) applyRegistration(r *request, cmd *state.RegisterJob) (state.Re
 		err = rejected(err)
 	}
 	return res, err
+}
+
+// hasPushedVersion reports whether the model's latest version holds weights. Jobs that follow that version would fail
+// if a version without any replaced it.
+func hasPushedVersion(snap *state.Snapshot, model string) bool {
+	m := snap.Model(nil, model)
+	if m == nil {
+		return false
+	}
+	v := snap.ModelVersion(nil, model, m.LatestVersion)
+	return v != nil && (v.Platform != cluster.PlatformFiles || v.Properties["source"] == "")
 }

@@ -188,6 +188,7 @@ func TestOwnServerPermissions(t *testing.T) {
 		{"", `"read"`, `serves model "fashion", which needs model:serve`},
 		{"", `"serve"`, `gets the files of model "fashion", which needs model:read`},
 		{"hf://a/b", `"read", "serve"`, `defines a version, and registering it as model "fashion" needs model:push`},
+		{"hf://a/b", `"read", "serve", "push"`, `has pushed weights: remove this key to serve them`},
 		{"", `"read", "serve"`, "EvalID"},
 	} {
 		j := sleeper("own")
