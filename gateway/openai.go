@@ -157,6 +157,7 @@ func (n *generation) send(status int, err error, retryAfter string) (int, error)
 	if r := (*rejection)(nil); errors.As(err, &r) {
 		body = r.body
 	}
+	err = withoutPrompt(err)
 	if n.streaming {
 		_ = n.write(openai.FailureEvent(n.call.path, body)) // the client may be gone
 		return status, err
@@ -169,6 +170,14 @@ func (n *generation) send(status int, err error, retryAfter string) (int, error)
 	}
 	_ = n.respond(status, body)
 	return status, err
+}
+
+// withoutPrompt returns an error that is safe to log. The message of a model's server may quote the prompt.
+func withoutPrompt(err error) error {
+	if r := (*rejection)(nil); errors.As(err, &r) {
+		return oip.Errorf(oip.StatusOf(err), "the model's server reported an error")
+	}
+	return err
 }
 
 // openAIModel is an entry of the OpenAI API's list of models.

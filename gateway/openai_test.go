@@ -343,11 +343,12 @@ func TestOpenAIAccess(t *testing.T) {
 	wantText(t, call("other", openai.PathChat, chatWhole), "401", "ACL token not found; use an ACL token as the API key")
 	wantText(t, call("key", openai.PathChat, `{"model":"x"}`), "403")
 	wantText(t, call("key", openai.PathChat, chatWhole), "200 OK")
-	if samples := countsOf(g.router.Table().Models["m"]).tokens.accounts; samples[pb.TokenAccount{
-		Namespace: "team", Model: "m", Client: "alice",
-	}] == nil {
-		t.Errorf("got the accounts %v, want alice's", samples)
-	}
+	ledger := &countsOf(g.router.Table().Models["m"]).tokens
+	rxtest.Await(t, "alice's account", func() bool {
+		ledger.mu.Lock()
+		defer ledger.mu.Unlock()
+		return ledger.accounts[pb.TokenAccount{Namespace: "team", Model: "m", Client: "alice"}] != nil
+	})
 
 	worker, _ := fakeWorker(t, func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
@@ -358,4 +359,17 @@ func TestOpenAIAccess(t *testing.T) {
 	wantText(t, call("key", openai.PathEmbed, chatWhole), `{"model":"m","got":{"model":"m:1"}}`)
 	wantText(t, call("key", openai.PathChat, chatWhole),
 		`model \"m\" does not serve /v1/chat/completions: call POST /v2/models/m/infer`)
+}
+
+func TestOpenAIErrorsOmitPrompts(t *testing.T) {
+	_, syntax := openai.ParseRequest(openai.PathChat, []byte(`{"model":"m","prompt":"private",}`))
+	_, list := openai.ParseRequest(openai.PathChat, []byte(`["private"]`))
+	rejected := newRejection(attempt{}, http.StatusBadRequest, []byte(`{"detail":"private"}`))
+	for want, err := range map[string]error{
+		"invalid JSON at byte 33": syntax, "expected a JSON object": list, "the model's server reported an error": rejected,
+	} {
+		if got := withoutPrompt(err).Error(); !strings.Contains(got, want) || strings.Contains(got, "private") {
+			t.Errorf("got %q, want %q without the prompt", got, want)
+		}
+	}
 }

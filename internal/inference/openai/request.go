@@ -3,6 +3,7 @@ package openai
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"net/http"
 	"slices"
 
@@ -37,8 +38,12 @@ type Request struct {
 // ParseRequest checks the fields that a gateway needs, and copies the body. Errors have status 400.
 func ParseRequest(path string, body []byte) (*Request, error) {
 	r := &Request{Path: path, choices: 1}
-	if json.Unmarshal(body, &r.fields) != nil {
-		return nil, oip.Errorf(http.StatusBadRequest, "expected a JSON object, got %q", errtext.Clip(string(body)))
+	if err := json.Unmarshal(body, &r.fields); err != nil {
+		// Errors are logged, so they must not quote the prompt.
+		if syntax := (*json.SyntaxError)(nil); errors.As(err, &syntax) {
+			return nil, oip.Errorf(http.StatusBadRequest, "invalid JSON at byte %d: %v", syntax.Offset, err)
+		}
+		return nil, oip.Errorf(http.StatusBadRequest, "expected a JSON object, got another JSON value")
 	}
 	var options map[string]json.RawMessage
 	for _, f := range []struct {
