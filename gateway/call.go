@@ -122,7 +122,7 @@ func (c *call) trace(status int, err error) {
 		c.span.End(err, slog.Int("http.response.status_code", status), slog.String("rxvision.model", errtext.Clip(c.model)),
 			slog.Uint64("rxvision.version", c.version), slog.String("rxvision.alloc", c.alloc),
 			slog.String("rxvision.trial", c.rolloutID), slog.Int64("gen_ai.usage.input_tokens", c.tokens.Prompt),
-			slog.Int64("gen_ai.usage.output_tokens", c.tokens.Completion))
+			slog.Int64("gen_ai.usage.output_tokens", c.tokens.Completion)) //nolint:sloglint // OpenTelemetry's name
 		return
 	}
 	c.span.End(err, slog.Int("http.response.status_code", status), slog.String("rxvision.model", errtext.Clip(c.model)),

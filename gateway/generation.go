@@ -301,7 +301,7 @@ func (n *generation) relayWhole(at attempt, body io.Reader) error {
 	var whole bytes.Buffer
 	for body = http.MaxBytesReader(nil, io.NopCloser(body), g.cfg.MaxBody); ; {
 		size, err := io.CopyN(&whole, body, 1<<20)
-		if err != nil && err != io.EOF {
+		if err != nil && !errors.Is(err, io.EOF) {
 			return g.upstream.sendError(c.ctx, at.version, at.replica, err)
 		}
 		if err := g.reserve(c, 2*size); err != nil { // renaming the model makes a copy

@@ -25,7 +25,7 @@ const (
 	sampleStep      = 5 * time.Second // samples within a step are averaged
 	sampleRetention = 10 * time.Minute
 	maxSeries       = 200_000
-	maxChartSeries  = 40_000             // in addition to maxSeries, so that the console's charts cannot displace other samples
+	maxChartSeries  = 40_000             // in addition to maxSeries, so that charts cannot displace other samples
 	maxSamples      = 20_000             // per message
 	maxSampleID     = pb.MaxTokenSubject // bytes per name
 )

@@ -262,7 +262,7 @@ func badModels(t *testing.T, p *platform) {
 			t.Errorf("%s: %s", c.name, r.text)
 		}
 	}
-	for _, name := range []string{"", ".", "..", "a b", "a/b", "../../etc", "a\nb", strings.Repeat("a", 200)} {
+	for _, name := range []string{"", ".", "..", "a b", "a b/c", "../../etc", "a\nb", strings.Repeat("a", 200)} {
 		r := p.command(binary, "model", "push", name, "examples/fashion/fashion.onnx")
 		if r.code != 1 {
 			t.Errorf("name %q: got exit code %d, want 1", name, r.code)

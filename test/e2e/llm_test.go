@@ -373,7 +373,8 @@ func (b *balancer) measureAffinity(
 // measureCancellation abandons requests through HAProxy while the only replica is busy with another one.
 func (b *balancer) measureCancellation(figures map[string]float64, logs string) {
 	var addr string
-	for addr = range generations(logs) {
+	for replica := range generations(logs) {
+		addr = replica
 	}
 	await := func(running int) {
 		b.dev.await(fmt.Sprint(running, " slots are in use"), func() bool {

@@ -58,8 +58,6 @@ func (c *component) strip(s string) string {
 }
 
 // chinese holds the characters that BERT treats as words. The library starts one range at 2B920, not at 2B820.
-//
-//nolint:govet // ranges are clearer without keys
 var chinese = &unicode.RangeTable{
 	R16: []unicode.Range16{{0x3400, 0x4DBF, 1}, {0x4E00, 0x9FFF, 1}, {0xF900, 0xFAFF, 1}},
 	R32: []unicode.Range32{{0x20000, 0x2A6DF, 1}, {0x2A700, 0x2B81F, 1}, {0x2B920, 0x2CEAF, 1}, {0x2F800, 0x2FA1F, 1}},

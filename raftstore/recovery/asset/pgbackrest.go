@@ -89,7 +89,9 @@ func (i *instance) locate(bucketURL string) error {
 		i.repository = append(i.repository, "repo1-s3-key-type=auto") // the instance's role
 	}
 	for _, s := range [][2]string{
-		{"s3-key", "AWS_ACCESS_KEY_ID"}, {"s3-key-secret", "AWS_SECRET_ACCESS_KEY"}, {"s3-token", "AWS_SESSION_TOKEN"},
+		{"s3-key", "AWS_ACCESS_KEY_ID"},
+		{"s3-key-secret", "AWS_SECRET_ACCESS_KEY"},
+		{"s3-token", "AWS_SESSION_TOKEN"},
 		{"storage-ca-file", "AWS_CA_BUNDLE"},
 	} {
 		if value := os.Getenv(s[1]); value != "" {

@@ -159,7 +159,7 @@ func (s *supervisor) run(ctx context.Context) error {
 func (s *supervisor) warn(message string, err error) {
 	if err != nil && time.Since(s.logged) > 30*time.Second {
 		s.logged = time.Now()
-		s.cfg.Logger.Warn(message, "error", err)
+		s.cfg.Logger.Warn(message, "error", err) //nolint:sloglint // callers pass constants
 	}
 }
 
