@@ -1,5 +1,5 @@
-# A CDN in front of the load balancer's port for the API: Varnish, with HAProxy for TLS. It caches the console's files and
-# models. See docs/operate/cdn.md. Run this job from its own directory, because it reads files there.
+# A CDN in front of the load balancer: Varnish, with HAProxy for TLS. It caches the console's files and models.
+# See docs/operate/cdn.md. Run this job from its own directory, because it reads files there.
 
 variable "cdn_cert_file" {
   description = "PEM file on the hosts with the certificate that clients see, followed by its key"
@@ -48,6 +48,18 @@ variable "cdn_port" {
   default     = 443
 }
 
+variable "cdn_inference_port" {
+  description = "port on which to relay inference, which is never cached; 0: none"
+  type        = number
+  default     = 0
+}
+
+variable "port" {
+  description = "the load balancer's port for inference, at the HOST in cdn_origin"
+  type        = number
+  default     = 8443
+}
+
 variable "cdn_cache_mb" {
   description = "size of the cache on the disk, in MiB; files above a quarter of it are not cached"
   type        = number
@@ -91,6 +103,14 @@ job "rxvision-cdn" {
         static = var.cdn_port
       }
 
+      dynamic "port" {
+        for_each = var.cdn_inference_port == 0 ? [] : [var.cdn_inference_port]
+        labels   = ["inference"]
+        content {
+          static = port.value
+        }
+      }
+
       # These two are used only on loopback.
       port "varnish" {}
       port "origin" {}
@@ -127,6 +147,9 @@ job "rxvision-cdn" {
         CDN_ORIGIN_NAME  = var.cdn_origin_name != "" ? var.cdn_origin_name : split(":", var.cdn_origin)[0]
         CDN_VARNISH_PORT = "${NOMAD_PORT_varnish}"
         CDN_ORIGIN_PORT  = "${NOMAD_PORT_origin}"
+
+        CDN_INFERENCE_PORT   = var.cdn_inference_port
+        CDN_INFERENCE_ORIGIN = "${split(":", var.cdn_origin)[0]}:${var.port}"
       }
 
       template {

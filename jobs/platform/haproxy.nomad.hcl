@@ -122,6 +122,12 @@ variable "client_rate" {
   default     = 2000
 }
 
+variable "cdn_networks" {
+  description = "networks of the CDN's hosts, whose X-Forwarded-For header names the client of an inference"
+  type        = list(string)
+  default     = []
+}
+
 variable "max_body_bytes" {
   description = "maximum Content-Length of an inference request; larger ones get HTTP 413"
   type        = number
@@ -225,6 +231,7 @@ job "rxvision-haproxy" {
           LB_MAX_CONNECTIONS    = var.max_connections
           LB_CLIENT_CONNECTIONS = var.client_connections
           LB_CLIENT_RATE        = var.client_rate
+          LB_CDN_NETWORKS       = join(" ", var.cdn_networks)
           LB_MAX_BODY_BYTES     = var.max_body_bytes
         }
 
