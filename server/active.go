@@ -196,6 +196,10 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	}
 	if a.promoted {
 		g.Go(func() error { return adoptKeyring(ctx, a.keyring, a.log) })
+		g.Go(func() error {
+			a.keeper.DropLostCheckpoints(ctx, a.store.Apply)
+			return nil
+		})
 	}
 }
 
@@ -322,7 +326,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		conf.Models = a.models
 	}
 	if a.shipper != nil {
-		conf.Recovery = recoveryAPI{a.shipper, a.backup.Keys(), a.keeper}
+		conf.Recovery = recoveryAPI{a.shipper, a.backup.Keys(), a.keeper, a.conf}
 	}
 	return conf
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/gateway/feast"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/pki"
@@ -180,6 +181,13 @@ func (p *process) openBackup(ctx context.Context) error {
 	if keys.CanRecover() {
 		p.keks = append(p.keks, identity.Escrow(asset.RootKeys(p.backup)))
 	}
+	if m := c.MLflow; m.Artifacts != "" {
+		p.mlflowFiles, err = blob.OpenBucket(ctx, m.Artifacts, p.vault.BucketCredentials(m.ArtifactsSecret))
+		if err != nil {
+			return fmt.Errorf("--mlflow-artifacts: %w", err)
+		}
+		p.onClose(func() { _ = p.mlflowFiles.Close() }) // it holds no unwritten data
+	}
 
 	conf := recovery.Config{
 		Backup:           p.backup,
@@ -231,7 +239,7 @@ func (p *process) newKeeper(
 	}
 	conf := asset.Config{
 		Backup: p.backup, State: store.State, Blobs: blobs, Checkpoints: checkpoints, Sync: p.conf.Backup.Mode == "sync",
-		Databases: p.conf.Backup.Databases, Logger: p.log.With("part", "recovery"),
+		Databases: p.conf.Backup.Databases, MLflow: p.mlflowFiles, Logger: p.log.With("part", "recovery"),
 		Export: func(ctx context.Context, key *cluster.RootKey) ([]byte, error) { return keyring.Export(ctx, key) },
 	}
 	if !p.conf.Dev {
@@ -295,9 +303,26 @@ type recoveryAPI struct {
 	}
 	*recovery.Keys
 	keeper *asset.Keeper
+	conf   *Config
 }
 
-func (r recoveryAPI) Status() any { return withAssets(r.role.Status(), r.keeper) }
+func (r recoveryAPI) Status(ctx context.Context) any {
+	s := withAssets(r.role.Status(), r.keeper)
+	if r.conf.MLflow.URL != "" && r.conf.MLflow.Artifacts == "" {
+		s.Artifacts = "MLflow's files are not in the backup: set --mlflow-artifacts, unless their bucket outlives this site"
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, feast.DefaultTimeout)
+	defer cancel()
+	for _, file := range r.conf.FeatureStores {
+		text, lacking := feast.DescribeFill(ctx, file)
+		s.Features = append(s.Features, text)
+		if lacking && !s.Standby { // Feast cannot materialize while its registry is read-only
+			s.Problems = append(s.Problems, text+": materialize all rows, as the job rxvision-feast-materialize does")
+		}
+	}
+	return s
+}
 
 func (r recoveryAPI) Promote(ctx context.Context, req apitype.PromoteRequest) (any, error) {
 	return r.role.Promote(ctx, recovery.PromoteOptions{Stopped: req.OldSiteStopped, AcceptLoss: req.AcceptLoss})
@@ -310,6 +335,8 @@ func withAssets(s recovery.Status, keeper *asset.Keeper) recovery.Status {
 	}
 	s.Drill = keeper.DrillStatus()
 	s.Postgres = keeper.PostgresStatus()
+	s.Artifacts, _ = keeper.MLflowStatus()
+	s.Checkpoints = keeper.CheckpointStatus()
 	s.MLflow = mlflow.Summary(keeper.State().Snapshot(), s.Epoch.Number)
 	s.Problems = slices.Concat(s.Problems, keeper.Problems())
 	return s

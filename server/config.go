@@ -285,12 +285,13 @@ func (c *Config) checkLogStore() error {
 // vaultUsers returns the settings that need Vault, by flag, except for --vault-pki.
 func (c *Config) vaultUsers() map[string]string {
 	return map[string]string{
-		"keyring-transit-key":          c.Keyring.TransitKey,
-		"keyring-previous-transit-key": c.Keyring.PreviousTransitKey,
-		"blobs-vault-secret":           c.BlobsSecret,
-		"archive-vault-secret":         c.Archives.Secret,
-		"backup-vault-secret":          c.Backup.Secret,
-		"backup-key-vault-secret":      c.Backup.KeySecret,
+		"keyring-transit-key":           c.Keyring.TransitKey,
+		"keyring-previous-transit-key":  c.Keyring.PreviousTransitKey,
+		"blobs-vault-secret":            c.BlobsSecret,
+		"archive-vault-secret":          c.Archives.Secret,
+		"backup-vault-secret":           c.Backup.Secret,
+		"mlflow-artifacts-vault-secret": c.MLflow.ArtifactsSecret,
+		"backup-key-vault-secret":       c.Backup.KeySecret,
 	}
 }
 

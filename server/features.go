@@ -12,7 +12,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/oip"
 )
 
-// featureConfig returns the settings with which a server reads the Feast registries. It never opens an online store.
+// featureConfig returns the settings with which a server reads the Feast registries.
 func (c *Config) featureConfig() feast.Config {
 	return feast.Config{Files: c.FeatureStores, DefinitionsOnly: true}
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/url"
 	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -20,6 +21,9 @@ const DefaultMLflowPort = "7649"
 type MLflowConfig struct {
 	mlflow.Upstream
 	Listen string // address of the proxy; "" means DefaultMLflowPort on the host of the HTTP API
+
+	Artifacts       string // URL of the bucket with MLflow's artifacts; "" leaves them out of the backup
+	ArtifactsSecret string // path in Vault of its credentials
 }
 
 func (c *Config) mlflowAddress() string { return c.MLflow.Address(c.HTTP.Listen) }
@@ -34,10 +38,20 @@ func (c MLflowConfig) Address(httpAddress string) string {
 }
 
 func (c *Config) checkMLflow() error {
-	if c.MLflow.URL == "" {
-		return nil
-	}
 	var p problems
+	p.add(bootstrap.CheckBucketSecret("mlflow-artifacts-vault-secret", c.MLflow.ArtifactsSecret,
+		"mlflow-artifacts", c.MLflow.Artifacts))
+	if c.MLflow.Artifacts != "" && c.Backup.url() == "" {
+		p.addf("--mlflow-artifacts needs --backup or --standby")
+	}
+	if u, err := url.Parse(c.MLflow.Artifacts); err == nil && c.MLflow.Artifacts != "" {
+		if prefix := u.Query().Get("prefix"); u.Scheme == "file" || prefix != "" && !strings.HasSuffix(prefix, "/") {
+			p.addf("--mlflow-artifacts: want a bucket, not a directory, and a slash at the end of any prefix")
+		}
+	}
+	if c.MLflow.URL == "" {
+		return p.err()
+	}
 	if err := c.MLflow.Check(); err != nil {
 		p.addf("--mlflow-url: %w", err)
 	}

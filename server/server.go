@@ -30,6 +30,7 @@ import (
 	_ "time/tzdata" // periodic jobs need time zone data, which the host may lack
 
 	"github.com/prometheus/client_golang/prometheus"
+	cloud "gocloud.dev/blob"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/rxvision/rxvision/internal/blob"
@@ -90,6 +91,7 @@ type process struct {
 	renewals     renewals
 	peers        bootstrap.Servers
 	backup       *recovery.Backup // nil if the server keeps no backup
+	mlflowFiles  *cloud.Bucket    // nil unless MLflow's artifacts are in the backup
 	member       *recovery.Member // nil if the server keeps no backup
 
 	closers []func() // close calls them in reverse order

@@ -75,7 +75,7 @@ func (s *instance) serveStandby(ctx context.Context) (*recovery.Activation, erro
 		return nil, err
 	}
 	handler := s.handler(api.Config{
-		Store: standby, Recovery: recoveryAPI{standby, s.backup.Keys(), keeper}, Keyring: keyring, Registry: reg,
+		Store: standby, Recovery: recoveryAPI{standby, s.backup.Keys(), keeper, s.conf}, Keyring: keyring, Registry: reg,
 	})
 
 	ctx, stop := context.WithCancel(ctx)
@@ -84,6 +84,7 @@ func (s *instance) serveStandby(ctx context.Context) (*recovery.Activation, erro
 	s.announceStandby(ctx, web)
 	s.keepCertificates(ctx, g)
 	g.Go(func() error { return keeper.Run(ctx) })
+	g.Go(func() error { return keeper.FollowMLflow(ctx) })
 	g.Go(func() error {
 		// A promotion needs only the port. Do not make it wait for slow clients to disconnect.
 		closed := make(chan struct{})

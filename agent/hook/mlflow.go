@@ -29,7 +29,7 @@ type mlflowHook struct {
 		Port      int    // 0: the task has no address
 		Namespace string // path of the group's network namespace, or ""
 		Secret    string
-		HasRun    bool // this run of the task has opened the job's run
+		RunID     string // of the job's run in MLflow, once this run of the task has opened it
 	}
 
 	listener net.Listener // nil unless BeforeStart has opened it and nothing serves it yet
@@ -67,7 +67,7 @@ func (h *mlflowHook) BeforeStart(_ context.Context, c *driver.Config) (err error
 	h.state.Port = h.listener.Addr().(*net.TCPAddr).Port
 	h.state.Namespace = c.Network.Namespace
 	h.state.Secret = rand.Text()
-	h.state.HasRun = false
+	h.state.RunID = ""
 	h.save(h.state)
 
 	c.Env.Add(map[string]string{"MLFLOW_TRACKING_URI": "http://" + h.listener.Addr().String()})
@@ -95,9 +95,9 @@ func (h *mlflowHook) current() *tracking.Relay {
 		},
 		Admit:  func() func() { return h.node.Sources.AdmitTaskRequest(spec.Job.Namespace) },
 		Report: h.report,
-		HasRun: h.state.HasRun,
-		GotRun: func() {
-			h.state.HasRun = true
+		RunID:  h.state.RunID,
+		GotRun: func(id string) {
+			h.state.RunID = id
 			h.save(h.state)
 		},
 	})

@@ -16,6 +16,7 @@ import (
 	"net/url"
 	"regexp"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -48,10 +49,10 @@ type Config struct {
 	Admit   func() (done func())                  // returns nil if the namespace has too many requests under way
 	Report  func(format string, args ...any)      // adds a task event
 
-	// Only the first run that the task's process opens is the job's run, as with MLFLOW_RUN_ID. HasRun is set if it has
+	// Only the first run that the task's process opens is the job's run, as with MLFLOW_RUN_ID. RunID is set if it has
 	// done so, and GotRun is called when it does.
-	HasRun bool
-	GotRun func()
+	RunID  string
+	GotRun func(id string)
 }
 
 // A Relay serves one run of a task. It is safe for concurrent use.
@@ -63,13 +64,15 @@ type Relay struct {
 	// Stopping signals that the task's grace period has begun.
 	Stopping context.CancelFunc
 
-	creating sync.Mutex // held while a run is created; guards cfg.HasRun
+	creating sync.Mutex // held while a run is created
+	run      atomic.Pointer[jobRun]
 }
 
 // New returns a Relay. It takes over the calls that an earlier one has kept.
 func New(cfg Config) *Relay {
 	r := &Relay{cfg: cfg, spool: openSpool(cfg.Spool)}
 	r.stopping, r.Stopping = context.WithCancel(context.Background())
+	r.run.Store(&jobRun{opened: cfg.RunID, current: cfg.RunID})
 	return r
 }
 
@@ -109,8 +112,8 @@ type outage struct {
 	unsent bool // MLflow has not seen the request
 }
 
-// send sends a request, which it modifies, to the servers. An error is an outage.
-func (r *Relay) send(req *http.Request) (*http.Response, error) {
+// roundTrip sends a request, which it modifies, to the servers. An error is an outage.
+func (r *Relay) roundTrip(req *http.Request) (*http.Response, error) {
 	token, err := r.cfg.Token(req.Context())
 	if err != nil {
 		return nil, outage{err, true}
@@ -143,12 +146,19 @@ func message(res *http.Response) string {
 
 // post sends a call with a JSON body.
 func (r *Relay) post(ctx context.Context, c call) (*http.Response, error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.Path, bytes.NewReader(c.Body))
+	req, err := c.request(ctx)
 	if err != nil {
 		return nil, err
 	}
-	req.Header.Set("Content-Type", "application/json")
 	return r.send(req)
+}
+
+func (c call) request(ctx context.Context) (*http.Request, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.Path, bytes.NewReader(c.Body))
+	if err == nil {
+		req.Header.Set("Content-Type", "application/json")
+	}
+	return req, err
 }
 
 // available reports whether MLflow and its database respond.
@@ -194,15 +204,15 @@ func (r *Relay) call(w http.ResponseWriter, req *http.Request) {
 	if creates {
 		r.creating.Lock()
 		defer r.creating.Unlock()
-		if !r.cfg.HasRun {
+		if r.run.Load().opened == "" {
 			out.Header.Set(cluster.MLflowRunHeader, "true")
 		}
 	}
 	res, err := r.send(out)
 	if err == nil {
-		if creates && res.Header.Get(cluster.MLflowRunHeader) != "" {
-			r.cfg.HasRun = true
-			r.cfg.GotRun()
+		if id := res.Header.Get(cluster.MLflowRunHeader); creates && id != "" {
+			r.run.Store(&jobRun{opened: id, current: id})
+			r.cfg.GotRun(id)
 		}
 		respond(w, res)
 		return

@@ -46,7 +46,7 @@ func (s *servers) relay(dir string) *Relay {
 		Token:  func(context.Context) (string, error) { return "jwt", nil },
 		Admit:  func() func() { return func() {} },
 		Report: func(format string, args ...any) { s.events = append(s.events, fmt.Sprintf(format, args...)) },
-		GotRun: func() {},
+		GotRun: func(string) {},
 	})
 }
 

@@ -182,8 +182,13 @@ func printRecoveryStatus(w io.Writer, s recovery.Status) error {
 	for _, server := range s.Postgres {
 		line("Postgres", "%s", server)
 	}
-	if s.MLflow != "" {
-		line("MLflow", "%s", s.MLflow)
+	for _, part := range [][2]string{{"MLflow", s.MLflow}, {"Artifacts", s.Artifacts}, {"Training", s.Checkpoints}} {
+		if part[1] != "" {
+			line(part[0], "%s", part[1])
+		}
+	}
+	for _, project := range s.Features {
+		line("Features", "%s", project)
 	}
 	line("Drill", "%s", s.Drill)
 	if len(s.Missing) == 0 {

@@ -128,6 +128,11 @@ func addMLflowFlags(f *pflag.FlagSet, c *server.MLflowConfig) {
 	f.StringVar(&c.Listen, "mlflow-addr", "",
 		"listen address of the proxy for MLflow's API and UI (default: port "+server.DefaultMLflowPort+
 			" on the host of --http-addr)")
+	f.StringVar(&c.Artifacts, "mlflow-artifacts", "",
+		"this site's bucket of MLflow's artifacts, to include in the backup, such as "+
+			"s3://BUCKET?region=REGION&prefix=mlflow/ (default: none)")
+	f.StringVar(&c.ArtifactsSecret, "mlflow-artifacts-vault-secret", "",
+		"path in Vault of the credentials for --mlflow-artifacts (default: those in the environment)")
 	f.StringVar(&c.CAFile, "mlflow-ca", "", "PEM file of the CA of --mlflow-url (default: the system's CAs)")
 	f.StringVar(&c.User, "mlflow-user", c.User, "user name for --mlflow-url")
 	f.StringVar(&c.PasswordFile, "mlflow-password-file", "",

@@ -107,7 +107,7 @@ func openRedis(s *settings, timeout time.Duration) (store, error) {
 	o.MaxRetries = 1 // for a connection that the server has closed
 	o.DisableIdentity = true
 	o.MaintNotificationsConfig = &maintnotifications.Config{Mode: maintnotifications.ModeDisabled}
-	redis.SetLogger(silent{}) // failures are also returned as errors
+	silenceRedis()
 
 	r := &redisStore{project: s.Project, address: fmt.Sprint(o.Addrs, o.DB), queue: make(chan *redisCall, maxReads)}
 	switch s.Online.RedisType {
@@ -131,6 +131,9 @@ func openRedis(s *settings, timeout time.Duration) (store, error) {
 	}
 	return r, nil
 }
+
+// silenceRedis turns off the library's global log. Failures are also returned as errors.
+var silenceRedis = sync.OnceFunc(func() { redis.SetLogger(silent{}) })
 
 type silent struct{}
 

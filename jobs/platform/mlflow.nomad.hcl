@@ -142,6 +142,7 @@ job "rxvision-mlflow" {
         HOME                               = "${NOMAD_ALLOC_DIR}/socket"
         TMPDIR                             = "${NOMAD_ALLOC_DIR}/socket"
         PGUSER                             = "mlflow"
+        PGTARGETSESSIONATTRS               = "read-write" # a standby must look like an outage, which tasks survive
         PGSSLMODE                          = "verify-full"
         PGSSLROOTCERT                      = "local/ca.pem"
       }

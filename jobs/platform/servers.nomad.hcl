@@ -109,6 +109,17 @@ variable "mlflow_artifacts" {
   default     = ""
 }
 
+variable "mlflow_secret" {
+  description = "path in Vault of the bucket's credentials"
+  default     = ""
+}
+
+variable "mlflow_env" {
+  description = "further variables for MLflow, such as MLFLOW_S3_ENDPOINT_URL or AWS_DEFAULT_REGION"
+  type        = map(string)
+  default     = {}
+}
+
 variable "mlflow_url" {
   description = "URL of the job rxvision-mlflow"
   default     = "https://rxvision-mlflow.service.consul:7655"
@@ -123,6 +134,11 @@ variable "feast_projects" {
 variable "feast_registry_addr" {
   description = "address of PostgreSQL, which holds Feast's registry"
   default     = "rxvision-postgres.service.consul:7650"
+}
+
+variable "feast_redis_addr" {
+  description = "address of the online store"
+  default     = "rxvision-feast-redis.service.consul:7659"
 }
 
 variable "server_args" {
@@ -142,6 +158,14 @@ variable "server_memory" {
 }
 
 locals {
+  # MLflow's bucket as rxvision names it, or "" if it is not in S3.
+  mlflow_endpoint = lookup(var.mlflow_env, "MLFLOW_S3_ENDPOINT_URL", lookup(var.mlflow_env, "AWS_ENDPOINT_URL", ""))
+  mlflow_bucket = substr(var.mlflow_artifacts, 0, 5) != "s3://" ? "" : join("", [
+    regex_replace("${trimsuffix(var.mlflow_artifacts, "/")}/", "^(s3://[^/]+)/", "$1?prefix="),
+    "&region=${lookup(var.mlflow_env, "AWS_DEFAULT_REGION", "us-east-1")}",
+    local.mlflow_endpoint == "" ? "" : "&use_path_style=true&endpoint=${local.mlflow_endpoint}",
+  ])
+
   backup_args = var.backup == "" && var.standby == "" ? [] : [
     "--backup=${var.backup}",
     "--standby=${var.standby}",
@@ -149,6 +173,8 @@ locals {
     "--backup-key-vault-secret=rxvision-kv/data/backup-key",
     "--site=${var.site}",
     "--fencing=${var.fencing}",
+    "--mlflow-artifacts=${local.mlflow_bucket}",
+    "--mlflow-artifacts-vault-secret=${local.mlflow_bucket == "" ? "" : var.mlflow_secret}",
   ]
 
   mlflow_args = var.mlflow_artifacts == "" ? [] : [
@@ -158,11 +184,11 @@ locals {
   ]
 
   # The template of each project's feature_store.yaml.
-  feast_template = replace(replace(file("feast/registry.yaml"),
+  feast_template = replace(replace("${file("feast/registry.yaml")}${file("feast/stores.yaml")}",
   "ROLE", "feast_reader"), "POSTGRES", var.feast_registry_addr)
   feast_stores = {
     for name, project in var.feast_projects :
-    name => replace(local.feast_template, "PROJECT", name)
+    name => replace(replace(local.feast_template, "REDIS", "${var.feast_redis_addr},db=${project.db}"), "PROJECT", name)
   }
   feast_args = [for name, _ in var.feast_projects : "--feature-store=secrets/feast-${name}.yaml"]
 

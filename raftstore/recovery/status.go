@@ -26,12 +26,14 @@ type Status struct {
 	// Missing names what would be missing if the active site were lost now. Problems need an operator's attention.
 	Missing  []string
 	Problems []string
-	// Drill summarizes the results of drills. Package asset keeps them, so the caller fills it in.
-	Drill string `json:",omitempty"`
-	// Postgres describes each PostgreSQL server that uses the backup. The caller fills it in too.
-	Postgres []string `json:",omitempty"`
-	// MLflow summarizes whether the aliases of linked models agree with MLflow. The caller fills it in too.
-	MLflow string `json:",omitempty"`
+
+	// The caller fills in these fields. They are empty for the parts that a region lacks.
+	Drill       string   `json:",omitempty"` // the results of drills
+	Postgres    []string `json:",omitempty"` // each PostgreSQL server that uses the backup
+	MLflow      string   `json:",omitempty"` // whether the aliases of linked models agree with MLflow
+	Artifacts   string   `json:",omitempty"` // how far MLflow's artifacts are copied
+	Checkpoints string   `json:",omitempty"` // how many the backup has
+	Features    []string `json:",omitempty"` // whether each Feast project's online store at this site is filled
 
 	// These fields are set on the active site.
 	Sync    bool      `json:",omitempty"`

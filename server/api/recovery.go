@@ -10,7 +10,7 @@ import (
 
 // Recovery is this server's part in keeping a backup of the region. Results are sent to the client as JSON.
 type Recovery interface {
-	Status() any
+	Status(ctx context.Context) any
 	// Promote makes this server's site the active one.
 	Promote(ctx context.Context, req apitype.PromoteRequest) (any, error)
 	// Proves reports whether a secret shows that the caller holds the backup's key.
@@ -31,11 +31,11 @@ func (s *Server) holdsBackupKey(r *request) bool {
 	return r.access.backupKey && s.cfg.Recovery != nil && s.cfg.Recovery.Proves(acl.Secret(r.Header))
 }
 
-func (s *Server) recoveryStatus(*request) (any, error) {
+func (s *Server) recoveryStatus(r *request) (any, error) {
 	if s.cfg.Recovery == nil {
 		return nil, errNoBackup
 	}
-	return s.cfg.Recovery.Status(), nil
+	return s.cfg.Recovery.Status(r.Context()), nil
 }
 
 func (s *Server) promoteSite(r *request) (any, error) {

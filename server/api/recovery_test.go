@@ -14,8 +14,8 @@ const backupKeyProof = "proof-of-the-backup-key"
 // fakeRecovery echoes promotions.
 type fakeRecovery struct{}
 
-func (fakeRecovery) Status() any               { return "the status" }
-func (fakeRecovery) Proves(secret string) bool { return secret == backupKeyProof }
+func (fakeRecovery) Status(context.Context) any { return "the status" }
+func (fakeRecovery) Proves(secret string) bool  { return secret == backupKeyProof }
 
 func (fakeRecovery) Promote(_ context.Context, req apitype.PromoteRequest) (any, error) {
 	return req, nil

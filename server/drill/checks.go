@@ -267,6 +267,12 @@ func sampleModels(snap *state.Snapshot, n int) (all []*cluster.ModelVersion) {
 	return all[:min(n, len(all))]
 }
 
+// checkArtifacts reads a sample of the copies of MLflow's artifacts.
+func (d *drill) checkArtifacts(ctx context.Context) (string, error) {
+	read, total, err := asset.VerifyMLflow(ctx, d.Backup)
+	return fmt.Sprintf("read %d of MLflow's %s", read, errtext.Count(total, "file")), err
+}
+
 // checkCheckpoints reads the copies of checkpoints. A running job is always ahead of its copies, so the check only
 // names the checkpoints without one.
 func (d *drill) checkCheckpoints(ctx context.Context) (string, error) {

@@ -72,6 +72,7 @@ var checks = []check{
 	{"certificates", (*drill).checkCertificates, false},
 	{"models", (*drill).checkModels, true},
 	{"checkpoints", (*drill).checkCheckpoints, true},
+	{"artifacts", (*drill).checkArtifacts, false},
 	{"databases", (*drill).checkDatabases, false},
 	{"postgres", (*drill).checkPostgres, false},
 }

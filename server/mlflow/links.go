@@ -243,7 +243,7 @@ func (b *Bridge) reconcileAliases(ctx context.Context, model string) error {
 	slices.Sort(names)
 	var errs []error
 	for _, alias := range slices.Compact(names) {
-		if err := b.reconcileAlias(ctx, l, alias); err != nil {
+		if err := b.reconcileAlias(ctx, l, got.Model, alias); err != nil {
 			errs = append(errs, fmt.Errorf("alias %q: %w", alias, err))
 		}
 	}
@@ -261,7 +261,9 @@ type aliasSync struct {
 
 // reconcileAlias compares an alias on both sides with what the link remembers. A change in MLflow is a request, which
 // is applied or refused. A change here, and a refusal, are written back.
-func (b *Bridge) reconcileAlias(ctx context.Context, started *cluster.ModelLink, alias string) (err error) {
+func (b *Bridge) reconcileAlias(
+	ctx context.Context, started *cluster.ModelLink, registered registeredModel, alias string,
+) (err error) {
 	s := aliasSync{Bridge: b, link: started, alias: alias}
 	if s.remote, err = s.readAlias(ctx); err != nil {
 		return err
@@ -278,6 +280,8 @@ func (b *Bridge) reconcileAlias(ctx context.Context, started *cluster.ModelLink,
 	switch {
 	case s.remote.id() != last.MLflow && s.local != 0 && s.link.PromotedSince(b.cfg.Epoch()):
 		return s.writeBack(ctx, "replaced after a promotion, because MLflow may have lost its last changes")
+	case s.remote == nil && last.MLflow.Version != "" && registered.Created > last.MLflow.Created:
+		return s.writeBack(ctx, "") // nobody has deleted the alias: the model was lost, and is registered again
 	case s.remote.id() != last.MLflow:
 		err := s.request(ctx, last)
 		if refused, ok := errors.AsType[refusal](err); ok {

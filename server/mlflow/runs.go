@@ -95,10 +95,11 @@ func (b *Bridge) serveTask(w http.ResponseWriter, r Request, body object) (done 
 			w.WriteHeader(refusal.Status)
 			return true, json.NewEncoder(w).Encode(refusal)
 		}
-		if err != nil {
+		var got runResponse
+		if err := cmp.Or(err, json.Unmarshal(run, &got)); err != nil {
 			return false, err
 		}
-		w.Header().Set(cluster.MLflowRunHeader, "true")
+		w.Header().Set(cluster.MLflowRunHeader, got.Run.Info.ID)
 		return true, respond(w, run)
 	}
 	return false, nil

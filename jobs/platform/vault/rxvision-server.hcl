@@ -95,3 +95,8 @@ path "rxvision-kv/data/mlflow" {
 path "rxvision-kv/data/feast_reader-database" {
   capabilities = ["read"]
 }
+
+# The online store, to see whether it is filled.
+path "rxvision-kv/data/feast_reader-redis" {
+  capabilities = ["read"]
+}

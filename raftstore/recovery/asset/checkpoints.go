@@ -11,12 +11,14 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/raftstore/recovery"
 )
 
-// checkpointLinger is how long a copy outlives its checkpoint, for a restore to an earlier time.
-const checkpointLinger = 24 * time.Hour
+// copyLinger is how long a copy outlives its checkpoint or its file in MLflow, for a restore to an earlier time.
+const copyLinger = 24 * time.Hour
 
 // A savedPart is one rank's part of a stored checkpoint.
 type savedPart struct {
@@ -53,6 +55,24 @@ func (k *Keeper) uncopiedCheckpoints() (names []string) {
 		names = append(names, p.String())
 	}
 	return slices.Compact(names)
+}
+
+// CheckpointStatus counts the stored checkpoints that the backup has. It returns "" if none is stored.
+func (k *Keeper) CheckpointStatus() string {
+	copied, stored := 0, 0
+	for _, set := range k.cfg.State().Snapshot().CheckpointSets(nil, cluster.AllNamespaces) {
+		lacks := func(p cluster.CheckpointPart) bool { return !k.has(checkpointIndex, savedPart{p, set.Key}.id()) }
+		stored += len(set.Stored)
+		for _, c := range set.Stored {
+			if !slices.ContainsFunc(c.Parts, lacks) {
+				copied++
+			}
+		}
+	}
+	if stored == 0 {
+		return ""
+	}
+	return fmt.Sprintf("the backup has %d of %s", copied, errtext.Count(stored, "checkpoint"))
 }
 
 // shipCheckpoints copies the parts that the backup lacks. One that fails does not hold up the others.
@@ -112,6 +132,60 @@ func (k *Keeper) CheckpointObject(ctx context.Context, key string) ([]byte, erro
 	return k.cfg.Backup.Get(ctx, checkpointData+"/"+key)
 }
 
+// DropLostCheckpoints deletes the records of checkpoints that neither the backup nor this site has, so that their jobs
+// can continue after a promotion. It retries until it succeeds or ctx is done.
+func (k *Keeper) DropLostCheckpoints(
+	ctx context.Context, apply func(context.Context, state.Command) (state.Result, error),
+) {
+	if k.cfg.Checkpoints == nil {
+		return
+	}
+	ctx, done := context.WithCancel(ctx)
+	defer done()
+	k.repeat(ctx, "drop lost checkpoints", retryInterval, func(ctx context.Context) error {
+		if _, err := k.list(ctx, checkpointIndex); err != nil {
+			return err
+		}
+		for _, set := range k.cfg.State().Snapshot().CheckpointSets(nil, cluster.AllNamespaces) {
+			lost, err := k.lostCheckpoints(ctx, set)
+			if len(lost) > 0 {
+				k.cfg.Logger.Warn("dropping checkpoints that were lost with their site", "job", set.Key.JobID, "ids", lost)
+				_, err = apply(ctx, &state.DeleteCheckpoints{Key: set.Key, IDs: lost})
+			}
+			if err != nil {
+				return err
+			}
+		}
+		done()
+		return nil
+	})
+}
+
+// lostCheckpoints returns the IDs of a set's lost checkpoints. It omits a series that has lost all that it keeps:
+// days of work may precede those, so only the job's owner may decide to start over.
+func (k *Keeper) lostCheckpoints(ctx context.Context, set *cluster.CheckpointSet) (ids []string, err error) {
+	present, err := k.cfg.Checkpoints.List(ctx, set.Key.Dir())
+	if err != nil {
+		return nil, err
+	}
+	isLost := func(p cluster.CheckpointPart) bool {
+		isManifest := func(o blob.Object) bool { return o.Name == p.Manifest }
+		return !k.has(checkpointIndex, savedPart{p, set.Key}.id()) && !slices.ContainsFunc(present, isManifest)
+	}
+	bySeries := map[string][]string{}
+	for _, c := range set.Stored {
+		if series := cluster.CheckpointSeries(c.Name); slices.ContainsFunc(c.Parts, isLost) {
+			bySeries[series] = append(bySeries[series], c.ID())
+		}
+	}
+	for _, lost := range bySeries {
+		if len(lost) < set.Policy.Keep {
+			ids = append(ids, lost...)
+		}
+	}
+	return ids, nil
+}
+
 // A checkpointPruner deletes the copies of deleted checkpoints. It must not run during shipCheckpoints.
 type checkpointPruner struct {
 	keeper *Keeper
@@ -141,7 +215,7 @@ func (p *checkpointPruner) prune(ctx context.Context, now time.Time) error {
 			unused[id] = cmp.Or(p.unused[id], now)
 		}
 		var objects []string
-		if !used[id] && now.Sub(unused[id]) >= checkpointLinger {
+		if !used[id] && now.Sub(unused[id]) >= copyLinger {
 			err = b.Bucket().Delete(ctx, checkpointIndex+"/"+id)
 		} else {
 			err = b.GetJSON(ctx, checkpointIndex+"/"+id, &objects)

@@ -62,11 +62,53 @@ func TestCheckpoints(t *testing.T) {
 			}
 		}
 		objectsAfter(0, 3)
-		objectsAfter(2*checkpointLinger, 3)
+		objectsAfter(2*copyLinger, 3)
 		set := region.Set()
 		region.MustApply(&state.DeleteCheckpoints{Key: set.Key, IDs: []string{set.Stored[0].ID()}})
 		objectsAfter(time.Hour, 3)
 		rxtest.Must(t, f.server.Put(ctx, "checkpoints/other", nil))
-		objectsAfter(checkpointLinger, 1)
+		objectsAfter(copyLinger, 1)
 	})
+}
+
+func TestLostCheckpoints(t *testing.T) {
+	for _, c := range []struct{ name, copied, lost, want, status string }{
+		{"the newest", "step-1", "step-2", "step-1", "the backup has 1 of 1 checkpoint"},
+		{"the first", "", "step-1", "", ""},
+		{"all that are kept", "step-1", "step-2 step-3", "step-2 step-3", "the backup has 0 of 2 checkpoints"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f := newFixture(t)
+			region := checkpointtest.New(t, 1)
+			k := New(Config{Backup: f.server, State: region.State, Checkpoints: region.Objects, Logger: slog.Default()})
+			region.Backup = k.CheckpointObject
+			save := func(names string) {
+				for name := range strings.FieldsSeq(names) {
+					rank := region.Place()[0]
+					rank.Start()
+					rank.Save(name, name)
+					rank.Exit()
+				}
+			}
+			save(c.copied)
+			rxtest.Must(t, k.shipCheckpoints(t.Context()))
+			save(c.lost)
+			stored := len(region.Set().Stored)
+			k.DropLostCheckpoints(t.Context(), region.Apply)
+			if got := len(region.Set().Stored); got != stored {
+				t.Errorf("%d checkpoints remain while the store has them, want %d", got, stored)
+			}
+
+			rxtest.Must(t, os.RemoveAll(filepath.Join(region.Bucket, region.Set().Key.Dir())))
+			next := region.Place()[0]
+			k.DropLostCheckpoints(t.Context(), region.Apply)
+			region.WantStored(c.want)
+			if got := k.CheckpointStatus(); got != c.status {
+				t.Errorf("got the status %q, want %q", got, c.status)
+			}
+			if err, refuses := next.TryStart(), c.want == c.lost; (err != nil) != refuses {
+				t.Errorf("the next start returned %v, want an error: %t", err, refuses)
+			}
+		})
+	}
 }

@@ -1,5 +1,5 @@
 // Package asset backs up what the replicated state refers to but does not contain: models, keys, certificates,
-// checkpoints and databases.
+// checkpoints, MLflow's artifacts and databases.
 //
 // A [Keeper] runs in each server. It copies what servers can reach, and reports what the backup lacks. Commands copy
 // the rest, with [Postgres.Save] and [RunPostgres]. The file DESIGN.md explains the decisions.
@@ -14,6 +14,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	cloud "gocloud.dev/blob"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
@@ -47,6 +49,8 @@ type Config struct {
 	Blobs *blob.Store
 	// Checkpoints holds the objects of checkpoints. Ship copies them, unless it is nil.
 	Checkpoints *blob.Objects
+	// MLflow is this site's store of MLflow's artifacts, or nil if they are not copied.
+	MLflow *cloud.Bucket
 	// Sync makes a push wait for the copy of its model.
 	Sync bool
 	// Export returns the decrypted parts of a root key. Ship requires it.
@@ -72,6 +76,9 @@ type Keeper struct {
 	readErr  error                         // from the last attempt to read it
 	tlsStale bool                          // the files have changed since they were copied
 	busy     map[blob.Digest]chan struct{} // transfers in progress; each channel is closed at the end
+
+	mlflowCopied   mlflowReport // of the server that ships
+	mlflowRestored mlflowReport // of this server, if it is a standby
 }
 
 // New returns a Keeper. It does no background work until Run or Ship is called.
@@ -136,10 +143,11 @@ func (k *Keeper) contents() string {
 	return fmt.Sprint(objects, k.dumps, k.drills.Last)
 }
 
-// Ship copies models, checkpoints, root keys and TLS files to the backup until ctx is done.
+// Ship copies models, checkpoints, MLflow's artifacts, root keys and TLS files to the backup until ctx is done.
 func (k *Keeper) Ship(ctx context.Context) error {
 	var wg sync.WaitGroup // a large model must not delay a key
 	wg.Go(func() { k.repeat(ctx, "copy root keys to the backup", pollInterval, k.shipRootKeys) })
+	wg.Go(func() { k.mirrorMLflow(ctx, true) })
 	if k.cfg.Blobs != nil {
 		wg.Go(func() { k.repeat(ctx, "copy models to the backup", pollInterval, k.shipModels) })
 	}
@@ -209,11 +217,18 @@ func (k *Keeper) refresh(ctx context.Context, audit bool) error {
 	if err != nil {
 		return err
 	}
+	var mlflow mlflowReport
+	if k.cfg.MLflow != nil {
+		if err := k.cfg.Backup.GetJSON(ctx, mlflowReportKey, &mlflow); err != nil && !isNotFound(err) {
+			return err
+		}
+	}
 	drills, err := ReadDrills(ctx, k.cfg.Backup)
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.dumps = dumps
 	k.postgres = postgres
+	k.mlflowCopied = mlflow
 	k.read = true
 	if err == nil {
 		k.drills = drills
@@ -289,7 +304,8 @@ func (k *Keeper) Missing() (missing []string) {
 }
 
 // Problems describes what needs an operator's attention.
-func (k *Keeper) Problems() (problems []string) {
+func (k *Keeper) Problems() []string {
+	_, problems := k.MLflowStatus()
 	if k.cfg.Blobs == nil && len(k.allArtifacts()) > 0 {
 		problems = append(problems, "this server has no store for the region's models: set --blobs")
 	}
