@@ -20,7 +20,7 @@ type ModelLink struct {
 	Aliases     map[string]LinkedAlias
 	Synced      bool   // the registries have been reconciled at least once
 	Problem     string // why they cannot be reconciled now; "" if they can
-	Epoch       uint64 // of the backup, when they were last reconciled; 0 without a backup
+	Epoch       uint64 // of the state, when they were last reconciled
 	CreateIndex uint64
 	ModifyIndex uint64
 }

@@ -337,7 +337,7 @@ func withAssets(s recovery.Status, keeper *asset.Keeper) recovery.Status {
 	s.Postgres = keeper.PostgresStatus()
 	s.Artifacts, _ = keeper.MLflowStatus()
 	s.Checkpoints = keeper.CheckpointStatus()
-	s.MLflow = mlflow.Summary(keeper.State().Snapshot(), s.Epoch.Number)
+	s.MLflow = mlflow.Summary(keeper.State().Snapshot())
 	s.Problems = slices.Concat(s.Problems, keeper.Problems())
 	return s
 }

@@ -75,9 +75,6 @@ func (a *active) newBridge() *mlflow.Bridge {
 	if a.models != nil {
 		conf.Registry = a.models
 	}
-	if a.shipper != nil {
-		conf.Epoch = func() uint64 { return a.shipper.Status().Epoch.Number }
-	}
 	return mlflow.New(conf)
 }
 

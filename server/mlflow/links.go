@@ -176,7 +176,8 @@ func (p *poller) start(l *cluster.ModelLink, sides string, work func() error) {
 
 // report records why a link cannot be reconciled now. A nil problem marks the link as reconciled.
 func (b *Bridge) report(ctx context.Context, model string, problem error) error {
-	old := b.cfg.Store.State().Snapshot().ModelLink(nil, model)
+	snap := b.cfg.Store.State().Snapshot()
+	old := snap.ModelLink(nil, model)
 	if old == nil || ctx.Err() != nil {
 		return nil
 	}
@@ -187,7 +188,7 @@ func (b *Bridge) report(ctx context.Context, model string, problem error) error 
 	}
 	if problem == nil || errors.Is(problem, errNotRegistered) {
 		l.Synced = true
-		l.Epoch = b.cfg.Epoch()
+		l.Epoch = snap.Epoch(nil)
 	}
 	if l.Problem == old.Problem && l.Synced == old.Synced && l.Epoch == old.Epoch {
 		return nil
@@ -278,7 +279,7 @@ func (b *Bridge) reconcileAlias(
 
 	last := s.link.Aliases[alias]
 	switch {
-	case s.remote.id() != last.MLflow && s.local != 0 && s.link.PromotedSince(b.cfg.Epoch()):
+	case s.remote.id() != last.MLflow && s.local != 0 && s.link.PromotedSince(snap.Epoch(nil)):
 		return s.writeBack(ctx, "replaced after a promotion, because MLflow may have lost its last changes")
 	case s.remote == nil && last.MLflow.Version != "" && registered.Created > last.MLflow.Created:
 		return s.writeBack(ctx, "") // nobody has deleted the alias: the model was lost, and is registered again
@@ -294,14 +295,13 @@ func (b *Bridge) reconcileAlias(
 	return nil
 }
 
-// Summary describes the links in one line for the status of the backup, given its epoch. It returns "" if there are
-// none.
-func Summary(snap *state.Snapshot, epoch uint64) string {
+// Summary describes the links in one line for the status of the backup. It returns "" if there are none.
+func Summary(snap *state.Snapshot) string {
 	const maxNames = 10
 	var waiting, lacking []string
 	links := snap.ModelLinks()
 	for _, l := range links {
-		if !l.Synced || l.Problem != "" || l.PromotedSince(epoch) {
+		if !l.Synced || l.Problem != "" || l.PromotedSince(snap.Epoch(nil)) {
 			waiting = append(waiting, l.Model)
 		}
 		for _, name := range slices.Sorted(maps.Keys(l.Aliases)) {

@@ -114,7 +114,6 @@ type Config struct {
 	Registry Registry // nil if the server stores no models
 	MaxFile  int64    // size limit of an uploaded artifact, in bytes
 	Logger   *slog.Logger
-	Epoch    func() uint64 // returns the epoch of the backup; nil if there is no backup
 }
 
 // Bridge is a server's connection to MLflow. It is safe for concurrent use.
@@ -129,9 +128,6 @@ type Bridge struct {
 
 // New returns a Bridge. It does not connect.
 func New(cfg Config) *Bridge {
-	if cfg.Epoch == nil {
-		cfg.Epoch = func() uint64 { return 0 }
-	}
 	b := &Bridge{cfg: cfg, hints: make(chan struct{}, 1)}
 	b.base, _ = url.Parse(cfg.Upstream.URL) // Check has parsed it
 	dialer := &net.Dialer{Timeout: callTimeout}
