@@ -11,6 +11,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -48,7 +49,7 @@ func (s *mlflowSite) background(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	rxtest.Must(s.t, cmd.Start())
 	s.t.Cleanup(func() {
-		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGINT)
+		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM)
 		_ = cmd.Wait()
 	})
 }
@@ -56,10 +57,15 @@ func (s *mlflowSite) background(cmd *exec.Cmd) {
 // use returns a platform whose commands go to this site, once its MLflow responds.
 func (s *mlflowSite) use(py *mlflowClient) *mlflowPlatform {
 	py.run(`mlflow.set_tracking_uri("http://%s"); client = mlflow.MlflowClient()`, s.proxy)
-	s.await("MLflow responds", func() bool {
-		status, _, _ := send(http.MethodGet, "http://"+s.proxy+"/health", nil, nil)
-		return status == http.StatusOK
-	})
+	for end := time.Now().Add(10 * time.Minute); ; time.Sleep(time.Second) { // longer than await allows
+		status, text, err := send(http.MethodGet, "http://"+s.proxy+"/health", nil, nil)
+		if status == http.StatusOK {
+			break
+		}
+		if time.Now().After(end) {
+			s.t.Fatalf("MLflow does not respond: %d %s %v", status, text, err)
+		}
+	}
 	return &mlflowPlatform{&platform{t: s.t, addrs: map[string]string{"http-addr": s.http}}, py}
 }
 
