@@ -84,8 +84,8 @@ demo-features: build feast #: train on Feast's features and serve by key, beside
 	@out/tools/feast/bin/python -B examples/features/demo.py out/bin/rxvision
 
 .PHONY: platform
-platform: platform-programs ## start Consul, Vault and Nomad, run jobs/platform there and classify an image; requires root
-	@exec tools/platform/run.sh
+platform: reference-programs ## run the whole architecture of examples/reference on this machine; requires root; downloads 7 GB
+	@exec tools/platform/run.sh --reference
 
 .PHONY: cluster
 cluster: platform-programs #: start only Consul, Vault and Nomad, to try docs/operate/add-gpus-to-nomad.md; requires root
@@ -161,8 +161,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
-LONG_PARTS += test-embeddings
-LONG_PARTS += test-llm
+LONG_PARTS += test-embeddings test-llm test-reference
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -187,7 +186,7 @@ $(filter test-%,$(LONG_PARTS)) test-quiet-hour: out/tools/testreport
 $(LONG_PARTS) test-quiet-hour: TEST_TIMEOUT := 2h
 
 .PHONY: test-guides
-test-guides: platform-programs ocr feast #: run the console blocks of all guides; GUIDE=REGEX selects guides
+test-guides: reference-programs ocr feast #: run the console blocks of all guides; GUIDE=REGEX selects guides
 	@$(call go_test,long/guides,-run '^TestGuides$$/$(GUIDE)' ./test/e2e)
 
 .PHONY: test-models
@@ -216,6 +215,11 @@ test-features: build ort feast #: compare served features with the real Feast's 
 test-platform: platform-programs feast #: install the platform under Nomad, kill each part and upgrade each job under load; ship logs
 	cd tools/otelcol && go test -vet=off $(OTELCOL_FLAGS) .
 	@$(call go_test,long/platform,-run '^Test(PlatformJobs|PlatformFeast|PostgresFailOver|ShipLogs|ShipJournal|SearchLogs)$$' ./test/e2e)
+
+.PHONY: test-reference
+REFERENCE_FOR ?= 1h
+test-reference: reference-programs nomad consul vault #: load the reference architecture for REFERENCE_FOR (1h), kill each process, then the site
+	@$(call go_test,long/reference,-timeout 0 -run '^TestReferenceArchitecture$$' ./test/e2e -reference.duration $(REFERENCE_FOR))
 
 .PHONY: test-console
 test-console: lab ort nomad #: drive the console with Chromium against real regions, and test the CDN; screenshots go to out/console
@@ -444,7 +448,7 @@ bench-start: #: time `make run` to its first results, with cold and warm caches
 	@tools/bench-start.sh
 
 .PHONY: bench-platform
-bench-platform: platform-programs nomad consul vault #: time `make platform` to its first answer; requires root
+bench-platform: platform-programs nomad consul vault #: time an installation of jobs/platform to its first answer; requires root
 	@tools/platform/bench.sh
 
 .PHONY: bench-training
@@ -538,6 +542,16 @@ debian:
 .PHONY: platform-programs
 platform-programs: build ort out/tools/victoria-logs out/tools/otelcol
 	@tools/debian.sh $(PLATFORM_PACKAGES)
+
+# Tasks run as other users, so the interpreter is Debian's, and the bytecode is written in advance.
+.PHONY: reference-programs
+reference-programs: platform-programs out/tools/versitygw
+	@tools/debian.sh varnish gcc libc6-dev nftables iproute2 openssl python3-venv
+	@PYTHON=/usr/bin/python3 UV_COMPILE_BYTECODE=1 tools/python/get.sh examples/reference/requirements.txt out/tools/reference
+	@$(MAKE) -s out/reference/training.csv
+
+out/reference/training.csv: examples/reference/prepare.py examples/reference/features.py
+	@out/tools/reference/bin/python -B $< examples/fashion/images $(@D)
 
 .PHONY: clean
 clean: ## remove everything that was built or downloaded here

@@ -51,6 +51,9 @@ check_vault() {
 		fi
 		[[ $out = *root* || $out = *update* ]] || problem "VAULT_TOKEN may not write $path: use an administrator's token"
 	done
+	if is_standby && ! out=$(vault kv metadata get rxvision-kv/agent 2>&1); then
+		problem "a standby needs the region's keys: restore this Vault from a snapshot of the active site's" "$out"
+	fi
 }
 
 # check_consul also sets consul_acls to yes or no.
@@ -82,6 +85,7 @@ check_preconditions() {
 	local program problems=0
 	[ -n "${NOMAD_VAR_blobs:-}" ] ||
 		problem "set NOMAD_VAR_blobs to the store for models, such as s3://BUCKET?region=REGION"
+	! is_standby || [ -e "$dir/env" ] || problem "a standby needs the region's token: copy the active site's env to $dir"
 	for program in rxvision curl nomad vault consul; do
 		if ! command -v "$program" >/dev/null; then
 			problem "$program is not on the PATH: install it"

@@ -10,10 +10,14 @@
 #   NOMAD_JWKS_URL      where Vault reaches Nomad's public keys, if it lacks that method (default: below NOMAD_ADDR)
 #   CONSUL_AUTH_METHOD  auth method with which Nomad's tasks log in to Consul (default: nomad-workloads)
 #
+# With NOMAD_VAR_standby, it installs a standby site. Vault must then be a copy of the active site's, and DIR must have
+# that site's "env". After a promotion, run it again with NOMAD_VAR_backup instead, which starts MLflow and Feast's server.
+#
 # If it fails, fix the cause and run it again: it keeps the secrets and data that exist.
 set -euo pipefail
 
 fail() { echo "install: $*" >&2; exit 1; }
+is_standby() { [ -n "${NOMAD_VAR_standby:-}" ]; }
 
 [ $# = 2 ] || fail "usage: install.sh DIR HOST"
 umask 077
@@ -24,10 +28,10 @@ cd "$(dirname "$0")" # the job files read other files here
 
 # The jobs that need no token from the region, and all jobs.
 first_jobs=(servers haproxy gateways redis postgres alertmanager logs collector)
-[ -z "${NOMAD_VAR_mlflow_artifacts:-}" ] || first_jobs+=(mlflow)
+[ -z "${NOMAD_VAR_mlflow_artifacts:-}" ] || is_standby || first_jobs+=(mlflow)
 [ -z "${NOMAD_VAR_feast_projects:-}" ] || first_jobs+=(feast-redis)
 jobs=("${first_jobs[@]}" agents prometheus)
-[ -z "${NOMAD_VAR_feast_projects:-}" ] || jobs+=(feast-server)
+[ -z "${NOMAD_VAR_feast_projects:-}" ] || is_standby || jobs+=(feast-server)
 [ -z "${NOMAD_VAR_cdn_cert_file:-}" ] || jobs+=(cdn)
 
 namespace=${NOMAD_NAMESPACE:-default}
@@ -204,6 +208,14 @@ token=
 write_env "$token"
 for job in servers haproxy; do await "rxvision-$job to run" "$job" is_running "$job"; done
 await "the servers to appear in Consul" servers is_registered
+[ -z "${NOMAD_VAR_cdn_cert_file:-}" ] || NOMAD_VAR_cdn_ca=$(<"$dir/ca.pem") run cdn
+if is_standby; then
+	run agents prometheus
+	[ -z "${NOMAD_VAR_feast_projects:-}" ] || run feast-materialize
+	for job in "${jobs[@]}"; do await "rxvision-$job to run" "$job" is_running "$job"; done
+	echo "The standby is installed."
+	exit
+fi
 await "the servers' leader, through HAProxy at $host" servers region has_leader
 echo "The servers have a leader."
 
@@ -222,7 +234,6 @@ if ! region metrics_token_works &>/dev/null; then
 	printf %s "$token" | vault kv put rxvision-kv/metrics token=- >/dev/null
 fi
 run prometheus
-[ -z "${NOMAD_VAR_cdn_cert_file:-}" ] || NOMAD_VAR_cdn_ca=$(<"$dir/ca.pem") run cdn
 
 # 4. Short-lived database users for jobs. They act as one role, so that tables outlive the user who created them.
 postgres_addr=${POSTGRES_ADDR:-rxvision-postgres.service.consul:7650}
@@ -239,6 +250,7 @@ if [ -n "${NOMAD_VAR_feast_projects:-}" ]; then
 	run feast-apply
 	await "Feast's definitions to be applied" feast-apply is_applied
 	run feast-materialize feast-server
+	nomad job periodic force -detach rxvision-feast-materialize >/dev/null
 	[ -z "${NOMAD_VAR_feast_records:-}" ] || run feast-skew
 fi
 

@@ -35,6 +35,11 @@ variable "rule_files" {
   default     = []
 }
 
+variable "scrape_interval" {
+  description = "time between scrapes; the rules need at most 15s"
+  default     = "10s"
+}
+
 variable "prometheus_cpu" {
   description = "CPU for Prometheus, in MHz"
   default     = 100
@@ -266,7 +271,7 @@ job "rxvision-prometheus" {
       template {
         destination = "local/prometheus.yml"
         data        = <<-EOF
-          global: { scrape_interval: 10s, evaluation_interval: 10s }
+          global: { scrape_interval: ${var.scrape_interval}, evaluation_interval: ${var.scrape_interval} }
           rule_files: [rules/*.yml]
           alerting:
             alertmanagers:

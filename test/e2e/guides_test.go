@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	guideTimeout      = 10 * time.Minute // for one page, which may have to compile rxvision
-	guideRetryTimeout = 2 * time.Minute
+	guideTimeout      = 25 * time.Minute // for one page, which may have to compile rxvision and install two sites
+	guideRetryTimeout = 4 * time.Minute
 	guidePollInterval = 100 * time.Millisecond
 )
 
@@ -41,10 +41,10 @@ func TestGuides(t *testing.T) {
 			if len(steps) == 0 || filepath.Base(page) == installGuide {
 				return
 			}
-			if filepath.Base(page) == "add-gpus-to-nomad.md" {
+			if strings.Contains(text, "# keeps running on platform.env") {
 				// The cluster's data and cgroups are outside the sandbox, so let it remove them. The script runs
 				// under its absolute path, and pkill sees only the sandbox's processes.
-				steps = append(steps, guideStep{command: "pkill -ef '/tools/platform/run.sh --empty$' && wait $!"})
+				steps = append(steps, guideStep{command: "pkill -ef '/tools/platform/run.sh --(empty|reference)$' && wait $!"})
 			}
 			// The container engine cannot see files written inside the sandbox, so use a data directory that both
 			// share.

@@ -300,9 +300,14 @@ func TestBenchLLM(t *testing.T) {
 			t.Logf("MEASURED missed the target for %s: %.2f", name, figures[name])
 		}
 	}
+	writeFigures(t, "llm", figures)
+}
+
+// writeFigures writes out/bench/NAME.json.
+func writeFigures(t *testing.T, name string, figures map[string]float64) {
 	text, err := json.MarshalIndent(figures, "", "  ")
 	rxtest.Must(t, errors.Join(err, os.MkdirAll(filepath.Join(root, "out/bench"), 0o755)))
-	rxtest.Must(t, os.WriteFile(filepath.Join(root, "out/bench/llm.json"), text, 0o644))
+	rxtest.Must(t, os.WriteFile(filepath.Join(root, "out/bench", name+".json"), text, 0o644))
 }
 
 // generations returns how many generations each replica has started, by its server's address.

@@ -80,12 +80,12 @@ func (p *platformJobs) watchMemory() (check func()) {
 
 	peaks := map[string]int{} // in KiB
 	l := &platformLoad{done: make(chan struct{})}
-	l.every(p.t, 500*time.Millisecond, func() {
+	l.every(p.t, 2*time.Second, func() {
 		for _, pid := range p.find("") {
 			line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty if the process has exited
 			for task, re := range compiled {
 				if re.MatchString(strings.ReplaceAll(string(line), "\x00", " ")) {
-					peaks[task] = max(peaks[task], peakMemory(strconv.Itoa(pid)))
+					peaks[task] = max(peaks[task], peakMemory(pid))
 				}
 			}
 		}
@@ -117,17 +117,36 @@ func (p *platformJobs) memoryLimits() (limits map[string]int) {
 
 // peakMemory returns the sum of the peak resident sizes of a process and its descendants, in KiB. Pages that they
 // share count several times.
-func peakMemory(pid string) (total int) {
-	status, _ := os.ReadFile("/proc/" + pid + "/status") // empty if the process has exited
-	if _, rest, ok := strings.Cut(string(status), "VmHWM:"); ok {
-		total, _ = strconv.Atoi(strings.Fields(rest)[0]) // the kernel writes a number
-	}
-	threads, _ := os.ReadDir("/proc/" + pid + "/task")
-	for _, thread := range threads {
-		children, _ := os.ReadFile("/proc/" + pid + "/task/" + thread.Name() + "/children")
-		for child := range strings.FieldsSeq(string(children)) {
-			total += peakMemory(child)
-		}
+func peakMemory(first int) (total int) {
+	for _, pid := range processTree(first) {
+		total += processStatus(pid, "VmHWM")
 	}
 	return total
+}
+
+// processStatus returns a number from the status of a process, or 0 if the process has exited. Sizes are in KiB.
+func processStatus(pid int, field string) (n int) {
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	if _, rest, ok := strings.Cut(string(status), field+":"); ok {
+		n, _ = strconv.Atoi(strings.Fields(rest)[0]) // the kernel writes a number
+	}
+	return n
+}
+
+// processTree returns a process and its descendants.
+func processTree(pid int) []int {
+	children := map[int][]int{}
+	entries, _ := os.ReadDir("/proc")
+	for _, entry := range entries {
+		if child, err := strconv.Atoi(entry.Name()); err == nil {
+			parent := processStatus(child, "PPid")
+			children[parent] = append(children[parent], child)
+		}
+	}
+
+	tree := []int{pid}
+	for i := 0; i < len(tree); i++ {
+		tree = append(tree, children[tree[i]]...)
+	}
+	return tree
 }

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"os"
@@ -28,13 +29,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// platformParts lists the processes of `make platform`, each with a pattern for its command line.
-var platformParts = []struct{ name, pattern string }{
+// platformTimeout limits each wait. The longest one includes an installation and a training.
+const platformTimeout = 15 * time.Minute
+
+// platformPart is a kind of process, with a pattern for its command line.
+type platformPart struct{ name, pattern string }
+
+// platformParts lists the processes that every installation has.
+var platformParts = []platformPart{
 	{"gateway", `^\S*/rxvision\S* gateway `},
 	{"worker", ""}, // a spare worker has the same command line as one that serves
 	{"agent", `^\S*/rxvision\S* agent `},
 	{"server", `^\S*/rxvision\S* server `},
-	{"redis", `^redis-server `},
+	{"redis", `^redis-server \S*:7651`},
 	{"postgres", `^\S*/postgres -D `},
 	{"prometheus", `^prometheus `},
 	{"alertmanager", `^prometheus-alertmanager `},
@@ -47,7 +54,7 @@ var platformParts = []struct{ name, pattern string }{
 	{"nomad", `^(nomad|stand-in) agent `},
 }
 
-// TestPlatformJobs starts the platform as `make platform` does, with Consul's ACLs on. Under load, it kills each part
+// TestPlatformJobs installs jobs/platform on one machine, with Consul's ACLs on. Under load, it kills each part
 // and upgrades each job. The jobs' old form runs on the pinned Nomad, and their default form on an rxvision region.
 func TestPlatformJobs(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("platform"))
@@ -134,7 +141,7 @@ func testPlatformJobs(t *testing.T, option string) {
 	}
 }
 
-// platformJobs is a running `make platform`. It has its own network namespace, because its ports are fixed.
+// platformJobs is a running tools/platform/run.sh. It has its own network namespace, because its ports are fixed.
 type platformJobs struct {
 	t       *testing.T
 	cmd     *exec.Cmd
@@ -143,6 +150,8 @@ type platformJobs struct {
 	envFile string
 	dir     string   // the platform's data
 	netns   *os.File // its network namespace
+	host    string   // the address of its services
+	roots   *x509.CertPool
 	client  *http.Client
 	token   string   // management token of the region
 	consul  string   // management token of Consul
@@ -150,7 +159,8 @@ type platformJobs struct {
 	serial  int      // number of variable writes so far
 }
 
-func startPlatformJobs(t *testing.T, option string) *platformJobs {
+// launchPlatform runs run.sh with an option, and waits for its first answer.
+func launchPlatform(t *testing.T, option string) *platformJobs {
 	rxtest.Require(t, rxtest.Root)
 	rxtest.Tool(t, "victoria-logs")
 	p := &platformJobs{t: t, exited: make(chan struct{}), envFile: filepath.Join(t.TempDir(), "env")}
@@ -191,18 +201,30 @@ func startPlatformJobs(t *testing.T, option string) *platformJobs {
 	if !strings.Contains(p.out.String(), `"label":"Ankle boot"`) {
 		t.Fatal("the platform did not classify the image")
 	}
+	return p
+}
 
+func startPlatformJobs(t *testing.T, option string) *platformJobs {
+	p := launchPlatform(t, option)
+	p.host = "127.0.0.1"
 	p.dir = filepath.Dir(p.shell("printenv NOMAD_VAR_data_dir"))
 	p.token = p.region("printenv NOMAD_TOKEN")
 	p.consul = p.shell("printenv CONSUL_HTTP_TOKEN")
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM([]byte(readGuideFile(t, filepath.Join(p.dir, "region/ca.pem"))))
-	p.client = &http.Client{Timeout: time.Minute, Transport: &http.Transport{
-		DialContext: p.dial, TLSClientConfig: &tls.Config{RootCAs: roots}, MaxConnsPerHost: 64, MaxIdleConnsPerHost: 64,
-		IdleConnTimeout: 10 * time.Second,
-	}}
-	t.Cleanup(p.client.CloseIdleConnections)
+	p.trust("region/ca.pem")
 	return p
+}
+
+// trust creates the client, with the root certificates in files below p.dir.
+func (p *platformJobs) trust(files ...string) {
+	p.roots = x509.NewCertPool()
+	for _, file := range files {
+		p.roots.AppendCertsFromPEM([]byte(readGuideFile(p.t, filepath.Join(p.dir, file))))
+	}
+	p.client = &http.Client{Timeout: time.Minute, Transport: &http.Transport{
+		DialContext: p.dial, TLSClientConfig: &tls.Config{RootCAs: p.roots},
+		MaxConnsPerHost: 64, MaxIdleConnsPerHost: 64, IdleConnTimeout: 10 * time.Second,
+	}}
+	p.t.Cleanup(p.client.CloseIdleConnections)
 }
 
 func (p *platformJobs) printLogs() {
@@ -253,7 +275,7 @@ func (p *platformJobs) inNetwork(f func() error) (err error) {
 
 // try runs a shell script in jobs/platform, with the addresses and tokens of Nomad and Vault.
 func (p *platformJobs) try(script string) (string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), platformTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "nsenter", "--net=/proc/self/fd/3", "bash", "-ec", "source \"$0\"\n"+script, p.envFile)
 	cmd.Dir = filepath.Join(root, "jobs/platform")
@@ -284,7 +306,7 @@ func (p *platformJobs) region(script string) string {
 
 func (p *platformJobs) await(what string, check func() error) {
 	p.t.Helper()
-	deadline := time.After(5 * time.Minute)
+	deadline := time.After(platformTimeout)
 	for poll := time.Tick(300 * time.Millisecond); ; {
 		err := check()
 		if err == nil {
@@ -331,13 +353,20 @@ func (p *platformJobs) get(url string, v any) error {
 // awaitHealthy waits until every process is back and passes its checks.
 func (p *platformJobs) awaitHealthy() {
 	p.t.Helper()
+	p.awaitServices(map[string]int{"rxvision-model-fashion?": 2})
+}
+
+// awaitServices waits for the services of every installation, and for a number of instances of each further one.
+func (p *platformJobs) awaitServices(services map[string]int) {
+	p.t.Helper()
+	maps.Copy(services, map[string]int{
+		"rxvision?tag=http": 3, "rxvision-gateway?tag=http": 3, "rxvision-haproxy?tag=metrics": 1,
+		"rxvision-agent?": 1, "rxvision-postgres?": 1, "rxvision-redis?": 1, "rxvision-prometheus?": 1,
+		"rxvision-logs?": 1, "nomad?tag=http": 1, "nomad-client?": 1,
+		"rxvision-alertmanager?": 1, "rxvision-collector?": 1,
+	})
 	p.await("all services to be healthy", func() error {
-		for service, want := range map[string]int{
-			"rxvision?tag=http": 3, "rxvision-gateway?tag=http": 3, "rxvision-haproxy?tag=metrics": 1,
-			"rxvision-agent?": 1, "rxvision-postgres?": 1, "rxvision-redis?": 1, "rxvision-prometheus?": 1,
-			"rxvision-logs?": 1, "rxvision-model-fashion?": 2, "nomad?tag=http": 1, "nomad-client?": 1,
-			"rxvision-alertmanager?": 1, "rxvision-collector?": 1,
-		} {
+		for service, want := range services {
 			var passing []struct{}
 			if err := p.get("http://127.0.0.1:8500/v1/health/service/"+service+"&passing", &passing); err != nil {
 				return err
@@ -348,7 +377,7 @@ func (p *platformJobs) awaitHealthy() {
 		}
 		for _, url := range []string{
 			"http://127.0.0.1:8200/v1/sys/health", "http://127.0.0.1:4646/v1/agent/health",
-			"https://127.0.0.1:7646/v1/operator/autopilot/health",
+			"https://" + p.host + ":7646/v1/operator/autopilot/health",
 		} {
 			if _, err := p.call(http.MethodGet, url, nil); err != nil {
 				return err
@@ -363,7 +392,7 @@ func (p *platformJobs) checkScrapes() {
 	password := p.shell("vault kv get -field=password rxvision-kv/prometheus")
 	p.await("Prometheus to scrape the platform", func() error {
 		var reply struct{ Data struct{ Result []any } }
-		if err := p.get("https://rxvision:"+password+"@127.0.0.1:7652/api/v1/query?query=up==1", &reply); err != nil {
+		if err := p.get("https://rxvision:"+password+"@"+p.host+":7652/api/v1/query?query=up==1", &reply); err != nil {
 			return err
 		}
 		if want := 3 + 3 + 1 + 1 + 1; len(reply.Data.Result) != want { // servers, gateways, agent, HAProxy, collector
@@ -371,7 +400,7 @@ func (p *platformJobs) checkScrapes() {
 		}
 
 		const private = "rxvision_agent_model_ready" // an agent omits it unless it accepts Prometheus's token
-		if err := p.get("https://rxvision:"+password+"@127.0.0.1:7652/api/v1/query?query="+private, &reply); err != nil {
+		if err := p.get("https://rxvision:"+password+"@"+p.host+":7652/api/v1/query?query="+private, &reply); err != nil {
 			return err
 		}
 		if len(reply.Data.Result) == 0 {
@@ -413,7 +442,7 @@ func (p *platformJobs) checkShippedLogs() {
 	password := p.shell("vault kv get -field=password rxvision-kv/logs")
 	p.await("the collector to ship the logs", func() error {
 		body, err := p.call(http.MethodGet,
-			"https://rxvision:"+password+"@127.0.0.1:7653/select/logsql/query?query=node:*|uniq(component)", nil)
+			"https://rxvision:"+password+"@"+p.host+":7653/select/logsql/query?query=node:*|uniq(component)", nil)
 		for name := range strings.FieldsSeq("worker server agent gateway haproxy postgres redis prometheus collector") {
 			if err == nil && !bytes.Contains(body, []byte(strconv.Quote(name))) {
 				err = fmt.Errorf("no lines from %s among %s", name, body)

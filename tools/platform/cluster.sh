@@ -1,43 +1,21 @@
 #!/usr/bin/env bash
 # cluster.sh DIR ENV_FILE [OPTION] runs in the PID namespace that run.sh creates. It plays the cluster that a team
-# already has, and restarts Consul, Vault and Nomad as systemd would.
+# already has, and restarts Consul, Vault and Nomad as systemd would. site.sh sets NODE, INTERFACE, ADDRESS and CGROUP.
 set -euo pipefail
-dir=$1 env_file=$2 option=${3:-}
+dir=$1 env_file=$2 option=${3:-} cgroup=${CGROUP:-${1##*/}}
+source tools/platform/lib.sh
 install -d -m 700 "$HOME"
-mkdir "$dir/logs"
+mkdir -p "$dir/logs"
 
 export VAULT_ADDR=http://127.0.0.1:8200 NOMAD_ADDR=http://127.0.0.1:4646
 
-say() { printf 'platform: %3d s  %s\n' "$SECONDS" "$*"; }
-
-# await WHAT COMMAND… repeats the command until it succeeds, for at most five minutes.
-await() {
-	local what=$1 deadline=$((SECONDS + 300)) out
-	shift
-	until out=$("$@" 2>&1); do
-		if ((SECONDS > deadline)); then
-			tail -n 20 "$dir"/logs/* "$dir"/nomad/alloc/*/alloc/logs/*.stderr.* >&2
-			echo "platform: timed out waiting for $what: $out" >&2
-			exit 1
-		fi
-		sleep 0.2
-	done
-}
-
-# supervise NAME COMMAND… runs the command in the background, and again whenever it exits.
-supervise() {
-	local log=$dir/logs/$1.log
-	shift
-	while :; do "$@" || sleep 1; done &>>"$log" &
-}
-
 has_leader() { curl -fsS "$1/v1/status/leader" | grep -q :; }
-unseal() { printf '{"key":"%s"}' "$(<"$HOME/unseal-key")" | curl -fsS -d @- "$VAULT_ADDR/v1/sys/unseal"; }
+unseal() { jq '{key: .keys[0]}' "$HOME/vault-keys.json" | curl -fsS -d @- "$VAULT_ADDR/v1/sys/unseal"; }
 
 run_vault() {
 	vault server -config "$HOME/vault.hcl" &
 	local pid=$!
-	[ ! -e "$HOME/unseal-key" ] || await "Vault to unseal" unseal
+	[ ! -s "$HOME/vault-keys.json" ] || await "Vault to unseal" unseal
 	wait "$pid"
 }
 
@@ -88,9 +66,9 @@ listener "tcp" {
 END
 supervise vault run_vault
 await Vault curl -fsS "$VAULT_ADDR/v1/sys/seal-status"
-keys=$(curl -fsS -d '{"secret_shares":1,"secret_threshold":1}' "$VAULT_ADDR/v1/sys/init")
-jq -r '.keys[0]' <<<"$keys" >"$HOME/unseal-key"
-vault_token=$(jq -r .root_token <<<"$keys")
+[ -e "$HOME/vault-keys.json" ] ||
+	curl -fsS -d '{"secret_shares":1,"secret_threshold":1}' -o "$HOME/vault-keys.json" "$VAULT_ADDR/v1/sys/init"
+vault_token=$(jq -r .root_token "$HOME/vault-keys.json")
 await "Vault to unseal" unseal
 
 await Consul curl -fsS -H @"$HOME/consul-header" http://127.0.0.1:8500/v1/acl/token/self
@@ -113,6 +91,7 @@ meta=(rxvision.gpus=all rxvision.gateway=yes rxvision.collector=yes rxvision.mlf
 
 start_nomad() {
 	cat >"$HOME/nomad.hcl" <<END
+name                 = "${NODE:-$HOSTNAME}"
 data_dir             = "$dir/nomad"
 bind_addr            = "127.0.0.1"
 disable_update_check = true
@@ -129,11 +108,11 @@ server {
 }
 client {
   enabled           = true
-  network_interface = "lo"
-  cgroup_parent     = "${dir##*/}.slice"
+  network_interface = "${INTERFACE:-lo}"
+  cgroup_parent     = "$cgroup.slice"
   max_kill_timeout  = "6m" # gateways and HAProxy wait for open streams
-  cpu_total_compute = 8000 # enough for all jobs on a small machine
-  memory_total_mb   = 20000
+  cpu_total_compute = 12000 # enough for all jobs on a small machine
+  memory_total_mb   = 32000
   options           = { "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean" }
 $(for name in "${!host_volumes[@]}"; do echo "  host_volume \"$name\" { path = \"${host_volumes[$name]}\" }"; done)
   meta {
@@ -174,7 +153,7 @@ start_stand_in() {
 		--http-addr 127.0.0.1:4646 --rpc-addr 127.0.0.1:4647 --raft-addr 127.0.0.1:4648 --min-heartbeat-ttl 1m \
 		--consul-register --consul-service nomad --consul-token-file "$HOME/consul-token"
 	supervise nomad stand-in agent --data-dir "$dir/nomad" --server 127.0.0.1:4647 --raw-exec "${flags[@]}" \
-		--cgroup "${dir##*/}.slice" --docker-host none --podman-host none --spare-workers 0 --vault-addr "$VAULT_ADDR" \
+		--cgroup "$cgroup.slice" --docker-host none --podman-host none --spare-workers 0 --vault-addr "$VAULT_ADDR" \
 		--consul-register --consul-service nomad-client --consul-token-file "$HOME/consul-token" \
 		--consul-template-token-file "$HOME/anonymous-token"
 	await "the stand-in" has_leader "$NOMAD_ADDR"
@@ -209,9 +188,9 @@ export NOMAD_VAR_collector_url=https://127.0.0.1:7653/insert/opentelemetry/v1/lo
 export NOMAD_VAR_data_dir=$volumes NOMAD_VAR_blobs='file://$volumes/models?shared=true'
 export NOMAD_VAR_vault_addr=$VAULT_ADDR NOMAD_VAR_redis_addr=127.0.0.1:7651 POSTGRES_ADDR=127.0.0.1:7650
 export NOMAD_VAR_legacy_tokens=$legacy_tokens NOMAD_VAR_log_store=https://127.0.0.1:7653
-export NOMAD_VAR_bind=127.0.0.1 NOMAD_VAR_socket_dir=$dir NOMAD_VAR_min_healthy_time=2s
+export NOMAD_VAR_bind=${ADDRESS:-127.0.0.1} NOMAD_VAR_socket_dir=$dir NOMAD_VAR_min_healthy_time=2s
 export NOMAD_VAR_trusted_proxies='["127.0.0.1/32"]' NOMAD_VAR_gateway_url=https://127.0.0.1:8443
-export NOMAD_VAR_cgroup=${dir##*/}-tasks.slice NOMAD_VAR_agent_args='["--docker-host=none", "--podman-host=none"]'
+export NOMAD_VAR_cgroup=$cgroup-tasks.slice NOMAD_VAR_agent_args='["--docker-host=none", "--podman-host=none"]'
 END
 say "Consul, Vault and Nomad are up on 127.0.0.1:4646"
 

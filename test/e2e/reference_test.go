@@ -1,0 +1,510 @@
+package e2e
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"maps"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/rxvision/rxvision/internal/rxtest"
+)
+
+var referenceDuration = flag.Duration("reference.duration", time.Hour, "time under load before processes are killed")
+
+// TestReferenceArchitecture runs `make platform` under continuous load through the CDN. Failed requests and wrong
+// answers fail it. Times and sizes go to out/bench/reference.json, and the summary marks those that miss their targets.
+func TestReferenceArchitecture(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("reference"))
+	a := &architecture{t: t, outside: launchPlatform(t, "--reference"), figures: map[string]float64{}}
+	t.Cleanup(func() { writeFigures(t, "reference", a.figures) })
+	a.outside.dir = a.outside.shell("printenv PLATFORM")
+	a.outside.token = a.outside.shell("printenv NOMAD_TOKEN")
+	a.outside.trust("public-ca.pem", "east/region/ca.pem")
+	a.enter("east", "198.18.0.11")
+	start := time.Now()
+	a.startLoad()
+
+	a.withoutFailures("a spot notice moves the training", a.moveTraining)
+	a.withoutFailures("its result is promoted from MLflow", func() { a.promote(2) })
+	a.withoutFailures("the load scales the model", a.scale)
+	a.withoutFailures("access is limited", a.checkAccess)
+	a.withoutFailures("the CDN caches models", a.checkCDN)
+	a.withoutFailures("the site is monitored", a.checkMonitoring)
+	a.withoutFailures("the load goes on", func() { a.soak(start) })
+	a.killEachProcess()
+	a.withoutFailures("a standby is installed", a.addStandby)
+	a.loseSite()
+
+	succeeded, failed := a.load.since(start)
+	t.Logf("MEASURED %d answers equal PyTorch's", len(succeeded))
+	if i := slices.IndexFunc(failed, func(r shopRequest) bool { return errors.Is(r.err, errWrongAnswer) }); i >= 0 {
+		t.Error(failed[i].err)
+	}
+	if !slices.ContainsFunc(succeeded, func(r shopRequest) bool { return r.cached }) {
+		t.Error("no answer came from the response cache")
+	}
+}
+
+// architecture is a running examples/reference.
+type architecture struct {
+	t        *testing.T
+	outside  *platformJobs // as its clients see it
+	site     *platformJobs // on the host of the active site
+	first    int           // that site's first process
+	deployer string        // token with the role model-deployer
+	load     shopLoad
+	writes   shopJournal // to the region's state, through the CDN of east
+	figures  map[string]float64
+}
+
+func (a *architecture) enter(name, address string) {
+	a.first = a.number(a.outside.shell(`pgrep -of "^bash tools/platform/site.sh $PLATFORM ` + name + `"`))
+	netns, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", a.first))
+	rxtest.Must(a.t, err)
+	dir := filepath.Join(a.outside.dir, name)
+	site := &platformJobs{
+		t: a.t, exited: a.outside.exited, dir: dir, envFile: dir + "/cluster.env", netns: netns, host: address,
+		token: a.outside.token,
+	}
+	site.consul = site.shell("printenv CONSUL_HTTP_TOKEN")
+	site.trust("region/ca.pem")
+	a.t.Cleanup(func() {
+		if a.t.Failed() {
+			site.printLogs()
+		}
+		netns.Close()
+	})
+	a.site = site
+}
+
+func (a *architecture) number(text string) int {
+	a.t.Helper()
+	n, err := strconv.Atoi(text)
+	rxtest.Must(a.t, err)
+	return n
+}
+
+// try runs a script in examples/reference, as a user of the active site.
+func (a *architecture) try(script string) (string, error) {
+	return a.outside.try("cd ../../examples/reference; NOMAD_CACERT=" + a.site.dir + "/region/ca.pem " +
+		"NOMAD_ADDR=https://" + a.site.host + ":7646 CDN=https://" + a.site.host + "\n" + script)
+}
+
+func (a *architecture) run(script string) string {
+	a.t.Helper()
+	out, err := a.try(script)
+	rxtest.Must(a.t, err)
+	return out
+}
+
+// awaitOutput repeats a script until its output matches expr, and returns the last group of the match.
+func (a *architecture) awaitOutput(script, expr string) string {
+	a.t.Helper()
+	var match []string
+	a.outside.await(script+" to print "+expr, func() error {
+		out, err := a.try(script)
+		if match = regexp.MustCompile(expr).FindStringSubmatch(out); match == nil {
+			time.Sleep(2 * time.Second) // the programs take long to start
+			return errors.Join(err, errors.New(out))
+		}
+		return nil
+	})
+	return match[len(match)-1]
+}
+
+func (a *architecture) measure(name string, value, target float64) {
+	a.figures[name] = value
+	verdict := "meets"
+	if value > target {
+		verdict = "MISSES"
+	}
+	a.t.Logf("MEASURED %s: %.2f, which %s the target of %g", name, value, verdict, target)
+}
+
+func (a *architecture) startLoad() {
+	a.deployer = a.run("nomad acl token create -role-name model-deployer -t '{{.SecretID}}'")
+	a.load.token = a.run("nomad acl token create -policy shop -t '{{.SecretID}}'")
+	a.load.client = a.outside.client
+	a.load.cdn.Store(&a.site.host)
+	a.load.perTick.Store(1)
+	a.load.versions.Store(&[][]torchAnswer{a.torchAnswers(1)})
+
+	l := &platformLoad{done: make(chan struct{})}
+	a.t.Cleanup(l.running.Wait)
+	sent := 0
+	l.every(a.t, 100*time.Millisecond, func() {
+		for range a.load.perTick.Load() {
+			sent++
+			n := sent
+			l.running.Go(func() { a.load.record(n, a.load.infer) })
+		}
+	})
+	url := "https://" + a.site.host + "/v1/var/counter?namespace=vision"
+	a.keepWriting(&a.writes, func(r *shopRequest) error {
+		_, err := a.outside.call(http.MethodPut, url, fmt.Appendf(nil, `{"Items":{"n":"%d"}}`, r.n))
+		return err
+	})
+}
+
+// keepWriting calls write with ascending numbers, five times a second, until the test ends.
+func (a *architecture) keepWriting(journal *shopJournal, write func(*shopRequest) error) {
+	l := &platformLoad{done: make(chan struct{})}
+	a.t.Cleanup(l.running.Wait)
+	n := 0
+	l.every(a.t, 200*time.Millisecond, func() {
+		n++
+		journal.record(n, write)
+	})
+}
+
+// mlflow returns a command that calls a route of MLflow.
+func (a *architecture) mlflow(route string) string {
+	return fmt.Sprintf(`curl -sS --fail-with-body --cacert "$NOMAD_CACERT" -H "Authorization: Bearer $NOMAD_TOKEN" `+
+		`-H X-MLflow-Workspace:vision "https://%s:7649/%s" `, a.site.host, route)
+}
+
+// torchAnswers waits until MLflow has a version, and returns the answers in its run.
+func (a *architecture) torchAnswers(version int) (answers []torchAnswer) {
+	route := fmt.Sprint("api/2.0/mlflow/model-versions/get?name=products&version=", version)
+	run := a.awaitOutput(a.mlflow(route), `"run_id": *"(\w+)"`)
+	rxtest.Must(a.t, json.Unmarshal([]byte(a.run(a.mlflow("get-artifact?path=answers.json&run_uuid="+run))), &answers))
+	return answers
+}
+
+func (a *architecture) withoutFailures(what string, step func()) {
+	start := time.Now()
+	step()
+	a.awaitAnswers()
+	succeeded, failed := a.load.since(start)
+	a.t.Logf("%s: %d answers in %s", what, len(succeeded), time.Since(start).Round(time.Second))
+	if len(failed) > 0 {
+		a.t.Errorf("while %s, %d requests failed, first at %s: %v", what, len(failed), failed[0].ended, failed[0].err)
+	}
+}
+
+// awaitAnswers waits for 30 answers in a row, and returns them.
+func (a *architecture) awaitAnswers() (succeeded []shopRequest) {
+	start := time.Now()
+	a.outside.await("answers", func() error {
+		var failed []shopRequest
+		if succeeded, failed = a.load.since(start); len(failed) > 0 {
+			start = time.Now()
+			return failed[0].err
+		} else if len(succeeded) < 30 {
+			return fmt.Errorf("got %d", len(succeeded))
+		}
+		return nil
+	})
+	return succeeded
+}
+
+// newestTraining prints the ID of the training's newest allocation.
+const newestTraining = `nomad job allocs -json train | jq -r 'max_by(.CreateIndex).ID'`
+
+// awaitTraining waits until an allocation has followed the previous one, and returns it with its first step.
+func (a *architecture) awaitTraining(previous string) (alloc string, step int) {
+	alloc = a.awaitOutput(newestTraining+" | grep -v "+previous, ".+")
+	return alloc, a.number(a.awaitOutput("nomad alloc logs "+alloc, `starting at step (\d+)`))
+}
+
+// train continues the training up to a step, and returns its allocation once that has saved a checkpoint.
+func (a *architecture) train(steps int) string {
+	previous := a.run(newestTraining)
+	a.run(fmt.Sprintf("nomad job run -detach -var steps=%d train.nomad.hcl", steps))
+	alloc, _ := a.awaitTraining(previous)
+	a.awaitOutput("nomad alloc logs "+alloc, "saved step")
+	return alloc
+}
+
+func (a *architecture) moveTraining() {
+	node := func(alloc string) string { return a.run("nomad alloc status -t '{{.NodeName}}' " + alloc) }
+	first := a.train(400)
+	a.run("touch " + a.site.dir + "/" + strings.TrimPrefix(node(first), "east-") + ".notice")
+
+	second, resumed := a.awaitTraining(first)
+	saved := a.number(a.awaitOutput("nomad alloc logs "+first, `(?s).*saved step (\d+)`))
+	if resumed != saved || saved == 400 {
+		a.t.Errorf("the training stopped at step %d and resumed at %d, want one step before its end", saved, resumed)
+	}
+	if to := node(second); to == node(first) || !strings.Contains(to, "spot") {
+		a.t.Errorf("the training moved to %s, want the other spot node", to)
+	}
+}
+
+// promote moves the alias in MLflow as a model-deployer, and waits until only that version answers.
+func (a *architecture) promote(version int) {
+	versions := append(slices.Clone(*a.load.versions.Load()), a.torchAnswers(version))
+	a.load.versions.Store(&versions)
+	a.run("NOMAD_TOKEN=" + a.deployer + "; " + a.mlflow("api/2.0/mlflow/registered-models/alias") +
+		fmt.Sprintf(`--json '{"name": "products", "alias": "champion", "version": "%d"}'`, version))
+
+	a.outside.await("the new version's answers", func() error {
+		if slices.ContainsFunc(a.awaitAnswers(), func(r shopRequest) bool { return r.version != version }) {
+			return errors.New("an older version answers")
+		}
+		return nil
+	})
+	a.awaitOutput("NOMAD_TOKEN="+a.deployer+" nomad job deployments -latest products", "Status += successful")
+}
+
+func (a *architecture) scale() {
+	const replicas = `nomad operator api '/v1/job/products/scale?namespace=vision' | jq .TaskGroups.serve.Running`
+	a.awaitOutput(replicas, `^2$`)
+	a.load.perTick.Store(8)
+	a.t.Log("replicas under load:", a.awaitOutput(replicas, `^([3-9]|10)$`))
+	a.load.perTick.Store(1)
+	a.awaitOutput(replicas, `^2$`)
+}
+
+func (a *architecture) checkAccess() {
+	deployer := "export NOMAD_TOKEN=" + a.deployer + "; "
+	for script, want := range map[string]string{
+		deployer + "rxvision model promote products candidate 1; rxvision model show products": "candidate",
+		deployer + "rxvision model push other ../fashion/fashion.onnx":                         "(?i)denied",
+		deployer + "nomad job run train.nomad.hcl":                                             "403",
+		deployer + "nomad job stop products":                                                   "403",
+		deployer + "nomad var get counter":                                                     "403",
+		deployer + "nomad node status":                                                         "403",
+		deployer + "nomad acl token create -type management":                                   "403",
+
+		`curl -s --cacert $CDN_CA -w '%{http_code}' -d x $CDN:9443/v1/models/products/classify`: "401$",
+
+		"nomad quota status vision":                              `/ 50000 .*/ 40960 .*/ 81920`,
+		`sed 's/"bridge"/"host"/' serve.nomad.hcl | nomad run -`: "closed",
+	} {
+		result{text: a.run(script + " 2>&1 || true")}.matches(a.t, want)
+	}
+
+	// Of all ports that listen, only the public ones are reachable, and they speak TLS.
+	var open []string
+	for port := range strings.FieldsSeq(a.site.shell(`ss -Hltn | awk '{sub(/.*:/, "", $4); print $4}' | sort -nu`)) {
+		ctx, cancel := context.WithTimeout(a.t.Context(), 500*time.Millisecond)
+		if conn, err := a.outside.dial(ctx, "tcp", a.site.host+":"+port); err == nil {
+			open = append(open, port)
+			rxtest.Must(a.t, tls.Client(conn, &tls.Config{RootCAs: a.outside.roots, ServerName: a.site.host}).Handshake())
+			conn.Close()
+		}
+		cancel()
+	}
+	if want := []string{"443", "7646", "7649", "8443", "9443"}; !slices.Equal(open, want) {
+		a.t.Errorf("the ports %v are open, want %v", open, want)
+	}
+}
+
+func (a *architecture) checkCDN() {
+	const get = `curl -sS --cacert $CDN_CA -D - -o ~/file `
+	const sign = `url=$(rxvision model url products --cdn $CDN | grep -o 'https://\S*' | head -n 1); `
+	a.run(sign + get + `"$url"`)
+	result{text: a.run(sign + get + `"$url"; [[ $url = *$(sha256sum <~/file | cut -c -64)* ]]`)}.has(a.t, "cdn; hit")
+	result{text: a.run(sign + get + `"${url%????}"`)}.has(a.t, "HTTP/2 403")
+	result{text: a.run(get + `$CDN/ui/`)}.has(a.t, "HTTP/2 200", "content-security-policy")
+}
+
+func (a *architecture) checkMonitoring() {
+	a.site.checkScrapes()
+	a.site.checkShippedLogs()
+	a.awaitOutput(`rxvision logs 'job=products "worker is ready"'`, "INFO +.*products/")
+	password := a.site.shell("vault kv get -field=password rxvision-kv/prometheus")
+	for route, want := range map[string]string{"status/config": "scrape_interval: 15s", "rules": "RxvisionNoLeader"} {
+		body, err := a.site.call(http.MethodGet, "https://rxvision:"+password+"@"+a.site.host+":7652/api/v1/"+route, nil)
+		rxtest.Must(a.t, err)
+		result{text: string(body)}.has(a.t, want)
+	}
+}
+
+// processes returns the command lines of the active site's processes that match a pattern, by ID.
+func (a *architecture) processes(pattern string) map[int]string {
+	re := regexp.MustCompile(pattern)
+	found := map[int]string{}
+	for _, pid := range processTree(a.first) {
+		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty if the process has exited
+		if line := strings.ReplaceAll(string(text), "\x00", " "); re.MatchString(line) {
+			found[pid] = line
+		}
+	}
+	return found
+}
+
+// soak compares the memory and open files of our processes at the end of the duration with those after a sixth of it.
+func (a *architecture) soak(start time.Time) {
+	type gauge struct {
+		pid  int
+		name string
+	}
+	sample := func(after time.Duration) map[gauge]float64 {
+		time.Sleep(time.Until(start.Add(after)))
+		a.t.Log("sampling the processes after", time.Since(start).Round(time.Second))
+		const samples = 30 // they even out garbage collections and health checks
+		means := map[gauge]float64{}
+		for range samples {
+			for pid, line := range a.processes(`^(\S*/)?rxvision\S* [a-z]`) {
+				role := strings.Fields(line)[1]
+				files, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid)) // empty if the process has exited
+				means[gauge{pid, "open files of " + role}] += float64(len(files)) / samples
+				means[gauge{pid, "resident memory of " + role}] += float64(processStatus(pid, "VmRSS")) / samples
+				means[gauge{pid, "anonymous memory of " + role}] += float64(processStatus(pid, "RssAnon")) / samples
+			}
+			time.Sleep(*referenceDuration / 60 / samples)
+		}
+		return means
+	}
+
+	early := sample(*referenceDuration / 6)
+	worst := map[string]float64{}
+	for g, late := range sample(*referenceDuration) {
+		if early[g] > 0 {
+			a.t.Logf("%s, process %d: from %.0f to %.0f", g.name, g.pid, early[g], late)
+			worst[g.name] = max(worst[g.name], late/early[g])
+		}
+	}
+	for _, role := range []string{"server", "gateway", "agent", "worker"} {
+		if worst["open files of "+role] == 0 {
+			a.t.Errorf("no %s lasted from the first sample to the second", role)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(worst)) {
+		a.measure("growth of the "+name, worst[name], 1.1)
+	}
+}
+
+func (a *architecture) killEachProcess() {
+	parts := slices.Concat([]platformPart{
+		{"cdn", `^\S*/haproxy .*cdn\.cfg`},
+		{"varnish", `^\S*/varnishd `},
+		{"feast-redis", `^redis-server \S*:7659`},
+		{"feast-server", `^\S*/python local/serve\.py`},
+		{"feast-proxy", `^\S*/haproxy .*feast.*\.cfg`},
+		{"mlflow", `^\S*/python \S*/mlflow server`},
+		{"mlflow-proxy", `^\S*/haproxy .*mlflow\.cfg`},
+		{"postgres-supervisor", `^\S*/rxvision recovery database run`},
+	}, platformParts)
+
+	for _, part := range parts {
+		pattern := part.pattern
+		switch part.name {
+		case "worker":
+			pattern = `^\S*rxvision\S* worker`
+		case "agent":
+			pattern += `--name=east `
+		case "server":
+			var leader string
+			rxtest.Must(a.t, a.site.get("https://"+a.site.host+":7646/v1/status/leader", &leader))
+			pattern += ".*" + regexp.QuoteMeta(leader)
+		}
+		a.kill(part.name, pattern)
+	}
+}
+
+// kill kills the first process that matches a pattern, waits for its replacement, and checks the requests meanwhile.
+func (a *architecture) kill(name, pattern string) {
+	before := a.processes(pattern)
+	if len(before) == 0 {
+		a.t.Errorf("no %s is running", name)
+		return
+	}
+	victim := slices.Min(slices.Collect(maps.Keys(before)))
+	start := time.Now()
+	rxtest.Must(a.t, syscall.Kill(victim, syscall.SIGKILL))
+	a.site.await("a new "+name, func() error {
+		if now := a.processes(pattern); len(now) < len(before) || now[victim] != "" {
+			return fmt.Errorf("the processes are %v", now)
+		}
+		return nil
+	})
+	a.site.awaitServices(map[string]int{
+		"rxvision-mlflow?": 1, "rxvision-feast-server?": 1, "rxvision-feast-redis?": 1, "rxvision-model-products?": 2,
+	})
+	healthy := time.Since(start)
+	a.awaitAnswers()
+
+	succeeded, failed := a.load.since(start)
+	_, failedWrites := a.writes.since(start)
+	a.t.Logf("MEASURED killed %s: %d inferences and %d writes failed; all parts were healthy after %.1f s",
+		name, len(failed), len(failedWrites), healthy.Seconds())
+	if slices.Contains([]string{"cdn", "haproxy", "feast-redis"}, name) { // each request needs the only instance
+		back := slices.IndexFunc(succeeded, func(r shopRequest) bool {
+			return r.sent.After(start) && (len(failed) == 0 || r.sent.After(failed[len(failed)-1].sent))
+		})
+		a.measure("seconds without "+name, succeeded[back].ended.Sub(start).Seconds(), 10)
+	} else if len(failed) > 0 {
+		a.t.Errorf("%d requests failed while %s was killed: %v", len(failed), name, failed[0].err)
+	}
+}
+
+func (a *architecture) addStandby() {
+	a.run("site start-standby")
+	a.awaitOutput("rxvision recovery status", `(?s)standby at site west has replayed.*Missing +nothing`)
+}
+
+// database connects to the active site's PostgreSQL.
+func (a *architecture) database() *pgx.Conn {
+	password := a.site.shell("vault kv get -field=password rxvision-kv/postgres")
+	config, err := pgx.ParseConfig(fmt.Sprintf("postgres://postgres:%s@%s:7650/jobs", password, a.site.host))
+	rxtest.Must(a.t, err)
+	config.DialFunc = a.site.dial
+	conn, err := pgx.ConnectConfig(a.t.Context(), config)
+	rxtest.Must(a.t, err)
+	a.t.Cleanup(func() { conn.Close(context.Background()) })
+	return conn
+}
+
+// loseSite destroys east during a training, and follows the four steps of the guide.
+func (a *architecture) loseSite() {
+	var rows shopJournal
+	db := a.database()
+	_, err := db.Exec(a.t.Context(), "CREATE TABLE writes (n int)")
+	rxtest.Must(a.t, err)
+	a.keepWriting(&rows, func(r *shopRequest) error {
+		_, err := db.Exec(a.t.Context(), "INSERT INTO writes VALUES ($1)", r.n)
+		return err
+	})
+	training := a.train(900)
+	a.awaitOutput("nomad alloc logs "+training, "saved step 600")
+	loss := time.Now()
+	rxtest.Must(a.t, syscall.Kill(a.first, syscall.SIGKILL))
+	a.run(`tail --pid ` + strconv.Itoa(a.first) + ` -f /dev/null; rm -rf "$PLATFORM"/{east,private/s3/east}`)
+
+	// 1. Infrastructure
+	a.enter("west", "198.18.0.12")
+	a.awaitOutput("site run west ./recover.sh $PLATFORM/west/region status || true", `west \(standby\)`)
+
+	// 2. Data
+	start := time.Now()
+	a.t.Log(a.run("site run west ./recover.sh $PLATFORM/west/region promote --old-site-stopped"))
+
+	// 3. Validation, and 4. Traffic
+	a.awaitOutput(`curl -sS -m 5 --cacert $CDN_CA -H "X-Nomad-Token: $NOMAD_TOKEN" \
+		--data-binary @../fashion/images/0000-9.png "$CDN:9443/v1/models/products/classify?seller_id=1"`, "Ankle boot")
+	a.load.cdn.Store(&a.site.host)
+	a.measure("seconds from the promotion to answers through the CDN", a.awaitAnswers()[0].ended.Sub(start).Seconds(), 60)
+
+	kept := a.number(a.run("nomad var get -item n counter"))
+	a.measure("age of the oldest lost write to the state, in seconds", a.writes.oldestLost(kept, loss).Seconds(), 1)
+	rxtest.Must(a.t, a.database().QueryRow(a.t.Context(), "SELECT count(*) FROM writes").Scan(&kept))
+	a.measure("age of the oldest lost write to PostgreSQL, in seconds", rows.oldestLost(kept, loss).Seconds(), 10)
+
+	a.withoutFailures("the new site is completed", func() {
+		a.run("site run west ./install.sh $PLATFORM/west/region " + a.site.host)
+		if _, step := a.awaitTraining(training); step <= 400 {
+			a.t.Errorf("the training resumed at step %d, want a checkpoint after step 400", step)
+		}
+		a.awaitOutput("rxvision model link products", "champion +2 +2")
+		a.torchAnswers(2) // an artifact from the lost bucket
+		a.promote(3)
+		a.t.Log(a.awaitOutput("rxvision recovery status", `(?s).*primary at site west.*Missing +nothing.*`))
+	})
+}
