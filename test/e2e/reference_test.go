@@ -488,7 +488,7 @@ func (a *architecture) loseSite() {
 
 	// 3. Validation, and 4. Traffic
 	a.awaitOutput(`curl -sS -m 5 --cacert $CDN_CA -H "X-Nomad-Token: $NOMAD_TOKEN" \
-		--data-binary @../fashion/images/0000-9.png "$CDN:9443/v1/models/products/classify?seller_id=1"`, "Ankle boot")
+		--data-binary @../fashion/images/0000-9.png "$CDN:9443/v1/models/products/classify?seller_id=30"`, "Ankle boot")
 	a.load.cdn.Store(&a.site.host)
 	a.measure("seconds from the promotion to answers through the CDN", a.awaitAnswers()[0].ended.Sub(start).Seconds(), 60)
 

@@ -81,7 +81,7 @@ if [ -z "$standby" ]; then
 	say "$(nomad alloc logs -job train | grep registered)"
 	await "the import from MLflow" nomad job run -detach serve.nomad.hcl
 	await "the first answer" curl -fsS -o "$HOME/answer" -H @"$HOME/header" \
-		--data-binary @"$DATA/photos/0000-9.png" "https://$address:9443/v1/models/products/classify?seller_id=1"
+		--data-binary @"$DATA/photos/0000-9.png" "https://$address:9443/v1/models/products/classify?seller_id=30"
 	say "first answer through the CDN: $(jq -c '.classes[0]' "$HOME/answer")"
 fi
 touch "$dir/ready"
