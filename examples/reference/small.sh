@@ -5,3 +5,4 @@ export NOMAD_VAR_train_gpus=0 NOMAD_VAR_train_cpu=500 NOMAD_VAR_train_memory=204
 export NOMAD_VAR_image_size=64 NOMAD_VAR_steps=100
 export NOMAD_VAR_cpu=3000 NOMAD_VAR_memory=6144 NOMAD_VAR_disk=16384 # the agent's share of the host
 export NOMAD_VAR_cdn_cache_mb=512
+export NOMAD_VAR_check_interval=2s # each check is a TLS handshake
