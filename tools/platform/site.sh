@@ -47,6 +47,7 @@ for bucket in blobs backup; do cp "$world/private/s3.json" "$dir/region/$bucket.
 # 4. Spot nodes, which a cloud would start. Writing to spot-N.notice interrupts one.
 (
 	source "$dir/cluster.env"
+	umask 077
 	vault kv get -field=token rxvision-kv/agent >"$HOME/intro-token"
 	vault kv get -field=token rxvision-kv/consul-agent >"$HOME/consul-token"
 )
