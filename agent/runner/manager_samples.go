@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 )
@@ -21,6 +22,7 @@ func (m *Manager) Samples(now time.Time) (out []*pb.Sample) {
 		r.mu.Lock()
 		g := r.group()
 		alloc := r.alloc
+		loading := g != nil && loadsModel(g, r.local.Tasks, now)
 		r.mu.Unlock()
 		autoscaled := g != nil && g.Scaling != nil && g.Scaling.Enabled
 		if !autoscaled || alloc.ServerTerminal() {
@@ -32,7 +34,9 @@ func (m *Manager) Samples(now time.Time) (out []*pb.Sample) {
 			})
 		}
 		add := func(metric string, value float64) {
-			out = append(out, &pb.Sample{Of: r.id, Metric: metric, Value: value})
+			if !loading { // it is measured all the same, because each CPU sample starts where the last one ended
+				out = append(out, &pb.Sample{Of: r.id, Metric: metric, Value: value})
+			}
 		}
 		if requested(cluster.MetricCPU, cluster.MetricMemory) {
 			if cpu, memory, ok := r.utilization(now, g); ok {
@@ -62,6 +66,19 @@ func (m *Manager) Samples(now time.Time) (out []*pb.Sample) {
 		}
 	}
 	return out
+}
+
+// settleTime is how long after a model became ready a sample can still include its loading.
+const settleTime = 5 * time.Second
+
+// loadsModel reports whether a group's usage includes the loading of a model. That is no demand: if it counted, each
+// new replica would call for more.
+func loadsModel(g *cluster.TaskGroup, tasks map[string]*store.Task, now time.Time) bool {
+	return slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool {
+		local := tasks[t.Name]
+		settled := local != nil && local.Ready != 0 && now.Sub(local.Ready.Std()) >= settleTime
+		return t.Model != nil && !settled
+	})
 }
 
 // mean accumulates an average.
