@@ -72,7 +72,9 @@ func (c *clientFlags) clientWith(token string) (*client.Client, error) {
 	var httpClient *http.Client
 	if config != nil {
 		config.ServerName = c.serverName
-		httpClient = &http.Client{Transport: &http.Transport{TLSClientConfig: config, Proxy: http.ProxyFromEnvironment}}
+		httpClient = &http.Client{Transport: &http.Transport{
+			TLSClientConfig: config, Proxy: http.ProxyFromEnvironment, ExpectContinueTimeout: time.Second,
+		}}
 	}
 	return client.New(c.addr(), token, httpClient)
 }

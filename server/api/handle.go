@@ -384,9 +384,16 @@ func (w *recorder) WriteHeader(status int) {
 			// The request body has not been fully read, so close the connection after responding. Otherwise net/http
 			// would read the rest of the body first, and a slow client could delay the response.
 			w.Header().Set("Connection", "close")
+			closeGently(w.ResponseWriter)
 		}
 	}
 	w.ResponseWriter.WriteHeader(status)
+}
+
+// closeGently makes net/http wait briefly before it closes the connection. Closing with unread data sends a reset,
+// which can make a client or a proxy drop the response. An exceeded MaxBytesReader is the only way to ask for the wait.
+func closeGently(w http.ResponseWriter) {
+	_, _ = io.Copy(io.Discard, http.MaxBytesReader(w, io.NopCloser(strings.NewReader("x")), 0)) // always fails
 }
 
 func (w *recorder) Write(p []byte) (int, error) {
