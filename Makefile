@@ -218,7 +218,7 @@ test-platform: platform-programs feast #: install the platform under Nomad, kill
 
 .PHONY: test-reference
 REFERENCE_FOR ?= 1h
-test-reference: reference-programs nomad consul vault #: load the reference architecture for REFERENCE_FOR (1h), kill each process, then the site
+test-reference: reference-programs nomad consul vault #: under load, kill each process of the reference architecture, then its site; go on for REFERENCE_FOR (1h)
 	@$(call go_test,long/reference,-timeout 0 -run '^TestReferenceArchitecture$$' ./test/e2e -reference.duration $(REFERENCE_FOR))
 
 .PHONY: test-console

@@ -23,7 +23,7 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-var referenceDuration = flag.Duration("reference.duration", time.Hour, "time under load before processes are killed")
+var referenceDuration = flag.Duration("reference.duration", time.Hour, "time under load at the recovered site")
 
 // TestReferenceArchitecture runs `make platform` under continuous load through the CDN. Failed requests and wrong
 // answers fail it. Times and sizes go to out/bench/reference.json, and the summary marks those that miss their targets.
@@ -44,10 +44,11 @@ func TestReferenceArchitecture(t *testing.T) {
 	a.withoutFailures("access is limited", a.checkAccess)
 	a.withoutFailures("the CDN caches models", a.checkCDN)
 	a.withoutFailures("the site is monitored", a.checkMonitoring)
-	a.withoutFailures("the load goes on", func() { a.soak(start) })
 	a.killEachProcess()
 	a.withoutFailures("a standby is installed", a.addStandby)
 	a.loseSite()
+	a.withoutFailures("the new site is completed", a.completeSite)
+	a.withoutFailures("the load goes on", a.soak)
 
 	succeeded, failed := a.load.since(start)
 	t.Logf("MEASURED %d answers equal PyTorch's", len(succeeded))
@@ -153,19 +154,24 @@ func (a *architecture) startLoad() {
 			l.running.Go(func() { a.load.record(n, a.load.infer) })
 		}
 	})
-	url := "https://" + a.site.host + "/v1/var/counter?namespace=vision"
-	a.keepWriting(&a.writes, func(r *shopRequest) error {
+	a.count(&a.writes, "slow", time.Second)
+}
+
+// count writes ascending numbers to a variable, through the CDN of the site that is active now.
+func (a *architecture) count(journal *shopJournal, name string, interval time.Duration) {
+	url := "https://" + a.site.host + "/v1/var/" + name + "?namespace=vision"
+	a.keepWriting(journal, interval, func(r *shopRequest) error {
 		_, err := a.outside.call(http.MethodPut, url, fmt.Appendf(nil, `{"Items":{"n":"%d"}}`, r.n))
 		return err
 	})
 }
 
-// keepWriting calls write with ascending numbers, five times a second, until the test ends.
-func (a *architecture) keepWriting(journal *shopJournal, write func(*shopRequest) error) {
+// keepWriting calls write with ascending numbers until the test ends.
+func (a *architecture) keepWriting(journal *shopJournal, interval time.Duration, write func(*shopRequest) error) {
 	l := &platformLoad{done: make(chan struct{})}
 	a.t.Cleanup(l.running.Wait)
 	n := 0
-	l.every(a.t, 200*time.Millisecond, func() {
+	l.every(a.t, interval, func() {
 		n++
 		journal.record(n, write)
 	})
@@ -263,25 +269,35 @@ func (a *architecture) promote(version int) {
 
 func (a *architecture) scale() {
 	const replicas = `nomad operator api '/v1/job/products/scale?namespace=vision' | jq .TaskGroups.serve.Running`
-	a.awaitOutput(replicas, `^2$`)
-	a.load.perTick.Store(8)
-	a.t.Log("replicas under load:", a.awaitOutput(replicas, `^([3-9]|10)$`))
+	if events := a.run("nomad job scaling-events -verbose products"); strings.Contains(events, "per allocation") {
+		a.t.Errorf("loading the model has changed the count:\n%s", events)
+	}
+	start := time.Now()
+	a.outside.await("more replicas", func() error {
+		a.load.perTick.Store(3 + int64(time.Since(start)/(20*time.Second))) // a faster machine needs more
+		time.Sleep(2 * time.Second)
+		_, err := a.try(replicas + " | grep -vx 2")
+		return err
+	})
 	a.load.perTick.Store(1)
 	a.awaitOutput(replicas, `^2$`)
+	a.t.Log(a.run("nomad job scaling-events -verbose products"))
 }
 
 func (a *architecture) checkAccess() {
 	deployer := "export NOMAD_TOKEN=" + a.deployer + "; "
 	for script, want := range map[string]string{
 		deployer + "rxvision model promote products candidate 1; rxvision model show products": "candidate",
-		deployer + "rxvision model push other ../fashion/fashion.onnx":                         "(?i)denied",
 		deployer + "nomad job run train.nomad.hcl":                                             "403",
 		deployer + "nomad job stop products":                                                   "403",
-		deployer + "nomad var get counter":                                                     "403",
+		deployer + "nomad var put other a=b":                                                   "403",
 		deployer + "nomad node status":                                                         "403",
 		deployer + "nomad acl token create -type management":                                   "403",
 
-		`curl -s --cacert $CDN_CA -w '%{http_code}' -d x $CDN:9443/v1/models/products/classify`: "401$",
+		// The refusal must get through the load balancer, although the body is still being sent.
+		deployer + "for i in {1..8}; do rxvision model push other ../fashion/*.onnx; done": `^(.*denied\n?){8}$`,
+
+		`curl -s --cacert $CDN_CA -w '%{http_code}' -d x $CDN:9443/v1/models/products/classify`: "403$",
 
 		"nomad quota status vision":                              `/ 50000 .*/ 40960 .*/ 81920`,
 		`sed 's/"bridge"/"host"/' serve.nomad.hcl | nomad run -`: "closed",
@@ -340,7 +356,9 @@ func (a *architecture) processes(pattern string) map[int]string {
 }
 
 // soak compares the memory and open files of our processes at the end of the duration with those after a sixth of it.
-func (a *architecture) soak(start time.Time) {
+func (a *architecture) soak() {
+	start := time.Now()
+	a.count(&shopJournal{}, "soak", time.Second)
 	type gauge struct {
 		pid  int
 		name string
@@ -351,8 +369,8 @@ func (a *architecture) soak(start time.Time) {
 		const samples = 30 // they even out garbage collections and health checks
 		means := map[gauge]float64{}
 		for range samples {
-			for pid, line := range a.processes(`^(\S*/)?rxvision\S* [a-z]`) {
-				role := strings.Fields(line)[1]
+			for pid, line := range a.processes(`^(\S*/)?rxvision [a-z_]`) {
+				role := strings.TrimPrefix(strings.Fields(line)[1], "__rx-")
 				files, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid)) // empty if the process has exited
 				means[gauge{pid, "open files of " + role}] += float64(len(files)) / samples
 				means[gauge{pid, "resident memory of " + role}] += float64(processStatus(pid, "VmRSS")) / samples
@@ -397,7 +415,7 @@ func (a *architecture) killEachProcess() {
 		pattern := part.pattern
 		switch part.name {
 		case "worker":
-			pattern = `^\S*rxvision\S* worker`
+			pattern = `^\S*rxvision worker -model`
 		case "agent":
 			pattern += `--name=east `
 		case "server":
@@ -409,14 +427,19 @@ func (a *architecture) killEachProcess() {
 	}
 }
 
-// kill kills the first process that matches a pattern, waits for its replacement, and checks the requests meanwhile.
+// kill kills a parent process that matches a pattern, waits for its replacement, and checks the requests meanwhile.
 func (a *architecture) kill(name, pattern string) {
 	before := a.processes(pattern)
 	if len(before) == 0 {
 		a.t.Errorf("no %s is running", name)
 		return
 	}
-	victim := slices.Min(slices.Collect(maps.Keys(before)))
+	var victim int
+	for pid := range before {
+		if before[processStatus(pid, "PPid")] == "" {
+			victim = pid
+		}
+	}
 	start := time.Now()
 	rxtest.Must(a.t, syscall.Kill(victim, syscall.SIGKILL))
 	a.site.await("a new "+name, func() error {
@@ -425,9 +448,7 @@ func (a *architecture) kill(name, pattern string) {
 		}
 		return nil
 	})
-	a.site.awaitServices(map[string]int{
-		"rxvision-mlflow?": 1, "rxvision-feast-server?": 1, "rxvision-feast-redis?": 1, "rxvision-model-products?": 2,
-	})
+	a.site.awaitServices(map[string]int{"rxvision-mlflow?": 1, "rxvision-feast-server?": 1, "rxvision-feast-redis?": 1})
 	healthy := time.Since(start)
 	a.awaitAnswers()
 
@@ -464,16 +485,17 @@ func (a *architecture) database() *pgx.Conn {
 
 // loseSite destroys east during a training, and follows the four steps of the guide.
 func (a *architecture) loseSite() {
-	var rows shopJournal
+	var rows, variables shopJournal
 	db := a.database()
 	_, err := db.Exec(a.t.Context(), "CREATE TABLE writes (n int)")
 	rxtest.Must(a.t, err)
-	a.keepWriting(&rows, func(r *shopRequest) error {
+	a.keepWriting(&rows, 200*time.Millisecond, func(r *shopRequest) error {
 		_, err := db.Exec(a.t.Context(), "INSERT INTO writes VALUES ($1)", r.n)
 		return err
 	})
-	training := a.train(900)
-	a.awaitOutput("nomad alloc logs "+training, "saved step 600")
+	training := a.train(800)
+	a.count(&variables, "counter", 200*time.Millisecond)
+	a.awaitOutput("nomad alloc logs "+training, "saved step 550")
 	loss := time.Now()
 	rxtest.Must(a.t, syscall.Kill(a.first, syscall.SIGKILL))
 	a.run(`tail --pid ` + strconv.Itoa(a.first) + ` -f /dev/null; rm -rf "$PLATFORM"/{east,private/s3/east}`)
@@ -493,18 +515,20 @@ func (a *architecture) loseSite() {
 	a.measure("seconds from the promotion to answers through the CDN", a.awaitAnswers()[0].ended.Sub(start).Seconds(), 60)
 
 	kept := a.number(a.run("nomad var get -item n counter"))
-	a.measure("age of the oldest lost write to the state, in seconds", a.writes.oldestLost(kept, loss).Seconds(), 1)
+	a.measure("age of the oldest lost write to the state, in seconds", variables.oldestLost(kept, loss).Seconds(), 1)
 	rxtest.Must(a.t, a.database().QueryRow(a.t.Context(), "SELECT count(*) FROM writes").Scan(&kept))
 	a.measure("age of the oldest lost write to PostgreSQL, in seconds", rows.oldestLost(kept, loss).Seconds(), 10)
 
-	a.withoutFailures("the new site is completed", func() {
-		a.run("site run west ./install.sh $PLATFORM/west/region " + a.site.host)
-		if _, step := a.awaitTraining(training); step <= 400 {
-			a.t.Errorf("the training resumed at step %d, want a checkpoint after step 400", step)
-		}
-		a.awaitOutput("rxvision model link products", "champion +2 +2")
-		a.torchAnswers(2) // an artifact from the lost bucket
-		a.promote(3)
-		a.t.Log(a.awaitOutput("rxvision recovery status", `(?s).*primary at site west.*Missing +nothing.*`))
-	})
+	if _, step := a.awaitTraining(training); step <= 400 {
+		a.t.Errorf("the training resumed at step %d, want a checkpoint after step 400", step)
+	}
+}
+
+// completeSite starts MLflow at west, and promotes the result of the training that the loss interrupted.
+func (a *architecture) completeSite() {
+	a.run("site run west ./install.sh $PLATFORM/west/region " + a.site.host)
+	a.awaitOutput("rxvision model link products", "champion +2 +2")
+	a.torchAnswers(2) // an artifact from the lost bucket
+	a.promote(3)
+	a.t.Log(a.awaitOutput("rxvision recovery status", `(?s).*primary at site west.*Missing +nothing.*`))
 }

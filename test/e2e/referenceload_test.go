@@ -86,15 +86,15 @@ type shopLoad struct {
 	versions atomic.Pointer[[][]torchAnswer] // from version 1
 }
 
-// infer sends a photo. Every other one gets unique trailing bytes, so that it misses the response cache.
+// infer sends a photo. Unique trailing bytes make every fourth one miss the response cache, and all at a high load.
 func (l *shopLoad) infer(r *shopRequest) error {
 	versions := *l.versions.Load()
-	i := r.n / 2 % len(versions[0])
+	i := r.n / 4 % len(versions[0])
 	photo, err := os.ReadFile(rxtest.Path("examples/fashion/images/" + versions[0][i].Photo))
 	if err != nil {
 		return err
 	}
-	if r.n%2 == 1 {
+	if r.n%4 == 0 || l.perTick.Load() > 1 {
 		photo = fmt.Append(photo, r.n)
 	}
 	url := fmt.Sprintf("https://%s:9443/v1/models/products/classify?seller_id=%d", *l.cdn.Load(), versions[0][i].Seller)

@@ -24,7 +24,7 @@ destroy/2)
 	;;
 run/[3-9] | run/??)
 	pid=$(first_process "$2")
-	exec nsenter --target "$pid" --net --mount --wdns="$PWD" env -i PATH="$PATH" HOME="$world/$2/private" \
+	exec nsenter --target "$pid" --pid --net --mount --wdns="$PWD" env -i PATH="$PATH" HOME="$world/$2/private" \
 		bash -c 'source "$0" && "$@"' "$world/$2/cluster.env" "${@:3}"
 	;;
 *)
