@@ -76,6 +76,12 @@ run() {
 	done
 }
 
+# materialize fills the online features now or, at a standby, right after its promotion.
+materialize() {
+	run feast-materialize
+	nomad job periodic force -detach rxvision-feast-materialize >/dev/null
+}
+
 # is_running JOB succeeds if an allocation of the job runs. Otherwise it prints the last event of each task.
 is_running() {
 	local format='{{range .}}{{if eq .DesiredStatus "run"}}[{{.ClientStatus}}]{{range .TaskStates}}{{$last := ""}}
@@ -211,7 +217,7 @@ await "the servers to appear in Consul" servers is_registered
 [ -z "${NOMAD_VAR_cdn_cert_file:-}" ] || NOMAD_VAR_cdn_ca=$(<"$dir/ca.pem") run cdn
 if is_standby; then
 	run agents prometheus
-	[ -z "${NOMAD_VAR_feast_projects:-}" ] || run feast-materialize
+	[ -z "${NOMAD_VAR_feast_projects:-}" ] || materialize
 	for job in "${jobs[@]}"; do await "rxvision-$job to run" "$job" is_running "$job"; done
 	echo "The standby is installed."
 	exit
@@ -249,8 +255,8 @@ if [ -n "${NOMAD_VAR_feast_projects:-}" ]; then
 	await "rxvision-feast-redis to run" feast-redis is_running feast-redis
 	run feast-apply
 	await "Feast's definitions to be applied" feast-apply is_applied
-	run feast-materialize feast-server
-	nomad job periodic force -detach rxvision-feast-materialize >/dev/null
+	materialize
+	run feast-server
 	[ -z "${NOMAD_VAR_feast_records:-}" ] || run feast-skew
 fi
 

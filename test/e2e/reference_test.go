@@ -429,21 +429,21 @@ func (a *architecture) killEachProcess() {
 
 // kill kills a parent process that matches a pattern, waits for its replacement, and checks the requests meanwhile.
 func (a *architecture) kill(name, pattern string) {
-	before := a.processes(pattern)
+	parents := func() []int {
+		found := a.processes(pattern)
+		isChild := func(pid int) bool { return found[processStatus(pid, "PPid")] != "" }
+		return slices.DeleteFunc(slices.Collect(maps.Keys(found)), isChild)
+	}
+	before := parents()
 	if len(before) == 0 {
 		a.t.Errorf("no %s is running", name)
 		return
 	}
-	var victim int
-	for pid := range before {
-		if before[processStatus(pid, "PPid")] == "" {
-			victim = pid
-		}
-	}
+	victim := before[0]
 	start := time.Now()
 	rxtest.Must(a.t, syscall.Kill(victim, syscall.SIGKILL))
 	a.site.await("a new "+name, func() error {
-		if now := a.processes(pattern); len(now) < len(before) || now[victim] != "" {
+		if now := parents(); len(now) < len(before) || slices.Contains(now, victim) {
 			return fmt.Errorf("the processes are %v", now)
 		}
 		return nil

@@ -2,13 +2,38 @@
 
 The registry remembers how far each view is materialized, but not where to. After a promotion or the loss of Redis's
 volume, an incremental run would therefore leave the store empty. A key in Redis tells whether it was ever filled.
+
+At a standby site, the script waits for the promotion.
 """
 
+import pathlib
+import time
 from datetime import datetime, timezone
 
+import sqlalchemy
 from feast import FeatureStore
 from feast.infra.online_stores.redis import RedisOnlineStore
+from feast.repo_config import load_repo_config
 
+
+def wait_until_writable(url):
+    """Waits while PostgreSQL is a standby. Raises OperationalError if it is unreachable for five minutes."""
+    engine, reached = sqlalchemy.create_engine(url), time.monotonic()
+    print("Waiting until the registry accepts writes.", flush=True)
+    while True:
+        try:
+            with engine.connect() as connection:
+                if not connection.scalar(sqlalchemy.text("SELECT pg_is_in_recovery()")):
+                    return
+            reached = time.monotonic()
+        except sqlalchemy.exc.OperationalError:
+            if time.monotonic() - reached > 300:
+                raise
+        time.sleep(1)
+
+
+secrets = pathlib.Path("secrets")
+wait_until_writable(load_repo_config(secrets, secrets / "feature_store.yaml").registry.path)
 store = FeatureStore("secrets")
 redis = RedisOnlineStore()._get_client(store.config.online_store)
 key = f"rxvision:materialized:{store.project}"
