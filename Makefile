@@ -222,8 +222,8 @@ test-reference: reference-programs nomad consul vault #: under load, kill each p
 	@$(call go_test,long/reference,-timeout 0 -run '^TestReferenceArchitecture$$' ./test/e2e -reference.duration $(REFERENCE_FOR))
 
 .PHONY: test-console
-test-console: lab ort nomad #: drive the console with Chromium against real regions, and test the CDN; screenshots go to out/console
-	@tools/debian.sh chromium fonts-inter prometheus haproxy varnish gcc libc6-dev
+test-console: lab ort nomad llm #: drive the console with Chromium against real regions, and test the CDN; screenshots go to out/console
+	@tools/debian.sh chromium fonts-inter prometheus haproxy varnish redis-server curl gcc libc6-dev
 	@tools/console.sh check
 	@$(with_nomad); tools/console.sh run console.spec cdn.spec $(TESTFLAGS)
 
@@ -338,7 +338,7 @@ fuzz: #: run each fuzz target for FUZZTIME (20s)
 
 ##@ Benchmarks
 # The benchmarks find the pinned nomad on PATH.
-with_nomad = nomad=$$(tools/server.sh nomad out/tools | tail -n 1) && export PATH="$${nomad%/*}:$$PATH"
+with_nomad = nomad=$$(tools/server.sh nomad out/tools $(NOMAD_TAG) | tail -n 1) && export PATH="$${nomad%/*}:$$PATH"
 
 .PHONY: bench-serve
 bench-serve: lab ort #: compare worker and gateway with bare ONNX Runtime and other servers: requests/s, latency, CPU
@@ -396,7 +396,8 @@ bench-api: lab ort nomad #: compare with Nomad how 1,000 event streams and 1,000
 	@$(with_nomad); out/bin/rxlab bench api --nomad "$$(command -v nomad)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/api.json $(BENCHFLAGS)
 
 .PHONY: bench-console
-bench-console: lab nomad #: measure the console in Chromium with 10,000 jobs and in a large region, and the CDN's savings
+bench-console: NOMAD_TAG := ui
+bench-console: lab #: measure the console in Chromium with 10,000 jobs and in a large region, and the CDN's savings
 	@tools/debian.sh chromium haproxy varnish
 	@$(with_nomad); tools/console.sh run bench.spec $(BENCHFLAGS); tools/console.sh run cdn.spec --grep '100 downloads'
 

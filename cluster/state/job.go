@@ -109,6 +109,11 @@ func (s *Snapshot) Summary(ws WatchSet, k cluster.JobKey) *cluster.JobSummary {
 	return first[cluster.JobSummary](s.txn, ws, TableSummaries, "id", k.Namespace, k.ID)
 }
 
+// Summaries returns the counts of all jobs, sorted by namespace and ID.
+func (s *Snapshot) Summaries(ws WatchSet) []*cluster.JobSummary {
+	return list[cluster.JobSummary](s.txn, ws, TableSummaries, "id_prefix", "")
+}
+
 // MaxJobVersions limits the stored versions of a job. The newest stable version is kept regardless.
 const MaxJobVersions = 6
 

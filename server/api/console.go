@@ -1,6 +1,7 @@
 package api
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -9,12 +10,14 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/console"
@@ -34,14 +37,17 @@ type Console struct {
 
 // Limits of the console's routes.
 const (
-	changeSpacing   = 500 * time.Millisecond // between two lines of a stream
+	changeSpacing   = 500 * time.Millisecond // a stream has at most one line in each such period
 	changeHeartbeat = 3 * time.Second
 	maxSearchText   = 256 // bytes
 	maxHistory      = 31 * 24 * time.Hour
 	maxHistoryCalls = 8
-	maxTries        = 16       // concurrent requests to the gateway
-	maxTryRequest   = 64 << 20 // bytes
-	maxTryResponse  = 8 << 20  // bytes
+	maxTries        = 16        // concurrent requests to the gateway
+	maxTryRequest   = 64 << 20  // bytes
+	maxTryResponse  = 8 << 20   // bytes
+	maxTryText      = 256 << 10 // bytes
+	maxTryTokens    = 256       // of a language model's answer
+	maxSharedPages  = 256
 	tryTimeout      = 2 * time.Minute
 )
 
@@ -90,13 +96,16 @@ func (s *Server) consoleSession(r *request) (any, error) {
 	return out, nil
 }
 
+type showFunc func(s *Server, r *request, f console.Filter) (any, error)
+
 // view returns a handler that catches up with the leader, parses the parameters of a list, and calls show.
-func view(show func(s *Server, r *request, f console.Filter) (any, error)) handlerFunc {
+func view(show showFunc) handlerFunc {
 	return func(s *Server, r *request) (any, error) {
 		offset, offsetErr := query.Int(r.query, "offset", 0)
 		limit, limitErr := query.Int(r.query, "limit", console.MaxPage)
+		seen, seenErr := query.Int(r.query, "seen", 0)
 		text := r.query.Get("q")
-		switch err := errors.Join(offsetErr, limitErr); {
+		switch err := errors.Join(offsetErr, limitErr, seenErr); {
 		case err != nil:
 			return nil, err
 		case offset < 0 || limit < 1 || limit > console.MaxPage:
@@ -109,8 +118,64 @@ func view(show func(s *Server, r *request, f console.Filter) (any, error)) handl
 			return nil, err
 		}
 		r.http.Header().Set("Cache-Control", "no-store")
+		r.seen = min(uint64(max(0, seen)), s.snapshot().Index(nil))
 		return show(s, r, console.Filter{Text: text, State: r.query.Get("state"), Offset: int(offset), Limit: int(limit)})
 	}
+}
+
+// sharedPages holds the responses of the current period of changeSpacing, in which all open consoles reload.
+type sharedPages struct {
+	mu     sync.Mutex
+	period time.Time
+	pages  map[pageKey]*sharedPage
+}
+
+type pageKey struct {
+	route  *route
+	filter console.Filter
+	acl    *acl.ACL
+	state  *state.State
+}
+
+type sharedPage struct {
+	mu    sync.Mutex
+	index uint64 // the body has all changes up to here
+	body  *sharedBody
+}
+
+func (p *sharedPages) get(key pageKey) *sharedPage {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if period := time.Now().Truncate(changeSpacing); !period.Equal(p.period) || len(p.pages) == maxSharedPages {
+		p.period = period
+		p.pages = map[pageKey]*sharedPage{}
+	}
+	if p.pages[key] == nil {
+		p.pages[key] = new(sharedPage)
+	}
+	return p.pages[key]
+}
+
+// sharedView is like view, for a response that depends only on the filter and the caller's permissions. Consoles with
+// the same policies share it.
+func sharedView(show showFunc) handlerFunc {
+	return view(func(s *Server, r *request, f console.Filter) (any, error) {
+		if r.seen == 0 {
+			return show(s, r, f)
+		}
+		page := s.pages.get(pageKey{r.route, f, r.caller.ACL, s.cfg.Store.State()})
+		page.mu.Lock()
+		defer page.mu.Unlock()
+		if page.index < r.seen {
+			value, err := show(s, r, f)
+			if err != nil {
+				return nil, err
+			}
+			page.index = r.seen
+			page.body = &sharedBody{value: value}
+		}
+		return page.body, nil
+	})
 }
 
 func (s *Server) snapshot() *state.Snapshot { return s.cfg.Store.State().Snapshot() }
@@ -120,15 +185,15 @@ func (s *Server) consoleOverview(r *request, _ console.Filter) (any, error) {
 	if s.cfg.Console.BackupProblems != nil {
 		problems = s.cfg.Console.BackupProblems()
 	}
-	return s.views.Overview(r.Context(), r.caller.ACL, problems)
+	return s.views.At(r.seen).Overview(r.Context(), r.caller.ACL, problems)
 }
 
 func (s *Server) consoleSearch(r *request, f console.Filter) (any, error) {
-	return s.views.Search(r.Context(), r.caller.ACL, f.Text)
+	return s.views.At(r.seen).Search(r.Context(), r.caller.ACL, f.Text)
 }
 
 func (s *Server) consoleJobs(r *request, f console.Filter) (any, error) {
-	return s.views.Jobs(r.Context(), r.caller.ACL, f)
+	return s.views.At(r.seen).Jobs(r.Context(), r.caller.ACL, f)
 }
 
 func (s *Server) consoleJob(r *request, f console.Filter) (any, error) {
@@ -141,11 +206,11 @@ func (s *Server) consoleJob(r *request, f console.Filter) (any, error) {
 }
 
 func (s *Server) consoleNodes(r *request, f console.Filter) (any, error) {
-	return s.views.Nodes(r.Context(), f)
+	return s.views.At(r.seen).Nodes(r.Context(), f)
 }
 
 func (s *Server) consoleGPUs(r *request, _ console.Filter) (any, error) {
-	return s.views.GPUs(r.Context())
+	return s.views.At(r.seen).GPUs(r.Context())
 }
 
 func (s *Server) consoleNode(r *request, _ console.Filter) (any, error) {
@@ -158,7 +223,7 @@ func (s *Server) consoleNode(r *request, _ console.Filter) (any, error) {
 }
 
 func (s *Server) consoleModels(r *request, f console.Filter) (any, error) {
-	return s.views.Models(r.Context(), r.caller.ACL, f)
+	return s.views.At(r.seen).Models(r.Context(), r.caller.ACL, f)
 }
 
 func (s *Server) consoleModel(r *request, _ console.Filter) (any, error) {
@@ -183,11 +248,11 @@ func (s *Server) consoleTraffic(r *request, _ console.Filter) (any, error) {
 			return nil, badRequest("invalid period %q: use a duration from 10m to %.0fh", errtext.Clip(text), maxHistory.Hours())
 		}
 	}
-	var models []string
+	var models []*cluster.Model
 	only := r.query.Get("model")
 	for _, m := range s.snapshot().Models(nil) {
 		if (only == "" || only == m.Name) && r.may(acl.ModelRead, "", m.Name) {
-			models = append(models, m.Name)
+			models = append(models, m)
 		}
 	}
 
@@ -217,21 +282,18 @@ func (s *Server) consoleChanges(r *request) (any, error) {
 		return nil, err
 	}
 	return streamFunc(func(w http.ResponseWriter) error {
-		_, subscription := s.cfg.Store.State().Subscribe(eventBuffer)
-		defer subscription.Close()
+		watcher, line := console.Watch(s.cfg.Store.State())
+		defer watcher.Close()
 		w.Header().Set("Content-Type", "application/x-ndjson")
 		w.Header().Set("Cache-Control", "no-store")
-		for line := new(console.Changes); ; {
+		for {
 			leader, _ := s.cfg.Store.Leader()
 			line.Leader = leader != ""
 			if err := errors.Join(json.NewEncoder(w).Encode(line), http.NewResponseController(w).Flush()); err != nil {
 				return err
 			}
-			if len(line.Topics) > 0 && !sleep.For(r.Context(), changeSpacing) {
-				return r.Context().Err()
-			}
 			var err error
-			if line, err = awaitChanges(r.Context(), r.caller.ACL, subscription); err != nil {
+			if line, err = awaitChanges(r.Context(), r.caller.ACL, watcher); err != nil {
 				return err
 			}
 			if err := s.authorize(r); err != nil { // the token may have expired
@@ -242,26 +304,72 @@ func (s *Server) consoleChanges(r *request) (any, error) {
 }
 
 // awaitChanges waits until there are changes that the caller may see, but at most for changeHeartbeat.
-func awaitChanges(ctx context.Context, caller *acl.ACL, changes *state.Subscription) (*console.Changes, error) {
+// All streams look at the same moments, so that their pages can share one summary.
+func awaitChanges(ctx context.Context, caller *acl.ACL, watcher *console.Watcher) (*console.Changes, error) {
 	wait, cancel := context.WithTimeout(ctx, changeHeartbeat)
 	defer cancel()
-	line := new(console.Changes)
-	for range eventBuffer {
-		set, err := changes.Next(wait)
-		if err != nil && errors.Is(err, wait.Err()) {
-			break
+	for sleep.For(ctx, time.Until(time.Now().Truncate(changeSpacing).Add(changeSpacing))) {
+		line, err := watcher.Next(wait, caller)
+		if err != nil || len(line.Topics) > 0 || wait.Err() != nil {
+			return line, err
 		}
+	}
+	return nil, ctx.Err()
+}
+
+// gatewayRequest returns the request with which the console tries a version of a model.
+func gatewayRequest(ctx context.Context, r *request, gateway *url.URL, version int64) (*http.Request, error) {
+	model := r.params["model"]
+	path := "/models/" + model
+	if version > 0 {
+		path += fmt.Sprint("/versions/", version)
+		model += fmt.Sprint(":", version)
+	}
+	var body io.Reader = http.MaxBytesReader(r.http, r.Body, maxTryRequest)
+	length := r.ContentLength
+	contentType := "application/json"
+
+	switch task := r.query.Get("task"); task {
+	case "metadata":
+		return http.NewRequestWithContext(ctx, http.MethodGet, gateway.JoinPath("v2", path).String(), nil)
+	case "classify", "detect", "embed":
+		path = "/v1" + path + "/" + task
+		contentType = "application/octet-stream"
+	case "infer":
+		path = "/v2" + path + "/infer"
+	case "chat", "embed-text": // the JSON is written here, so that it names the model that was authorized and audited
+		text, err := io.ReadAll(http.MaxBytesReader(r.http, r.Body, maxTryText))
+		if err != nil {
+			return nil, badRequest("read the text, which may have %d bytes: %v", maxTryText, err)
+		}
+		path = openai.PathEmbed
+		fields := map[string]any{"model": model, "input": string(text)}
+		if task == "chat" {
+			path = openai.PathChat
+			messages := []map[string]string{{"role": "user", "content": string(text)}}
+			fields = map[string]any{"model": model, "messages": messages, "max_tokens": maxTryTokens}
+		}
+		encoded, err := json.Marshal(fields)
 		if err != nil {
 			return nil, err
 		}
-		if line.Add(caller, set); len(line.Topics) > 0 {
-			cancel() // from now on, Next returns only what has already arrived
-		}
+		body = bytes.NewReader(encoded)
+		length = int64(len(encoded))
+	default:
+		return nil, badRequest("unknown task %q: use classify, detect, embed, infer, chat, embed-text or metadata",
+			errtext.Clip(task))
 	}
-	return line, ctx.Err()
+
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, gateway.JoinPath(path).String(), body)
+	if err != nil {
+		return nil, err
+	}
+	req.ContentLength = length
+	req.Header.Set("Content-Type", contentType)
+	return req, nil
 }
 
-// tryModel sends a photo or tensors to a gateway with the caller's token, and returns the gateway's JSON.
+// tryModel sends a photo, a text or tensors to a gateway with the caller's token, and returns the gateway's JSON.
 func (s *Server) tryModel(r *request) (any, error) {
 	c := s.cfg.Console
 	if c.Gateway == nil {
@@ -274,20 +382,6 @@ func (s *Server) tryModel(r *request) (any, error) {
 	if version < 0 {
 		return nil, badRequest("invalid version %d: use a version's number, or 0 for the default", version)
 	}
-	path := "/models/" + r.params["model"]
-	if version > 0 {
-		path += fmt.Sprint("/versions/", version)
-	}
-	contentType := "application/octet-stream"
-	switch task := r.query.Get("task"); task {
-	case "classify", "detect", "embed":
-		path = "/v1" + path + "/" + task
-	case "infer":
-		path = "/v2" + path + "/infer"
-		contentType = "application/json"
-	default:
-		return nil, badRequest("unknown task %q: use classify, detect, embed or infer", errtext.Clip(task))
-	}
 	if _, err := s.acquire(r, s.tries, ""); err != nil {
 		return nil, err
 	}
@@ -295,13 +389,10 @@ func (s *Server) tryModel(r *request) (any, error) {
 	ctx, cancel := context.WithTimeout(r.Context(), tryTimeout)
 	defer cancel()
 	_ = http.NewResponseController(r.http).SetReadDeadline(time.Now().Add(tryTimeout)) // unsupported by test recorders
-	body := http.MaxBytesReader(r.http, r.Body, maxTryRequest)
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.Gateway.JoinPath(path).String(), body)
+	req, err := gatewayRequest(ctx, r, c.Gateway, version)
 	if err != nil {
 		return nil, err
 	}
-	req.ContentLength = r.ContentLength
-	req.Header.Set("Content-Type", contentType)
 	if secret := acl.Secret(r.Header); secret != "" {
 		req.Header.Set("Authorization", "Bearer "+secret)
 	}
@@ -325,7 +416,11 @@ func relayAnswer(res *http.Response) (any, error) {
 			"the response has more than %d bytes: call the gateway directly", maxTryResponse)
 	case res.StatusCode != http.StatusOK:
 		failure := struct{ Error string }{"the gateway responded with " + res.Status}
-		_ = json.Unmarshal(answer, &failure) // keeps the status if the body is something else
+		_ = json.Unmarshal(answer, &failure)                // keeps the status if the body is something else
+		var nested struct{ Error struct{ Message string } } // as in the OpenAI API
+		if json.Unmarshal(answer, &nested) == nil && nested.Error.Message != "" {
+			failure.Error = nested.Error.Message
+		}
 		status := max(res.StatusCode, http.StatusBadRequest)
 		return nil, &statusError{status, badRequest("%s", strings.TrimSpace(failure.Error))}
 	}

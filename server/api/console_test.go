@@ -3,7 +3,9 @@ package api_test
 import (
 	"bufio"
 	"encoding/json"
+	"fmt"
 	"io"
+	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -14,6 +16,8 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/server/api"
 	"github.com/rxvision/rxvision/server/console"
 )
@@ -31,6 +35,8 @@ func TestConsoleHidesOtherTenants(t *testing.T) {
 		{"overview", tenant, `"fashion"`, `"secret"`},
 		{"overview", tenant, `"Nodes":null`, `"Nodes":{`},
 		{"jobs", tenant, `"Total":1`, `"hidden"`},
+		{"jobs?seen=1", tenant, `"Total":1`, `"hidden"`},
+		{"overview?seen=1", tenant, `"web"`, `"hidden"`},
 		{"jobs?q=HID", tenant, `"States":{}`, `"hidden"`},
 		{"models", tenant, `"Total":1`, `"secret"`},
 		{"tenants", tenant, `"default"`, `"dev"`},
@@ -75,11 +81,51 @@ func TestConsolePages(t *testing.T) {
 		"invalid offset 0 or limit 201: use an offset of 0 or more, and a limit from 1 to 200")
 }
 
+// TestConsoleJobsFollowChanges compares the list that the server updates and shares with one that is computed anew.
+func TestConsoleJobsFollowChanges(t *testing.T) {
+	g := newACLServer(t)
+	admin := g.managementToken()
+	random := rand.New(rand.NewPCG(rxtest.Seed(t), 0))
+	for step := range 40 {
+		for range random.IntN(4) {
+			if id := fmt.Sprint("x", random.IntN(12)); random.IntN(3) > 0 {
+				g.job(id, func(j *cluster.Job) { j.Priority = step + 1 })
+			} else {
+				g.request("DELETE", "/v1/job/"+id+"?purge=true", "", admin)
+			}
+		}
+		if step == 20 { // changes the job's summary
+			g.apply(&state.UpdateAllocs{
+				Allocs: []*cluster.Allocation{{ID: webAlloc, ClientStatus: cluster.AllocClientFailed}},
+			})
+		}
+
+		snapshot := g.store.State().Snapshot
+		page, err := console.NewViews(snapshot, nil).Jobs(t.Context(), acl.All, console.Filter{Limit: console.MaxPage})
+		rxtest.Must(t, err)
+		want, _ := json.Marshal(page)
+		got := g.request("GET", fmt.Sprint("/v1/console/jobs?seen=", snapshot().Index(nil)), "", admin)
+		g.expect(fmt.Sprint("step ", step), got, 200, string(want))
+	}
+}
+
+func TestHead(t *testing.T) {
+	g := newACLServer(t)
+	for path, want := range map[string]int{"/": 200, "/ui": 302, "/ui/jobs": 200, "/v1/console/stream": 405} {
+		if got := g.request("HEAD", path, "", "").status; got != want {
+			t.Errorf("%s: got status %d, want %d", path, got, want)
+		}
+	}
+}
+
 func TestConsoleTrafficCoversOnlyReadableModels(t *testing.T) {
 	var asked []string
 	g := newACLServer(t, func(c *api.Config) {
-		c.Console.Samples = func(models []string, _ string, _ time.Time, n int) []float64 {
-			asked = models
+		c.Console.Samples = func(models []*cluster.Model, _ string, _ time.Time, n int) []float64 {
+			asked = nil
+			for _, m := range models {
+				asked = append(asked, m.Name)
+			}
 			return make([]float64, n)
 		}
 	})
@@ -173,5 +219,7 @@ func TestTryModel(t *testing.T) {
 	g.expect("a negative version", g.request("POST", path+"task=detect&version=-1", "photo", token), 400,
 		"invalid version -1: use a version's number, or 0 for the default")
 	g.expect("another task", g.request("POST", path+"task=stats", "", token), 400,
-		`unknown task "stats": use classify, detect, embed or infer`)
+		`unknown task "stats": use classify, detect, embed, infer, chat, embed-text or metadata`)
+	g.expect("a text", g.request("POST", path+"task=embed-text&version=2", `"hi"`, token), 200,
+		"/v1/embeddings Bearer "+token+` {"input":"\"hi\"","model":"fashion:2"}`)
 }

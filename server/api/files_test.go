@@ -24,6 +24,9 @@ func TestSignedURLs(t *testing.T) {
 	own := sign("fashion", "{}")
 	other := sign("secret", "{}")
 	g.expect("without a token", g.request("GET", own, "", ""), 200, "bytes of fashion")
+	head := g.request("HEAD", own, "", "")
+	g.expect("HEAD", head, 200, "")
+	wantEqual(t, "length for HEAD", head.header.Get("Content-Length"), "16")
 	g.expect("too long a lifetime", g.request("PUT", "/v1/models/fashion/versions/1/urls", `{"TTL":3601000000000}`, admin),
 		400, "invalid lifetime 1h0m1s: use 1s to 1h0m0s")
 
@@ -43,6 +46,7 @@ func TestSignedURLs(t *testing.T) {
 		"no signature":               ownPath + with("signature", ""),
 	} {
 		g.expect(name, g.request("GET", changed, "", admin), 403, refused)
+		g.expect("HEAD with "+name, g.request("HEAD", changed, "", admin), 403, refused)
 	}
 
 	brief := sign("fashion", `{"TTL":1000000000}`)

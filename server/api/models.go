@@ -191,6 +191,9 @@ func (s *Server) serveArtifact(r *request, cacheControl string) (any, error) {
 			h.Set("Content-Range", fmt.Sprintf("bytes %d-%d/%d", start, start+length-1, size))
 		}
 		w.WriteHeader(status)
+		if r.Method == http.MethodHead {
+			return nil
+		}
 		n, err := io.CopyN(w, body, length)
 		if errors.Is(err, io.EOF) {
 			return fmt.Errorf("artifact %s ended after %d of %d bytes", digest, start+n, size)

@@ -37,7 +37,7 @@ type (
 )
 
 const (
-	listQuery   = "q state offset limit"
+	listQuery   = "seen q state offset limit"
 	folderQuery = "namespace description job alloc"
 	pushQuery   = "namespace description format job alloc"
 )
@@ -96,13 +96,13 @@ var operations = map[string]operation{
 
 	"GET /v1/console/session":          {"", nil, api.Session{}},
 	"GET /v1/console/stream":           {"", nil, lines{console.Changes{}}},
-	"GET /v1/console/overview":         {"", nil, console.Overview{}},
+	"GET /v1/console/overview":         {"seen", nil, console.Overview{}},
 	"GET /v1/console/search":           {"q", nil, []console.Note{}},
 	"GET /v1/console/traffic":          {"model period", nil, console.Traffic{}},
 	"GET /v1/console/tenants":          {"q offset limit", nil, console.Page[console.Tenant]{}},
 	"GET /v1/console/jobs":             {listQuery, nil, console.Page[console.JobRow]{}},
 	"GET /v1/console/job/*job":         {"namespace offset limit", nil, console.Job{}},
-	"GET /v1/console/gpus":             {"", nil, []console.NodeGPUs{}},
+	"GET /v1/console/gpus":             {"seen", nil, []console.NodeGPUs{}},
 	"GET /v1/console/nodes":            {listQuery, nil, console.Page[console.NodeRow]{}},
 	"GET /v1/console/node/:id":         {"", nil, console.Node{}},
 	"GET /v1/console/models":           {listQuery, nil, console.Page[console.ModelRow]{}},

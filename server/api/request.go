@@ -48,6 +48,8 @@ type request struct {
 	bodyNamespace string   // argument of the last call to allowIn
 	cleanups      []func() // run when the request finishes
 	filtered      bool     // namespaceFilter was called
+
+	seen uint64 // the last index that the console's stream has announced, or 0
 }
 
 // parse reads the options that all routes share.

@@ -49,6 +49,14 @@ func webSocket(pattern string, handle handlerFunc, rule access) route {
 	return r
 }
 
+// accepts reports whether the route serves a method. Monitors and download tools send HEAD to what needs no token.
+func (r *route) accepts(method string) bool {
+	if method == http.MethodHead && r.access.scope == scopeOpen {
+		method = http.MethodGet
+	}
+	return r.method == method || r.method == ""
+}
+
 // router indexes routes by the path segment after /v1.
 type router map[string][]*route
 
@@ -92,7 +100,7 @@ func (rt router) find(method, path string) (*route, map[string]string, error) {
 		if !ok || matched != nil && r.pattern != matched.pattern {
 			continue
 		}
-		if r.method == method || r.method == "" {
+		if r.accepts(method) {
 			return r, params, nil
 		}
 		matched = r

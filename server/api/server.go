@@ -219,6 +219,7 @@ type Server struct {
 	events         eventCache
 
 	views               *console.Views
+	pages               sharedPages
 	tries, historyCalls *limit.Limiter
 }
 

@@ -1,6 +1,8 @@
 package console
 
 import (
+	"context"
+	"errors"
 	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -11,6 +13,7 @@ import (
 // Changes is a line of the console's stream. It names no records: a page reloads the summaries that it shows.
 type Changes struct {
 	Topics []string // what has changed since the previous line: jobs, allocations, nodes, models or tenants
+	Index  uint64   // the log index up to which changes have been announced
 	Leader bool     // whether the server knows a leader
 }
 
@@ -29,11 +32,63 @@ var topicOf = map[string]string{
 	state.TableQuotas:        "tenants",
 }
 
-// Add adds the topics of those changes that the caller may see.
-func (c *Changes) Add(caller *acl.ACL, set *state.ChangeSet) {
+// maxBacklog is the number of log entries by which a Watcher may fall behind.
+const maxBacklog = 4096
+
+// A Watcher follows the changes of a state for one stream. It is not safe for concurrent use.
+type Watcher struct {
+	state *state.State
+	index uint64
+	sets  *state.Subscription // of the changes after index
+}
+
+// Watch returns a Watcher, which the caller must close, and the first line of its stream.
+func Watch(s *state.State) (*Watcher, *Changes) {
+	snap, sets := s.Subscribe(maxBacklog)
+	w := &Watcher{state: s, index: snap.Index(nil), sets: sets}
+	return w, &Changes{Index: w.index}
+}
+
+// Close ends the subscription.
+func (w *Watcher) Close() { w.sets.Close() }
+
+// Next waits until something changes or ctx is done. It returns the topics since the previous call that the caller may
+// see, which may be none. It fails if changes were lost.
+func (w *Watcher) Next(ctx context.Context, caller *acl.ACL) (*Changes, error) {
+	backlog := w.sets
+	set, err := backlog.Next(ctx)
+	defer backlog.Close()
+	var snap *state.Snapshot
+	snap, w.sets = w.state.Subscribe(maxBacklog)
+	changed := map[string]bool{}
+	for table, topic := range topicOf {
+		if snap.Index(nil, table) > w.index {
+			changed[topic] = true
+		}
+	}
+	w.index = snap.Index(nil)
+
+	// The rest of the backlog is skipped once every changed topic has been found.
+	line := &Changes{Index: w.index}
+	arrived, cancel := context.WithCancel(ctx)
+	cancel() // Next returns only what has already arrived
+	if err != nil && errors.Is(err, ctx.Err()) {
+		set, err = backlog.Next(arrived) // a change may have come just before the new subscription
+	}
+	for ; err == nil && set.Index <= w.index && len(line.Topics) < len(changed); set, err = backlog.Next(arrived) {
+		line.add(caller, set, changed)
+	}
+	if err != nil && !errors.Is(err, arrived.Err()) {
+		return nil, err
+	}
+	return line, nil
+}
+
+// add adds those of the given topics in which the caller may see a change.
+func (c *Changes) add(caller *acl.ACL, set *state.ChangeSet, topics map[string]bool) {
 	for _, change := range set.Changes {
 		topic := topicOf[change.Table]
-		if topic == "" || slices.Contains(c.Topics, topic) {
+		if !topics[topic] || slices.Contains(c.Topics, topic) {
 			continue
 		}
 		if maySee(caller, change.New) || maySee(caller, change.Old) {

@@ -16,6 +16,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/rxvision/rxvision/cluster"
 )
 
 var update = flag.Bool("update", false, "rewrite dist.sha256")
@@ -105,6 +107,7 @@ func TestServeFile(t *testing.T) {
 
 func TestPastTrafficSelectsOnlyTheModels(t *testing.T) {
 	var queries []string
+	models := []*cluster.Model{{Name: "a.b"}, {Name: "c"}, {Name: "new", CreateTime: time.Now().UnixNano()}}
 	history := func(_ context.Context, query string, _ time.Time, _ time.Duration, n int) ([]float64, error) {
 		queries = append(queries, query)
 		return make([]float64, n), nil
@@ -112,7 +115,7 @@ func TestPastTrafficSelectsOnlyTheModels(t *testing.T) {
 	if _, err := PastTraffic(t.Context(), history, nil, time.Now(), time.Hour); err != nil || queries != nil {
 		t.Fatalf("without models: got queries %q and error %v, want neither", queries, err)
 	}
-	if _, err := PastTraffic(t.Context(), history, []string{"a.b", "c"}, time.Now(), time.Hour); err != nil {
+	if _, err := PastTraffic(t.Context(), history, models, time.Now(), time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	for _, query := range queries {
@@ -124,7 +127,7 @@ func TestPastTrafficSelectsOnlyTheModels(t *testing.T) {
 
 // The time that a match takes would tell a caller about the names in hidden rows.
 func TestHiddenRowsAreNotSearched(t *testing.T) {
-	rows := []watchedRow{{}}
+	rows := []*watchedRow{{}}
 	paginate(rows, Filter{Text: "secret", Limit: 1}, func(*watchedRow) bool { return false })
 	if rows[0].read {
 		t.Error("the text of a hidden row was read")

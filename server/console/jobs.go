@@ -32,7 +32,9 @@ type JobRow struct {
 	Desired, Running, Queued   int // allocations
 	Submitted                  cluster.Time
 
-	text string
+	text    string
+	job     *cluster.Job
+	summary *cluster.JobSummary
 }
 
 func (j *JobRow) keys() (text, status string) { return j.text, j.State }
@@ -41,10 +43,11 @@ func jobRow(snap *state.Snapshot, j *cluster.Job) JobRow {
 	row := JobRow{
 		Namespace: j.Namespace, ID: j.ID, Type: j.Type, Priority: j.Priority, Version: j.Version,
 		Submitted: cluster.Time(j.SubmitTime), text: strings.ToLower(j.ID + "@" + j.Namespace + " " + j.Type),
+		job: j, summary: snap.Summary(nil, j.Key()),
 	}
 	var groups map[string]cluster.TaskGroupSummary
-	if summary := snap.Summary(nil, j.Key()); summary != nil {
-		groups = summary.Summary
+	if row.summary != nil {
+		groups = row.summary.Summary
 	}
 	failed := false
 	for _, g := range j.TaskGroups {
@@ -88,7 +91,8 @@ func jobRow(snap *state.Snapshot, j *cluster.Job) JobRow {
 }
 
 type jobIndex struct {
-	rows       []JobRow // most recently submitted first
+	rows       []*JobRow // most recently submitted first
+	byKey      []*JobRow // by namespace and ID
 	namespaces map[string]*namespaceJobs
 }
 
@@ -100,18 +104,62 @@ type namespaceJobs struct {
 	rollouts          []Note // these need read-job, the others list-jobs
 }
 
-func indexJobs(snap *state.Snapshot, _ *jobIndex) *jobIndex {
+func newerJob(a, b *JobRow) int {
+	return cmp.Or(cmp.Compare(b.Submitted, a.Submitted), cmp.Compare(b.job.CreateIndex, a.job.CreateIndex))
+}
+
+// updateRows sets the rows of x. It reuses each previous row whose job and summary are still the same records.
+func (x *jobIndex) updateRows(snap *state.Snapshot, previous *jobIndex) {
 	jobs := snap.Jobs(nil, cluster.AllNamespaces, "")
-	slices.SortFunc(jobs, func(a, b *cluster.Job) int {
-		return cmp.Or(cmp.Compare(b.SubmitTime, a.SubmitTime), cmp.Compare(b.CreateIndex, a.CreateIndex))
-	})
-	x := &jobIndex{rows: make([]JobRow, len(jobs)), namespaces: map[string]*namespaceJobs{}}
+	summaries := snap.Summaries(nil)
+	old := previous.byKey
+	outdated := map[*JobRow]bool{}
+	var fresh []*JobRow
+	x.byKey = make([]*JobRow, len(jobs))
 	for i, j := range jobs {
-		x.rows[i] = jobRow(snap, j)
-		if x.namespaces[j.Namespace] == nil {
-			x.namespaces[j.Namespace] = &namespaceJobs{states: map[string]int{}, queue: Queue{Namespace: j.Namespace}}
+		for ; len(old) > 0 && x.byKey[i] == nil; old = old[1:] {
+			row := old[0]
+			if row.job == j && i < len(summaries) && row.summary == summaries[i] {
+				x.byKey[i] = row
+				continue
+			}
+			if cmp.Or(cmp.Compare(row.Namespace, j.Namespace), cmp.Compare(row.ID, j.ID)) > 0 {
+				break
+			}
+			outdated[row] = true
 		}
-		x.namespaces[j.Namespace].add(&x.rows[i])
+		if x.byKey[i] == nil {
+			x.byKey[i] = new(jobRow(snap, j))
+			fresh = append(fresh, x.byKey[i])
+		}
+	}
+	for _, row := range old {
+		outdated[row] = true
+	}
+
+	slices.SortFunc(fresh, newerJob)
+	x.rows = make([]*JobRow, 0, len(jobs))
+	for _, row := range previous.rows {
+		for ; len(fresh) > 0 && newerJob(fresh[0], row) < 0; fresh = fresh[1:] {
+			x.rows = append(x.rows, fresh[0])
+		}
+		if !outdated[row] {
+			x.rows = append(x.rows, row)
+		}
+	}
+	x.rows = append(x.rows, fresh...)
+}
+
+func indexJobs(snap *state.Snapshot, previous *jobIndex) *jobIndex {
+	x := &jobIndex{namespaces: map[string]*namespaceJobs{}}
+	x.updateRows(snap, cmp.Or(previous, new(jobIndex)))
+	for _, j := range x.rows {
+		n := x.namespaces[j.Namespace]
+		if n == nil {
+			n = &namespaceJobs{states: map[string]int{}, queue: Queue{Namespace: j.Namespace}}
+			x.namespaces[j.Namespace] = n
+		}
+		n.add(j)
 	}
 	for _, d := range snap.ActiveDeployments(nil) {
 		if n := x.namespaces[d.Namespace]; n != nil && len(n.rollouts) < maxNotes {
@@ -123,7 +171,7 @@ func indexJobs(snap *state.Snapshot, _ *jobIndex) *jobIndex {
 
 // Jobs returns a page of the jobs that the caller may list, most recently submitted first.
 func (v *Views) Jobs(ctx context.Context, caller *acl.ACL, f Filter) (Page[JobRow], error) {
-	x, err := v.jobs.get(ctx)
+	x, err := v.jobs.get(ctx, v.seen)
 	if err != nil {
 		return Page[JobRow]{}, err
 	}

@@ -9,13 +9,16 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 )
 
 // ModelRow summarizes a model.
 type ModelRow struct {
 	Name, Namespace, Description string
+	Title                        string // Org/Name for the name Org--Name, and otherwise the name
 	State                        string // "serving" or "stored"
 	Latest                       uint64
 	Aliases                      map[string]uint64
@@ -40,9 +43,13 @@ func readyReplicas(snap *state.Snapshot, model string) map[uint64]int {
 }
 
 func modelRow(snap *state.Snapshot, m *cluster.Model) ModelRow {
+	title := strings.Replace(m.Name, "--", "/", 1)
+	if cluster.RegistryName(title) != m.Name {
+		title = m.Name
+	}
 	row := ModelRow{
 		Name: m.Name, Namespace: m.Namespace, Description: m.Description, State: "stored", Latest: m.LatestVersion,
-		Aliases: m.Aliases, text: strings.ToLower(m.Name + " " + m.Description),
+		Aliases: m.Aliases, Title: title, text: strings.ToLower(m.Name + " " + title + " " + m.Description),
 	}
 	for _, n := range readyReplicas(snap, m.Name) {
 		row.Ready += n
@@ -59,16 +66,16 @@ func modelRow(snap *state.Snapshot, m *cluster.Model) ModelRow {
 	return row
 }
 
-func indexModels(snap *state.Snapshot, _ []ModelRow) (rows []ModelRow) {
+func indexModels(snap *state.Snapshot, _ []*ModelRow) (rows []*ModelRow) {
 	for _, m := range snap.Models(nil) {
-		rows = append(rows, modelRow(snap, m))
+		rows = append(rows, new(modelRow(snap, m)))
 	}
 	return rows
 }
 
 // Models returns a page of the models that the caller may read, by name.
 func (v *Views) Models(ctx context.Context, caller *acl.ACL, f Filter) (Page[ModelRow], error) {
-	rows, err := v.models.get(ctx)
+	rows, err := v.models.get(ctx, v.seen)
 	return paginate(rows, f, func(m *ModelRow) bool { return caller.Allow(acl.ModelRead, "", m.Name) }), err
 }
 
@@ -79,7 +86,15 @@ type Model struct {
 	TotalVersions int
 	Jobs          []JobRow   // that serve the model, and that the caller may read
 	Rollouts      []*Rollout // the active deployments of Jobs
+	Features      []Features // that Jobs give the model
 	May           []acl.Capability
+}
+
+// Features describes the inputs that gateways fill from a feature service.
+type Features struct {
+	JobID, Project, Service string
+	Keys                    []cluster.FeatureField
+	Inputs                  []cluster.FilledInput
 }
 
 // Version is a version of a model.
@@ -89,11 +104,17 @@ type Version struct {
 	Bytes           int64
 	Created         cluster.Time
 	Ready           int    // replicas
+	Wanted          bool   // a job serves it, perhaps with no replica at the moment
 	Task            string // what it does with a photo: classify, detect or embed; "" if it takes only tensors
 	Inputs, Outputs []cluster.TensorSpec
+	From            string // the address that it was pushed from, such as hf://ORG/MODEL
 	Origin          *cluster.ModelOrigin
 	MLflow          []*cluster.MLflowImport
-	Files           []cluster.ModelFile // of a folder of weights; only for the newest version
+	Files           []cluster.ModelFile  // of a folder of weights; only for the newest version
+	Source          string               // where the weights come from, if the server brings its own
+	Embedding       string               // describes the vectors of a model that embeds texts
+	Protocol        string               // of the server, unless that is our worker
+	Request         []cluster.TensorSpec // what callers send instead of Inputs, if gateways add features
 }
 
 // ModelPage returns the page of a model. The caller must have model:read.
@@ -110,11 +131,7 @@ func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
 	}
 	for i, v := range versions {
 		if i < MaxPage || aliased[v.Version] || ready[v.Version] > 0 {
-			out.Versions = append(out.Versions, Version{
-				Version: v.Version, Digest: v.Digest, Bytes: v.Bytes(), Created: cluster.Time(v.CreateTime),
-				Ready: ready[v.Version], Task: photoTask(v), Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin,
-				MLflow: v.MLflow,
-			})
+			out.Versions = append(out.Versions, describeVersion(v, ready[v.Version]))
 		}
 	}
 
@@ -124,7 +141,14 @@ func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
 
 	visible := inNamespaces(caller, acl.ReadJob)
 	for _, j := range snap.JobsServing(nil) {
-		if !serves(j, m.Name) || !visible(j.Namespace) || len(out.Jobs) == MaxPage {
+		if !serves(j, m.Name) {
+			continue
+		}
+		listed := visible(j.Namespace) && len(out.Jobs) < MaxPage
+		if m.Allows(j.Namespace) {
+			out.addTasks(snap, j, listed)
+		}
+		if !listed {
 			continue
 		}
 		out.Jobs = append(out.Jobs, jobRow(snap, j))
@@ -134,6 +158,56 @@ func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
 	}
 	slices.SortFunc(out.Jobs, func(a, b JobRow) int { return cmp.Compare(a.text, b.text) })
 	return out
+}
+
+func describeVersion(v *cluster.ModelVersion, ready int) Version {
+	out := Version{
+		Version: v.Version, Digest: v.Digest, Bytes: v.Bytes(), Created: cluster.Time(v.CreateTime), Ready: ready,
+		Task: photoTask(v), Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow,
+		Embedding: v.Properties[openai.EmbeddingProperty], From: v.Properties[modelconfig.SourceProperty],
+	}
+	if v.Platform == cluster.PlatformFiles {
+		out.Source = v.Properties["source"]
+	}
+	return out
+}
+
+// addTasks records how to call the versions that a job serves, which gateways also reveal. It adds the job's features
+// only if the job is listed.
+func (m *Model) addTasks(snap *state.Snapshot, j *cluster.Job, listed bool) {
+	for _, g := range j.TaskGroups {
+		for _, t := range g.Tasks {
+			if t.Model == nil || t.Model.Name != m.Name {
+				continue
+			}
+			var protocol string
+			if t.Server != nil {
+				protocol = t.Server.Protocol
+			}
+			b := bindFeatures(snap, t)
+			if f := t.Features; listed && b.Filled != nil {
+				m.Features = append(m.Features, Features{j.ID, f.Project, f.Service, f.Keys, b.Filled})
+			}
+			for i := range m.Versions {
+				// During a rollout, no job names the version that is being replaced.
+				if v := &m.Versions[i]; v.Version == t.Model.Version || !v.Wanted {
+					v.Wanted = v.Version == t.Model.Version
+					v.Protocol = protocol
+					v.Request = b.Request
+				}
+			}
+		}
+	}
+}
+
+// bindFeatures returns an empty binding if the task has no features.
+func bindFeatures(snap *state.Snapshot, t *cluster.Task) *cluster.FeatureBinding {
+	if v := snap.ModelVersion(nil, t.Model.Name, t.Model.Version); v != nil && t.Features != nil {
+		if b, err := t.Features.Bind(v); err == nil {
+			return b
+		}
+	}
+	return new(cluster.FeatureBinding)
 }
 
 func serves(j *cluster.Job, model string) bool {

@@ -45,7 +45,7 @@ type NodeRow struct {
 func (n *NodeRow) keys() (text, status string) { return n.text, n.State }
 
 type nodeIndex struct {
-	rows              []NodeRow // by name
+	rows              []*NodeRow // by name
 	gpus              []NodeGPUs
 	holdings          map[string]*holding // by node ID
 	problems, changes []Note
@@ -107,7 +107,7 @@ func (v *Views) indexNodes(snap *state.Snapshot, previous *nodeIndex) *nodeIndex
 	none := new(holding)
 	for _, n := range nodes {
 		row := v.nodeRow(n, cmp.Or(x.holdings[n.ID], none))
-		x.rows = append(x.rows, row)
+		x.rows = append(x.rows, &row)
 		if row.GPUs != "" {
 			x.gpus = append(x.gpus, NodeGPUs{row.ID, row.Name, row.GPUs})
 		}
@@ -177,7 +177,7 @@ func (v *Views) idle(nodeID, deviceID string) (idle bool) {
 
 // Nodes returns a page of the nodes, by name. The caller must have node:read.
 func (v *Views) Nodes(ctx context.Context, f Filter) (Page[NodeRow], error) {
-	x, err := v.nodes.get(ctx)
+	x, err := v.nodes.get(ctx, v.seen)
 	if err != nil {
 		return Page[NodeRow]{}, err
 	}
@@ -189,7 +189,7 @@ type NodeGPUs struct{ ID, Name, GPUs string }
 
 // GPUs returns all nodes that have GPUs, by name. The caller must have node:read.
 func (v *Views) GPUs(ctx context.Context) ([]NodeGPUs, error) {
-	x, err := v.nodes.get(ctx)
+	x, err := v.nodes.get(ctx, v.seen)
 	if err != nil {
 		return nil, err
 	}

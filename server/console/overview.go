@@ -62,9 +62,9 @@ type Overview struct {
 	Jobs          map[string]int // by state
 	Nodes         map[string]int // by state; nil without node:read
 	Models        int
-	Serving       []string // some of the models that have a replica
-	Queues        []Queue  // the longest first
-	Changes       []Note   // newest first
+	Serving       []ModelRow // some of the models that have a replica, and that the caller may call
+	Queues        []Queue    // the longest first
+	Changes       []Note     // newest first
 }
 
 // add counts a job. Jobs must be added from the most recently submitted to the oldest.
@@ -141,13 +141,13 @@ func (v *Views) Overview(ctx context.Context, caller *acl.ACL, backupProblems []
 		}
 	}
 
-	jobs, err := v.jobs.get(ctx)
+	jobs, err := v.jobs.get(ctx, v.seen)
 	if err != nil {
 		return nil, err
 	}
 	out.addJobs(caller, jobs)
 	if caller.Allow(acl.NodeRead, "", "") {
-		nodes, err := v.nodes.get(ctx)
+		nodes, err := v.nodes.get(ctx, v.seen)
 		if err != nil {
 			return nil, err
 		}
@@ -155,7 +155,7 @@ func (v *Views) Overview(ctx context.Context, caller *acl.ACL, backupProblems []
 		out.Problems = append(out.Problems, nodes.problems...)
 		out.Changes = append(out.Changes, nodes.changes...)
 	}
-	models, err := v.models.get(ctx)
+	models, err := v.models.get(ctx, v.seen)
 	if err != nil {
 		return nil, err
 	}
@@ -192,16 +192,16 @@ func (o *Overview) addJobs(caller *acl.ACL, jobs *jobIndex) {
 	o.Queues = head(o.Queues, maxNotes)
 }
 
-func (o *Overview) addModels(caller *acl.ACL, models []ModelRow) {
+func (o *Overview) addModels(caller *acl.ACL, models []*ModelRow) {
 	for _, m := range models {
 		if !caller.Allow(acl.ModelRead, "", m.Name) {
 			continue
 		}
 		o.Models++
-		if m.Ready > 0 && len(o.Serving) < maxNotes {
-			o.Serving = append(o.Serving, m.Name)
+		if m.Ready > 0 && len(o.Serving) < maxNotes && caller.Allow(acl.ModelInfer, "", m.Name) {
+			o.Serving = append(o.Serving, *m)
 		}
-		link := Link{Kind: "model", ID: m.Name, Name: m.Name}
+		link := Link{Kind: "model", ID: m.Name, Name: m.Title}
 		pushed := fmt.Sprintf("Model version %d pushed", m.Latest)
 		o.Changes = append(o.Changes, Note{Link: link, Text: pushed, Time: m.pushed})
 		if m.move == nil {
@@ -235,7 +235,7 @@ func (v *Views) Search(ctx context.Context, caller *acl.ACL, text string) (found
 		return nil, err
 	}
 	for _, m := range models.Rows {
-		found = append(found, Note{Link: Link{Kind: "model", ID: m.Name, Name: m.Name}, Text: m.State})
+		found = append(found, Note{Link: Link{Kind: "model", ID: m.Name, Name: m.Title}, Text: m.State})
 	}
 	jobs, err := v.Jobs(ctx, caller, f)
 	if err != nil {

@@ -23,9 +23,9 @@ type Tenant struct {
 func (t *Tenant) keys() (text, status string) { return strings.ToLower(t.Name + " " + t.Cohort), "" }
 
 func tenantNamespaces(snap *state.Snapshot, caller *acl.ACL, f Filter) Page[Tenant] {
-	var all []Tenant
+	var all []*Tenant
 	for _, n := range snap.Namespaces(nil, "") {
-		all = append(all, Tenant{Name: n.Name, Description: n.Description, Quota: n.Quota, Cohort: n.Cohort()})
+		all = append(all, &Tenant{Name: n.Name, Description: n.Description, Quota: n.Quota, Cohort: n.Cohort()})
 	}
 	return paginate(all, f, func(t *Tenant) bool { return caller.Allow(acl.ListJobs, t.Name, "") })
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 )
 
@@ -26,10 +27,10 @@ type Traffic struct {
 
 // Samples returns a metric that gateways have reported for models, combined across models and gateways. The result has
 // n values, sampleStep apart. A value is NaN if there are no samples for its time.
-type Samples func(models []string, metric string, start time.Time, n int) []float64
+type Samples func(models []*cluster.Model, metric string, start time.Time, n int) []float64
 
 // RecentTraffic returns the traffic of the last minutes. Its P99 is the highest of any model at any gateway.
-func RecentTraffic(samples Samples, models []string, now time.Time) *Traffic {
+func RecentTraffic(samples Samples, models []*cluster.Model, now time.Time) *Traffic {
 	n := int(Recent/sampleStep) - 1
 	start := now.Truncate(sampleStep).Add(-time.Duration(n-1) * sampleStep)
 	requests := samples(models, pb.MetricRequests, start, n)
@@ -53,30 +54,45 @@ type History func(ctx context.Context, query string, start time.Time, step time.
 
 // PastTraffic returns the traffic of the given period before now, from Prometheus.
 func PastTraffic(
-	ctx context.Context, history History, models []string, now time.Time, period time.Duration,
+	ctx context.Context, history History, models []*cluster.Model, now time.Time, period time.Duration,
 ) (*Traffic, error) {
 	step := (period / historyPoints).Truncate(time.Second)
 	start := now.Truncate(time.Second).Add(-(historyPoints - 1) * step)
 	out := &Traffic{Start: start.Unix(), Step: int64(step.Seconds())}
-	if len(models) == 0 { // an empty pattern would match the requests for unknown models
-		return out, nil
-	}
 
-	quoted := make([]string, len(models))
-	for i, name := range models {
-		quoted[i] = regexp.QuoteMeta(name)
+	// A model counts from the first point whose window begins after its creation. Earlier requests were for a deleted
+	// model of the same name.
+	window := max(step, time.Minute)
+	var from [historyPoints][]string
+	for _, m := range models {
+		wait := time.Unix(0, m.CreateTime).Add(window).Sub(start)
+		if i := max(0, int((wait+step-1)/step)); i < historyPoints {
+			from[i] = append(from[i], regexp.QuoteMeta(m.Name))
+		}
 	}
 	const calls = "infer|classify|predict|chat|completions|responses|embeddings"
 	rate := func(metric, labels string) string {
-		return fmt.Sprintf(`rate(rxvision_gateway_%s{model=~%q,call=~%q%s}[%ds])`,
-			metric, strings.Join(quoted, "|"), calls, labels, int(max(step, time.Minute).Seconds()))
+		var terms []string
+		for i, names := range from {
+			if names != nil {
+				terms = append(terms, fmt.Sprintf(
+					`rate(rxvision_gateway_%s{model=~%q,call=~%q%s}[%.0fs]) and on () vector(time()) >= %d`,
+					metric, strings.Join(names, "|"), calls, labels, window.Seconds(), out.Start+int64(i)*out.Step))
+			}
+		}
+		return strings.Join(terms, " or ")
 	}
+	requests := rate("requests_total", "")
+	if requests == "" {
+		return out, nil
+	}
+
 	const latency = "request_duration_seconds"
 	for _, q := range []struct {
 		into  *[]*float64
 		query string
 	}{
-		{&out.Requests, "sum(" + rate("requests_total", "") + ")"},
+		{&out.Requests, "sum(" + requests + ")"},
 		{&out.Errors, "sum(" + rate("requests_total", `,code=~"5.."`) + ")"},
 		{&out.Mean, "1000 * sum(" + rate(latency+"_sum", "") + ") / sum(" + rate(latency+"_count", "") + ")"},
 		{&out.P99, "1000 * histogram_quantile(0.99, sum by (le) (" + rate(latency+"_bucket", "") + "))"},

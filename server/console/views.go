@@ -1,7 +1,9 @@
 package console
 
 import (
+	"cmp"
 	"context"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -20,7 +22,8 @@ type Views struct {
 	utilization Utilization
 	jobs        *memo[*jobIndex]
 	nodes       *memo[*nodeIndex]
-	models      *memo[[]ModelRow]
+	models      *memo[[]*ModelRow]
+	seen        uint64 // see At
 }
 
 // NewViews returns the views of the state that snapshot returns. If utilization is nil, no GPU appears as idle.
@@ -32,6 +35,14 @@ func NewViews(snapshot func() *state.Snapshot, utilization Utilization) *Views {
 	return v
 }
 
+// At returns views that may miss the changes after a log index, for a caller whose stream will announce them. Index 0
+// asks for all changes.
+func (v *Views) At(index uint64) *Views {
+	at := *v
+	at.seen = index
+	return &at
+}
+
 // Limits on the work for summaries of the whole region.
 const (
 	restFactor = 10                     // after a computation, a memo rests this many times as long as it took
@@ -39,8 +50,8 @@ const (
 	maxAge     = 5 * time.Second        // a summary also depends on measurements, which have no index
 )
 
-// A memo holds a summary of the whole region, which all callers share and then filter. It never returns a summary that
-// misses a change from before the call. While changes keep arriving, callers wait for the next computation instead.
+// A memo holds a summary of the whole region, which all callers share and then filter. While changes keep arriving,
+// a caller that needs them waits for the next computation.
 type memo[T any] struct {
 	snapshot func() *state.Snapshot
 	compute  func(snap *state.Snapshot, previous T) T
@@ -57,8 +68,8 @@ func newMemo[T any](snapshot func() *state.Snapshot, compute func(*state.Snapsho
 	return &memo[T]{snapshot: snapshot, compute: compute, tables: tables, lock: make(chan struct{}, 1)}
 }
 
-// get returns the summary. It fails only if ctx is done.
-func (m *memo[T]) get(ctx context.Context) (value T, err error) {
+// get returns a summary with all changes up to the index, or up to now if that is 0. It fails only if ctx is done.
+func (m *memo[T]) get(ctx context.Context, index uint64) (value T, err error) {
 	snap := m.snapshot()
 	select {
 	case m.lock <- struct{}{}:
@@ -66,7 +77,8 @@ func (m *memo[T]) get(ctx context.Context) (value T, err error) {
 	case <-ctx.Done():
 		return value, ctx.Err()
 	}
-	current := m.abandoned == snap.Abandoned() && m.index >= snap.Index(nil, m.tables...)
+	needed := min(cmp.Or(index, math.MaxUint64), snap.Index(nil, m.tables...))
+	current := m.abandoned == snap.Abandoned() && m.index >= needed
 	if current && time.Since(m.at) < maxAge {
 		return m.value, nil
 	}
@@ -77,7 +89,7 @@ func (m *memo[T]) get(ctx context.Context) (value T, err error) {
 	m.at = time.Now()
 	snap = m.snapshot()
 	m.value = m.compute(snap, m.value)
-	m.index = snap.Index(nil, m.tables...)
+	m.index = snap.Index(nil)
 	m.abandoned = snap.Abandoned()
 	m.rested = time.Now().Add(min(maxRest, restFactor*time.Since(m.at)))
 	return m.value, nil
@@ -106,14 +118,14 @@ type row interface{ keys() (text, state string) }
 func paginate[T any, P interface {
 	*T
 	row
-}](all []T, f Filter, visible func(*T) bool) Page[T] {
+}](all []*T, f Filter, visible func(*T) bool) Page[T] {
 	page := Page[T]{States: map[string]int{}}
 	words := strings.Fields(strings.ToLower(f.Text))
-	for i := range all {
-		if !visible(&all[i]) { // first, so that the duration does not depend on the text of hidden rows
+	for _, r := range all {
+		if !visible(r) { // first, so that the duration does not depend on the text of hidden rows
 			continue
 		}
-		text, status := P(&all[i]).keys()
+		text, status := P(r).keys()
 		if !containsAll(text, words) {
 			continue
 		}
@@ -122,7 +134,7 @@ func paginate[T any, P interface {
 			continue
 		}
 		if page.Total >= f.Offset && len(page.Rows) < f.Limit {
-			page.Rows = append(page.Rows, all[i])
+			page.Rows = append(page.Rows, *r)
 		}
 		page.Total++
 	}

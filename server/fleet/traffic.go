@@ -5,21 +5,23 @@ import (
 	"strings"
 	"time"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 )
 
 // Traffic returns n values of a metric that gateways report for models, one for each step of five seconds from start.
 // A value is the sum across models and gateways, or for pb.MetricP99 the maximum. It is NaN if there is no sample.
-func (s *Server) Traffic(models []string, metric string, start time.Time, n int) []float64 {
+// Steps before a model's creation are left out, because they belong to a deleted model of the same name.
+func (s *Server) Traffic(models []*cluster.Model, metric string, start time.Time, n int) []float64 {
 	values := make([]float64, n)
 	for i := range values {
 		values[i] = math.NaN()
 	}
 	first := start.UnixNano() / int64(sampleStep)
 	for _, model := range models {
-		s.samples.eachGatewayStep(model, metric, func(step int64, mean float64) {
+		s.samples.eachGatewayStep(model.Name, metric, func(step int64, mean float64) {
 			switch i := step - first; {
-			case i < 0 || i >= int64(n):
+			case i < 0 || i >= int64(n), step < model.CreateTime/int64(sampleStep):
 			case math.IsNaN(values[i]):
 				values[i] = mean
 			case metric == pb.MetricP99:

@@ -1,6 +1,8 @@
 // `make bench-console`. CONSOLE_MINUTES sets how long the memory is watched.
 import { type Browser, expect, type Page, test } from "@playwright/test";
+import { once } from "node:events";
 import fs from "node:fs";
+import http from "node:http"; // fetch takes more CPU time than the server
 import os from "node:os";
 import { flags, Region, root, rxlab } from "./region";
 
@@ -29,10 +31,10 @@ async function register(region: Region, ID: string, Count = 0) {
   const group = { Name: "g", Count, Tasks: [task], Update: { MaxParallel: 0 } };
   const body = JSON.stringify({ Job: { ID, Name: ID, Datacenters: ["dc1"], TaskGroups: [group] } });
   for (;;) {
-    const response = await fetch(`${region.url}/v1/jobs`, { method: "PUT", body });
-    const text = await response.text();
-    if (response.ok) return;
-    if (![429, 503].includes(response.status)) throw new Error(text);
+    const [response] = await once(http.request(`${region.url}/v1/jobs`, { method: "PUT" }).end(body), "response");
+    const text = (await response.toArray()).join("");
+    if (response.statusCode === 200) return;
+    if (![429, 503].includes(response.statusCode)) throw new Error(text);
     await sleep(500);
   }
 }
@@ -82,15 +84,24 @@ let other: Region;
 test.beforeEach(() => void ([own, other] = [new Region(), new Region()]));
 test.afterEach(() => Promise.all([own.stop(), other.stop()]));
 
-test("a list of 10,000 jobs, and job writes with 200 open consoles", async ({ browser }) => {
-  await Promise.all([own.startPlain(), other.startPlain()]);
-  await Promise.all([fill(own, 10_000, 0), fill(other, 1, 0)]);
+test("a list of 10,000 jobs, against Nomad's", async ({ browser }) => {
+  await own.startPlain();
+  other.url = await other.startNomad();
+  await Promise.all([fill(own, 10_000, 0), fill(other, 10_000, 0)]);
+  const pending = () => other.api("GET", "/v1/evaluations?status=pending&per_page=1");
+  await expect.poll(pending, { timeout: 900_000 }).toEqual([]);
   const row = `td a[href^="/ui/jobs/job-"]`;
-  const [long, short] = await compare(browser, [`${own.url}/ui/jobs`, row], [`${other.url}/ui/jobs`, row]);
-  report("time to a list of 10,000 jobs", long.ms, "ms");
-  report("time to a list of 10,000 jobs, against one job", long.ms / short.ms, "×");
-  report("bytes for the first page", long.bytes / 1000, "kB", "at most 200");
+  const [ours, nomad] = await compare(browser, [`${own.url}/ui/jobs`, row], [`${other.url}/ui/jobs`, row]);
+  report("time to a list of 10,000 jobs", ours.ms, "ms");
+  report("time to a list of 10,000 jobs, in Nomad", nomad.ms, "ms");
+  report("time to a list of 10,000 jobs, against Nomad", ours.ms / nomad.ms, "×", "at most 0.3");
+  report("bytes for the first page", ours.bytes / 1000, "kB", "at most 200");
+  report("bytes for the first page, in Nomad", nomad.bytes / 1000, "kB");
+});
 
+test("job writes with 200 open consoles", async () => {
+  await own.startPlain();
+  await fill(own, 10_000, 0);
   let serial = 0;
   async function writes() {
     const [start, end] = [serial, Date.now() + 3000];
@@ -102,14 +113,19 @@ test("a list of 10,000 jobs, and job writes with 200 open consoles", async ({ br
     return serial - start;
   }
   const ratios = [];
-  for (let round = 0; round < 5; round++) {
-    const alone = await writes();
+  const alone = [await writes()]; // before and after each round, because the region grows
+  for (let round = 0; round < 7; round++) {
     own.start(`tabs-${round}`, "node", `${import.meta.dirname}/tabs.mjs`, own.url, "200");
     await expect.poll(() => own.log(`tabs-${round}`)).toBe("open\n".repeat(200));
-    ratios.push((await writes()) / alone);
+    const watched = await writes();
     expect(own.log(`tabs-${round}`)).toBe("open\n".repeat(200));
     await own.kill(`tabs-${round}`);
+    alone.push(await writes());
+    ratios.push((2 * watched) / (alone[round] + alone[round + 1]));
   }
+  report("job writes without consoles", median(alone) / 3, "per second");
+  report("job writes with 200 open consoles, worst round", Math.min(...ratios), "×");
+  report("job writes with 200 open consoles, best round", Math.max(...ratios), "×");
   report("job writes with 200 open consoles, against none", median(ratios), "×", "at least 0.9");
 });
 
@@ -141,27 +157,25 @@ test("1,000 nodes with 8,000 GPUs and 100,000 allocations", async ({ browser, pa
   await page.screenshot({ path: `${root}/out/console/large.png`, fullPage: true });
   const minutes = +(process.env.CONSOLE_MINUTES ?? 10);
   const delays: number[] = [];
-  const heap = [];
-  for (const share of [0.2, 0.8]) {
-    for (const end = Date.now() + share * minutes * 60_000; Date.now() < end; await sleep(500 * Math.random())) {
-      const name = `change-${delays.length}`;
-      const start = Date.now();
-      await register(own, name, 1);
-      const shown = await page.waitForFunction(
-        (wanted) => document.querySelector(`a[href*="${wanted}@"]`) && Date.now(),
-        name,
-      );
-      delays.push((await shown.jsonValue())! - start);
-    }
-    heap.push(await heapMB(page));
+  const fifth = minutes * 12_000;
+  for (const end = Date.now() + fifth; Date.now() < end; await sleep(500 * Math.random())) {
+    const name = `change-${delays.length}`;
+    const start = Date.now();
+    await register(own, name, 1);
+    const shown = await page.waitForFunction((id) => document.querySelector(`a[href*="${id}@"]`) && Date.now(), name);
+    delays.push((await shown.jsonValue())! - start);
+    await shown.dispose();
   }
-  report(
-    "change until it is on the screen, p99",
-    delays.sort((a, b) => a - b)[Math.floor(delays.length * 0.99)],
-    "ms",
-    "at most 1000",
-  );
+  const p99 = delays.sort((a, b) => a - b)[Math.floor(delays.length * 0.99)];
+  report("changes that were timed", delays.length, "");
+  report("change until it is on the screen, p99", p99, "ms", "at most 1000");
   report("change until it is on the screen, median", median(delays), "ms");
-  report(`JavaScript heap after ${+(0.2 * minutes).toFixed(1)} minutes`, heap[0], "MB");
-  report(`JavaScript heap after ${minutes} minutes`, heap[1], "MB", "no more");
+
+  for (let part = 1; part <= 5; part++) {
+    for (const end = Date.now() + fifth; part > 1 && Date.now() < end; await sleep(1000 * Math.random())) {
+      await register(own, `later-${Date.now()}`, 1);
+    }
+    report(`JavaScript heap after ${(part * minutes) / 5} minutes`, await heapMB(page), "MB", "flat");
+  }
+  await expect(page.locator(`a[href*="later-"]`).first()).toBeVisible();
 });

@@ -45,7 +45,7 @@ test.beforeAll(async () => {
     ...flags({ ca: "ca.pem", count: 1, check_models: true }),
   );
 
-  const [edge, meter, ...own] = await addresses(5);
+  const [edge, meter] = await addresses(2);
   net
     .createServer((client) => {
       const server = net.connect(port(http[0]), "127.0.0.1").on("data", (data) => (originBytes += data.length));
@@ -57,18 +57,9 @@ test.beforeAll(async () => {
     .listen(port(meter), "127.0.0.1")
     .unref();
 
-  const config = region.write(
-    "nomad.hcl",
-    `data_dir = "${region.dir}/nomad"
-    disable_update_check = true
-    ports {\n http = ${port(own[0])}\n rpc = ${port(own[1])}\n serf = ${port(own[2])}\n}
-    consul {\n auto_advertise = false\n client_auto_join = false\n server_auto_join = false\n}
-    client {\n cpu_total_compute = 2000\n options = { "driver.allowlist" = "raw_exec", "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean" }\n}`,
-  );
-  fs.mkdirSync(`${region.dir}/nomad`, 0o755);
-  region.start("nomad", "nomad", "agent", "-dev", "-log-level=info", `-config=${config}`);
+  const nomad = await region.startNomad();
   const inNomad = (...args: string[]) =>
-    region.run("env", "-C", `${root}/jobs/platform`, `NOMAD_ADDR=http://${own[0]}`, "nomad", ...args);
+    region.run("env", "-C", `${root}/jobs/platform`, `NOMAD_ADDR=${nomad}`, "nomad", ...args);
   const variables = {
     cert_file: region.write(
       "edge.pem",
@@ -107,13 +98,15 @@ test("the origin sends a model once for 100 downloads", async () => {
   expect(ratio).toBeLessThanOrEqual(1.1);
 });
 
-test("ranges, and a file larger than the cache", async () => {
+test("ranges, and a file larger than the cache", async ({ playwright }) => {
+  const client = await playwright.request.newContext({ ignoreHTTPSErrors: true });
   for (const [name, size, cached] of [
     ["small", MiB, true],
     ["large", 48 * MiB, false],
   ] as const) {
     const content = await push(name, size);
     const url = await sign(name);
+    expect((await client.head(url)).headers()["content-length"]).toBe(String(size));
     for (const hit of [false, cached]) {
       const part = await get(url, { Range: "bytes=900000-900099" });
       expect(part).toEqual({ status: 206, hit, body: content.subarray(900_000, 900_100) });

@@ -1,8 +1,8 @@
 import { test as base, expect, type Page } from "@playwright/test";
 import axe from "axe-core";
 import fs from "node:fs";
-import { describeGPUs, identityProvider, job, marker, photo, startBusy } from "./fixtures";
-import { addresses, eventually, flags, Region, root, rxvision } from "./region";
+import { describeGPUs, echo, embedder, identityProvider, job, marker, photo, serving, startBusy, startFeatures } from "./fixtures";
+import { eventually, flags, Region, root, rxvision } from "./region";
 
 // Every test fails on an exception, a breach of the content security policy, or text that became an element.
 const test = base.extend({
@@ -67,16 +67,8 @@ async function drop(page: Page, file: string) {
 
 test("a newcomer opens the printed address, drops a photo and sees the answer", async ({ page }) => {
   const region = new Region();
-  const [http_addr, rpc_addr, raft_addr, agent_http_addr, gateway_addr] = await addresses(5);
-  region.start(
-    "dev",
-    rxvision,
-    "dev",
-    "--demo",
-    ...flags({ demo_dir: root, http_addr, rpc_addr, raft_addr, agent_http_addr, gateway_addr }),
-  );
   try {
-    await expect.poll(() => region.log("dev"), { timeout: 120_000 }).toContain("Press Ctrl-C");
+    await region.startDev("--demo", `--demo-dir=${root}`);
     await page.goto(region.log("dev").match(/console +(http\S+)/)![1]);
     await drop(page, photo);
     await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("Ankle boot");
@@ -93,6 +85,92 @@ test("a newcomer opens the printed address, drops a photo and sees the answer", 
     await expect(page.getByRole("log")).toContainText("Hello from the console");
   } finally {
     await region.stop();
+  }
+});
+
+test.describe("models of every kind", () => {
+  let region: Region;
+  test.beforeAll(async () => {
+    region = new Region();
+    await region.startDev("--feature-store", await startFeatures(region));
+  });
+  test.afterAll(() => region.stop());
+
+  const push = (...args: string[]) => region.run(rxvision, "model", "push", ...args);
+  const send = (page: Page, answer: string | RegExp) =>
+    eventually(async () => {
+      await button(page, "Send").click();
+      await expect(button(page, "Send")).toBeEnabled();
+      await expect(page.getByRole("log")).toContainText(answer, { timeout: 2000 });
+    });
+
+  test("a folder of weights named Org/Name, served by llama.cpp", async ({ page }) => {
+    fs.cpSync(`${root}/out/llm/tiny.gguf`, `${region.dir}/tiny/model.gguf`);
+    region.write("tiny/config.json", "{}");
+    await push("Acme/Tiny-Instruct", "tiny");
+    await page.goto(`${region.url}/ui/models?q=acme/tiny`);
+    await page.getByRole("link", { name: "Acme/Tiny-Instruct" }).click();
+    await expect(card(page, "Version 1")).toContainText("model.gguf");
+    await expect(card(page, "Served by")).toContainText("rx_model");
+
+    await region.run(rxvision, "job", "run", `-var=llama_server=${root}/out/tools/llama/bin/llama-server`, "-var=model=Acme/Tiny-Instruct", `${root}/jobs/examples/llama.nomad.hcl`);
+    await page.goto(`${region.url}/ui/models/Acme/Tiny-Instruct`);
+    await expect(page.locator(".about")).toContainText("1 replica");
+    await send(page, /^[a-z]+… \(cut off/);
+    await expect(page.getByText("Requests per second")).toBeVisible();
+    await inspect(page, "chat");
+    await page.getByLabel("Input").selectOption("Text");
+    await button(page, "Send").click();
+    await expect(page.getByRole("alert")).toContainText("embeddings");
+  });
+
+  test("a text model", async ({ page }) => {
+    await push("words", embedder(region));
+    await region.submit(serving("words", "words"));
+    await page.goto(`${region.url}/ui/models/words`);
+    await page.getByLabel("Text to embed").fill("cat");
+    await send(page, "An embedding of 2 values: 3, 4");
+    expect(await region.run("sh", "-c", await card(page, "Try it").locator("code").innerText())).toContain("[3,4]");
+    await inspect(page, "embedding");
+  });
+
+  test("a server that brings its own weights", async ({ page }) => {
+    const script = `exec ${rxvision} serve --model own --listen $RX_MODEL_HOST:$RX_MODEL_PORT ${region.write("echo.onnx", echo, 0o644)}`;
+    const meta = `meta {\n rx_model = "own"\n rx_model_protocol = "oip"\n rx_model_source = "${marker}"\n}\n`;
+    await region.submit(job("own", { script }).replace("config {", meta + "$&").replace("= 32", "= 256"));
+    await page.goto(`${region.url}/ui/models/own`);
+    await expect(card(page, "Version 1")).toContainText(marker);
+    await send(page, `"name":"y"`);
+    await inspect(page, "own-weights");
+  });
+
+  test("a model with features", async ({ page }) => {
+    await push("risk", region.write("echo.onnx", echo), "--features", "x=sender:rate,receiver:rate");
+    await region.submit(serving("risk", "risk").replace(`model = "risk"`, `features { service = "transfer" }\n$&`));
+    await page.goto(`${region.url}/ui/models/risk`);
+    await expect(card(page, "Features")).toContainText("sender:rate, receiver:rate");
+    await send(page, "[0.5,0.5]");
+    await inspect(page, "features");
+  });
+});
+
+test("a standby shows its lag", async ({ page }) => {
+  const [active, standby] = [new Region(), new Region()];
+  try {
+    await active.run(rxvision, "recovery", "create-key");
+    fs.mkdirSync(`${active.dir}/bucket`);
+    const backup = flags({ backup: `file://${active.dir}/bucket`, backup_key_file: `${active.dir}/backup.key` });
+    await active.startPlain("--site=east", ...backup);
+    await standby.startPlain("--site=west", "--standby", ...backup);
+    await page.goto(`${standby.url}/ui/jobs`);
+    await active.submit(job("copied", { count: 0 }));
+    await expect(page.getByRole("link", { name: "copied" })).toBeVisible();
+    await page.getByRole("link", { name: "Recovery" }).click();
+    await expect(card(page, "Sites")).toContainText(/west.*standby.*east/);
+    await expect(page.locator(".banner")).toBeEmpty();
+    await inspect(page, "standby");
+  } finally {
+    await Promise.all([standby.stop(), active.stop()]);
   }
 });
 
@@ -233,13 +311,19 @@ test.describe("in a busy region", () => {
     ] as const) {
       const printed = await region.run("nomad", "ui", "-authenticate", "-show-url", ...args);
       await page.goto(printed.match(/https:\S+/)![0]);
+      await button(page, "Continue").click();
       await expect(page.getByRole("heading", { level: 1 })).toHaveText(heading);
       expect(page.url()).not.toContain("ott");
       await button(page, "Log out").click();
     }
 
-    const temporary = await region.api("PUT", "/v1/acl/token", { Type: "management" });
+    const temporary = await region.api("PUT", "/v1/acl/token", { Type: "management", Name: "temporary" });
     await open(page, "jobs", temporary.SecretID);
+    await page.goto((await region.run("nomad", "ui", "-authenticate", "-show-url")).match(/https:\S+/)![0]);
+    await expect(page.getByText("in place of your current login")).toBeVisible();
+    await inspect(page, "link");
+    await button(page, "Cancel").click();
+    await expect(button(page, "Log out")).toHaveAttribute("title", "Logged in as temporary");
     await region.api("DELETE", `/v1/acl/token/${temporary.AccessorID}`);
     await expect(page.getByRole("alert")).toContainText("expired or was deleted");
   });
@@ -393,7 +477,13 @@ test.describe("in a busy region", () => {
     await expect(card(page, "Needs attention")).toContainText("is unhealthy");
     await expect(card(page, "Needs attention")).toContainText("nightly-export");
     await expect(page.getByRole("img", { name: /100 GPUs: .* used, .* shared, .* free, 1 broken/ })).toBeVisible();
+    const tried: string[] = [];
+    page.on("request", (r) => r.url().includes("/try?") && tried.push(r.url()));
     await drop(page, photo);
+    await expect(card(page, "Try it")).toContainText("Choose the model that gets photo");
+    await inspect(page, "choose");
+    expect(tried).toEqual([]);
+    await button(page, "fashion default").click();
     await expect(card(page, "Try it")).toContainText(/boot/);
     await inspect(page, "overview");
 
@@ -450,6 +540,24 @@ test.describe("in a busy region", () => {
     for (const path of ["jobs/notebooks@speech", "models/signs", "recovery"]) {
       await page.goto(`${region.url}/ui/${path}`);
       await expect(page.getByRole("alert")).toHaveText("Your token does not allow this.");
+    }
+  });
+
+  test("a reused name does not get the charts of the deleted model", async () => {
+    const requests = async (model: string, period: string) =>
+      ((await region.api("GET", `/v1/console/traffic?model=${model}&period=${period}`)).Requests ?? []) as number[];
+    await eventually(async () => {
+      await region.api("POST", "/v1/console/model/signs/try?task=detect", fs.readFileSync(photo));
+      for (const period of ["10m", "1h"]) expect((await requests("signs", period)).some(Boolean)).toBe(true);
+    });
+    await region.api("DELETE", "/v1/job/signs?purge=true");
+    await expect.poll(async () => (await requests("signs", "10m")).slice(-3).some(Boolean)).toBe(false);
+    await eventually(() => region.api("DELETE", "/v1/models/signs"));
+    await region.run(rxvision, "model", "push", "signs", "signs.onnx");
+    await eventually(async () => expect(await requests("signs", "1h")).not.toEqual([])); // Prometheus has been asked
+    for (const period of ["10m", "1h"]) {
+      expect((await requests("signs", period)).filter(Boolean), period).toEqual([]);
+      expect((await requests("", period)).some(Boolean), period).toBe(true);
     }
   });
 

@@ -10,26 +10,59 @@ import { addresses, eventually, flags, Region, root, rxlab, rxvision } from "./r
 export const marker = "<b id=marker>bold</b>";
 export const photo = `${root}/examples/fashion/images/0000-9.png`;
 
+// Just enough of Protocol Buffers to write small ONNX models.
+const varint = (n: number): number[] => (n < 128 ? [n] : [(n % 128) + 128, ...varint(n >> 7)]);
+const int = (field: number, n: number) => Buffer.from([field << 3, ...varint(n)]);
+function nest(field: number, ...parts: (Buffer | string)[]) {
+  const body = Buffer.concat(parts.map((part) => Buffer.from(part)));
+  return Buffer.concat([Buffer.from([(field << 3) | 2, ...varint(body.length)]), body]);
+}
+const dimension = (n: number | string) => nest(1, typeof n === "string" ? nest(2, n) : int(1, n));
+const value = (field: number, name: string, shape: (number | string)[], type = 1) =>
+  nest(field, nest(1, name), nest(2, nest(1, int(1, type), nest(2, ...shape.map(dimension)))));
+const graph = (...parts: Buffer[]) => Buffer.concat([int(1, 8), nest(8, int(2, 17)), nest(7, nest(2, "graph"), ...parts)]);
+
+/** A model that returns its two inputs. */
+export const echo = graph(nest(1, nest(1, "x"), nest(2, "y"), nest(4, "Identity")), value(11, "x", ["n", 2]), value(12, "y", ["n", 2]));
+
+/** Writes a text model that embeds "cat" as (3, 4), and returns its folder. */
+export function embedder(region: Region): string {
+  const table = Buffer.from(new Float32Array([0, 1, 3, 4]).buffer);
+  const model = { unk_token: "?", max_input_chars_per_word: 9, vocab: { "?": 0, cat: 1 } };
+  fs.mkdirSync(`${region.dir}/words`);
+  region.write("words/tokenizer.json", JSON.stringify({ pre_tokenizer: { type: "BertPreTokenizer" }, model }));
+  region.write("words/sentence_bert_config.json", `{"max_seq_length": 16}`);
+  region.write("words/model.onnx", graph(
+    nest(1, nest(1, "w"), nest(1, "input_ids"), nest(2, "last_hidden_state"), nest(4, "Gather")),
+    nest(5, int(1, 2), int(1, 2), int(2, 1), nest(8, "w"), nest(9, table)),
+    value(11, "input_ids", ["n", "tokens"], 7),
+    value(12, "last_hidden_state", ["n", "tokens", 2]),
+  ));
+  return "words";
+}
+
+/** Starts Redis with the values that Feast wrote for the gateway's tests, and returns the project's settings. */
+export async function startFeatures(region: Region): Promise<string> {
+  const data = `${root}/gateway/feast/testdata`;
+  const [address] = await addresses(1);
+  const port = address.split(":")[1];
+  region.start("redis", "redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "");
+  const quote = (text: string) => `"${Buffer.from(text, "base64").toString("hex").replace(/../g, "\\x$&")}"`;
+  const hashes: string[][] = JSON.parse(fs.readFileSync(`${data}/redis.json`, "utf8"));
+  region.write("values", hashes.map((hash) => `HSET ${hash.map(quote).join(" ")}\n`).join(""));
+  await eventually(() => region.run("sh", "-c", `redis-cli -p ${port} ping && redis-cli -p ${port} <values`));
+  const online_store = { type: "redis", connection_string: address };
+  return region.write("feature_store.yaml", JSON.stringify({ project: "shop", registry: `${data}/registry.db`, online_store, entity_key_serialization_version: 3 }));
+}
+
 /** Returns an ONNX model that always finds two objects. Its metadata is what Ultralytics writes. */
 function detector(): Buffer {
-  const varint = (n: number): number[] => (n < 128 ? [n] : [(n % 128) + 128, ...varint(n >> 7)]);
-  const int = (field: number, n: number) => Buffer.from([field << 3, ...varint(n)]);
-  const nest = (field: number, ...parts: (Buffer | string)[]) => {
-    const body = Buffer.concat(parts.map((part) => Buffer.from(part)));
-    return Buffer.concat([Buffer.from([(field << 3) | 2, ...varint(body.length)]), body]);
-  };
-  const value = (field: number, name: string, shape: number[]) =>
-    nest(field, nest(1, name), nest(2, nest(1, int(1, 1), nest(2, ...shape.map((n) => nest(1, int(1, n)))))));
   const rows = new Float32Array(6 * 9); // center, size and two scores, for nine candidates
   [4, 4, 4, 2, 0.9, 0].forEach((v, k) => (rows[k * 9] = v));
   [6, 5, 2, 1, 0, 0.5].forEach((v, k) => (rows[k * 9 + 1] = v));
   const metadata = { names: `{0: 'sign', 1: '${marker}'}`, stride: "32", task: "detect", imgsz: "[8, 8]" };
   return Buffer.concat([
-    int(1, 8),
-    nest(8, int(2, 17)),
-    nest(
-      7,
-      nest(2, "graph"),
+    graph(
       nest(1, nest(1, "w"), nest(2, "output0"), nest(4, "Identity")),
       nest(5, int(1, 1), int(1, 6), int(1, 9), int(2, 1), nest(8, "w"), nest(9, Buffer.from(rows.buffer))),
       value(11, "images", [1, 3, 8, 8]),
@@ -122,7 +155,7 @@ export const job = (name: string, s: JobSettings = {}) => `job ${JSON.stringify(
 `;
 
 /** Returns the example job that serves a model in a canary rollout. */
-const serving = (name: string, model: string) =>
+export const serving = (name: string, model: string) =>
   fs
     .readFileSync(`${root}/jobs/examples/rollout.nomad.hcl`, "utf8")
     .replace(`job "rollout"`, `job "${name}"`)

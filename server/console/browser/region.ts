@@ -117,6 +117,33 @@ export class Region {
     return rpc_addr;
   }
 
+  /** Starts `rxvision dev`. */
+  async startDev(...more: string[]) {
+    const [http_addr, rpc_addr, raft_addr, agent_http_addr, gateway_addr] = await addresses(5);
+    this.url = `http://${http_addr}`;
+    this.env.GATEWAY = `http://${gateway_addr}`;
+    this.start("dev", rxvision, "dev", ...flags({ http_addr, rpc_addr, raft_addr, agent_http_addr, gateway_addr }), ...more);
+    await expect.poll(() => this.log("dev"), { timeout: 120_000 }).toContain("Press Ctrl-C");
+  }
+
+  /** Starts Nomad as a server and a client, and returns its URL. */
+  async startNomad(): Promise<string> {
+    const [http, rpc, serf] = (await addresses(3)).map((address) => address.split(":")[1]);
+    const config = this.write(
+      "nomad.hcl",
+      `data_dir = "${this.dir}/nomad"
+      disable_update_check = true
+      ports {\n http = ${http}\n rpc = ${rpc}\n serf = ${serf}\n}
+      consul {\n auto_advertise = false\n client_auto_join = false\n server_auto_join = false\n}
+      client {\n cpu_total_compute = 2000\n options = { "driver.allowlist" = "raw_exec", "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean" }\n}`,
+    );
+    fs.mkdirSync(`${this.dir}/nomad`, 0o755);
+    this.start("nomad", "nomad", "agent", "-dev", "-log-level=info", `-config=${config}`);
+    const url = `http://127.0.0.1:${http}`;
+    await eventually(async () => (await fetch(`${url}/v1/jobs`)).json());
+    return url;
+  }
+
   /** Starts the servers s0, s1 and so on, with TLS and ACLs. The client calls s0. */
   async startSecure(count: number, ...more: string[]) {
     const all = await addresses(3 * count);

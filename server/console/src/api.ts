@@ -71,11 +71,16 @@ export const queries = new QueryClient({
   },
 });
 
+// The stream announces the changes after this index, so a summary need not wait for them. It is 0 without a stream.
+let seen = 0;
+const withSeen = (path: string) =>
+  seen && path.startsWith("/v1/console/") ? `${path}${path.includes("?") ? "&" : "?"}seen=${seen}` : path;
+
 /** Describes a read that is repeated when one of the topics changes, and also at an interval in milliseconds. */
 export const read = <T>(path: string, topics: Topic[] = [], interval?: number) =>
   queryOptions({
     queryKey: [path],
-    queryFn: async ({ signal }) => (await request(path, { signal })).json() as Promise<T>,
+    queryFn: async ({ signal }) => (await request(withSeen(path), { signal })).json() as Promise<T>,
     meta: { topics },
     refetchInterval: ({ state }) => (state.error && !lasting(state.error) ? 3000 : (interval ?? false)),
   });
@@ -137,12 +142,14 @@ async function followOnce(stop: AbortSignal) {
       rest = lines.pop()!;
       for (const line of lines) {
         const changes: Schema["console.Changes"] = JSON.parse(line);
+        seen = changes.Index;
         setConnection(changes.Leader ? "live" : "leaderless");
         if (changes.Leader) refreshAll(current ? (changes.Topics ?? []) : undefined);
         current = changes.Leader;
       }
     });
   } finally {
+    seen = 0;
     clearTimeout(timer);
   }
 }

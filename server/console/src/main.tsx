@@ -18,7 +18,7 @@ import {
 import { clock } from "./format";
 import { Editor } from "./pages/editor";
 import { Allocation, Job, Jobs } from "./pages/jobs";
-import { finishLogin, Login } from "./pages/login";
+import { ConfirmLogin, finishLogin, Login, type Offer } from "./pages/login";
 import { Model, Models } from "./pages/models";
 import { Node, Nodes } from "./pages/nodes";
 import { Overview } from "./pages/overview";
@@ -52,7 +52,7 @@ function View({ address }: { address: URL }) {
     case "":
       return <Overview />;
     case "models":
-      return name ? <Model name={name} /> : <Models />;
+      return name ? <Model name={name.replace("/", "--")} /> : <Models />;
     case "jobs":
       return name ? <Job {...job} /> : <Jobs />;
     case "run":
@@ -251,11 +251,14 @@ function Shell() {
   );
 }
 
-function App({ loginError }: { loginError: Error | null }) {
+function App({ login }: { login?: Offer | Error }) {
+  const loginError = login instanceof Error ? login : null;
+  const [offer, setOffer] = useState(login instanceof Error ? undefined : login);
   const session = useRead<Schema["api.Session"]>("/v1/console/session", [], 60_000);
   const asked = useAddress().pathname === "/ui/login";
   const rejected = session.error instanceof APIError && session.error.status === 403;
   const anonymous = session.data?.ACL && !session.data.LoggedIn;
+  if (offer) return <ConfirmLogin offer={offer} done={() => setOffer(undefined)} />;
   if (rejected) return <Login error={loginError ?? new Error("Your token has expired or was deleted.")} />;
   if (anonymous && (asked || loginError || !session.data!.May?.length)) return <Login error={loginError} />;
   if (!session.data)
@@ -274,14 +277,11 @@ function App({ loginError }: { loginError: Error | null }) {
 applyTheme();
 prefersDark.addEventListener("change", applyTheme);
 void finishLogin()
-  .then(
-    () => null,
-    (error: Error) => error,
-  )
-  .then((error) =>
+  .catch((error: Error) => error)
+  .then((login) =>
     createRoot(document.getElementById("root")!).render(
       <QueryClientProvider client={queries}>
-        <App loginError={error} />
+        <App login={login} />
       </QueryClientProvider>,
     ),
   );

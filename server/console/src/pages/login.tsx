@@ -1,13 +1,15 @@
 import { useMutation, useQuery } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
-import { APIError, askTabsForToken, call, request, setToken } from "../api";
+import { APIError, askTabsForToken, call, request, setToken, token } from "../api";
 import { Command, Problem } from "../parts";
 import { navigate } from "../router";
 
 const callback = "/ui/settings/tokens"; // as in Nomad, so that an auth method's AllowedRedirectURIs can stay
 
-/** Completes a login that the address carries: from `nomad ui -authenticate`, or from an identity provider. */
-export async function finishLogin() {
+export type Offer = { Name: string; SecretID: string };
+
+/** Completes a login at an identity provider, or returns the token that a link of `nomad ui -authenticate` offers. */
+export async function finishLogin(): Promise<Offer | undefined> {
   const address = new URL(location.href);
   const param = (name: string) => address.searchParams.get(name) ?? "";
   const once = param("ott");
@@ -15,8 +17,7 @@ export async function finishLogin() {
     address.searchParams.delete("ott");
     navigate(address.href, true);
     const exchange = { OneTimeSecretID: once };
-    const { Token } = await call<{ Token: { SecretID: string } }>("POST", "/v1/acl/token/onetime/exchange", exchange);
-    setToken(Token.SecretID);
+    return (await call<{ Token: Offer }>("POST", "/v1/acl/token/onetime/exchange", exchange)).Token;
   }
   if (address.pathname !== callback) return;
 
@@ -48,6 +49,28 @@ async function acceptToken(secret: string) {
   navigate(destination(), true);
   setToken(secret);
 }
+
+/** Asks before using a link's token. Anyone can send such a link, and would then own what the user submits. */
+export const ConfirmLogin = ({ offer, done }: { offer: Offer; done: () => void }) => (
+  <main className="login">
+    <div className="card">
+      <h1 className="brand">
+        <img src="/ui/icon.svg" alt="" /> Log in with this link?
+      </h1>
+      <p>
+        It logs you in as <b>{offer.Name || "a token without a name"}</b>
+        {token() && ", in place of your current login"}.
+      </p>
+      <p className="muted">
+        Continue only if you have just run <code>nomad ui -authenticate</code>. If someone sent you the link, they could see the jobs that you submit.
+      </p>
+      <div className="row end">
+        <button onClick={done}>Cancel</button>
+        <button className="primary" onClick={() => (setToken(offer.SecretID), done())}>Continue</button>
+      </div>
+    </div>
+  </main>
+);
 
 export function Login({ error }: { error: Error | null }) {
   const [secret, setSecret] = useState("");

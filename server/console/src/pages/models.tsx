@@ -20,16 +20,17 @@ export const Models = () => (
       topics={["models", "allocations"]}
       empty={<Empty command={pushCommand}>There are no models yet. Push one:</Empty>}
       columns={[
-        ["Model", (m) => <Link to={modelPath(m.Name)}>{m.Name}</Link>],
+        ["Model", (m) => <Link to={modelPath(m.Name)} title={m.Title}>{m.Title}</Link>, "main"],
         ["State", (m) => <Badge state={m.State} />],
-        ["Description", (m) => m.Description, "wide main"],
+        ["Tenant", (m) => m.Namespace, "wide"],
+        ["Description", (m) => m.Description, "wide medium"],
         [
           "Aliases",
           (m) =>
             Object.entries(m.Aliases ?? {})
               .map(([alias, v]) => `${alias} → ${v}`)
               .join(", "),
-          "wide main",
+          "wide medium",
         ],
         ["Latest", (m) => m.Latest, "number wide"],
         ["Replicas", (m) => number(m.Ready), "number"],
@@ -85,7 +86,7 @@ function RollBack({ model, alias, version }: { model: string; alias: string; ver
   );
 }
 
-function Lineage({ version: { Origin, MLflow } }: { version: Version }) {
+function Lineage({ version: { Origin, MLflow, Source, From } }: { version: Version }) {
   const { MLflowPort } = useSession();
   const mlflow = (text: string, path: string) =>
     MLflowPort ? (
@@ -100,7 +101,8 @@ function Lineage({ version: { Origin, MLflow } }: { version: Version }) {
       job <Link to={jobPath(namespace, id)}>{id}</Link>
     </span>
   );
-  if (!Origin && !MLflow?.length) return <span className="muted">pushed directly</span>;
+  if (Source) return Source;
+  if (!Origin && !MLflow?.length) return From || <span className="muted">pushed directly</span>;
   return (
     <span className="row">
       {Origin && job(Origin.Namespace, Origin.JobID)}
@@ -125,6 +127,48 @@ const tensors = (specs: Version["Inputs"]) =>
       {t.Name} {t.Datatype} [{t.Shape?.join(", ")}]
     </code>
   ));
+
+const fewFiles = 8;
+
+function Contents({ version: v }: { version: Version }) {
+  const [all, setAll] = useState(false);
+  const files = (!v.Source && v.Files) || [];
+  return (
+    <Card title={`Version ${v.Version}`} aside={files.length > fewFiles && <button onClick={() => setAll(!all)}>{all ? "Show fewer" : `Show all ${files.length} files`}</button>}>
+      <Facts
+        of={{
+          API: { openai: "OpenAI", oip: "Open Inference Protocol" }[v.Protocol],
+          "The server's own weights": v.Source,
+          "Text embeddings": v.Embedding,
+          Inputs: !v.Files && tensors(v.Inputs),
+          Outputs: !v.Files && tensors(v.Outputs),
+        }}
+      />
+      <Table
+        rows={all ? files : files.slice(0, fewFiles)}
+        columns={[
+          ["File", (file) => <code>{file.Path}</code>],
+          ["Size", (file) => bytes(file.Size), "tight number"],
+        ]}
+      />
+    </Card>
+  );
+}
+
+const Features = ({ all }: { all: Schema["console.Features"][] }) => (
+  <Card title="Features">
+    <Table
+      rows={all.flatMap((f) => f.Inputs?.map((input) => ({ ...f, input })) ?? [])}
+      columns={[
+        ["Input", (f) => <code>{f.input.Name}</code>],
+        ["Features, in order", (f) => f.input.Features?.map((feature) => feature.Name).join(", ")],
+        ["Entity keys", (f) => f.Keys?.map((key) => key.Name).join(", ")],
+        ["Feature service", (f) => `${f.Service} in ${f.Project}`, "wide"],
+        ["Job", (f) => f.JobID, "wide"],
+      ]}
+    />
+  </Card>
+);
 
 function History({ name }: { name: string }) {
   const history = useRead<Move[]>(url`/v1/models/${name}/history`, ["models"]);
@@ -161,11 +205,13 @@ export function Model({ name }: { name: string }) {
   const about = page.data && (
     <>
       <Badge state={page.data.State} /> <span>{count(page.data.Ready, "replica")}</span>{" "}
+      {page.data.Namespace && <span>tenant {page.data.Namespace}</span>}
+{page.data.Title !== name && <span>stored as {name}</span>}
       <span>{page.data.Description}</span>
     </>
   );
   return (
-    <Page title={name} parent={["Models", "/ui/models"]} about={about}>
+    <Page title={page.data?.Title ?? name} parent={["Models", "/ui/models"]} about={about}>
       <Load from={page}>
         {(model) => {
           const aliases = Object.entries(model.Aliases ?? {});
@@ -178,8 +224,7 @@ export function Model({ name }: { name: string }) {
               ))}
               <div className="columns">
                 {may(model, "model:infer") &&
-                  !versions[0]?.Files &&
-                  (model.Ready > 0 || model.Jobs) &&
+versions.some((v) => v.Ready || v.Wanted) &&
                   (session.Gateway ? (
                     <TryIt model={model} />
                   ) : (
@@ -212,26 +257,10 @@ export function Model({ name }: { name: string }) {
                       ]}
                     />
                   </Card>
-                  {versions[0]?.Files && (
-                    <Card title={`Files of version ${versions[0].Version}`}>
-                      <Table
-                        rows={versions[0].Files}
-                        id={(file) => file.Path}
-                        empty={null}
-                        columns={[
-                          ["File", (file) => <code>{file.Path}</code>],
-                          ["Size", (file) => bytes(file.Size), "tight"],
-                        ]}
-                      />
-                    </Card>
-                  )}
-                  {versions[0] && !versions[0].Files && (
-                    <Card title={`Tensors of version ${versions[0].Version}`}>
-                      <Facts of={{ Inputs: tensors(versions[0].Inputs), Outputs: tensors(versions[0].Outputs) }} />
-                    </Card>
-                  )}
+{versions[0] && <Contents version={versions[0]} />}
                 </div>
               </div>
+{model.Features && <Features all={model.Features} />}
               <Traffic model={name} />
               <Card
                 title="Versions"
@@ -264,7 +293,7 @@ export function Model({ name }: { name: string }) {
                       ),
                     ],
                     ["Pushed", (v) => <Ago time={v.Created} />, "wide"],
-                    ["Size", (v) => bytes(v.Bytes), "wide"],
+                    ["Size", (v) => (v.Source ? "–" : bytes(v.Bytes)), "wide"],
                     ["Digest", (v) => <code title={v.Digest}>{v.Digest.slice(7, 19)}</code>, "wide"],
                     ["Lineage", (v) => <Lineage version={v} />],
                     [
@@ -284,7 +313,7 @@ export function Model({ name }: { name: string }) {
                   columns={jobColumns}
                   empty={
                     <Empty command="rxvision job run JOB.nomad.hcl">
-                      No job that you may read serves this model. Run one with the onnx driver:
+                      No job that you may read serves this model. Run one with {versions[0]?.Files ? "rx_model in its task's meta block" : "the onnx driver"}:
                     </Empty>
                   }
                 />

@@ -1,10 +1,12 @@
-import { may, type Schema, url, useRead, useSession } from "../api";
+import { useQuery } from "@tanstack/react-query";
+import { useState } from "react";
+import { may, read, type Schema, url, useRead, useSession } from "../api";
 import { HeatMap, Traffic } from "../charts";
 import { count, number, sum } from "../format";
-import { Ago, Card, Empty, Load, Page, Select, Table } from "../parts";
+import { Ago, Card, Empty, Load, Page, Problem, Table } from "../parts";
 import { Link, pathOf, useParam } from "../router";
 import { pushCommand } from "./models";
-import { TryIt } from "./try";
+import { Drop, TryIt } from "./try";
 
 const Notes = ({ notes, marked }: { notes: Schema["console.Note"][]; marked?: boolean }) => (
   <ul className="notes">
@@ -47,18 +49,33 @@ function GPUs() {
   );
 }
 
-function TryServing({ names }: { names: string[] }) {
-  const [name, setName] = useParam("model", names[0]);
-  const model = useRead<Schema["console.Model"]>(url`/v1/console/model/${name}`, ["models"]).data;
-  const choice = <Select label="Model" value={name} set={setName} options={names} />;
-  if (!model) return null;
-  if (may(model, "model:infer")) return <TryIt key={name} model={model} choice={choice} />;
+/** A photo goes only to a model that the user has chosen, unless the region has one user and one model. */
+function TryServing({ models }: { models: Schema["console.ModelRow"][] }) {
+  const [only] = useState(!useSession().ACL && models.length === 1 ? models[0].Name : "");
+  const [name, setName] = useParam("model", only);
+  const [photo, setPhoto] = useState<File>();
+  const model = useQuery({
+    ...read<Schema["console.Model"]>(url`/v1/console/model/${name}`, ["models"]),
+    enabled: !!name,
+  });
+  const other = models.length > 1 && <button onClick={() => (setPhoto(undefined), setName(""))}>Other model</button>;
+  if (name && model.isSuccess) return <TryIt key={name} model={model.data} photo={photo} choice={other} />;
+  if (name && model.isPending) return <Card title="Try it" />;
   return (
-    names.length > 1 && (
-      <Card title="Try it" aside={choice}>
-        <Empty>Your token may not call {name}.</Empty>
-      </Card>
-    )
+    <Card title="Try it">
+      <Drop take={setPhoto} />
+      <Problem error={model.error} />
+      <p role="status" className={photo ? "notice warn" : "muted"}>
+        {photo ? `Choose the model that gets ${photo.name}.` : "Choose a model."} Its tenant can see what you send.
+      </p>
+      <div className="row">
+        {models.map((m) => (
+          <button key={m.Name} className="choice" onClick={() => setName(m.Name)}>
+            {m.Title} <span className="muted">{m.Namespace}</span>
+          </button>
+        ))}
+      </div>
+    </Card>
   );
 }
 
@@ -116,7 +133,7 @@ export function Overview() {
               )}
             </div>
             <div className="columns">
-              {session.Gateway && Serving && <TryServing names={Serving} />}
+              {session.Gateway && Serving && <TryServing models={Serving} />}
               {!Models && may(session, "model:read") && (
                 <Card title="Models">
                   <Empty command={pushCommand}>There are no models yet. Push one:</Empty>

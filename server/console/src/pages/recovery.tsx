@@ -1,6 +1,23 @@
 import { APIError, type Schema, useRead } from "../api";
 import { bytes, duration, number } from "../format";
-import { Ago, Card, Command, Empty, Facts, Load, Page } from "../parts";
+import { Ago, Card, Command, Empty, Facts, Load, Page, Table } from "../parts";
+
+function Data({ status }: { status: Schema["recovery.Status"] }) {
+  const s = status as any; // TEMP
+  const rows = Object.entries({
+    PostgreSQL: s.Postgres,
+    "MLflow's aliases": s.MLflow,
+    "MLflow's artifacts": s.Artifacts,
+    Checkpoints: s.Checkpoints,
+    "Online features": s.Features,
+  }).flatMap(([part, lines]) => [lines ?? []].flat().map((text) => ({ part, text })));
+  return (
+    <Card title="Databases and files">
+      <Table rows={rows} empty={<Empty>The backup has no database, MLflow, checkpoints or features to report.</Empty>}
+        columns={[["Part", (row) => <b>{row.part}</b>, "tight"], ["State", (row) => row.text]]} />
+    </Card>
+  );
+}
 
 const Status = ({ status: s }: { status: Schema["recovery.Status"] }) => (
   <>
@@ -44,9 +61,11 @@ const Status = ({ status: s }: { status: Schema["recovery.Status"] }) => (
         <Facts
           of={{
             "This site": s.Site,
+            Server: s.Server,
             Role: s.Standby ? "standby" : s.Joining ? "joining" : "active",
             "Active site": s.Epoch.Site,
             Epoch: s.Epoch.Number,
+            Fencing: s.Epoch.Lease ? "strict" : "manual",
             Index: number(s.Index),
           }}
         />
@@ -57,6 +76,7 @@ const Status = ({ status: s }: { status: Schema["recovery.Status"] }) => (
         )}
       </Card>
     </div>
+    <Data status={s} />
     <Card title="Last drill">
       <p>{s.Drill || "none"}</p>
       <Command>rxvision recovery drill</Command>
@@ -65,7 +85,7 @@ const Status = ({ status: s }: { status: Schema["recovery.Status"] }) => (
 );
 
 export function Recovery() {
-  const status = useRead<Schema["recovery.Status"]>("/v1/operator/recovery", [], 2000);
+  const status = useRead<Schema["recovery.Status"]>("/v1/operator/recovery", [], 5000);
   const none = status.error instanceof APIError && status.error.status === 400;
   return (
     <Page title="Recovery">

@@ -1,10 +1,13 @@
 import { useMutation } from "@tanstack/react-query";
 import { type ReactNode, useEffect, useState } from "react";
 import { request, type Schema, url } from "../api";
-import { number, operands, shell } from "../format";
+import { count, number, operands, shell } from "../format";
 import { Card, Command, Meter, Problem, Select } from "../parts";
+import { Link, modelPath } from "../router";
 
 type Version = Schema["console.Version"];
+type Target = { model: string; version: number };
+type Tensor = { name: string; datatype: string; shape: number[] | null };
 type Class = { label: string; probability: number; box?: [left: number, top: number, right: number, bottom: number] };
 type Answer = { version: number; classes?: Class[]; embedding?: number[] };
 
@@ -66,12 +69,8 @@ function Picture({ file, classes }: { file: File; classes: Class[] }) {
   );
 }
 
-function Photo({ model, version, task }: { model: string; version: number; task: string }) {
-  const [file, setFile] = useState<File>();
+export function Drop({ take: setFile, small }: { take: (file: File) => void; small?: boolean }) {
   const [dragging, setDragging] = useState(false);
-  const attempt = useTry(model, version, task);
-  useEffect(() => void (file && attempt.mutate(file)), [file, version]);
-
   // The whole page accepts a photo, because a browser would otherwise leave the page to show it.
   useEffect(() => {
     const listeners = new AbortController();
@@ -88,15 +87,28 @@ function Photo({ model, version, task }: { model: string; version: number; task:
     return () => listeners.abort();
   }, []);
 
+  return (
+      <label className={`drop ${dragging ? "over" : ""} ${small ? "small" : ""}`}>
+        <input type="file" accept="image/*" onChange={({ target }) => target.files?.[0] && setFile(target.files[0])} />
+        <b>Drop a photo here</b>
+        <span className="muted">or paste one, or click to choose a file</span>
+      </label>
+  );
+}
+
+const describeVector = (values: number[]) =>
+  `An embedding of ${count(values.length, "value")}: ` +
+  values.slice(0, 9).map((v, i) => (i < 8 ? number(v, 3) : "…")).join(", ");
+
+function Photo({ model, version, task, photo }: Target & { task: string; photo?: File }) {
+  const [file, setFile] = useState(photo);
+  const attempt = useTry(model, version, task);
+  useEffect(() => void (file && attempt.mutate(file)), [file, version]);
   const answer: Answer | undefined = attempt.data && JSON.parse(attempt.data.text);
   const classes = answer?.classes?.slice(0, maxClasses) ?? [];
   return (
     <>
-      <label className={`drop ${dragging ? "over" : ""} ${file ? "small" : ""}`}>
-        <input type="file" accept="image/*" onChange={(event) => setFile(event.target.files?.[0] ?? file)} />
-        <b>Drop a photo here</b>
-        <span className="muted">or paste one, or click to choose a file</span>
-      </label>
+      <Drop take={setFile} small={!!file} />
       {file && (
         <div className="answer">
           <Picture file={file} classes={classes} />
@@ -112,16 +124,7 @@ function Photo({ model, version, task }: { model: string; version: number; task:
                 </li>
               ))}
             </ol>
-            {answer?.embedding && (
-              <p>
-                An embedding of {answer.embedding.length} values:{" "}
-                {answer.embedding
-                  .slice(0, 8)
-                  .map((v) => number(v, 3))
-                  .join(", ")}
-                , …
-              </p>
-            )}
+{answer?.embedding && <p>{describeVector(answer.embedding)}</p>}
             {answer && !answer.embedding && !classes.length && <p>The model found nothing.</p>}
             {answer && (
               <p className="muted">
@@ -137,30 +140,41 @@ function Photo({ model, version, task }: { model: string; version: number; task:
 }
 
 /** Returns a request with zeros for each input. It leaves the values of a large input to the user. */
-function example(version: Version): string {
-  const inputs = (version.Inputs ?? []).map(({ Name, Datatype, Shape }) => {
-    const shape = Shape?.length ? Shape.map((n) => (n < 0 ? 1 : n)) : [1];
+function example(tensors: Tensor[]): string {
+  const inputs = tensors.map(({ name, datatype, shape: sizes }) => {
+    const shape = sizes?.length ? sizes.map((n) => (n < 0 ? 1 : n)) : [1];
     const size = shape.reduce((a, b) => a * b, 1);
-    const data = Array(size > maxExample ? 0 : size).fill({ BYTES: "", BOOL: false }[Datatype] ?? 0);
-    return "  " + JSON.stringify({ name: Name, datatype: Datatype, shape, data });
+    const data = Array(size <= maxExample ? size : 0).fill({ BYTES: "", BOOL: false }[datatype] ?? 0);
+    return "  " + JSON.stringify({ name, datatype, shape, data });
   });
   return `{"inputs": [\n${inputs.join(",\n")}\n]}`;
 }
 
-function Tensors({ model, version, described }: { model: string; version: number; described: Version }) {
-  const [body, setBody] = useState(() => example(described));
-  const attempt = useTry(model, version, "infer");
-  const text = attempt.data?.text ?? "";
+/** Reads a server's JSON. It returns the text itself if that does not have the expected form. */
+function interpret(text: string, read: (json: any) => string): string {
+  try {
+    return read(JSON.parse(text));
+  } catch {
+    return text;
+  }
+}
+
+/** A form that sends a text, and shows the response. */
+function Ask(props: Target & { task: string; label: string; example: string; show?: (json: any) => string; command: (body: string) => string }) {
+  const [body = props.example, setBody] = useState<string>();
+  const attempt = useTry(props.model, props.version, props.task);
+  const text = attempt.data && (props.show ? interpret(attempt.data.text, props.show) : attempt.data.text);
   return (
     <form onSubmit={(event) => (event.preventDefault(), attempt.mutate(body))}>
       <label>
-        Request, in the Open Inference Protocol
-        <textarea rows={6} spellCheck={false} value={body} onChange={(event) => setBody(event.target.value)} />
+        {props.label}
+        <textarea required rows={props.show ? 3 : 6} spellCheck={false} value={body} onChange={(event) => setBody(event.target.value)} />
       </label>
       <div className="row">
         <button className="primary" disabled={attempt.isPending}>
           Send
         </button>
+        {attempt.isPending && <span className="muted">Waiting for the model…</span>}
         {attempt.data && <span className="muted">{number(attempt.data.ms)} ms</span>}
       </div>
       <Problem error={attempt.error} />
@@ -170,37 +184,84 @@ function Tensors({ model, version, described }: { model: string; version: number
           {text.length > maxShown && `… and ${number(text.length - maxShown)} more characters`}
         </pre>
       )}
-      <Command>{shell`curl --json @request.json "$GATEWAY"${`/v2/models/${model}${version ? `/versions/${version}` : ""}/infer`}`}</Command>
+      <Command>{props.command(body)}</Command>
     </form>
   );
 }
 
-export function TryIt({ model, choice }: { model: Schema["console.Model"]; choice?: ReactNode }) {
+function Tensors({ model, version, described }: Target & { described: Version }) {
+  // Only another server knows its inputs. Asking would start one that is scaled to zero.
+  const metadata = useTry(model, version, "metadata");
+  const ask = !!described.Protocol && described.Ready > 0;
+  useEffect(() => void (ask && metadata.mutate("")), [ask]);
+  const known = (described.Request ?? described.Inputs ?? []).map((t) => ({ name: t.Name, datatype: t.Datatype, shape: t.Shape }));
+  const path = `/v2/models/${model}${version ? `/versions/${version}` : ""}/infer`;
+  return (
+    <>
+    <Problem error={metadata.error} />
+    <Ask {...{ model, version }} task="infer" label="Request, in the Open Inference Protocol"
+      example={metadata.data ? interpret(metadata.data.text, (json) => example(json.inputs)) : example(known)}
+      command={() => shell`curl --json @request.json "$GATEWAY"${path}`} />
+    </>
+  );
+}
+
+const callOpenAI = ({ model, version }: Target, route: string, fields: object) =>
+  shell`curl --json ${JSON.stringify({ model: version ? `${model}:${version}` : model, ...fields })} "$GATEWAY"/v1/${route}`;
+
+const Chat = (target: Target) => (
+  <Ask {...target} task="chat" label="Message" example="What is the capital of France?"
+    show={({ choices: [first] }) => first.message.content.trim() + (first.finish_reason === "length" ? "… (cut off at the token limit)" : "")}
+    command={(content) => callOpenAI(target, "chat/completions", { messages: [{ role: "user", content }] })} />
+);
+
+const Embed = (target: Target) => (
+  <Ask {...target} task="embed-text" label="Text to embed" example="A cat sleeps."
+    show={({ data }) => describeVector(data[0].embedding)}
+    command={(input) => callOpenAI(target, "embeddings", { input })} />
+);
+
+/** Returns the kinds of input that a version takes, the most likely one first. */
+function inputsOf(v: Version): string[] {
+  if (v.Protocol === "openai") return ["Chat", "Text"];
+  if (v.Protocol || v.Request) return ["Tensors"];
+  return [v.Task && "Photo", v.Embedding && "Text", "Tensors"].filter(Boolean);
+}
+
+export function TryIt({ model, photo, choice }: { model: Schema["console.Model"]; photo?: File; choice?: ReactNode }) {
   const [version, setVersion] = useState("0");
-  const [input, setInput] = useState("Photo");
+  const [chosen, setInput] = useState("");
   const versions = model.Versions ?? [];
-  const served = versions.filter((v) => v.Ready);
-  const described = versions.find((v) => v.Version === +version) ?? served[0] ?? versions[0];
+  const served = versions.filter((v) => v.Ready || v.Wanted);
+  const described = versions.find((v) => v.Version === +version) ?? served.find((v) => v.Ready) ?? served[0] ?? versions[0];
   if (!described) return null;
   const options = served.map((v): [string, string] => [String(v.Version), String(v.Version)]);
+  const inputs = inputsOf(described);
+  const input = inputs.includes(chosen) ? chosen : inputs[0];
+  const target = { model: model.Name, version: +version };
   return (
     <Card
       title="Try it"
       aside={
         <>
-          {choice}
           {(served.length > 1 || version !== "0") && (
             <Select label="Version" value={version} set={setVersion} options={[["0", "default"], ...options]} />
           )}
-          {described.Task && <Select label="Input" value={input} set={setInput} options={["Photo", "Tensors"]} />}
+          {inputs.length > 1 && <Select label="Input" value={input} set={setInput} options={inputs} />}
+          {choice}
         </>
       }
     >
-      {described.Task && input === "Photo" ? (
-        <Photo model={model.Name} version={+version} task={described.Task} />
-      ) : (
-        <Tensors key={version} model={model.Name} version={+version} described={described} />
+      {choice !== undefined && (
+        <p className="muted">
+          Goes to <Link to={modelPath(model.Name)}>{model.Title}</Link>
+          {model.Namespace && `, of the tenant ${model.Namespace}`}.{photo && !inputs.includes("Photo") && " It takes no photos."}
+        </p>
       )}
+      {input === "Photo" && <Photo {...target} task={described.Task} photo={photo} />}
+      {input === "Chat" && <Chat {...target} />}
+      {input === "Text" && <Embed {...target} />}
+      {input === "Tensors" && <Tensors key={version} {...target} described={described} />}
     </Card>
   );
 }
