@@ -287,8 +287,7 @@ func (s *Server) consoleChanges(r *request) (any, error) {
 		w.Header().Set("Content-Type", "application/x-ndjson")
 		w.Header().Set("Cache-Control", "no-store")
 		for {
-			leader, _ := s.cfg.Store.Leader()
-			line.Leader = leader != ""
+			line.Leader = s.answersReads(r.Context())
 			if err := errors.Join(json.NewEncoder(w).Encode(line), http.NewResponseController(w).Flush()); err != nil {
 				return err
 			}
@@ -301,6 +300,14 @@ func (s *Server) consoleChanges(r *request) (any, error) {
 			}
 		}
 	}), nil
+}
+
+// answersReads reports whether the server has a leader, or is a standby, which needs none.
+func (s *Server) answersReads(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, changeSpacing)
+	defer cancel()
+	leader, _ := s.cfg.Store.Leader()
+	return leader != "" || s.cfg.Store.ReadIndex(ctx, false) == nil
 }
 
 // awaitChanges waits until there are changes that the caller may see, but at most for changeHeartbeat.

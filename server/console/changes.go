@@ -14,7 +14,7 @@ import (
 type Changes struct {
 	Topics []string // what has changed since the previous line: jobs, allocations, nodes, models or tenants
 	Index  uint64   // the log index up to which changes have been announced
-	Leader bool     // whether the server knows a leader
+	Leader bool     // whether the server knows a leader, or is a standby
 }
 
 // topicOf maps a table to its topic.

@@ -1,4 +1,5 @@
-// `make bench-console`. CONSOLE_MINUTES sets how long the memory is watched.
+// `make bench-console`.
+// CONSOLE_MINUTES sets how long the memory is watched, and CONSOLE_LOADS how often a page is timed.
 import { type Browser, expect, type Page, test } from "@playwright/test";
 import { once } from "node:events";
 import fs from "node:fs";
@@ -66,10 +67,11 @@ async function load(browser: Browser, url: string, selector: string) {
   return { ms, bytes };
 }
 
-/** Loads two pages in turn, five times. It returns the medians. */
+/** Loads two pages in turn. It returns the medians. */
 async function compare(browser: Browser, ...pages: [url: string, selector: string][]) {
   const runs = pages.map(() => [] as { ms: number; bytes: number }[]);
-  for (let i = 0; i < 10; i++) runs[i % 2].push(await load(browser, ...pages[i % 2]));
+  for (let i = 0; i < 2 * +(process.env.CONSOLE_LOADS ?? 5); i++)
+    runs[i % 2].push(await load(browser, ...pages[i % 2]));
   return runs.map((all) => ({ ms: median(all.map((r) => r.ms)), bytes: median(all.map((r) => r.bytes)) }));
 }
 

@@ -161,7 +161,7 @@ test("a standby shows its lag", async ({ page }) => {
     fs.mkdirSync(`${active.dir}/bucket`);
     const backup = flags({ backup: `file://${active.dir}/bucket`, backup_key_file: `${active.dir}/backup.key` });
     await active.startPlain("--site=east", ...backup);
-    await standby.startPlain("--site=west", "--standby", ...backup);
+    await standby.startPlain("--site=west", `--standby=file://${active.dir}/bucket`, ...backup);
     await page.goto(`${standby.url}/ui/jobs`);
     await active.submit(job("copied", { count: 0 }));
     await expect(page.getByRole("link", { name: "copied" })).toBeVisible();

@@ -51,7 +51,7 @@ function Chart({ title, traffic, lines }: { title: string; traffic: Schema["cons
       scales: { y: { range: (_, _min, max) => [0, max ? max * 1.1 : 1] } },
       axes: [
         { ...axis, size: 28, space: 90, grid: { show: false }, values: (_, ticks) => ticks.map(time) },
-        { ...axis, size: 46, values: (_, ticks) => ticks.map((v) => (v < 1000 ? number(v, 3) : `${v / 1000}k`)) },
+        { ...axis, size: 46 },
       ],
       series: [
         { label: "At", value: (_, t) => (t ? time(t) : "now") },

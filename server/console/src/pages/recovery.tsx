@@ -3,7 +3,7 @@ import { bytes, duration, number } from "../format";
 import { Ago, Card, Command, Empty, Facts, Load, Page, Table } from "../parts";
 
 function Data({ status }: { status: Schema["recovery.Status"] }) {
-  const s = status as any; // TEMP
+  const s = status as any;
   const rows = Object.entries({
     PostgreSQL: s.Postgres,
     "MLflow's aliases": s.MLflow,
