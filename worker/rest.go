@@ -79,7 +79,8 @@ func (w *worker) routes(reg *prometheus.Registry) http.Handler {
 
 func (w *worker) notFound(rw http.ResponseWriter, r *http.Request) {
 	w.only("", func(http.ResponseWriter, *http.Request) error {
-		return oip.Errorf(http.StatusNotFound, "no such path: %s", errtext.Clip(r.URL.Path))
+		writeJSON(rw, http.StatusNotFound, openai.UnknownRoute(r.URL.Path, "no such path: "+errtext.Clip(r.URL.Path)))
+		return nil
 	}).ServeHTTP(rw, r)
 }
 
@@ -153,7 +154,11 @@ func (w *worker) addModelRoutes(mux *http.ServeMux, infer http.Handler) {
 // addV1Routes registers the calls of KServe's V1 protocol.
 func (w *worker) addV1Routes(mux *http.ServeMux, infer http.Handler) {
 	w.handleJSON(mux, http.MethodGet, "/v1/models", func(*http.Request) (any, error) {
-		return oip.ModelList{Models: append([]string{}, slices.Sorted(maps.Keys(*w.repository.models.Load()))...)}, nil
+		list := openai.NewModelList()
+		for _, name := range slices.Sorted(maps.Keys(*w.repository.models.Load())) {
+			list.Add(name, w.describeForOpenAI(name))
+		}
+		return list, nil
 	})
 	for _, pattern := range []string{"/v1/models/{model}", "/v1/models/{model}/versions/{version}"} {
 		for _, task := range vision.Tasks {
@@ -338,8 +343,12 @@ func (w *worker) ready(rw http.ResponseWriter, r *http.Request) error {
 	name := r.PathValue("model")
 	state := struct {
 		oip.ReadyResponse
+		*openai.Model
 		Error string `json:"error,omitempty"`
 	}{ReadyResponse: oip.ReadyResponse{Name: name, Ready: true}}
+	if r.URL.Path == modelsV1+name {
+		state.Model = w.describeForOpenAI(name)
+	}
 	status := http.StatusOK
 	if err := w.checkReady(name, r.PathValue("version")); err != nil {
 		if oip.StatusOf(err) == http.StatusNotFound {

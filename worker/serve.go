@@ -435,7 +435,7 @@ func (w *worker) describe(name, version string) (oip.ModelMetadata, error) {
 	}
 	defer m.life.RUnlock()
 	d := m.metadata
-	if chosen := strings.Trim(m.threads+"; "+m.batcher.summary(), "; "); chosen != "" {
+	if chosen := strings.Trim(m.threads+"; "+m.batchingSummary(), "; "); chosen != "" {
 		run := *d.Execution
 		run.Batching = chosen
 		d.Execution = &run

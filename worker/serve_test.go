@@ -246,7 +246,7 @@ func TestPredict(t *testing.T) {
 		status             int
 		want               string
 	}{
-		{"GET", "/v1/models", "", 200, `{"models":["m"]}`},
+		{"GET", "/v1/models", "", 200, `{"models":["m"],"object":"list","data":[]}`},
 		{"GET", "/v1/models/m", "", 200, `{"name":"m","ready":true}`},
 		{"GET", "/v1/models/n", "", 404, `no model`},
 		{"POST", "/v1/models/m:predict", `{"instances":[[1,2],[3,4.5]]}`, 200, `{"predictions":[[1,2],[3,4.5]]}`},

@@ -33,11 +33,14 @@ const embeddingsPath = "/v1/embeddings"
 
 // Tokens per run, including padding. On a CPU, larger batches are slower because they leave the cache.
 const (
-	cpuBatchTokens = 512
+	cpuBatchTokens = 256
 	gpuBatchTokens = 16384
 )
 
-// padTo is the multiple to which texts are padded, so that texts of different requests can share a run.
+// paddingShare limits the padding in a run to this fraction of a full batch. More would cost more than another run.
+const paddingShare = 16
+
+// padTo is the multiple to which a request's last batch is padded, so that small requests can share a run.
 const padTo = 4
 
 // Inputs of a text model. Only the first is required.
@@ -100,6 +103,30 @@ func (m *model) loadText(ctx context.Context) (*textModel, error) {
 	}
 	t.width = len(vectors[0])
 	return t, nil
+}
+
+// describeForOpenAI returns nil unless the model is loaded and embeds texts.
+func (w *worker) describeForOpenAI(name string) *openai.Model {
+	if d, err := w.describe(name, ""); err != nil || d.Properties[openai.EmbeddingProperty] == "" {
+		return nil
+	}
+	return openai.NewModel(name, 0)
+}
+
+// batchingSummary explains how the model batches. Texts do not use the batch size of tensors.
+func (m *model) batchingSummary() string {
+	tensors := m.batcher.summary()
+	if m.text == nil {
+		return tensors
+	}
+	texts := "each text runs alone"
+	if m.text.batchTokens > 0 {
+		texts = fmt.Sprintf("texts run in batches of up to %d tokens", m.text.batchTokens)
+	}
+	if tensors == "" {
+		return texts
+	}
+	return texts + "; for tensors: " + tensors
 }
 
 // textWarnings returns what the person who pushes a text model should know.
@@ -226,12 +253,16 @@ func (t *textModel) nextBatch(texts [][]int32, maxRows int) (count, length, rows
 	if t.batchTokens == 0 {
 		return 1, length, 1
 	}
-	length = min(t.MaxTokens, (length+padTo-1)/padTo*padTo)
-	rows = max(1, min(maxRows, t.batchTokens/length))
-	shortest := length - max(2*padTo, length/8) // more padding costs more than another run
+	padded := min(t.MaxTokens, (length+padTo-1)/padTo*padTo)
+	rows = max(1, min(maxRows, t.batchTokens/padded))
 	count = 1
-	for count < min(rows, len(texts)) && len(texts[count]) >= shortest {
-		count++
+	for padding := 0; count < min(rows, len(texts)); count++ {
+		if padding += length - len(texts[count]); padding > t.batchTokens/paddingShare {
+			break
+		}
+	}
+	if count == len(texts) && count < rows {
+		length = padded
 	}
 	return count, length, rows
 }

@@ -153,6 +153,44 @@ func TestTextsShareRuns(t *testing.T) {
 	}
 }
 
+func TestTextBatchesHaveLittlePadding(t *testing.T) {
+	m := textModel{Settings: &embedding.Settings{MaxTokens: 256}, batchTokens: 256}
+	var texts [][]int32
+	for _, length := range []int{201, 200, 61, 55, 51, 50, 9, 5} {
+		texts = append(texts, make([]int32, length))
+	}
+	got := ""
+	for len(texts) > 0 {
+		count, length, _ := m.nextBatch(texts, 32)
+		got += fmt.Sprintf("%dx%d ", count, length)
+		texts = texts[count:]
+	}
+	if want := "1x201 1x200 3x61 1x50 2x12 "; got != want {
+		t.Errorf("got batches %s, want %s", got, want)
+	}
+}
+
+func TestTextModelIsDescribed(t *testing.T) {
+	const entry = `"id":"m","object":"model","created":0,"owned_by":"rxvision"`
+	for _, tc := range []struct{ op, path, want string }{
+		{"Identity", "/v1/models", `{"models":["m"],"object":"list","data":[{` + entry + `}]}`},
+		{"Identity", "/v1/models/m", `"ready":true,` + entry},
+		{"Identity", "/v1/files", `{"error":{"code":"unknown_url","message":"no such path: /v1/files"`},
+		{"Identity", "/v2/models/m", fmt.Sprintf("texts run in batches of up to %d tokens", cpuBatchTokens)},
+		{"Softmax", "/v2/models/m", "each text runs alone"},
+	} {
+		t.Run(tc.op+tc.path, func(t *testing.T) {
+			w := letters(t, tc.op, nil)
+			response, err := w.HTTP.Get(w.BaseURL + tc.path)
+			rxtest.Must(t, err)
+			defer response.Body.Close()
+			if got, _ := io.ReadAll(response.Body); !strings.Contains(string(got), tc.want) {
+				t.Errorf("got %s, want %s", got, tc.want)
+			}
+		})
+	}
+}
+
 // TestPublishedModels compares with the vectors of sentence-transformers, for one large request and many small ones.
 func TestPublishedModels(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("embeddings"))

@@ -165,6 +165,14 @@ func TestDownload(t *testing.T) {
 			t.Errorf("got %q, %v, want model_q4.onnx", file, err)
 		}
 	})
+	t.Run("the folder of sentence-transformers", func(t *testing.T) {
+		h = newHub(t)
+		for _, name := range []string{"tokenizer.json", "modules.json", "1_Pooling/config.json"} {
+			h.files[name] = name
+			want["1/"+name] = name
+		}
+		check(t, "hf://org/m")
+	})
 }
 
 func TestErrors(t *testing.T) {

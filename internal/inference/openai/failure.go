@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 )
 
 const maxMessage = 2 << 10 // bytes of a server's error that is not in OpenAI's format
@@ -25,7 +26,20 @@ func Failure(status int, message string) []byte {
 	case status >= http.StatusInternalServerError:
 		kind = "server_error"
 	}
-	return marshal(map[string]any{"error": map[string]any{"message": message, "type": kind, "param": nil, "code": code}})
+	return marshal(failureOf(kind, code, message))
+}
+
+func failureOf(kind string, code any, message string) map[string]any {
+	return map[string]any{"error": map[string]any{"message": message, "type": kind, "param": nil, "code": code}}
+}
+
+// UnknownRoute returns the error for a path that is not served, to be encoded as JSON. It has OpenAI's format under
+// /v1, except for KServe's routes.
+func UnknownRoute(path, message string) any {
+	if !strings.HasPrefix(path, "/v1/") || strings.HasPrefix(path, "/v1/models/") {
+		return oip.ErrorResponse{Error: message}
+	}
+	return failureOf("invalid_request_error", "unknown_url", message)
 }
 
 // ReadFailure returns the message of a server's error, and the error in OpenAI's format. It also understands
