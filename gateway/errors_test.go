@@ -77,8 +77,8 @@ func TestRequestErrors(t *testing.T) {
 		{path: "/v2/repository/index", body: "[]", status: 400, want: `expected {"ready": true} or no body, got []`},
 		{
 			path: "/v2/repository/models/m/load", status: 403,
-			want: "this API cannot load or unload models: start a job with an onnx task (rxvision job run FILE) or stop it " +
-				"(rxvision job stop JOB)",
+			want: "this API cannot load or unload models: start a job that serves the model (rxvision job run FILE) or " +
+				"stop it (rxvision job stop JOB)",
 		},
 		{path: classify + "?top_k=0", status: 400, want: `top_k is "0"; want a positive integer`},
 		{

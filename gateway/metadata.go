@@ -240,7 +240,7 @@ func index(models []*routing.Model, onlyReady bool) []oip.ModelIndex {
 
 // errControl is the response to load and unload requests.
 var errControl = oip.Errorf(http.StatusForbidden,
-	"this API cannot load or unload models: start a job with an onnx task (rxvision job run FILE) "+
+	"this API cannot load or unload models: start a job that serves the model (rxvision job run FILE) "+
 		"or stop it (rxvision job stop JOB)")
 
 // executions returns the execution details, such as the provider, for each replica of v. Results are cached so that

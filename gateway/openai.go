@@ -180,16 +180,8 @@ func withoutPrompt(err error) error {
 	return err
 }
 
-// openAIModel is an entry of the OpenAI API's list of models.
-type openAIModel struct {
-	ID      string `json:"id"`
-	Object  string `json:"object"`
-	Created int64  `json:"created"` // Unix seconds
-	OwnedBy string `json:"owned_by"`
-}
-
 // describeForOpenAI returns nil unless a version of m serves the OpenAI API.
-func describeForOpenAI(m *routing.Model) *openAIModel {
+func describeForOpenAI(m *routing.Model) *openai.Model {
 	i := slices.IndexFunc(m.All, func(v *routing.Version) bool { return v.OpenAI })
 	if i < 0 {
 		return nil
@@ -198,21 +190,14 @@ func describeForOpenAI(m *routing.Model) *openAIModel {
 	if cluster.RegistryName(id) != m.Name {
 		id = m.Name
 	}
-	return &openAIModel{ID: id, Object: "model", Created: m.All[i].Created.Unix(), OwnedBy: "rxvision"}
+	return openai.NewModel(id, m.All[i].Created.Unix())
 }
 
-// listModels returns the response to GET /v1/models. KServe's clients read "models", and OpenAI's read "data".
-func listModels(models []*routing.Model) any {
-	list := struct {
-		oip.ModelList
-		Object string         `json:"object"`
-		Data   []*openAIModel `json:"data"`
-	}{oip.ModelList{Models: []string{}}, "list", []*openAIModel{}}
+// listModels returns the response to GET /v1/models.
+func listModels(models []*routing.Model) *openai.ModelList {
+	list := openai.NewModelList()
 	for _, m := range models {
-		list.Models = append(list.Models, m.Name)
-		if entry := describeForOpenAI(m); entry != nil {
-			list.Data = append(list.Data, entry)
-		}
+		list.Add(m.Name, describeForOpenAI(m))
 	}
 	return list
 }
@@ -233,6 +218,6 @@ func (g *Gateway) retrievedModel(c *call) *routing.Model {
 func (g *Gateway) retrieveModel(c *call) any {
 	return struct {
 		oip.ReadyResponse
-		*openAIModel
+		*openai.Model
 	}{oip.ReadyResponse{Name: c.model, Ready: g.modelReady(c) == nil}, describeForOpenAI(c.route)}
 }

@@ -163,6 +163,7 @@ func TestOpenAINamesAndTokens(t *testing.T) {
 		`model_tokens_total{client="(anonymous)",kind="prompt",model="Org--Name",namespace="team"} 140`,
 		`first_token_seconds_count{model="Org--Name"} 2`)
 	wantText(t, scrapeOf(t, srv, openai.PathChat), "/v1/chat/completions: expected method POST, got GET")
+	wantText(t, scrapeOf(t, srv, "/v1/files"), `{"error":{"code":"unknown_url","message":"unknown endpoint GET /v1/files`)
 	wantText(t, scrapeOf(t, srv, "/v1/models"), `"models":["Org--Name"]`, `"data":[{"id":"Org/Name"`)
 	wantText(t, scrapeOf(t, srv, "/v1/models/Org%2FName"), `"id":"Org/Name"`, `"ready":true`)
 }

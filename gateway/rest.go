@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
@@ -146,10 +147,9 @@ func (g *Gateway) serve(x *http1.Exchange) {
 		c.kind = kindModelReady
 		c.model = m.Name
 	} else if c.kind, c.model, c.ref, known = parsePath(c.path); !known {
-		_ = respondJSON(x, http.StatusNotFound, oip.ErrorResponse{
-			Error: fmt.Sprintf("unknown endpoint %s %s; GET /v2 describes this server",
-				errtext.Clip(c.method), errtext.Clip(c.path)),
-		})
+		message := fmt.Sprintf("unknown endpoint %s %s; GET /v2 describes this server",
+			errtext.Clip(c.method), errtext.Clip(c.path))
+		_ = respondJSON(x, http.StatusNotFound, openai.UnknownRoute(c.path, message))
 		return
 	}
 	c.route = g.router.Table().Models[c.model]

@@ -55,6 +55,7 @@ form = {"type": "json_schema", "json_schema": {"name": "city", "schema": schema}
 assert "big" in json.loads(client.chat.completions.create(**llama, response_format=form).choices[0].message.content)
 
 create = client.chat.completions.create
+fails(openai.NotFoundError, client.moderations.create, input="no such route")
 fails(openai.NotFoundError, create, model="nope", messages=question)
 fails(openai.UnprocessableEntityError, create, model=models[1], messages=question, extra_body={"unknown": 1})
 for _ in range(8):
