@@ -51,7 +51,7 @@ function Chart({ title, traffic, lines }: { title: string; traffic: Schema["cons
       scales: { y: { range: (_, _min, max) => [0, max ? max * 1.1 : 1] } },
       axes: [
         { ...axis, size: 28, space: 90, grid: { show: false }, values: (_, ticks) => ticks.map(time) },
-        { ...axis, size: 46 },
+        { ...axis, size: 46, values: (_, ticks) => ticks.map((v) => (v < 1000 ? number(v, 3) : `${v / 1000}k`)) },
       ],
       series: [
         { label: "At", value: (_, t) => (t ? time(t) : "now") },
@@ -206,7 +206,7 @@ export function HeatMap({ nodes }: { nodes: Schema["console.NodeGPUs"][] }) {
   }
   const node = pointed === undefined ? undefined : nodes[pointed];
   return (
-    <div ref={box}>
+    <div ref={box} className={nodes.length > 200 ? "vast" : ""}>
       <ul className="row legend">
         {tally(letters).map(([state, n]) => (
           <li key={state}>

@@ -2,8 +2,7 @@ import { APIError, type Schema, useRead } from "../api";
 import { bytes, duration, number } from "../format";
 import { Ago, Card, Command, Empty, Facts, Load, Page, Table } from "../parts";
 
-function Data({ status }: { status: Schema["recovery.Status"] }) {
-  const s = status as any;
+function Data({ status: s }: { status: Schema["recovery.Status"] }) {
   const rows = Object.entries({
     PostgreSQL: s.Postgres,
     "MLflow's aliases": s.MLflow,
