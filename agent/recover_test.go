@@ -343,8 +343,8 @@ func TestTaskRearrangesItsDirectories(t *testing.T) {
 	dir := t.TempDir()
 	stopOrphansOnCleanup(t, s, dir)
 	k := startChild(t, childConfig{DataDir: dir, Server: s.address})
-	j, alloc := service(t, shell("t", `touch $TMPDIR/x || exit 1
-		rm -r $TMPDIR $NOMAD_ALLOC_DIR/data $NOMAD_TASK_DIR; ln -s /var $NOMAD_ALLOC_DIR/data; ln -s /var $NOMAD_TASK_DIR
+	j, alloc := service(t, shell("t", `touch tmp/x || exit 1
+		rm -r tmp $NOMAD_ALLOC_DIR/data $NOMAD_TASK_DIR; ln -s /var $NOMAD_ALLOC_DIR/data; ln -s /var $NOMAD_TASK_DIR
 		echo up; exec sleep 600`))
 	j.TaskGroups[0].RestartPolicy = &cluster.RestartPolicy{Attempts: 1, Interval: time.Hour, Mode: "fail"}
 	s.run(j, alloc)

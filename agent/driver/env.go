@@ -99,7 +99,11 @@ func (e *Env) paths(driver string, dir Dir) {
 			e.vars[name] = v
 		}
 	}
-	e.set("TMPDIR", dir.Tmp())
+	// Programs such as PyTorch create sockets in TMPDIR, and the path of a socket has at most 107 bytes. The task's
+	// directory is too deep for that, unless isolation shows it as /tmp.
+	if driver != DriverRawExec {
+		e.set("TMPDIR", dir.Tmp())
+	}
 	e.set("NOMAD_ALLOC_DIR", dir.Shared())
 	e.set("NOMAD_TASK_DIR", dir.Local())
 	e.set("NOMAD_SECRETS_DIR", dir.Secrets())

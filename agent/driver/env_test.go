@@ -101,6 +101,14 @@ func TestEnvironmentMatchesNomad(t *testing.T) {
 	}
 }
 
+// The task's own directory is too deep for the sockets that programs create in TMPDIR.
+func TestRawExecHasNoTMPDIR(t *testing.T) {
+	e, _ := exampleEnv(t, &cluster.Task{Name: "t", Driver: DriverRawExec})
+	if got, set := e.Get("TMPDIR"); set {
+		t.Errorf("TMPDIR = %q, want none", got)
+	}
+}
+
 func TestTaskSeesItsOwnDevicesOnly(t *testing.T) {
 	spec := &cluster.Task{Name: "t", Env: map[string]string{"CUDA_VISIBLE_DEVICES": "all"}}
 	alloc := exampleAlloc("t")

@@ -22,9 +22,6 @@ mkdir -p "$links"
 find "$links" -xtype l -delete || true # another task may be doing the same
 ln -sfT "$logs" "$links/$NOMAD_ALLOC_ID"
 
-# rxvision, unlike Nomad, sets TMPDIR to a directory that other users cannot enter.
-[ "${TMPDIR:-}" != "$PWD/tmp" ] || unset TMPDIR
-
 if [ "$1" = - ]; then
 	shift
 	exec "$@"
