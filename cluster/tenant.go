@@ -30,6 +30,7 @@ const (
 	MetaMaxPriority   = "rx_max_priority"   // highest job priority, 1 to 100; default: 100
 	MetaMaxJobs       = "rx_max_jobs"       // jobs in the state; default: DefaultMaxJobs
 	MetaMaxStateMB    = "rx_max_state_mb"   // MiB of records in the state; default: DefaultMaxStateMB
+	MetaMaxModelGB    = "rx_max_model_gb"   // GiB of the files of its models; default: DefaultMaxModelGB
 
 	// MetaCSIExternalIDs lists the volumes and snapshots at CSI providers that the namespace's users may name. It holds
 	// comma-separated patterns of the form PLUGIN:ID.
@@ -46,6 +47,7 @@ const (
 const (
 	DefaultMaxJobs    = 200_000
 	DefaultMaxStateMB = 128
+	DefaultMaxModelGB = 4096
 )
 
 // maxStateLimit limits rx_max_jobs and rx_max_state_mb.
@@ -223,7 +225,7 @@ func (n *Namespace) Problems() (problems []string) {
 // checkLimitsAndPatterns reports the faults in the namespace's limits on state, and in the names that it may use in
 // other systems.
 func (n *Namespace) checkLimitsAndPatterns(report func(format string, args ...any)) {
-	for _, key := range []string{MetaMaxJobs, MetaMaxStateMB, MetaMaxCheckpointGB} {
+	for _, key := range []string{MetaMaxJobs, MetaMaxStateMB, MetaMaxCheckpointGB, MetaMaxModelGB} {
 		text, found := n.Meta[key]
 		if v, err := strconv.Atoi(text); found && (err != nil || v < 1 || v > maxStateLimit) {
 			report("meta.%s: %q is not a number from 1 to %d", key, text, maxStateLimit)
@@ -245,7 +247,7 @@ func (n *Namespace) checkLimitsAndPatterns(report func(format string, args ...an
 func (n *Namespace) HasLimitsOrPatterns() bool {
 	isSet := func(key string) bool { _, found := n.Meta[key]; return found }
 	keys := []string{
-		MetaMaxCheckpointGB,
+		MetaMaxCheckpointGB, MetaMaxModelGB,
 		MetaMaxJobs, MetaMaxStateMB, MetaConsulServices, MetaCSIExternalIDs, MetaCSIOptions, MetaAllowCanaryQuery,
 	}
 	return n != nil && slices.ContainsFunc(keys, isSet)

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"fmt"
 	"regexp"
 	"slices"
@@ -121,7 +122,7 @@ func (t *tx) createModelVersion(c *CreateModelVersion) (Result, *cluster.Error) 
 			t.delete(TableRetiredArtifacts, a)
 		}
 	}
-	return Result{Version: v.Version}, t.checkGrowth(before)
+	return Result{Version: v.Version}, cmp.Or(t.checkGrowth(before), t.checkModelLimit(n.Namespace))
 }
 
 func (t *tx) setModelNamespaces(c *SetModelNamespaces) *cluster.Error {
@@ -157,7 +158,10 @@ func (t *tx) setModelNamespaces(c *SetModelNamespaces) *cluster.Error {
 	slices.Sort(m.AllowedNamespaces)
 	before := t.Footprint(m.Namespace)
 	t.put(TableModels, &m)
-	return t.checkGrowth(before)
+	if err := t.checkGrowth(before); err != nil || m.Namespace == old.Namespace {
+		return err
+	}
+	return t.checkModelLimit(m.Namespace)
 }
 
 // unshareModels removes a deleted namespace from all model allow lists, so that a new namespace with the same name
@@ -191,9 +195,9 @@ func (s *Snapshot) forbiddenModels(j *cluster.Job) (problems []string) {
 			}
 			if m := s.Model(nil, task.Model.Name); m != nil && !m.Allows(j.Namespace) {
 				problems = append(problems,
-					fmt.Sprintf("group.%s.task.%s.config.model: model %q belongs to namespace %q, "+
+					fmt.Sprintf("%s: model %q belongs to namespace %q, "+
 						"and jobs of namespace %q may not serve it: its owner can allow this with `rxvision model share %s %s`",
-						g.Name, task.Name, m.Name, m.Namespace, j.Namespace, m.Name, j.Namespace))
+						modelField(g, task), m.Name, m.Namespace, j.Namespace, m.Name, j.Namespace))
 			}
 		}
 	}
@@ -285,7 +289,7 @@ func (s *Snapshot) ResolveModel(r *cluster.ModelRef) (*cluster.ModelVersion, err
 	latest := s.latestVersion(r.Name)
 	if latest == 0 {
 		return nil, cluster.Errorf(cluster.CodeUnknownModel,
-			"unknown model %q: push it first with `rxvision model push %s FILE.onnx`", r.Name, r.Name)
+			"unknown model %q: push it first with `rxvision model push %s PATH`", r.Name, r.Name)
 	}
 	var version uint64
 	switch {
@@ -349,7 +353,7 @@ func (s *Snapshot) PinModels(j *cluster.Job) *cluster.Error {
 				err = errNotONNX(v)
 			}
 			if err != nil {
-				problems = append(problems, fmt.Sprintf("group.%s.task.%s.config.model: %v", g.Name, task.Name, err))
+				problems = append(problems, fmt.Sprintf("%s: %v", modelField(g, task), err))
 				continue
 			}
 			if byDigest(task.Model) {
@@ -362,6 +366,14 @@ func (s *Snapshot) PinModels(j *cluster.Job) *cluster.Error {
 		return cluster.Errorf(cluster.CodeUnknownModel, "%s", strings.Join(problems, "\n"))
 	}
 	return nil
+}
+
+// modelField returns the place in a job file that names a task's model.
+func modelField(g *cluster.TaskGroup, t *cluster.Task) string {
+	if t.Server != nil {
+		return fmt.Sprintf("group.%s.task.%s.meta.rx_model", g.Name, t.Name)
+	}
+	return fmt.Sprintf("group.%s.task.%s.config.model", g.Name, t.Name)
 }
 
 func errNotONNX(v *cluster.ModelVersion) error {

@@ -20,6 +20,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
@@ -99,7 +100,7 @@ the response.`,
 			case tensors != "":
 				return inferTensors(cmd.Context(), client, model, version, tensors, cmd.OutOrStdout())
 			case len(args) == 1:
-				return errors.New("expected files, such as images, or --tensors FILE, got neither")
+				return errors.New("expected files such as images, --text TEXT or --tensors FILE, got none")
 			}
 			meta, err := fetchMetadata(cmd.Context(), client, model, version)
 			if err != nil {
@@ -154,9 +155,9 @@ func localModelServer(ctx context.Context) string {
 // splitModel parses NAME, NAME@ALIAS or NAME:VERSION.
 func splitModel(ref string) (model, version string) {
 	if i := strings.IndexAny(ref, "@:"); i >= 0 {
-		return ref[:i], ref[i+1:]
+		return cluster.RegistryName(ref[:i]), ref[i+1:]
 	}
-	return ref, ""
+	return cluster.RegistryName(ref), ""
 }
 
 // classified is the result for one image.

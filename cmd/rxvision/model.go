@@ -297,7 +297,7 @@ func newModelList() *cobra.Command {
 				return cli.PrintJSON(cmd.OutOrStdout(), models)
 			}
 			if len(models) == 0 {
-				_, err := fmt.Fprintln(cmd.OutOrStdout(), "no models; push one with `rxvision model push NAME FILE.onnx`")
+				_, err := fmt.Fprintln(cmd.OutOrStdout(), "no models; push one with `rxvision model push NAME PATH`")
 				return err
 			}
 			var rows [][]string

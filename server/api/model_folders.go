@@ -22,7 +22,7 @@ func (s *Server) readFolder(r *request) (p folderPush, err error) {
 	if err := r.decode(&p.Folder); err != nil {
 		return p, err
 	}
-	if err := s.catchUp(r); err != nil {
+	if err := s.admitPush(r); err != nil {
 		return p, err
 	}
 	if p.origin, err = s.origin(r); err != nil {
@@ -36,7 +36,7 @@ func (s *Server) missingUploads(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return p.models.MissingFiles(r.Context(), r.params["model"], p.Files)
+	return p.models.MissingFiles(r.Context(), r.params["model"], r.namespace, p.Files)
 }
 
 func (s *Server) uploadFile(r *request) (any, error) {
@@ -47,12 +47,15 @@ func (s *Server) uploadFile(r *request) (any, error) {
 	if r.ContentLength < 0 {
 		return nil, badRequest("the upload has no size: set Content-Length")
 	}
+	if err := s.admitPush(r); err != nil {
+		return nil, err
+	}
 	if _, err := s.acquire(r, s.uploads, ""); err != nil {
 		return nil, err
 	}
 
 	body := limit.NewPacedReader(r.http, r.Body, s.cfg.Limits.UploadRate)
-	err = models.Upload(r.Context(), r.params["model"], r.params["digest"], r.ContentLength, body)
+	err = models.Upload(r.Context(), r.params["model"], r.namespace, r.params["digest"], r.ContentLength, body)
 	if body.TooSlow() {
 		return nil, errSlow
 	}

@@ -73,7 +73,7 @@ func (s *Server) pushModel(r *request) (any, error) {
 	if err := cluster.ValidModelName(r.params["model"]); err != nil {
 		return nil, err
 	}
-	if err := s.catchUp(r); err != nil {
+	if err := s.admitPush(r); err != nil {
 		return nil, err
 	}
 	origin, err := s.origin(r)
@@ -100,6 +100,21 @@ func (s *Server) pushModel(r *request) (any, error) {
 		return nil, err
 	}
 	return &response{body: v, index: v.ModifyIndex}, nil
+}
+
+// admitPush catches up, and keeps a tenant from charging a new model to another's namespace. The default namespace is
+// open, for tokens that have only rules for models. So is a task's own.
+func (s *Server) admitPush(r *request) error {
+	if err := s.catchUp(r); err != nil {
+		return err
+	}
+	isNew := s.cfg.Store.State().Snapshot().Model(nil, r.params["model"]) == nil
+	open := r.namespace == cluster.DefaultNamespace || r.caller.Task != nil && r.caller.Task.Namespace == r.namespace
+	if isNew && !open && !r.may(acl.AnyInNamespace, r.namespace, "") {
+		return cluster.Errorf(cluster.CodeForbidden,
+			"Permission denied: a new model needs a capability in namespace %q, such as %s", r.namespace, acl.ReadJob)
+	}
+	return nil
 }
 
 // origin returns the job or allocation that produced a model, as given in the query, or nil if neither is given.

@@ -34,7 +34,8 @@ func newFakeModels(store api.Store) *fakeModels {
 	folders := registry.New(registry.Config{
 		Store: store, Blobs: blobs, Receipts: receipts, Logger: slog.New(slog.DiscardHandler),
 	})
-	_ = folders.Upload(context.Background(), "folder", blob.Sum(nil).String(), 0, bytes.NewReader(nil)) // see folderBody
+	// See folderBody.
+	_ = folders.Upload(context.Background(), "folder", "", blob.Sum(nil).String(), 0, bytes.NewReader(nil))
 	return &fakeModels{Models: folders, store: store, blobs: map[string][]byte{}}
 }
 

@@ -116,8 +116,8 @@ type Models interface {
 		may func(model string) bool,
 	) (*cluster.ModelVersion, error)
 	// MissingFiles, Upload and PushFiles are the steps that push a folder of weights.
-	MissingFiles(ctx context.Context, name string, files []cluster.ModelFile) (digests []string, err error)
-	Upload(ctx context.Context, name, digest string, size int64, body io.Reader) error
+	MissingFiles(ctx context.Context, name, namespace string, files []cluster.ModelFile) (digests []string, err error)
+	Upload(ctx context.Context, name, namespace, digest string, size int64, body io.Reader) error
 	PushFiles(
 		ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, source string,
 		files []cluster.ModelFile,

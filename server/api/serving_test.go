@@ -134,8 +134,12 @@ func TestModelsBelongToNamespaces(t *testing.T) {
 			t.Errorf("%s: %d %s, want %d with %q", what, r.status, r.body, status, text)
 		}
 	}
-	expect("a push to a missing namespace", g.request("PUT", "/v1/models/mine?namespace=lost", "bytes", owner), 400,
-		`nonexistent namespace "lost"`)
+	expect("a push to a missing namespace",
+		g.request("PUT", "/v1/models/mine?namespace=lost", "bytes", g.managementToken()), 400, `nonexistent namespace "lost"`)
+	for _, route := range []string{"", "/uploads", "/uploads/digest", "/folder"} {
+		expect("a push at another's expense", g.request("PUT", "/v1/models/mine"+route+"?namespace=other", "{}", owner),
+			403, `Permission denied: a new model needs a capability in namespace "other", such as `)
+	}
 	expect("the first push", g.request("PUT", "/v1/models/mine?namespace=own", "bytes", owner), 200, `"Model":"mine"`)
 	expect("a push by another tenant", g.request("PUT", "/v1/models/mine?namespace=other", "more bytes", other),
 		200, `"Version":2`)

@@ -78,6 +78,7 @@ var metaKeys = map[string]level{
 	cluster.MetaMaxJobs:          levelNamespace,  // most jobs in the state, default 200,000
 	cluster.MetaMaxStateMB:       levelNamespace,  // most MiB of records in the state, default 128
 	cluster.MetaMaxCheckpointGB:  levelNamespace,  // most GiB of checkpoints, default 1,024
+	cluster.MetaMaxModelGB:       levelNamespace,  // most GiB of model files, default 4,096
 	cluster.MetaConsulServices:   levelNamespace,  // "web, shop-*": names in Consul that an operator assigns
 	cluster.MetaCSIExternalIDs:   levelNamespace,  // "ebs:vol-1": volumes and snapshots that users may name
 	cluster.MetaCSIOptions:       levelNamespace,  // "ebs:type=gp*": options that users may pass to CSI plugins

@@ -36,6 +36,7 @@ const (
 // modelDir is a model directory that is being uploaded.
 type modelDir struct {
 	cluster.ModelManifest
+	budget *budget
 	held   []blob.Digest
 	size   int64
 	config []byte
@@ -57,7 +58,11 @@ func (r *Registry) PushDir(
 		return nil, err
 	}
 	defer done()
-	var f modelDir
+	b, err := r.budgetOf(ctx, name, namespace)
+	if err != nil {
+		return nil, err
+	}
+	f := modelDir{budget: b}
 	defer func() {
 		for _, d := range f.held {
 			r.release(d)
@@ -135,7 +140,7 @@ func (r *Registry) unpack(ctx context.Context, f *modelDir, body io.Reader) erro
 			}
 			content = bytes.NewReader(f.config)
 		}
-		digest, size, err := r.put(ctx, content, r.cfg.MaxModel-f.size)
+		digest, size, err := r.putWithin(ctx, f.budget, content, r.cfg.MaxModel-f.size)
 		if err != nil {
 			return err
 		}

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io"
 	"slices"
 	"strings"
@@ -33,7 +32,7 @@ func receiptKey(model string, d blob.Digest) string {
 }
 
 // Upload stores one file of a folder, which must have the given digest and size in bytes.
-func (r *Registry) Upload(ctx context.Context, name, digest string, size int64, body io.Reader) error {
+func (r *Registry) Upload(ctx context.Context, name, namespace, digest string, size int64, body io.Reader) error {
 	want, err := blob.ParseDigest(digest)
 	if err != nil {
 		return cluster.Errorf(cluster.CodeInvalid, "%v", err)
@@ -49,8 +48,15 @@ func (r *Registry) Upload(ctx context.Context, name, digest string, size int64, 
 	if err := r.cfg.Blobs.Fits(size); err != nil {
 		return r.storeError(err)
 	}
+	b, err := r.budgetOf(ctx, name, namespace)
+	if err != nil {
+		return err
+	}
+	if err := b.check(cluster.ModelFile{Digest: digest, Size: size}); err != nil {
+		return err
+	}
 
-	got, _, err := r.put(ctx, body, size)
+	got, _, err := r.putCharged(ctx, b, body, size)
 	if err != nil {
 		return err
 	}
@@ -67,8 +73,17 @@ func (r *Registry) Upload(ctx context.Context, name, digest string, size int64, 
 }
 
 // MissingFiles checks a folder's list of files, and returns the digests that must be uploaded before PushFiles.
-func (r *Registry) MissingFiles(ctx context.Context, name string, files []cluster.ModelFile) ([]string, error) {
+func (r *Registry) MissingFiles(
+	ctx context.Context, name, namespace string, files []cluster.ModelFile,
+) ([]string, error) {
 	if _, _, err := r.manifestOf(name, files); err != nil {
+		return nil, err
+	}
+	b, err := r.budgetOf(ctx, name, namespace)
+	if err != nil {
+		return nil, err
+	}
+	if err := b.check(files...); err != nil {
 		return nil, err
 	}
 	known := map[string]bool{}
@@ -167,7 +182,7 @@ func (r *Registry) PushFiles(
 		}
 		held = append(held, d)
 	}
-	missing, err := r.MissingFiles(ctx, name, files)
+	missing, err := r.MissingFiles(ctx, name, namespace, files)
 	if err != nil {
 		return nil, err
 	}
@@ -198,19 +213,21 @@ func (r *Registry) PushFiles(
 	return v, nil
 }
 
-// collectReceipts deletes the receipts of pushes that were never finished.
-func (r *Registry) collectReceipts(ctx context.Context) error {
+// collectReceipts deletes the old receipts and charges in dir, which is empty or ends with a slash.
+func (r *Registry) collectReceipts(ctx context.Context, dir string) error {
 	if r.cfg.Receipts == nil {
 		return nil
 	}
-	receipts, err := r.cfg.Receipts.List(ctx, "")
+	receipts, err := r.cfg.Receipts.List(ctx, dir)
 	for _, o := range receipts {
-		if err == nil && time.Since(o.ModTime) > uploadAge {
-			err = r.cfg.Receipts.Delete(ctx, o.Name)
+		switch {
+		case err != nil:
+			return err
+		case o.Dir:
+			err = r.collectReceipts(ctx, dir+o.Name+"/")
+		case time.Since(o.ModTime) > uploadAge:
+			err = r.cfg.Receipts.Delete(ctx, dir+o.Name)
 		}
 	}
-	if err != nil {
-		return fmt.Errorf("delete the receipts of old uploads: %w", err)
-	}
-	return nil
+	return err
 }

@@ -32,7 +32,7 @@ func named(paths ...string) (files []cluster.ModelFile) {
 func upload(t *testing.T, r *Registry, model string, paths ...string) {
 	t.Helper()
 	for _, f := range named(paths...) {
-		rxtest.Must(t, r.Upload(t.Context(), model, f.Digest, f.Size, strings.NewReader(f.Path)))
+		rxtest.Must(t, r.Upload(t.Context(), model, "", f.Digest, f.Size, strings.NewReader(f.Path)))
 	}
 }
 
@@ -51,7 +51,7 @@ func TestPushFiles(t *testing.T) {
 	r, _ := newFolderRegistry(t)
 	wantMissing := func(t *testing.T, r *Registry, model string, files []cluster.ModelFile, path string) {
 		t.Helper()
-		got, err := r.MissingFiles(t.Context(), model, files)
+		got, err := r.MissingFiles(t.Context(), model, "", files)
 		if want := []string{named(path)[0].Digest}; err != nil || !slices.Equal(got, want) {
 			t.Errorf("missing: got %v (error %v), want only %s", got, err, path)
 		}
@@ -72,8 +72,8 @@ func TestPushFiles(t *testing.T) {
 		if v.Platform != cluster.PlatformFiles || v.Bytes() != 21 || v.Manifest.Files[0].Path != "2/config.json" {
 			t.Errorf("got %+v with %+v", v, v.Manifest)
 		}
-		if left, err := r.cfg.Receipts.List(t.Context(), ""); err != nil || len(left) > 0 {
-			t.Errorf("got receipts %v (error %v), want none", left, err)
+		if left, err := r.cfg.Receipts.List(t.Context(), ""); err != nil || len(left) > 1 {
+			t.Errorf("got receipts %v (error %v), want only the directory of charges", left, err)
 		}
 	})
 	t.Run("the next version needs only new files", func(t *testing.T) {
@@ -83,7 +83,7 @@ func TestPushFiles(t *testing.T) {
 		upload(t, r, "m", "pending")
 		for _, path := range []string{"bad.gguf", "pending"} {
 			wantMissing(t, r, "thief", named(path), path)
-			wantError(t, r.Upload(t.Context(), "thief", named(path)[0].Digest, 1, strings.NewReader("x")),
+			wantError(t, r.Upload(t.Context(), "thief", "", named(path)[0].Digest, 1, strings.NewReader("x")),
 				"expected a file with the digest "+named(path)[0].Digest+", got "+named("x")[0].Digest+
 					": push again once the file no longer changes")
 			_, err := pushFiles(t, r, "thief", named(path))
@@ -125,7 +125,7 @@ func TestInvalidFolders(t *testing.T) {
 	_, err := r.PushFiles(t.Context(), "m", "", "", nil, strings.Repeat("x", 2000), named("a"))
 	wantError(t, err, "the source has 2000 bytes: use at most 1024")
 	r.cfg.MaxModel = 1 << 62
-	wantError(t, r.Upload(t.Context(), "m", digest, 1<<61, nil), "the disk of the server's model store is full")
+	wantError(t, r.Upload(t.Context(), "m", "", digest, 1<<61, nil), "the disk of the server's model store is full")
 	rxtest.Must(t, r.cfg.Blobs.(*blob.Store).Close())
 	rxtest.Must(t, r.cfg.Receipts.Put(t.Context(), receiptKey("m", blob.Sum([]byte("a"))), nil))
 	_, err = pushFiles(t, r, "m", named("a"))
@@ -141,14 +141,10 @@ func TestONNXRefusesFolders(t *testing.T) {
 	_, err = pushFiles(t, r, "m", named("a.gguf"))
 	rxtest.Must(t, err)
 
+	store.rules = state.CurrentRules
 	apply := func(c state.Command) error {
-		store.index++
-		*state.StampOf(c) = state.Stamp{RequestID: fmt.Sprint(store.index), Rules: state.CurrentRules}
-		res, err := store.state.Apply(store.index, state.EncodeCommand(c))
-		if rxtest.Must(t, err); res.Err != nil {
-			return res.Err
-		}
-		return nil
+		_, err := store.Apply(t.Context(), c)
+		return err
 	}
 	run := func(driver, alias string) error {
 		task := &cluster.Task{Name: "t", Driver: driver, Model: &cluster.ModelRef{Reference: "m", Name: "m", Alias: alias}}

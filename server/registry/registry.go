@@ -53,7 +53,7 @@ type Checker interface {
 type Config struct {
 	Store     Store
 	Blobs     Blobs
-	Receipts  *blob.Objects // of uploads, shared by all servers; needed only for folders
+	Receipts  *blob.Objects // of uploads, shared by all servers; needed for folders and budgets
 	Checker   Checker
 	MaxModel  int64
 	MaxPushes int
@@ -111,7 +111,7 @@ func New(cfg Config) *Registry {
 // the existing version.
 //
 // Push changes nothing if:
-//   - the body exceeds the size limit (CodeTooLarge)
+//   - the body exceeds the size limit or the namespace's budget (CodeTooLarge)
 //   - the body is not a model that a node can load (CodeInvalid)
 //   - no node is available to check the model (CodeUnavailable)
 //   - the origin is unknown (CodeNotFound)
@@ -123,7 +123,11 @@ func (r *Registry) Push(
 		return nil, err
 	}
 	defer done()
-	digest, size, err := r.put(ctx, body, r.cfg.MaxModel)
+	b, err := r.budgetOf(ctx, name, namespace)
+	if err != nil {
+		return nil, err
+	}
+	digest, size, err := r.putWithin(ctx, b, body, r.cfg.MaxModel)
 	if err != nil {
 		return nil, err
 	}
@@ -153,20 +157,20 @@ func (r *Registry) startPush(name string) (done func(), err error) {
 // put stores an artifact, subject to the given size limit in bytes. It takes a hold on the artifact, which prevents
 // deletion until the caller calls r.release.
 func (r *Registry) put(ctx context.Context, body io.Reader, limit int64) (blob.Digest, int64, error) {
-	digest, size, err := r.cfg.Blobs.Put(ctx, body, limit)
-	if err != nil {
-		return digest, 0, r.storeError(err)
-	}
+	return r.putCharged(ctx, new(budget), body, limit)
+}
 
+// holdStored takes a hold on an artifact that has just been stored.
+func (r *Registry) holdStored(ctx context.Context, digest blob.Digest) error {
 	if err := r.hold(ctx, digest); err != nil {
-		return digest, 0, err
+		return err
 	}
 	// Sweep, or a rejected push of the same content, may have deleted the artifact before we took our hold.
 	if _, err := r.cfg.Blobs.Stat(ctx, digest); err != nil {
 		r.release(digest)
-		return digest, 0, cluster.Errorf(cluster.CodeUnavailable, "the model could not be stored: %v", err)
+		return cluster.Errorf(cluster.CodeUnavailable, "the model could not be stored: %v", err)
 	}
-	return digest, size, nil
+	return nil
 }
 
 // storeError explains an error of the blob store.

@@ -24,6 +24,7 @@ type memStore struct {
 	mu    sync.Mutex
 	state *state.State
 	index uint64
+	rules uint64
 	fail  error
 }
 
@@ -36,7 +37,7 @@ func (m *memStore) Apply(_ context.Context, c state.Command) (state.Result, erro
 		return state.Result{}, m.fail
 	}
 	m.index++
-	*state.StampOf(c) = state.Stamp{RequestID: fmt.Sprint(m.index), Time: int64(m.index)}
+	*state.StampOf(c) = state.Stamp{RequestID: fmt.Sprint(m.index), Time: int64(m.index), Rules: m.rules}
 	res, err := m.state.Apply(m.index, state.EncodeCommand(c))
 	if err == nil && res.Err != nil {
 		err = res.Err

@@ -24,7 +24,7 @@ const (
 // Sweep applies the retention of models, and deletes the files that neither the state nor a restore can need. It needs
 // the complete state, so call it only on the leader.
 func (r *Registry) Sweep(ctx context.Context) error {
-	return errors.Join(r.expire(ctx), r.collectRetired(ctx), r.collectOrphans(ctx), r.collectReceipts(ctx))
+	return errors.Join(r.expire(ctx), r.collectRetired(ctx), r.collectOrphans(ctx), r.collectReceipts(ctx, ""))
 }
 
 // collectOrphans deletes artifacts that are unreferenced, not held by a push, and more than a day old. They remain

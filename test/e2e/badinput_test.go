@@ -163,7 +163,7 @@ func badJobs(t *testing.T, p *platform) {
 			`group.web.task.y.resources.device.nvidia/gpuu (line 18): unknown device "nvidia/gpuu"; ` +
 				`did you mean "nvidia/gpu"?`,
 			"group.web.task.z.config.model (line 24): unknown model \"nosuch\": push it first with `rxvision model push " +
-				"nosuch FILE.onnx`",
+				"nosuch PATH`",
 		}},
 		{"driver", job(driver), []string{`group.web.task.x.driver (line 4): unknown driver "dockr"`}},
 		{
