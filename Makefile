@@ -204,7 +204,8 @@ test-training: build ort python out/fashion-mnist #: train, preempt, resume and 
 	@$(call go_test,long/training,-run '^TestTraining' ./test/e2e)
 
 .PHONY: test-llm
-test-llm: build ort llm #: call llama-server and `transformers serve` with OpenAI's client, and update everything under 200 streams; downloads 8 GB
+test-llm: build ort llm out/tools/versitygw #: call llama-server and `transformers serve` with OpenAI's client, and update everything under 200 streams; downloads 8 GB
+	@tools/debian.sh haproxy varnish
 	@$(call go_test,long/llm,-run '^Test(LLM|Llama)' ./test/e2e)
 
 .PHONY: test-features

@@ -44,15 +44,36 @@ func serveTestModel(address string) error {
 	mux.HandleFunc("POST /v1/completions", func(w http.ResponseWriter, r *http.Request) {
 		file, _ := io.ReadAll(r.Body)
 		fmt.Fprintln(w, "first")
-		_ = http.NewResponseController(w).Flush()
-		for ; r.Context().Err() == nil; time.Sleep(10 * time.Millisecond) {
-			if _, err := os.Stat(string(file)); err == nil {
-				fmt.Fprintln(w, "last")
-				return
-			}
+		if pauseStream(w, r, string(file)) {
+			fmt.Fprintln(w, "last")
+		}
+	})
+	mux.HandleFunc("POST /v1/chat/completions", func(w http.ResponseWriter, r *http.Request) {
+		const event = `data: {"choices":[{"index":0,"delta":{"content":%q},"finish_reason":%s}]}` + "\n\n"
+		var request struct {
+			File  string
+			Break bool
+		}
+		body, _ := io.ReadAll(r.Body)
+		_ = json.Unmarshal(body, &request) // the gateway has checked it
+		w.Header().Set("Content-Type", "text/event-stream")
+		fmt.Fprintf(w, event, "first", "null")
+		if pauseStream(w, r, request.File) && !request.Break {
+			fmt.Fprintf(w, event, "last", `"stop"`)
 		}
 	})
 	return (&http.Server{Addr: address, Handler: mux, ReadHeaderTimeout: time.Minute}).ListenAndServe()
+}
+
+// pauseStream flushes a response and waits until a file exists. It returns false if the client leaves first.
+func pauseStream(w http.ResponseWriter, r *http.Request, file string) bool {
+	_ = http.NewResponseController(w).Flush()
+	for ; r.Context().Err() == nil; time.Sleep(10 * time.Millisecond) {
+		if _, err := os.Stat(file); err == nil {
+			return true
+		}
+	}
+	return false
 }
 
 // testModelJob returns a job that runs serveTestModel as the model "own".
@@ -192,17 +213,15 @@ func TestOwnServerKeepsStreams(t *testing.T) {
 	}
 }
 
-// TestOwnServerIsPrivate runs a server in a region with TLS, where only gateways may reach it.
-func TestOwnServerIsPrivate(t *testing.T) {
-	rxtest.Require(t, rxtest.Root, rxtest.Programs("nft"))
-	t.Parallel()
+// startServingRegion starts a server with TLS, ACLs and the given flags, a gateway and an agent.
+func startServingRegion(t *testing.T, flags ...string) (r *region, gateway, agent string) {
 	program, err := os.Executable()
 	rxtest.Must(t, err)
-	r := newRegion(t, 1, 1)
+	r = newRegion(t, 1, 1, flags...)
 	r.start()
 	r.bootstrapACL()
-	gateway := freeAddr(t)
-	agent := freeAddr(t)
+	gateway = freeAddr(t)
+	agent = freeAddr(t)
 	for role, args := range map[string][]string{
 		"node":    {"agent", "--http-addr", agent, "--stop-tasks-on-exit", "--host-path", program},
 		"gateway": {"gateway", "--http-addr", gateway},
@@ -211,6 +230,14 @@ func TestOwnServerIsPrivate(t *testing.T) {
 		r.spawn([]string{"RXVISION_INTRO_TOKEN=" + words[len(words)-1]}, slices.Concat(args,
 			[]string{"--name", role, "--data-dir", r.path(role), "--tls-ca", "ca.pem"}, r.rpcServers())...)
 	}
+	return r, gateway, agent
+}
+
+// TestOwnServerIsPrivate runs a server in a region with TLS, where only gateways may reach it.
+func TestOwnServerIsPrivate(t *testing.T) {
+	rxtest.Require(t, rxtest.Root, rxtest.Programs("nft"))
+	t.Parallel()
+	r, gateway, agent := startServingRegion(t)
 	get := func(path string, out any) { r.get(0, path, out) }
 	const meta = "rx_model_protocol = \"oip\"\nrx_model_name = \"inner\""
 	r.nomad(0, 1, "job", "run", testModelJob(t, "exec", ownHost, meta, `network { mode = "host" }`)).

@@ -111,7 +111,6 @@ func TestLLMClients(t *testing.T) {
       env {
         HF_HUB_OFFLINE  = "1"
         HF_HOME         = "${NOMAD_TASK_DIR}"
-        TMPDIR          = "/tmp" # the task's own is too long a path for PyTorch's socket
         OMP_NUM_THREADS = "1"
       }
       config {
@@ -170,7 +169,9 @@ func newLLMClient(url string, major int) *llmClient {
 }
 
 func (c *llmClient) chat(ctx context.Context, request map[string]any) (io.ReadCloser, error) {
-	request["model"] = "tiny"
+	if request["model"] == nil {
+		request["model"] = "tiny"
+	}
 	if request["messages"] == nil {
 		request["messages"] = []any{map[string]string{"role": "user", "content": fmt.Sprint(time.Now().UnixNano())}}
 	}
