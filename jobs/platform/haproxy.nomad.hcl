@@ -14,11 +14,6 @@ variable "haproxy" {
   default     = "/usr/sbin/haproxy"
 }
 
-variable "rxvision" {
-  description = "unused; accepted so that all platform jobs take the same variables"
-  default     = "/usr/bin/rxvision"
-}
-
 variable "legacy_tokens" {
   description = "whether Nomad gives tasks their tokens without workload identities, which it can up to version 1.9"
   default     = false
