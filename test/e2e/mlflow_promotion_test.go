@@ -113,7 +113,7 @@ result = 4 * len(mlflow.artifacts.list_artifacts(uri))`)
 	b.run(binary, nil, 0, "recovery", "drill", "--skip=keys,certificates,models").has(t, "read "+files+" of MLflow's")
 	east.awaitShipped()
 	east.kill()
-	west.promote()
+	west.rxvision(0, "recovery", "promote", "--old-site-stopped")
 
 	// 3. The served aliases stay, a reused number gets its own weights, and the restored files can be served.
 	p = west.use(p.py)
