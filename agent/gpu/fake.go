@@ -23,13 +23,6 @@ func NewFake(inv Inventory) *Fake {
 	return &Fake{inv: inv, events: make(chan struct{}, 1)}
 }
 
-// SetInventory replaces the GPUs.
-func (f *Fake) SetInventory(inv Inventory) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.inv = inv
-}
-
 // SetStats sets the result of Stats.
 func (f *Fake) SetStats(s ...Stats) {
 	f.mu.Lock()

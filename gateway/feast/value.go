@@ -2,7 +2,6 @@ package feast
 
 import (
 	"math"
-	"time"
 	"unicode/utf8"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -38,18 +37,6 @@ const maxDepth = 64
 
 // Missing reports whether there is no value, because it is unknown, expired or null.
 func (v Value) Missing() bool { return v.data == "" }
-
-// EventTime returns the time of the row that the value comes from, even if the value has expired. It is zero for a
-// value that was not found or that was computed on demand.
-func (v Value) EventTime() time.Time {
-	if v.micros == 0 {
-		return time.Time{}
-	}
-	return time.UnixMicro(v.micros).UTC()
-}
-
-// Encoded returns the value as Feast's Value message, or "" if it is missing.
-func (v Value) Encoded() string { return v.data }
 
 // AppendFloats appends a number, or the numbers in a list. A Bool is 0 or 1, and a null timestamp in a list is NaN.
 // It appends nothing for a missing value or another type.
