@@ -103,7 +103,8 @@ func TestTrainingAfterPromotion(t *testing.T) {
 	accept("linear", 5, 3)
 	accept("lost", 6, 1)
 	state := t.TempDir()
-	p.submit("train", "-B", rxtest.Path("test/e2e/testdata/mlflow/train.py"), state)
+	const pause = "3" // seconds between metrics, so that a slow MLflow catches up after the outage
+	p.submit("train", "-B", rxtest.Path("test/e2e/testdata/mlflow/train.py"), state, pause)
 	logs := `"loss" in ` + runsOf("train") + `[0].data.metrics`
 	p.eventually("true", logs)
 	files := p.py.run(`uri = client.get_model_version_download_uri("lost", 1)

@@ -10,6 +10,7 @@ import mlflow
 from client import linear, register
 
 state = pathlib.Path(sys.argv[1])
+pause = float(sys.argv[2]) if len(sys.argv) > 2 else 0.2
 stop = []
 signal.signal(signal.SIGTERM, lambda *_: stop.append(True))
 
@@ -23,7 +24,7 @@ while not (state / "finish").exists():
     if stop:
         (state / "saved").write_text(str(step))
         sys.exit(143)
-    time.sleep(0.2)
+    time.sleep(pause)
 
 checkpoints = os.environ["RX_CHECKPOINT_DIR"]
 pathlib.Path(checkpoints, "last.tmp").write_text(str(step))
