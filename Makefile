@@ -439,7 +439,7 @@ bench-day: lab #: replay a day of a production trace in virtual time: waits, pre
 .PHONY: bench-cost
 bench-cost: lab #: compare the GPU hours that the node autoscaler pays in a simulated day with its peers (TRACE=CSV directory)
 	@test -n "$(TRACE)" || { echo 'TRACE is required: make bench-cost TRACE=DIR (github.com/alibaba/clusterdata, cluster-trace-gpu-v2023/csv)'; exit 2; }
-	@out/bin/rxlab bench cost --data "$(TRACE)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/cost.json $(BENCHFLAGS)
+	@out/bin/rxlab bench cost --data "$(TRACE)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/cost.json --plot out/bench/cost.svg $(BENCHFLAGS)
 
 .PHONY: bench-demand
 bench-demand: #: measure the time from waiting work to the request for a node, with 100,000 allocations

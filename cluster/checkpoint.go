@@ -63,6 +63,14 @@ func (g *TaskGroup) CheckpointTask() *Task {
 	return main[0]
 }
 
+// MovesWithCheckpoints reports whether allocations of g may be moved to empty a node, once they have a checkpoint. A
+// move would restart a whole gang, start a run time limit over, and may leave the data of a volume behind.
+func (j *Job) MovesWithCheckpoints(g *TaskGroup) bool {
+	allowed := g != nil && g.Preempt != nil && g.Preempt.Move
+	resumes := allowed && j.Type == JobTypeBatch && g.Checkpoints != nil
+	return resumes && g.Gang == nil && !g.limited() && len(g.Volumes) == 0
+}
+
 // CheckpointKey identifies the work that a series of allocations continues: a gang, or one index of another group.
 type CheckpointKey struct {
 	Namespace, JobID, Group string

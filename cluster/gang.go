@@ -55,7 +55,7 @@ type PreemptPolicy struct {
 	Never bool `json:",omitempty"` // never preempted
 	// Reclaim allows even a job of equal priority to preempt the allocations in order to take back borrowed quota.
 	Reclaim    bool          `json:",omitempty"`
-	Move       bool          `json:",omitempty"` // may be migrated to free capacity for jobs of equal priority
+	Move       bool          `json:",omitempty"` // may be migrated to make room, or to empty a node
 	MinRuntime time.Duration `json:",omitempty"` // minimum run time before preemption
 	Grace      time.Duration `json:",omitempty"` // from the notice to the kill signal; 0: DefaultPreemptGrace
 	Signal     string        `json:",omitempty"` // signal sent as the notice; "": SIGTERM
@@ -100,6 +100,14 @@ type Checkpoint struct {
 	Step int64
 	Time Time
 	Path string // as reported; at most MaxCheckpointPath bytes
+}
+
+// LastCheckpoint returns the time of the newest checkpoint that the allocation reported or resumed from, or 0.
+func (a *Allocation) LastCheckpoint() (at Time) {
+	for _, c := range a.Checkpoints {
+		at = max(at, c.Time)
+	}
+	return at
 }
 
 // IndexOf returns INDEX from an allocation name JOB.GROUP[INDEX], or -1 if there is none. In a gang, the index is the

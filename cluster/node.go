@@ -183,6 +183,9 @@ type NodeEvent struct {
 // MaxNodeEvents limits Node.Events; the oldest are dropped first.
 const MaxNodeEvents = 10
 
+// DrainMetaMove is a key in a drain's meta. If it is "true", movable batch allocations with a checkpoint leave at once.
+const DrainMetaMove = "rx_move"
+
 // DrainStrategy describes a drain in progress.
 type DrainStrategy struct {
 	Deadline         time.Duration // 0: none, negative: force now

@@ -63,6 +63,7 @@ func (d *drain) scanNode(n *cluster.Node) (empty bool) {
 	if !force {
 		d.next = earliest(d.next, s.ForceDeadline)
 	}
+	moves := n.LastDrain != nil && n.LastDrain.Meta[cluster.DrainMetaMove] == "true"
 	var system []*cluster.Allocation
 	others := 0
 	for _, a := range d.snap.AllocsHolding(d.ws, n.ID) {
@@ -80,7 +81,7 @@ func (d *drain) scanNode(n *cluster.Node) (empty bool) {
 		leaves := force
 		switch {
 		case force:
-		case d.mustSaveNow(s, a, j.Group(a.TaskGroup)):
+		case moves && d.snap.Movable(a), d.mustSaveNow(s, a, j.Group(a.TaskGroup)):
 			leaves = true
 		case j.Finite():
 			leaves = s.Interrupted // let it finish, unless the node is about to disappear
@@ -113,25 +114,13 @@ func (d *drain) mustSaveNow(s *cluster.DrainStrategy, a *cluster.Allocation, g *
 	return at <= d.now
 }
 
-// uploadTime returns the time to set aside for storing the last checkpoint of an allocation of g. That one is taken to
-// be as large as the newest ones together, with no data unchanged.
+// uploadTime returns the time to set aside for storing the last checkpoint of an allocation of g. A new checkpoint also
+// changes the allocation, which is watched.
 func (d *drain) uploadTime(a *cluster.Allocation, g *cluster.TaskGroup) time.Duration {
-	const (
-		atLeast        = 30 * time.Second
-		bytesPerSecond = 50 << 20 // a cautious rate, because all tasks of a draining node upload together
-	)
 	if g.Checkpoints == nil {
 		return 0
 	}
-	var total int64
-	key, _, _ := cluster.CheckpointKeyOf(a, g)
-	if set := d.snap.CheckpointSet(key); set != nil { // a new checkpoint also changes the allocation, which is watched
-		for _, c := range set.Newest() {
-			size, _ := c.Size()
-			total += size
-		}
-	}
-	return max(atLeast, time.Duration(total/bytesPerSecond)*time.Second)
+	return max(30*time.Second, d.snap.CheckpointTransferTime(a, g))
 }
 
 // sendsData reports whether a replacement may still be copying an ephemeral disk from n. Operators shut a node down

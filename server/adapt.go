@@ -123,7 +123,7 @@ func leaderQueryHandler(sched *scheduler.Scheduler, shipper *recovery.Shipper, s
 
 // demandOf implements api.DemandFunc.
 func demandOf(snap *state.Snapshot, ws state.WatchSet) (any, uint64) {
-	d := capacity.DemandOf(snap, ws)
+	d := capacity.DemandOf(snap, ws, time.Now())
 	return d, d.Index
 }
 

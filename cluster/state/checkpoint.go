@@ -73,6 +73,37 @@ func (s *Snapshot) CheckpointGroup(a *cluster.Allocation) *cluster.TaskGroup {
 	return nil
 }
 
+// CheckpointTransferTime estimates how long the next checkpoint of an allocation of g takes to upload or download. That
+// one is taken to be as large as the newest ones together, with no data unchanged.
+func (s *Snapshot) CheckpointTransferTime(a *cluster.Allocation, g *cluster.TaskGroup) time.Duration {
+	const bytesPerSecond = 50 << 20 // a cautious rate, because all tasks of a draining node upload together
+	var total int64
+	key, _, _ := cluster.CheckpointKeyOf(a, g)
+	if set := s.CheckpointSet(key); set != nil {
+		for _, c := range set.Newest() {
+			size, _ := c.Size()
+			total += size
+		}
+	}
+	return time.Duration(total/bytesPerSecond) * time.Second
+}
+
+// Movable reports whether an allocation may be moved to empty its node. Its job must allow that, and it must have
+// stored a checkpoint of its own, which shows that saving works.
+func (s *Snapshot) Movable(a *cluster.Allocation) bool {
+	if len(a.Checkpoints) == 0 || a.ServerTerminal() || a.ClientStatus != cluster.AllocClientRunning {
+		return false
+	}
+	j := s.Job(nil, a.JobKey())
+	current := j != nil && j.CreateIndex == a.JobCreateIndex && j.Version == a.JobVersion
+	if !current || !j.MovesWithCheckpoints(j.Group(a.TaskGroup)) {
+		return false
+	}
+	key, _, _ := cluster.CheckpointKeyOf(a, j.Group(a.TaskGroup))
+	set := s.CheckpointSet(key)
+	return set != nil && len(set.Stored) > 0 && set.Stored[len(set.Stored)-1].Attempt == a.CreateIndex
+}
+
 // ActiveWriter returns an allocation that may still add to the set, or nil.
 func (s *Snapshot) ActiveWriter(set *cluster.CheckpointSet) *cluster.Allocation {
 	for _, w := range set.Writers {

@@ -2,6 +2,7 @@ package state
 
 import (
 	"cmp"
+	"fmt"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -348,7 +349,11 @@ func (t *tx) updateDrain(c *UpdateDrain) *cluster.Error {
 		n.Drain = true
 		n.DrainStrategy = &s
 		n.SchedulingEligibility = cluster.NodeIneligible
-		t.nodeEvent(&n, "Node drain strategy set", nil)
+		var details map[string]string
+		if t.stamp.Rules >= thirdRules && c.Meta[cluster.DrainMetaMove] == "true" {
+			details = map[string]string{"reason": cluster.Printable(fmt.Sprintf("%.200s", c.Meta["message"]))}
+		}
+		t.nodeEvent(&n, "Node drain strategy set", details)
 	case !old.Drain:
 		if c.MarkEligible && old.SchedulingEligibility != cluster.NodeEligible {
 			n.SchedulingEligibility = cluster.NodeEligible

@@ -40,8 +40,9 @@ func newAutoscale() *cobra.Command {
 		Use:   "autoscale",
 		Short: "Add cloud nodes when work waits, and remove idle ones",
 		Long: `Runs the controller that scales a cloud's node groups. It starts the cheapest nodes that fit
-the waiting work, and drains and terminates nodes that stay idle. The groups' tags hold the
-prices, and the limits and the budget of each node pool.
+the waiting and the expected work, and drains and terminates nodes that stay idle. It also empties
+nodes whose work is movable and has checkpoints, when that saves more than it costs. The groups'
+tags hold the prices, and the limits and the budget of each node pool.
 
 Run it on several hosts: the one that holds a lock acts. It needs a token from
 "rxvision node autoscale token", and takes the cloud's credentials from the environment.
@@ -59,6 +60,8 @@ SIGHUP reloads the HTTPS certificate and the log level.`,
 	f.StringVar(&c.cluster, "cluster", "", "name of the installation, as in the groups' tag rxvision:cluster")
 	f.BoolVar(&c.DryRun, "dry-run", false, "log the actions instead of taking them")
 	f.DurationVar(&c.Policy.IdleTimeout, "idle-timeout", policy.IdleTimeout, "time without work before a node is removed")
+	f.DurationVar(&c.Policy.LookAhead, "look-ahead", policy.LookAhead,
+		"time for whose expected jobs a pool keeps room; 0 starts nodes only for waiting work")
 	f.DurationVar(&c.Policy.LaunchTimeout, "launch-timeout", policy.LaunchTimeout,
 		"time for a group to deliver an instance before other groups are tried")
 	f.DurationVar(&c.Policy.JoinTimeout, "join-timeout", policy.JoinTimeout,
@@ -89,6 +92,9 @@ func (c *autoscaleConfig) check() error {
 		if timeouts[flag] <= 0 {
 			errs = append(errs, fmt.Errorf("--%s %s: use a positive duration", flag, timeouts[flag]))
 		}
+	}
+	if c.Policy.LookAhead < 0 || c.Policy.LookAhead > time.Hour {
+		errs = append(errs, fmt.Errorf("--look-ahead %s: use 0 to 1h", c.Policy.LookAhead))
 	}
 	if !c.https.Enabled() {
 		errs = append(errs, bootstrap.LoopbackOnly(map[string]string{"http-addr": c.addr}))

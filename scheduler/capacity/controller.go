@@ -33,6 +33,8 @@ const (
 	callTimeout = 30 * time.Second
 	// drainDeadline is how long a node's system jobs may take to stop.
 	drainDeadline = 2 * time.Minute
+	// drainMessage precedes the reason in the record of a drain.
+	drainMessage = "rxvision node autoscale: "
 )
 
 var errReplaced = errors.New("the stored state has changed, so another controller may have taken over")
@@ -261,7 +263,12 @@ func (t *term) act(ctx context.Context, a Action, groups []*Group) (err error) {
 	case Drain:
 		err = node("drain", map[string]any{
 			"DrainSpec": map[string]any{"Deadline": drainDeadline},
-			"Meta":      map[string]string{"message": "rxvision node autoscale: " + a.Reason},
+			"Meta":      map[string]string{"message": drainMessage + a.Reason},
+		})
+	case Move: // without a deadline, so that nothing is ever stopped by force
+		err = node("drain", map[string]any{
+			"DrainSpec": map[string]any{},
+			"Meta":      map[string]string{"message": drainMessage + a.Reason, cluster.DrainMetaMove: "true"},
 		})
 	case Terminate:
 		if len(t.ledger.Terminated) >= maxTerminations {

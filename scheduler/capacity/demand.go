@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sort"
 	"strconv"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
@@ -25,6 +26,9 @@ type Demand struct {
 	Omitted int     // waiting task groups that did not fit into Work
 	System  []*Work // groups of system jobs, which take their share of every new node
 	Nodes   []*Node // only those with MetaInstance
+
+	// Expected holds a typical task group for each pool in which jobs keep arriving. Its Count is per four minutes.
+	Expected []*Work `json:",omitempty"`
 }
 
 // Work is a task group whose allocations wait for a node.
@@ -44,45 +48,102 @@ type Node struct {
 	*cluster.Node
 	// Busy is set if the node has a dynamic host volume, or an allocation that does not belong to a system job.
 	Busy bool
+	// Used is the sum of all allocations of a busy node.
+	Used *cluster.AllocatedResources `json:",omitempty"`
+	// Movers holds all that makes the node busy, or nothing if any of it must stay.
+	Movers []*Mover `json:",omitempty"`
 }
 
 // DemandOf returns the demand in snap. The watch set, which may be nil, fires when the demand may have changed. The
 // result shares memory with the state and must not be modified.
-func DemandOf(snap *state.Snapshot, ws state.WatchSet) *Demand {
+func DemandOf(snap *state.Snapshot, ws state.WatchSet, now time.Time) *Demand {
 	d := &Demand{Index: snap.Index(ws, state.TableEvals, state.TableNodes, state.TableAllocs)}
-	d.addWork(snap)
+	quotas := quotas{snap, map[string]*state.Usage{}}
+	recent := arrivals{cluster.TimeOf(now), map[cluster.JobKey]arrival{}}
+	d.addWork(snap, quotas, recent)
+
 	system := map[cluster.JobKey]bool{}
 	for _, j := range snap.PerNodeJobs(nil) {
 		system[j.Key()] = true
-		pools := snap.Namespace(nil, j.Namespace).NodePoolConfiguration
 		for _, g := range j.TaskGroups {
 			if j.Type == cluster.JobTypeSystem && len(d.System) < maxWorkPerQueue {
-				d.System = append(d.System, &Work{Job: outline(j, g), Count: 1, Pools: pools})
+				d.System = append(d.System, workOf(snap, j, g))
 			}
 		}
 	}
-	keepsNode := func(a *cluster.Allocation) bool { return !system[a.JobKey()] }
+
+	isSystem := func(a *cluster.Allocation) bool { return system[a.JobKey()] }
 	for _, n := range snap.Nodes(nil, "") {
 		if n.Meta[MetaInstance] == "" {
 			continue
 		}
 		brief := *n
 		brief.Events = nil
-		busy := slices.ContainsFunc(snap.AllocsHolding(nil, n.ID), keepsNode) || len(snap.HostVolumesByNode(nil, n.ID)) > 0
-		d.Nodes = append(d.Nodes, &Node{Node: &brief, Busy: busy})
+		all := snap.AllocsHolding(nil, n.ID)
+		work := slices.DeleteFunc(slices.Clone(all), isSystem)
+		hasVolumes := len(snap.HostVolumesByNode(nil, n.ID)) > 0
+		node := &Node{Node: &brief, Busy: len(work) > 0 || hasVolumes}
+		if node.Busy {
+			node.Used = sumOf(n, all)
+		}
+		if !hasVolumes {
+			node.Movers = moversOf(snap, n, work, recent.now)
+		}
+		d.Nodes = append(d.Nodes, node)
+
+		for _, a := range work {
+			if recent.period(a.CreateTime) >= arrivalPeriods {
+				continue
+			}
+			if j := snap.Job(nil, a.JobKey()); j != nil && !j.Stop {
+				recent.add(j, j.Group(a.TaskGroup))
+			}
+		}
 	}
+	d.Expected = recent.expected(quotas)
 	return d
 }
 
+// workOf returns one allocation of g.
+func workOf(snap *state.Snapshot, j *cluster.Job, g *cluster.TaskGroup) *Work {
+	return &Work{Job: outline(j, g), Count: 1, Pools: snap.Namespace(nil, j.Namespace).NodePoolConfiguration}
+}
+
+// sumOf returns the resources that allocations hold on n, as those of a single task. It omits volumes.
+func sumOf(n *cluster.Node, allocs []*cluster.Allocation) *cluster.AllocatedResources {
+	task := &cluster.AllocatedTaskResources{}
+	sum := &cluster.AllocatedResources{Tasks: map[string]*cluster.AllocatedTaskResources{"": task}}
+	usage := cluster.NewNodeUsage(n)
+	for _, a := range allocs {
+		if a.AllocatedResources == nil {
+			continue
+		}
+		usage.Add(a)
+		sum.Shared.Ports = append(sum.Shared.Ports, a.AllocatedResources.Shared.Ports...)
+		for _, t := range a.AllocatedResources.Tasks {
+			task.Devices = append(task.Devices, t.Devices...)
+			for i, cores := range t.NUMACores {
+				if i == len(task.NUMACores) {
+					task.NUMACores = append(task.NUMACores, 0)
+				}
+				task.NUMACores[i] += cores
+			}
+		}
+	}
+	task.Cpu.CpuShares = usage.CPU
+	task.Memory.MemoryMB = usage.Memory
+	sum.Shared.DiskMB = usage.Disk
+	return sum
+}
+
 // addWork adds the task groups for which the scheduler found no room.
-func (d *Demand) addWork(snap *state.Snapshot) {
+func (d *Demand) addWork(snap *state.Snapshot, quotas quotas, recent arrivals) {
 	evals := slices.DeleteFunc(snap.OpenEvals(nil), func(e *cluster.Evaluation) bool {
 		return e.Status != cluster.EvalStatusBlocked || len(e.FailedTGAllocs) == 0
 	})
 	slices.SortFunc(evals, func(a, b *cluster.Evaluation) int {
 		return cmp.Or(cmp.Compare(b.Priority, a.Priority), cmp.Compare(a.CreateIndex, b.CreateIndex), cmp.Compare(a.ID, b.ID))
 	})
-	quotas := quotas{snap, map[string]*state.Usage{}}
 	queued := map[[2]string]int{}
 	for _, e := range evals {
 		j := snap.Job(nil, e.JobKey())
@@ -104,6 +165,9 @@ func (d *Demand) addWork(snap *state.Snapshot) {
 			w := &Work{Job: outline(j, g), Index: e.SnapshotIndex, Pools: namespace.NodePoolConfiguration}
 			if len(e.FailedTGAllocs[g.Name].QuotaExhausted) == 0 {
 				w.Count = quotas.admit(j, g, count)
+			}
+			if w.Count > 0 {
+				recent.add(j, g)
 			}
 			w.OverQuota = count - w.Count
 			d.Work = append(d.Work, w)

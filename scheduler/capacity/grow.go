@@ -30,7 +30,7 @@ type stall struct {
 
 // grow finds a slot for as much waiting work as possible, and sets the sizes of the groups.
 func (p *planner) grow() {
-	p.loadWork()
+	expected := p.loadWork()
 	for _, g := range p.groups {
 		p.loadSlots(g)
 	}
@@ -53,12 +53,14 @@ func (p *planner) grow() {
 			p.buy(it, p.items[i+1:])
 		}
 	}
-	// 3. Cancel the launches that no work needs, and keep the minimum sizes.
+	p.rememberSeats()
+	p.watchStalls()
+	// 3. Make room for the work that is about to arrive.
+	p.growAhead(expected)
+	// 4. Cancel the launches that no work needs, and keep the minimum sizes.
 	for _, pl := range p.pools {
 		p.settle(pl)
 	}
-	p.rememberSeats()
-	p.watchStalls()
 	for _, g := range p.groups {
 		size := min(max(len(g.instances)+g.ordered, g.MinSize), g.MaxSize)
 		if size == g.Size {
@@ -74,13 +76,17 @@ func (p *planner) grow() {
 			reason = "the group has more instances than its size"
 		default:
 			p.track(&g.requested, true)
+			if g.ahead > 0 {
+				reason = fmt.Sprintf("jobs keep arriving: %d of the new nodes are for those expected within %s",
+					g.ahead, p.Policy.LookAhead)
+			}
 		}
 		p.actions = append(p.actions, Action{Verb: Resize, Group: g.Name, Size: size, Reason: reason})
 	}
 }
 
-// loadWork finds the groups that could run each piece of work.
-func (p *planner) loadWork() {
+// loadWork finds the groups that could run each piece of work. It returns the work that does not wait yet.
+func (p *planner) loadWork() (expected []*item) {
 	for _, w := range p.Demand.System {
 		p.system = append(p.system, newItem(w))
 	}
@@ -95,8 +101,13 @@ func (p *planner) loadWork() {
 			it.stalled = true
 			it.left = 0
 		}
+	}
+	for _, w := range p.Demand.Expected {
+		expected = append(expected, p.expectedItem(*w))
+	}
+	for _, it := range slices.Concat(p.items, expected) {
 		for _, s := range empty {
-			if !s.node.InPool(w.Job.NodePool) {
+			if !s.node.InPool(it.Job.NodePool) {
 				continue
 			}
 			problem := s.bin.Problem(s.need(it))
@@ -115,6 +126,7 @@ func (p *planner) loadWork() {
 			it.value = it.options[i].Price
 		}
 	}
+	return expected
 }
 
 // loadSlots adds a slot for each node of g that is idle or expected.

@@ -2,6 +2,7 @@ package capacity
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/scheduler/place"
@@ -43,7 +44,12 @@ func (it *item) confined() bool {
 	return it.gang != nil && it.gang.Required && len(it.gang.Topology) > 0
 }
 
-// A slot is an empty node that is idle, starting or yet to be launched.
+// fits reports whether a node of the pool could run the item.
+func (it *item) fits(pl *pool) bool {
+	return slices.ContainsFunc(it.options, func(g *group) bool { return g.pool == pl })
+}
+
+// A slot is an empty node that is idle, starting or yet to be launched. Only those of busySlots are not empty.
 type slot struct {
 	group    *group
 	number   int       // index into group.slots

@@ -27,12 +27,13 @@ type Result struct {
 type Verb string
 
 // The verbs. A node is removed in four plans: Cordon, Drain, Terminate and Purge. Each step is planned only after the
-// input shows the effect of the previous one.
+// input shows the effect of the previous one. For a busy node, Move takes the place of Drain.
 const (
 	Resize    Verb = "resize"    // set the size of Group to Size
 	Cordon    Verb = "cordon"    // make Node ineligible
 	Uncordon  Verb = "uncordon"  // make Node eligible again
 	Drain     Verb = "drain"     // drain Node, which has only system jobs left
+	Move      Verb = "move"      // drain Node, whose work continues from checkpoints on other nodes
 	Terminate Verb = "terminate" // terminate Instance, which lowers the size of Group
 	Purge     Verb = "purge"     // delete Node and its enrollment
 )
@@ -73,8 +74,9 @@ type instanceMemory struct {
 	absentSince time.Time // has no node, or only nodes that are down
 	faultySince time.Time // has too few healthy GPUs
 	idleSince   time.Time
-	watched     bool // was seen before it had a node
-	judged      bool // has counted as a success or failure of its group
+	needed      time.Time // when expected work last counted on it, or its move was canceled
+	watched     bool      // was seen before it had a node
+	judged      bool      // has counted as a success or failure of its group
 }
 
 // planner holds the state of one call of Plan.
@@ -85,6 +87,7 @@ type planner struct {
 	groups  []*group // cheapest first
 	items   []*item  // in queue order
 	slots   []*slot
+	busy    []*slot // see busySlots
 	journal []change
 	system  []*item
 	actions []Action
@@ -106,6 +109,7 @@ type group struct {
 	guessed   bool // the template comes from Machine, not from a node
 	slots     []*slot
 	ordered   int // instances that the group should add to those it has
+	ahead     int // those of them that this plan orders for expected work
 	canceled  int // launches that this plan cancels
 }
 

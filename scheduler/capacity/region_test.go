@@ -92,7 +92,7 @@ func newRegion(t *testing.T, groups ...*capacity.Group) *region {
 		Store: r.store, Region: "global", Logger: quiet, Registry: prometheus.NewRegistry(), ACL: api.ACL{Enabled: true},
 		Keyring: identity.New(identity.Config{Store: r.store, Region: "global", KEKs: keks, Logger: quiet}),
 		Demand: func(snap *state.Snapshot, ws state.WatchSet) (any, uint64) {
-			d := capacity.DemandOf(snap, ws)
+			d := capacity.DemandOf(snap, ws, time.Now())
 			return d, d.Index
 		},
 	})

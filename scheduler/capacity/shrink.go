@@ -19,6 +19,7 @@ const (
 type Removal struct {
 	Reason     string
 	LastDrain  cluster.Time `json:",omitempty"` // start of the node's latest drain before the removal
+	Move       cluster.Time `json:",omitempty"` // when the planner chose to move the node's work, or 0
 	Terminated bool         `json:",omitempty"`
 }
 
@@ -35,7 +36,7 @@ func (p *planner) draining(n *Node) bool {
 	return r != nil && n.SchedulingEligibility != cluster.NodeEligible && (r.Terminated || lastDrain(n) != r.LastDrain)
 }
 
-// shrink takes the next step for each instance that is broken, idle or already being removed.
+// shrink takes the next step for each instance that is broken, idle, worth emptying or already being removed.
 func (p *planner) shrink() {
 	var idle []*instance
 	for _, g := range p.groups {
@@ -70,6 +71,9 @@ func (p *planner) shrink() {
 			p.startRemoval(in, "idle for "+p.Now.Sub(in.idleSince).Round(time.Second).String())
 		}
 	}
+	for _, pl := range p.pools {
+		p.startMove(pl)
+	}
 }
 
 // keptForGang reports whether a gang waits for g, whose pause ends soon. The gang will then need g's idle nodes.
@@ -97,6 +101,10 @@ func (p *planner) continueRemoval(in *instance) {
 	r := p.Removals[n.ID]
 	switch {
 	case n.Drain:
+	case r.Move != 0 && !r.Terminated && p.draining(n) && n.LastDrain.Status != "complete":
+		delete(p.Removals, n.ID) // an operator canceled the move
+	case r.Move != 0 && n.Busy && !p.draining(n):
+		p.continueMove(in, r)
 	case n.Busy:
 		p.act(Uncordon, in, "work arrived before the node became ineligible")
 	case r.Terminated || p.draining(n) && n.LastDrain.Status == "complete":

@@ -15,9 +15,9 @@ func TestRankByAge(t *testing.T) {
 			n.CreateIndex = uint64(nodes - i)
 			list[i].host = &host{node: n}
 		}
-		rankByAge(list)
-		newest := list[0].age
-		oldest := list[nodes-1].age
+		c := &candidates{demand: &demand{}, scaled: rankByAge(list)}
+		newest := c.ageScore(&list[0])
+		oldest := c.ageScore(&list[nodes-1])
 		if want := -int32(min(nodes, maxAgePenalty)); oldest != -1 || newest != want {
 			t.Errorf("%d nodes: the oldest scores %d and the newest %d, want -1 and %d", nodes, oldest, newest, want)
 		}

@@ -1,6 +1,7 @@
 package place
 
 import (
+	"cmp"
 	"slices"
 	"strconv"
 
@@ -26,6 +27,37 @@ func NewNeed(job *cluster.Job, g *cluster.TaskGroup, pools *cluster.NamespaceNod
 	return &Need{d}
 }
 
+// Compare orders needs by size: by devices, then by CPU, then by memory.
+func (n *Need) Compare(other *Need) int {
+	a, b := n.demand, other.demand
+	return cmp.Or(cmp.Compare(n.milli(), other.milli()), cmp.Compare(a.cpu, b.cpu), cmp.Compare(a.memory, b.memory))
+}
+
+// milli returns the thousandths of devices that n asks for.
+func (n *Need) milli() (sum int64) {
+	for _, r := range n.demand.devices {
+		sum += cmp.Or(r.Milli, int64(r.Count)*cluster.WholeMilli)
+	}
+	return sum
+}
+
+// DependsOnSiblings reports whether the choice of a node depends on where the job's other allocations run.
+func (n *Need) DependsOnSiblings() bool { return n.demand.dependsOnSiblings() }
+
+func (d *demand) dependsOnSiblings() bool {
+	return d.onePerHost() || len(d.distinct) > 0 || len(spreadsOf(d.job, d.group)) > 0
+}
+
+// Share returns an allocation's largest share of n's devices, CPU or memory, from 0 to 1.
+func Share(n *cluster.Node, a *cluster.Allocation) float64 {
+	h := &NewBin(n).host
+	h.usage.Add(a)
+	cpu, memory, _ := n.Available()
+	devices, _ := h.deviceCount()
+	largest := max(share(devicesOf(a), devices*cluster.WholeMilli), share(h.usage.CPU, cpu), share(h.usage.Memory, memory))
+	return float64(largest) / thousand
+}
+
 // MinUsage returns the least that one allocation of g counts against a quota.
 func MinUsage(job *cluster.Job, g *cluster.TaskGroup) *state.Usage { return minUsage(job, g) }
 
@@ -42,6 +74,12 @@ type binEntry struct {
 
 // NewBin returns an empty bin for n.
 func NewBin(n *cluster.Node) *Bin { return &Bin{host: host{node: n, usage: cluster.NewNodeUsage(n)}} }
+
+// Occupy counts resources that are already in use.
+func (b *Bin) Occupy(r *cluster.AllocatedResources) {
+	b.host.usage.Add(&cluster.Allocation{AllocatedResources: r})
+	b.host.devicesAt = 0
+}
 
 // Problem returns the reason why one more allocation does not fit, or "" if it does.
 func (b *Bin) Problem(need *Need) string {

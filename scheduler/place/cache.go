@@ -312,6 +312,7 @@ func (d *demand) key(spread bool) []byte {
 	flag(d.oversubscribe)
 	flag(d.distinctHosts)
 	flag(d.distinctInGroup)
+	flag(d.movesLater)
 	flag(d.consul)
 	flag(d.vault)
 	flag(d.group.UsesMesh())

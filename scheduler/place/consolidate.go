@@ -172,7 +172,7 @@ func (pr *preemptor) planMoves(option moveOption) []move {
 		}
 		group := mover.job.Group(mover.TaskGroup)
 		demand := pr.newDemand(mover.job, group)
-		if demand.onePerHost() || len(demand.distinct) > 0 || len(spreadsOf(mover.job, group)) > 0 {
+		if demand.dependsOnSiblings() {
 			return nil
 		}
 

@@ -134,11 +134,11 @@ func (p explainer) countAlloc(
 	}
 	n := shares[a.NodeID]
 	if n == nil {
-		n = &cluster.NodeShare{NodeID: a.NodeID, NodeName: a.NodeName, Since: startTime(a)}
+		n = &cluster.NodeShare{NodeID: a.NodeID, NodeName: a.NodeName, Since: StartTime(a)}
 		shares[a.NodeID] = n
 	}
 	n.Allocs++
-	n.Since = min(n.Since, startTime(a))
+	n.Since = min(n.Since, StartTime(a))
 }
 
 // addPlacements adds g's planned allocations and claims to s. It returns the number of claims.
@@ -258,7 +258,7 @@ func (p explainer) victim(a *cluster.Allocation) *cluster.Victim {
 	v := &cluster.Victim{
 		AllocID: a.ID, Name: a.Name, Namespace: a.Namespace, JobID: a.JobID, Group: a.TaskGroup, NodeID: a.NodeID,
 		NodeName: a.NodeName,
-		Since:    startTime(a), LostSeconds: p.occupantOf(a).lost(p.in.Now), Milli: devicesOf(a),
+		Since:    StartTime(a), LostSeconds: p.occupantOf(a).lost(p.in.Now), Milli: devicesOf(a),
 	}
 	if j := p.reader.JobVersion(nil, a.JobKey(), a.JobVersion); j != nil {
 		v.Priority = j.Priority

@@ -240,7 +240,7 @@ func (p explainer) holdersOn(
 		if x == nil {
 			return
 		}
-		if started := startTime(a); x.Since == 0 || started < x.Since {
+		if started := StartTime(a); x.Since == 0 || started < x.Since {
 			x.Since = started
 		}
 		if d, known := p.departure(a); !known {

@@ -72,7 +72,7 @@ func (p explainer) startOf(g *group, s *cluster.GroupStatus, search *search) *cl
 			h := jobs[d.alloc.JobKey()]
 			if h == nil {
 				h = &cluster.Holder{
-					Namespace: d.alloc.Namespace, JobID: d.alloc.JobID, Since: startTime(d.alloc),
+					Namespace: d.alloc.Namespace, JobID: d.alloc.JobID, Since: StartTime(d.alloc),
 					Own: d.alloc.JobKey() == p.job.Key(),
 				}
 				if j := p.reader.JobVersion(nil, d.alloc.JobKey(), d.alloc.JobVersion); j != nil {
@@ -83,7 +83,7 @@ func (p explainer) startOf(g *group, s *cluster.GroupStatus, search *search) *cl
 			h.Allocs++
 			h.Milli += devicesOf(d.alloc)
 			h.Until = max(h.Until, d.at)
-			h.Since = min(h.Since, startTime(d.alloc))
+			h.Since = min(h.Since, StartTime(d.alloc))
 		}
 	}
 	start.Because = slices.SortedFunc(maps.Values(jobs), func(a, b *cluster.Holder) int {

@@ -35,6 +35,7 @@ type demand struct {
 	consul            bool // the group has services in Consul
 	vault             bool // the group has a task with a vault block
 	oversubscribe     bool // memory_max is honored
+	movesLater        bool // the node autoscaler may move the allocation; see ageScore
 	assigner          device.Assigner
 
 	// The namespace's current rules, which may be stricter than when the job was registered. See View.newDemand.

@@ -9,12 +9,18 @@ import (
 type filler struct {
 	*planner
 	group    *group
-	searches map[uint64]*search // by job version
+	searches map[searchKey]*search
 	// The stuck flag is set when a new allocation does not fit. The group's other new allocations are identical, so
 	// they need not be tried. The field f.full holds the metrics of the failed attempt, or nil if the quota was the
 	// cause.
 	stuck bool
 	full  *cluster.AllocMetric
+}
+
+// A searchKey identifies the allocations of a group that can share a search.
+type searchKey struct {
+	version uint64 // of the job
+	movable bool   // false for a replacement, which should go where it can stay
 }
 
 // fill places one allocation, or records why it must wait.
@@ -36,10 +42,13 @@ func (f *filler) fill(w reconcile.Want) {
 	}
 	job := p.reconciler.JobFor(g.Group, w)
 	spec := job.Group(g.Name)
-	if f.searches[job.Version] == nil || spec.HasOwnVolumes() || claimsRestrictively(spec) {
-		f.searches[job.Version] = p.newSearch(job, spec, w.Name)
+	key := searchKey{job.Version, w.Prev == nil && job.MovesWithCheckpoints(spec)}
+	if f.searches[key] == nil || spec.HasOwnVolumes() || claimsRestrictively(spec) {
+		d := p.demandOf(job, spec, w.Name)
+		d.movesLater = key.movable && len(d.devices) > 0 && !d.dependsOnSiblings()
+		f.searches[key] = p.searchFor(d)
 	}
-	search := f.searches[job.Version]
+	search := f.searches[key]
 	if c := p.held[w.Name]; c != nil && job == p.job {
 		if p.waiting(c) {
 			p.result.Queued[g.Name]++

@@ -22,7 +22,7 @@ type occupant struct {
 	policy   cluster.PreemptPolicy // its group's policy
 	gang     bool                  // member of a gang
 	system   bool                  // its job runs on every node
-	started  cluster.Time          // see startTime
+	started  cluster.Time          // see StartTime
 	saved    cluster.Time          // time of the last checkpoint
 	milli    int64                 // thousandths of devices
 	usage    *cluster.NodeUsage    // the host's usage if this were its only allocation
@@ -43,7 +43,7 @@ type deviceHold struct {
 // newOccupant returns the occupant for an allocation of the given job version. If h is nil, resource usage is
 // omitted.
 func newOccupant(h *host, a *cluster.Allocation, job *cluster.Job) occupant {
-	o := occupant{Allocation: a, started: startTime(a), milli: devicesOf(a), ended: a.Terminal()}
+	o := occupant{Allocation: a, started: StartTime(a), milli: devicesOf(a), ended: a.Terminal()}
 	if job != nil && job.CreateIndex == a.JobCreateIndex {
 		if g := job.Group(a.TaskGroup); g != nil {
 			o.job = job
@@ -55,9 +55,7 @@ func newOccupant(h *host, a *cluster.Allocation, job *cluster.Job) occupant {
 			}
 		}
 	}
-	for _, c := range a.Checkpoints {
-		o.saved = max(o.saved, c.Time)
-	}
+	o.saved = a.LastCheckpoint()
 	if h == nil {
 		return o
 	}
@@ -200,8 +198,8 @@ func (v *View) lowestPriorities() []int {
 	return v.lowest
 }
 
-// startTime returns an allocation's start time, or its creation time if it has not started.
-func startTime(a *cluster.Allocation) cluster.Time {
+// StartTime returns an allocation's start time, or its creation time if it has not started.
+func StartTime(a *cluster.Allocation) cluster.Time {
 	if at := reconcile.StartedAt(a); at != 0 {
 		return at
 	}

@@ -168,7 +168,7 @@ func (p *planner) planGroup(g *group) {
 		p.placeGang(g, p.groupSearch(g))
 		return
 	}
-	f := &filler{planner: p, group: g, searches: map[uint64]*search{}}
+	f := &filler{planner: p, group: g, searches: map[searchKey]*search{}}
 	for _, w := range g.Wants[:lacking] {
 		f.fill(w)
 	}

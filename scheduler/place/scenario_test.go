@@ -650,6 +650,9 @@ func (w *world) version(l *line, version uint64) *cluster.Job {
 		}); p != (cluster.PreemptPolicy{}) {
 			g.Preempt = &p
 		}
+		if l.has("checkpoints") {
+			g.Checkpoints = &cluster.CheckpointPolicy{}
+		}
 		g.MaxRunDuration = l.dur("limit", 0)
 		if spot, ok := l.keys["spot"]; ok {
 			g.Meta = map[string]string{cluster.MetaSpot: spot}

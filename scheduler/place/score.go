@@ -30,7 +30,7 @@ const (
 	// there is a Mix.
 	scoreFragment = "gpu-fragmentation"
 
-	// scoreAge is an extension that replaces scoreBinpack and scoreFragment on autoscaled nodes; see rankByAge.
+	// scoreAge is an extension that replaces scoreBinpack and scoreFragment on autoscaled nodes; see ageScore.
 	scoreAge = "node-age"
 
 	scoreLinks = "device-links" // extension: interconnect quality between a task's GPUs
@@ -58,6 +58,7 @@ type candidates struct {
 	at       []int32 // each host's position in the candidate list, or -1
 	seen     cursor  // last host change reflected in the candidate list
 	failures map[failureKey]*cachedFailure
+	scaled   int  // number of autoscaled nodes
 	linked   bool // the demand needs several devices, and some node reports its topology
 	// Totals over all candidates, maintained incrementally.
 	exhausted      map[string]int
@@ -75,6 +76,7 @@ type candidate struct {
 	fragment  int32  // score derived from the growth field
 	tightness int32  // breaks ties between nodes with equal growth
 	packing   int32  // bin packing score
+	rank      int32  // see rankByAge
 	age       int32  // negative on an autoscaled node, and 0 otherwise
 	affinity  int32  // node affinity score
 	devices   int32  // device affinity score
@@ -134,7 +136,7 @@ func newCandidates(hosts []*host, d *demand, spread bool) *candidates {
 	}
 	c.linked = d.assigner.NeedsLinks() && anyLinked(c.list)
 	if !spread {
-		rankByAge(c.list)
+		c.scaled = rankByAge(c.list)
 	}
 	return c
 }
@@ -462,7 +464,8 @@ func (c *candidates) rate(k *candidate) {
 		k.sum = k.fragment
 		k.spare = false
 	}
-	if k.age != 0 {
+	if k.rank != 0 {
+		k.age = c.ageScore(k)
 		k.sum = k.age
 		k.spare = spare
 	}

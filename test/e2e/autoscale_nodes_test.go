@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -15,11 +16,11 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// oneGroup is an Auto Scaling API with a single group, which has room for one instance.
+// oneGroup is an Auto Scaling API with a single group, which has room for two instances.
 type oneGroup struct {
 	mu       sync.Mutex
 	size     int
-	running  bool // the instance i-1 exists
+	running  []string
 	launches int
 }
 
@@ -31,13 +32,13 @@ func (g *oneGroup) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch action {
 	case "SetDesiredCapacity":
 		g.size, _ = strconv.Atoi(r.FormValue("DesiredCapacity"))
-		if g.size > 0 && !g.running {
-			g.running = true
+		for len(g.running) < g.size {
 			g.launches++
+			g.running = append(g.running, fmt.Sprint("i-", g.launches))
 		}
 	case "TerminateInstanceInAutoScalingGroup":
 		g.size--
-		g.running = false
+		g.running = slices.DeleteFunc(g.running, func(id string) bool { return id == r.FormValue("InstanceId") })
 	case "DescribeAutoScalingGroups":
 		result = g.describe()
 	}
@@ -49,24 +50,61 @@ func (g *oneGroup) describe() string {
 	for key, value := range map[string]string{
 		"cluster": "test", "node-pool": "default", "datacenter": "dc1", "instance-type": "small", "spot": "false",
 		"price": "0.25", "cpu": "1000", "cores": "1", "memory": "1000", "disk": "1000", "gpus": "0",
-		"pool-min-nodes": "0", "pool-max-nodes": "1", "pool-budget": "0",
+		"pool-min-nodes": "0", "pool-max-nodes": "2", "pool-budget": "0",
 	} {
 		tags += fmt.Sprintf("<member><Key>rxvision:%s</Key><Value>%s</Value></member>", key, value)
 	}
-	if g.running {
-		instances = "<member><InstanceId>i-1</InstanceId><LifecycleState>InService</LifecycleState></member>"
+	for _, id := range g.running {
+		instances += "<member><InstanceId>" + id + "</InstanceId><LifecycleState>InService</LifecycleState></member>"
 	}
 	return fmt.Sprintf(`<AutoScalingGroups><member><AutoScalingGroupName>small</AutoScalingGroupName>
-<MinSize>0</MinSize><MaxSize>1</MaxSize><DesiredCapacity>%d</DesiredCapacity>
+<MinSize>0</MinSize><MaxSize>2</MaxSize><DesiredCapacity>%d</DesiredCapacity>
 <NewInstancesProtectedFromScaleIn>true</NewInstancesProtectedFromScaleIn>
 <Tags>%s</Tags><Instances>%s</Instances></member></AutoScalingGroups>`, g.size, tags, instances)
 }
 
-// is reports whether the instance has been launched exactly once, and is now running or not.
-func (g *oneGroup) is(running bool) bool {
+// is reports whether the group has launched that many instances, and still runs the given ones.
+func (g *oneGroup) is(launches int, running ...string) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.launches == 1 && g.running == running
+	return g.launches == launches && slices.Equal(g.running, running)
+}
+
+func (r *region) startAutoscaler(group *oneGroup, metrics string) (*os.Process, *output) {
+	cloud := httptest.NewServer(group)
+	r.t.Cleanup(cloud.Close)
+	env := append(r.clientEnv(0), "NOMAD_TOKEN="+strings.TrimSpace(r.run("node", "autoscale", "token")),
+		"AWS_ENDPOINT_URL="+cloud.URL, "AWS_REGION=eu-west-1", "AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b")
+	return r.spawnOn(-1, binary, env,
+		"node", "autoscale", "--cloud", "aws", "--cluster", "test", "--idle-timeout", "5s", "--http-addr", metrics)
+}
+
+// bootInstance starts the agent of an instance.
+func (r *region) bootInstance(id string) *os.Process {
+	intro := strings.Fields(r.run("node", "intro"))
+	agent, _ := r.spawnOn(-1, binary, []string{"RXVISION_INTRO_TOKEN=" + intro[len(intro)-1]}, append([]string{
+		"agent", "--name", id, "--data-dir", r.path(id), "--tls-ca", "ca.pem", "--http-addr", freeAddr(r.t),
+		"--stop-tasks-on-exit", "--raw-exec", "--docker-host", "none", "--podman-host", "none", "--consul-addr", "none",
+		"--meta", "cloud.instance=" + id, "--meta", "cloud.group=small",
+	}, r.rpcServers()...)...)
+	return agent
+}
+
+// runSleeper submits a service that does nothing.
+func (r *region) runSleeper(name, group string, memory int) {
+	r.run("job", "run", "--detach", write(r.t, name+".nomad.hcl", fmt.Sprintf(`job %q {
+  group "g" {
+    %s
+    task "t" {
+      driver = "raw_exec"
+      config {
+        command = "/bin/sleep"
+        args    = ["600"]
+      }
+      resources { memory = %d }
+    }
+  }
+}`, name, group, memory)))
 }
 
 // TestNodeOnDemand takes a region from no nodes to one real agent and back, with the autoscaler's own token.
@@ -78,30 +116,14 @@ func TestNodeOnDemand(t *testing.T) {
 	r.start()
 	r.bootstrapACL()
 	group := new(oneGroup)
-	cloud := httptest.NewServer(group)
-	t.Cleanup(cloud.Close)
 	metrics := freeAddr(t)
-	env := append(r.clientEnv(0), "NOMAD_TOKEN="+strings.TrimSpace(r.run("node", "autoscale", "token")),
-		"AWS_ENDPOINT_URL="+cloud.URL, "AWS_REGION=eu-west-1", "AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b")
-	autoscaler, _ := r.spawnOn(-1, binary, env,
-		"node", "autoscale", "--cloud", "aws", "--cluster", "test", "--idle-timeout", "5s", "--http-addr", metrics)
+	autoscaler, _ := r.startAutoscaler(group, metrics)
 
 	// One job fits the group and the other does not. The status explains both.
 	for name, memory := range map[string]int{"fits": 64, "huge": 100 << 20} {
-		r.run("job", "run", "--detach", write(t, name+".nomad.hcl", fmt.Sprintf(`job %q {
-  group "g" {
-    task "t" {
-      driver = "raw_exec"
-      config {
-        command = "/bin/sleep"
-        args    = ["600"]
-      }
-      resources { memory = %d }
-    }
-  }
-}`, name, memory)))
+		r.runSleeper(name, "", memory)
 	}
-	r.await("an instance is launched", func() bool { return group.is(true) })
+	r.await("an instance is launched", func() bool { return group.is(1, "i-1") })
 	r.await("the status explains the waiting work", func() bool {
 		var report struct{ Items map[string]string }
 		if !r.get(0, "/v1/var/status?namespace=rxvision-autoscaler", &report) {
@@ -115,12 +137,7 @@ func TestNodeOnDemand(t *testing.T) {
 	}
 
 	// The instance boots and runs the job.
-	intro := strings.Fields(r.run("node", "intro"))
-	agent, _ := r.spawnOn(-1, binary, []string{"RXVISION_INTRO_TOKEN=" + intro[len(intro)-1]}, append([]string{
-		"agent", "--name", "i-1", "--data-dir", r.path("agent"), "--tls-ca", "ca.pem", "--http-addr", freeAddr(t),
-		"--stop-tasks-on-exit", "--raw-exec", "--docker-host", "none", "--podman-host", "none", "--consul-addr", "none",
-		"--meta", "cloud.instance=i-1", "--meta", "cloud.group=small",
-	}, r.rpcServers()...)...)
+	agent := r.bootInstance("i-1")
 	r.await("the job runs", func() bool {
 		var allocs []struct{ ClientStatus string }
 		return r.get(0, "/v1/job/fits/allocations", &allocs) && len(allocs) == 1 && allocs[0].ClientStatus == "running"
@@ -139,7 +156,7 @@ func TestNodeOnDemand(t *testing.T) {
 
 	// The idle node is terminated and forgotten, although the other job still waits.
 	r.run("job", "stop", "--detach", "fits")
-	r.await("the instance is terminated", func() bool { return group.is(false) })
+	r.await("the instance is terminated", func() bool { return group.is(1) })
 	if err := agent.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
 	}
@@ -157,4 +174,61 @@ func TestNodeOnDemand(t *testing.T) {
 		const want = `rxvision_capacity_actions_total{action="terminate",result="ok"}`
 		return err == nil && strings.Contains(string(text), want)
 	})
+}
+
+// TestMoveToEmptyANode starts training on a second instance, because a port is taken on the first. Once the port is
+// free, the autoscaler must move the training and terminate the second instance. No step may be lost or repeated.
+func TestMoveToEmptyANode(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	r := newRegion(t, 1, 1, "--min-heartbeat-ttl", "1m")
+	r.start()
+	r.bootstrapACL()
+	group := new(oneGroup)
+	_, log := r.startAutoscaler(group, freeAddr(t))
+	var allocs []struct{ ClientStatus string }
+
+	const port = "network {\n port \"unused\" { static = 9999 }\n}\n"
+	r.runSleeper("web", "", 64)
+	r.runSleeper("blocker", port, 64)
+	r.await("an instance is launched", func() bool { return group.is(1, "i-1") })
+	r.bootInstance("i-1")
+	r.await("both services are placed", func() bool { return r.get(0, "/v1/allocations", &allocs) && len(allocs) == 2 })
+
+	r.run("job", "run", "--detach", checkpointJob(t, "raw_exec", port+`meta {
+      rx_checkpoint    = "true"
+      rx_movable       = "true"
+      rx_preempt_grace = "15s"
+    }`, `cd "$RX_CHECKPOINT_DIR"
+step=0
+[ -z "$RX_CHECKPOINT_PATH" ] || step=$(cat "$RX_CHECKPOINT_PATH")
+save() { echo $step >next.tmp && mv next.tmp step-$step; }
+trap 'stop=1' TERM INT
+while [ -z "$stop" ]; do
+  step=$((step + 1))
+  echo $step >>$NOMAD_TASK_DIR/steps
+  [ $step != 1 ] || save
+  sleep 0.2
+done
+trap '' TERM INT
+save
+exit 143`))
+	r.await("a second instance is launched", func() bool { return group.is(2, "i-1", "i-2") })
+	r.bootInstance("i-2")
+	steps := func(instance string) []string {
+		return strings.Fields(awaitFile(r.await, r.path(instance+"/alloc/*/t/local/steps"), 1)[0])
+	}
+	r.await("the training is past its checkpoint", func() bool { return len(steps("i-2")) > 2 })
+
+	r.run("job", "stop", "--detach", "blocker")
+	resumedAt := steps("i-1")[0]
+	r.await("the second instance is terminated", func() bool { return group.is(2, "i-1") })
+	if want := strconv.Itoa(len(steps("i-2")) + 1); resumedAt != want {
+		t.Errorf("the training resumed with step %s, want %s", resumedAt, want)
+	}
+	r.await("the service is listed", func() bool { return r.get(0, "/v1/job/web/allocations", &allocs) })
+	if len(allocs) != 1 || allocs[0].ClientStatus != "running" {
+		t.Errorf("the service has the allocations %v, want one that runs", allocs)
+	}
+	r.await("the log explains the move", func() bool { return strings.Contains(log.String(), "other nodes saves about") })
 }

@@ -6,7 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -26,6 +26,9 @@ type CostDay struct {
 	Percent int
 	// Recorded, if positive, selects a day of the trace to replay without sampling or scaling. The first day is 0.
 	Recorded int
+	// Movable is the percentage of training jobs, which are the Burstable and BE pods, that set rx_movable and
+	// rx_checkpoint. A moved job uses its whole grace period, saves nothing in it, and needs costRestart to resume.
+	Movable int
 
 	Tick     time.Duration // interval between runs of the scheduler and of the policy
 	Boot     time.Duration // time from the request for a node to its registration; paid
@@ -42,26 +45,24 @@ const (
 const (
 	costMinimum  = 60     // seconds that are paid for a node, however short its life
 	costMaxNodes = 10_000 // nodes that the cloud can deliver
+
+	costCheckpoint = 10 * time.Minute // interval between the checkpoints of a training job
+	costRestart    = 120              // seconds
 )
 
-// CostReport is the result of a CostDay. Waits last from submission to the first start, and cover the jobs that were
-// submitted during the day.
+// CostReport is the result of a CostDay. Waits last from submission to the first start, plus any time without a node
+// after a move. They cover the jobs that were submitted during the day.
 type CostReport struct {
 	Paid         float64 // GPU hours
 	Allocated    float64 // GPU hours
-	PeakGPUs     float64 // largest number of GPUs allocated at once
+	Repeated     float64 // GPU hours that moved jobs spend on restarts and on work done before; part of Allocated
 	PeakNodes    int
 	Launches     int // nodes requested during the day
 	Jobs         int
 	MeanWait     float64 // seconds
 	P95Wait      float64 // seconds
 	NeverStarted int
-	Interrupted  int // times a running job lost its node
-}
-
-// waitsNoLonger reports whether neither the mean nor the 95th percentile of r's waits exceeds that of other.
-func (r *CostReport) waitsNoLonger(other *CostReport) bool {
-	return r.MeanWait <= other.MeanWait && r.P95Wait <= other.P95Wait
+	Interrupted  int // times a running job was moved or lost its node
 }
 
 // A NodePolicy decides when nodes are added and removed. A value serves one run only.
@@ -99,13 +100,21 @@ func (c CostDay) Run(ctx context.Context, policy NodePolicy) (*CostReport, error
 		if err := r.join(); err != nil {
 			return nil, err
 		}
+		lost, moved := r.lost, r.report.Preempted
 		if err := r.step(ctx); err != nil {
+			return nil, err
+		}
+		if err := r.storeCheckpoints(); err != nil {
 			return nil, err
 		}
 		if err := policy.scale(r); err != nil {
 			return nil, err
 		}
 		r.measure(tick)
+		if duringDay(r.now, r.now+1) > 0 {
+			r.result.Repeated += float64(r.lost-lost) / cluster.WholeMilli / time.Hour.Seconds()
+			r.result.Interrupted += r.report.Preempted - moved
+		}
 	}
 	return r.finish(), errors.Join(r.report.Faults...)
 }
@@ -116,6 +125,12 @@ func (c CostDay) newRental() (*rental, error) {
 		return nil, errors.New("a day on rented nodes needs a size of 1 to 100 %, and times that are not negative")
 	}
 	cfg := DayConfig{Seed: c.Seed, Jobs: dayJobs * c.Percent / 100, Tick: c.Tick, Plain: true}
+	if c.Movable < 0 || c.Movable > 100 {
+		return nil, fmt.Errorf("%d %% of the training jobs are movable, want 0 to 100", c.Movable)
+	}
+	if c.Movable > 0 {
+		cfg.Checkpoint = costCheckpoint
+	}
 	if c.Tick < time.Second {
 		return nil, fmt.Errorf("the tick is %s, want at least one second", c.Tick)
 	}
@@ -143,8 +158,39 @@ func (c CostDay) newRental() (*rental, error) {
 		}
 	}
 	d.jobs = slices.DeleteFunc(d.jobs, func(j *dayJob) bool { return j.length <= 0 || j.arrives >= costEnd })
+	r.allowMoves()
 	d.enqueue()
 	return r, d.build(nil)
+}
+
+// allowMoves makes some training jobs movable. It has its own random numbers, so that the jobs stay the same.
+func (r *rental) allowMoves() {
+	r.restart = costRestart
+	random := rand.New(rand.NewPCG(r.Seed, 0x30))
+	for _, j := range r.jobs {
+		if g := j.spec.TaskGroups[0]; j.class > 0 && random.IntN(100) < r.Movable {
+			g.Preempt = &cluster.PreemptPolicy{Move: true, Grace: dayGrace}
+			g.Checkpoints = &cluster.CheckpointPolicy{Keep: 1}
+		}
+	}
+}
+
+// storeCheckpoints records each movable allocation's first checkpoint as stored. Later ones only change its status.
+func (r *rental) storeCheckpoints() error {
+	for _, j := range r.running {
+		isFirst := j.checked-j.started == int64(costCheckpoint/time.Second) && r.now-j.checked < int64(r.Tick/time.Second)
+		if !isFirst || !j.spec.MovesWithCheckpoints(j.spec.TaskGroups[0]) {
+			continue
+		}
+		id := j.live[0].ID
+		part := &cluster.CheckpointPart{Name: "checkpoint", Manifest: id, Proof: cluster.ProofWhole}
+		for _, report := range []cluster.CheckpointReport{{Open: true}, {Add: part}} {
+			if _, err := r.apply(&state.ReportCheckpoint{AllocID: id, Report: report}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // recordedJobs adds one job for each pod, with the pod's own times. Arrivals are relative to the start of day nr.
@@ -205,6 +251,7 @@ func (r *rental) join() error {
 		n := r.nodeType
 		n.Name = in.id
 		record := n.record(in.id)
+		record.Attributes = map[string]string{cluster.AttrFeatureLevel: cluster.CurrentFeatureLevel()}
 		record.Meta = map[string]string{capacity.MetaGroup: costGroup, capacity.MetaInstance: in.id}
 		if _, err := r.apply(&state.RegisterNode{Node: record}); err != nil {
 			return err
@@ -289,7 +336,6 @@ func (r *rental) measure(tick int64) {
 		held += h
 	}
 	r.inDay += held * seconds
-	r.result.PeakGPUs = max(r.result.PeakGPUs, float64(held)/cluster.WholeMilli)
 	r.result.PeakNodes = max(r.result.PeakNodes, len(r.instances))
 }
 
@@ -311,8 +357,8 @@ func (r *rental) finish() *CostReport {
 			start = r.now
 			res.NeverStarted++
 		}
-		waits = append(waits, start-j.arrives)
-		total += start - j.arrives
+		waits = append(waits, start-j.arrives+j.requeued)
+		total += start - j.arrives + j.requeued
 	}
 	if res.Jobs = len(waits); res.Jobs > 0 {
 		slices.Sort(waits)
@@ -320,46 +366,4 @@ func (r *rental) finish() *CostReport {
 		res.P95Wait = float64(waits[res.Jobs*95/100])
 	}
 	return &res
-}
-
-// FixedFleet is the policy of keeping a number of nodes all day. The scheduler fills them oldest first, as it does
-// autoscaled nodes. That keeps whole nodes free for large jobs, so the fleet can be smaller.
-type FixedFleet int
-
-func (n FixedFleet) scale(r *rental) error {
-	r.launch(int(n) - len(r.instances))
-	return nil
-}
-
-// SmallestFleet returns the result of the smallest fixed fleet whose mean wait and 95th percentile are both no longer
-// than those of goal. It assumes that waits fall as the fleet grows, and checks that one node fewer is too few.
-func (c CostDay) SmallestFleet(ctx context.Context, goal *CostReport) (*CostReport, error) {
-	nodeType, err := c.Trace.NodeType()
-	if err != nil {
-		return nil, err
-	}
-	var best *CostReport
-	tooFew := 0
-	// Start near the answer and take growing steps, because small fleets have long queues and are slow to simulate.
-	n := max(1, int(math.Ceil(goal.PeakGPUs/float64(nodeType.GPUs))))
-	for step := 1; best == nil || best.PeakNodes > tooFew+1; step *= 2 {
-		if n > costMaxNodes {
-			return nil, fmt.Errorf("no fleet of up to %d nodes reaches a mean wait of %.0f s", tooFew, goal.MeanWait)
-		}
-		r, err := c.Run(ctx, FixedFleet(n))
-		if err != nil {
-			return nil, err
-		}
-		if r.waitsNoLonger(goal) {
-			best = r
-		} else {
-			tooFew = n
-		}
-		if best == nil {
-			n += step
-		} else {
-			n = max(best.PeakNodes-step, (tooFew+best.PeakNodes)/2)
-		}
-	}
-	return best, nil
 }

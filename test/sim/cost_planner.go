@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -26,10 +27,14 @@ type Autoscaler struct {
 
 // scale plans until no action is left, because the real controller plans again as soon as its input changes.
 func (a *Autoscaler) scale(r *rental) error {
+	now := r.clock().Std()
 	for range costPlans {
+		if err := r.advanceDrains(); err != nil {
+			return err
+		}
 		res := capacity.Plan(capacity.Input{
-			Now: time.Unix(0, int64(r.clock())), Policy: cmp.Or(a.Policy, capacity.DefaultPolicy()),
-			Groups: []*capacity.Group{r.group()}, Demand: capacity.DemandOf(r.state.Snapshot(), nil),
+			Now: now, Policy: cmp.Or(a.Policy, capacity.DefaultPolicy()),
+			Groups: []*capacity.Group{r.group()}, Demand: capacity.DemandOf(r.state.Snapshot(), nil, now),
 		}, &a.memory)
 		if len(res.Actions) == 0 {
 			return nil
@@ -41,6 +46,19 @@ func (a *Autoscaler) scale(r *rental) error {
 		}
 	}
 	return fmt.Errorf("at %s the node planner still acts after %d plans", time.Duration(r.now)*time.Second, costPlans)
+}
+
+// advanceDrains runs the servers' drainer, and the scheduler if allocations must leave.
+func (r *rental) advanceDrains() error {
+	for _, cmd := range r.steps.Watch(r.state.Snapshot(), r.clock()) {
+		if _, err := r.apply(cmd); err != nil {
+			return err
+		}
+		if _, migrates := cmd.(*state.UpdateTransitions); migrates {
+			return r.schedule()
+		}
+	}
+	return nil
 }
 
 // group describes the instances as a cloud would.
@@ -68,13 +86,14 @@ func (r *rental) carryOut(a capacity.Action) error {
 		switch in := r.instances[i]; a.Verb {
 		case capacity.Cordon, capacity.Uncordon:
 			return r.cordon(in, a.Verb == capacity.Cordon)
-		case capacity.Drain: // the node is empty, so the drain ends at once
-			if _, err := r.apply(&state.UpdateDrain{NodeID: in.id, Strategy: &cluster.DrainStrategy{}}); err != nil {
-				return err
-			}
-			_, err := r.apply(&state.UpdateDrain{NodeID: in.id, Complete: true})
+		case capacity.Drain, capacity.Move:
+			meta := map[string]string{cluster.DrainMetaMove: strconv.FormatBool(a.Verb == capacity.Move)}
+			_, err := r.apply(&state.UpdateDrain{NodeID: in.id, Strategy: &cluster.DrainStrategy{}, Meta: meta})
 			return err
 		case capacity.Terminate:
+			if len(r.jobsOn(in)) > 0 {
+				r.violation("the planner terminated node %s, which has work", in.id)
+			}
 			return r.terminate(in)
 		default:
 		}

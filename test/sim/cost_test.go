@@ -35,6 +35,11 @@ func TestCost(t *testing.T) {
 	// Two small pods end up on different nodes, and outlast the large ones.
 	scattered := costDay([3]int64{7, 60, 120}, [3]int64{1, 61, 240}, [3]int64{1, 70, 240})
 	lateSmallPod := costDay([3]int64{5, 60, 300}, [3]int64{7, 70, 100}, [3]int64{1, 80, 140})
+	// The training pod runs on the second node from minute 73. The first has room for it from minute 128.
+	straggler := costDay([3]int64{4, 60, 360}, [3]int64{4, 60, 125}, [3]int64{2, 70, 270})
+	straggler.Trace.Pods[0].QoS = "LS"
+	movable := straggler
+	movable.Movable = 100
 	for _, c := range []struct {
 		name        string
 		day         CostDay
@@ -44,9 +49,6 @@ func TestCost(t *testing.T) {
 		meanWait    float64
 		interrupted int
 	}{
-		// The second pod waits an hour for the first.
-		{"one node", overlap, FixedFleet(1), 1440, 8 * 150, 1800, 0},
-		{"two nodes", overlap, FixedFleet(2), 2 * 1440, 8 * 150, 0, 0},
 		// Each pod pays for boot, run, idle timeout and shutdown.
 		{"rxvision", overlap, ours(), (3 + 120 + 5 + 1) + (3 + 30 + 5 + 1), 8 * 150, 180, 0},
 		{"rxvision reuses an idle node", costDay([3]int64{8, 60, 70}, [3]int64{8, 75, 85}), ours(), 25 + 5 + 1, 160, 90, 0},
@@ -54,6 +56,9 @@ func TestCost(t *testing.T) {
 		{"only the day counts", costDay([3]int64{8, -63, 7}, [3]int64{8, 1430, 1500}), ours(), 16 + 10, 8 * 17, 180, 0},
 		// The last pod would fill the second node, but runs on the first, so that the second can go.
 		{"rxvision lets the newest node empty", lateSmallPod, ours(), (3 + 240 + 5 + 1) + (3 + 30 + 5 + 1), 1470, 120, 0},
+		{"rxvision leaves other work", straggler, ours(), (3 + 300 + 5 + 1) + (3 + 200 + 5 + 1), 1860, 180, 0},
+		// It exits after 56 minutes, restarts for 2, and repeats the 6 since its checkpoint.
+		{"rxvision moves work", movable, ours(), (3 + 300 + 5 + 1) + (3 + 56 + 1), 1860 + 2*(2+6), 180, 1},
 		// One node is the minimum. Each pod raises the count by one while it runs.
 		{"nomad", overlap, &NomadAutoscaler{Target: 70}, 1440 + (120 + 1) + (30 + 1), 8 * 150, 0, 0},
 		// The second node is drained from minute 120 to the deadline, or stays until it is empty.
@@ -76,30 +81,5 @@ func TestCost(t *testing.T) {
 					r.MeanWait, r.Interrupted, c.meanWait, c.interrupted)
 			}
 		})
-	}
-}
-
-// TestSmallestFleet submits three pods of ten minutes at once. They wait 0, 10 and 20 minutes on one node, and 0, 0 and
-// 10 minutes on two.
-func TestSmallestFleet(t *testing.T) {
-	t.Parallel()
-	pod := [3]int64{8, 60, 70}
-	day := costDay(pod, pod, pod)
-	day.Tick = 10 * time.Minute
-	for _, c := range []struct {
-		goal  CostReport
-		nodes int
-	}{
-		{CostReport{MeanWait: 600, P95Wait: 1200, PeakGPUs: 40}, 1},
-		{CostReport{MeanWait: 599, P95Wait: 1200, PeakGPUs: 8}, 2},
-		{CostReport{MeanWait: 600, P95Wait: 599, PeakGPUs: 8}, 3},
-	} {
-		r, err := day.SmallestFleet(t.Context(), &c.goal)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if want := float64(c.nodes * 8 * 24); r.Paid != want {
-			t.Errorf("%+v: paid for %g GPU hours, want %g", c.goal, r.Paid, want)
-		}
 	}
 }

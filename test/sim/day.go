@@ -120,6 +120,8 @@ type dayJob struct {
 	first            int64 // time of the first start, or -1
 	started, checked int64
 	ends             int64 // when the run completes or its grace period expires; 0 if not running
+	requeued         int64 // seconds spent waiting again after evictions
+	stopped          int64 // end of the last run, if it was evicted
 	evicted          bool
 	ended            bool
 	at               int // index in dayHeap
@@ -149,6 +151,7 @@ type day struct {
 	inDay      int64
 	lost       int64
 	lostInDay  int64
+	restart    int64 // seconds that an evicted job needs to resume
 	report     *DayReport
 	quotaMilli []int64
 }
@@ -487,6 +490,9 @@ func (d *day) end(j *dayJob) {
 			ran -= ran / every * every
 			j.saved = min(j.saved+(j.ends-j.started)/every*every, j.length-1)
 		}
+		j.saved -= d.restart
+		ran += d.restart
+		j.stopped = d.now
 		d.lost += ran * j.milli
 		if j.ends <= int64(dayLength/time.Second) {
 			d.lostInDay += ran * j.milli
@@ -596,6 +602,9 @@ func (d *day) execute(cmd *state.ApplyPlans) error {
 			j.ends = min(j.ends, d.now+int64(dayGrace/time.Second)) // it is placed again even if it was almost done
 			heap.Fix(&d.running, j.at)
 		case len(live) > 0 && j.ends == 0:
+			if j.stopped > 0 {
+				j.requeued += d.now - j.stopped
+			}
 			j.live = live
 			j.started = d.now
 			j.checked = d.now

@@ -88,6 +88,16 @@ func (p *Panel) Line(xs, ys []float64, color, dash string) {
 	p.Out.WriteString("\"/>\n")
 }
 
+// Point draws a dot with a label, which is above it to the right unless left is set.
+func (p *Panel) Point(x, y float64, color, label string, left bool) {
+	fmt.Fprintf(p.Out, `<circle cx="%.1f" cy="%.1f" r="3.5" fill="%s"/>`+"\n", p.x(x), p.y(y), color)
+	if left {
+		p.text(p.x(x)-7, p.y(y)+4, "end", label)
+	} else {
+		p.text(p.x(x)+6, p.y(y)-5, "start", label)
+	}
+}
+
 // Area fills the space between two series.
 func (p *Panel) Area(xs, low, high []float64, color string) {
 	fmt.Fprintf(p.Out, `<polygon fill="%s" points="`, color)

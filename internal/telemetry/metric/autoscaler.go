@@ -4,7 +4,7 @@ package metric
 var (
 	CapacityActions = counter(Autoscaler, "rxvision_capacity_actions_total", Count,
 		"Actions taken, by result: ok or failed.",
-		oneOf("action", "resize", "cordon", "uncordon", "drain", "terminate", "purge"),
+		oneOf("action", "resize", "cordon", "uncordon", "drain", "move", "terminate", "purge"),
 		oneOf("result", "ok", "failed"))
 	CapacityActive = gauge(Autoscaler, "rxvision_capacity_active", Boolean,
 		"1 while this controller plans, 0 while it waits for the lock.")
