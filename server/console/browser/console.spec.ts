@@ -1,7 +1,18 @@
 import { test as base, expect, type Page } from "@playwright/test";
 import axe from "axe-core";
 import fs from "node:fs";
-import { describeGPUs, echo, embedder, identityProvider, job, marker, photo, serving, startBusy, startFeatures } from "./fixtures";
+import {
+  describeGPUs,
+  echo,
+  embedder,
+  identityProvider,
+  job,
+  marker,
+  photo,
+  serving,
+  startBusy,
+  startFeatures,
+} from "./fixtures";
 import { eventually, flags, Region, root, rxvision } from "./region";
 
 // Every test fails on an exception, a breach of the content security policy, or text that became an element.
@@ -113,7 +124,14 @@ test.describe("models of every kind", () => {
     await expect(card(page, "Version 1")).toContainText("model.gguf");
     await expect(card(page, "Served by")).toContainText("rx_model");
 
-    await region.run(rxvision, "job", "run", `-var=llama_server=${root}/out/tools/llama/bin/llama-server`, "-var=model=Acme/Tiny-Instruct", `${root}/jobs/examples/llama.nomad.hcl`);
+    await region.run(
+      rxvision,
+      "job",
+      "run",
+      `-var=llama_server=${root}/out/tools/llama/bin/llama-server`,
+      "-var=model=Acme/Tiny-Instruct",
+      `${root}/jobs/examples/llama.nomad.hcl`,
+    );
     await page.goto(`${region.url}/ui/models/Acme/Tiny-Instruct`);
     await expect(page.locator(".about")).toContainText("1 replica");
     await send(page, /^[a-z]+… \(cut off/);
@@ -137,7 +155,11 @@ test.describe("models of every kind", () => {
   test("a server that brings its own weights", async ({ page }) => {
     const script = `exec ${rxvision} serve --model own --listen $RX_MODEL_HOST:$RX_MODEL_PORT ${region.write("echo.onnx", echo, 0o644)}`;
     const meta = `meta {\n rx_model = "own"\n rx_model_protocol = "oip"\n rx_model_source = "${marker}"\n}\n`;
-    await region.submit(job("own", { script }).replace("config {", meta + "$&").replace("= 32", "= 256"));
+    await region.submit(
+      job("own", { script })
+        .replace("config {", meta + "$&")
+        .replace("= 32", "= 256"),
+    );
     await page.goto(`${region.url}/ui/models/own`);
     await expect(card(page, "Version 1")).toContainText(marker);
     await send(page, `"name":"y"`);

@@ -20,10 +20,15 @@ function nest(field: number, ...parts: (Buffer | string)[]) {
 const dimension = (n: number | string) => nest(1, typeof n === "string" ? nest(2, n) : int(1, n));
 const value = (field: number, name: string, shape: (number | string)[], type = 1) =>
   nest(field, nest(1, name), nest(2, nest(1, int(1, type), nest(2, ...shape.map(dimension)))));
-const graph = (...parts: Buffer[]) => Buffer.concat([int(1, 8), nest(8, int(2, 17)), nest(7, nest(2, "graph"), ...parts)]);
+const graph = (...parts: Buffer[]) =>
+  Buffer.concat([int(1, 8), nest(8, int(2, 17)), nest(7, nest(2, "graph"), ...parts)]);
 
 /** A model that returns its two inputs. */
-export const echo = graph(nest(1, nest(1, "x"), nest(2, "y"), nest(4, "Identity")), value(11, "x", ["n", 2]), value(12, "y", ["n", 2]));
+export const echo = graph(
+  nest(1, nest(1, "x"), nest(2, "y"), nest(4, "Identity")),
+  value(11, "x", ["n", 2]),
+  value(12, "y", ["n", 2]),
+);
 
 /** Writes a text model that embeds "cat" as (3, 4), and returns its folder. */
 export function embedder(region: Region): string {
@@ -32,12 +37,15 @@ export function embedder(region: Region): string {
   fs.mkdirSync(`${region.dir}/words`);
   region.write("words/tokenizer.json", JSON.stringify({ pre_tokenizer: { type: "BertPreTokenizer" }, model }));
   region.write("words/sentence_bert_config.json", `{"max_seq_length": 16}`);
-  region.write("words/model.onnx", graph(
-    nest(1, nest(1, "w"), nest(1, "input_ids"), nest(2, "last_hidden_state"), nest(4, "Gather")),
-    nest(5, int(1, 2), int(1, 2), int(2, 1), nest(8, "w"), nest(9, table)),
-    value(11, "input_ids", ["n", "tokens"], 7),
-    value(12, "last_hidden_state", ["n", "tokens", 2]),
-  ));
+  region.write(
+    "words/model.onnx",
+    graph(
+      nest(1, nest(1, "w"), nest(1, "input_ids"), nest(2, "last_hidden_state"), nest(4, "Gather")),
+      nest(5, int(1, 2), int(1, 2), int(2, 1), nest(8, "w"), nest(9, table)),
+      value(11, "input_ids", ["n", "tokens"], 7),
+      value(12, "last_hidden_state", ["n", "tokens", 2]),
+    ),
+  );
   return "words";
 }
 
@@ -52,7 +60,15 @@ export async function startFeatures(region: Region): Promise<string> {
   region.write("values", hashes.map((hash) => `HSET ${hash.map(quote).join(" ")}\n`).join(""));
   await eventually(() => region.run("sh", "-c", `redis-cli -p ${port} ping && redis-cli -p ${port} <values`));
   const online_store = { type: "redis", connection_string: address };
-  return region.write("feature_store.yaml", JSON.stringify({ project: "shop", registry: `${data}/registry.db`, online_store, entity_key_serialization_version: 3 }));
+  return region.write(
+    "feature_store.yaml",
+    JSON.stringify({
+      project: "shop",
+      registry: `${data}/registry.db`,
+      online_store,
+      entity_key_serialization_version: 3,
+    }),
+  );
 }
 
 /** Returns an ONNX model that always finds two objects. Its metadata is what Ultralytics writes. */

@@ -122,7 +122,13 @@ export class Region {
     const [http_addr, rpc_addr, raft_addr, agent_http_addr, gateway_addr] = await addresses(5);
     this.url = `http://${http_addr}`;
     this.env.GATEWAY = `http://${gateway_addr}`;
-    this.start("dev", rxvision, "dev", ...flags({ http_addr, rpc_addr, raft_addr, agent_http_addr, gateway_addr }), ...more);
+    this.start(
+      "dev",
+      rxvision,
+      "dev",
+      ...flags({ http_addr, rpc_addr, raft_addr, agent_http_addr, gateway_addr }),
+      ...more,
+    );
     await expect.poll(() => this.log("dev"), { timeout: 120_000 }).toContain("Press Ctrl-C");
   }
 

@@ -62,11 +62,14 @@ export const ConfirmLogin = ({ offer, done }: { offer: Offer; done: () => void }
         {token() && ", in place of your current login"}.
       </p>
       <p className="muted">
-        Continue only if you have just run <code>nomad ui -authenticate</code>. If someone sent you the link, they could see the jobs that you submit.
+        Continue only if you have just run <code>nomad ui -authenticate</code>. If someone sent you the link, they could
+        see the jobs that you submit.
       </p>
       <div className="row end">
         <button onClick={done}>Cancel</button>
-        <button className="primary" onClick={() => (setToken(offer.SecretID), done())}>Continue</button>
+        <button className="primary" onClick={() => (setToken(offer.SecretID), done())}>
+          Continue
+        </button>
       </div>
     </div>
   </main>

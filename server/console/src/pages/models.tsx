@@ -20,7 +20,15 @@ export const Models = () => (
       topics={["models", "allocations"]}
       empty={<Empty command={pushCommand}>There are no models yet. Push one:</Empty>}
       columns={[
-        ["Model", (m) => <Link to={modelPath(m.Name)} title={m.Title}>{m.Title}</Link>, "main"],
+        [
+          "Model",
+          (m) => (
+            <Link to={modelPath(m.Name)} title={m.Title}>
+              {m.Title}
+            </Link>
+          ),
+          "main",
+        ],
         ["State", (m) => <Badge state={m.State} />],
         ["Tenant", (m) => m.Namespace, "wide"],
         ["Description", (m) => m.Description, "wide medium"],
@@ -134,7 +142,14 @@ function Contents({ version: v }: { version: Version }) {
   const [all, setAll] = useState(false);
   const files = (!v.Source && v.Files) || [];
   return (
-    <Card title={`Version ${v.Version}`} aside={files.length > fewFiles && <button onClick={() => setAll(!all)}>{all ? "Show fewer" : `Show all ${files.length} files`}</button>}>
+    <Card
+      title={`Version ${v.Version}`}
+      aside={
+        files.length > fewFiles && (
+          <button onClick={() => setAll(!all)}>{all ? "Show fewer" : `Show all ${files.length} files`}</button>
+        )
+      }
+    >
       <Facts
         of={{
           API: { openai: "OpenAI", oip: "Open Inference Protocol" }[v.Protocol],
@@ -206,7 +221,7 @@ export function Model({ name }: { name: string }) {
     <>
       <Badge state={page.data.State} /> <span>{count(page.data.Ready, "replica")}</span>{" "}
       {page.data.Namespace && <span>tenant {page.data.Namespace}</span>}
-{page.data.Title !== name && <span>stored as {name}</span>}
+      {page.data.Title !== name && <span>stored as {name}</span>}
       <span>{page.data.Description}</span>
     </>
   );
@@ -224,7 +239,7 @@ export function Model({ name }: { name: string }) {
               ))}
               <div className="columns">
                 {may(model, "model:infer") &&
-versions.some((v) => v.Ready || v.Wanted) &&
+                  versions.some((v) => v.Ready || v.Wanted) &&
                   (session.Gateway ? (
                     <TryIt model={model} />
                   ) : (
@@ -257,10 +272,10 @@ versions.some((v) => v.Ready || v.Wanted) &&
                       ]}
                     />
                   </Card>
-{versions[0] && <Contents version={versions[0]} />}
+                  {versions[0] && <Contents version={versions[0]} />}
                 </div>
               </div>
-{model.Features && <Features all={model.Features} />}
+              {model.Features && <Features all={model.Features} />}
               <Traffic model={name} />
               <Card
                 title="Versions"
@@ -313,7 +328,8 @@ versions.some((v) => v.Ready || v.Wanted) &&
                   columns={jobColumns}
                   empty={
                     <Empty command="rxvision job run JOB.nomad.hcl">
-                      No job that you may read serves this model. Run one with {versions[0]?.Files ? "rx_model in its task's meta block" : "the onnx driver"}:
+                      No job that you may read serves this model. Run one with{" "}
+                      {versions[0]?.Files ? "rx_model in its task's meta block" : "the onnx driver"}:
                     </Empty>
                   }
                 />

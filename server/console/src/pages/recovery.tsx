@@ -12,8 +12,14 @@ function Data({ status: s }: { status: Schema["recovery.Status"] }) {
   }).flatMap(([part, lines]) => [lines ?? []].flat().map((text) => ({ part, text })));
   return (
     <Card title="Databases and files">
-      <Table rows={rows} empty={<Empty>The backup has no database, MLflow, checkpoints or features to report.</Empty>}
-        columns={[["Part", (row) => <b>{row.part}</b>, "tight"], ["State", (row) => row.text]]} />
+      <Table
+        rows={rows}
+        empty={<Empty>The backup has no database, MLflow, checkpoints or features to report.</Empty>}
+        columns={[
+          ["Part", (row) => <b>{row.part}</b>, "tight"],
+          ["State", (row) => row.text],
+        ]}
+      />
     </Card>
   );
 }

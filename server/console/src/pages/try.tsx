@@ -88,17 +88,20 @@ export function Drop({ take: setFile, small }: { take: (file: File) => void; sma
   }, []);
 
   return (
-      <label className={`drop ${dragging ? "over" : ""} ${small ? "small" : ""}`}>
-        <input type="file" accept="image/*" onChange={({ target }) => target.files?.[0] && setFile(target.files[0])} />
-        <b>Drop a photo here</b>
-        <span className="muted">or paste one, or click to choose a file</span>
-      </label>
+    <label className={`drop ${dragging ? "over" : ""} ${small ? "small" : ""}`}>
+      <input type="file" accept="image/*" onChange={({ target }) => target.files?.[0] && setFile(target.files[0])} />
+      <b>Drop a photo here</b>
+      <span className="muted">or paste one, or click to choose a file</span>
+    </label>
   );
 }
 
 const describeVector = (values: number[]) =>
   `An embedding of ${count(values.length, "value")}: ` +
-  values.slice(0, 9).map((v, i) => (i < 8 ? number(v, 3) : "…")).join(", ");
+  values
+    .slice(0, 9)
+    .map((v, i) => (i < 8 ? number(v, 3) : "…"))
+    .join(", ");
 
 function Photo({ model, version, task, photo }: Target & { task: string; photo?: File }) {
   const [file, setFile] = useState(photo);
@@ -124,7 +127,7 @@ function Photo({ model, version, task, photo }: Target & { task: string; photo?:
                 </li>
               ))}
             </ol>
-{answer?.embedding && <p>{describeVector(answer.embedding)}</p>}
+            {answer?.embedding && <p>{describeVector(answer.embedding)}</p>}
             {answer && !answer.embedding && !classes.length && <p>The model found nothing.</p>}
             {answer && (
               <p className="muted">
@@ -160,7 +163,15 @@ function interpret(text: string, read: (json: any) => string): string {
 }
 
 /** A form that sends a text, and shows the response. */
-function Ask(props: Target & { task: string; label: string; example: string; show?: (json: any) => string; command: (body: string) => string }) {
+function Ask(
+  props: Target & {
+    task: string;
+    label: string;
+    example: string;
+    show?: (json: any) => string;
+    command: (body: string) => string;
+  },
+) {
   const [body = props.example, setBody] = useState<string>();
   const attempt = useTry(props.model, props.version, props.task);
   const text = attempt.data && (props.show ? interpret(attempt.data.text, props.show) : attempt.data.text);
@@ -168,7 +179,13 @@ function Ask(props: Target & { task: string; label: string; example: string; sho
     <form onSubmit={(event) => (event.preventDefault(), attempt.mutate(body))}>
       <label>
         {props.label}
-        <textarea required rows={props.show ? 3 : 6} spellCheck={false} value={body} onChange={(event) => setBody(event.target.value)} />
+        <textarea
+          required
+          rows={props.show ? 3 : 6}
+          spellCheck={false}
+          value={body}
+          onChange={(event) => setBody(event.target.value)}
+        />
       </label>
       <div className="row">
         <button className="primary" disabled={attempt.isPending}>
@@ -194,14 +211,22 @@ function Tensors({ model, version, described }: Target & { described: Version })
   const metadata = useTry(model, version, "metadata");
   const ask = !!described.Protocol && described.Ready > 0;
   useEffect(() => void (ask && metadata.mutate("")), [ask]);
-  const known = (described.Request ?? described.Inputs ?? []).map((t) => ({ name: t.Name, datatype: t.Datatype, shape: t.Shape }));
+  const known = (described.Request ?? described.Inputs ?? []).map((t) => ({
+    name: t.Name,
+    datatype: t.Datatype,
+    shape: t.Shape,
+  }));
   const path = `/v2/models/${model}${version ? `/versions/${version}` : ""}/infer`;
   return (
     <>
-    <Problem error={metadata.error} />
-    <Ask {...{ model, version }} task="infer" label="Request, in the Open Inference Protocol"
-      example={metadata.data ? interpret(metadata.data.text, (json) => example(json.inputs)) : example(known)}
-      command={() => shell`curl --json @request.json "$GATEWAY"${path}`} />
+      <Problem error={metadata.error} />
+      <Ask
+        {...{ model, version }}
+        task="infer"
+        label="Request, in the Open Inference Protocol"
+        example={metadata.data ? interpret(metadata.data.text, (json) => example(json.inputs)) : example(known)}
+        command={() => shell`curl --json @request.json "$GATEWAY"${path}`}
+      />
     </>
   );
 }
@@ -210,15 +235,27 @@ const callOpenAI = ({ model, version }: Target, route: string, fields: object) =
   shell`curl --json ${JSON.stringify({ model: version ? `${model}:${version}` : model, ...fields })} "$GATEWAY"/v1/${route}`;
 
 const Chat = (target: Target) => (
-  <Ask {...target} task="chat" label="Message" example="What is the capital of France?"
-    show={({ choices: [first] }) => first.message.content.trim() + (first.finish_reason === "length" ? "… (cut off at the token limit)" : "")}
-    command={(content) => callOpenAI(target, "chat/completions", { messages: [{ role: "user", content }] })} />
+  <Ask
+    {...target}
+    task="chat"
+    label="Message"
+    example="What is the capital of France?"
+    show={({ choices: [first] }) =>
+      first.message.content.trim() + (first.finish_reason === "length" ? "… (cut off at the token limit)" : "")
+    }
+    command={(content) => callOpenAI(target, "chat/completions", { messages: [{ role: "user", content }] })}
+  />
 );
 
 const Embed = (target: Target) => (
-  <Ask {...target} task="embed-text" label="Text to embed" example="A cat sleeps."
+  <Ask
+    {...target}
+    task="embed-text"
+    label="Text to embed"
+    example="A cat sleeps."
     show={({ data }) => describeVector(data[0].embedding)}
-    command={(input) => callOpenAI(target, "embeddings", { input })} />
+    command={(input) => callOpenAI(target, "embeddings", { input })}
+  />
 );
 
 /** Returns the kinds of input that a version takes, the most likely one first. */
@@ -233,7 +270,8 @@ export function TryIt({ model, photo, choice }: { model: Schema["console.Model"]
   const [chosen, setInput] = useState("");
   const versions = model.Versions ?? [];
   const served = versions.filter((v) => v.Ready || v.Wanted);
-  const described = versions.find((v) => v.Version === +version) ?? served.find((v) => v.Ready) ?? served[0] ?? versions[0];
+  const described =
+    versions.find((v) => v.Version === +version) ?? served.find((v) => v.Ready) ?? served[0] ?? versions[0];
   if (!described) return null;
   const options = served.map((v): [string, string] => [String(v.Version), String(v.Version)]);
   const inputs = inputsOf(described);
@@ -255,7 +293,8 @@ export function TryIt({ model, photo, choice }: { model: Schema["console.Model"]
       {choice !== undefined && (
         <p className="muted">
           Goes to <Link to={modelPath(model.Name)}>{model.Title}</Link>
-          {model.Namespace && `, of the tenant ${model.Namespace}`}.{photo && !inputs.includes("Photo") && " It takes no photos."}
+          {model.Namespace && `, of the tenant ${model.Namespace}`}.
+          {photo && !inputs.includes("Photo") && " It takes no photos."}
         </p>
       )}
       {input === "Photo" && <Photo {...target} task={described.Task} photo={photo} />}
