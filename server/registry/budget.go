@@ -21,7 +21,7 @@ const chargesDir = "charges/"
 // maxCharges limits the recent uploads of a namespace, which every upload lists.
 const maxCharges = 16 * cluster.MaxFolderFiles
 
-// budget is what one request may add to the store. Concurrent requests do not see each other's unfinished files.
+// budget tracks what one request may add to the store. Concurrent requests do not see each other's unfinished files.
 type budget struct {
 	namespace string
 	limit     int64            // bytes; 0 if there is none
