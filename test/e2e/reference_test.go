@@ -35,6 +35,7 @@ func TestReferenceArchitecture(t *testing.T) {
 	a.outside.token = a.outside.shell("printenv NOMAD_TOKEN")
 	a.outside.trust("public-ca.pem", "east/region/ca.pem")
 	a.enter("east", "198.18.0.11")
+	a.checkIdleReplicas()
 	start := time.Now()
 	a.startLoad()
 
@@ -246,6 +247,7 @@ func (a *architecture) moveTraining() {
 	if resumed != saved || saved == 400 {
 		a.t.Errorf("the training stopped at step %d and resumed at %d, want one step before its end", saved, resumed)
 	}
+	result{text: a.run("nomad alloc status " + first)}.has(a.t, "Exit Code: 143") // it was not killed
 	if to := node(second); to == node(first) || !strings.Contains(to, "spot") {
 		a.t.Errorf("the training moved to %s, want the other spot node", to)
 	}
@@ -267,11 +269,18 @@ func (a *architecture) promote(version int) {
 	a.awaitOutput("NOMAD_TOKEN="+a.deployer+" nomad job deployments -latest products", "Status += successful")
 }
 
-func (a *architecture) scale() {
-	const replicas = `nomad operator api '/v1/job/products/scale?namespace=vision' | jq .TaskGroups.serve.Running`
+// checkIdleReplicas checks that the CPU time for loading the model has not counted as demand.
+func (a *architecture) checkIdleReplicas() {
+	a.awaitOutput("nomad job deployments -latest products", "Status += successful")
+	time.Sleep(6 * time.Second) // three rounds of the autoscaler, which waits for the deployment
 	if events := a.run("nomad job scaling-events -verbose products"); strings.Contains(events, "per allocation") {
 		a.t.Errorf("loading the model has changed the count:\n%s", events)
 	}
+}
+
+func (a *architecture) scale() {
+	const replicas = `nomad operator api '/v1/job/products/scale?namespace=vision' | jq .TaskGroups.serve.Running`
+	a.awaitOutput(replicas, `^2$`)
 	start := time.Now()
 	a.outside.await("more replicas", func() error {
 		a.load.perTick.Store(3 + int64(time.Since(start)/(20*time.Second))) // a faster machine needs more
