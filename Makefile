@@ -161,7 +161,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
-LONG_PARTS += test-embeddings test-llm test-reference
+LONG_PARTS += test-embeddings test-llm test-reference test-site
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -288,6 +288,13 @@ test-aws: build #: apply the Terraform examples with the real AWS provider to a 
 	@$(call with_tofu,real); MOTO=$$(tools/moto/get.sh out/moto); export MOTO; \
 	  $(call go_test,long/aws,./cmd/internal/aws ./terraform)
 
+.PHONY: test-site
+test-site: build ort otelcol out/tools/victoria-logs #: boot the hosts of two sites from Terraform in containers, use the platform, fail over
+	@tools/debian.sh mmdebstrap systemd-container iproute2 procps jq curl openssl
+	@terraform/testdata/debian.sh out/site
+	@packer/imagetest/testdata/prepare.sh out/site/upload
+	@$(call with_tofu,real); MOTO=$$(tools/moto/get.sh out/moto); export MOTO; $(call go_test,long/site,./terraform)
+
 .PHONY: test-release
 test-release: release #: install, run and upgrade the release under systemd, Podman and QEMU
 	@tools/debian.sh $(RELEASE_TEST_PACKAGES)
@@ -295,10 +302,11 @@ test-release: release #: install, run and upgrade the release under systemd, Pod
 	@$(call go_test,long/release,-run '^TestRelease$$' ./test/e2e)
 
 .PHONY: test-image
-test-image: build ort cuda out/tools/packer #: build the machine images with Packer and boot them with QEMU; x86-64 only
+test-image: build ort cuda otelcol out/tools/victoria-logs out/tools/packer #: build the machine images with Packer and boot them with QEMU; x86-64 only
 	@tools/debian.sh $(IMAGE_TEST_PACKAGES)
 	@packer/base-disk.sh out/image/base
 	@packer/imagetest/testdata/prepare.sh out/image
+	@go test -c -ldflags=-w -o out/image/ ./internal/proc ./agent
 	@$(call go_test,long/image,./packer/imagetest)
 
 ##@ Other tests

@@ -1,4 +1,4 @@
-# Two images, "server" and "gpu", each for AWS and for QEMU. See docs/operate/build-images.md.
+# Three images, "server", "gpu" and "platform", each for AWS and for QEMU. See docs/operate/build-images.md.
 
 locals {
   version = regex("rxvision_([^_/]+)_amd64[.]deb$", var.deb)[0]
@@ -85,6 +85,16 @@ build {
     ami_name = "rxvision-gpu-${local.version}-${local.time}"
   }
 
+  source "amazon-ebs.debian" {
+    name     = "platform"
+    ami_name = "rxvision-platform-${local.version}-${local.time}"
+  }
+
+  source "qemu.debian" {
+    name             = "platform"
+    output_directory = "${var.qemu_output}/platform"
+  }
+
   source "qemu.debian" {
     name             = "server"
     output_directory = "${var.qemu_output}/server"
@@ -100,7 +110,7 @@ build {
   }
 
   provisioner "file" {
-    sources     = [var.deb, "${path.root}/scripts/packages.txt", "${path.root}/files"]
+    sources     = [var.deb, "out/tools/otelcol", "${path.root}/scripts/packages.txt", "${path.root}/files"]
     destination = "${local.upload}/"
   }
 
@@ -109,8 +119,23 @@ build {
     execute_command = local.as_root
   }
 
+  provisioner "file" {
+    only = ["amazon-ebs.platform", "qemu.platform"]
+    sources = [
+      "${path.root}/scripts/platform-packages.txt", "out/tools/victoria-logs",
+      "tools/python/get.sh", "tools/feast/requirements.txt", "internal/cli/local/mlflow-requirements.txt",
+    ]
+    destination = "${local.upload}/"
+  }
+
   provisioner "shell" {
-    only            = ["amazon-ebs.server", "amazon-ebs.gpu"]
+    only            = ["amazon-ebs.platform", "qemu.platform"]
+    scripts         = ["${path.root}/scripts/platform.sh", "${path.root}/scripts/python.sh"]
+    execute_command = local.as_root
+  }
+
+  provisioner "shell" {
+    only            = ["amazon-ebs.server", "amazon-ebs.gpu", "amazon-ebs.platform"]
     script          = "${path.root}/scripts/ssm.sh"
     execute_command = local.as_root
     env = {

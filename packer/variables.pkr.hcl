@@ -108,7 +108,7 @@ variable "qemu_base" {
 }
 
 variable "qemu_output" {
-  description = "Directory that receives server/disk.qcow2 and gpu/disk.qcow2."
+  description = "Directory that receives IMAGE/disk.qcow2."
   type        = string
   default     = "out/image"
 }

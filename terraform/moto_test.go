@@ -26,13 +26,7 @@ func TestSimulatedAWS(t *testing.T) {
 			t.Parallel()
 			aws := startSimulator(t)
 			regions := []string{"us-east-1", "us-west-2"}[:i+1]
-			for _, region := range regions {
-				for _, kind := range []string{"server", "gpu"} {
-					aws.call(region, "ec2.register_image", arguments{
-						"Name": "rxvision-" + kind + "-1.0.0-1", "Architecture": "x86_64", "RootDeviceName": "/dev/xvda",
-					}, nil)
-				}
-			}
+			aws.registerImages(regions...)
 			variables := map[string]any{"environment": "test", "vpc_cidr": "10.0.0.0/16"}
 			if example == "single-region" {
 				variables["database"] = struct{}{}
@@ -110,6 +104,16 @@ func (s *simulator) call(region, method string, args arguments, out any) {
 	check(s.t, s.answers.Decode(out))
 }
 
+func (s *simulator) registerImages(regions ...string) {
+	for _, region := range regions {
+		for _, kind := range []string{"server", "gpu", "platform"} {
+			s.call(region, "ec2.register_image", arguments{
+				"Name": "rxvision-" + kind + "-1.0.0-1", "Architecture": "x86_64", "RootDeviceName": "/dev/xvda",
+			}, nil)
+		}
+	}
+}
+
 type tags []struct{ Key, Value string }
 
 func (list tags) get(key string) string {
@@ -167,9 +171,14 @@ func (s *simulator) checkFirewall(region string) {
 	}
 	allowed := maps.Clone(required)
 	if strings.HasSuffix(s.t.Name(), "two-regions") {
-		for _, name := range []string{"rpc", "tasks", "tasks_udp"} {
+		for _, name := range []string{"rpc", "tasks", "tasks_udp", "logs", "metrics", "api", "gateway"} {
 			p := documented[name]
-			allowed[rule(p.To[0], "from", "network", p.Protocol, p.First, p.Last)] = true
+			if name == "api" || name == "gateway" {
+				p.From = []string{"platform"}
+			}
+			for _, to := range p.To {
+				allowed[rule(to, "from", "network", p.Protocol, p.First, p.Last)] = true
+			}
 			for _, from := range p.From {
 				allowed[rule(from, "to", "network", p.Protocol, p.First, p.Last)] = true
 			}

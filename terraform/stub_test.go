@@ -95,7 +95,8 @@ func TestDescriptions(t *testing.T) {
 	}
 }
 
-// TestExamples applies each example with only the two required variables. It adds the optional databases to one.
+// TestExamples applies each example with only the two required variables. It adds the optional databases to one, and
+// the CDN to the other.
 func TestExamples(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("terraform"))
 	t.Parallel()
@@ -107,6 +108,7 @@ func TestExamples(t *testing.T) {
 			w.lifecycle(variables, func() {
 				checkRuleGroups(t, w.state())
 				if example != "single-region" {
+					addCDN(w, variables)
 					return
 				}
 				variables["database"] = struct{}{}
@@ -120,6 +122,30 @@ func TestExamples(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// addCDN checks that two sites get one distribution, whose origin fails over between them.
+func addCDN(w *workspace, variables map[string]any) {
+	const certificate = "arn:aws:acm:us-east-1:111122223333:certificate/1"
+	variables["cdn"] = arguments{
+		"domain": "cdn.example.com", "zone_id": "Z1",
+		"certificates": arguments{"us-east-1": certificate, "us-west-2": certificate},
+	}
+	w.set(variables)
+	w.apply()
+
+	var got []string
+	for _, r := range w.state() {
+		if r.Type == "aws_cloudfront_distribution" {
+			got = append(got, fmt.Sprint(r.Values["origin"].([]any)[0].(arguments)["domain_name"]))
+		} else if r.Values["name"] == "origin.cdn.example.com" {
+			got = append(got, fmt.Sprint(r.Values["set_identifier"]))
+		}
+	}
+	slices.Sort(got)
+	if want := []string{"origin.cdn.example.com", "primary", "standby"}; !slices.Equal(got, want) {
+		w.t.Errorf("got the origins and records %v, want %v", got, want)
 	}
 }
 

@@ -61,7 +61,7 @@ func packer(t *testing.T, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// TestValidate checks all four sources with Packer.
+// TestValidate checks all sources with Packer.
 func TestValidate(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("image"))
 	output(t, command(t, "..", inRepo(t, "out/tools/packer"), "fmt", "-check", "-diff", "."))

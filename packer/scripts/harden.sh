@@ -5,6 +5,7 @@ set -euo pipefail
 
 cp -r --no-preserve=all "$UPLOAD/files/common/." /
 chmod 755 /usr/local/sbin/rxvision-*
+systemd-sysusers
 chmod 440 /etc/sudoers.d/admin
 rm -f /etc/sudoers.d/90-cloud-init-users /etc/systemd/network/90-build.network /usr/sbin/policy-rc.d
 systemctl enable rxvision-identity.service rxvision-metadata-firewall.service systemd-networkd.service \

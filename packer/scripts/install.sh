@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# install.sh updates Debian, and installs rxvision and the packages in packages.txt.
+# install.sh updates Debian, and installs rxvision, the log collector and the packages in packages.txt.
 set -euo pipefail
 
 # On a cloud's first boot, cloud-init and apt's timers compete for the package database.
@@ -16,5 +16,6 @@ mapfile -t packages <"$UPLOAD/packages.txt"
 apt-get -qy -o DPkg::Lock::Timeout=600 -o DPkg::Options::=--force-confold --no-install-recommends --purge \
 	dist-upgrade "${packages[@]}" "$UPLOAD"/rxvision_*.deb cloud-init-
 rm -rf /etc/cloud /var/lib/cloud /etc/netplan/*.yaml /etc/ssh/sshd_config.d/*cloud*
+install "$UPLOAD/otelcol" /usr/local/bin
 
 systemctl enable rxvision-first-boot.service docker.service containerd.service

@@ -15,12 +15,13 @@ import (
 	"github.com/rxvision/rxvision/scheduler/capacity"
 )
 
-// introduction is the value of the secrets "agent" and "gateway".
+// introduction is the value of the secrets "agent", "gateway" and "platform". The last has only a grant.
 type introduction struct {
-	Token   string    `json:"token"`
-	ID      string    `json:"id"`
-	Expires time.Time `json:"expires"`
-	HTTPS   string    `json:"https,omitempty"` // the gateways' certificate and key
+	Token    string    `json:"token"`
+	ID       string    `json:"id"`
+	Expires  time.Time `json:"expires"`
+	HTTPS    string    `json:"https,omitempty"` // the gateways' certificate and key
+	Platform grant     `json:"platform,omitzero"`
 }
 
 // parseIntroduction accepts what the servers write, and also a bare token.
@@ -32,9 +33,12 @@ func parseIntroduction(text string) introduction {
 	return intro
 }
 
-// runClient configures an agent or a gateway.
+// runClient configures an agent, a gateway or a platform host.
 func (h *host) runClient(ctx context.Context) error {
 	if err := h.retry(ctx, "fetch the "+h.doc.Role+"'s credentials", h.fetchCredentials); err != nil {
+		return err
+	}
+	if err := h.startPlatform(ctx); err != nil || h.doc.Role == RolePlatform {
 		return err
 	}
 	return h.startService(ctx, h.doc.Role, h.clientSettings())
@@ -57,6 +61,15 @@ func (h *host) fetchCredentials(ctx context.Context) error {
 		return err
 	}
 	intro := parseIntroduction(secret.Value)
+	if err := writeFile(h.etc("ca.pem"), ca.Value, modePublic); err != nil {
+		return err
+	}
+	if h.doc.Platform != nil && secret.Value != "" {
+		if err := h.writeServices(intro.Platform, ca.Value); err != nil || h.doc.Role == RolePlatform {
+			return err
+		}
+	}
+
 	_, ownCertificate := h.doc.Settings["http_tls_cert"]
 	needsHTTPS := h.doc.Role == RoleGateway && !ownCertificate
 	switch {
@@ -70,8 +83,7 @@ func (h *host) fetchCredentials(ctx context.Context) error {
 	case needsHTTPS:
 		err = writeFile(h.file("https.pem"), intro.HTTPS, modePrivate)
 	}
-	return errors.Join(err,
-		writeFile(h.etc("ca.pem"), ca.Value, modePublic), writeFile(h.file("intro.token"), intro.Token, modePrivate))
+	return errors.Join(err, writeFile(h.file("intro.token"), intro.Token, modePrivate))
 }
 
 func (h *host) clientSettings() map[string]Value {
@@ -82,6 +94,7 @@ func (h *host) clientSettings() map[string]Value {
 		"tls_ca":           one(h.etc("ca.pem")),
 		"intro_token_file": one(h.file("intro.token")),
 	}
+	maps.Copy(s, h.platformSettings(h.doc.Role))
 	// Hostnames repeat with addresses, and a new gateway cannot enroll under the name of an old one.
 	if h.instance.ID != "" {
 		s["name"] = one(h.instance.ID)

@@ -1,5 +1,5 @@
-// Package firstboot configures a host as a server, an agent or a gateway from a boot document, and creates a region
-// from empty secrets. docs/operate/first-boot.md describes the document and the steps.
+// Package firstboot configures a host as a server, agent, gateway or platform host from a boot document, and creates a
+// region from empty secrets. docs/operate/first-boot.md describes the document and the steps.
 //
 // Hosts coordinate only through secrets, which are written with compare-and-swap. Every credential is stored before it
 // is used, and every step can be repeated, so any server can finish what another one began.
@@ -26,9 +26,10 @@ import (
 
 // The roles of a host.
 const (
-	RoleServer  = "server"
-	RoleAgent   = "agent"
-	RoleGateway = "gateway"
+	RoleServer   = "server"
+	RoleAgent    = "agent"
+	RoleGateway  = "gateway"
+	RolePlatform = "platform"
 )
 
 const (
@@ -49,6 +50,7 @@ type Document struct {
 	Group        string           `json:"group"`
 	Address      string           `json:"address"`
 	DataVolume   string           `json:"data_volume"`
+	Platform     *Platform        `json:"platform"`
 	Settings     map[string]Value `json:"settings"` // Parse replaces dashes in the keys with underscores
 }
 
@@ -59,6 +61,7 @@ type Secrets struct {
 	Agent    string `json:"agent"`
 	Gateway  string `json:"gateway"`
 	Operator string `json:"operator"`
+	Platform string `json:"platform,omitempty"`
 	// Pools holds the secrets of further node pools by name. To a server, Agent is the secret of the default pool.
 	Pools map[string]string `json:"pools,omitempty"`
 }
@@ -108,7 +111,7 @@ func Parse(data []byte) (*Document, error) {
 		settings[strings.ReplaceAll(name, "-", "_")] = v
 	}
 	d.Settings = settings
-	return d, errors.Join(d.problems()...)
+	return d, errors.Join(append(d.problems(), d.platformProblems()...)...)
 }
 
 var (
@@ -119,8 +122,8 @@ var (
 
 func (d *Document) problems() (errs []error) {
 	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
-	if !slices.Contains([]string{RoleServer, RoleAgent, RoleGateway}, d.Role) {
-		addError(`role %q: use "server", "agent" or "gateway"`, d.Role)
+	if !slices.Contains([]string{RoleServer, RoleAgent, RoleGateway, RolePlatform}, d.Role) {
+		addError(`role %q: use "server", "agent", "gateway" or "platform"`, d.Role)
 	}
 	if d.Cluster == "" {
 		addError("cluster is required: it names the installation")
@@ -195,6 +198,8 @@ func (d *Document) neededSecrets() map[string]string {
 		return map[string]string{"ca": s.CA, "agent": s.Agent}
 	case d.Role == RoleGateway:
 		return map[string]string{"ca": s.CA, "gateway": s.Gateway}
+	case d.Role == RolePlatform:
+		return map[string]string{"ca": s.CA, "platform": s.Platform}
 	case d.Role != RoleServer:
 		return nil
 	}
@@ -202,6 +207,9 @@ func (d *Document) neededSecrets() map[string]string {
 	if !d.standby() {
 		refs["ca"] = s.CA
 		refs["operator"] = s.Operator
+	}
+	if d.Platform != nil {
+		refs["platform"] = s.Platform
 	}
 	for pool, ref := range s.Pools {
 		refs["pools."+pool] = ref

@@ -43,7 +43,7 @@ type Instance struct {
 type Config struct {
 	Root  string // absolute path of the directory that contains etc and var
 	Cloud Cloud
-	// Renew limits Run to replacing credentials. It then mounts, configures and starts nothing.
+	// Renew limits Run to replacing credentials. It then mounts and starts nothing.
 	Renew bool
 	// CheckSetting returns an error unless the role has this setting and accepts the value.
 	CheckSetting func(role, name string, v Value) error
@@ -56,7 +56,8 @@ type host struct {
 	doc      *Document
 	instance Instance // zero unless the document came from the cloud
 	address  string
-	http     *http.Client // trusts the region's CA; only servers have it
+	http     *http.Client      // trusts the region's CA; only servers have it
+	digests  map[string]string // of the files that writeServices wrote, by directory
 
 	// Tests replace these.
 	now     func() time.Time

@@ -329,6 +329,11 @@ func TestInvalidDocuments(t *testing.T) {
 		`{"role": "client", "region": "A B", "names": ["a"]}`: {
 			`role "client"`, "cluster is required", "region: ", "servers is required", "belong in the servers' document",
 		},
+		`{"role": "platform"}`: {"platform is required", "secrets.platform is required"},
+		`{"role": "platform", "settings": {"a": 1},
+		  "platform": {"hosts": [{"address": "a"}], "feast_projects": {"../a": 0, "b": 1, "c": 1}, "backup": "a\nb"}}`: {
+			"want an IPv4 address", `"../a" = 0`, `"c" = 1`, "platform.backup", "platform.role_prefix", "platform has none",
+		},
 		`{"role": "server", "servers": ["a", "b:c"], "names": ["a b"], "address": "0.0.0.0", "group": "\n",
 		  "settings": {"acl": false, "region": "x", "a b": 1}}`: {
 			"servers has 2 entries", `servers: "b:c"`, "secrets.operator is required", `certificate name "a b"`,

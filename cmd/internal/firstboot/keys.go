@@ -29,7 +29,7 @@ const (
 )
 
 // regionKeys is the value of the secret "server". It is written twice: with Operator when the keys are created, and
-// with the two tokens instead once access control is set up.
+// with the tokens instead once access control is set up.
 type regionKeys struct {
 	CA              string        `json:"ca"`
 	CAKey           string        `json:"ca_key"`
@@ -38,6 +38,8 @@ type regionKeys struct {
 	Operator        *operatorKeys `json:"operator,omitempty"`
 	AutoscalerToken string        `json:"autoscaler_token,omitempty"`
 	RenewalToken    string        `json:"renewal_token,omitempty"`
+	MetricsToken    string        `json:"metrics_token,omitempty"`
+	PasswordSalt    string        `json:"password_salt,omitempty"` // an operator sets it to change the passwords
 
 	version   string
 	authority *pki.Authority
@@ -147,7 +149,7 @@ func (h *host) writeKeys(k *regionKeys) error {
 		writeFile(h.etc("ca.pem"), k.CA, modePublic),
 		writeFile(h.file("keyring.key"), k.KeyringKey, modePrivate),
 		writeFile(h.file("backup.key"), k.BackupKey, modePrivate),
-		h.renewServerCertificate(k.authority), h.renewNodeCA(k.authority),
+		h.renewServerCertificate(k.authority), h.renewNodeCA(k.authority), h.writeServerGrant(k),
 	)
 }
 

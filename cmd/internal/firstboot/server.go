@@ -22,10 +22,12 @@ import (
 	"github.com/rxvision/rxvision/scheduler/capacity"
 )
 
-// The ACL policy with which servers create introduction tokens. Each token is named after its policy.
+// The ACL policies for creating introduction tokens and for Prometheus. Each token is named after its policy.
 const (
 	renewalName   = "rxvision-renewal"
 	renewalPolicy = `operator { policy = "write" }`
+	metricsName   = "rxvision-metrics"
+	metricsPolicy = `operator { policy = "read" }`
 )
 
 const (
@@ -59,6 +61,9 @@ func (h *host) runServer(ctx context.Context) error {
 	if err := h.startService(ctx, RoleServer, h.serverSettings()); err != nil {
 		return err
 	}
+	if err := h.startPlatform(ctx); err != nil {
+		return err
+	}
 	if keys, err = h.awaitTokens(ctx, keys, creates); err != nil {
 		return err
 	}
@@ -66,6 +71,12 @@ func (h *host) runServer(ctx context.Context) error {
 	if creates || h.Renew {
 		for _, s := range h.doc.introSecrets() {
 			if err := h.renewIntroduction(ctx, keys, s); err != nil {
+				return err
+			}
+		}
+		if h.doc.Platform != nil {
+			publish := func(ctx context.Context) error { return h.publishGrants(ctx, keys) }
+			if err := h.retry(ctx, "publish the platform's credentials", publish); err != nil {
 				return err
 			}
 		}
@@ -77,10 +88,12 @@ func (h *host) runServer(ctx context.Context) error {
 	if err != nil || h.instance.ID == "" {
 		return err
 	}
-	return h.startService(ctx, "autoscaler", map[string]Value{
+	settings := h.platformSettings("autoscaler")
+	maps.Copy(settings, map[string]Value{
 		"cloud": one(h.Cloud.Name()), "cluster": one(h.doc.Cluster),
 		"address": one(h.apiURL()), "ca_cert": one(h.etc("ca.pem")), "token_file": one(tokenFile),
 	})
+	return h.startService(ctx, "autoscaler", settings)
 }
 
 func (h *host) serverSettings() map[string]Value {
@@ -108,6 +121,7 @@ func (h *host) serverSettings() map[string]Value {
 	if h.doc.usesConsul() {
 		s["consul_register"] = one("true")
 	}
+	maps.Copy(s, h.platformSettings(RoleServer))
 	maps.Copy(s, h.doc.Settings)
 	return s
 }
@@ -182,8 +196,11 @@ func (h *host) createTokens(ctx context.Context, keys, proposal *regionKeys) err
 	if err != nil {
 		return err
 	}
-	policy := map[string]string{"Name": renewalName, "Description": "Used by rxvision first-boot", "Rules": renewalPolicy}
-	err = operator.Call(ctx, http.MethodPut, []string{"acl", "policy", renewalName}, nil, policy, nil)
+	putPolicy := func(name, rules string) error {
+		policy := map[string]string{"Name": name, "Description": "Used by rxvision first-boot", "Rules": rules}
+		return operator.Call(ctx, http.MethodPut, []string{"acl", "policy", name}, nil, policy, nil)
+	}
+	err = putPolicy(renewalName, renewalPolicy)
 	if hasCode(err, cluster.CodeForbidden) {
 		return fmt.Errorf("access control was bootstrapped with another token, or the data is of another region: %w", err)
 	} else if err != nil {
@@ -201,14 +218,20 @@ func (h *host) createTokens(ctx context.Context, keys, proposal *regionKeys) err
 		*secret = token.SecretID
 		return err
 	}
-	return errors.Join(
+	if h.doc.Platform != nil {
+		err = errors.Join(putPolicy(metricsName, metricsPolicy), create(metricsName, &proposal.MetricsToken))
+	}
+	return errors.Join(err,
 		create(capacity.ACLPolicyName, &proposal.AutoscalerToken), create(renewalName, &proposal.RenewalToken))
 }
 
 // deleteUnusedTokens deletes the tokens of servers that lost the race or crashed. The keys must be final.
 func (h *host) deleteUnusedTokens(ctx context.Context, operatorToken string, keys *regionKeys) error {
 	stored := map[string]string{} // accessors by name
-	for _, secret := range []string{keys.AutoscalerToken, keys.RenewalToken} {
+	for _, secret := range []string{keys.AutoscalerToken, keys.RenewalToken, keys.MetricsToken} {
+		if secret == "" {
+			continue
+		}
 		var self aclToken
 		c, err := h.client(secret)
 		if err == nil {
@@ -283,6 +306,7 @@ func (h *host) renewIntroduction(ctx context.Context, keys *regionKeys, s introS
 				return err
 			}
 		}
+		proposal.Platform = stored.Platform
 		stored = proposal
 		return h.writeJSON(ctx, s.ref, secret.Version, proposal)
 	})

@@ -24,8 +24,8 @@ func TestTerraformDocuments(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, role := range []string{firstboot.RoleServer, firstboot.RoleAgent, firstboot.RoleGateway} {
-		d, err := firstboot.Parse(documents[role])
+	for role, document := range documents {
+		d, err := firstboot.Parse(document)
 		if err != nil {
 			t.Errorf("%s: %v", role, err)
 			continue

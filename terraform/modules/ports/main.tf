@@ -5,7 +5,7 @@ locals {
   documented = jsondecode(file("${path.module}/ports.json"))
 
   # A group is a set of hosts that the firewall knows. The other roles are outside the region.
-  groups  = ["cache", "database", "endpoint", "gateway", "load_balancer", "node", "server"]
+  groups  = ["cache", "database", "endpoint", "gateway", "load_balancer", "node", "platform", "server"]
   sources = concat(local.groups, ["client", "operator"])
   targets = concat(local.groups, ["internet"])
 

@@ -2,7 +2,7 @@
 
 locals {
   # A host learns only where its own secrets are.
-  secret_names = var.role == "server" ? ["agent", "ca", "gateway", "operator", "server"] : ["ca", var.role]
+  secret_names = var.role == "server" ? ["agent", "ca", "gateway", "operator", "platform", "server"] : ["ca", var.role]
   pools        = { for name, ref in var.secrets : trimprefix(name, "agent-") => ref if startswith(name, "agent-") }
   secrets = merge(
     { for name, ref in var.secrets : name => ref if contains(local.secret_names, name) },
@@ -20,6 +20,7 @@ locals {
     gateway_names = var.gateway_names
     group         = var.group
     data_volume   = var.data_volume
+    platform      = var.platform
     settings      = var.settings
   }
 }

@@ -1,10 +1,10 @@
 variable "role" {
-  description = "What the host runs: server, agent or gateway."
+  description = "What the host runs: server, agent, gateway or platform."
   type        = string
 
   validation {
-    condition     = contains(["server", "agent", "gateway"], var.role)
-    error_message = "role is \"${var.role}\": use \"server\", \"agent\" or \"gateway\"."
+    condition     = contains(["server", "agent", "gateway", "platform"], var.role)
+    error_message = "role is \"${var.role}\": use \"server\", \"agent\", \"gateway\" or \"platform\"."
   }
 }
 
@@ -24,12 +24,12 @@ variable "servers" {
 }
 
 variable "secrets" {
-  description = "References to the secrets ca, server, agent, gateway and operator, and agent-POOL for further node pools. Never their values."
+  description = "References to the secrets ca, server, agent, gateway, operator and platform, and agent-POOL for further node pools. Never their values."
   type        = map(string)
 
   validation {
-    condition     = toset([for name in keys(var.secrets) : name if !startswith(name, "agent-")]) == toset(["agent", "ca", "gateway", "operator", "server"])
-    error_message = "secrets must have the keys agent, ca, gateway, operator and server, and otherwise only agent-POOL."
+    condition     = toset([for name in keys(var.secrets) : name if name != "platform" && !startswith(name, "agent-")]) == toset(["agent", "ca", "gateway", "operator", "server"])
+    error_message = "secrets must have the keys agent, ca, gateway, operator and server, and otherwise only platform and agent-POOL."
   }
 }
 
@@ -66,4 +66,10 @@ variable "settings" {
     condition     = !can(regex("://[^/@\"]*:[^/@\"]*@", jsonencode(var.settings)))
     error_message = "settings contains a URL with a password. User data is not secret: use Vault for credentials."
   }
+}
+
+variable "platform" {
+  description = "The field platform of the document. Default: the region has no platform host."
+  type        = any
+  default     = null
 }

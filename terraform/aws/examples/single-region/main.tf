@@ -23,6 +23,8 @@ module "site" {
   extra_ports    = var.extra_ports
   gateway_count  = var.gateway_count
   settings       = var.settings
+  platform       = var.platform
+  cdn            = var.cdn
   database       = var.database
   cache          = var.cache
   alarm_emails   = var.alarm_emails

@@ -47,3 +47,13 @@ output "alarm_topic_arn" {
   description = "SNS topic that receives the alarms."
   value       = module.site.alarm_topic_arn
 }
+
+output "mlflow_url" {
+  description = "URL of MLflow behind the servers, for MLFLOW_TRACKING_URI."
+  value       = module.site.mlflow_url
+}
+
+output "platform_id" {
+  description = "Instance ID of the platform host."
+  value       = module.site.platform_id
+}

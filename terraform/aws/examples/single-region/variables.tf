@@ -93,3 +93,15 @@ variable "protect_data" {
   type        = bool
   default     = true
 }
+
+variable "platform" {
+  description = "instance_type, data_gib and feast_projects of the platform host; see the module cluster."
+  type        = any
+  default     = {}
+}
+
+variable "cdn" {
+  description = "domain, zone_id and certificates of CloudFront; see docs/operate/cdn.md. Default: none."
+  type        = object({ domain = string, zone_id = string, certificates = map(string) })
+  default     = null
+}

@@ -1,7 +1,8 @@
 # A region with an active site and a standby in another AWS region. See docs/operate/region-on-aws.md.
 #
 # Both sites use one backup bucket, because fencing relies on objects that only one of them can create. The bucket is at
-# the standby site, so that it outlives the primary one. Its replica at the primary site is read-only.
+# the standby site, so that it outlives the primary one. Its replica at the primary site is read-only. The bucket
+# data, for MLflow and Feast, is arranged in the same way.
 
 provider "aws" {
   region = var.aws_region
@@ -43,9 +44,11 @@ module "primary" {
   peer_cidrs     = module.standby.cidrs
   peer_sources   = module.standby.sources
   peer_servers   = module.standby.server_addresses
+  peer_platform  = module.standby.platform_host
   dns_names      = [local.dns.name, module.standby.load_balancer.name]
   backup_bucket  = module.standby.buckets.backup
-  replicas       = ["backup"]
+  data_bucket    = module.standby.buckets.data
+  replicas       = ["backup", "data"]
   secret_replica = { region = var.standby_region, key_arn = module.standby.key_arn }
 
   # The servers reach the backup through NAT, so no zone may depend on another one's gateway.
@@ -58,6 +61,8 @@ module "primary" {
   extra_ports    = var.extra_ports
   gateway_count  = var.gateway_count
   settings       = var.settings
+  platform       = var.platform
+  cdn            = var.cdn
   database       = var.database
   cache          = var.cache
   alarm_emails   = var.alarm_emails
@@ -76,12 +81,13 @@ module "standby" {
   standby = true
   active  = var.active_site == "standby"
 
-  peer_cidrs   = module.primary.cidrs
-  peer_sources = module.primary.sources
-  peer_servers = module.primary.server_addresses
-  dns_names    = [local.dns.name, module.primary.load_balancer.name]
-  replicate_to = module.primary.replicas
-  secrets      = module.primary.replica_secrets
+  peer_cidrs    = module.primary.cidrs
+  peer_sources  = module.primary.sources
+  peer_servers  = module.primary.server_addresses
+  peer_platform = module.primary.platform_host
+  dns_names     = [local.dns.name, module.primary.load_balancer.name]
+  replicate_to  = module.primary.replicas
+  secrets       = module.primary.replica_secrets
 
   operator_cidrs = var.operator_cidrs
   client_cidrs   = var.client_cidrs
@@ -90,6 +96,8 @@ module "standby" {
   extra_ports    = var.extra_ports
   gateway_count  = var.gateway_count
   settings       = var.settings
+  platform       = var.platform
+  cdn            = one([for cdn in var.cdn[*] : merge(cdn, { primary = false })])
   database       = var.database
   cache          = var.cache
   alarm_emails   = var.alarm_emails

@@ -15,6 +15,8 @@ output "sites" {
       vpc_cidr                  = site.vpc.cidr
       api_url                   = site.api_url
       inference_url             = site.inference_url
+      mlflow_url                = site.mlflow_url
+      platform_id               = site.platform_id
       secrets                   = site.secrets
       images                    = site.images
       server_ids                = site.server_ids

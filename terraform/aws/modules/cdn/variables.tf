@@ -28,3 +28,8 @@ variable "origin_port" {
   type        = number
   default     = 7646
 }
+
+variable "zone_id" {
+  description = "Public hosted zone that contains the domain."
+  type        = string
+}

@@ -24,6 +24,7 @@ locals {
     for key, g in local.node_groups : key => {
       "Name"                    = "${var.name}-${key}"
       "rxvision:cluster"        = var.name
+      "rxvision:role"           = "agent"
       "rxvision:datacenter"     = local.aws_region
       "rxvision:node-pool"      = g.pool_name
       "rxvision:instance-type"  = g.type
@@ -72,6 +73,7 @@ module "node_data" {
   region   = local.region
   servers  = local.all_servers
   secrets  = merge(local.secrets, { agent = local.secrets[local.pool_roles[each.value.pool_name]] })
+  platform = local.platform
   group    = "${var.name}-${each.key}"
   settings = merge(var.settings.agent, { node_pool = each.value.pool_name })
 }
@@ -79,10 +81,11 @@ module "node_data" {
 module "gateway_data" {
   source = "../../../modules/user_data"
 
-  role    = "gateway"
-  region  = local.region
-  servers = local.all_servers
-  secrets = local.secrets
+  role     = "gateway"
+  region   = local.region
+  servers  = local.all_servers
+  secrets  = local.secrets
+  platform = local.platform_with_features
 
   # The load balancer needs two failed checks to notice that a gateway stops.
   settings = merge({ drain_delay = "15s" }, var.settings.gateway)
@@ -159,7 +162,7 @@ resource "aws_autoscaling_group" "node" {
     content {
       key                 = tag.key
       value               = tag.value
-      propagate_at_launch = contains(["Name", "rxvision:cluster", "rxvision:node-pool"], tag.key)
+      propagate_at_launch = contains(["Name", "rxvision:cluster", "rxvision:node-pool", "rxvision:role"], tag.key)
     }
   }
 }
@@ -184,7 +187,7 @@ resource "aws_autoscaling_group" "gateway" {
   }
 
   dynamic "tag" {
-    for_each = { "Name" = "${var.name}-gateway", "rxvision:cluster" = var.name }
+    for_each = { "Name" = "${var.name}-gateway", "rxvision:cluster" = var.name, "rxvision:role" = "gateway" }
 
     content {
       key                 = tag.key

@@ -1,7 +1,8 @@
-# One role each for servers, gateways and the agents of a pool, with the permissions that docs/operate/first-boot.md lists.
+# One role each for servers, gateways, the platform host and the agents of a pool, with the permissions that
+# docs/operate/first-boot.md lists.
 
 locals {
-  roles = toset(concat(local.agent_roles, ["gateway", "server"]))
+  roles = toset(concat(local.agent_roles, ["gateway", "platform", "server"]))
 
   partition = data.aws_partition.this.partition
   location  = "${local.aws_region}:${data.aws_caller_identity.this.account_id}"
@@ -12,7 +13,7 @@ locals {
   via_secrets_manager = { StringLike = { "kms:ViaService" = "secretsmanager.*.amazonaws.com" } }
 
   host_statements = {
-    for role in concat(local.agent_roles, ["gateway"]) : role => [
+    for role in concat(local.agent_roles, ["gateway", "platform"]) : role => [
       {
         Sid       = "ReadSecrets"
         Action    = ["secretsmanager:GetSecretValue"]
@@ -33,13 +34,13 @@ locals {
       # The previous version of the secret "server" holds the operator's credentials.
       Sid       = "ReadSecrets"
       Action    = ["secretsmanager:GetSecretValue"]
-      Resource  = [for name in concat(local.agent_roles, ["ca", "gateway", "server"]) : local.secrets[name]]
+      Resource  = [for name in concat(local.agent_roles, ["ca", "gateway", "platform", "server"]) : local.secrets[name]]
       Condition = { StringEquals = merge(local.in_vpc, { "secretsmanager:VersionStage" = "AWSCURRENT" }) }
     },
     {
       Sid       = "WriteSecrets"
       Action    = ["secretsmanager:PutSecretValue"]
-      Resource  = [for name in(var.standby ? concat(local.agent_roles, ["gateway"]) : local.secret_names) : local.secrets[name]]
+      Resource  = [for name in(var.standby ? concat(local.agent_roles, ["gateway", "platform"]) : local.secret_names) : local.secrets[name]]
       Condition = { StringEquals = local.in_vpc }
     },
     {
@@ -56,14 +57,14 @@ locals {
     {
       # Servers cannot delete old versions, so a compromised one cannot destroy the backup.
       Sid      = "UseObjects"
-      Action   = ["s3:AbortMultipartUpload", "s3:DeleteObject", "s3:GetObject", "s3:PutObject"]
+      Action   = local.write_objects
       Resource = [for bucket in var.buckets : "${bucket.arn}/*"]
     },
     {
       Sid       = "EncryptObjects"
       Action    = ["kms:Decrypt", "kms:GenerateDataKey"]
       Resource  = distinct([for bucket in var.buckets : bucket.key_arn])
-      Condition = { StringLike = { "kms:ViaService" = "s3.*.amazonaws.com" } }
+      Condition = local.via_s3
     },
     {
       Sid       = "FindNodeGroups"
@@ -82,7 +83,10 @@ locals {
     },
   ]
 
-  statements = merge(local.host_statements, { server = local.server_statements })
+  statements = merge(local.host_statements, {
+    server   = local.server_statements
+    platform = concat(local.host_statements.platform, local.platform_statements)
+  })
 }
 
 resource "aws_iam_role" "this" {

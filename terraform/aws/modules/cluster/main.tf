@@ -1,12 +1,12 @@
-# The hosts of one site: three servers, the gateways and the node groups. They configure themselves from their user data
-# and from the secrets, as docs/operate/first-boot.md describes.
+# The hosts of one site: three servers, the platform host, the gateways and the node groups. They configure themselves
+# from their user data and from the secrets, as docs/operate/first-boot.md describes.
 
 data "aws_region" "this" {}
 data "aws_partition" "this" {}
 data "aws_caller_identity" "this" {}
 
 data "aws_ami" "newest" {
-  for_each = toset([for kind in ["gpu", "server"] : kind if var.images[kind] == null])
+  for_each = toset([for kind in ["gpu", "platform", "server"] : kind if var.images[kind] == null])
 
   owners      = ["self"]
   most_recent = true
@@ -30,7 +30,7 @@ locals {
   aws_region = data.aws_region.this.region
   region     = { cluster = var.name, name = var.region, datacenter = local.aws_region }
 
-  base_images = { for kind in ["gpu", "server"] : kind => try(data.aws_ami.newest[kind].id, var.images[kind]) }
+  base_images = { for kind in ["gpu", "platform", "server"] : kind => try(data.aws_ami.newest[kind].id, var.images[kind]) }
   images = merge(local.base_images, {
     gateway = coalesce(var.images.gateway, local.base_images.server)
     cpu     = coalesce(var.images.cpu, local.base_images.server)
@@ -43,7 +43,7 @@ locals {
   pool_roles  = { for pool in setunion(keys(var.node_pools), ["default"]) : pool => pool == "default" ? "agent" : "agent-${pool}" }
   agent_roles = sort(values(local.pool_roles))
 
-  secret_names = concat(local.agent_roles, ["ca", "gateway", "operator", "server"])
+  secret_names = concat(local.agent_roles, ["ca", "gateway", "operator", "platform", "server"])
   secrets      = var.secrets != null ? var.secrets : { for name, secret in aws_secretsmanager_secret.this : name => secret.arn }
 }
 

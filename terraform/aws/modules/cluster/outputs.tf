@@ -24,7 +24,7 @@ output "images" {
 }
 
 output "secrets" {
-  description = "ARNs of the secrets ca, server, agent, gateway and operator, and agent-POOL for each node pool but default."
+  description = "ARNs of the secrets ca, server, agent, gateway, platform and operator, and agent-POOL for each node pool but default."
   value       = local.secrets
 }
 
@@ -35,4 +35,14 @@ output "replica_secrets" {
       local.secrets[name], ":${local.aws_region}:", ":${try(var.secret_replica.region, local.aws_region)}:"
     )
   }
+}
+
+output "platform_id" {
+  description = "Instance ID of the platform host."
+  value       = aws_instance.platform.id
+}
+
+output "platform_host" {
+  description = "Address and site of the platform host, for the other site's peer_platform."
+  value       = local.platform_host
 }

@@ -10,6 +10,7 @@ module "server_data" {
   secrets       = local.secrets
   names         = var.dns_names
   gateway_names = var.dns_names
+  platform      = local.platform_with_features
   data_volume   = aws_ebs_volume.server[count.index].id
   settings = merge(
     {
@@ -44,7 +45,7 @@ resource "aws_instance" "server" {
   vpc_security_group_ids = [var.network.security_group_ids.server]
   iam_instance_profile   = aws_iam_instance_profile.this["server"].name
   user_data              = module.server_data[count.index].json
-  tags                   = { Name = "${var.name}-server-${count.index}" }
+  tags                   = { Name = "${var.name}-server-${count.index}", "rxvision:cluster" = var.name, "rxvision:role" = "server" }
 
   metadata_options {
     http_endpoint               = "enabled"
@@ -83,4 +84,12 @@ resource "aws_lb_target_group_attachment" "server" {
   target_group_arn = var.target_group_arns.api
   target_id        = aws_instance.server[count.index].id
   port             = module.ports.port.api
+}
+
+resource "aws_lb_target_group_attachment" "other" {
+  for_each = { for pair in setproduct(setsubtract(keys(var.target_group_arns), ["api", "inference"]), range(3)) : join("-", pair) => pair }
+
+  target_group_arn = var.target_group_arns[each.value[0]]
+  target_id        = aws_instance.server[each.value[1]].id
+  port             = module.ports.port[each.value[0] == "mlflow" ? "bridge" : "api"]
 }

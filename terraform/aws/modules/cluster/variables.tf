@@ -14,9 +14,10 @@ variable "network" {
   type = object({
     vpc_id             = string
     zones              = list(string)
+    platform_address   = string
     server_cidrs       = list(string)
     subnet_ids         = object({ server = list(string), gateway = list(string), node = list(string) })
-    security_group_ids = object({ server = string, gateway = string, node = string })
+    security_group_ids = object({ server = string, gateway = string, node = string, platform = string })
   })
 }
 
@@ -34,8 +35,8 @@ variable "buckets" {
 }
 
 variable "target_group_arns" {
-  description = "Target groups of the load balancer."
-  type        = object({ api = string, inference = string })
+  description = "Target groups of the load balancer: inference for the gateways, and api and any others for the servers."
+  type        = map(string)
 }
 
 variable "dns_names" {
@@ -49,12 +50,13 @@ variable "dns_names" {
 }
 
 variable "images" {
-  description = "AMI IDs. server and gpu default to the account's newest images, and gateway and cpu default to server."
+  description = "AMI IDs. server, gpu and platform default to the account's newest images, and gateway and cpu default to server."
   type = object({
-    server  = optional(string)
-    gpu     = optional(string)
-    gateway = optional(string)
-    cpu     = optional(string)
+    server   = optional(string)
+    platform = optional(string)
+    gpu      = optional(string)
+    gateway  = optional(string)
+    cpu      = optional(string)
   })
   default = {}
 
@@ -248,4 +250,42 @@ variable "secret_replica" {
   description = "AWS region and KMS key of the other site, which gets replicas of the secrets."
   type        = object({ region = string, key_arn = string })
   default     = null
+}
+
+variable "platform" {
+  description = "Size of the platform host, and Feast's projects with the number of each one's Redis database."
+  type = object({
+    instance_type  = optional(string, "m6i.large")
+    data_gib       = optional(number, 100)
+    feast_projects = optional(map(number), {})
+  })
+  default = {}
+
+  validation {
+    condition     = var.platform.data_gib >= 40
+    error_message = "platform.data_gib is ${var.platform.data_gib}: use at least 40, because logs and metrics take 20."
+  }
+
+  validation {
+    condition = length(var.platform.feast_projects) == length(distinct([
+      for name, db in var.platform.feast_projects : db if contains(range(40), db) && can(regex("^[a-z][a-z0-9_]*$", name))
+    ]))
+    error_message = "Each of platform.feast_projects needs a name of lowercase letters, digits and underscores, and a number of its own from 0 to 39."
+  }
+}
+
+variable "data_bucket" {
+  description = "The bucket for MLflow's artifacts and Feast's projects, which all sites share."
+  type        = object({ arn = string, key_arn = string, name = string, region = string })
+}
+
+variable "alert_topic" {
+  description = "SNS topic for Alertmanager, and its KMS key."
+  type        = object({ arn = string, key_arn = string })
+}
+
+variable "peer_platform" {
+  description = "The other site's output platform_host."
+  type        = list(object({ address = string, site = string }))
+  default     = []
 }

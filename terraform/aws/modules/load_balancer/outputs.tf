@@ -4,12 +4,12 @@ output "dns" {
 }
 
 output "ports" {
-  description = "Ports on which the load balancer listens: inference and api."
+  description = "Ports on which the load balancer listens: inference, api, mlflow and, with an origin, cdn."
   value       = { for name, service in local.services : name => service.listen }
 }
 
 output "target_group_arns" {
-  description = "Target groups: inference for the gateways, and api for the servers."
+  description = "Target groups: inference for the gateways, and the others for the servers."
   value       = { for name, group in aws_lb_target_group.this : name => group.arn }
 
   depends_on = [aws_lb_listener.this]

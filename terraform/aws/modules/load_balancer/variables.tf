@@ -27,3 +27,14 @@ variable "security_group_id" {
   description = "Security group of the load balancer."
   type        = string
 }
+
+variable "origin" {
+  description = "Name, hosted zone and ACM certificate of CloudFront's origin, and whether this is the first site. Default: no CDN."
+  type        = object({ domain = string, zone_id = string, certificate_arn = string, primary = bool })
+  default     = null
+
+  validation {
+    condition     = var.origin == null || var.public
+    error_message = "CloudFront cannot reach an internal load balancer: set public, or remove cdn."
+  }
+}

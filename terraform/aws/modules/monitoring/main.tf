@@ -13,6 +13,9 @@ locals {
   log_group_arn = "arn:${local.partition}:logs:${local.region}:${local.account}:log-group:${local.log_group}"
   own_account   = { StringEquals = { "aws:SourceAccount" = local.account } }
 
+  # Prometheus cannot report the loss of its own host.
+  hosts = concat([for i, id in var.server_ids : { name = "server-${i}", id = id }], [{ name = "platform", id = var.platform_id }])
+
   # The servers of a standby site fail their health check by design.
   healthy_targets = merge(
     { inference = { want = var.gateway_count, hosts = "gateways" } },
@@ -89,13 +92,13 @@ resource "aws_cloudwatch_metric_alarm" "healthy_targets" {
 }
 
 resource "aws_cloudwatch_metric_alarm" "server" {
-  count = length(var.server_ids)
+  count = length(local.hosts)
 
-  alarm_name          = "${var.name}-server-${count.index}-down"
-  alarm_description   = "Server ${count.index} is stopped or fails EC2's status checks."
+  alarm_name          = "${var.name}-${local.hosts[count.index].name}-down"
+  alarm_description   = "The host ${local.hosts[count.index].name} is stopped or fails EC2's status checks."
   namespace           = "AWS/EC2"
   metric_name         = "StatusCheckFailed"
-  dimensions          = { InstanceId = var.server_ids[count.index] }
+  dimensions          = { InstanceId = local.hosts[count.index].id }
   statistic           = "Maximum"
   comparison_operator = "GreaterThanThreshold"
   threshold           = 0

@@ -50,3 +50,8 @@ variable "log_days" {
     error_message = "log_days is ${var.log_days}: use 1, 3, 7, 14, 30, 60, 90, 180 or 365."
   }
 }
+
+variable "platform_id" {
+  description = "Instance ID of the platform host."
+  type        = string
+}

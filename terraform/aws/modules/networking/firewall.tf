@@ -26,9 +26,12 @@ locals {
   }
 
   # A rule cannot name a security group of another AWS region, so the other site's hosts are named by their subnets.
-  # Only gateways and nodes connect to another site.
+  # Only gateways and nodes connect to another site, apart from the logs and metrics that both sites collect.
   peer_cidrs = { for role, cidrs in var.peer_cidrs : role => { for cidr in cidrs : cidr => cidr } }
-  crossing   = { for key, f in local.internal : key => f if contains(["gateway", "node"], f.from) && contains(["node", "server"], f.to) }
+  crossing = {
+    for key, f in local.internal : key => f
+    if f.name == "logs" || (f.from == "platform" && f.to != "endpoint") || (contains(["gateway", "node"], f.from) && contains(["node", "server"], f.to))
+  }
 
   ingress_by_cidr = merge(concat(
     [for key, f in local.flows : {

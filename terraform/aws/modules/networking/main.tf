@@ -35,6 +35,8 @@ locals {
   }
   tiers = ["gateway", "node", "public", "server", "service"]
 
+  platform_address = cidrhost(local.cidrs.server[0], 11)
+
   subnets    = { for p in setproduct(local.tiers, range(3)) : "${p[0]}-${p[1]}" => { tier = p[0], zone = p[1] } }
   subnet_ids = { for tier in local.tiers : tier => [for i in range(3) : aws_subnet.this["${tier}-${i}"].id] }
   nat_count  = var.nat_per_zone ? 3 : 1

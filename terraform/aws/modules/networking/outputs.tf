@@ -14,8 +14,8 @@ output "zones" {
 }
 
 output "cidrs" {
-  description = "Networks of the three subnets of each tier: gateway, node, public, server and service."
-  value       = local.cidrs
+  description = "Networks of the three subnets of each tier: gateway, node, public, server and service. Also the platform host's address."
+  value       = merge(local.cidrs, { platform = ["${local.platform_address}/32"] })
 }
 
 output "subnet_ids" {
@@ -46,4 +46,9 @@ output "security_group_ids" {
 output "sources" {
   description = "Networks from which this site's hosts connect: the VPC and the addresses of its NAT gateways."
   value       = local.own_cidrs
+}
+
+output "platform_address" {
+  description = "Fixed address of the platform host, in the first server's subnet."
+  value       = local.platform_address
 }

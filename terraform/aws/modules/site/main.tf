@@ -1,5 +1,7 @@
 # One site of a region: everything in one AWS region. The other modules validate the variables that they receive.
 
+data "aws_region" "this" {}
+
 locals {
   name = "rxvision-${var.environment}"
 }
@@ -24,7 +26,7 @@ module "storage" {
   name               = local.name
   subnet_ids         = module.networking.subnet_ids.service
   security_group_ids = module.networking.security_group_ids
-  buckets            = setsubtract(["backup", "models"], var.replicas)
+  buckets            = setsubtract(["backup", "data", "models"], var.replicas)
   replicas           = var.replicas
   replicate_to       = var.replicate_to
   database           = var.database
@@ -40,6 +42,24 @@ module "load_balancer" {
   vpc_id            = module.networking.vpc.id
   subnet_ids        = module.networking.subnet_ids[var.public ? "public" : "service"]
   security_group_id = module.networking.security_group_ids.load_balancer
+  origin = var.cdn == null ? null : {
+    domain          = "origin.${var.cdn.domain}"
+    zone_id         = var.cdn.zone_id
+    certificate_arn = var.cdn.certificates[data.aws_region.this.region]
+    primary         = var.cdn.primary
+  }
+}
+
+module "cdn" {
+  source = "../cdn"
+  count  = try(var.cdn.primary, false) ? 1 : 0
+
+  name            = local.name
+  domain          = var.cdn.domain
+  zone_id         = var.cdn.zone_id
+  certificate_arn = var.cdn.certificates["us-east-1"]
+  origin_domain   = "origin.${var.cdn.domain}"
+  origin_port     = module.load_balancer.ports.cdn
 }
 
 module "cluster" {
@@ -49,17 +69,21 @@ module "cluster" {
   network = {
     vpc_id             = module.networking.vpc.id
     zones              = module.networking.zones
+    platform_address   = module.networking.platform_address
     server_cidrs       = module.networking.cidrs.server
     subnet_ids         = module.networking.subnet_ids
     security_group_ids = module.networking.security_group_ids
   }
   key_arn           = module.storage.key_arn
   buckets           = merge({ backup = var.backup_bucket }, module.storage.buckets)
+  data_bucket       = merge({ data = var.data_bucket }, module.storage.buckets).data
+  alert_topic       = { arn = module.monitoring.topic_arn, key_arn = module.monitoring.key_arn }
   target_group_arns = module.load_balancer.target_group_arns
   dns_names         = concat([module.load_balancer.dns.name], var.dns_names)
 
   images                = var.images
   servers               = var.servers
+  platform              = var.platform
   gateway_count         = var.gateway_count
   gateway_instance_type = var.gateway_instance_type
   node_pools            = var.node_pools
@@ -72,6 +96,7 @@ module "cluster" {
   })
 
   standby        = var.standby
+  peer_platform  = var.peer_platform
   peer_servers   = var.peer_servers
   secrets        = var.secrets
   secret_replica = var.secret_replica
@@ -82,6 +107,7 @@ module "monitoring" {
 
   name              = local.name
   vpc_id            = module.networking.vpc.id
+  platform_id       = module.cluster.platform_id
   server_ids        = module.cluster.server_ids
   gateway_count     = var.gateway_count
   metric_dimensions = module.load_balancer.metric_dimensions

@@ -92,3 +92,18 @@ output "replica_secrets" {
   description = "ARNs of the secrets' replicas, for the other site's secrets."
   value       = module.cluster.replica_secrets
 }
+
+output "mlflow_url" {
+  description = "URL of MLflow behind the servers, for MLFLOW_TRACKING_URI."
+  value       = "https://${module.load_balancer.dns.name}:${module.load_balancer.ports.mlflow}"
+}
+
+output "platform_id" {
+  description = "Instance ID of the platform host."
+  value       = module.cluster.platform_id
+}
+
+output "platform_host" {
+  description = "Address and site of the platform host, for the other site's peer_platform."
+  value       = module.cluster.platform_host
+}

@@ -67,13 +67,13 @@ variable "session_manager" {
 }
 
 variable "images" {
-  description = "AMI IDs for server, gpu, gateway and cpu. Default: the newest images of the account."
+  description = "AMI IDs for server, gpu, platform, gateway and cpu. Default: the newest images of the account."
   type        = map(string)
   default     = {}
 
   validation {
-    condition     = length(setsubtract(keys(var.images), ["cpu", "gateway", "gpu", "server"])) == 0
-    error_message = "images may have only the keys cpu, gateway, gpu and server."
+    condition     = length(setsubtract(keys(var.images), ["cpu", "gateway", "gpu", "platform", "server"])) == 0
+    error_message = "images may have only the keys cpu, gateway, gpu, platform and server."
   }
 }
 
@@ -185,7 +185,7 @@ variable "backup_bucket" {
 }
 
 variable "replicas" {
-  description = "The other site's buckets of which this site keeps replicas. With backup among them, set backup_bucket too."
+  description = "The other site's buckets of which this site keeps replicas. For backup and data, set backup_bucket and data_bucket too."
   type        = set(string)
   default     = []
 }
@@ -206,4 +206,33 @@ variable "secret_replica" {
   description = "AWS region and KMS key of the site that gets replicas of the secrets."
   type        = object({ region = string, key_arn = string })
   default     = null
+}
+
+variable "platform" {
+  description = "instance_type, data_gib and feast_projects of the platform host; see the module cluster."
+  type        = any
+  default     = {}
+}
+
+variable "peer_platform" {
+  description = "The other site's output platform_host."
+  type        = list(object({ address = string, site = string }))
+  default     = []
+}
+
+variable "data_bucket" {
+  description = "The bucket data in the other site's output buckets. Default: this site holds it."
+  type        = object({ arn = string, key_arn = string, name = string, region = string })
+  default     = null
+}
+
+variable "cdn" {
+  description = "CloudFront: its domain, the public hosted zone, and ACM certificates by AWS region. A second site sets primary to false. Default: none."
+  type        = object({ domain = string, zone_id = string, certificates = map(string), primary = optional(bool, true) })
+  default     = null
+
+  validation {
+    condition     = var.cdn == null || can([var.cdn.certificates["us-east-1"], var.cdn.certificates[data.aws_region.this.region]])
+    error_message = "cdn.certificates needs an entry for us-east-1 and for the AWS region of each site."
+  }
 }

@@ -4,11 +4,13 @@ output "key_arn" {
 }
 
 output "buckets" {
-  description = "ARN, KMS key and rxvision URL of each bucket that servers write."
+  description = "ARN, KMS key, name, AWS region and rxvision URL of each writable bucket."
   value = {
     for name in var.buckets : name => {
       arn     = aws_s3_bucket.this[name].arn
       key_arn = aws_kms_key.this.arn
+      name    = aws_s3_bucket.this[name].bucket
+      region  = data.aws_region.this.region
       url     = "s3://${aws_s3_bucket.this[name].bucket}?region=${data.aws_region.this.region}"
     }
   }

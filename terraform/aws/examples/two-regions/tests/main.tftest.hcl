@@ -28,13 +28,13 @@ run "defaults" {
   }
 
   assert {
-    condition     = keys(module.primary.buckets) == ["models"] && keys(module.standby.buckets) == ["backup", "models"]
-    error_message = "There must be one writable backup bucket, at the standby site."
+    condition     = keys(module.primary.buckets) == ["models"] && keys(module.standby.buckets) == ["backup", "data", "models"]
+    error_message = "There must be one writable backup and data bucket, at the standby site."
   }
 
   assert {
-    condition     = keys(module.primary.replicas) == ["backup"]
-    error_message = "The primary site must keep a replica of the backup."
+    condition     = keys(module.primary.replicas) == ["backup", "data"]
+    error_message = "The primary site must keep replicas of both."
   }
 }
 

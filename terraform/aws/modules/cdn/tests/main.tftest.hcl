@@ -4,6 +4,7 @@ variables {
   name            = "rxvision-test"
   domain          = "cdn.example.com"
   certificate_arn = "arn:aws:acm:us-east-1:111122223333:certificate/1"
+  zone_id         = "Z1"
   origin_domain   = "api.example.com"
 }
 

@@ -29,15 +29,18 @@ mock_provider "aws" {
 }
 
 variables {
-  name      = "rxvision-test"
-  key_arn   = "arn:aws:kms:us-east-1:111122223333:key/own"
-  dns_names = ["lb.example.com"]
+  name        = "rxvision-test"
+  key_arn     = "arn:aws:kms:us-east-1:111122223333:key/own"
+  dns_names   = ["lb.example.com"]
+  data_bucket = { arn = "arn:aws:s3:::data", key_arn = "key", name = "data", region = "us-west-2" }
+  alert_topic = { arn = "topic", key_arn = "key" }
   network = {
+    platform_address   = "10.0.1.11"
     vpc_id             = "vpc-1"
     zones              = ["us-east-1a", "us-east-1b", "us-east-1c"]
     server_cidrs       = ["10.0.1.0/24", "10.0.2.0/24", "10.0.3.0/24"]
     subnet_ids         = { server = ["subnet-1", "subnet-2", "subnet-3"], gateway = ["subnet-4"], node = ["subnet-5"] }
-    security_group_ids = { server = "sg-1", gateway = "sg-2", node = "sg-3" }
+    security_group_ids = { server = "sg-1", gateway = "sg-2", node = "sg-3", platform = "sg-4" }
   }
   buckets = {
     models = { arn = "arn:aws:s3:::models", key_arn = "key", url = "s3://models" }
@@ -51,8 +54,16 @@ variables {
 
 run "defaults" {
   assert {
+    condition = flatten([
+      for p in concat([aws_iam_role_policy.this["platform"]], values(aws_iam_role_policy.service)) :
+      [for s in jsondecode(p.policy).Statement : s.Resource if contains(s.Action, "s3:PutObject")]
+    ]) == ["arn:aws:s3:::backup/pgbackrest/*", "arn:aws:s3:::backup/postgres/*", "arn:aws:s3:::data/mlflow/*"]
+    error_message = "The platform must write neither the region's backup nor Feast's definitions, which it runs."
+  }
+
+  assert {
     condition = alltrue([
-      for m in concat([for t in aws_launch_template.this : t.metadata_options[0]], [for s in aws_instance.server : s.metadata_options[0]]) :
+      for m in concat([for t in aws_launch_template.this : t.metadata_options[0]], [for s in concat(aws_instance.server, [aws_instance.platform]) : s.metadata_options[0]]) :
       m.http_tokens == "required" && m.http_put_response_hop_limit == 1
     ])
     error_message = "Every host must require IMDSv2 with one hop."
@@ -69,7 +80,7 @@ run "defaults" {
 
   assert {
     condition = alltrue(flatten([
-      for policy in concat(values(aws_iam_role_policy.this), values(aws_iam_role_policy.session_manager)) : [
+      for policy in concat(values(aws_iam_role_policy.this), values(aws_iam_role_policy.service), values(aws_iam_role_policy.session_manager)) : [
         for s in jsondecode(policy.policy).Statement : [for action in s.Action : !strcontains(action, "*")]
       ]
     ]))
@@ -107,6 +118,7 @@ run "defaults" {
     condition = { for tag in aws_autoscaling_group.node["default-g4dn.xlarge-spot"].tag : trimprefix(tag.key, "rxvision:") => tag.value } == {
       Name           = "rxvision-test-default-g4dn.xlarge-spot"
       cluster        = "rxvision-test"
+      role           = "agent"
       datacenter     = "us-east-1"
       node-pool      = "default"
       instance-type  = "g4dn.xlarge"
@@ -174,9 +186,11 @@ run "standby" {
   command = plan
 
   variables {
-    standby      = true
-    peer_servers = ["10.1.0.10"]
-    secrets      = { agent = "agent", ca = "ca", gateway = "gateway", operator = "operator", server = "server" }
+    standby       = true
+    peer_platform = [{ address = "10.1.0.11", site = "us-west-2" }]
+    platform      = { feast_projects = { clinic = 1 } }
+    peer_servers  = ["10.1.0.10"]
+    secrets       = { agent = "agent", ca = "ca", gateway = "gateway", operator = "operator", platform = "platform", server = "server" }
   }
 
   assert {
@@ -187,9 +201,10 @@ run "standby" {
   # TestTerraformDocuments in package firstboot parses the same file.
   assert {
     condition = jsondecode(file("tests/documents.json")) == {
-      server  = jsondecode(module.server_data[0].json)
-      gateway = jsondecode(module.gateway_data.json)
-      agent   = jsondecode(module.node_data["default-g5.xlarge"].json)
+      server   = jsondecode(module.server_data[0].json)
+      platform = jsondecode(module.platform_data.json)
+      gateway  = jsondecode(module.gateway_data.json)
+      agent    = jsondecode(module.node_data["default-g5.xlarge"].json)
     }
     error_message = "The boot documents must equal those in documents.json."
   }
@@ -200,7 +215,7 @@ run "standby" {
         for s in jsondecode(p.policy).Statement : s.Resource
         if contains(s.Action, "secretsmanager:GetSecretValue") && try(s.Condition.StringEquals["aws:SourceVpc"], "") == "vpc-1"
       ])
-    } == { agent = ["ca", "agent"], gateway = ["ca", "gateway"], server = ["agent", "ca", "gateway", "server"] }
+    } == { agent = ["ca", "agent"], gateway = ["ca", "gateway"], platform = ["ca", "platform"], server = ["agent", "ca", "gateway", "platform", "server"] }
     error_message = "Each role must read only its own secrets, only from the VPC, and none the operator's."
   }
 
@@ -216,7 +231,7 @@ run "pools_have_their_own_tokens" {
   variables {
     standby    = true
     node_pools = { default = { spot = ["g5.xlarge"] }, bank = { spot = ["g5.xlarge"] } }
-    secrets    = { agent = "agent", agent-bank = "bank", ca = "ca", gateway = "gateway", operator = "operator", server = "server" }
+    secrets    = { agent = "agent", agent-bank = "bank", ca = "ca", gateway = "gateway", operator = "operator", platform = "platform", server = "server" }
   }
 
   assert {
@@ -244,13 +259,14 @@ run "all_faults_at_once" {
     dns_names      = ["https://lb"]
     images         = { server = "debian" }
     servers        = { data_gib = 1 }
+    platform       = { feast_projects = { a = 1, b = 1 } }
     gateway_count  = 0
     instance_types = { x = { cores = 0, mhz = 1, memory_gib = 1, price = 1, spot_price = 1 } }
     settings       = { server = { blobs = "file:///models" } }
     secrets        = { ca = "ca" }
   }
 
-  expect_failures = [var.dns_names, var.images, var.servers, var.gateway_count, var.instance_types, var.settings, var.secrets]
+  expect_failures = [var.dns_names, var.images, var.servers, var.platform, var.gateway_count, var.instance_types, var.settings, var.secrets]
 }
 
 run "gpus_without_model_and_raw_exec" {

@@ -31,6 +31,7 @@ mock_provider "aws" {
 variables {
   name              = "rxvision-test"
   vpc_id            = "vpc-1"
+  platform_id       = "i-9"
   server_ids        = ["i-1", "i-2", "i-3"]
   gateway_count     = 2
   metric_dimensions = { api = { TargetGroup = "a" }, inference = { TargetGroup = "i" } }
@@ -65,7 +66,7 @@ run "standby" {
   }
 
   assert {
-    condition     = keys(aws_cloudwatch_metric_alarm.healthy_targets) == ["inference"] && length(aws_cloudwatch_metric_alarm.server) == 3
+    condition     = keys(aws_cloudwatch_metric_alarm.healthy_targets) == ["inference"] && length(aws_cloudwatch_metric_alarm.server) == 4
     error_message = "A standby's health check must raise no alarm, but its instances must be watched."
   }
 }

@@ -38,6 +38,22 @@ run "defaults" {
       "gateway > endpoint tcp 443-443",
       "node > endpoint tcp 443-443",
       "server > endpoint tcp 443-443",
+      "platform > gateway tcp 8080-8080",
+      "platform > server tcp 7646-7646",
+      "platform > endpoint tcp 443-443",
+      "load_balancer > server tcp 7649-7649",
+      "server > platform tcp 7655-7655",
+      "gateway > platform tcp 7650-7650",
+      "server > platform tcp 7650-7650",
+      "gateway > platform tcp 7651-7651",
+      "gateway > platform tcp 7653-7653",
+      "node > platform tcp 7653-7653",
+      "platform > platform tcp 7653-7653",
+      "server > platform tcp 7653-7653",
+      "platform > gateway tcp 7656-7659",
+      "platform > node tcp 7656-7659",
+      "platform > platform tcp 7656-7659",
+      "platform > server tcp 7656-7659",
     ])
     error_message = "The rules between hosts must be exactly the documented ones."
   }
@@ -92,20 +108,20 @@ run "clients_operators_and_peer" {
   assert {
     condition = toset([
       for r in aws_vpc_security_group_ingress_rule.cidr : "${r.cidr_ipv4} ${r.from_port}" if contains(["0.0.0.0/0", "203.0.113.7/32"], r.cidr_ipv4)
-    ]) == toset(["0.0.0.0/0 443", "203.0.113.7/32 443", "203.0.113.7/32 7646"])
+    ]) == toset(["0.0.0.0/0 443", "203.0.113.7/32 443", "203.0.113.7/32 7646", "203.0.113.7/32 7649"])
     error_message = "Clients must reach only models, and operators the API too."
   }
 
   assert {
     condition = toset([
       for r in aws_vpc_security_group_ingress_rule.cidr : "${r.cidr_ipv4} ${r.ip_protocol} ${r.from_port}" if startswith(r.cidr_ipv4, "10.1.")
-    ]) == toset(["10.1.0.0/18 tcp 7647", "10.1.0.0/18 tcp 20000", "10.1.0.0/18 udp 20000"])
-    error_message = "The other site's nodes must reach servers and tasks, and its servers nothing."
+    ]) == toset(["10.1.0.0/18 tcp 7647", "10.1.0.0/18 tcp 20000", "10.1.0.0/18 udp 20000", "10.1.0.0/18 tcp 7653", "10.1.208.0/22 tcp 7653"])
+    error_message = "The other site's nodes must reach servers, tasks and the log store, and its servers only the log store."
   }
 
   assert {
-    condition     = toset([for r in aws_vpc_security_group_egress_rule.cidr : r.from_port if r.cidr_ipv4 == "10.1.208.0/22"]) == toset([7647])
-    error_message = "Hosts must reach the other site's servers on the RPC port only."
+    condition     = toset([for r in aws_vpc_security_group_egress_rule.cidr : r.from_port if r.cidr_ipv4 == "10.1.208.0/22" && !strcontains(r.description, ":platform:")]) == toset([7647])
+    error_message = "Gateways and nodes must reach the other site's servers on the RPC port only."
   }
 
   assert {
