@@ -10,7 +10,7 @@ mkdir "$dir/logs" "$dir/python"
 
 # 1. The network, in the range for benchmarks (RFC 2544). The host's interface disappears with this namespace.
 ip link set lo up
-ip link add world up type bridge
+ip link add world up address 02:00:00:00:00:02 type bridge # or it would change its address when a site is lost
 ip address add 198.18.0.2/24 dev world
 ip link add host up master world type veth peer rxvision0 netns /proc/self/fd/9
 nsenter --net=/proc/self/fd/9 sh -ec 'ip address add 198.18.0.1/24 dev rxvision0; ip link set rxvision0 up'
