@@ -23,7 +23,7 @@ func newModelURL() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "url NAME [VERSION|ALIAS]",
 		Short: "Print short-lived URLs that download a model without a token",
-		Long: `Prints a signed URL for a version, by default the latest. Unless it is one ONNX file, each
+		Long: `Prints a signed URL for a version, by default the latest. If it has several files, each
 line has a URL and the file's path. Anyone who has a URL can start a download until it expires
 or the version is deleted.`,
 		Example: "  rxvision model url fashion production --cdn https://cdn.example.com",
@@ -50,7 +50,7 @@ or the version is deleted.`,
 				f := &files[i]
 				f.URL = strings.TrimSuffix(cmp.Or(cdn, api.Addr()), "/") + f.URL
 				lines = append(lines, f.URL)
-				if len(files) > 1 || f.Path != "model.onnx" {
+				if len(files) > 1 {
 					lines[i] += " " + cluster.Printable(f.Path)
 				}
 			}

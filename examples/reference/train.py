@@ -94,7 +94,6 @@ def main():
     targets = torch.tensor(rows.target.to_numpy(), device=DEVICE)
     torch.manual_seed(0)
     net = Products(len(labels)).eval().to(DEVICE)
-    mlflow.start_run()  # this can take seconds, in which the loop would not notice a signal
     train(net, photos, sellers, targets)
 
     scores = net(photos[:HELD_OUT], sellers[:HELD_OUT]).softmax(dim=1)

@@ -84,7 +84,7 @@ func (b *budget) check(files ...cluster.ModelFile) error {
 func (b *budget) exceeded() error {
 	return cluster.Errorf(cluster.CodeTooLarge,
 		"the model does not fit into namespace %q, whose models and uploads of the last %.0f hours leave %d bytes of "+
-			"%d GiB: delete older versions, or have an operator raise its meta.%s",
+			"%d GiB: push a smaller one, delete older versions, or have an operator raise its meta.%s",
 		b.namespace, uploadAge.Hours(), max(0, b.left), b.limit>>30, cluster.MetaMaxModelGB)
 }
 

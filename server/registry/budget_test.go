@@ -37,7 +37,7 @@ func nearlyFull(t *testing.T, receipts string) *Registry {
 
 func TestBudget(t *testing.T) {
 	const full = `the model does not fit into namespace "small", whose models and uploads of the last 20 hours leave ` +
-		`4 bytes of 1 GiB: delete older versions, or have an operator raise its meta.rx_max_model_gb`
+		`4 bytes of 1 GiB: push a smaller one, delete older versions, or have an operator raise its meta.rx_max_model_gb`
 	ctx := t.Context()
 	push := func(r *Registry, model, namespace, content string) error {
 		_, err := r.Push(ctx, model, namespace, "", nil, strings.NewReader(content))

@@ -142,6 +142,9 @@ func (r *Registry) manifestOf(name string, files []cluster.ModelFile) (*cluster.
 			return nil, nil, r.storeError(blob.ErrTooLarge)
 		}
 	}
+	if left == r.cfg.MaxModel {
+		return nil, nil, cluster.Errorf(cluster.CodeInvalid, "all files of the model are empty: download or export it again")
+	}
 	text, _ := json.Marshal(m) // cannot fail for these types
 	if len(text) > cluster.MaxManifest {
 		return nil, nil, cluster.Errorf(cluster.CodeTooLarge,

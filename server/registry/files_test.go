@@ -105,16 +105,17 @@ func TestInvalidFolders(t *testing.T) {
 		long = append(long, fmt.Sprint(i, strings.Repeat("<", 250)))
 	}
 	for want, files := range map[string][]cluster.ModelFile{
-		"the folder has 0 files: select 1 to 1024 with --include": nil,
-		"the folder has 1025 files":                               named(append(long, "a")...),
-		`"../a" is not a valid path`:                              named("../a"),
-		`"/a" is not a valid path`:                                named("/a"),
-		`"a\n" is not a valid path`:                               named("a\n"),
-		`"a" appears twice`:                                       named("a", "a"),
-		`"a" is both a file and a directory`:                      named("a", "a.b", "a/b/c"),
-		"negative size":                                           {{Path: "a", Digest: digest, Size: -1}},
-		"has no algorithm":                                        {{Path: "a", Digest: "x"}},
-		"raise the server's --max-model-bytes":                    {{Path: "a", Digest: digest, Size: 1 << 21}},
+		"the folder has 0 files: select 1 to 1024 with --include":       nil,
+		"the folder has 1025 files":                                     named(append(long, "a")...),
+		`"../a" is not a valid path`:                                    named("../a"),
+		`"/a" is not a valid path`:                                      named("/a"),
+		`"a\n" is not a valid path`:                                     named("a\n"),
+		`"a" appears twice`:                                             named("a", "a"),
+		`"a" is both a file and a directory`:                            named("a", "a.b", "a/b/c"),
+		"negative size":                                                 {{Path: "a", Digest: digest, Size: -1}},
+		"has no algorithm":                                              {{Path: "a", Digest: "x"}},
+		"all files of the model are empty: download or export it again": {{Path: "a", Digest: digest}},
+		"raise the server's --max-model-bytes":                          {{Path: "a", Digest: digest, Size: 1 << 21}},
 
 		"the list of files exceeds the limit of 1048576 bytes: use shorter names": named(long...),
 	} {
