@@ -15,7 +15,7 @@ import (
 )
 
 // DefaultMLflowPort is the port of MLflow's proxy.
-const DefaultMLflowPort = "7649"
+const DefaultMLflowPort = api.DefaultMLflowPort
 
 // MLflowConfig holds the settings of the bridge to MLflow. Without a URL, the region has no MLflow.
 type MLflowConfig struct {

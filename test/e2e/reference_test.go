@@ -337,6 +337,8 @@ func (a *architecture) checkCDN() {
 	result{text: a.run(sign + get + `"$url"; [[ $url = *$(sha256sum <~/file | cut -c -64)* ]]`)}.has(a.t, "cdn; hit")
 	result{text: a.run(sign + get + `"${url%????}"`)}.has(a.t, "HTTP/2 403")
 	result{text: a.run(get + `$CDN/ui/`)}.has(a.t, "HTTP/2 200", "content-security-policy")
+	session := a.run(get + `-H "X-Nomad-Token: $NOMAD_TOKEN" $CDN/v1/console/session; cat ~/file`)
+	result{text: session}.has(a.t, `"MLflowPort":"7649"`)
 }
 
 func (a *architecture) checkMonitoring() {
