@@ -109,6 +109,19 @@ func TestConsoleJobsFollowChanges(t *testing.T) {
 	}
 }
 
+func TestConsoleLinksToMLflow(t *testing.T) {
+	g := newACLServer(t, func(c *api.Config) { c.Console.MLflowPort = "31145" })
+	for forwarded, want := range map[string]string{"": "31145", "192.0.2.1": "7649"} {
+		r := httptest.NewRequest(http.MethodGet, "http://127.0.0.1/v1/console/session", nil)
+		r.Header.Set("X-Forwarded-For", forwarded)
+		w := httptest.NewRecorder()
+		g.server.ServeHTTP(w, r)
+		if !strings.Contains(w.Body.String(), `"MLflowPort":"`+want) {
+			t.Errorf("forwarded for %q: got %s, want the port %s", forwarded, w.Body, want)
+		}
+	}
+}
+
 func TestHead(t *testing.T) {
 	g := newACLServer(t)
 	for path, want := range map[string]int{"/": 200, "/ui": 302, "/ui/jobs": 200, "/v1/console/stream": 405} {

@@ -105,7 +105,8 @@ type namespaceJobs struct {
 }
 
 func newerJob(a, b *JobRow) int {
-	return cmp.Or(cmp.Compare(b.Submitted, a.Submitted), cmp.Compare(b.job.CreateIndex, a.job.CreateIndex))
+	return cmp.Or(cmp.Compare(b.Submitted, a.Submitted), cmp.Compare(b.job.CreateIndex, a.job.CreateIndex),
+		cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.ID, b.ID))
 }
 
 // updateRows sets the rows of x. It reuses each previous row whose job and summary are still the same records.
