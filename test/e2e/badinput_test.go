@@ -720,7 +720,7 @@ func badCommands(t *testing.T, p *platform) {
 		{[]string{"job", "status", "../../etc/passwd"}, "not found"},
 		{[]string{"model", "alias", "fashion", "prod", "many"}, `version "many"`},
 		{[]string{"model", "alias", "fashion", "prod", "99"}, "has no version 99"},
-		{[]string{"infer", "fashion"}, "expected files, such as images, or --tensors FILE"},
+		{[]string{"infer", "fashion"}, "expected files such as images, --text TEXT or --tensors FILE"},
 		{[]string{"infer", "nosuch", "examples/fashion/images/0000-9.png"}, `unknown model "nosuch"`},
 		{[]string{"infer", "--address", "127.0.0.1:1", "fashion", "examples/fashion/images/0000-9.png"}, "cannot be reached"},
 		{[]string{"job", "status", "--address", "http://127.0.0.1:1"}, "cannot connect"},
