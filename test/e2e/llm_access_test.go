@@ -30,6 +30,7 @@ func TestLLMThroughCDN(t *testing.T) {
 	b.deploy()
 	b.awaitState("UP", addrsOf(gateways)...)
 
+	rxtest.Must(t, os.Chmod(filepath.Dir(t.TempDir()), 0o755)) // Varnish reads its files as another user
 	cdn := freeAddr(t)
 	pem := func(name string) string { return tail(b.region.path(name+".pem"), 1<<20) }
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
