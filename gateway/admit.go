@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net/http"
 	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/acl"
@@ -96,7 +97,7 @@ func (g *Gateway) identify(c *call, header func(name string) string) (identity s
 }
 
 // visibleModels returns the models for which the caller has any of the given capabilities, sorted by name. If access
-// to every model is denied, it returns the permission error.
+// to every model is denied, it returns the permission error, without the name of a hidden model.
 func (g *Gateway) visibleModels(
 	c *call, header func(name string) string, anyOf ...acl.Capability,
 ) (list []*routing.Model, err error) {
@@ -107,7 +108,7 @@ func (g *Gateway) visibleModels(
 		if g.cfg.Authorizer != nil {
 			holder, authErr := g.cfg.Authorizer.Authorize(c.ctx, secret, name, anyOf...)
 			if oip.StatusOf(authErr) == http.StatusForbidden {
-				err = authErr
+				err = oip.Errorf(http.StatusForbidden, "%s", strings.ReplaceAll(authErr.Error(), `"`+name+`"`, `"NAME"`))
 				continue
 			}
 			if authErr != nil {

@@ -115,7 +115,7 @@ func TestLLMWithACLs(t *testing.T) {
 	t.Run("models", func(t *testing.T) {
 		ask(http.MethodGet, "/v1/models", caller, "").has(t, `"data":[{"id":"own"`)
 		ask(http.MethodGet, "/v1/models/own", caller, "").has(t, `"id":"own"`)
-		ask(http.MethodGet, "/v1/models", stranger, "").has(t, `"models":[]`, `"data":[]`)
+		ask(http.MethodGet, "/v1/models", stranger, "").has(t, "403 ", `for model \"NAME\" the token needs`)
 		ask(http.MethodGet, "/v1/models/own", stranger, "").has(t, "403 ")
 	})
 	t.Run("only operators see a client's tokens", func(t *testing.T) {
