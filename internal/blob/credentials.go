@@ -32,14 +32,11 @@ func CheckCredentialsURL(rawURL string) error {
 	return nil
 }
 
-// s3Opener opens S3 buckets like gocloud's own opener, but signs with its Credentials.
+// s3Opener opens S3 buckets like gocloud's own opener, but signs with its Credentials unless they are nil.
 type s3Opener struct{ Credentials }
 
 // OpenBucketURL implements blob.BucketURLOpener.
 func (o s3Opener) OpenBucketURL(ctx context.Context, u *url.URL) (*blob.Bucket, error) {
-	if err := CheckCredentialsURL(u.String()); err != nil {
-		return nil, err
-	}
 	// The standard opener has no setting for credentials. Let it interpret the URL, and copy its client's options.
 	var standard s3blob.URLOpener
 	model, err := standard.OpenBucketURL(ctx, u)
@@ -52,7 +49,11 @@ func (o s3Opener) OpenBucketURL(ctx context.Context, u *url.URL) (*blob.Bucket, 
 		return nil, errors.New("the S3 driver does not expose its client")
 	}
 	options := client.Options()
-	options.Credentials = o
+	if o.Credentials != nil {
+		options.Credentials = o
+	}
+	// Otherwise the SDK prints a warning for each object that another client stored without a checksum.
+	options.DisableLogOutputChecksumValidationSkipped = true
 	options.ExpressCredentials = nil // derived from the new client
 	return s3blob.OpenBucket(ctx, s3.New(options), u.Host, &standard.Options)
 }

@@ -42,7 +42,6 @@ func newS3Backend(bucket *blob.Bucket, u *url.URL) (*s3Backend, error) {
 		return nil, errors.Join(errors.New("the S3 driver does not expose its client"), bucket.Close())
 	}
 	options := client.Options()
-	options.DisableLogOutputChecksumValidationSkipped = true
 	options.RetryMaxAttempts = 0
 	options.Retryer = retry.NewStandard(func(o *retry.StandardOptions) {
 		o.MaxAttempts = requestAttempts

@@ -45,7 +45,9 @@ func OpenBucket(ctx context.Context, rawURL string, creds Credentials) (*blob.Bu
 // openDriver opens a URL that has no prefix.
 func openDriver(ctx context.Context, u *url.URL, creds Credentials) (*blob.Bucket, error) {
 	if creds != nil {
-		return s3Opener{creds}.OpenBucketURL(ctx, u)
+		if err := CheckCredentialsURL(u.String()); err != nil {
+			return nil, err
+		}
 	}
 	switch u.Scheme {
 	case fileblob.Scheme:
@@ -53,7 +55,7 @@ func openDriver(ctx context.Context, u *url.URL, creds Credentials) (*blob.Bucke
 	case memblob.Scheme:
 		return new(memblob.URLOpener).OpenBucketURL(ctx, u)
 	case s3blob.Scheme:
-		return new(s3blob.URLOpener).OpenBucketURL(ctx, u)
+		return s3Opener{creds}.OpenBucketURL(ctx, u)
 	case gcsScheme:
 		return openGCS(ctx, u)
 	case azureblob.Scheme:

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"os"
 	"time"
 )
 
@@ -29,7 +30,11 @@ func NewLeveledLogger(w io.Writer, level string) (*slog.Logger, *slog.LevelVar, 
 		}
 		return slog.New(slog.NewTextHandler(w, options)), l, nil
 	}
-	return slog.New(slog.NewJSONHandler(w, options)), l, nil
+	log := slog.New(slog.NewJSONHandler(w, options))
+	if w == os.Stderr {
+		slog.SetDefault(log) // or libraries such as net/http would write plain text between the JSON lines
+	}
+	return log, l, nil
 }
 
 // SetLevel sets l to the named level.
