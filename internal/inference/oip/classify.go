@@ -61,30 +61,6 @@ func Classify(t Tensor, k int, labels []string, batched bool) (Tensor, error) {
 	return out, nil
 }
 
-// Texts formats the elements of t for display. Strings are unchanged, and floats have four significant digits. t must
-// have passed Check.
-func (t *Tensor) Texts() []string {
-	var texts []string
-	if t.Datatype == BYTES {
-		all, _ := t.ByteStrings() // cannot fail after Check
-		for _, b := range all {
-			texts = append(texts, string(b))
-		}
-		return texts
-	}
-	for i := range len(t.Data) / t.Datatype.Size() {
-		switch t.Datatype {
-		case BOOL:
-			texts = append(texts, strconv.FormatBool(t.Data[i] == 1))
-		case FP16, BF16, FP32, FP64:
-			texts = append(texts, strconv.FormatFloat(t.number(i), 'g', 4, 64))
-		default:
-			texts = append(texts, string(t.appendNumber(nil, i)))
-		}
-	}
-	return texts
-}
-
 // compare compares elements i and j of a numeric tensor. NaN is less than any other value.
 func (t *Tensor) compare(i, j int) int {
 	switch t.Datatype {

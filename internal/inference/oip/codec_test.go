@@ -513,22 +513,6 @@ func TestNonFinite(t *testing.T) {
 	}
 }
 
-func TestTexts(t *testing.T) {
-	for _, tc := range []struct {
-		Tensor
-		want string
-	}{
-		{FromFloat32("", []int64{3}, []float32{0.123456, float32(math.NaN()), 2}), "[0.1235 NaN 2]"},
-		{Tensor{Datatype: INT64, Shape: []int64{2}, Data: raw(t, []int64{-1, 123456789})}, "[-1 123456789]"},
-		{Tensor{Datatype: BOOL, Shape: []int64{2}, Data: []byte{1, 0}}, "[true false]"},
-		{FromStrings("", []int64{2}, "a", ""), "[a ]"},
-	} {
-		if got := fmt.Sprint(tc.Texts()); got != tc.want {
-			t.Errorf("%s: got %s, want %s", tc.Datatype, got, tc.want)
-		}
-	}
-}
-
 // strictJSON replaces NaN and infinities in body with 0.
 func strictJSON(body []byte) []byte { return nonFinitePattern.ReplaceAll(body, []byte("0")) }
 
