@@ -21,5 +21,6 @@ await() {
 supervise() {
 	local log=$dir/logs/$1.log
 	shift
+	[ "$(type -t "$1")" = function ] || set -- setsid "$@" # Linux divides the CPU among sessions, not processes
 	while :; do "$@" || sleep 1; done &>>"$log" &
 }

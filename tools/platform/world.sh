@@ -31,13 +31,14 @@ mount --bind -o ro out/tools/reference "$dir/python"
 cp -r out/reference "$dir/data"
 chmod -R a+rX "$dir/data"
 
-# 3. The S3 server.
+# 3. The S3 server. A real one has CPUs of its own, so it gets priority over the sites.
+first=(nice -n -15 sh -c '[ ! -e /proc/self/autogroup ] || echo -15 >/proc/self/autogroup; exec "$@"' sh)
 mkdir -p "$HOME"/s3/{east,west,backup,source}
 cp examples/reference/features.py "$HOME/s3/source"
 secret=$(openssl rand -hex 20)
 printf '{"access_key": "rxvision", "secret_key": "%s"}' "$secret" >"$HOME/s3.json"
-ROOT_ACCESS_KEY=rxvision ROOT_SECRET_KEY=$secret supervise s3 out/tools/versitygw --port 198.18.0.2:443 --quiet \
-	--cert "$HOME/s3.pem" --key "$HOME/s3.pem" posix "$HOME/s3"
+ROOT_ACCESS_KEY=rxvision ROOT_SECRET_KEY=$secret supervise s3 "${first[@]}" out/tools/versitygw \
+	--port 198.18.0.2:443 --quiet --cert "$HOME/s3.pem" --key "$HOME/s3.pem" posix "$HOME/s3"
 FEATURES_URL=$(AWS_ACCESS_KEY_ID=rxvision AWS_SECRET_ACCESS_KEY=$secret "$dir/python/bin/python" -c '
 import boto3, botocore.config
 s3 = boto3.client("s3", endpoint_url="https://s3.test", config=botocore.config.Config(signature_version="s3v4"))
