@@ -479,6 +479,9 @@ func (a *architecture) kill(name, pattern string) {
 
 func (a *architecture) addStandby() {
 	a.run("site start-standby")
+	// After a month, the agents' token no longer works.
+	a.run(`rxvision node intro --ttl 1s | site run west vault kv put rxvision-kv/agent token=-
+		site run west sh -c 'nomad job allocs -json rxvision-agents | jq -r ".[].ID" | xargs nomad alloc stop -detach'`)
 	a.awaitOutput("rxvision recovery status", `(?s)standby at site west has replayed.*Missing +nothing`)
 }
 
