@@ -31,5 +31,6 @@ for_arch() {
 compile() {
 	local cli=github.com/rxvision/rxvision/internal/cli
 	echo "release: building rxvision $2 for $1"
-	for_arch "$1" go build -ldflags="-w -X $cli.Version=$2 -X $cli.commit=$3" -o "$4" ./cmd/rxvision
+	GOGC=${GOGC:-400} GOMEMLIMIT=${GOMEMLIMIT:-3GiB} \
+		for_arch "$1" go build -ldflags="-w -X $cli.Version=$2 -X $cli.commit=$3" -o "$4" ./cmd/rxvision
 }
