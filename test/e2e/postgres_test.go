@@ -115,15 +115,21 @@ func (s *siteServer) awaitReport(parts ...string) {
 	})
 }
 
-// useTLSBucket moves the backup to an S3 server with TLS. While the result is true, it refuses segments of the log.
-func (b *backup) useTLSBucket() *atomic.Bool {
+// useTLSBucket moves the backup to an S3 server with TLS. While refuse is true, it slowly refuses segments of the log,
+// and sets parallel if two of them overlap.
+func (b *backup) useTLSBucket(refuse, parallel *atomic.Bool) {
 	_, endpoint, _ := strings.Cut(s3test.Start(b.t, "backup"), "endpoint=")
 	target, err := url.Parse(endpoint)
 	rxtest.Must(b.t, err)
 	proxy := httputil.NewSingleHostReverseProxy(target)
-	refuse := new(atomic.Bool)
+	var uploads atomic.Int32
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if refuse.Load() && r.Method == http.MethodPut && strings.Contains(r.URL.Path, "/pgbackrest/archive/") {
+			if uploads.Add(1) > 1 {
+				parallel.Store(true)
+			}
+			time.Sleep(time.Second)
+			uploads.Add(-1)
 			http.Error(w, "refused", http.StatusForbidden)
 			return
 		}
@@ -142,14 +148,14 @@ func (b *backup) useTLSBucket() *atomic.Bool {
 	b.env = append(b.env, "AWS_CA_BUNDLE="+dir+"/ca.pem")
 	b.url = "s3://backup?region=test&use_path_style=true&prefix=region/&endpoint=" +
 		strings.Replace(s.URL, "127.0.0.1", "localhost", 1) // pgBackRest ignores addresses in certificates
-	return refuse
 }
 
 // TestPostgresFailOver loses a site while its PostgreSQL takes writes, and brings that site back as the standby.
 func TestPostgresFailOver(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("platform"), rxtest.Root, rxtest.Programs("pgbackrest", "openssl"))
 	b := newBackup(t)
-	refuse := b.useTLSBucket()
+	var refuse, parallel atomic.Bool
+	b.useTLSBucket(&refuse, &parallel)
 	east := b.site("east", "backup", 1)[0].start()
 	west := b.site("west", "standby", 1)[0].start()
 	primary := b.postgres("east").start()
@@ -168,6 +174,10 @@ func TestPostgresFailOver(t *testing.T) {
 	refuse.Store(true)
 	primary.awaitSQL("INSERT INTO writes VALUES (0)")
 	east.awaitReport("PostgreSQL's primary at site east: its log has not been archived for")
+	b.await("waiting segments to be uploaded in parallel", func() bool {
+		primary.awaitSQL("UPDATE writes SET n = 0")
+		return parallel.Load()
+	})
 	refuse.Store(false)
 	east.awaitStatus("archiving has caught up", func(s recoveryStatus) bool { return len(s.Problems) == 0 })
 

@@ -133,6 +133,10 @@ log-level-stderr=warn
 lock-path=%[3]s/lock
 spool-path=%[3]s/spool
 
+[global:archive-push]
+archive-async=y
+process-max=4
+
 [rxvision]
 pg1-path=%[3]s/data
 pg1-socket-path=%[3]s
