@@ -87,6 +87,10 @@ func (p *sitePostgres) kill() {
 	}
 	_ = p.cmd.Wait()
 	p.cmd = nil
+	// pgBackRest uploads in processes that outlive the server.
+	for exec.Command("pkill", "-KILL", "-f", "pgbackrest .*"+p.volume()).Run() == nil {
+		time.Sleep(10 * time.Millisecond)
+	}
 }
 
 // sql runs a statement as MLflow does, with this site's password.

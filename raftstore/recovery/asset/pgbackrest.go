@@ -136,6 +136,8 @@ spool-path=%[3]s/spool
 [global:archive-push]
 archive-async=y
 process-max=4
+# With the common locks, stanza-create would fail during an upload.
+lock-path=%[3]s/push-lock
 
 [rxvision]
 pg1-path=%[3]s/data
