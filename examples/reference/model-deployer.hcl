@@ -4,5 +4,5 @@ model "products" {
 }
 
 namespace "vision" {
-  capabilities = ["read-job"]
+  capabilities = ["list-jobs", "read-job"]
 }

@@ -1,6 +1,7 @@
 """prepare.py PHOTOS DATA writes the training set, Feast's source and the pretrained weights to the folder DATA.
 
-PHOTOS has the photos and their labels.csv. The sellers are made up: each one mostly lists one kind of product.
+PHOTOS has more than 40 photos, and a labels.csv with the columns file, class (from 0) and label. The weights come from
+the Hugging Face Hub. The sellers are made up: each one mostly lists one kind of product.
 """
 
 import os
@@ -9,6 +10,8 @@ import shutil
 import sys
 import tempfile
 
+if len(sys.argv) != 3:
+    sys.exit(__doc__)
 photos, data = (pathlib.Path(arg).resolve() for arg in sys.argv[1:3])
 os.environ.update(SHOP_DATA=str(data), HF_HUB_DISABLE_TELEMETRY="1")
 

@@ -4,8 +4,10 @@
 set -euo pipefail
 
 [[ ${2:-} = @(status|promote) ]] || { echo "usage: recover.sh DIR status|promote [FLAG…]" >&2; exit 1; }
+[ -r "$1/env" ] || { echo "recover: cannot read $1/env: use the DIR of install.sh" >&2; exit 1; }
 allocs() { nomad job allocs -t "{{range .}}{{if eq .$2}}{{.ID}} {{end}}{{end}}" "rxvision-$1"; }
-alloc=$(allocs servers 'ClientStatus "running"')
+alloc=$(allocs servers 'ClientStatus "running"') && [ -n "$alloc" ] ||
+	{ echo "recover: found no running server: NOMAD_ADDR must be the site's Nomad, not the region" >&2; exit 1; }
 address=$(nomad alloc status -t '{{range .AllocatedResources.Shared.Ports}}
 	{{- if eq .Label "http"}}{{.HostIP}}:{{.Value}}{{end}}{{end}}' "${alloc%% *}")
 dir=$1

@@ -12,6 +12,9 @@ export DATA=${DATA:-/srv/shop} PYTHON_ENV=${PYTHON_ENV:-/opt/reference} S3_REGIO
 export NOMAD_VAR_gateways=3 NOMAD_VAR_cdn_inference_port=9443
 export NOMAD_VAR_cdn_networks="[\"$NETWORK\"]" NOMAD_VAR_trusted_proxies="[\"$NETWORK\"]"
 
+# Each agent's share of its host has room for two replicas, and a third during an update.
+export NOMAD_VAR_cpu=${NOMAD_VAR_cpu:-8000} NOMAD_VAR_memory=${NOMAD_VAR_memory:-8192}
+
 # Models, checkpoints and the backup
 s3_options="region=$S3_REGION&use_path_style=true&endpoint"
 export NOMAD_VAR_blobs="s3://$SITE?prefix=blobs/&$s3_options=$S3_URL" NOMAD_VAR_blobs_secret=rxvision-kv/data/blobs

@@ -297,11 +297,12 @@ func (a *architecture) checkAccess() {
 	deployer := "export NOMAD_TOKEN=" + a.deployer + "; "
 	for script, want := range map[string]string{
 		deployer + "rxvision model promote products candidate 1; rxvision model show products": "candidate",
-		deployer + "nomad job run train.nomad.hcl":                                             "403",
-		deployer + "nomad job stop products":                                                   "403",
-		deployer + "nomad var put other a=b":                                                   "403",
-		deployer + "nomad node status":                                                         "403",
-		deployer + "nomad acl token create -type management":                                   "403",
+		deployer + "nomad job status":                        "products +service",
+		deployer + "nomad job run train.nomad.hcl":           "403",
+		deployer + "nomad job stop products":                 "403",
+		deployer + "nomad var put other a=b":                 "403",
+		deployer + "nomad node status":                       "403",
+		deployer + "nomad acl token create -type management": "403",
 
 		// The refusal must get through the load balancer, although the body is still being sent.
 		deployer + "for i in {1..8}; do rxvision model push other ../fashion/*.onnx; done": `^(.*denied\n?){8}$`,

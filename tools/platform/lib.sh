@@ -5,13 +5,16 @@ say() { printf 'platform: %3d s  %s\n' "$SECONDS" "$*"; }
 
 # await WHAT COMMAND… repeats the command until it succeeds, for at most $PATIENCE seconds or five minutes.
 await() {
-	local what=$1 start=$SECONDS deadline=$((SECONDS + ${PATIENCE:-300})) out
+	local what=$1 start=$SECONDS deadline=$((SECONDS + ${PATIENCE:-300})) report=$((SECONDS + 30)) out
 	shift
 	until out=$("$@" 2>&1); do
 		if ((SECONDS > deadline)); then
 			tail -n 20 "$dir"/logs/* "$dir"/nomad/alloc/*/alloc/logs/*.stderr.* >&2 || true
 			echo "platform: timed out waiting for $what: $out" >&2
 			exit 1
+		elif ((SECONDS >= report)); then
+			say "still waiting for $what" >&2
+			report=$((SECONDS + 30))
 		fi
 		sleep "$((SECONDS - start < 10 ? 0 : 2)).2"
 	done

@@ -4,7 +4,10 @@ set -euo pipefail
 world=$(dirname "$(dirname "$(readlink -f "$0")")")
 
 fail() { echo "site: $*" >&2; exit 1; }
-first_process() { pgrep -of "^bash tools/platform/site.sh $world $1 " || fail "$1 is not running: use east or west"; }
+first_process() {
+	[[ $1 = @(east|west) ]] || fail "unknown site \"$1\": use east or west"
+	pgrep -of "^bash tools/platform/site.sh $world $1 " || fail "$1 is not running"
+}
 
 case ${1:-}/$# in
 start-standby/1)
