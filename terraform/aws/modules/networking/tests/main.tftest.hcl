@@ -125,7 +125,7 @@ run "clients_operators_and_peer" {
   }
 
   assert {
-    condition     = toset([for r in aws_vpc_security_group_ingress_rule.cidr : r.from_port if r.cidr_ipv4 == "192.0.2.9/32"]) == toset([443, 7646])
+    condition     = toset([for r in aws_vpc_security_group_ingress_rule.cidr : r.from_port if r.cidr_ipv4 == "192.0.2.9/32"]) == toset([443, 7646, 7649])
     error_message = "After a fail-over, the other site's hosts must reach this load balancer."
   }
 
