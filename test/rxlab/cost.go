@@ -201,10 +201,10 @@ func comparePolicies(ctx context.Context, day sim.CostDay, sweep bool) (runs []c
 func drawCosts(runs []costRun) []byte {
 	curves := []string{curveOurs, curveUnmoved, curvePeer}
 	colors := []string{plot.Colors[0], plot.Colors[1], plot.PeerColor}
-	base := math.Floor(runs[0].Paid*0.98/100) * 100
-	height := plot.RoundUp(runs[0].Paid*1.1 - base)
+	base := math.Floor(runs[0].Paid*0.99/100) * 100
+	limit := runs[0].Paid * 1.1
 	runs = slices.DeleteFunc(slices.Clone(runs), func(r costRun) bool {
-		return r.Paid > base+height || !slices.Contains(curves, r.policy)
+		return r.Paid > limit || !slices.Contains(curves, r.policy)
 	})
 	slices.SortStableFunc(runs, func(a, b costRun) int { return cmp.Compare(a.MeanWait, b.MeanWait) })
 
@@ -212,11 +212,12 @@ func drawCosts(runs []costRun) []byte {
 	for i, label := range []string{"p95 wait", "mean wait"} {
 		wait := func(r costRun) float64 { return []float64{r.P95Wait, r.MeanWait}[i] }
 		p := plot.Panel{
-			Out: out, Top: plot.Top + float64(i)*(plot.PanelHeight+plot.PanelGap), YMax: height,
+			Out: out, Top: plot.Top + float64(i)*(plot.PanelHeight+plot.PanelGap),
 			Title: "GPU hours paid per day", XLabel: label,
 		}
 		for _, r := range runs {
 			p.XMax = max(p.XMax, plot.RoundUp(1.1*wait(r)))
+			p.YMax = max(p.YMax, plot.RoundUp(1.1*(r.Paid-base)))
 		}
 		p.Axes([]float64{0, p.XMax / 4, p.XMax / 2, p.XMax * 3 / 4, p.XMax},
 			func(v float64) string { return fmt.Sprintf("%.0f s", v) },
@@ -228,7 +229,7 @@ func drawCosts(runs []costRun) []byte {
 				if r.policy == curve {
 					xs = append(xs, wait(r))
 					ys = append(ys, r.Paid-base)
-					p.Point(wait(r), r.Paid-base, colors[k], r.setting, len(xs) == 1)
+					p.Point(wait(r), r.Paid-base, colors[k], r.setting, len(xs) == 1 && curve != curvePeer)
 				}
 			}
 			p.Line(xs, ys, colors[k], "")
