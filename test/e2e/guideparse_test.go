@@ -102,7 +102,7 @@ func parseGuideBlock(language string, lines []string) ([]guideStep, error) {
 }
 
 func guideCommandContinues(command string) bool {
-	if strings.Contains(command, "<<") {
+	if strings.Contains(strings.ReplaceAll(command, "<<<", ""), "<<") { // a here-string ends with its line
 		return !strings.HasSuffix(command, "\nEOF")
 	}
 	return strings.HasSuffix(command, `\`)
