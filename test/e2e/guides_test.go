@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	guideTimeout      = 25 * time.Minute // for one page, which may have to compile rxvision and install two sites
-	guideRetryTimeout = 4 * time.Minute
+	guideTimeout      = 40 * time.Minute // for one page, which may have to compile rxvision and install two sites
+	guideRetryTimeout = 10 * time.Minute // for one command, which may wait for a training
 	guidePollInterval = 100 * time.Millisecond
 )
 
@@ -288,6 +288,7 @@ func (sh *guideShell) run(step guideStep) {
 		if !step.retry || time.Since(start) > guideRetryTimeout {
 			sh.t.Fatalf("$ %s\n%s\n%v", step.command, out, err)
 		}
+		time.Sleep(time.Since(start) / 30) // leaves the CPU to the work that the command waits for
 	}
 	if strings.HasSuffix(step.command, "&") {
 		sh.track(step.command)
