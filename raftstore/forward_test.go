@@ -119,6 +119,12 @@ func TestFollowerLearnsCommitImmediately(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t)
 	g.grow(3)
+
+	// Raft retries a failed send only with the next entry or after CommitTimeout. Stop all servers before starting any,
+	// so that none keeps a dead connection to another.
+	for _, s := range g.all {
+		mustClose(t, s)
+	}
 	for _, s := range slices.Clone(g.all) {
 		g.restart(s, func(c *Config) { c.commit = 10 * time.Minute })
 	}
@@ -129,12 +135,15 @@ func TestFollowerLearnsCommitImmediately(t *testing.T) {
 			followers = append(followers, s)
 		}
 	}
+
 	index := mustApply(t, leader, register("first")).Index
 	for _, s := range followers {
 		rxtest.Await(t, "the follower has caught up, so raft uses a pipeline", func() bool {
+			mustApply(t, leader, register("retry")) // the follower may have started after the leader's last send
 			return s.raft.LastIndex() >= index
 		})
 	}
+
 	mustApply(t, followers[0], register("heard"))
 	if !hasJob(followers[0], "heard") {
 		t.Error("a follower does not see its own write")
