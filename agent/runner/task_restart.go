@@ -8,11 +8,8 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// Modes of a restart policy.
-const (
-	modeFail  = "fail"
-	modeDelay = "delay"
-)
+// modeDelay is the restart mode that waits for the next interval, instead of failing, once the attempts are used up.
+const modeDelay = "delay"
 
 // The restart delay starts at the policy's delay and doubles with each restart in the policy's interval. It is capped
 // at maxRestartDelay or the policy's delay, whichever is longer. Up to 25% of jitter keeps tasks that crash together
