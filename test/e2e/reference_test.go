@@ -155,13 +155,13 @@ func (a *architecture) startLoad() {
 			l.running.Go(func() { a.load.record(n, a.load.infer) })
 		}
 	})
-	a.count(&a.writes, "slow", time.Second)
+	a.count(&a.writes, "slow")
 }
 
-// count writes ascending numbers to a variable, through the CDN of the site that is active now.
-func (a *architecture) count(journal *shopJournal, name string, interval time.Duration) {
+// count writes ascending numbers to a variable, one a second, through the CDN of the site that is active now.
+func (a *architecture) count(journal *shopJournal, name string) {
 	url := "https://" + a.site.host + "/v1/var/" + name + "?namespace=vision"
-	a.keepWriting(journal, interval, func(r *shopRequest) error {
+	a.keepWriting(journal, time.Second, func(r *shopRequest) error {
 		_, err := a.outside.call(http.MethodPut, url, fmt.Appendf(nil, `{"Items":{"n":"%d"}}`, r.n))
 		return err
 	})
@@ -370,7 +370,7 @@ func (a *architecture) processes(pattern string) map[int]string {
 // soak compares the memory and open files of our processes at the end of the duration with those after a sixth of it.
 func (a *architecture) soak() {
 	start := time.Now()
-	a.count(&shopJournal{}, "soak", time.Second)
+	a.count(&shopJournal{}, "soak")
 	type gauge struct {
 		pid  int
 		name string
@@ -500,7 +500,7 @@ func (a *architecture) database() *pgx.Conn {
 
 // loseSite destroys east during a training, and follows the four steps of the guide.
 func (a *architecture) loseSite() {
-	var rows, variables shopJournal
+	var rows shopJournal
 	db := a.database()
 	_, err := db.Exec(a.t.Context(), "CREATE TABLE writes (n int)")
 	rxtest.Must(a.t, err)
@@ -509,7 +509,11 @@ func (a *architecture) loseSite() {
 		return err
 	})
 	training := a.train(800)
-	a.count(&variables, "counter", 200*time.Millisecond)
+	var counters [10]shopJournal // on an overloaded machine, one writer would leave gaps of seconds
+	for i := range counters {
+		a.count(&counters[i], fmt.Sprint("counter", i))
+		time.Sleep(100 * time.Millisecond)
+	}
 	a.awaitOutput("nomad alloc logs "+training, "saved step 550")
 	loss := time.Now()
 	rxtest.Must(a.t, syscall.Kill(a.first, syscall.SIGKILL))
@@ -529,10 +533,16 @@ func (a *architecture) loseSite() {
 	a.load.cdn.Store(&a.site.host)
 	a.measure("seconds from the promotion to answers through the CDN", a.awaitAnswers()[0].ended.Sub(start).Seconds(), 60)
 
-	kept := a.number(a.run("nomad var get -item n counter"))
-	a.measure("age of the oldest lost write to the state, in seconds", variables.oldestLost(kept, loss).Seconds(), 1)
+	var oldest time.Duration
+	for i := range counters {
+		kept := a.number(a.run(fmt.Sprint("nomad var get -item n counter", i)))
+		oldest = max(oldest, counters[i].oldestLost(a.t, kept, loss))
+	}
+	a.measure("age of the oldest lost write to the state, in seconds", oldest.Seconds(), 1)
+
+	var kept int
 	rxtest.Must(a.t, a.database().QueryRow(a.t.Context(), "SELECT count(*) FROM writes").Scan(&kept))
-	a.measure("age of the oldest lost write to PostgreSQL, in seconds", rows.oldestLost(kept, loss).Seconds(), 10)
+	a.measure("age of the oldest lost write to PostgreSQL, in seconds", rows.oldestLost(a.t, kept, loss).Seconds(), 10)
 
 	if _, step := a.awaitTraining(training); step <= 400 {
 		a.t.Errorf("the training resumed at step %d, want a checkpoint after step 400", step)

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"testing"
 	"time"
 
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -68,7 +69,15 @@ func (j *shopJournal) since(start time.Time) (succeeded, failed []shopRequest) {
 }
 
 // oldestLost returns the age, at the time of a loss, of the first acknowledged write after the number kept.
-func (j *shopJournal) oldestLost(kept int, loss time.Time) time.Duration {
+// It fails the test if the writes had stopped before the loss, because none could then have been lost.
+func (j *shopJournal) oldestLost(t *testing.T, kept int, loss time.Time) time.Duration {
+	t.Helper()
+	recent, _ := j.since(loss.Add(-30 * time.Second))
+	t.Logf("%d writes were acknowledged in the 30 s before the loss", len(recent))
+	if len(recent) == 0 {
+		t.Error("the writes had stopped")
+	}
+
 	acknowledged, _ := j.since(time.Time{})
 	if i := slices.IndexFunc(acknowledged, func(r shopRequest) bool { return r.n > kept }); i >= 0 {
 		return max(0, loss.Sub(acknowledged[i].ended))
