@@ -527,6 +527,14 @@ func (b *balancer) startLoad() *balancerLoad {
 			return operator.expect(http.MethodPut, url, `{"Items":{"k":"v"}}`, "200 ")
 		}
 	}
+	// Go leaves a connection open if GOAWAY arrives between two requests. The old HAProxy must exit nevertheless.
+	for i := range 10 {
+		poller := b.client("127.0.0.1", 2)
+		requests[fmt.Sprint("API poll ", i)] = func(int) error {
+			time.Sleep(300 * time.Millisecond)
+			return poller.expect(http.MethodGet, b.api+"/v1/status/leader", "", "200 ")
+		}
+	}
 	return b.startRequests(requests)
 }
 
