@@ -2,6 +2,9 @@ module github.com/rxvision/rxvision
 
 go 1.26.0
 
+// Packages that the long tests unpack there contain Go files.
+ignore ./out
+
 require (
 	github.com/Azure/azure-sdk-for-go/sdk/azcore v1.23.1
 	github.com/Azure/azure-sdk-for-go/sdk/storage/azblob v1.8.0
