@@ -144,7 +144,7 @@ func service(t *testing.T, tasks ...*cluster.Task) (*cluster.Job, *cluster.Alloc
 		AllocatedResources: &cluster.AllocatedResources{
 			Tasks: map[string]*cluster.AllocatedTaskResources{},
 			Shared: cluster.AllocatedSharedResources{Ports: []cluster.PortMapping{
-				{Label: "http", Value: freePort(t), HostIP: "127.0.0.1"},
+				{Label: "http", Value: rxtest.FreePort(t), HostIP: "127.0.0.1"},
 			}},
 		},
 	}
@@ -154,16 +154,6 @@ func service(t *testing.T, tasks ...*cluster.Task) (*cluster.Job, *cluster.Alloc
 		}
 	}
 	return j, a
-}
-
-func freePort(t *testing.T) int {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().(*net.TCPAddr).Port
 }
 
 func hasEvent(a *cluster.Allocation, task, kind, text string) bool {

@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // testTimeout limits every wait in these tests. It is not a performance requirement.
@@ -62,7 +63,7 @@ func newFleetServer(t *testing.T) *fleetServer {
 		reported: map[string]*cluster.Allocation{}, responses: map[string]chan *pb.AnswerChunk{},
 		blobs: map[string][]byte{},
 	}
-	s.listen(t, "127.0.0.1:0")
+	s.listen(t, rxtest.FreeAddr(t))
 	t.Cleanup(func() { s.grpc.Stop() })
 	return s
 }

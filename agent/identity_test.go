@@ -90,7 +90,7 @@ func newSecureFleet(t *testing.T) *secureFleet {
 	rxtest.Must(s.t, err)
 	rxtest.Must(s.t, pki.Create(s.path("ca.pem"), s.ca.CertPEM(), pki.ModeCert))
 	s.material = s.issue(s.ca, pki.RoleServer, "s1")
-	s.serve("127.0.0.1:0")
+	s.serve(rxtest.FreeAddr(t))
 	return s
 }
 

@@ -65,7 +65,7 @@ func (s *fleetServer) runInHostMode(t *testing.T, namespace, user string) *clust
 
 // addPort maps a new host port and returns its address.
 func addPort(t *testing.T, alloc *cluster.Allocation, label, ip string, to int) string {
-	p := cluster.PortMapping{Label: label, HostIP: ip, Value: freePort(t), To: to}
+	p := cluster.PortMapping{Label: label, HostIP: ip, Value: rxtest.FreePort(t), To: to}
 	alloc.AllocatedResources.Shared.Ports = append(alloc.AllocatedResources.Shared.Ports, p)
 	return net.JoinHostPort(ip, strconv.Itoa(p.Value))
 }

@@ -2,7 +2,6 @@ package gateway
 
 import (
 	"io"
-	"net"
 	"net/http"
 	"strconv"
 	"strings"
@@ -11,6 +10,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // TestRetriesAreBudgeted checks that retries add little load when every replica drops its connections.
@@ -73,12 +73,7 @@ func TestRetryAfterDeadReplica(t *testing.T) {
 		_, _ = w.Write([]byte("half"))
 		panic(http.ErrAbortHandler)
 	})
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	dead := l.Addr().String()
-	l.Close()
+	dead := rxtest.FreeAddr(t)
 	r.send(routesFor(nil, dead, draining, breaking, good))
 	awaitRoutes(t, g, ready(4))
 	for range 40 {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/pki"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // authority issues test certificates for a region.
@@ -86,7 +87,7 @@ func TestWorkerIdentityIsVerified(t *testing.T) {
 		return func(w http.ResponseWriter, req *http.Request) { n.Add(1); echo(w, req) }
 	}
 	// The route has two allocations. Another job's worker has taken over the second one's address.
-	good, server := a.secureWorker("127.0.0.1:0", a.material(pki.RoleWorker, "alloc-0"), count(&requests))
+	good, server := a.secureWorker(rxtest.FreeAddr(t), a.material(pki.RoleWorker, "alloc-0"), count(&requests))
 	bad, _ := a.secureWorker("127.0.0.1:0", a.material(pki.RoleWorker, "alloc-of-another-job"), count(&impostor))
 	g, srv := startGateway(t, r, func(c *Config) {
 		c.Hold = 100 * time.Millisecond

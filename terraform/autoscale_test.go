@@ -3,7 +3,6 @@ package terraform
 import (
 	"bytes"
 	"errors"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -28,13 +27,13 @@ type region struct {
 func startRegion(t *testing.T, env []string) *region {
 	program, err := filepath.Abs("../out/bin/rxvision")
 	check(t, err)
-	address := freeAddress(t)
+	address := rxtest.FreeAddr(t)
 	r := &region{t: t, program: program, dir: t.TempDir()}
 	r.env = slices.Concat(os.Environ(), env, []string{"NOMAD_ADDR=https://" + address, "NOMAD_CACERT=ca.pem"})
 	r.run("tls", "ca", "create")
 	r.run("tls", "cert", "create", "--server", "--name", "s1", "--additional-ip", "127.0.0.1")
 	stop := r.start("server", "--name", "s1", "--data-dir", "s1",
-		"--http-addr", address, "--rpc-addr", freeAddress(t), "--raft-addr", freeAddress(t),
+		"--http-addr", address, "--rpc-addr", rxtest.FreeAddr(t), "--raft-addr", rxtest.FreeAddr(t),
 		"--tls-ca", "ca.pem", "--tls-cert", "s1.pem", "--tls-key", "s1-key.pem",
 		"--node-ca-cert", "node-ca.pem", "--node-ca-key", "node-ca-key.pem")
 	t.Cleanup(stop)
@@ -131,11 +130,4 @@ func addNodeOnDemand(t *testing.T, aws *simulator, region string) {
 	if got, want := nodes(), []string{"g4dn.xlarge", "m6i.large"}; !slices.Equal(got, want) {
 		t.Errorf("got the nodes %v, want %v", got, want)
 	}
-}
-
-func freeAddress(t *testing.T) string {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
-	defer listener.Close()
-	return listener.Addr().String()
 }

@@ -643,19 +643,13 @@ func (s *blockingModel) open(
 }
 
 func TestNotReadyWhileLoading(t *testing.T) {
-	addr := make(chan string, 1)
+	addr := rxtest.FreeAddr(t)
 	loaded := make(chan struct{})
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	addr <- listener.Addr().String()
-	listener.Close()
-	client := &oip.Client{BaseURL: "http://" + <-addr, HTTP: &http.Client{Transport: new(http.Transport)}}
+	client := &oip.Client{BaseURL: "http://" + addr, HTTP: &http.Client{Transport: new(http.Transport)}}
 	defer client.HTTP.CloseIdleConnections()
 	done := make(chan *testWorker)
 	go func() {
-		done <- startWith(t, "path", func(c *Config) { c.Listen = strings.TrimPrefix(client.BaseURL, "http://") },
+		done <- startWith(t, "path", func(c *Config) { c.Listen = addr },
 			func(context.Context, Model, *Config, *statistics, *slog.Logger) (*model, error) {
 				<-loaded
 				return &model{

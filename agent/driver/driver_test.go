@@ -9,7 +9,6 @@ import (
 	"io"
 	"log/slog"
 	"maps"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -512,17 +511,6 @@ func TestOwner(t *testing.T) {
 	}
 }
 
-// freePort returns an unused port.
-func freePort(t *testing.T) int {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().(*net.TCPAddr).Port
-}
-
 func TestWorkersUseTheirGPU(t *testing.T) {
 	got := gpuArgs([]*cluster.AllocatedDevice{{DeviceIDs: []string{"GPU-a"}, MiB: 4096}}, true)
 	if want := []string{"-provider", "cuda", "-provider", "cpu", "-gpu-memory", "4294967296"}; !slices.Equal(got, want) {
@@ -542,7 +530,7 @@ func TestONNXEnsemble(t *testing.T) {
 	k := &stateRecorder{}
 	c := config(t, &cluster.Task{Driver: DriverONNX, Model: n.ensemble("a graph")},
 		map[string]any{"model": "m", "port": "http-api"}, k)
-	c.Alloc.AllocatedResources.Shared.Ports[0].Value = freePort(t)
+	c.Alloc.AllocatedResources.Shared.Ports[0].Value = rxtest.FreePort(t)
 	h := start(t, n, DriverONNX, c)
 	files := queryWorker(t, h.State().Address).Files
 	want := map[string]string{
@@ -690,7 +678,7 @@ func testONNX(t *testing.T, n *node, spare bool) {
 	c := config(t, spec, map[string]any{
 		"model": "m@production", "port": "serve", "threads": 2, "max_body_bytes": 200 << 20, "max_batch_size": 4,
 	}, k)
-	port := freePort(t)
+	port := rxtest.FreePort(t)
 	c.Alloc.AllocatedResources.Shared.Ports = []cluster.PortMapping{{Label: "serve", Value: port, HostIP: "127.0.0.1"}}
 	var notices []string
 	c.Notice = func(text string) { notices = append(notices, text) }
@@ -761,7 +749,7 @@ func TestONNXFetchIsRetried(t *testing.T) {
 		return io.NopCloser(bytes.NewReader(content[offset:])), nil
 	}
 	c := config(t, &cluster.Task{Driver: DriverONNX, Model: ref}, map[string]any{"model": "m", "port": "http-api"}, k)
-	c.Alloc.AllocatedResources.Shared.Ports[0].Value = freePort(t)
+	c.Alloc.AllocatedResources.Shared.Ports[0].Value = rxtest.FreePort(t)
 	start(t, n, DriverONNX, c)
 
 	n.fetch = func(blob.Digest, int64) (io.ReadCloser, error) { return nil, errors.New("no server") }

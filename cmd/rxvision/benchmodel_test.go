@@ -14,18 +14,15 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/cli"
-	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
 
 // startWorker runs a worker until the test ends and returns its address.
-func startWorker(t *testing.T, file, model string) (addr string) {
+func startWorker(t *testing.T, file, model string) string {
 	t.Helper()
-	addr, err := local.FreeAddr()
-	if err != nil {
-		t.Fatal(err)
-	}
+	addr := rxtest.FreeAddr(t)
 	startServing(t, &oip.Client{BaseURL: "http://" + addr}, nil, "worker", "--file", file,
 		"--model", model, "--listen", addr)
 	return addr

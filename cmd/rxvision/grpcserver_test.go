@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
 
@@ -20,10 +20,7 @@ func startBoth(t *testing.T) map[string]string {
 	t.Helper()
 	addrs := map[string]string{}
 	for _, name := range []string{"worker", "gateway"} {
-		addr, err := local.FreeAddr()
-		if err != nil {
-			t.Fatal(err)
-		}
+		addr := rxtest.FreeAddr(t)
 		addrs[name] = addr
 		client := &oip.Client{BaseURL: "http://" + addr}
 		if name == "worker" {

@@ -12,7 +12,6 @@ import (
 	"testing"
 
 	"github.com/rxvision/rxvision/internal/cli"
-	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
@@ -72,10 +71,7 @@ func TestImageFlags(t *testing.T) {
 		{[]string{"--mean", "1,0.5,0.9"}, "red "},  // subtracted from the channel means 1, 0 and 0.5
 		{[]string{"--mean", "1,0.5,0.3"}, "blue "}, // a lower --mean for blue changes the result
 	} {
-		addr, err := local.FreeAddr()
-		if err != nil {
-			t.Fatal(err)
-		}
+		addr := rxtest.FreeAddr(t)
 		startServing(t, &oip.Client{BaseURL: "http://" + addr}, nil,
 			append([]string{
 				"serve", colorModel(t), "--model", "m", "--listen", addr, "--labels", labels, "--image-size", "8",

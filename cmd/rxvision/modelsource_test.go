@@ -5,7 +5,6 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
@@ -37,8 +36,7 @@ func TestServeExports(t *testing.T) {
 		"mlflow": onnxtest.Export(t, "mlflow"),
 	} {
 		t.Run(name, func(t *testing.T) {
-			addr, err := local.FreeAddr()
-			rxtest.Must(t, err)
+			addr := rxtest.FreeAddr(t)
 			client := &oip.Client{BaseURL: "http://" + addr}
 			startServing(t, client, nil, "serve", "--listen", addr, path)
 			if _, err := client.Metadata(t.Context(), name, ""); err != nil {

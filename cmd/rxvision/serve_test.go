@@ -20,9 +20,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/rxvision/rxvision/internal/cli"
-	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
 
@@ -62,10 +62,7 @@ func TestServeWithTLSAndTokens(t *testing.T) {
 	web := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}, ForceAttemptHTTP2: true}
 	t.Cleanup(web.CloseIdleConnections)
 
-	addr, err := local.FreeAddr()
-	if err != nil {
-		t.Fatal(err)
-	}
+	addr := rxtest.FreeAddr(t)
 	_, port, _ := strings.Cut(addr, ":")
 	anonymous := &oip.Client{BaseURL: "https://" + addr, HTTP: &http.Client{Transport: web}}
 	startServing(t, anonymous, nil, "serve", file, "--model", "echo", "--listen", "0.0.0.0:"+port,
@@ -145,10 +142,7 @@ func TestServeWithTLSAndTokens(t *testing.T) {
 func TestServeWarnsWhenExposed(t *testing.T) {
 	var output bytes.Buffer
 	t.Run("serve", func(t *testing.T) {
-		addr, err := local.FreeAddr()
-		if err != nil {
-			t.Fatal(err)
-		}
+		addr := rxtest.FreeAddr(t)
 		_, port, _ := strings.Cut(addr, ":")
 		startServing(t, &oip.Client{BaseURL: "http://" + addr}, &output,
 			"serve", onnxtest.Identity(onnxtest.Float, []int64{-1}).Write(t), "--listen", "0.0.0.0:"+port)

@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"testing"
 	"time"
+
+	"github.com/rxvision/rxvision/internal/freeport"
 )
 
 const (
@@ -34,6 +36,20 @@ func Await(tb testing.TB, what string, ok func() bool) {
 		}
 		time.Sleep(min(time.Millisecond+waited/20, maxPause))
 	}
+}
+
+// FreePort returns an unused TCP port that no other test gets, in this process or another.
+func FreePort(tb testing.TB) int {
+	tb.Helper()
+	port, err := freeport.Reserve()
+	Must(tb, err)
+	return port
+}
+
+// FreeAddr is like FreePort, but returns the loopback address with that port.
+func FreeAddr(tb testing.TB) string {
+	tb.Helper()
+	return "127.0.0.1:" + strconv.Itoa(FreePort(tb))
 }
 
 // Seed returns and logs the seed for a randomized test: RXVISION_TEST_SEED if it is set, and otherwise a new one.

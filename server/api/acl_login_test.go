@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"os/exec"
@@ -259,11 +258,8 @@ func (l *loginTest) addOIDC(redirect string) *nomad.ACLAuthMethod {
 
 func TestCommandLineOIDCLogin(t *testing.T) {
 	l := newLoginTest(t)
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	rxtest.Must(t, err)
-	callback := listener.Addr().String()
+	callback := rxtest.FreeAddr(t)
 	l.addOIDC("http://" + callback + "/oidc/callback")
-	listener.Close()
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

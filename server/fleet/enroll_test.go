@@ -29,6 +29,7 @@ import (
 	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/pki"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // secure is a running Server that requires mTLS, together with its region's CAs.
@@ -558,11 +559,9 @@ func TestHolderEnrollsAndRenews(t *testing.T) {
 	caFile := filepath.Join(t.TempDir(), "ca.pem")
 	ok(t, pki.Create(caFile, s.ca.CertPEM(), pki.ModeCert))
 	secret := s.token(nil)
-	gone, err := net.Listen("tcp", "127.0.0.1:0") // unreachable servers are skipped
-	ok(t, err)
-	gone.Close()
 	tokens := 0
-	servers := []string{gone.Addr().String(), s.addr}
+	gone := rxtest.FreeAddr(t) // unreachable servers are skipped
+	servers := []string{gone, s.addr}
 	remote := &bootstrap.Remote{
 		Servers: func() []string { return servers },
 		Role:    pki.RoleNode, Name: nodeA, NodeName: "n-" + nodeA,
@@ -593,7 +592,7 @@ func TestHolderEnrollsAndRenews(t *testing.T) {
 	ok(t, err)
 	csr, err := pki.NewCSR(key)
 	ok(t, err)
-	for _, servers = range [][]string{nil, {gone.Addr().String()}, {s.addr}} { // each renewal uses the current addresses
+	for _, servers = range [][]string{nil, {gone}, {s.addr}} { // each renewal uses the current addresses
 		reachable := slices.Contains(servers, s.addr)
 		ctx, cancel := context.WithTimeout(t.Context(), map[bool]time.Duration{true: testTimeout, false: minLag}[reachable])
 		_, err := remote.Renew(ctx, h.Material().Client(pki.Only(pki.RoleServer)), csr, nil)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/raftstore"
 	"github.com/rxvision/rxvision/test/swarm"
 )
@@ -50,17 +51,6 @@ func (n storeNet) Servers() (ids []string) {
 }
 
 func (n storeNet) Dial(ctx context.Context, id string) (net.Conn, error) { return n.DialPeer(ctx, id) }
-
-// freePort returns an address that was free a moment ago.
-func freePort(t *testing.T) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
-}
 
 func startReal(t *testing.T, i int, raft string, join []string) *realServer {
 	t.Helper()
@@ -107,7 +97,7 @@ func startReal(t *testing.T, i int, raft string, join []string) *realServer {
 func TestRealServers(t *testing.T) {
 	var addrs, rpcs []string
 	for range 3 {
-		addrs = append(addrs, freePort(t))
+		addrs = append(addrs, rxtest.FreeAddr(t))
 	}
 	var servers []*realServer
 	for i, a := range addrs {

@@ -7,8 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -161,27 +159,9 @@ func tail(path string, n int) string {
 	return string(b[max(0, len(b)-n):])
 }
 
-// givenPorts holds the ports that freeAddr has returned. Their servers may not have bound them yet.
-var givenPorts sync.Map
+func freeAddr(t testing.TB) string { return rxtest.FreeAddr(t) }
 
-// freeAddr returns an unused loopback address. The port is below the ranges used for allocations and outgoing
-// connections, so neither can take the port before the server binds it.
-func freeAddr(t testing.TB) string {
-	const lowest, ports = 10_000, 10_000
-	for range 100 {
-		port := lowest + rand.N(ports)
-		if _, taken := givenPorts.LoadOrStore(port, true); taken {
-			continue
-		}
-		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
-		if err == nil {
-			defer l.Close()
-			return l.Addr().String()
-		}
-	}
-	t.Fatal("no port is free")
-	return ""
-}
+func freePort(t testing.TB) string { return strconv.Itoa(rxtest.FreePort(t)) }
 
 func (p *platform) flags() []string {
 	var out []string

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"strings"
@@ -112,11 +111,6 @@ func jobsClient(t *testing.T, url string) *nomadapi.Jobs {
 	}
 	t.Cleanup(client.Close)
 	return client.Jobs()
-}
-
-func freePort(t *testing.T) string {
-	_, port, _ := net.SplitHostPort(freeAddr(t))
-	return port
 }
 
 // startNomadServer starts a Nomad server without clients and returns its URL. It does not wait for the server.

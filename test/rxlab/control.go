@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -150,7 +151,7 @@ func (b *benchFlags) newControlPlane(ctx context.Context, dir, prefix string, n 
 	for i := range n {
 		s := &benchServer{name: prefix + strconv.Itoa(i+1)}
 		for _, addr := range []*string{&s.http, &s.rpc, &s.raft} {
-			if *addr, err = local.FreeAddr(); err != nil {
+			if *addr, err = freeport.Addr(); err != nil {
 				return nil, err
 			}
 		}

@@ -21,7 +21,7 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/feast"
 	"github.com/rxvision/rxvision/internal/cli/bench"
-	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/sleep"
@@ -77,8 +77,8 @@ func (g *featuresBench) run(ctx context.Context, out io.Writer) (err error) {
 	l := launcher{dir: dir}
 	environment, err := filepath.Abs(g.environment)
 	script, err2 := filepath.Abs(filepath.Join(g.dir, "test/rxlab/testdata/features.py"))
-	redisAddr, err3 := local.FreeAddr()
-	feastAddr, err4 := local.FreeAddr()
+	redisAddr, err3 := freeport.Addr()
+	feastAddr, err4 := freeport.Addr()
 	if err := errors.Join(err, err2, err3, err4); err != nil {
 		return err
 	}

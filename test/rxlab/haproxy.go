@@ -23,6 +23,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/proc"
 )
@@ -212,7 +213,7 @@ func (b *balancer) createCertificates(ctx context.Context) (*x509.CertPool, erro
 
 // addGateway starts a gateway, registers it once it is ready, and waits until HAProxy uses it.
 func (b *balancer) addGateway(ctx context.Context) error {
-	addr, err := local.FreeAddr()
+	addr, err := freeport.Addr()
 	if err != nil {
 		return err
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -113,7 +114,7 @@ func agentName(i int) string { return "agent-" + strconv.Itoa(i) }
 
 // startAgent starts an agent. Unless keepTasks is set, SIGTERM also stops its tasks.
 func (l *livenessBench) startAgent(i int, keepTasks bool) error {
-	addr, err := local.FreeAddr()
+	addr, err := freeport.Addr()
 	if err != nil {
 		return err
 	}

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/proc"
 )
 
@@ -135,7 +136,7 @@ func (n *peer) startCluster(ctx context.Context, dir string) (err error) {
 // freePorts fills ports with the numbers of unused loopback ports.
 func freePorts(ports []string) error {
 	for i := range ports {
-		addr, err := local.FreeAddr()
+		addr, err := freeport.Addr()
 		if err != nil {
 			return err
 		}

@@ -23,7 +23,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/rxvision/rxvision/internal/cli/bench"
-	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/sleep"
@@ -203,7 +203,7 @@ func (p *photoBench) startTriton(ctx context.Context, dir string) (_ photoServer
 	model, err1 := filepath.Abs(p.modelFile())
 	program, err2 := filepath.Abs(p.triton)
 	config, err3 := os.ReadFile(filepath.Join(p.dir, "tools/triton/photos/config.pbtxt"))
-	addr, err4 := local.FreeAddr()
+	addr, err4 := freeport.Addr()
 	config = fmt.Appendf(config, "instance_group [{ kind: KIND_CPU, count: %d }]\n", runtime.GOMAXPROCS(0))
 	if err := errors.Join(err1, err2, err3, err4,
 		os.CopyFS(folder, os.DirFS(filepath.Join(p.dir, "tools/triton/photos"))),

@@ -14,6 +14,7 @@ import (
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/proc"
 )
 
@@ -34,7 +35,7 @@ func (b *benchFlags) startPlatform(ctx context.Context, dir string, flags ...str
 	}
 	var raft string
 	for _, addr := range []*string{&p.ServerAddr, &p.rpcAddr, &raft, &p.AgentAddr, &p.GatewayAddr} {
-		if *addr, err = local.FreeAddr(); err != nil {
+		if *addr, err = freeport.Addr(); err != nil {
 			return nil, err
 		}
 	}

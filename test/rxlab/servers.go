@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/internal/proc"
 )
@@ -40,7 +41,7 @@ func (b *serveBench) start(ctx context.Context, name string, m *serveModel) (*co
 	if name == ourGateway {
 		return b.platform.serve(ctx, m)
 	}
-	addr, err := local.FreeAddr()
+	addr, err := freeport.Addr()
 	if err != nil {
 		return nil, err
 	}
@@ -49,7 +50,7 @@ func (b *serveBench) start(ctx context.Context, name string, m *serveModel) (*co
 	spec := proc.Spec{Path: b.self, Env: os.Environ(), Dir: b.dir, DieWithParent: true}
 	switch name {
 	case peerGo:
-		grpc, err := local.FreeAddr()
+		grpc, err := freeport.Addr()
 		if err != nil {
 			return nil, err
 		}
@@ -156,7 +157,7 @@ http {
 
 // startNginx starts nginx in front of c's worker.
 func (b *serveBench) startNginx(ctx context.Context, c *contender, id string) error {
-	addr, err := local.FreeAddr()
+	addr, err := freeport.Addr()
 	if err != nil {
 		return err
 	}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/test/swarm"
 )
@@ -59,7 +60,7 @@ func (c *recoveryFlags) startSites(ctx context.Context, dir string, servers int)
 	if err := os.MkdirAll(g.bucketDir, 0o700); err != nil {
 		return nil, err
 	}
-	s3Addr, err := local.FreeAddr()
+	s3Addr, err := freeport.Addr()
 	if err != nil {
 		return nil, err
 	}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/freeport"
 	"github.com/rxvision/rxvision/internal/vault"
 )
 
@@ -216,7 +217,7 @@ func (rootTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 }
 
 func (c *templateFlags) startVault(ctx context.Context, dir string) (*benchVault, error) {
-	address, err := local.FreeAddr()
+	address, err := freeport.Addr()
 	if err != nil {
 		return nil, err
 	}

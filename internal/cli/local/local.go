@@ -3,9 +3,6 @@
 package local
 
 import (
-	"fmt"
-	"math/rand/v2"
-	"net"
 	"os"
 	"path/filepath"
 )
@@ -63,18 +60,4 @@ func CUDADir() string {
 func FileExists(path string) bool {
 	info, err := os.Stat(path)
 	return err == nil && info.Mode().IsRegular()
-}
-
-// FreeAddr returns an unused loopback address. Its port is below the ephemeral range, so a benchmark's outgoing
-// connections cannot take the port while the server is starting or restarting.
-func FreeAddr() (string, error) {
-	const lowest, ports, tries = 20_000, 12_000, 100
-	var err error
-	for range tries {
-		var l net.Listener
-		if l, err = net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", lowest+rand.N(ports))); err == nil {
-			return l.Addr().String(), l.Close()
-		}
-	}
-	return "", err
 }

@@ -38,10 +38,7 @@ type Server struct {
 func Start(tb testing.TB) *Server {
 	tb.Helper()
 	s := &Server{tb: tb, program: rxtest.Tool(tb, "victoria-logs"), dir: tb.TempDir()}
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	s.check(err)
-	s.addr = l.Addr().String()
-	s.check(l.Close())
+	s.addr = rxtest.FreeAddr(tb)
 	s.URL = "http://" + s.addr
 	s.User = user
 	s.PasswordFile = filepath.Join(s.dir, "password")
