@@ -181,7 +181,7 @@ func TestTaskLifecycle(t *testing.T) {
 	a := startAgent(t, testConfig(t, s))
 	stopTasksOnCleanup(t, s, a)
 	j, alloc := service(t, shell("t",
-		`echo "hello from $NOMAD_ALLOC_ID"; trap 'echo bye; exit 0' INT; while :; do sleep 0.05; done`))
+		`trap 'echo bye; exit 0' INT; echo "hello from $NOMAD_ALLOC_ID"; while :; do sleep 0.05; done`))
 	s.run(j, alloc)
 	got := s.waitStatus(t, allocID, cluster.AllocClientRunning)
 	if got.ClientDescription != "Tasks are running" || got.Epoch != 10 || got.TaskStates["t"].StartedAt == 0 {
@@ -227,12 +227,18 @@ func logsCall(task string, follow bool) *pb.Call {
 	}
 }
 
+// waitLog waits until a task has written want and the agent has reported the task's first start. These happen in either
+// order, and the agent neither signals nor measures a task until it has recorded the start.
 func waitLog(t *testing.T, s *fleetServer, task, want string) {
 	t.Helper()
 	var got []byte
 	rxtest.Await(t, fmt.Sprintf("log %q", want), func() bool {
 		got, _, _ = s.request(t, logsCall(task, false))
 		return string(got) == want
+	})
+	s.wait(t, "the start of task "+task, func() bool {
+		a := s.reported[allocID]
+		return a != nil && a.TaskStates[task] != nil && a.TaskStates[task].StartedAt != 0
 	})
 }
 
@@ -354,7 +360,6 @@ func TestRestartAndSignalCalls(t *testing.T) {
 	j, alloc := service(t, shell("t", `trap 'echo hup' HUP; trap 'exit 0' INT; echo up; while :; do sleep 0.05; done`))
 	s.run(j, alloc)
 	waitLog(t, s, "t", "up\n")
-	s.waitStatus(t, allocID, cluster.AllocClientRunning) // wait until the agent has recorded the start
 	signal := func(name string) error {
 		_, _, err := s.request(t, &pb.Call{
 			Request: &pb.Call_Signal{Signal: &pb.SignalRequest{AllocId: allocID, Signal: name}},

@@ -21,8 +21,8 @@ func TestPreemptionNotice(t *testing.T) {
 	s := newFleetServer(t)
 	stopTasksOnCleanup(t, s, startAgent(t, testConfig(t, s)))
 	j, alloc := service(t, shell("t",
-		`echo "from step $RX_CHECKPOINT_STEP at $RX_CHECKPOINT_PATH, rank $RX_GANG_RANK of $RX_GANG_SIZE"
-trap 'echo "{\"step\": 42, \"path\": \"/ckpt/42\"}" > $NOMAD_TASK_DIR/rx_checkpoint.json; exit 3' USR1
+		`trap 'echo "{\"step\": 42, \"path\": \"/ckpt/42\"}" > $NOMAD_TASK_DIR/rx_checkpoint.json; exit 3' USR1
+echo "from step $RX_CHECKPOINT_STEP at $RX_CHECKPOINT_PATH, rank $RX_GANG_RANK of $RX_GANG_SIZE"
 while :; do sleep 0.05; done`))
 	alloc.Checkpoints = map[string]*cluster.Checkpoint{"t": {Step: 7, Path: "/ckpt/7", Time: 1}}
 	g := j.TaskGroups[0]

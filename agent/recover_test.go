@@ -277,7 +277,7 @@ func TestStopTasksOnExit(t *testing.T) {
 	dir := t.TempDir()
 	stopOrphansOnCleanup(t, s, dir)
 	k := startChild(t, childConfig{DataDir: dir, Server: s.address, StopTasks: true})
-	j, alloc := service(t, shell("t", `echo up; trap 'echo bye; exit 0' INT; while :; do sleep 0.05; done`))
+	j, alloc := service(t, shell("t", `trap 'echo bye; exit 0' INT; echo up; while :; do sleep 0.05; done`))
 	s.run(j, alloc)
 	waitLog(t, s, "t", "up\n")
 	k.kill(syscall.SIGTERM)
