@@ -256,6 +256,20 @@ func TestImportNomad(t *testing.T) {
 		})
 	}
 	wg.Wait()
+	t.Run("pending", func(t *testing.T) { importPending(newImportTest(t, r, from, token.SecretID, "pending")) })
+}
+
+// importPending purges before the scheduler has processed the stop of a job. It pauses the region, so it runs alone.
+func importPending(s *importTest) {
+	const scheduler = "/v1/operator/scheduler/configuration"
+	s.submit(s.theirs, "idle", "", "count = 0", "")
+	s.run(0, "--job", "idle", "--apply")
+	s.put(s.ours, scheduler, `{"PauseEvalBroker": true}`)
+	s.run(0, "--undo")
+	s.run(1, "--undo", "--purge", "--timeout", "1s").has(s.t, "waiting until it has ended in rxvision: evaluation")
+
+	s.put(s.ours, scheduler, `{"PauseEvalBroker": false}`)
+	s.run(0, "--undo", "--purge").has(s.t, "namespace pending: deleted from rxvision")
 }
 
 // importObjects copies a whole region that has no jobs, and removes the copies.

@@ -81,6 +81,17 @@ func (p *peer) remains(ctx context.Context, name Name, j *job) (string, error) {
 			}
 		}
 	}
+	// Until the scheduler has processed the stop, the job is not dead, and its namespace and pool cannot be deleted.
+	// Delayed evaluations do not count, because they may be hours away.
+	var evals []nomad.Evaluation
+	if err := p.get(ctx, name.Namespace, &evals, "job", name.ID, "evaluations"); err != nil {
+		return "", err
+	}
+	for _, e := range evals {
+		if e.Status == nomad.EvalStatusPending && e.WaitUntil.IsZero() && e.Wait == 0 {
+			return fmt.Sprintf("evaluation %.8s is pending", e.ID), nil
+		}
+	}
 	allocs, err := p.allocations(ctx, name)
 	for _, a := range allocs {
 		if !hasEnded(a) {
