@@ -29,8 +29,11 @@ const (
 	// thirdRules keeps tenants apart by default. It rejects commands that secondRules accepts.
 	thirdRules = 3
 
+	// fourthRules covers what was added since 0.2.0.
+	fourthRules = 4
+
 	// CurrentRules is the newest version of the rules that this program knows.
-	CurrentRules = thirdRules
+	CurrentRules = fourthRules
 )
 
 // minRules returns the oldest version of the rules that can apply c.
