@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"fmt"
 	"regexp"
@@ -37,9 +38,11 @@ const CheckpointDirName = "checkpoints"
 // CheckpointPolicy makes a group's checkpoints follow it from node to node. It is configured by the group's meta keys
 // that start with rx_checkpoint.
 type CheckpointPolicy struct {
-	Keep      int           // number of checkpoints to keep in each series
+	Keep      int           // number of states to keep
 	Retention time.Duration // age at which a checkpoint is deleted, unless an unfinished job would resume from it
 	Interval  time.Duration // a running group that stores no checkpoint for this long is overdue
+	// Continue makes a new attempt resume even if the work has changed or finished.
+	Continue bool `json:",omitempty"`
 }
 
 // CheckpointTask returns the task that has the group's checkpoint directory: the leader, or else the only main task.
@@ -108,17 +111,27 @@ type CheckpointSet struct {
 	// Revision counts the parts that writers have added.
 	Revision    uint64
 	ModifyIndex uint64
+
+	// Run is the Attempt at which the current work started afresh. It is 0 if that was under version 0.2.0.
+	Run uint64 `json:",omitempty"`
+	// Combined is the Revision at which the last state was stored.
+	Combined uint64 `json:",omitempty"`
 }
 
 // CheckpointWriter is the state of one rank of the current attempt.
 type CheckpointWriter struct {
 	AllocID string           // "" until the allocation opens the set
-	Pending []CheckpointPart // parts of checkpoints that are not complete yet
-	Checked uint64           // the writer's files still matched Pending after it had read this Revision
+	Pending []CheckpointPart // parts of entries that are not complete yet; only agents of 0.2.0 add them
+	Checked uint64           // the writer's files still matched its parts after it had read this Revision
 	Ended   bool             // the task has exited, so its files no longer change
+
+	Tree      *CheckpointPart `json:",omitempty"` // the latest upload of the rank's directory
+	Opened    uint64          `json:",omitempty"` // the set's Revision when the task last started
+	Succeeded bool            `json:",omitempty"` // the task has exited by itself with code 0
 }
 
-// CheckpointProof is the evidence that a part is finished, and states what it implies for the other ranks.
+// CheckpointProof is the evidence that a part of an entry is finished, and states what it implies for the other ranks.
+// Only agents of version 0.2.0 report it.
 type CheckpointProof string
 
 // The values of CheckpointProof.
@@ -142,7 +155,8 @@ func (p CheckpointProof) NeedsAll() bool { return p == ProofShard || p == ProofM
 
 // CheckpointPart describes one rank's files in a checkpoint.
 type CheckpointPart struct {
-	Name string // of the file or directory; equal for all ranks
+	// Name is the path for RX_CHECKPOINT_PATH, which may be "". For an entry, it is the name that all ranks share.
+	Name string
 	Rank int
 	// Manifest is the name of the object that lists the files. It is "" if the rank has no part in the checkpoint.
 	Manifest string
@@ -154,9 +168,11 @@ type CheckpointPart struct {
 	Proof    CheckpointProof
 	Best     []string // names of the checkpoints that this one calls the best
 	Revision uint64   // of the set, when the part was added
+
+	Tree *CheckpointTree `json:",omitempty"` // nil in an entry
 }
 
-// StoredCheckpoint is a complete checkpoint.
+// StoredCheckpoint is a state of the checkpoint directories of all ranks, unless its Kind is KindEntry.
 type StoredCheckpoint struct {
 	Name       string
 	Step       int64
@@ -165,7 +181,13 @@ type StoredCheckpoint struct {
 	Attempt    uint64
 	JobVersion uint64
 	Ranks      int              // size of the gang, or 1
-	Parts      []CheckpointPart // by rank; ranks that wrote nothing are omitted
+	Parts      []CheckpointPart // by rank; an entry omits the ranks that wrote nothing
+
+	Kind     CheckpointKind `json:",omitempty"`
+	Run      uint64         `json:",omitempty"` // see CheckpointSet
+	Work     string         `json:",omitempty"` // see Job.CheckpointWork
+	JobIndex uint64         `json:",omitempty"` // JobModifyIndex of the submission that stored it
+	Savers   []int          `json:",omitempty"` // the ranks that took part in the last save of tensors
 }
 
 // Size returns the bytes in the checkpoint's files, and how many of them had to be uploaded.
@@ -178,7 +200,13 @@ func (c *StoredCheckpoint) Size() (size, uploaded int64) {
 }
 
 // ID returns a name for the checkpoint that is unique in the region.
-func (c *StoredCheckpoint) ID() string { return c.Parts[0].Manifest }
+func (c *StoredCheckpoint) ID() string {
+	if c.Kind == KindEntry {
+		return c.Parts[0].Manifest
+	}
+	// The other ranks' parts may belong to earlier states too.
+	return slices.MaxFunc(c.Parts, func(a, b CheckpointPart) int { return cmp.Compare(a.Revision, b.Revision) }).Manifest
+}
 
 // Part returns the part of a rank, or nil. c may be nil.
 func (c *StoredCheckpoint) Part(rank int) *CheckpointPart {
@@ -202,15 +230,23 @@ func (w *CheckpointWriter) Part(name string) *CheckpointPart {
 
 var number = regexp.MustCompile(`[0-9]+`)
 
-// CheckpointSeries returns a name without its numbers. A checkpoint supersedes the older ones of its series: step-20.pt
-// supersedes step-10.pt, but not best.pt.
+// CheckpointSeries returns the name of an entry without its numbers.
 func CheckpointSeries(name string) string { return number.ReplaceAllLiteralString(name, "#") }
+
+// Series returns a text that is equal for the checkpoints that supersede each other. Those are the good states of one
+// run, its failed states, or the entries whose names differ only in their numbers.
+func (c *StoredCheckpoint) Series() string {
+	if c.Kind == KindEntry {
+		return CheckpointSeries(c.Name)
+	}
+	return fmt.Sprintf("%d/%t", c.Run, c.Kind == KindFailed)
+}
 
 // Newest returns the newest checkpoint of each series, newest first.
 func (s *CheckpointSet) Newest() (newest []*StoredCheckpoint) {
 	seen := map[string]bool{}
 	for _, c := range slices.Backward(s.Stored) {
-		if series := CheckpointSeries(c.Name); !seen[series] {
+		if series := c.Series(); !seen[series] {
 			seen[series] = true
 			newest = append(newest, c)
 		}
@@ -218,10 +254,10 @@ func (s *CheckpointSet) Newest() (newest []*StoredCheckpoint) {
 	return newest
 }
 
-// Named returns the newest checkpoint with a name, or nil.
+// Named returns the newest entry with a name, or nil.
 func (s *CheckpointSet) Named(name string) *StoredCheckpoint {
 	for _, c := range slices.Backward(s.Stored) {
-		if c.Name == name {
+		if c.Kind == KindEntry && c.Name == name {
 			return c
 		}
 	}
@@ -242,7 +278,10 @@ func (s *CheckpointSet) BestOf(c *StoredCheckpoint) (best []*StoredCheckpoint) {
 
 // Resumable returns the checkpoints that the next attempt would restore. A checkpoint may appear twice.
 func (s *CheckpointSet) Resumable() []*StoredCheckpoint {
-	newest := s.Newest()
+	if head := s.Head(); head != nil {
+		return []*StoredCheckpoint{head}
+	}
+	newest := slices.DeleteFunc(s.Newest(), func(c *StoredCheckpoint) bool { return c.Kind != KindEntry || s.Run != 0 })
 	all := slices.Clone(newest)
 	for _, c := range newest {
 		all = append(all, s.BestOf(c)...)
@@ -250,15 +289,23 @@ func (s *CheckpointSet) Resumable() []*StoredCheckpoint {
 	return all
 }
 
-// Parts returns the stored and pending parts that have files.
+// Parts returns the stored and pending parts that have files, each once.
 func (s *CheckpointSet) Parts() (parts []CheckpointPart) {
 	for _, c := range s.Stored {
 		parts = append(parts, c.Parts...)
 	}
 	for _, w := range s.Writers {
 		parts = append(parts, w.Pending...)
+		if w.Tree != nil {
+			parts = append(parts, *w.Tree)
+		}
 	}
-	return slices.DeleteFunc(parts, func(p CheckpointPart) bool { return p.Manifest == "" })
+	seen := map[string]bool{"": true}
+	return slices.DeleteFunc(parts, func(p CheckpointPart) bool {
+		repeated := seen[p.Manifest]
+		seen[p.Manifest] = true
+		return repeated
+	})
 }
 
 // Holds reports whether a stored or pending part has the named manifest.
@@ -271,10 +318,12 @@ type CheckpointReport struct {
 	// Open starts a run of the task, and locks out all older attempts. It excludes the other fields.
 	Open     bool
 	Withdraw []string        // names of pending parts whose files have changed
-	Add      *CheckpointPart // replaces the pending part of that name
+	Add      *CheckpointPart // replaces the writer's tree, or its pending part of that name
 	Bases    []string        // manifests whose data Add shares
 	Checked  uint64          // see CheckpointWriter
 	Ended    bool
+
+	Succeeded bool `json:",omitempty"`
 }
 
 // ValidCheckpointName reports whether name can be an entry of a directory and is safe to print.

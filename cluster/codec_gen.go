@@ -406,19 +406,22 @@ var (
 		Proof    CheckpointProof
 		Best     []string
 		Revision uint64
+		Tree     *CheckpointTree
 	}{})
 	_ = CheckpointPolicy(struct {
 		Keep      int
 		Retention time.Duration
 		Interval  time.Duration
+		Continue  bool
 	}{})
 	_ = CheckpointReport(struct {
-		Open     bool
-		Withdraw []string
-		Add      *CheckpointPart
-		Bases    []string
-		Checked  uint64
-		Ended    bool
+		Open      bool
+		Withdraw  []string
+		Add       *CheckpointPart
+		Bases     []string
+		Checked   uint64
+		Ended     bool
+		Succeeded bool
 	}{})
 	_ = CheckpointSet(struct {
 		Key         CheckpointKey
@@ -428,12 +431,27 @@ var (
 		Writers     []CheckpointWriter
 		Revision    uint64
 		ModifyIndex uint64
+		Run         uint64
+		Combined    uint64
+	}{})
+	_ = CheckpointTree(struct {
+		All       string
+		Saves     string
+		Tensors   string
+		Failed    bool
+		Announced bool
+		Sharded   bool
+		Entries   []string
+		Omitted   int
 	}{})
 	_ = CheckpointWriter(struct {
-		AllocID string
-		Pending []CheckpointPart
-		Checked uint64
-		Ended   bool
+		AllocID   string
+		Pending   []CheckpointPart
+		Checked   uint64
+		Ended     bool
+		Tree      *CheckpointPart
+		Opened    uint64
+		Succeeded bool
 	}{})
 	_ = ChildrenSummary(struct {
 		Pending int64
@@ -1423,6 +1441,11 @@ var (
 		JobVersion uint64
 		Ranks      int
 		Parts      []CheckpointPart
+		Kind       CheckpointKind
+		Run        uint64
+		Work       string
+		JobIndex   uint64
+		Savers     []int
 	}{})
 	_ = Task(struct {
 		Name            string
@@ -1764,6 +1787,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendCheckpointReport(b, v), true
 	case *CheckpointSet:
 		return appendCheckpointSet(b, v), true
+	case *CheckpointTree:
+		return appendCheckpointTree(b, v), true
 	case *CheckpointWriter:
 		return appendCheckpointWriter(b, v), true
 	case *ChildrenSummary:
@@ -2236,6 +2261,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeCheckpointReport(d, v)
 	case *CheckpointSet:
 		decodeCheckpointSet(d, v)
+	case *CheckpointTree:
+		decodeCheckpointTree(d, v)
 	case *CheckpointWriter:
 		decodeCheckpointWriter(d, v)
 	case *ChildrenSummary:
@@ -2633,6 +2660,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyCheckpointReport)
 	case *CheckpointSet:
 		return codec.CopyPtr(v, copyCheckpointSet)
+	case *CheckpointTree:
+		return codec.CopyPtr(v, copyCheckpointTree)
 	case *CheckpointWriter:
 		return codec.CopyPtr(v, copyCheckpointWriter)
 	case *ChildrenSummary:
@@ -6008,7 +6037,11 @@ func appendCheckpointPart(b []byte, v *CheckpointPart) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 11)
+	n := 11
+	if v.Tree != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendList(append(b, "\xa4"+"Best"...), v.Best, codec.AppendStr)
 	b = codec.AppendStr(append(b, "\xa6"+"Digest"...), v.Digest)
 	b = codec.AppendStr(append(b, "\xa8"+"Manifest"...), v.Manifest)
@@ -6018,6 +6051,9 @@ func appendCheckpointPart(b []byte, v *CheckpointPart) []byte {
 	b = codec.AppendUint(append(b, "\xa8"+"Revision"...), v.Revision)
 	b = codec.AppendInt(append(b, "\xa4"+"Size"...), v.Size)
 	b = codec.AppendInt(append(b, "\xa4"+"Step"...), v.Step)
+	if v.Tree != nil {
+		b = appendCheckpointTree(append(b, "\xa4"+"Tree"...), v.Tree)
+	}
 	b = codec.AppendInt(append(b, "\xa8"+"Uploaded"...), v.Uploaded)
 	b = codec.AppendInt(append(b, "\xa7"+"Written"...), int64(v.Written))
 	return b
@@ -6033,6 +6069,7 @@ var keysOfCheckpointPart = []string{
 	"Revision",
 	"Size",
 	"Step",
+	"Tree",
 	"Uploaded",
 	"Written",
 }
@@ -6059,9 +6096,11 @@ func decodeCheckpointPart(d *codec.Decoder, v *CheckpointPart) {
 			v.Size = d.Int()
 		case 8: // Step
 			v.Step = d.Int()
-		case 9: // Uploaded
+		case 9: // Tree
+			v.Tree = codec.DecodePtr(d, decodeCheckpointTree)
+		case 10: // Uploaded
 			v.Uploaded = d.Int()
-		case 10: // Written
+		case 11: // Written
 			v.Written = Time(d.Int())
 		default:
 			d.Skip()
@@ -6071,13 +6110,21 @@ func decodeCheckpointPart(d *codec.Decoder, v *CheckpointPart) {
 
 func copyCheckpointPart(v *CheckpointPart) {
 	v.Best = codec.CopyList(v.Best, nil)
+	v.Tree = codec.CopyPtr(v.Tree, copyCheckpointTree)
 }
 
 func appendCheckpointPolicy(b []byte, v *CheckpointPolicy) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 3)
+	n := 3
+	if v.Continue {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.Continue {
+		b = codec.AppendBool(append(b, "\xa8"+"Continue"...), v.Continue)
+	}
 	b = codec.AppendInt(append(b, "\xa8"+"Interval"...), int64(v.Interval))
 	b = codec.AppendInt(append(b, "\xa4"+"Keep"...), int64(v.Keep))
 	b = codec.AppendInt(append(b, "\xa9"+"Retention"...), int64(v.Retention))
@@ -6085,6 +6132,7 @@ func appendCheckpointPolicy(b []byte, v *CheckpointPolicy) []byte {
 }
 
 var keysOfCheckpointPolicy = []string{
+	"Continue",
 	"Interval",
 	"Keep",
 	"Retention",
@@ -6094,11 +6142,13 @@ func decodeCheckpointPolicy(d *codec.Decoder, v *CheckpointPolicy) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfCheckpointPolicy, &next) {
-		case 0: // Interval
+		case 0: // Continue
+			v.Continue = d.Bool()
+		case 1: // Interval
 			v.Interval = time.Duration(d.Int())
-		case 1: // Keep
+		case 2: // Keep
 			v.Keep = int(d.Int())
-		case 2: // Retention
+		case 3: // Retention
 			v.Retention = time.Duration(d.Int())
 		default:
 			d.Skip()
@@ -6113,12 +6163,19 @@ func appendCheckpointReport(b []byte, v *CheckpointReport) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 6)
+	n := 6
+	if v.Succeeded {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = appendCheckpointPart(append(b, "\xa3"+"Add"...), v.Add)
 	b = codec.AppendList(append(b, "\xa5"+"Bases"...), v.Bases, codec.AppendStr)
 	b = codec.AppendUint(append(b, "\xa7"+"Checked"...), v.Checked)
 	b = codec.AppendBool(append(b, "\xa5"+"Ended"...), v.Ended)
 	b = codec.AppendBool(append(b, "\xa4"+"Open"...), v.Open)
+	if v.Succeeded {
+		b = codec.AppendBool(append(b, "\xa9"+"Succeeded"...), v.Succeeded)
+	}
 	b = codec.AppendList(append(b, "\xa8"+"Withdraw"...), v.Withdraw, codec.AppendStr)
 	return b
 }
@@ -6129,6 +6186,7 @@ var keysOfCheckpointReport = []string{
 	"Checked",
 	"Ended",
 	"Open",
+	"Succeeded",
 	"Withdraw",
 }
 
@@ -6146,7 +6204,9 @@ func decodeCheckpointReport(d *codec.Decoder, v *CheckpointReport) {
 			v.Ended = d.Bool()
 		case 4: // Open
 			v.Open = d.Bool()
-		case 5: // Withdraw
+		case 5: // Succeeded
+			v.Succeeded = d.Bool()
+		case 6: // Withdraw
 			v.Withdraw = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 		default:
 			d.Skip()
@@ -6164,12 +6224,25 @@ func appendCheckpointSet(b []byte, v *CheckpointSet) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 7)
+	n := 7
+	if v.Combined != 0 {
+		n++
+	}
+	if v.Run != 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xa7"+"Attempt"...), v.Attempt)
+	if v.Combined != 0 {
+		b = codec.AppendUint(append(b, "\xa8"+"Combined"...), v.Combined)
+	}
 	b = appendCheckpointKey(append(b, "\xa3"+"Key"...), &v.Key)
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = appendCheckpointPolicy(append(b, "\xa6"+"Policy"...), &v.Policy)
 	b = codec.AppendUint(append(b, "\xa8"+"Revision"...), v.Revision)
+	if v.Run != 0 {
+		b = codec.AppendUint(append(b, "\xa3"+"Run"...), v.Run)
+	}
 	b = codec.AppendList(append(b, "\xa6"+"Stored"...), v.Stored, appendStoredCheckpoint)
 	b = codec.AppendList(append(b, "\xa7"+"Writers"...), v.Writers, func(b []byte, v CheckpointWriter) []byte { return appendCheckpointWriter(b, &v) })
 	return b
@@ -6177,10 +6250,12 @@ func appendCheckpointSet(b []byte, v *CheckpointSet) []byte {
 
 var keysOfCheckpointSet = []string{
 	"Attempt",
+	"Combined",
 	"Key",
 	"ModifyIndex",
 	"Policy",
 	"Revision",
+	"Run",
 	"Stored",
 	"Writers",
 }
@@ -6191,17 +6266,21 @@ func decodeCheckpointSet(d *codec.Decoder, v *CheckpointSet) {
 		switch d.Field(keysOfCheckpointSet, &next) {
 		case 0: // Attempt
 			v.Attempt = d.Uint()
-		case 1: // Key
+		case 1: // Combined
+			v.Combined = d.Uint()
+		case 2: // Key
 			decodeCheckpointKey(d, &v.Key)
-		case 2: // ModifyIndex
+		case 3: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 3: // Policy
+		case 4: // Policy
 			decodeCheckpointPolicy(d, &v.Policy)
-		case 4: // Revision
+		case 5: // Revision
 			v.Revision = d.Uint()
-		case 5: // Stored
+		case 6: // Run
+			v.Run = d.Uint()
+		case 7: // Stored
 			v.Stored = codec.DecodeBlock(d, decodeStoredCheckpoint)
-		case 6: // Writers
+		case 8: // Writers
 			v.Writers = codec.DecodeList(d, decodeCheckpointWriter)
 		default:
 			d.Skip()
@@ -6214,15 +6293,91 @@ func copyCheckpointSet(v *CheckpointSet) {
 	v.Writers = codec.CopyList(v.Writers, copyCheckpointWriter)
 }
 
+func appendCheckpointTree(b []byte, v *CheckpointTree) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 8)
+	b = codec.AppendStr(append(b, "\xa3"+"All"...), v.All)
+	b = codec.AppendBool(append(b, "\xa9"+"Announced"...), v.Announced)
+	b = codec.AppendList(append(b, "\xa7"+"Entries"...), v.Entries, codec.AppendStr)
+	b = codec.AppendBool(append(b, "\xa6"+"Failed"...), v.Failed)
+	b = codec.AppendInt(append(b, "\xa7"+"Omitted"...), int64(v.Omitted))
+	b = codec.AppendStr(append(b, "\xa5"+"Saves"...), v.Saves)
+	b = codec.AppendBool(append(b, "\xa7"+"Sharded"...), v.Sharded)
+	b = codec.AppendStr(append(b, "\xa7"+"Tensors"...), v.Tensors)
+	return b
+}
+
+var keysOfCheckpointTree = []string{
+	"All",
+	"Announced",
+	"Entries",
+	"Failed",
+	"Omitted",
+	"Saves",
+	"Sharded",
+	"Tensors",
+}
+
+func decodeCheckpointTree(d *codec.Decoder, v *CheckpointTree) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfCheckpointTree, &next) {
+		case 0: // All
+			v.All = d.Str()
+		case 1: // Announced
+			v.Announced = d.Bool()
+		case 2: // Entries
+			v.Entries = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 3: // Failed
+			v.Failed = d.Bool()
+		case 4: // Omitted
+			v.Omitted = int(d.Int())
+		case 5: // Saves
+			v.Saves = d.Str()
+		case 6: // Sharded
+			v.Sharded = d.Bool()
+		case 7: // Tensors
+			v.Tensors = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyCheckpointTree(v *CheckpointTree) {
+	v.Entries = codec.CopyList(v.Entries, nil)
+}
+
 func appendCheckpointWriter(b []byte, v *CheckpointWriter) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 4)
+	n := 4
+	if v.Opened != 0 {
+		n++
+	}
+	if v.Succeeded {
+		n++
+	}
+	if v.Tree != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
 	b = codec.AppendUint(append(b, "\xa7"+"Checked"...), v.Checked)
 	b = codec.AppendBool(append(b, "\xa5"+"Ended"...), v.Ended)
+	if v.Opened != 0 {
+		b = codec.AppendUint(append(b, "\xa6"+"Opened"...), v.Opened)
+	}
 	b = codec.AppendList(append(b, "\xa7"+"Pending"...), v.Pending, func(b []byte, v CheckpointPart) []byte { return appendCheckpointPart(b, &v) })
+	if v.Succeeded {
+		b = codec.AppendBool(append(b, "\xa9"+"Succeeded"...), v.Succeeded)
+	}
+	if v.Tree != nil {
+		b = appendCheckpointPart(append(b, "\xa4"+"Tree"...), v.Tree)
+	}
 	return b
 }
 
@@ -6230,7 +6385,10 @@ var keysOfCheckpointWriter = []string{
 	"AllocID",
 	"Checked",
 	"Ended",
+	"Opened",
 	"Pending",
+	"Succeeded",
+	"Tree",
 }
 
 func decodeCheckpointWriter(d *codec.Decoder, v *CheckpointWriter) {
@@ -6243,8 +6401,14 @@ func decodeCheckpointWriter(d *codec.Decoder, v *CheckpointWriter) {
 			v.Checked = d.Uint()
 		case 2: // Ended
 			v.Ended = d.Bool()
-		case 3: // Pending
+		case 3: // Opened
+			v.Opened = d.Uint()
+		case 4: // Pending
 			v.Pending = codec.DecodeList(d, decodeCheckpointPart)
+		case 5: // Succeeded
+			v.Succeeded = d.Bool()
+		case 6: // Tree
+			v.Tree = codec.DecodePtr(d, decodeCheckpointPart)
 		default:
 			d.Skip()
 		}
@@ -6253,6 +6417,7 @@ func decodeCheckpointWriter(d *codec.Decoder, v *CheckpointWriter) {
 
 func copyCheckpointWriter(v *CheckpointWriter) {
 	v.Pending = codec.CopyList(v.Pending, copyCheckpointPart)
+	v.Tree = codec.CopyPtr(v.Tree, copyCheckpointPart)
 }
 
 func appendChildrenSummary(b []byte, v *ChildrenSummary) []byte {
@@ -13875,26 +14040,62 @@ func appendStoredCheckpoint(b []byte, v *StoredCheckpoint) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 8)
+	n := 8
+	if v.JobIndex != 0 {
+		n++
+	}
+	if v.Kind != "" {
+		n++
+	}
+	if v.Run != 0 {
+		n++
+	}
+	if len(v.Savers) > 0 {
+		n++
+	}
+	if v.Work != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xa7"+"Attempt"...), v.Attempt)
+	if v.JobIndex != 0 {
+		b = codec.AppendUint(append(b, "\xa8"+"JobIndex"...), v.JobIndex)
+	}
 	b = codec.AppendUint(append(b, "\xaa"+"JobVersion"...), v.JobVersion)
+	if v.Kind != "" {
+		b = codec.AppendStr(append(b, "\xa4"+"Kind"...), string(v.Kind))
+	}
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendList(append(b, "\xa5"+"Parts"...), v.Parts, func(b []byte, v CheckpointPart) []byte { return appendCheckpointPart(b, &v) })
 	b = codec.AppendInt(append(b, "\xa5"+"Ranks"...), int64(v.Ranks))
+	if v.Run != 0 {
+		b = codec.AppendUint(append(b, "\xa3"+"Run"...), v.Run)
+	}
+	if len(v.Savers) > 0 {
+		b = codec.AppendList(append(b, "\xa6"+"Savers"...), v.Savers, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
+	}
 	b = codec.AppendInt(append(b, "\xa4"+"Step"...), v.Step)
 	b = codec.AppendInt(append(b, "\xa6"+"Stored"...), int64(v.Stored))
+	if v.Work != "" {
+		b = codec.AppendStr(append(b, "\xa4"+"Work"...), v.Work)
+	}
 	b = codec.AppendInt(append(b, "\xa7"+"Written"...), int64(v.Written))
 	return b
 }
 
 var keysOfStoredCheckpoint = []string{
 	"Attempt",
+	"JobIndex",
 	"JobVersion",
+	"Kind",
 	"Name",
 	"Parts",
 	"Ranks",
+	"Run",
+	"Savers",
 	"Step",
 	"Stored",
+	"Work",
 	"Written",
 }
 
@@ -13904,19 +14105,29 @@ func decodeStoredCheckpoint(d *codec.Decoder, v *StoredCheckpoint) {
 		switch d.Field(keysOfStoredCheckpoint, &next) {
 		case 0: // Attempt
 			v.Attempt = d.Uint()
-		case 1: // JobVersion
+		case 1: // JobIndex
+			v.JobIndex = d.Uint()
+		case 2: // JobVersion
 			v.JobVersion = d.Uint()
-		case 2: // Name
+		case 3: // Kind
+			v.Kind = CheckpointKind(d.Str())
+		case 4: // Name
 			v.Name = d.Str()
-		case 3: // Parts
+		case 5: // Parts
 			v.Parts = codec.DecodeList(d, decodeCheckpointPart)
-		case 4: // Ranks
+		case 6: // Ranks
 			v.Ranks = int(d.Int())
-		case 5: // Step
+		case 7: // Run
+			v.Run = d.Uint()
+		case 8: // Savers
+			v.Savers = codec.DecodeList(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
+		case 9: // Step
 			v.Step = d.Int()
-		case 6: // Stored
+		case 10: // Stored
 			v.Stored = Time(d.Int())
-		case 7: // Written
+		case 11: // Work
+			v.Work = d.Str()
+		case 12: // Written
 			v.Written = Time(d.Int())
 		default:
 			d.Skip()
@@ -13926,6 +14137,7 @@ func decodeStoredCheckpoint(d *codec.Decoder, v *StoredCheckpoint) {
 
 func copyStoredCheckpoint(v *StoredCheckpoint) {
 	v.Parts = codec.CopyList(v.Parts, copyCheckpointPart)
+	v.Savers = codec.CopyList(v.Savers, nil)
 }
 
 func appendTask(b []byte, v *Task) []byte {

@@ -53,13 +53,14 @@ var features = []struct {
 	{18, "newer options of exec and raw_exec", func(g *TaskGroup) bool { return g.anyTask((*Task).usesProcessOptions) }},
 	{19, "CSI plugins and volumes", (*TaskGroup).usesCSI},
 	{20, "numa or secrets in resources", func(g *TaskGroup) bool { return g.anyTask((*Task).usesNUMAOrSecrets) }},
-	{21, "rx_checkpoint", func(g *TaskGroup) bool { return g.Checkpoints != nil }},
+	// No job needs level 21, which level 26 has replaced.
 	{22, "escapes or expressions in config", func(g *TaskGroup) bool { return g.anyTask((*Task).usesExpressions) }},
 	{23, "ranks of a gang, or shm_size in exec", func(g *TaskGroup) bool {
 		return g.Gang != nil && g.HasPort(nil, GangPort) || g.anyTask((*Task).sizesExecShm)
 	}},
 	{24, "features in config", (*TaskGroup).ReadsFeatures},
 	{25, "rx_model", (*TaskGroup).RunsModelServer},
+	{26, "rx_checkpoint", func(g *TaskGroup) bool { return g.Checkpoints != nil }},
 }
 
 // String returns the name of the feature.

@@ -49,7 +49,9 @@ func NewEnv(
 	}
 	if c := alloc.Checkpoints[task.Name]; c != nil {
 		e.set("RX_CHECKPOINT_STEP", strconv.FormatInt(c.Step, 10))
-		e.set("RX_CHECKPOINT_PATH", c.Path)
+		if g := job.Group(alloc.TaskGroup); c.Path != "" || g == nil || g.Checkpoints == nil {
+			e.set("RX_CHECKPOINT_PATH", c.Path)
+		}
 	}
 	for name, value := range cluster.MetaVariables(job, alloc.TaskGroup, task) {
 		e.declare(name, value)

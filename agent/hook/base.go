@@ -59,6 +59,8 @@ type Status interface {
 type Control interface {
 	// Running returns the current process, or nil.
 	Running() driver.Handle
+	// FailExit fails a task whose process has exited, even if the task has been asked to stop.
+	FailExit(*cluster.TaskEvent)
 	// Kill asks the runner to stop the task permanently. It does not wait for the exit.
 	Kill()
 	// Fail is like Kill, but also records the event and marks the task as failed.
@@ -115,15 +117,15 @@ type base struct {
 	log     *slog.Logger
 }
 
-func (base) Open()                                             {}
-func (base) BeforeStart(context.Context, *driver.Config) error { return nil }
-func (base) WhileRunning(context.Context, driver.Handle)       {}
-func (base) Drain() time.Time                                  { return time.Time{} }
-func (base) AfterDrain()                                       {}
-func (base) BeforeKill(context.Context)                        {}
-func (base) SaveWork(context.Context) error                    { return nil }
-func (base) Close(bool)                                        {}
-func (base) AfterExit()                                        {}
+func (base) Open()                                                    {}
+func (base) BeforeStart(context.Context, *driver.Config) error        { return nil }
+func (base) WhileRunning(context.Context, driver.Handle)              {}
+func (base) Drain() time.Time                                         { return time.Time{} }
+func (base) AfterDrain()                                              {}
+func (base) BeforeKill(context.Context)                               {}
+func (base) SaveWork(context.Context, driver.Exit, func() bool) error { return nil }
+func (base) Close(bool)                                               {}
+func (base) AfterExit()                                               {}
 
 // load decodes the hook's persisted state into its argument. If no state was saved, the argument is unchanged.
 func (b base) load(state any) {

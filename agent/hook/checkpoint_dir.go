@@ -7,6 +7,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
+	"syscall"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
@@ -18,14 +20,18 @@ import (
 const (
 	// checkpointPoll is the pause between looks at the checkpoint directory, and between retries.
 	checkpointPoll = 500 * time.Millisecond
-	// lastSavePatience is how long the last checkpoint is retried before the task's exit is reported without it.
+	// lastSavePatience is how long the last files are retried once the allocation has been asked to stop.
 	lastSavePatience = 5 * time.Minute
 	// maxCheckpointRetry limits the pause after an error.
 	maxCheckpointRetry = 10 * time.Second
+	// overLimitRetry is the pause after an upload that exceeded the namespace's limit. Each leaves garbage behind.
+	overLimitRetry = time.Minute
+	// exitTerminated is the exit code with which scripts conventionally answer SIGTERM.
+	exitTerminated = 128 + int(syscall.SIGTERM)
 )
 
-// checkpointDirHook restores the checkpoint directory before each run, and stores the checkpoints that the task
-// finishes in it. It does nothing unless the task is its group's CheckpointTask.
+// checkpointDirHook restores the checkpoint directory before each run, and stores states of it during and after the
+// run. It does nothing unless the task is its group's CheckpointTask.
 type checkpointDirHook struct {
 	base
 	writer   *checkpoint.Writer // nil until it is needed
@@ -49,6 +55,7 @@ func (h *checkpointDirHook) open() (err error) {
 	c := checkpoint.Config{
 		Path: h.task.Dir().Checkpoints(), Servers: h.node.Checkpoints(spec.Alloc.ID),
 		MaxBytes: int64(spec.Group.EphemeralDisk.SizeMB) << 20,
+		Settle:   checkpoint.DefaultSettle,
 		Save:     func(s checkpoint.State) { h.save(s) },
 		Warn:     h.warn,
 		Progress: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventCheckpoint, text)) },
@@ -109,17 +116,25 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 // resume records the checkpoint that the next run starts from.
 func (h *checkpointDirHook) resume(r *checkpoint.Resumed) {
 	h.stored = ""
-	if newest := h.writer.Set().Newest(); newest != nil {
-		h.stored = newest[0].ID()
+	if head := h.writer.Set().Head(); head != nil {
+		h.stored = head.ID()
 	}
 	if r == nil {
 		h.task.SetCheckpoint(nil)
 		return
 	}
-	h.task.SetCheckpoint(&cluster.Checkpoint{Step: r.Step, Time: r.Written, Path: h.taskPath(r.Name)})
+	h.task.SetCheckpoint(&cluster.Checkpoint{Step: r.Step, Time: r.Written, Path: h.hintPath(r.Path)})
 }
 
-// taskPath returns the path at which the task sees an entry of the directory.
+// hintPath is like taskPath, but returns "" for a state without a hint.
+func (h *checkpointDirHook) hintPath(name string) string {
+	if name == "" {
+		return ""
+	}
+	return h.taskPath(name)
+}
+
+// taskPath returns the path at which the task sees a file of the directory.
 func (h *checkpointDirHook) taskPath(name string) string {
 	return filepath.Join(h.task.Dir().CheckpointsFor(h.task.Spec().Task.Driver), name)
 }
@@ -130,7 +145,7 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 	}
 	for pause := checkpointPoll; sleep.For(ctx, pause); {
 		start := time.Now()
-		err := h.sync(ctx, false)
+		err := h.use(func(w *checkpoint.Writer) error { return w.Sync(ctx, h.announcement()) })
 		switch {
 		case ctx.Err() != nil:
 		case cluster.CodeOf(err) == cluster.CodeForbidden:
@@ -138,56 +153,96 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 			h.task.Fail(driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err))
 			return
 		case err != nil:
-			h.warn(fmt.Sprintf("Retrying: %v", err))
-			pause = min(2*pause, maxCheckpointRetry)
+			h.warn(fmt.Sprintf("Cannot store the checkpoint directory; retrying: %v", err))
+			pause = nextPause(pause, err)
 		default: // a directory with many files must not keep the agent busy
 			pause = min(max(checkpointPoll, time.Since(start)), 2*time.Second)
 		}
 	}
 }
 
-// SaveWork stores what the task saved last.
-func (h *checkpointDirHook) SaveWork(ctx context.Context) error {
+func nextPause(pause time.Duration, err error) time.Duration {
+	if cluster.CodeOf(err) == cluster.CodeTooLarge {
+		return overLimitRetry
+	}
+	return min(2*pause, maxCheckpointRetry)
+}
+
+// SaveWork stores the directory as the task has left it. It retries until that succeeds, unless the allocation has been
+// asked to stop. A task that has succeeded fails if its files cannot be stored.
+func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, stopping func() bool) error {
 	if !h.applies() {
 		return nil
 	}
+	exit := checkpoint.Exit{Outcome: outcomeOf(status, stopping()), At: status.Finished}
 	var deadline time.Time
-	for pause := checkpointPoll; ; pause = min(2*pause, maxCheckpointRetry) {
-		err := h.sync(ctx, true)
+	for pause := checkpointPoll; ; {
+		err := h.use(func(w *checkpoint.Writer) error { return w.Finish(ctx, h.announcement(), exit) })
 		if err == nil || ctx.Err() != nil {
 			return ctx.Err()
 		}
-		if deadline.IsZero() {
+		if deadline.IsZero() && stopping() {
 			deadline = time.Now().Add(lastSavePatience)
 		}
-		if cluster.CodeOf(err) == cluster.CodeForbidden || errors.Is(err, os.ErrNotExist) || time.Now().After(deadline) {
-			h.warn(fmt.Sprintf("Gave up on the last checkpoint: %v", err))
+
+		code := cluster.CodeOf(err)
+		permanent := code == cluster.CodeForbidden || code == cluster.CodeInvalid || errors.Is(err, os.ErrNotExist)
+		late := !deadline.IsZero() && time.Now().After(deadline)
+		if permanent || late {
+			h.giveUp(exit, err)
 			return nil
 		}
-		h.warn(fmt.Sprintf("Retrying: %v", err))
+		h.warn(fmt.Sprintf("The task has exited, and waits until its checkpoint directory is stored: %v", err))
+		pause = nextPause(pause, err)
 		if !sleep.For(ctx, pause) {
 			return ctx.Err()
 		}
 	}
 }
 
-// sync stores new checkpoints, and shows the newest complete one in the task's status.
-func (h *checkpointDirHook) sync(ctx context.Context, ended bool) error {
+// outcomeOf classifies an exit. A rank may hear of a stop from its peers before its own agent does.
+func outcomeOf(status driver.Exit, asked bool) checkpoint.Outcome {
+	switch {
+	case status.Signal != 0, status.Lost, status.OOMKilled && status.Code != 0:
+		return checkpoint.Failed
+	case asked && status.Code <= 128, status.Code == exitTerminated: // shells report other signals as higher codes
+		return checkpoint.Stopped
+	case status.Code == 0:
+		return checkpoint.Succeeded
+	}
+	return checkpoint.Failed
+}
+
+func (h *checkpointDirHook) giveUp(exit checkpoint.Exit, err error) {
+	if h.writer != nil && h.writer.State.Exit.Outcome != "" {
+		exit = h.writer.State.Exit // an earlier agent may have seen the exit before the request to stop
+	}
+	err = fmt.Errorf("the checkpoint directory is not stored, and remains on the node: %w", err)
+	event := driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err)
+	if exit.Outcome == checkpoint.Succeeded {
+		h.task.FailExit(event)
+		return
+	}
+	h.task.Emit(event)
+}
+
+// use calls the writer, and shows the newest good state in the task's status.
+func (h *checkpointDirHook) use(call func(*checkpoint.Writer) error) error {
 	if err := h.open(); err != nil {
 		return err
 	}
-	err := h.writer.Sync(ctx, h.announcement(), ended)
-	if set := h.writer.Set(); set != nil && len(set.Stored) > 0 {
-		if c := set.Stored[len(set.Stored)-1]; c.ID() != h.stored {
+	err := call(h.writer)
+	if set := h.writer.Set(); set != nil {
+		if c := set.Head(); c != nil && c.ID() != h.stored {
 			h.stored = c.ID()
 			h.reported = ""
-			h.task.SetCheckpoint(&cluster.Checkpoint{Step: c.Step, Time: c.Written, Path: h.taskPath(c.Name)})
+			h.task.SetCheckpoint(&cluster.Checkpoint{Step: c.Step, Time: c.Written, Path: h.hintPath(c.Name)})
 		}
 	}
 	return err
 }
 
-// announcement returns the entry that rx_checkpoint.json names. Its path may be relative to the checkpoint directory.
+// announcement returns the checkpoint that rx_checkpoint.json names. Its path may be relative to the checkpoint directory.
 func (h *checkpointDirHook) announcement() (none checkpoint.Announcement) {
 	c, info, err := readAnnouncement(h.task.Dir(), nil)
 	if err != nil && info != nil && info.Size() > 0 { // an empty file is still being written
@@ -196,12 +251,12 @@ func (h *checkpointDirHook) announcement() (none checkpoint.Announcement) {
 	if c == nil {
 		return none
 	}
-	dir, name := filepath.Split(filepath.Clean(c.Path))
-	if dir != "" && filepath.Clean(dir) != h.taskPath("") || !cluster.ValidCheckpointName(name) {
-		h.warn(fmt.Sprintf("%s names %q, which is not directly in %s", checkpointFile, c.Path, h.taskPath("")))
+	name := strings.TrimPrefix(filepath.Clean(c.Path), h.taskPath("")+"/")
+	if !cluster.ValidCheckpointPath(name) {
+		h.warn(fmt.Sprintf("%s names %q, which is not in %s", checkpointFile, c.Path, h.taskPath("")))
 		return none
 	}
-	return checkpoint.Announcement{Name: name, Step: c.Step, At: info.ModTime()}
+	return checkpoint.Announcement{Path: name, Step: c.Step, At: info.ModTime()}
 }
 
 func (h *checkpointDirHook) Close(bool) {

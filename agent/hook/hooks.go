@@ -82,8 +82,9 @@ type Hook interface {
 	BeforeKill(ctx context.Context)
 
 	// SaveWork runs after the process has exited, before AfterExit, and may take long. It returns an error only if ctx
-	// is canceled first. If the agent is shutting down, the next agent then repeats the step.
-	SaveWork(ctx context.Context) error
+	// is canceled first. If the agent is shutting down, the next agent then repeats the step. The function stopping
+	// reports whether the task has been asked to stop.
+	SaveWork(ctx context.Context, exit driver.Exit, stopping func() bool) error
 
 	// AfterExit runs after the process has exited, even if no agent was running at the time, and before the exit
 	// is reported. It also runs after a start that failed or was skipped.
@@ -169,9 +170,9 @@ func (c Chain) BeforeKill(ctx context.Context) {
 }
 
 // SaveWork calls SaveWork on every hook, until one fails.
-func (c Chain) SaveWork(ctx context.Context) error {
+func (c Chain) SaveWork(ctx context.Context, exit driver.Exit, stopping func() bool) error {
 	for _, h := range c {
-		if err := h.SaveWork(ctx); err != nil {
+		if err := h.SaveWork(ctx, exit, stopping); err != nil {
 			return err
 		}
 	}

@@ -179,7 +179,7 @@ func (t *taskRunner) run(ctx context.Context) {
 				cause = lost
 			}
 			last = t.terminated(exit)
-			if !t.saveWork(ctx) {
+			if !t.saveWork(ctx, exit, cause) {
 				return // the next agent recovers the exit
 			}
 		}
@@ -196,13 +196,19 @@ func (t *taskRunner) run(ctx context.Context) {
 
 // saveWork lets the hooks store what a run has left. It returns false if the agent is shutting down and has to leave
 // that to the next agent.
-func (t *taskRunner) saveWork(ctx context.Context) bool {
+func (t *taskRunner) saveWork(ctx context.Context, exit driver.Exit, cause stopCause) bool {
 	// If the tasks stop with the agent, the servers may be stopping too.
 	const suspendPatience = 20 * time.Second
 	saving, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(t.env.suspend, func() { time.AfterFunc(suspendPatience, cancel) })()
-	return t.hooks.SaveWork(saving) == nil || ctx.Err() == nil
+
+	asked := cause != exited && cause != lost
+	stopping := func() bool { return asked || t.kill.Err() != nil || t.owner.stopState().requested }
+	if t.hooks.SaveWork(saving, exit, stopping) == nil {
+		return true
+	}
+	return ctx.Err() == nil && cause != exited // a task that has finished is not reported before its files are stored
 }
 
 // terminated returns the event for an exit. A worker that crashes in C code just exits with status 2, so the cause is

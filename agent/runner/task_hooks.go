@@ -25,6 +25,15 @@ func (t *taskRunner) Fail(e *cluster.TaskEvent) {
 	t.requestKill(e)
 }
 
+func (t *taskRunner) FailExit(e *cluster.TaskEvent) {
+	e.FailsTask = true
+	t.update(func(l *store.Task) {
+		l.Failing = true
+		addEvent(l.State, e)
+	})
+	t.requestKill(nil)
+}
+
 func (t *taskRunner) Restart(reason string) {
 	if t.Running() == nil || t.terminating.Load() {
 		return

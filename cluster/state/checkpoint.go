@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -74,13 +75,13 @@ func (s *Snapshot) CheckpointGroup(a *cluster.Allocation) *cluster.TaskGroup {
 }
 
 // CheckpointTransferTime estimates how long the next checkpoint of an allocation of g takes to upload or download. That
-// one is taken to be as large as the newest ones together, with no data unchanged.
+// one is taken to be as large as the newest one, with no data unchanged.
 func (s *Snapshot) CheckpointTransferTime(a *cluster.Allocation, g *cluster.TaskGroup) time.Duration {
 	const bytesPerSecond = 50 << 20 // a cautious rate, because all tasks of a draining node upload together
 	var total int64
 	key, _, _ := cluster.CheckpointKeyOf(a, g)
 	if set := s.CheckpointSet(key); set != nil {
-		for _, c := range set.Newest() {
+		for _, c := range set.Resumable() {
 			size, _ := c.Size()
 			total += size
 		}
@@ -101,7 +102,11 @@ func (s *Snapshot) Movable(a *cluster.Allocation) bool {
 	}
 	key, _, _ := cluster.CheckpointKeyOf(a, j.Group(a.TaskGroup))
 	set := s.CheckpointSet(key)
-	return set != nil && len(set.Stored) > 0 && set.Stored[len(set.Stored)-1].Attempt == a.CreateIndex
+	if set == nil {
+		return false
+	}
+	resumable := set.Resumable()
+	return len(resumable) > 0 && resumable[0].Attempt == a.CreateIndex
 }
 
 // ActiveWriter returns an allocation that may still add to the set, or nil.
@@ -148,6 +153,8 @@ func (t *tx) reportCheckpoint(c *ReportCheckpoint) *cluster.Error {
 		return cluster.Errorf(cluster.CodeInvalid, "allocation %s has rank %d of %d", a.ID, rank, ranks)
 	}
 
+	job := t.JobVersion(nil, a.JobKey(), a.JobVersion)
+	storesStates := t.stamp.Rules >= fourthRules
 	old := t.CheckpointSet(key)
 	set := &cluster.CheckpointSet{Key: key}
 	if old != nil {
@@ -162,9 +169,15 @@ func (t *tx) reportCheckpoint(c *ReportCheckpoint) *cluster.Error {
 		if set.Attempt != a.CreateIndex || len(set.Writers) != ranks {
 			set.Attempt = a.CreateIndex
 			set.Writers = make([]cluster.CheckpointWriter, ranks)
+			if storesStates {
+				startRun(set, job, g)
+			}
 		}
 		set.Policy = *g.Checkpoints
 		set.Writers[rank] = cluster.CheckpointWriter{AllocID: a.ID}
+		if storesStates {
+			set.Writers[rank].Opened = set.Revision
+		}
 	case rank >= len(set.Writers) || set.Writers[rank].AllocID != a.ID:
 		return ErrReplaced
 	default:
@@ -172,6 +185,9 @@ func (t *tx) reportCheckpoint(c *ReportCheckpoint) *cluster.Error {
 			return rejected
 		}
 		completeCheckpoints(set, a.JobVersion, cluster.Time(t.stamp.Time))
+		if storesStates {
+			storeState(set, job, g, cluster.Time(t.stamp.Time))
+		}
 		if rejected := t.checkCheckpointBytes(old, set); rejected != nil {
 			return rejected
 		}
@@ -199,6 +215,7 @@ func updateWriter(set *cluster.CheckpointSet, rank int, r *cluster.CheckpointRep
 	w := &set.Writers[rank]
 	w.Checked = r.Checked
 	w.Ended = r.Ended
+	w.Succeeded = r.Succeeded
 	w.Pending = slices.DeleteFunc(slices.Clone(w.Pending), func(p cluster.CheckpointPart) bool {
 		return slices.Contains(r.Withdraw, p.Name) || add != nil && p.Name == add.Name
 	})
@@ -210,7 +227,9 @@ func updateWriter(set *cluster.CheckpointSet, rank int, r *cluster.CheckpointRep
 	part := *add
 	part.Rank = rank
 	part.Revision = set.Revision
-	if !addLatePart(set, part) {
+	if part.Tree != nil {
+		w.Tree = &part
+	} else if !addLatePart(set, part) {
 		w.Pending = append(w.Pending[max(len(w.Pending)+1-cluster.MaxPendingParts, 0):], part)
 	}
 	return nil
@@ -219,7 +238,11 @@ func updateWriter(set *cluster.CheckpointSet, rank int, r *cluster.CheckpointRep
 func validPart(p *cluster.CheckpointPart) bool {
 	const maxText = 64
 	badName := func(name string) bool { return !cluster.ValidCheckpointName(name) }
-	return !badName(p.Name) && len(p.Best) <= cluster.MaxCheckpointBest && !slices.ContainsFunc(p.Best, badName) &&
+	names := !badName(p.Name) && len(p.Best) <= cluster.MaxCheckpointBest && !slices.ContainsFunc(p.Best, badName)
+	if p.Tree != nil {
+		names = validTree(p)
+	}
+	return names &&
 		max(len(p.Manifest), len(p.Digest), len(p.Proof)) <= maxText &&
 		min(p.Size, p.Uploaded) >= 0 && max(p.Size, p.Uploaded) <= maxPartBytes &&
 		(p.Manifest != "" || p.Proof == cluster.ProofNone)
@@ -239,7 +262,7 @@ func addLatePart(set *cluster.CheckpointSet, part cluster.CheckpointPart) bool {
 	return true
 }
 
-// completeCheckpoints stores the pending checkpoints that have all their parts, and applies the limit on their number.
+// completeCheckpoints stores the pending entries that have all their parts, and applies the limit on their number.
 func completeCheckpoints(set *cluster.CheckpointSet, jobVersion uint64, now cluster.Time) {
 	var leads []cluster.CheckpointPart
 	for _, w := range set.Writers {
@@ -320,12 +343,16 @@ func gatherParts(set *cluster.CheckpointSet, c *cluster.StoredCheckpoint) (parts
 	return parts
 }
 
-// trimCheckpoints deletes the checkpoints beyond the limits on their number, except for the best ones.
+// trimCheckpoints deletes the entries beyond the limits on their number, except for the best ones.
 func trimCheckpoints(set *cluster.CheckpointSet) {
 	kept := map[*cluster.StoredCheckpoint]bool{}
 	counts := map[string]int{}
 	for _, c := range slices.Backward(set.Stored) {
 		series := cluster.CheckpointSeries(c.Name)
+		if c.Kind != cluster.KindEntry {
+			kept[c] = true
+			continue
+		}
 		if counts[series] >= set.Policy.Keep || counts[series] == 0 && len(counts) == cluster.MaxCheckpointSeries {
 			continue
 		}
@@ -369,6 +396,9 @@ func checkpointFootprint(set *cluster.CheckpointSet) Footprint {
 	size := partBytes + entryBytes*len(set.Writers)
 	for _, p := range set.Parts() {
 		size += partBytes + len(p.Name)*(1+len(p.Best))
+		if p.Tree != nil {
+			size += partBytes + len(strings.Join(p.Tree.Entries, ""))
+		}
 	}
 	return Footprint{Namespace: set.Key.Namespace, Bytes: int64(size), CheckpointBytes: checkpointBytes(set)}
 }

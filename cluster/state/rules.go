@@ -42,6 +42,9 @@ func minRules(c Command) uint64 {
 	case *RegisterServer, *RemoveServer:
 		return 0 // it must always be possible to upgrade or remove an outdated server
 	}
+	if needsFourthRules(c) {
+		return fourthRules
+	}
 	if job, ok := c.(*RegisterJob); ok && job.KeepModels || needsThirdRules(c) {
 		return thirdRules
 	}
@@ -49,6 +52,18 @@ func minRules(c Command) uint64 {
 		return secondRules
 	}
 	return firstRules
+}
+
+// needsFourthRules reports whether a server with only thirdRules does not know c, or would ignore a part of it.
+func needsFourthRules(c Command) bool {
+	switch c := c.(type) {
+	case *RegisterJob:
+		continues := func(g *cluster.TaskGroup) bool { return g != nil && g.Checkpoints != nil && g.Checkpoints.Continue }
+		return c.Job != nil && slices.ContainsFunc(c.Job.TaskGroups, continues)
+	case *ReportCheckpoint:
+		return c.Report.Succeeded || c.Report.Add != nil && c.Report.Add.Tree != nil
+	}
+	return false
 }
 
 // needsThirdRules reports whether a server with only secondRules does not know c, or would ignore a part of it.

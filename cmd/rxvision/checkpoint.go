@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"text/tabwriter"
 	"time"
 
@@ -25,7 +26,7 @@ func newCheckpoint() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "checkpoint",
 		Short: "List, download and delete the checkpoints of jobs",
-		Long:  `A group with rx_checkpoint = "true" stores the checkpoints that it finishes in RX_CHECKPOINT_DIR.`,
+		Long:  `A group with rx_checkpoint = "true" stores states of the directory RX_CHECKPOINT_DIR.`,
 	}
 	cmd.AddCommand(newCheckpointList(), newCheckpointGet(), newCheckpointDelete())
 	return cmd
@@ -42,7 +43,7 @@ func (f *checkpointFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&f.namespace, "namespace", "", `namespace of the job (default: $NOMAD_NAMESPACE, or "default")`)
 }
 
-// find returns the checkpoints that the arguments [JOB [NAME or ID]] select, oldest first.
+// find returns the checkpoints that the arguments [JOB [PATH or ID]] select, oldest first.
 func (f *checkpointFlags) find(ctx context.Context, args []string) (*client.Client, []apitype.Checkpoint, error) {
 	c, err := f.client()
 	if err != nil {
@@ -73,8 +74,10 @@ func newCheckpointList() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list [JOB]",
 		Short: "List the stored checkpoints, oldest first",
-		Long:  "UPLOADED is the data that earlier checkpoints did not have.",
-		Args:  cobra.MaximumNArgs(1),
+		Long: `Each checkpoint is a state of the whole directory. PATH is its RX_CHECKPOINT_PATH, and HOLDS has the
+newest names in it. UPLOADED is the data that earlier checkpoints did not have. No run resumes from a state of the
+kind "failed".`,
+		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			_, list, err := flags.find(cmd.Context(), args)
 			if err != nil {
@@ -84,12 +87,13 @@ func newCheckpointList() *cobra.Command {
 				return cli.PrintJSON(cmd.OutOrStdout(), list)
 			}
 			w := tabwriter.NewWriter(cmd.OutOrStdout(), 0, 0, 2, ' ', 0)
-			fmt.Fprintln(w, "ID\tJOB\tGROUP\tNAME\tSTEP\tSIZE\tUPLOADED\tSTORED (UTC)")
+			fmt.Fprintln(w, "ID\tJOB\tGROUP\tKIND\tPATH\tSTEP\tSIZE\tUPLOADED\tSTORED (UTC)\tHOLDS")
 			for _, c := range list {
 				size, uploaded := c.Size()
-				fmt.Fprintf(w, "%s\t%s\t%s[%d]\t%s\t%d\t%.1f MiB\t%.1f MiB\t%s\n", c.ID, cluster.Printable(c.JobID),
-					cluster.Printable(c.Group), c.Index, c.Name, c.Step, float64(size)/(1<<20), float64(uploaded)/(1<<20),
-					timeText(int64(c.Stored)))
+				fmt.Fprintf(w, "%s\t%s\t%s[%d]\t%s\t%s\t%d\t%.1f MiB\t%.1f MiB\t%s\t%s\n",
+					c.ID, cluster.Printable(c.JobID), cluster.Printable(c.Group), c.Index, cmp.Or(c.Kind, "entry"),
+					cmp.Or(c.Name, "-"), c.Step, float64(size)/(1<<20), float64(uploaded)/(1<<20),
+					timeText(int64(c.Stored)), holdings(&c.StoredCheckpoint))
 			}
 			return w.Flush()
 		},
@@ -98,15 +102,56 @@ func newCheckpointList() *cobra.Command {
 	return cmd
 }
 
+// holdings returns the newest names at the top of a checkpoint.
+func holdings(c *cluster.StoredCheckpoint) string {
+	if c.Kind == cluster.KindEntry {
+		return c.Name
+	}
+	var names []string
+	more := false
+	for _, p := range c.Parts {
+		more = more || p.Tree.Omitted > 0
+		for _, name := range p.Tree.Entries {
+			if !slices.Contains(names, name) {
+				names = append(names, name)
+			}
+		}
+	}
+	if more || len(names) > cluster.MaxCheckpointEntries {
+		names = append(names[:min(len(names), cluster.MaxCheckpointEntries)], "...")
+	}
+	return strings.Join(names, " ")
+}
+
+// openEmptyDir creates a directory, unless an empty one exists.
+func openEmptyDir(path string) (*taskfs.Dir, error) {
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return nil, err
+	}
+	dir, err := taskfs.Open(path + "/.")
+	if err != nil {
+		return nil, err
+	}
+	names, err := dir.Names(1)
+	if len(names) > 0 {
+		err = fmt.Errorf("folder %q already exists and is not empty: name a new one with --output", path)
+	}
+	if err != nil {
+		return nil, errors.Join(err, dir.Close())
+	}
+	return dir, nil
+}
+
 func newCheckpointGet() *cobra.Command {
 	var (
 		flags  checkpointFlags
 		output string
+		rank   int
 	)
 	cmd := &cobra.Command{
-		Use:   "get JOB [NAME|ID]",
+		Use:   "get JOB [PATH|ID]",
 		Short: "Download a checkpoint, by default the newest",
-		Long:  "Verifies the data, and never replaces a file. The token needs read-job and read-fs.",
+		Long:  "Verifies the data, and writes only into a new or empty folder. The token needs read-job and read-fs.",
 		Args:  cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			api, list, err := flags.findSome(cmd.Context(), args)
@@ -118,24 +163,28 @@ func newCheckpointGet() *cobra.Command {
 				return fmt.Errorf("several allocations of job %q have checkpoints: pass an ID from `rxvision checkpoint list`",
 					args[0])
 			}
-			if err := os.MkdirAll(output, 0o700); err != nil {
-				return err
-			}
-			dir, err := taskfs.Open(output + "/.")
+			output = cmp.Or(output, "checkpoint-"+filepath.Base(c.ID))
+			dir, err := openEmptyDir(output)
 			if err != nil {
 				return err
 			}
 			defer dir.Close()
 
 			size, _ := c.Size()
-			fmt.Fprintf(cmd.ErrOrStderr(), "Downloading %s (%.1f MiB)\n", c.Name, float64(size)/(1<<20))
+			fmt.Fprintf(cmd.ErrOrStderr(), "Downloading %s (%.1f MiB)\n", c.Label(), float64(size)/(1<<20))
+			if c.Kind == cluster.KindFailed {
+				fmt.Fprintln(cmd.ErrOrStderr(), "The task ended during a save, so some of these files may be half written.")
+			}
 			source := func(ctx context.Context, name string) ([]byte, error) {
 				return api.CheckpointObject(ctx, c.Namespace, c.ID, name)
 			}
-			to := checkpoint.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1}
+			to := checkpoint.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Rank: rank}
+			to.SkipLink = func(path, target string) {
+				fmt.Fprintf(cmd.ErrOrStderr(), "Skipped the link %q, because %q is outside the folder\n", path, target)
+			}
 			entries, err := to.Restore(cmd.Context(), source, &c.StoredCheckpoint, time.Now())
 			if err != nil {
-				return fmt.Errorf("checkpoint %s: %w", c.Name, err)
+				return fmt.Errorf("checkpoint %s: %w", c.Label(), err)
 			}
 			for _, name := range entries {
 				fmt.Fprintln(cmd.OutOrStdout(), cluster.Printable(filepath.Join(output, name)))
@@ -144,7 +193,8 @@ func newCheckpointGet() *cobra.Command {
 		},
 	}
 	flags.add(cmd)
-	cmd.Flags().StringVarP(&output, "output", "o", ".", "directory to write into")
+	cmd.Flags().StringVarP(&output, "output", "o", "", "new or empty folder to write into (default: checkpoint-ID)")
+	cmd.Flags().IntVar(&rank, "rank", 0, "rank whose file to take where several ranks of a gang wrote the same path")
 	return cmd
 }
 
@@ -154,9 +204,9 @@ func newCheckpointDelete() *cobra.Command {
 		all   bool
 	)
 	cmd := &cobra.Command{
-		Use:   "delete JOB {NAME|ID|--all}",
+		Use:   "delete JOB {PATH|ID|--all}",
 		Short: "Delete checkpoints",
-		Long:  "A name selects all stored checkpoints with that name. A job without checkpoints starts from the beginning.",
+		Long:  "A path selects all checkpoints that list it as PATH. A job without checkpoints starts from the beginning.",
 		Args:  cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if all == (len(args) == 2) {
@@ -170,7 +220,7 @@ func newCheckpointDelete() *cobra.Command {
 				if err := api.DeleteCheckpoint(cmd.Context(), c.Namespace, c.ID); err != nil {
 					return err
 				}
-				fmt.Fprintf(cmd.OutOrStdout(), "Deleted %s (%s)\n", c.Name, c.ID)
+				fmt.Fprintf(cmd.OutOrStdout(), "Deleted %s (%s)\n", cmp.Or(c.Name, "a state"), c.ID)
 			}
 			return nil
 		},

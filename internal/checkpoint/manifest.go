@@ -1,4 +1,4 @@
-// Package checkpoint finds finished checkpoints in a task's directory, uploads them, and restores them.
+// Package checkpoint takes states of a task's checkpoint directory, uploads them, and restores them.
 //
 // A [Writer] does all three for one rank. Files are cut into chunks, and new chunks are gathered into objects called
 // packs. A [Manifest] lists the chunks of each file. DESIGN.md explains the format and the protocol.
@@ -24,7 +24,7 @@ const (
 	// MaxManifestBytes keeps a manifest within one message. It allows for about 300 GB.
 	MaxManifestBytes = 7 << 20
 
-	maxFiles     = 10_000 // files and directories in one part
+	maxFiles     = 30_000 // files and directories in one part
 	maxPathBytes = 1024
 	// parallel is the number of packs in flight.
 	parallel = 4
@@ -48,25 +48,31 @@ type Pack struct {
 	Size int
 }
 
-// A File is a regular file or a directory.
+// A File is a regular file, a directory or a symbolic link.
 type File struct {
 	Path       string  // relative to the checkpoint directory
 	Dir        bool    `json:",omitempty"`
 	Executable bool    `json:",omitempty"`
-	Stale      bool    `json:",omitempty"` // left over from an earlier save, or from a restore
+	Link       string  `json:",omitempty"` // target
+	Stale      bool    `json:",omitempty"` // unchanged since the restore
+	Borrowed   bool    `json:",omitempty"` // stale, and without chunks, because another rank's part has them
 	ModTime    int64   // Unix nanoseconds
 	Chunks     []Chunk `json:",omitempty"`
+
+	// Version identifies the file on its node, so that the next upload need not read it. It may be "".
+	Version string `json:"v,omitempty"`
 }
 
-// A Chunk is a range of a pack.
+// A Chunk is a range of a pack, or a hole in a sparse file.
 type Chunk struct {
 	Sum    []byte `json:"h"` // SHA-256
 	Pack   int    `json:"p"` // index in Manifest.Packs
 	Offset int    `json:"o"`
 	Size   int    `json:"n"`
+	Hole   int64  `json:"z,omitempty"` // length of the hole; the other fields are then zero
 }
 
-// Size returns the bytes in the manifest's files.
+// Size returns the bytes in the manifest's files, without their holes.
 func (m *Manifest) Size() (size int64) {
 	for _, f := range m.Files {
 		for _, c := range f.Chunks {
@@ -103,19 +109,25 @@ func (m *Manifest) valid() bool {
 		}
 	}
 	for _, f := range m.Files {
-		if !fs.ValidPath(f.Path) || f.Path == "." || len(f.Path) > maxPathBytes || f.Dir && len(f.Chunks) > 0 {
+		if !fs.ValidPath(f.Path) || f.Path == "." || len(f.Path) > maxPathBytes {
+			return false
+		}
+		if (f.Dir || f.Link != "") && len(f.Chunks) > 0 {
 			return false
 		}
 		for _, c := range f.Chunks {
+			if c.Hole > 0 && c.Size == 0 {
+				continue
+			}
 			if len(c.Sum) != sha256.Size || c.Pack < 0 || c.Pack >= len(m.Packs) {
 				return false
 			}
-			if c.Offset < 0 || c.Size <= 0 || c.Size > m.Packs[c.Pack].Size-c.Offset {
+			if c.Hole != 0 || c.Offset < 0 || c.Size <= 0 || c.Size > m.Packs[c.Pack].Size-c.Offset {
 				return false
 			}
 		}
 	}
-	return len(m.Files) > 0 && len(m.Files) <= maxFiles
+	return len(m.Files) <= maxFiles
 }
 
 // get reads an object that a checkpoint needs.

@@ -28,30 +28,48 @@ type Target struct {
 	Perm     fs.FileMode // of directories and executable files; other files lack the execute bits
 	UID, GID int         // -1: the caller's
 	Rank     int         // whose version of a file to prefer, if several ranks wrote one
+	// SkipLink, unless it is nil, is called instead of creating a link that leads out of the directory.
+	SkipLink func(path, target string)
 }
 
 // restored is a file together with the packs that its chunks refer to.
 type restored struct {
 	File
 	packs []Pack
+	rank  int // whose part has the file
 }
 
 // Restore writes the files of all parts of a checkpoint, and returns the entries that it created. No file ends up with
 // a modification time after notAfter. After an error, which may wrap ErrDamaged, the entries are removed again.
 func (t Target) Restore(
 	ctx context.Context, source Source, c *cluster.StoredCheckpoint, notAfter time.Time,
-) (entries []string, err error) {
+) (entries []string, _ error) {
 	files, err := t.merge(ctx, source, c)
 	if err != nil {
 		return nil, err
 	}
+	return t.create(ctx, source, files, notAfter)
+}
+
+func (t Target) create(
+	ctx context.Context, source Source, files []restored, notAfter time.Time,
+) (entries []string, err error) {
+	files = slices.DeleteFunc(slices.Clone(files), func(f restored) bool {
+		skip := t.SkipLink != nil && f.Link != "" && !taskfs.StaysInside(f.Path, f.Link)
+		if skip {
+			t.SkipLink(f.Path, f.Link)
+		}
+		return skip
+	})
+	tops := map[string]bool{}
 	var newest int64
 	for _, f := range files {
 		newest = max(newest, f.ModTime)
-		if top, _, _ := strings.Cut(f.Path, "/"); !slices.Contains(entries, top) {
+		if top, _, _ := strings.Cut(f.Path, "/"); !tops[top] {
 			if _, err := t.Dir.Lstat(top); err == nil {
 				return nil, &fs.PathError{Op: "restore", Path: top, Err: fs.ErrExist}
 			}
+			tops[top] = true
 			entries = append(entries, top)
 		}
 	}
@@ -59,6 +77,11 @@ func (t Target) Restore(
 	for batch := range slices.Chunk(files, openFiles) {
 		if err == nil {
 			err = t.write(ctx, source, batch)
+		}
+	}
+	for _, f := range files { // links come last, so that nothing is written through them
+		if err == nil && f.Link != "" {
+			err = t.Dir.Symlink(f.Link, f.Path, t.UID, t.GID)
 		}
 	}
 	shift := max(newest-notAfter.UnixNano(), 0)
@@ -76,29 +99,59 @@ func (t Target) Restore(
 	return entries, nil
 }
 
-// merge returns the union of the parts' files. Of several files with one path, it prefers a new one to a stale one,
-// then that of t.Rank, and then that of the lowest rank.
+// merge returns the union of the parts' files, parents first. Of several files with one path, it prefers a new one to a
+// stale one, then that of t.Rank, and then that of the lowest rank. As on a shared disk, a stale file is gone once any
+// rank has deleted it.
 func (t Target) merge(ctx context.Context, source Source, c *cluster.StoredCheckpoint) (files []restored, _ error) {
 	index := map[string]int{}
+	holders := map[string]int{}
 	for _, part := range c.Parts {
 		m, err := source.Manifest(ctx, part)
 		if err != nil {
 			return nil, err
 		}
 		for _, f := range m.Files {
+			holders[f.Path]++
+			next := restored{f, m.Packs, part.Rank}
 			i, seen := index[f.Path]
-			switch {
-			case !seen:
+			if !seen {
 				index[f.Path] = len(files)
-				files = append(files, restored{f, m.Packs})
-			case files[i].Dir != f.Dir:
-				return nil, fmt.Errorf("%w: %q is a file on one rank and a directory on another", ErrDamaged, f.Path)
-			case files[i].Stale && !f.Stale, files[i].Stale == f.Stale && part.Rank == t.Rank:
-				files[i] = restored{f, m.Packs}
+				files = append(files, next)
+			} else if t.precedence(next) > t.precedence(files[i]) {
+				files[i] = next
 			}
 		}
 	}
-	return files, nil
+
+	kept := map[string]bool{}
+	for _, f := range files {
+		deleted := c.Kind != cluster.KindEntry && f.Stale && holders[f.Path] < len(c.Parts)
+		if deleted || f.Borrowed {
+			continue
+		}
+		kept[f.Path] = true
+		for parent := path.Dir(f.Path); parent != "."; parent = path.Dir(parent) {
+			if i, listed := index[parent]; listed && !files[i].Dir {
+				return nil, fmt.Errorf("%w: %q is a file on one rank and a directory on another", ErrDamaged, parent)
+			}
+			kept[parent] = true
+		}
+	}
+	return slices.DeleteFunc(files, func(f restored) bool { return !kept[f.Path] }), nil
+}
+
+// precedence orders the ranks' versions of one path.
+func (t Target) precedence(f restored) (n int) {
+	if f.Borrowed {
+		return -1
+	}
+	if !f.Stale {
+		n += 2
+	}
+	if f.rank == t.Rank {
+		n++
+	}
+	return n
 }
 
 // write creates files. It reads each of their packs once.
@@ -111,6 +164,9 @@ func (t Target) write(ctx context.Context, source Source, files []restored) (err
 	byPack := map[string][]destination{}
 	var order []string
 	for _, f := range files {
+		if f.Link != "" {
+			continue
+		}
 		if f.Dir {
 			if err := t.Dir.Mkdir(f.Path, t.Perm, t.UID, t.GID); err != nil {
 				return err
@@ -129,6 +185,13 @@ func (t Target) write(ctx context.Context, source Source, files []restored) (err
 
 		var at int64
 		for _, c := range f.Chunks {
+			if c.Hole > 0 {
+				at += c.Hole
+				if err := file.Truncate(at); err != nil {
+					return err
+				}
+				continue
+			}
 			name := f.packs[c.Pack].Name
 			if byPack[name] == nil {
 				order = append(order, name)

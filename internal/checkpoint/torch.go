@@ -76,12 +76,15 @@ func openZip(f io.ReaderAt, size int64) []*zip.File {
 	return archive.File
 }
 
-// inspectTorchFile reports whether a file of torch.save has all the storages that its pickle names. An interrupted
-// torch.save leaves a valid archive without some of them. It also returns the best checkpoints that Lightning names.
-func inspectTorchFile(f io.ReaderAt, size int64) (best []string, whole bool) {
+// torchFileIsWhole reports whether a file of torch.save has all the storages that its pickle names. An interrupted
+// torch.save leaves a valid archive without some of them.
+func torchFileIsWhole(f io.ReaderAt, size int64) bool {
 	files := openZip(f, size)
-	if len(files) == 0 || path.Base(files[0].Name) != "data.pkl" || files[0].Method != zip.Store {
-		return nil, false
+	if len(files) == 0 {
+		return false
+	}
+	if path.Base(files[0].Name) != "data.pkl" || files[0].Method != zip.Store {
+		return true // a whole archive from another writer
 	}
 	storages := map[string]bool{}
 	for _, file := range files {
@@ -91,7 +94,7 @@ func inspectTorchFile(f io.ReaderAt, size int64) (best []string, whole bool) {
 	}
 	pickle, err := files[0].Open()
 	if err != nil {
-		return nil, false
+		return false
 	}
 	defer pickle.Close()
 	return scanPickle(bufio.NewReader(io.LimitReader(pickle, maxPickleBytes)), storages)
@@ -108,11 +111,8 @@ var (
 
 // scanPickle reports whether a pickle is complete and names only the given storages. It follows the strings in the
 // pickle, but builds no objects. A storage is the persistent ID ("storage", TYPE, KEY, DEVICE, SIZE).
-func scanPickle(r *bufio.Reader, storages map[string]bool) (best []string, whole bool) {
-	const bestKey = "best_model_path"
-	relevant := func(s string) bool {
-		return s == bestKey || strings.HasSuffix(s, ".ckpt") || s != "" && strings.Trim(s, "0123456789") == ""
-	}
+func scanPickle(r *bufio.Reader, storages map[string]bool) bool {
+	relevant := func(s string) bool { return s != "" && strings.Trim(s, "0123456789") == "" }
 	memo := map[uint64]string{}
 	var memoized uint64
 	var top, key string // the last value if it is a string, and the last relevant string of the current tuple
@@ -120,20 +120,20 @@ func scanPickle(r *bufio.Reader, storages map[string]bool) (best []string, whole
 	for {
 		op, err := r.ReadByte()
 		if err != nil {
-			return nil, false
+			return false
 		}
 		var arg [8]byte
 		if _, err := io.ReadFull(r, arg[:fixedArgument[op]+memoArgument[op]+lengthArgument[op]]); err != nil {
-			return nil, false
+			return false
 		}
 		n := le.Uint64(arg[:])
 
 		value := ""
 		switch {
 		case op == '.': // STOP
-			return best, true
+			return true
 		case op == 'Q' && !storages[key]: // BINPERSID
-			return nil, false
+			return false
 		case op == 'q', op == 'r', op == 0x94: // BINPUT, LONG_BINPUT, MEMOIZE
 			if op == 0x94 {
 				n = memoized
@@ -154,14 +154,12 @@ func scanPickle(r *bufio.Reader, storages map[string]bool) (best []string, whole
 				value = string(text)
 			}
 			if _, err := r.Discard(int(min(n, maxPickleBytes))); err != nil {
-				return nil, false
+				return false
 			}
 		}
 
-		if top == bestKey && strings.HasSuffix(value, ".ckpt") {
-			best = addBest(best, value)
-		}
-		if top = value; value != "" {
+		top = value
+		if value != "" {
 			key = value
 		}
 	}

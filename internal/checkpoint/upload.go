@@ -1,6 +1,7 @@
 package checkpoint
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -8,10 +9,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/taskfs"
@@ -30,12 +34,13 @@ type location struct {
 	base   string // the manifest that keeps the pack; "" for a new pack
 }
 
-// An upload turns one entry into packs and a manifest.
+// An upload turns a tree into packs and a manifest.
 type upload struct {
 	id     string
 	put    func(ctx context.Context, name string, data []byte) error
 	known  map[[sha256.Size]byte]location
-	used   map[*Pack]int // index in packs
+	chunks map[string][]Chunk // of the files that need no reading, by File.Version
+	used   map[*Pack]int      // index in packs
 	packs  []*Pack
 	bases  []string // manifests whose packs are used
 	sent   atomic.Int64
@@ -45,6 +50,7 @@ type upload struct {
 	pack    *Pack // the one being filled
 	buffer  []byte
 	created int
+	listed  int // number of chunks so far
 }
 
 func newUpload(put func(context.Context, string, []byte) error) *upload {
@@ -52,7 +58,7 @@ func newUpload(put func(context.Context, string, []byte) error) *upload {
 	_, _ = rand.Read(id[:]) // never fails
 	return &upload{
 		id: fmt.Sprintf("%x", id), put: put, known: map[[sha256.Size]byte]location{}, used: map[*Pack]int{},
-		free: make(chan []byte, parallel+1),
+		chunks: map[string][]Chunk{}, free: make(chan []byte, parallel+1),
 	}
 }
 
@@ -62,76 +68,137 @@ func (u *upload) reuse(name string, m *Manifest) {
 	live := make([]int, len(m.Packs))
 	for _, f := range m.Files {
 		for _, c := range f.Chunks {
-			live[c.Pack] += c.Size
+			if c.Hole == 0 {
+				live[c.Pack] += c.Size
+			}
 		}
 	}
 	for _, f := range m.Files {
+		if f.Version != "" && !f.Borrowed {
+			u.chunks[f.Version] = f.Chunks
+		}
 		for _, c := range f.Chunks {
-			if pack := &m.Packs[c.Pack]; live[c.Pack] >= pack.Size/4 {
-				u.known[[sha256.Size]byte(c.Sum)] = location{pack, c.Offset, name}
+			if c.Hole == 0 && live[c.Pack] >= m.Packs[c.Pack].Size/4 {
+				u.known[[sha256.Size]byte(c.Sum)] = location{&m.Packs[c.Pack], c.Offset, name}
 			}
 		}
 	}
 }
 
-// run stores the chunks of e that are not known, and returns the encoded manifest. Files that have not changed since
-// old are marked as stale. It returns errChanged if e changes in the meantime.
-func (u *upload) run(ctx context.Context, dir *taskfs.Dir, e *entry, old Version) (_ []byte, err error) {
+// version returns the File.Version of f.
+func (f *file) version() string { return fmt.Sprintf("%x.%x.%x", f.inode, f.changed, f.size) }
+
+// run stores the chunks of t that are not known, and returns the manifest and its encoding. The function describe
+// returns a file's entry without its chunks. The error wraps errChanged if a file has changed before it could be read.
+func (u *upload) run(
+	ctx context.Context, dir *taskfs.Dir, t *tree, describe func(*file) File,
+) (m *Manifest, encoded []byte, err error) {
 	u.sender, ctx = errgroup.WithContext(ctx)
 	u.sender.SetLimit(parallel)
 	chunk := int64(chunkBytes)
-	if e.size > largePart {
+	if t.size > largePart {
 		chunk = PackBytes
 	}
 
-	var m Manifest
-	for _, s := range e.files {
-		f := File{Path: s.path, Dir: s.mode.IsDir(), ModTime: s.modified, Stale: s.changed <= old.Changed}
-		if !f.Dir {
-			f.Executable = s.mode&0o100 != 0
-			if f.Chunks, err = u.addFile(ctx, dir, s, chunk); err != nil {
-				break
-			}
+	m = new(Manifest)
+	var order []int // of the files to read
+	for i, f := range t.files {
+		m.Files = append(m.Files, describe(f))
+		if f.mode.IsRegular() && !m.Files[i].Borrowed {
+			order = append(order, i)
 		}
-		m.Files = append(m.Files, f)
+	}
+	// The newest files are the likeliest to change again.
+	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(t.files[b].changed, t.files[a].changed) })
+	for _, i := range order {
+		f := t.files[i]
+		if time.Since(time.Unix(0, f.changed)) < clockTick {
+			m.Files[i].Version = "" // another write could leave the same times
+		}
+		if m.Files[i].Chunks, err = u.addFile(ctx, dir, f, chunk); err != nil {
+			break
+		}
 	}
 	if err == nil {
 		u.flush(ctx)
 	}
-	if sendErr := u.sender.Wait(); sendErr != nil {
-		err = sendErr
-	}
-	if !e.unchanged(dir) {
-		return nil, errChanged
-	}
-	if err != nil {
-		return nil, err
+	if err := cmp.Or(u.sender.Wait(), err); err != nil {
+		return nil, nil, err
 	}
 
 	for _, p := range u.packs {
 		m.Packs = append(m.Packs, *p)
 	}
-	data, err := json.Marshal(m)
-	if len(data) > MaxManifestBytes {
-		return nil, cluster.Errorf(cluster.CodeTooLarge,
-			"its list of files and chunks has %d bytes, and the limit is %d: split it among more ranks",
-			len(data), MaxManifestBytes)
+	encoded, err = json.Marshal(m)
+	if len(encoded) > MaxManifestBytes {
+		return nil, nil, errLongManifest
 	}
-	return data, err
+	return m, encoded, err
 }
 
-func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, s stat, chunk int64) (chunks []Chunk, _ error) {
-	f, err := s.open(dir)
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
+var errLongManifest = cluster.Errorf(cluster.CodeInvalid,
+	"its list of files and chunks exceeds %d MiB: delete old checkpoints, or split them among more ranks",
+	MaxManifestBytes>>20)
 
-	var offset int64
-	for _, cut := range tensorCuts(s.path, f, s.size) {
+// addFile returns the chunks of a regular file.
+func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, f *file, chunk int64) ([]Chunk, error) {
+	chunks, unchanged := u.chunks[f.version()]
+	unknown := func(c Chunk) bool { return c.Hole == 0 && u.known[[sha256.Size]byte(c.Sum)].pack == nil }
+	if unchanged && !slices.ContainsFunc(chunks, unknown) {
+		chunks = slices.Clone(chunks)
+		for i, c := range chunks {
+			if c.Hole == 0 {
+				chunks[i] = u.refer([sha256.Size]byte(c.Sum), c.Size)
+			}
+		}
+		return chunks, u.count(len(chunks))
+	}
+
+	r, _, err := dir.OpenFile(f.path)
+	if err != nil {
+		return nil, changedIfGone(f.path, err)
+	}
+	defer r.Close()
+	if f.intact(r) {
+		chunks, err = u.read(ctx, r, f, chunk)
+	}
+	if !f.intact(r) {
+		return nil, fmt.Errorf("%.100q %w", f.path, errChanged)
+	}
+	u.chunks[f.version()] = chunks // for hard links
+	return chunks, err
+}
+
+// count limits the chunks of an upload, long before a manifest with many holes or hard links could fill the memory.
+func (u *upload) count(chunks int) error {
+	const minChunkBytes = 32 // in a manifest
+	u.listed += chunks
+	if u.listed > MaxManifestBytes/minChunkBytes {
+		return errLongManifest
+	}
+	return nil
+}
+
+// read cuts a file into chunks. It skips holes without reading them.
+func (u *upload) read(ctx context.Context, r *os.File, f *file, chunk int64) (chunks []Chunk, _ error) {
+	var offset, dataEnd int64
+	for _, cut := range tensorCuts(f.path, r, f.size) {
 		for offset < cut {
-			n := min(cut-offset, chunk)
-			c, err := u.addChunk(ctx, io.NewSectionReader(f, offset, n), int(n))
+			if err := u.count(1); err != nil {
+				return nil, err
+			}
+			if offset >= dataEnd {
+				var start int64
+				start, dataEnd = nextData(r, offset, f.size)
+				if hole := min(start, cut) - offset; hole > 0 {
+					chunks = append(chunks, Chunk{Hole: hole})
+					offset += hole
+					dataEnd = 0
+					continue
+				}
+			}
+			n := min(cut-offset, dataEnd-offset, chunk)
+			c, err := u.addChunk(ctx, io.NewSectionReader(r, offset, n), int(n))
 			if err != nil {
 				return nil, err
 			}
@@ -140,6 +207,21 @@ func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, s stat, chunk int
 		}
 	}
 	return chunks, nil
+}
+
+// nextData returns the first range of a file at or after offset that is not a hole. It is empty at the file's end.
+func nextData(r *os.File, offset, size int64) (start, end int64) {
+	start, err := r.Seek(offset, unix.SEEK_DATA)
+	if errors.Is(err, unix.ENXIO) {
+		return size, size
+	}
+	if err == nil {
+		end, err = r.Seek(start, unix.SEEK_HOLE)
+	}
+	if err != nil || end <= start { // the file system does not report holes
+		return offset, size
+	}
+	return start, end
 }
 
 // addChunk reads a chunk into the current pack, and keeps it there unless it is known.
@@ -164,12 +246,16 @@ func (u *upload) addChunk(ctx context.Context, r io.Reader, size int) (Chunk, er
 	}
 
 	sum := sha256.Sum256(data)
-	at, known := u.known[sum]
-	if !known {
-		at = location{pack: u.pack, offset: start}
-		u.known[sum] = at
+	if _, known := u.known[sum]; !known {
+		u.known[sum] = location{pack: u.pack, offset: start}
 		u.buffer = u.buffer[:start+size]
 	}
+	return u.refer(sum, size), nil
+}
+
+// refer returns the manifest's entry for a known chunk.
+func (u *upload) refer(sum [sha256.Size]byte, size int) Chunk {
+	at := u.known[sum]
 	index, listed := u.used[at.pack]
 	if !listed {
 		index = len(u.packs)
@@ -179,7 +265,7 @@ func (u *upload) addChunk(ctx context.Context, r io.Reader, size int) (Chunk, er
 			u.bases = append(u.bases, at.base)
 		}
 	}
-	return Chunk{Sum: sum[:], Pack: index, Offset: at.offset, Size: size}, nil
+	return Chunk{Sum: sum[:], Pack: index, Offset: at.offset, Size: size}
 }
 
 // flush starts to send the current pack. It blocks while too many are in flight.

@@ -5,10 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"os"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -16,19 +14,17 @@ import (
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
+// clockTick exceeds the resolution of file times. A write after that much quiet changes a file's time.
+const clockTick = 25 * time.Millisecond
+
+// DefaultSettle is the usual value of Config.Settle.
+const DefaultSettle = time.Second
+
+// These times are multiples of Config.Settle.
 const (
-	// maxScanned limits the files that one look at the directory reads, and maxRemembered the entries in State.
-	maxScanned    = 100_000
-	maxRemembered = 64
-	// clockTick exceeds the resolution of file times. A write after that much quiet changes a file's time.
-	clockTick = 25 * time.Millisecond
-	// settleTime is how long a directory must be quiet if processes on this node might still add to it.
-	settleTime = time.Second
-	// A rank waits this long for its own part of a series' first checkpoint, and then states that it has none.
-	filePatience = 2 * time.Second
-	dirPatience  = 10 * time.Second
-	// finalOffers is how many entries of a series a rank offers when its task has exited.
-	finalOffers = 3
+	restlessAfter = 10 // until small files that keep changing no longer delay a state
+	logInterval   = 60 // between states in which only logs have grown
+	lagPatience   = 60 // until a rank that took part in the previous save is taken to skip this one
 )
 
 // Servers is the access of one allocation to its checkpoint set.
@@ -44,9 +40,16 @@ type Servers interface {
 // State holds the data that a Writer needs when the agent restarts.
 type State struct {
 	// Boot is the kernel's boot ID once the directory has been restored. After a reboot, files may have lost data.
-	Boot    string             `json:",omitempty"`
-	Handled map[string]Version `json:",omitempty"` // entries that were restored, uploaded or refused
-	Bases   []string           `json:",omitempty"` // manifests whose data is known to be intact, newest last
+	Boot      string       `json:",omitempty"`
+	Started   int64        `json:",omitempty"` // files that last changed up to this Unix nanosecond were restored
+	Initial   versions     `json:",omitzero"`  // of the restored directory
+	Uploaded  versions     `json:",omitzero"`  // of the latest upload, or else Initial
+	Announced Announcement `json:",omitzero"`  // the latest one, which may be from the restored state
+	Bases     []string     `json:",omitempty"` // manifests whose data is known to be intact
+
+	Exit   Exit `json:",omitzero"`
+	Synced bool `json:",omitempty"` // the files were flushed to the disk after the exit
+	Stored bool `json:",omitempty"` // the servers have the files as the exit left them
 }
 
 // Config configures a Writer.
@@ -54,37 +57,62 @@ type Config struct {
 	Path        string // of the checkpoint directory, which the task must not be able to replace
 	Servers     Servers
 	Rank, Ranks int
-	MaxBytes    int64 // of one checkpoint
+	MaxBytes    int64         // of data in the directory
+	Settle      time.Duration // how long writes must have paused before a state is taken
 	State       State
 	Save        func(State) // stores the state durably
 	Warn        func(text string)
 	Progress    func(text string)
 }
 
-// Announcement names an entry that the task has declared finished.
+// Announcement names a checkpoint that the task has declared finished.
 type Announcement struct {
-	Name string
+	Path string // relative to the directory
 	Step int64
 	At   time.Time // of the file that announced it
+}
+
+// Outcome is the way in which a run of a task ended.
+type Outcome string
+
+// The values of Outcome.
+const (
+	Succeeded Outcome = "succeeded" // it exited with code 0, without being asked to
+	Stopped   Outcome = "stopped"   // it was asked to stop, and exited by itself
+	Failed    Outcome = "failed"    // it crashed or was killed, possibly during a save
+)
+
+// Exit describes the end of a run.
+type Exit struct {
+	Outcome Outcome
+	At      time.Time
 }
 
 // A Writer keeps one rank's directory and its checkpoint set in step. It is not safe for concurrent use.
 type Writer struct {
 	Config
-	boot    string
-	dir     *taskfs.Dir
-	renames *renames
-	set     *cluster.CheckpointSet // as last read
-
-	missed   bool                 // renames may have gone unseen
-	renamed  map[string][]stat    // entries as they were after their rename
-	verdicts map[string]inspected // cache
-	waiting  map[string]time.Time // since when other ranks have waited for a part that this one lacks
+	boot string
+	dir  *taskfs.Dir
+	set  *cluster.CheckpointSet // as last read
+	progress
 }
 
-type inspected struct {
-	files []stat
-	verdict
+// progress holds what a Writer has observed of the current run. A new agent starts without it.
+type progress struct {
+	tree     *tree
+	origins  map[string]origin // of the restored files, by path
+	manifest *Manifest         // of the latest upload
+	uploaded time.Time
+	restless bool      // the latest upload did not wait for small files to settle
+	dirty    time.Time // since when the directory has had saves that are not uploaded
+	lagging  time.Time // since when other ranks have waited for this rank's share of a save
+}
+
+// origin describes a file as the restore left it.
+type origin struct {
+	version  string
+	borrowed bool // it came from another rank's part
+	chunks   []Chunk
 }
 
 // NewWriter opens a checkpoint directory. The caller must close the Writer.
@@ -97,18 +125,11 @@ func NewWriter(c Config) (*Writer, error) {
 	if err != nil {
 		return nil, err
 	}
-	renames, err := watchRenames(c.Path)
-	if err != nil {
-		return nil, errors.Join(err, dir.Close())
-	}
-	if c.State.Handled == nil {
-		c.State.Handled = map[string]Version{}
-	}
-	return &Writer{Config: c, boot: string(boot), dir: dir, renames: renames, missed: c.State.Boot != ""}, nil
+	return &Writer{Config: c, boot: string(boot), dir: dir}, nil
 }
 
 // Close releases the directory.
-func (w *Writer) Close() error { return errors.Join(w.renames.close(), w.dir.Close()) }
+func (w *Writer) Close() error { return w.dir.Close() }
 
 // Set returns the checkpoint set as of the last call, or nil.
 func (w *Writer) Set() *cluster.CheckpointSet { return w.set }
@@ -121,532 +142,321 @@ func (w *Writer) report(ctx context.Context, r *cluster.CheckpointReport, manife
 	return err
 }
 
-// Resumed is the checkpoint from which a task should resume.
-type Resumed struct {
-	Name    string // of its entry
-	Step    int64
-	Written cluster.Time
+// A snapshot is a tree together with what the Writer has concluded about it.
+type snapshot struct {
+	*tree
+	versions versions
+	verdict
+	announced Announcement // zero unless its path exists
 }
 
-// Start prepares the directory for a run of the task, so that it holds only whole checkpoints. These are the newest of
-// each series, and the best. It returns the newest, or nil. An error with cluster.CodeInvalid is permanent.
-func (w *Writer) Start(ctx context.Context, to Target) (newest *Resumed, _ error) {
-	if err := w.report(ctx, &cluster.CheckpointReport{Open: true}, nil); err != nil {
-		return nil, err
-	}
-	kept, err := w.clear()
+// declared reports whether the task has announced a checkpoint after its last write.
+func (s *snapshot) declared() bool {
+	return !s.announced.At.IsZero() && s.announced.At.UnixNano() >= s.saved
+}
+
+// snapshot reads the directory.
+func (w *Writer) snapshot(announced Announcement) (*snapshot, error) {
+	t, err := scan(w.dir, w.Path, w.tree)
 	if err != nil {
 		return nil, err
 	}
-	if len(kept) > 0 {
-		newest = &Resumed{kept[0].name, stepOf(kept[0].name), cluster.Time(kept[0].written)}
-	}
-
-	to.Dir = w.dir
-	to.Rank = w.Rank
-	done := map[string]bool{}
-	for _, e := range kept {
-		done[e.name] = true
-	}
-	notAfter := time.Now()
-	restore := func(c *cluster.StoredCheckpoint) error {
-		if done[c.Name] {
-			return nil
-		}
-		entries, err := w.restore(ctx, to, c, notAfter)
-		if err != nil {
-			return err
-		}
-		done[c.Name] = true
-		for _, name := range entries { // the next one is older, whatever the clocks of the nodes were
-			if info, err := w.dir.Lstat(name); err == nil && info.ModTime().Before(notAfter) {
-				notAfter = info.ModTime()
-			}
-		}
-		notAfter = notAfter.Add(-time.Millisecond)
-		if newest == nil {
-			own := strings.ReplaceAll(c.Name, "*", fmt.Sprint(w.Rank))
-			newest = &Resumed{entries[max(slices.Index(entries, own), 0)], c.Step, c.Written}
-		}
-		return nil
-	}
-
-	var best []*cluster.StoredCheckpoint
-	for _, head := range w.set.Newest() {
-		c, err := w.firstIntact(cluster.CheckpointSeries(head.Name), restore)
-		if err != nil {
-			return nil, err
-		}
-		best = append(best, w.set.BestOf(c)...)
-	}
-	for _, c := range best {
-		if err := restore(c); errors.Is(err, ErrDamaged) {
-			w.Warn(fmt.Sprintf("The best checkpoint, %s, %v", c.Name, err))
-		} else if err != nil {
-			return nil, err
-		}
-	}
-
-	sleep.For(ctx, clockTick)
-	w.renames.read()
-	w.State.Boot = w.boot
-	w.save()
-	return newest, nil
-}
-
-// clear empties the directory. It keeps and returns the finished checkpoints that could not be stored after the last
-// run, unless other ranks would lack them.
-func (w *Writer) clear() (kept []*entry, err error) {
-	if w.State.Boot == w.boot && w.Ranks == 1 {
-		kept = slices.DeleteFunc(w.choose(w.scan(), Announcement{}), func(e *entry) bool { return e.problem != nil })
-	}
-	w.State = State{Handled: map[string]Version{}}
-	w.save()
-	for {
-		names, err := w.dir.Names(maxFiles)
-		names = slices.DeleteFunc(names, func(name string) bool {
-			return slices.ContainsFunc(kept, func(e *entry) bool { return e.name == name })
-		})
-		if err != nil || len(names) == 0 {
-			return kept, err
-		}
-		for _, name := range names {
-			if err := w.dir.RemoveAll(name); err != nil {
-				return nil, err
-			}
-		}
-	}
-}
-
-// firstIntact restores the newest checkpoint of a series that is not damaged.
-func (w *Writer) firstIntact(
-	series string, restore func(*cluster.StoredCheckpoint) error,
-) (*cluster.StoredCheckpoint, error) {
-	var damage string
-	for _, c := range slices.Backward(w.set.Stored) {
-		if cluster.CheckpointSeries(c.Name) != series {
-			continue
-		}
-		err := restore(c)
-		if !errors.Is(err, ErrDamaged) {
-			return c, err
-		}
-		damage = fmt.Sprintf("%s %v", c.Name, err)
-		w.Warn("Checkpoint " + damage)
-	}
-	return nil, cluster.Errorf(cluster.CodeInvalid,
-		"checkpoint %s, and no older one is intact: repair the bucket, or start over with `rxvision checkpoint delete`",
-		damage)
-}
-
-func (w *Writer) restore(
-	ctx context.Context, to Target, c *cluster.StoredCheckpoint, notAfter time.Time,
-) ([]string, error) {
-	size, _ := c.Size()
-	if c.Ranks != w.Ranks {
-		return nil, cluster.Errorf(cluster.CodeInvalid, "checkpoint %s is from a group of size %d, but the size is now %d: "+
-			"set count back, or start over with `rxvision checkpoint delete`", c.Name, c.Ranks, w.Ranks)
-	}
-	if size > w.MaxBytes {
+	w.tree = t
+	if t.size > w.MaxBytes {
 		return nil, cluster.Errorf(cluster.CodeInvalid,
-			"checkpoint %s has %d MiB, but ephemeral_disk is %d MiB: raise its size", c.Name, size>>20, w.MaxBytes>>20)
+			"it has %d MiB, but ephemeral_disk is %d MiB: raise its size", t.size>>20, w.MaxBytes>>20)
 	}
 
-	w.Progress(fmt.Sprintf("Restoring checkpoint %s (%.1f MiB)", c.Name, float64(size)/(1<<20)))
-	entries, err := to.Restore(ctx, w.Servers.Get, c, notAfter)
-	for _, name := range entries {
-		if e := readEntry(w.dir, name); e != nil {
-			w.State.Handled[name] = e.version
-		}
+	// A file that is left from an earlier run must not override the restored state's announcement.
+	if announced.Path != "" && announced.At.UnixNano() > w.State.Started {
+		w.State.Announced = announced
 	}
-	if part := c.Part(w.Rank); err == nil && part != nil {
-		w.State.Bases = slices.Insert(w.State.Bases, 0, part.Manifest)
+	s := &snapshot{tree: t}
+	if t.byPath[w.State.Announced.Path] != nil {
+		s.announced = w.State.Announced
 	}
-	return entries, err
+	s.versions = t.versions(s.announced, w.State.Started)
+	return s, nil
 }
 
-func (w *Writer) save() {
-	s := &w.State
-	newestFirst := func(a, b string) int { return cmp.Compare(s.Handled[b].Changed, s.Handled[a].Changed) }
-	names := slices.SortedFunc(maps.Keys(s.Handled), newestFirst)
-	for _, name := range names[min(len(names), maxRemembered):] {
-		delete(s.Handled, name)
-	}
-	s.Bases = s.Bases[max(len(s.Bases)-cluster.MaxCheckpointSeries, 0):]
-	w.Save(*s)
-}
-
-// scan returns the directory's entries, newest first, and notes which of them were renamed into place.
-func (w *Writer) scan() (entries []*entry) {
-	events, lost := w.renames.read()
-	infos, err := w.dir.ReadDir(maxFiles + 1)
-	files := 0
-	var size int64 // sparse files take no room on the disk, but take time to read
-	for _, info := range infos {
-		if e := readEntry(w.dir, info.Name()); e != nil {
-			entries = append(entries, e)
-			files += len(e.files)
-			if e.size <= w.MaxBytes { // larger ones are never read
-				size += e.size
-			}
-		}
-		if size > 4*w.MaxBytes {
-			err = errors.New("its files are much larger than ephemeral_disk: avoid sparse files and hard links")
-			break
-		}
-		if files > maxScanned || len(infos) > maxFiles {
-			err = fmt.Errorf("it has more than %d entries or %d files: delete old checkpoints", maxFiles, maxScanned)
-			break
-		}
-	}
-	if err != nil {
-		w.Warn(fmt.Sprintf("Cannot read the checkpoint directory: %v", err))
-		w.missed = true
-		return nil
-	}
-	slices.SortFunc(entries, func(a, b *entry) int {
-		return cmp.Or(cmp.Compare(b.written, a.written), cmp.Compare(stepOf(b.name), stepOf(a.name)))
-	})
-
-	// A rename counts only for the state that it left. Without events, the only trace of a rename is an inode that
-	// changed after the last write.
-	later, lostLater := w.renames.read()
-	renamed := map[string][]stat{}
-	verdicts := map[string]inspected{}
-	for _, e := range entries {
-		top := e.files[0]
-		moved, hadEvent := events[e.name]
-		if w.missed || lost {
-			moved = top.changed > max(top.modified, e.written)
-		}
-		_, racing := later[e.name]
-		if racing {
-			moved = later[e.name]
-			if now := readEntry(w.dir, e.name); now != nil {
-				*e = *now
-				top = e.files[0]
-			}
-		}
-		untouched := !hadEvent && !racing && slices.Equal(w.renamed[e.name], e.files)
-		if untouched || moved && e.version.Changed <= top.changed {
-			renamed[e.name] = e.files
-		}
-		if v, ok := w.verdicts[e.name]; ok && slices.Equal(v.files, e.files) {
-			verdicts[e.name] = v
-		}
-	}
-	w.renamed = renamed
-	w.verdicts = verdicts
-	w.missed = lostLater || slices.ContainsFunc(slices.Collect(maps.Keys(later)), func(name string) bool {
-		return later[name] && renamed[name] == nil // it appeared after the listing
-	})
-	return entries
-}
-
-// fresh reports whether an entry may be a checkpoint that has not been handled yet.
-func (w *Writer) fresh(e *entry) bool {
-	hasData := e.version.Changed > 0 || e.problem != nil
-	return hasData && e.version.after(w.State.Handled[e.name])
-}
-
-// judge returns the evidence that an entry is finished.
-func (w *Writer) judge(e *entry, announced Announcement) verdict {
-	cached, ok := w.verdicts[e.name]
-	if !ok && e.problem == nil && e.size <= w.MaxBytes {
-		cached = inspected{e.files, e.inspect(w.dir)}
-		w.verdicts[e.name] = cached
-	}
-	v := cached.verdict
-	switch {
-	case v.broken, v.proof == cluster.ProofMetadata:
-	case announced.Name == e.name && e.written <= announced.At.UnixNano():
-		v.proof = cluster.ProofAnnounced
-	case temporaryName.MatchString(e.name), v.proof == cluster.ProofShard && w.Ranks == 1 && e.lacksRandomState():
-		v.proof = cluster.ProofNone
-	case v.proof == cluster.ProofNone && w.renamed[e.name] != nil:
-		v.proof = cluster.ProofWhole
-	}
-	return v
-}
-
-// choose returns the fresh entries that lead a checkpoint and are the newest of their series or the best, newest first.
-func (w *Writer) choose(entries []*entry, announced Announcement) (chosen []*entry) {
-	settled := map[string]bool{} // by series
-	var best []string
-	for _, e := range entries {
-		series := cluster.CheckpointSeries(e.name)
-		switch {
-		case settled[series] && !slices.Contains(best, e.name), len(chosen) == cluster.MaxCheckpointSeries:
-		case !w.fresh(e):
-			settled[series] = settled[series] || e.version.Changed > 0
-		default:
-			if v := w.judge(e, announced); v.proof.Leads() {
-				chosen = append(chosen, e)
-				settled[series] = true
-				best = append(best, v.best...)
-			}
-		}
-	}
-	return chosen
-}
-
-// Sync stores the checkpoints that have been finished since the last call, and this rank's parts of those that other
-// ranks have begun. Set ended once the task has exited. After an error, the next call tries again.
-func (w *Writer) Sync(ctx context.Context, announced Announcement, ended bool) error {
+// Sync stores a state if the running task has changed the directory, and its writes have settled. It also confirms to
+// the other ranks that the last upload is still current. After an error, the next call tries again.
+func (w *Writer) Sync(ctx context.Context, announced Announcement) error {
 	if w.State.Boot != w.boot {
 		return nil
 	}
-	if w.Ranks > 1 || w.set == nil {
+	if w.Ranks > 1 || w.set == nil { // a confirmation requires reading the set before the directory
 		if err := w.report(ctx, nil, nil); err != nil {
 			return err
 		}
 	}
-	revision := w.set.Revision
-	entries := w.scan()
-	if err := w.review(ctx, entries, announced, revision); err != nil {
-		return err
-	}
-
-	todo := w.choose(entries, announced)
-	if w.Ranks > 1 {
-		todo = append(todo, w.partsWanted(entries, announced, ended)...)
-	}
-	var failed error
-	for _, e := range todo {
-		if w.fresh(e) { // todo can have an entry twice
-			failed = cmp.Or(failed, w.store(ctx, e, announced, ended))
-		}
-	}
-	if failed != nil {
-		return failed
-	}
-
-	if ended {
-		w.warnOfLeftovers(entries)
-		return w.report(ctx, &cluster.CheckpointReport{Ended: true}, nil)
-	}
-	return w.decline(ctx, entries)
-}
-
-// find returns the entry that holds this rank's part of a checkpoint, or nil. It prefers a fresh one.
-func (w *Writer) find(entries []*entry, name string) (found *entry) {
-	for _, e := range entries {
-		if sharedName(e.name, w.Ranks) == name && (found == nil || w.fresh(e) && !w.fresh(found)) {
-			found = e
-		}
-	}
-	return found
-}
-
-// review withdraws the pending parts whose files are being written again or that a stored checkpoint has superseded,
-// and confirms the others.
-func (w *Writer) review(ctx context.Context, entries []*entry, announced Announcement, revision uint64) error {
-	own := w.set.Writers[w.Rank]
-	r := cluster.CheckpointReport{Checked: revision}
-	for _, p := range own.Pending {
-		e := w.find(entries, p.Name)
-		replacing := func(other *entry) bool {
-			staged := other != e && temporaryName.MatchString(other.name) && strings.Contains(other.name, p.Name)
-			return staged && other.written > int64(p.Written)
-		}
-		switch {
-		case e != nil && w.fresh(e), p.Manifest != "" && slices.ContainsFunc(entries, replacing), w.superseded(p):
-			r.Withdraw = append(r.Withdraw, p.Name)
-		case e != nil && p.Manifest != "" && p.Proof == cluster.ProofNone:
-			if proof := w.judge(e, announced).proof; proof != cluster.ProofNone {
-				p.Proof = proof
-				r.Add = &p
-			}
-		}
-	}
-	if len(own.Pending) == 0 || own.Checked == revision && r.Withdraw == nil && r.Add == nil {
+	s, err := w.snapshot(announced)
+	if errors.Is(err, errChanged) {
 		return nil
 	}
-	return w.report(ctx, &r, nil)
-}
-
-// superseded reports whether a pending part is older than a complete checkpoint of its series, and is not the best.
-func (w *Writer) superseded(p cluster.CheckpointPart) bool {
-	return slices.ContainsFunc(w.set.Newest(), func(c *cluster.StoredCheckpoint) bool {
-		own := c.Part(w.Rank)
-		best := slices.ContainsFunc(c.Parts, func(of cluster.CheckpointPart) bool { return slices.Contains(of.Best, p.Name) })
-		newer := own != nil && c.Attempt == w.set.Attempt && own.Written > p.Written
-		return newer && !best && cluster.CheckpointSeries(c.Name) == cluster.CheckpointSeries(p.Name)
-	})
-}
-
-// leads returns the pending parts with which other ranks have begun a checkpoint, newest first.
-func (w *Writer) leads() (leads []cluster.CheckpointPart) {
-	for rank, other := range w.set.Writers {
-		for _, p := range other.Pending {
-			if rank != w.Rank && p.Proof.Leads() {
-				leads = append(leads, p)
-			}
-		}
-	}
-	slices.SortFunc(leads, func(a, b cluster.CheckpointPart) int { return cmp.Compare(b.Written, a.Written) })
-	return leads
-}
-
-// partsWanted returns the entries that belong to other ranks' checkpoints. A rank whose task has exited cannot wait to
-// hear of them, so it also offers its newest entries.
-func (w *Writer) partsWanted(entries []*entry, announced Announcement, ended bool) (wanted []*entry) {
-	for _, lead := range w.leads() {
-		if e := w.find(entries, lead.Name); e != nil && w.fresh(e) && !slices.Contains(wanted, e) {
-			if v := w.judge(e, announced); v.proof != cluster.ProofNone || lead.Proof.Vouches() && !v.broken {
-				wanted = append(wanted, e)
-			}
-		}
-	}
-
-	offers := map[string]int{} // by series
-	for _, e := range entries {
-		series := cluster.CheckpointSeries(e.name)
-		if !w.fresh(e) {
-			offers[series] = finalOffers
-		}
-		room := offers[series] < finalOffers && len(wanted) < cluster.MaxPendingParts/2
-		if ended && room && !temporaryName.MatchString(e.name) && !w.judge(e, announced).broken {
-			offers[series]++
-			wanted = append(wanted, e)
-		}
-	}
-	return wanted
-}
-
-// decline states that this rank has no part in checkpoints for which it has written nothing.
-func (w *Writer) decline(ctx context.Context, entries []*entry) error {
-	waiting := map[string]time.Time{}
-	defer func() { w.waiting = waiting }()
-	for _, lead := range w.leads() {
-		busy := slices.ContainsFunc(entries, func(e *entry) bool {
-			return w.fresh(e) && (temporaryName.MatchString(e.name) || sharedName(e.name, w.Ranks) == lead.Name)
-		})
-		if busy || lead.Proof.NeedsAll() || w.set.Writers[w.Rank].Part(lead.Name) != nil {
-			continue
-		}
-		waiting[lead.Name] = cmp.Or(w.waiting[lead.Name], time.Now())
-		patience := dirPatience
-		if strings.Contains(lead.Name, ".") {
-			patience = filePatience
-		}
-		if time.Since(waiting[lead.Name]) >= patience {
-			none := cluster.CheckpointReport{Add: &cluster.CheckpointPart{Name: lead.Name}}
-			if err := w.report(ctx, &none, nil); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
-}
-
-// store uploads an entry and reports it. It warns of an entry that cannot be stored, and does not try that one again.
-func (w *Writer) store(ctx context.Context, e *entry, announced Announcement, ended bool) error {
-	err := e.problem
-	permanent := true
-	switch {
-	case err != nil:
-	case e.size > w.MaxBytes:
-		err = fmt.Errorf("it has %d MiB, but ephemeral_disk is %d MiB", e.size>>20, w.MaxBytes>>20)
-	default:
-		err = w.upload(ctx, e, announced, ended)
-		code := cluster.CodeOf(err)
-		permanent = code == cluster.CodeTooLarge || code == cluster.CodeInvalid
-	}
-
-	switch {
-	case errors.Is(err, errChanged):
-		w.Warn(fmt.Sprintf("Discarded checkpoint %s, because %v", cluster.Printable(e.name), errChanged))
-		return nil
-	case err != nil && !permanent:
-		return fmt.Errorf("store checkpoint %s: %w", e.name, err)
-	case err != nil:
-		w.Warn(fmt.Sprintf("Cannot store checkpoint %s: %v", cluster.Printable(e.name), err))
-	}
-	w.State.Handled[e.name] = e.version
-	w.save()
-	return nil
-}
-
-func (w *Writer) upload(ctx context.Context, e *entry, announced Announcement, ended bool) error {
-	v := w.judge(e, announced)
-	quiet := clockTick
-	if !ended && (v.proof == cluster.ProofShard || !v.proof.Leads()) {
-		quiet = settleTime
-	}
-	if !sleep.For(ctx, min(quiet, time.Until(time.Unix(0, e.version.Changed).Add(quiet)))) && ctx.Err() != nil {
-		return ctx.Err()
-	}
-
-	part := &cluster.CheckpointPart{
-		Name: sharedName(e.name, w.Ranks), Size: e.size, Written: cluster.Time(e.written), Proof: v.proof, Best: v.best,
-	}
-	if part.Step = stepOf(part.Name); announced.Name == e.name {
-		part.Step = announced.Step
-	}
-	u := newUpload(w.Servers.Put)
-	if err := w.loadBases(ctx, u, part.Name); err != nil {
-		return err
-	}
-	manifest, err := u.run(ctx, w.dir, e, w.State.Handled[e.name])
 	if err != nil {
 		return err
 	}
 
-	part.Manifest = u.id
-	part.Digest = digest(manifest)
-	part.Uploaded = u.sent.Load() + int64(len(manifest))
-	err = w.report(ctx, &cluster.CheckpointReport{Add: part, Bases: u.bases}, manifest)
-	if cluster.CodeOf(err) == cluster.CodeConflict {
-		w.State.Bases = nil // the next attempt uploads everything
+	own := w.set.Writers[w.Rank]
+	if s.versions.Saves != w.State.Uploaded.Saves {
+		w.dirty = cmp.Or(w.dirty, time.Now())
+		if w.settled(s) {
+			return w.storeRunning(ctx, s)
+		}
+		// Small files that never stop changing must not keep a gang from agreeing on a state.
+		sameTensors := s.versions.Tensors == w.State.Uploaded.Tensors
+		if !w.restless || !sameTensors || !s.onlySmallWrites(w.uploaded.UnixNano()) {
+			return nil
+		}
+	} else {
+		w.dirty = time.Time{}
 	}
-	if err == nil {
-		w.State.Bases = append(w.State.Bases, u.id)
-	}
-	return err
-}
 
-// loadBases lets an upload reuse the data of this rank's newest part, and of its newest part in the same series.
-func (w *Writer) loadBases(ctx context.Context, u *upload, name string) error {
-	parts := w.set.Parts()
-	first := true
-	for _, base := range slices.Backward(w.State.Bases) {
-		i := slices.IndexFunc(parts, func(p cluster.CheckpointPart) bool { return p.Manifest == base })
-		if i < 0 {
-			continue
-		}
-		sameSeries := cluster.CheckpointSeries(parts[i].Name) == cluster.CheckpointSeries(name)
-		if !first && !sameSeries {
-			continue
-		}
-		first = false
-		m, err := Source(w.Servers.Get).Manifest(ctx, parts[i])
-		if err == nil {
-			u.reuse(base, m)
-		} else if !errors.Is(err, ErrDamaged) {
-			return err
-		}
-		if sameSeries {
-			break
-		}
+	logsDue := w.dirty.IsZero() && s.versions.All != w.State.Uploaded.All &&
+		time.Since(w.uploaded) >= logInterval*w.Settle
+	awaited := w.Ranks > 1 && w.treesAwaitState()
+	switch {
+	case awaited && w.lags():
+		return nil
+	case logsDue, awaited && own.Tree == nil:
+		return w.storeRunning(ctx, s)
+	case awaited && own.Checked < w.set.Revision:
+		return w.report(ctx, &cluster.CheckpointReport{Checked: w.set.Revision}, nil)
 	}
 	return nil
 }
 
-// warnOfLeftovers names the entries that the next run will lack although nothing has superseded them.
-func (w *Writer) warnOfLeftovers(entries []*entry) {
-	const maxNames = 5
-	var names []string
-	seen := map[string]bool{}
-	for _, e := range entries {
-		series := cluster.CheckpointSeries(e.name)
-		if w.fresh(e) && !seen[series] && len(names) < maxNames {
-			names = append(names, cluster.Printable(e.name))
+// treesAwaitState reports whether a rank has uploaded a tree that is in no state yet.
+func (w *Writer) treesAwaitState() bool {
+	return slices.ContainsFunc(w.set.Writers, func(other cluster.CheckpointWriter) bool {
+		return other.Tree != nil && other.Tree.Revision > w.set.Combined
+	})
+}
+
+// settled reports whether the task seems to be between two saves.
+func (w *Writer) settled(s *snapshot) bool {
+	restless := time.Since(w.dirty) >= restlessAfter*w.Settle && s.onlySmallWrites(time.Now().Add(-w.Settle).UnixNano())
+	return w.quiet(s) || restless || s.declared()
+}
+
+// quiet reports whether nothing but logs has changed for a while. The clock may have been set back.
+func (w *Writer) quiet(s *snapshot) bool { return time.Since(time.Unix(0, s.saved)).Abs() >= w.Settle }
+
+// lags reports whether the other ranks should still wait for this rank's share of a save.
+func (w *Writer) lags() bool {
+	if !slices.Contains(w.set.Lagging(), w.Rank) {
+		w.lagging = time.Time{}
+		return false
+	}
+	w.lagging = cmp.Or(w.lagging, time.Now())
+	return time.Since(w.lagging) < lagPatience*w.Settle
+}
+
+// storeRunning uploads the directory of a running task, unless it holds a half-written checkpoint.
+func (w *Writer) storeRunning(ctx context.Context, s *snapshot) error {
+	s.verdict = s.judge(w.dir, w.State.Started, w.Rank)
+	if s.unfinished != "" {
+		if time.Since(time.Unix(0, s.saved)) >= lagPatience*w.Settle {
+			w.Warn(fmt.Sprintf("No new checkpoint is stored, because %.200q is half written", s.unfinished))
 		}
-		seen[series] = true
+		return nil
 	}
-	if names != nil {
-		w.Warn("Not stored, because nothing shows that they are finished: " + strings.Join(names, ", ") +
-			". Write each checkpoint under a name that ends in .tmp, and then rename it")
+	if s.declared() {
+		sleep.For(ctx, min(clockTick, time.Until(time.Unix(0, s.saved).Add(clockTick))))
 	}
+
+	var report cluster.CheckpointReport
+	if s.versions.Tensors != w.State.Uploaded.Tensors || !w.lags() {
+		report.Checked = w.set.Revision
+	}
+	w.restless = !w.quiet(s) && !s.declared()
+	err := w.upload(ctx, s, false, report)
+	if errors.Is(err, errChanged) {
+		if time.Since(w.dirty) >= lagPatience*w.Settle && !w.dirty.IsZero() {
+			w.Warn(fmt.Sprintf("Discarded a checkpoint, because %v: save less often, or under new names", err))
+		}
+		return nil
+	}
+	return err
+}
+
+// Finish stores the directory as the task has left it. If that may be in the middle of a save, no run resumes from the
+// result. After an error, call it again, unless the error has cluster.CodeInvalid or cluster.CodeForbidden. Only the
+// exit of the first call counts.
+func (w *Writer) Finish(ctx context.Context, announced Announcement, exit Exit) error {
+	if w.State.Boot == "" || w.State.Stored {
+		return nil
+	}
+	if w.State.Exit.Outcome == "" {
+		w.State.Exit = exit
+		w.Save(w.State)
+	}
+	err := w.finish(ctx, announced)
+	switch {
+	case err == nil:
+		w.State.Stored = true
+	case w.State.Boot == w.boot && !w.State.Synced: // the wait may be long
+		w.State.Synced = w.dir.SyncAll() == nil
+	default:
+		return err
+	}
+	w.Save(w.State)
+	return err
+}
+
+func (w *Writer) finish(ctx context.Context, announced Announcement) error {
+	if err := w.report(ctx, nil, nil); err != nil {
+		return err
+	}
+	s, err := w.snapshot(announced)
+	if err != nil {
+		return err
+	}
+	s.verdict = s.judge(w.dir, w.State.Started, w.Rank)
+
+	exit := w.State.Exit
+	saved := s.versions.Saves != w.State.Uploaded.Saves
+	rebooted := saved && w.State.Boot != w.boot && !w.State.Synced
+	var doubt string
+	switch {
+	case rebooted:
+		doubt = "the node went down before they were stored"
+	case !saved, exit.Outcome == Succeeded:
+	case s.unfinished != "":
+		doubt = fmt.Sprintf("%.200q is half written", s.unfinished)
+	case exit.Outcome == Failed && !s.declared() && exit.At.Sub(time.Unix(0, s.saved)) < w.Settle:
+		doubt = "the task ended right after a write"
+	}
+
+	complete := exit.Outcome == Succeeded && !rebooted && s.unnamed == nil
+	report := cluster.CheckpointReport{Ended: true, Succeeded: complete}
+	needed := w.Ranks > 1 && w.set.Writers[w.Rank].Tree == nil // the others may yet save
+	if needed || s.versions.All != w.State.Uploaded.All {
+		err = w.upload(ctx, s, doubt != "", report)
+	} else {
+		err = w.report(ctx, &report, nil)
+	}
+	if err != nil {
+		return err
+	}
+
+	if doubt != "" {
+		w.Warn("The last files are stored for download only, because " + doubt)
+	}
+	if exit.Outcome == Succeeded && !complete {
+		return cluster.Errorf(cluster.CodeInvalid, "%s", cmp.Or(doubt, unnamedText(s.unnamed)))
+	}
+	return nil
+}
+
+func unnamedText(names []string) string {
+	return fmt.Sprintf("%.100q have names or targets that are not UTF-8 or exceed %d bytes: rename them",
+		names[:min(len(names), 3)], maxPathBytes)
+}
+
+// upload sends a snapshot, and adds it to a report.
+func (w *Writer) upload(ctx context.Context, s *snapshot, failed bool, report cluster.CheckpointReport) error {
+	if s.unnamed != nil {
+		w.Warn("Not stored: " + unnamedText(s.unnamed))
+	}
+	u := newUpload(w.Servers.Put)
+	if err := w.loadBases(ctx, u); err != nil {
+		return err
+	}
+	m, encoded, err := u.run(ctx, w.dir, s.tree, w.describe)
+	if err != nil {
+		return err
+	}
+
+	report.Add = w.part(s, failed)
+	report.Add.Manifest = u.id
+	report.Add.Digest = digest(encoded)
+	report.Add.Size = m.Size()
+	report.Add.Uploaded = u.sent.Load() + int64(len(encoded))
+	report.Bases = u.bases
+	err = w.report(ctx, &report, encoded)
+	if cluster.CodeOf(err) == cluster.CodeConflict {
+		w.State.Bases = nil // the next attempt uploads everything
+	}
+	if err != nil {
+		return err
+	}
+
+	w.manifest = m
+	w.uploaded = time.Now()
+	w.dirty = time.Time{}
+	w.State.Uploaded = s.versions
+	w.State.Bases = []string{u.id}
+	w.Save(w.State)
+	return nil
+}
+
+// part describes a snapshot, apart from its upload.
+func (w *Writer) part(s *snapshot, failed bool) *cluster.CheckpointPart {
+	t := &cluster.CheckpointTree{
+		Tensors: s.versions.Tensors, Failed: failed, Announced: s.announced.Path != "", Sharded: s.sharded,
+	}
+	if s.versions.All != w.State.Initial.All {
+		t.All = s.versions.All
+	}
+	if s.versions.Saves != w.State.Initial.Saves {
+		t.Saves = s.versions.Saves
+	}
+	t.Entries, t.Omitted = s.entries(func(f *file) bool { return w.describe(f).Borrowed })
+
+	part := &cluster.CheckpointPart{Name: s.announced.Path, Step: s.announced.Step, Written: cluster.Time(s.saved), Tree: t}
+	if !t.Announced {
+		part.Name = s.hint()
+		part.Step = stepOf(part.Name)
+	}
+	return part
+}
+
+// describe returns the entry of a file in a manifest, without its chunks.
+func (w *Writer) describe(f *file) File {
+	entry := File{
+		Path: f.path, Dir: f.mode.IsDir(), Link: f.target, ModTime: f.modified, Stale: f.changed <= w.State.Started,
+	}
+	if !f.mode.IsRegular() {
+		return entry
+	}
+	entry.Executable = f.mode&0o100 != 0
+	entry.Version = f.version()
+	if w.origins != nil { // renaming a directory leaves the times of its files as they are
+		o := w.origins[f.path]
+		entry.Stale = o.version == entry.Version
+		entry.Borrowed = entry.Stale && o.borrowed
+	}
+	return entry
+}
+
+// loadBases lets an upload reuse the data of this rank's previous upload, or of what it has restored.
+func (w *Writer) loadBases(ctx context.Context, u *upload) error {
+	for _, o := range w.origins {
+		if !o.borrowed {
+			u.chunks[o.version] = o.chunks
+		}
+	}
+	for _, part := range w.set.Parts() {
+		if !slices.Contains(w.State.Bases, part.Manifest) {
+			continue
+		}
+		m := w.manifest
+		if m == nil {
+			var err error
+			m, err = Source(w.Servers.Get).Manifest(ctx, part)
+			if errors.Is(err, ErrDamaged) {
+				continue
+			}
+			if err != nil {
+				return err
+			}
+			for i := range m.Files {
+				m.Files[i].Version = "" // it may be from another node
+			}
+		}
+		u.reuse(part.Manifest, m)
+	}
+	return nil
 }

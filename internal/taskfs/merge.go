@@ -61,14 +61,14 @@ func (m merge) entry(ctx context.Context, from, to *Dir, full string) error {
 	}
 	target := ""
 	if info.Mode().Type() == fs.ModeSymlink {
-		if target, err = from.readlink(name); err != nil {
+		if target, err = from.Readlink(name); err != nil {
 			return err
 		}
 	}
 	switch {
 	case info.IsDir():
 		err = m.subdirectory(ctx, from, to, full, info.Mode().Perm())
-	case info.Mode().IsRegular(), staysInside(full, target):
+	case info.Mode().IsRegular(), StaysInside(full, target):
 		if err = m.move(from, to, name); err == nil {
 			return nil
 		}
@@ -133,7 +133,8 @@ func (m merge) copy(from, to *Dir, name, target string) error {
 	})
 }
 
-func (d *Dir) readlink(name string) (target string, err error) {
+// Readlink returns the target of a link that is an entry of the directory itself.
+func (d *Dir) Readlink(name string) (target string, err error) {
 	err = d.withFD(func(fd int) error {
 		buf := make([]byte, unix.PathMax)
 		n, err := unix.Readlinkat(fd, name, buf)
@@ -143,9 +144,9 @@ func (d *Dir) readlink(name string) (target string, err error) {
 	return target, err
 }
 
-// staysInside reports whether a link cannot lead out of its tree. The target may contain ".." only at its start.
+// StaysInside reports whether a link cannot lead out of its tree. The target may contain ".." only at its start.
 // Elsewhere, ".." could follow another link, and the text would not show where it leads.
-func staysInside(link, target string) bool {
+func StaysInside(link, target string) bool {
 	if target == "" || path.IsAbs(target) {
 		return false
 	}

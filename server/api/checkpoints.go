@@ -2,7 +2,9 @@ package api
 
 import (
 	"context"
+	"fmt"
 	"net/http"
+	"slices"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -31,6 +33,38 @@ func (s *Server) listCheckpoints(r *request) (any, error) {
 		}
 		return query.Result{Body: list, Index: snap.Index(ws, state.TableCheckpoints)}
 	})
+}
+
+// resumeNotes states for each group with stored checkpoints whether a submission resumes from them.
+func (r *request) resumeNotes(snap *state.Snapshot, j *cluster.Job) (notes []string) {
+	hasCheckpoints := func(g *cluster.TaskGroup) bool { return g.Checkpoints != nil }
+	if !slices.ContainsFunc(j.TaskGroups, hasCheckpoints) || r.allow(j.Namespace, "") != nil {
+		return nil
+	}
+	for _, set := range snap.CheckpointSets(nil, j.Namespace) {
+		g := j.Group(set.Key.Group)
+		if set.Key.JobID != j.ID || g == nil || g.Checkpoints == nil || len(set.Stored) == 0 {
+			continue
+		}
+		if note := fmt.Sprintf("group %q %s", g.Name, resumeNote(set, j, g)); !slices.Contains(notes, note) {
+			notes = append(notes, note)
+		}
+	}
+	return notes
+}
+
+func resumeNote(set *cluster.CheckpointSet, j *cluster.Job, g *cluster.TaskGroup) string {
+	const key = "meta." + cluster.MetaCheckpointContinue
+	switch c := set.ResumeFrom(j, g); {
+	case c == nil:
+		return "starts afresh when it next runs, because it has no checkpoint of the same, unfinished work. " +
+			"The old files are kept; to resume from them, set " + key + ` = "true"`
+	case g.Checkpoints.Continue:
+		return "resumes from its checkpoint, because " + key + " is set. Saved settings may override new ones"
+	case c.Kind == cluster.KindEntry:
+		return "resumes from a checkpoint that does not record its job, as if " + key + " were set"
+	}
+	return "resumes from its checkpoint, because the work is unfinished and the same. After a change, it would need " + key
 }
 
 // findCheckpoint returns the key of the set that holds the request's checkpoint.

@@ -80,7 +80,7 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 		return nil, nil, rejected(err)
 	}
 	snap := s.cfg.Store.State().Snapshot()
-	return j, slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j)), nil
+	return j, slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j), r.resumeNotes(snap, j)), nil
 }
 
 // applyNamespaceDefaults fills in a job's unset fields from its namespace. It sets the default node pool and caps the

@@ -34,7 +34,9 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 		}
 		since := cluster.Time(a.CreateTime)
 		for _, stored := range set.Stored {
-			since = max(since, stored.Stored)
+			if stored.Kind != cluster.KindFailed && stored.Kind != cluster.KindLogs {
+				since = max(since, stored.Stored)
+			}
 		}
 		job := cluster.JobKey{Namespace: a.Namespace, ID: cluster.Printable(a.JobID)}
 		age := time.Since(since.Std())

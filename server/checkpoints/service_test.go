@@ -2,6 +2,9 @@ package checkpoints_test
 
 import (
 	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -37,7 +40,7 @@ func next(r *checkpointtest.Region) []*rank {
 
 // settle lets the ranks answer each other.
 func settle(ranks []*rank) {
-	for range 3 {
+	for range 4 {
 		for _, k := range ranks {
 			k.Sync()
 		}
@@ -69,91 +72,223 @@ func wantText(t *testing.T, got any, want string) {
 	}
 }
 
-func TestLayouts(t *testing.T) {
-	t.Run("torch.save", func(t *testing.T) {
+// wantKinds checks the kinds of the stored states, oldest first.
+func wantKinds(t *testing.T, r *checkpointtest.Region, want string) {
+	t.Helper()
+	var kinds []string
+	for _, c := range r.Set().Stored {
+		kinds = append(kinds, string(c.Kind))
+	}
+	if got := strings.Join(kinds, " "); got != want {
+		t.Errorf("the stored states are %q, want %q", got, want)
+	}
+}
+
+func appendTo(t *testing.T, k *rank, name, text string) {
+	f, err := os.OpenFile(filepath.Join(k.Dir, name), os.O_WRONLY|os.O_APPEND, 0)
+	rxtest.Must(t, err)
+	_, err = f.WriteString(text)
+	rxtest.Must(t, err)
+	rxtest.Must(t, f.Close())
+}
+
+func TestDirectoryIsADisk(t *testing.T) {
+	t.Run("names and depth decide nothing", func(t *testing.T) {
 		r, ranks := start(t, 1)
 		k := ranks[0]
-		whole := fixture(t, "step-1.pt")
-		k.Write("step-1.pt", whole)
-		k.Write("step-2.pt", fixture(t, "interrupted.pt"))
-		k.Write("step-3.pt", whole[:len(whole)-1])
-		k.Write("step-4.pt.tmp", whole)
-		k.Write("closed", "no proof")
-		k.Exit()
-		r.WantStored("step-1.pt")
-		wantText(t, k.Warnings, "finished: closed, step-4.pt.tmp, step-3.pt.")
-		next(r)[0].Want("step-1.pt")
-	})
-
-	t.Run("Trainer", func(t *testing.T) {
-		r, ranks := start(t, 1)
-		k := ranks[0]
-		writeFixtures(t, k, "checkpoint-1", "model.safetensors", "training_args.bin", "optimizer.pt", "rng_state.pth")
-		k.Write("checkpoint-1/trainer_state.json", `{"global_step": 1`)
-		k.Sync()
-		r.WantStored("")
-		writeFixtures(t, k, "checkpoint-1", "trainer_state.json")
-		k.Sync()
-		r.WantStored("checkpoint-1")
-
-		rxtest.Must(t, os.Remove(filepath.Join(k.Dir, "checkpoint-1/optimizer.pt"))) // a rotation has begun
-		k.Sync()
-		writeFixtures(t, k, "checkpoint-1", "model.safetensors") // so has a save in place
-		k.Sync()
-		r.WantStored("checkpoint-1")
-
-		for _, name := range []string{"checkpoint-2", "checkpoint-3", "checkpoint-4"} {
-			k.Write(name+"/trainer_state.json",
-				`{"global_step": 2, "loss": NaN, "best_model_checkpoint": "/checkpoints/checkpoint-1"}`)
+		for _, name := range []string{"fold-1", "fold-2", "fold-3", "fold-4", "a/b/c/last", ".hidden", "x.tmp"} {
+			k.Write(name, "1")
 			k.Sync()
 		}
-		r.WantStored("checkpoint-1 checkpoint-3 checkpoint-4")
-		k = next(r)[0]
-		k.Want("checkpoint-1/model.safetensors checkpoint-1/optimizer.pt checkpoint-1/rng_state.pth " +
-			"checkpoint-1/trainer_state.json checkpoint-1/training_args.bin checkpoint-4/trainer_state.json")
-		best, _ := os.Stat(filepath.Join(k.Dir, "checkpoint-1"))
-		last, _ := os.Stat(filepath.Join(k.Dir, "checkpoint-4"))
-		if !best.ModTime().Before(last.ModTime()) {
-			t.Errorf("the best has the time %s, and the last %s", best.ModTime(), last.ModTime())
-		}
-		k.Exit()
-		r.WantStored("checkpoint-1 checkpoint-3 checkpoint-4")
+		rxtest.Must(t, os.Remove(filepath.Join(k.Dir, "fold-2")))
+		k.Sync()
+		wantKinds(t, r, "saved saved")
+		next(r)[0].Want(".hidden=1 a/b/c/last=1 fold-1=1 fold-3=1 fold-4=1 x.tmp=1")
 	})
 
-	t.Run("Lightning names the best", func(t *testing.T) {
+	t.Run("success stores everything", func(t *testing.T) {
 		r, ranks := start(t, 1)
-		writeFixtures(t, ranks[0], ".", "epoch=0-step=2.ckpt", "epoch=1-step=4.ckpt")
+		ranks[0].Write("final/config.json", "{}")
+		ranks[0].Write("final/odd.pt", fixture(t, "interrupted.pt"))
+		rxtest.Must(t, ranks[0].Finish(checkpoint.Succeeded))
+		wantKinds(t, r, "final")
+		next(r)[0].Want("final/config.json={} final/odd.pt") // its node was lost before it could report the success
+	})
+
+	t.Run("a crash between two files resumes from the last pair", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		k := ranks[0]
+		k.Write("model", "2")
+		k.Write("optimizer", "2")
+		k.Sync()
+		k.Write("model", "3")
+		rxtest.Must(t, k.Finish(checkpoint.Failed))
+		wantKinds(t, r, "saved failed")
+		wantText(t, k.Warnings, "stored for download only")
+		k.Start()
+		k.Want("model=2 optimizer=2")
+	})
+
+	t.Run("a crash long after a save keeps it", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		ranks[0].Write("model", "1")
+		exit := checkpoint.Exit{Outcome: checkpoint.Failed, At: time.Now().Add(time.Minute)}
+		rxtest.Must(t, ranks[0].Writer.Finish(t.Context(), checkpoint.Announcement{}, exit))
+		next(r)[0].Want("model=1")
+	})
+
+	t.Run("a growing log delays nothing and displaces nothing", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		k := ranks[0]
+		k.Write("log", "a")
+		k.Sync()
+		k.Write("model", "1")
+		time.Sleep(checkpointtest.Settle)
+		appendTo(t, k, "log", "b")
+		k.BeforePut = sync.OnceFunc(func() { appendTo(t, k, "log", "c") })
+		rxtest.Must(t, k.Writer.Sync(t.Context(), checkpoint.Announcement{}))
+		wantKinds(t, r, "saved saved")
+		rxtest.Must(t, k.Finish(checkpoint.Failed))
+		wantKinds(t, r, "saved saved logs")
+		next(r)[0].Want("log=abc model=1")
+	})
+
+	t.Run("links and holes are kept", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		path := func(name string) string { return filepath.Join(ranks[0].Dir, name) }
+		ranks[0].Write("sparse", "head")
+		rxtest.Must(t, os.Truncate(path("sparse"), 1<<40))
+		rxtest.Must(t, os.Symlink("/etc/hostname", path("link")))
+		rxtest.Must(t, syscall.Mkfifo(path("pipe"), 0o600))
 		ranks[0].Exit()
-		next(r)[0].Want("epoch=0-step=2.ckpt epoch=1-step=4.ckpt")
+		if size, _ := r.Set().Head().Size(); size > 4<<20 {
+			t.Errorf("the state has %d bytes, want no holes among them", size)
+		}
+
+		ranks = next(r)
+		if info, err := os.Stat(path("sparse")); err != nil || info.Size() != 1<<40 {
+			t.Errorf("got the sparse file %v, %v", info, err)
+		}
+		if target, err := os.Readlink(path("link")); target != "/etc/hostname" {
+			t.Errorf("got a link to %q, %v", target, err)
+		}
 	})
 
-	t.Run("a rename counts until the next write", func(t *testing.T) {
+	t.Run("a success with a file that cannot be stored is none", func(t *testing.T) {
 		r, ranks := start(t, 1)
-		k := ranks[0]
-		k.Save("best", "b")
-		k.Save("last", "1")
-		k.Save("dir/a", "1")
-		k.Sync()
-		k.Save("last", "2")
-		k.Write("last", "half")
-		k.Save("dir/a", "2")
-		k.Write("dir/a", "half")
-		k.Exit()
-		next(r)[0].Want("best=b dir/a=1 last=1")
+		ranks[0].Write("model", "1")
+		ranks[0].Write("caf\xe9", "1")
+		wantText(t, ranks[0].Finish(checkpoint.Succeeded), "not UTF-8")
+		wantKinds(t, r, "saved")
 	})
+}
 
-	t.Run("a rename while the agent is down", func(t *testing.T) {
+func TestHalfWrittenCheckpoints(t *testing.T) {
+	trainer := []string{"model.safetensors", "training_args.bin", "optimizer.pt", "rng_state.pth"}
+	cut := func(text string) string { return text[:len(text)-1] }
+	for name, write := range map[string]func(*testing.T, *rank){
+		"torch.save":  func(t *testing.T, k *rank) { k.Write("a/last.pt", fixture(t, "interrupted.pt")) },
+		"zip":         func(t *testing.T, k *rank) { k.Write("a/last.pt", cut(fixture(t, "step-1.pt"))) },
+		"safetensors": func(t *testing.T, k *rank) { k.Write("a/last.pt", cut(fixture(t, "step-1.safetensors"))) },
+		"DCP":         func(t *testing.T, k *rank) { writeFixtures(t, k, "dcp-1", "__0_0.distcp") },
+		"Trainer":     func(t *testing.T, k *rank) { writeFixtures(t, k, "checkpoint-1", trainer...) },
+		"Trainer's state": func(t *testing.T, k *rank) {
+			writeFixtures(t, k, "checkpoint-1", trainer...)
+			k.Write("checkpoint-1/trainer_state.json", `{"global_step": 1`)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r, ranks := start(t, 1)
+			k := ranks[0]
+			k.Write("a/last.pt", "previous")
+			k.Sync()
+			write(t, k)
+			k.Sync()
+			wantKinds(t, r, "saved")
+			k.Exit()
+			wantKinds(t, r, "saved failed")
+			next(r)[0].Want("a/last.pt=previous")
+		})
+	}
+
+	t.Run("whole ones are stored", func(t *testing.T) {
 		r, ranks := start(t, 1)
-		k := ranks[0]
-		k.Save("step-1", "1")
-		k.Sync()
-		k.Write("step-2.tmp", "2")
-		k.Write("other", "unfinished")
-		rxtest.Must(t, os.Rename(filepath.Join(k.Dir, "step-2.tmp"), filepath.Join(k.Dir, "step-2")))
-		k.Reopen()
-		k.Exit()
-		r.WantStored("step-1 step-2")
+		writeFixtures(t, ranks[0], "dcp-1", "__0_0.distcp", ".metadata")
+		writeFixtures(t, ranks[0], "checkpoint-1", append(trainer, "trainer_state.json")...)
+		ranks[0].Sync()
+		r.WantStored("checkpoint-1")
 	})
+}
+
+func TestResubmission(t *testing.T) {
+	withRate := func(rate string, continues bool) func(*cluster.TaskGroup) {
+		return func(g *cluster.TaskGroup) {
+			g.Tasks[0].Env = map[string]string{"RATE": rate}
+			g.Checkpoints.Continue = continues
+		}
+	}
+	otherResources := func(g *cluster.TaskGroup) { g.Tasks[0].Resources = &cluster.Resources{MemoryMB: 100} }
+	for _, c := range []struct {
+		name    string
+		outcome checkpoint.Outcome
+		change  func(*cluster.TaskGroup)
+		want    string
+	}{
+		{"other resources resume", checkpoint.Stopped, otherResources, "last=old"},
+		{"other settings start afresh", checkpoint.Stopped, withRate("0.5", false), ""},
+		{"finished work starts afresh", checkpoint.Succeeded, otherResources, ""},
+		{"the key continues", checkpoint.Succeeded, withRate("0.5", true), "last=old"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			r, ranks := start(t, 1)
+			ranks[0].Write("last", "old")
+			rxtest.Must(t, ranks[0].Finish(c.outcome))
+			r.Submit(c.change)
+			next(r)[0].Want(c.want)
+		})
+	}
+
+	t.Run("a new run displaces none of the old files", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		ranks[0].Write("old", "1")
+		ranks[0].Exit()
+		r.Submit(withRate("0.5", false))
+		k := next(r)[0]
+		for step := range 3 {
+			k.Write(fmt.Sprint("step-", step), "")
+			k.Sync()
+		}
+		r.WantStored("old step-1 step-2")
+		r.Submit(func(*cluster.TaskGroup) {})
+		next(r)[0].Want("old=1")
+	})
+}
+
+// TestEntriesStillRestore stores single files as an agent of version 0.2.0 does.
+func TestEntriesStillRestore(t *testing.T) {
+	r, ranks := start(t, 1)
+	for i, name := range []string{"best", "step-1", "step-2"} {
+		id := fmt.Sprintf("%016x", i)
+		sum := sha256.Sum256([]byte(name))
+		manifest := fmt.Appendf(nil, `{"Packs":[{"Name":"%s-0","Size":%d}],`+
+			`"Files":[{"Path":%q,"ModTime":%d,"Chunks":[{"h":%q,"p":0,"o":0,"n":%[2]d}]}]}`,
+			id, len(name), name, i+1, base64.StdEncoding.EncodeToString(sum[:]))
+		rxtest.Must(t, ranks[0].Put(t.Context(), id+"-0", []byte(name)))
+		_, err := ranks[0].Report(t.Context(), nil, &cluster.CheckpointReport{Add: &cluster.CheckpointPart{
+			Name: name, Manifest: id, Digest: fmt.Sprintf("%x", sha256.Sum256(manifest)), Size: int64(len(name)),
+			Written: cluster.Time(i), Proof: cluster.ProofWhole,
+		}}, manifest)
+		rxtest.Must(t, err)
+	}
+
+	k := next(r)[0]
+	k.Want("best=best step-2=step-2")
+	if k.Resumed.Path != "step-2" {
+		t.Errorf("got the path %q, want step-2", k.Resumed.Path)
+	}
+	k.Write("step-3", "3")
+	k.Exit()
+	next(r)[0].Want("best=best step-2=step-2 step-3=3")
 }
 
 func TestUnchangedTensorsAreNotUploadedAgain(t *testing.T) {
@@ -165,11 +300,12 @@ func TestUnchangedTensorsAreNotUploadedAgain(t *testing.T) {
 			for _, n := range []string{"1", "2"} {
 				name := strings.ReplaceAll(file, "N", n)
 				ranks[0].Save(name, fixture(t, name))
+				ranks[0].Write(filepath.Join(filepath.Dir(name), ".metadata"), n)
 				ranks[0].Exit()
 				ranks = next(r)
 			}
-			if size, uploaded := r.Set().Stored[1].Size(); uploaded > size/10 {
-				t.Errorf("uploaded %d of %d bytes, want at most a tenth", uploaded, size)
+			if size, uploaded := r.Set().Stored[1].Size(); uploaded > size/15 {
+				t.Errorf("uploaded %d of %d bytes, want little more than the changes", uploaded, size)
 			}
 			name := strings.ReplaceAll(file, "N", "2")
 			if got, _ := os.ReadFile(filepath.Join(ranks[0].Dir, name)); string(got) != fixture(t, name) {
@@ -182,38 +318,66 @@ func TestUnchangedTensorsAreNotUploadedAgain(t *testing.T) {
 func TestGangs(t *testing.T) {
 	t.Run("every rank gets all parts", func(t *testing.T) {
 		r, ranks := start(t, 2)
-		ranks[0].Save("step-1/state", "0")
+		ranks[0].Write("step-1-rank0", "0")
+		ranks[1].Write("step-1-rank1", "1")
+		ranks[0].Write("own", "0")
+		ranks[1].Write("own", "1")
 		settle(ranks)
-		r.WantStored("")
-		ranks[1].Save("step-1/b", "1")
-		settle(ranks)
-		r.WantStored("step-1")
-
-		ranks[0].Save("step-2/state", "0") // rank 1 is stopped before it saves
-		ranks[0].Exit()
-		ranks[1].Exit()
-		for _, k := range next(r) {
-			k.Want("step-1/b=1 step-1/state=0")
+		k := next(r)[1]
+		k.Want("own=1 step-1-rank0=0 step-1-rank1=1")
+		if k.Resumed.Path != "step-1-rank1" {
+			t.Errorf("got the path %q, want step-1-rank1", k.Resumed.Path)
 		}
 	})
 
 	t.Run("only rank 0 saves", func(t *testing.T) {
 		r, ranks := start(t, 2)
-		ranks[0].Save("step-1.pt", "1")
-		rxtest.Await(t, "rank 1 declines", func() bool { settle(ranks); return len(r.Set().Stored) == 1 })
-		ranks[0].Save("step-2.pt", "2")
-		ranks[0].Sync()
-		next(r)[1].Want("step-2.pt=2")
+		ranks[0].Write("step-1", "1")
+		settle(ranks)
+		r.WantStored("step-1")
+		rxtest.Must(t, ranks[1].Finish(checkpoint.Succeeded))
+		ranks[0].Write("model.onnx", "m")
+		rxtest.Must(t, ranks[0].Finish(checkpoint.Succeeded))
+		wantKinds(t, r, "saved final")
+		if a, b := r.Set().Stored[0].ID(), r.Set().Stored[1].ID(); a == b {
+			t.Errorf("both states have the ID %s", a)
+		}
+		next(r)[1].Want("model.onnx=m step-1=1")
 	})
 
-	t.Run("a file for each rank", func(t *testing.T) {
+	t.Run("restored files are sent once, and any rank can delete them", func(t *testing.T) {
 		r, ranks := start(t, 2)
-		ranks[0].Save("step-1-rank0", "0")
-		ranks[1].Save("step-1-rank1", "1")
-		ranks[0].Save("own", "0")
-		ranks[1].Save("own", "1")
+		ranks[0].Write("step-1/a", "0")
+		ranks[1].Write("step-1/b", "1")
+		ranks[0].Write("kept", "k")
 		settle(ranks)
-		next(r)[1].Want("own=1 step-1-rank0=0 step-1-rank1=1")
+
+		ranks = next(r)
+		ranks[1].BeforePut = func() { t.Error("rank 1 sent data") }
+		rxtest.Must(t, os.RemoveAll(filepath.Join(ranks[0].Dir, "step-1")))
+		settle(ranks)
+		next(r)[1].Want("kept=k")
+	})
+
+	t.Run("a save waits for the ranks of the previous one", func(t *testing.T) {
+		r, ranks := start(t, 2)
+		for _, k := range ranks {
+			k.Writer.Settle = time.Hour // a rank waits for a multiple of this
+			k.Announced = checkpoint.Announcement{Path: "x", At: time.Now().Add(time.Hour)}
+		}
+		tensors := fixture(t, "step-1.pt")
+		ranks[0].Write("x/a", tensors)
+		ranks[1].Write("x/b", tensors)
+		settle(ranks)
+		ranks[0].Write("x/c", tensors)
+		settle(ranks)
+		wantKinds(t, r, "saved")
+
+		ranks[0].Exit()
+		ranks[1].Exit() // before it has saved
+		wantKinds(t, r, "saved failed")
+		k := next(r)[1]
+		k.Want("x/a x/b")
 	})
 
 	t.Run("distributed checkpoints in place never mix", func(t *testing.T) {
@@ -224,7 +388,7 @@ func TestGangs(t *testing.T) {
 			ranks[0].Write("dcp/.metadata", version)
 		}
 		save("1")
-		ranks[1].Exit() // before it can know that its part is wanted
+		ranks[1].Exit()
 		r.WantStored("")
 		ranks[0].Exit()
 
@@ -235,6 +399,7 @@ func TestGangs(t *testing.T) {
 		ranks[0].Sync()
 		ranks[1].Write("dcp/__1_0.distcp", "half of 4")
 		ranks[0].Write("dcp/__0_0.distcp", "half of 4")
+		settle(ranks)
 		ranks[1].Exit()
 		ranks[0].Exit()
 		for _, k := range next(r) {
@@ -247,24 +412,28 @@ func TestGangs(t *testing.T) {
 		random := fixture(t, "checkpoint-1/rng_state.pth")
 		ranks[0].Write("checkpoint-1/rng_state_0.pth", random)
 		writeFixtures(t, ranks[0], "checkpoint-1", "trainer_state.json")
-		ranks[0].Exit()
-		ranks[1].Write("checkpoint-1/rng_state_1.pth", random[:1000])
+		ranks[0].Sync()
 		ranks[1].Sync()
+		ranks[1].Write("checkpoint-1/rng_state_1.pth", random[:1000])
+		settle(ranks)
 		r.WantStored("")
 		ranks[1].Write("checkpoint-1/rng_state_1.pth", random)
-		ranks[1].Exit()
+		settle(ranks)
 		r.WantStored("checkpoint-1")
 	})
 
-	t.Run("one rank announces for all", func(t *testing.T) {
+	t.Run("an announcement outlives its node", func(t *testing.T) {
 		r, ranks := start(t, 2)
 		ranks[0].Write("x/a", "0")
-		ranks[1].Write("x/b", "1")
+		ranks[1].Write("step-9", "1")
+		ranks[0].Announced = checkpoint.Announcement{Path: "x/a", Step: 5, At: time.Now()}
 		settle(ranks)
-		r.WantStored("")
-		ranks[0].Announced = checkpoint.Announcement{Name: "x", Step: 5, At: time.Now()}
+		ranks = next(r)
+		ranks[0].Write("notes", "n")
 		settle(ranks)
-		next(r)[1].Want("x/a=0 x/b=1")
+		if got := next(r)[1].Resumed; got.Path != "x/a" || got.Step != 5 {
+			t.Errorf("resumed from %+v, want x/a at step 5", got)
+		}
 	})
 
 	t.Run("another size is refused", func(t *testing.T) {
@@ -272,6 +441,7 @@ func TestGangs(t *testing.T) {
 		ranks[0].Save("x", "0")
 		ranks[0].Exit()
 		r.Resize(2)
+		r.Submit(func(g *cluster.TaskGroup) { g.Checkpoints.Continue = true })
 		wantText(t, r.Place()[0].TryStart(), "from a group of size 1, but the size is now 2")
 	})
 }
@@ -281,7 +451,7 @@ func TestOldAttempts(t *testing.T) {
 	replacement := r.PlaceBeside()[0]
 	wantText(t, replacement.TryStart(), "has not finished yet")
 	old[0].Save("step-1", "last")
-	old[0].Exit()
+	old[0].Sync()
 
 	node := r.State().Snapshot().Nodes(nil, "")[0]
 	r.MustApply(&state.UpdateNodeStatus{
@@ -290,7 +460,7 @@ func TestOldAttempts(t *testing.T) {
 	replacement.Start()
 	replacement.Want("step-1=last")
 	old[0].Save("step-2", "cut off")
-	err := old[0].Writer.Sync(t.Context(), checkpoint.Announcement{}, true)
+	err := old[0].Finish(checkpoint.Stopped)
 	if cluster.CodeOf(err) != cluster.CodeForbidden {
 		t.Errorf("the old attempt got the error %v, want a refusal", err)
 	}
@@ -302,34 +472,28 @@ func TestFaults(t *testing.T) {
 	t.Run("a file changes during the upload", func(t *testing.T) {
 		r, ranks := start(t, 1)
 		k := ranks[0]
-		k.Save("x", "1")
-		k.BeforePut = sync.OnceFunc(func() { k.Write("x", "2") })
+		large := make([]byte, 7*checkpoint.PackBytes) // more than can be in flight
+		_, _ = rand.Read(large)
+		k.Write("optimizer", "1")
+		k.Write("model", string(large))
+		k.BeforePut = sync.OnceFunc(func() { k.Write("optimizer", "2") })
 		k.Sync()
-		r.WantStored("")
-		wantText(t, k.Warnings, "Discarded checkpoint x")
+		wantKinds(t, r, "")
 	})
 
-	t.Run("links, special files and sparse files", func(t *testing.T) {
-		r, ranks := start(t, 1)
+	t.Run("a directory that is too large is kept", func(t *testing.T) {
+		_, ranks := start(t, 1)
 		k := ranks[0]
-		path := func(name string) string { return filepath.Join(k.Dir, name) }
-		outside := filepath.Join(t.TempDir(), "marker")
-		rxtest.Must(t, os.WriteFile(outside, []byte("marker"), 0o600))
-		for name, create := range map[string]func(string) error{
-			"link":   func(p string) error { return os.Symlink(outside, p) },
-			"fifo":   func(p string) error { return syscall.Mkfifo(p, 0o600) },
-			"sparse": func(p string) error { k.Write("sparse.tmp/b", ""); return os.Truncate(p, 1<<40) },
-		} {
-			k.Write(name+".tmp/a", "a")
-			rxtest.Must(t, create(path(name+".tmp/b")))
-			rxtest.Must(t, os.Rename(path(name+".tmp"), path(name)))
-		}
-		k.Exit()
-		r.WantStored("")
-		wantText(t, k.Warnings, `"link/b" is a link or a special file`)
-		wantText(t, k.Warnings, `"fifo/b" is a link or a special file`)
-		wantText(t, k.Warnings, "but ephemeral_disk is 2048 MiB")
-		_, err := k.Get(t.Context(), "../other/0123456789abcdef")
+		k.Writer.MaxBytes = 1
+		k.Write("x", "12")
+		wantText(t, k.Finish(checkpoint.Succeeded), "but ephemeral_disk is")
+		wantText(t, k.TryStart(), "store the files of the previous run")
+		k.Want("x=12")
+	})
+
+	t.Run("another set is out of reach", func(t *testing.T) {
+		_, ranks := start(t, 1)
+		_, err := ranks[0].Get(t.Context(), "../other/0123456789abcdef")
 		wantText(t, err, "is not the name of an object")
 	})
 
@@ -366,11 +530,11 @@ func TestFaults(t *testing.T) {
 		ranks[0].Sync()
 		ranks[0].Save("step-2", "2")
 		rxtest.Must(t, os.Rename(r.Bucket, r.Bucket+".away"))
-		err := ranks[0].Writer.Sync(t.Context(), checkpoint.Announcement{}, true)
+		err := ranks[0].Finish(checkpoint.Stopped)
 		if cluster.CodeOf(err) != cluster.CodeUnavailable {
 			t.Errorf("got the error %v, want a temporary one", err)
 		}
-		const want = "store checkpoint step-2: the servers cannot use their storage (--blobs); their log says why"
+		const want = "the servers cannot use their storage (--blobs); their log says why"
 		if err == nil || err.Error() != want {
 			t.Errorf("got the error %v, want %q", err, want)
 		}
@@ -386,7 +550,7 @@ func TestFaults(t *testing.T) {
 		}
 		rxtest.Must(t, os.Rename(r.Bucket+".away", r.Bucket))
 		k.Start()
-		k.Want("step-2=2")
+		k.Want("step-1=1 step-2=2")
 	})
 
 	t.Run("the namespace's limit", func(t *testing.T) {
@@ -413,6 +577,10 @@ func TestRetention(t *testing.T) {
 	frozen := make([]byte, 1<<20)
 	_, _ = rand.Read(frozen)
 	for _, name := range []string{"step-1", "step-2", "step-3", "step-4"} {
+		old, _ := filepath.Glob(filepath.Join(ranks[0].Dir, "step-*"))
+		for _, path := range old {
+			rxtest.Must(t, os.Remove(path))
+		}
 		ranks[0].Save(name, string(frozen)+name)
 		ranks[0].Sync()
 	}

@@ -308,7 +308,7 @@ func timelineAlloc(snap *state.Snapshot, a *cluster.Allocation) Alloc {
 		key := cluster.CheckpointKey{Namespace: a.Namespace, JobID: a.JobID, Group: a.TaskGroup, Index: index}
 		if set := snap.CheckpointSet(key); set != nil {
 			for _, c := range set.Stored {
-				if c.Attempt == a.CreateIndex && (index == cluster.IndexOf(a.Name) || c.Ranks > 1) {
+				if c.Attempt == a.CreateIndex && c.Kind != cluster.KindFailed && (index == cluster.IndexOf(a.Name) || c.Ranks > 1) {
 					add(c.Step, c.Written)
 				}
 			}

@@ -10,7 +10,9 @@ import (
 // checkpoints parses the checkpoint settings in a group's meta block. It returns nil if the group has not opted in.
 func (c *checker) checkpoints(job *cluster.Job, g *cluster.TaskGroup, path string) *cluster.CheckpointPolicy {
 	if enabled, _ := c.metaBool(g.Meta, "rx_checkpoint", path); !enabled {
-		for _, key := range []string{"rx_checkpoint_interval", "rx_checkpoint_keep", "rx_checkpoint_retention"} {
+		for _, key := range []string{
+			cluster.MetaCheckpointContinue, "rx_checkpoint_interval", "rx_checkpoint_keep", "rx_checkpoint_retention",
+		} {
 			if _, has := g.Meta[key]; has {
 				c.errorf(join(path, key), "has no effect without rx_checkpoint = \"true\"")
 			}
@@ -31,6 +33,7 @@ func (c *checker) checkpoints(job *cluster.Job, g *cluster.TaskGroup, path strin
 		Retention: cmp.Or(c.metaDuration(g.Meta, "rx_checkpoint_retention", path, 0), cluster.DefaultCheckpointRetention),
 		Interval:  cmp.Or(c.metaDuration(g.Meta, "rx_checkpoint_interval", path, 0), cluster.DefaultCheckpointInterval),
 	}
+	p.Continue, _ = c.metaBool(g.Meta, cluster.MetaCheckpointContinue, path)
 	if text, has := g.Meta["rx_checkpoint_keep"]; has {
 		var err error
 		if p.Keep, err = strconv.Atoi(text); err != nil || p.Keep < 1 || p.Keep > cluster.MaxCheckpointKeep {

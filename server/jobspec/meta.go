@@ -46,8 +46,9 @@ var metaKeys = map[string]level{
 	// "5% 10m, 25% 10m, 50%": traffic share and duration per step; the last step may run until promotion
 	"rx_canary_steps":         levelGroup,
 	"rx_checkpoint":           levelGroup, // "true": the files in RX_CHECKPOINT_DIR follow the group; see checkpoint.go
+	"rx_checkpoint_continue":  levelGroup, // "true": resume even if the job has changed or finished
 	"rx_checkpoint_interval":  levelGroup, // time without a checkpoint that raises an alert, default 2h
-	"rx_checkpoint_keep":      levelGroup, // number of checkpoints to keep, default 3
+	"rx_checkpoint_keep":      levelGroup, // number of states to keep, default 3
 	"rx_checkpoint_retention": levelGroup, // age at which a checkpoint is deleted, default 720h
 	"rx_gang":                 levelGroup, // "true": place all of the group's allocations or none; see gang.go
 	"rx_max_run_duration":     levelGroup, // time limit from the start of the main tasks; then the allocation fails

@@ -115,7 +115,7 @@ func lastCheckpoint(snap *state.Snapshot, a *cluster.Allocation, at time.Time) s
 	key, _, _ := cluster.CheckpointKeyOf(a, j.Group(a.TaskGroup))
 	if set := snap.CheckpointSet(key); set != nil {
 		for _, c := range slices.Backward(set.Stored) {
-			if !c.Written.Std().After(at) {
+			if !c.Written.Std().After(at) && c.Run == set.Run && c.Kind != cluster.KindFailed {
 				return c.ID()
 			}
 		}

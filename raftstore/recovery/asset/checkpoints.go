@@ -30,7 +30,7 @@ type savedPart struct {
 func (p savedPart) id() string { return p.key.Dir() + "-" + p.Manifest }
 
 func (p savedPart) String() string {
-	return fmt.Sprintf("%s (job %s/%s)", p.Name, p.key.Namespace, cluster.Printable(p.key.JobID))
+	return fmt.Sprintf("%s (job %s/%s)", cmp.Or(p.Name, p.Manifest), p.key.Namespace, cluster.Printable(p.key.JobID))
 }
 
 // partsOf returns the parts of all stored checkpoints. Within a set, the newest come first.
@@ -174,7 +174,7 @@ func (k *Keeper) lostCheckpoints(ctx context.Context, set *cluster.CheckpointSet
 	}
 	bySeries := map[string][]string{}
 	for _, c := range set.Stored {
-		if series := cluster.CheckpointSeries(c.Name); slices.ContainsFunc(c.Parts, isLost) {
+		if series := c.Series(); slices.ContainsFunc(c.Parts, isLost) {
 			bySeries[series] = append(bySeries[series], c.ID())
 		}
 	}

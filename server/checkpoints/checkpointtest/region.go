@@ -26,7 +26,10 @@ import (
 	"github.com/rxvision/rxvision/server/checkpoints"
 )
 
-// A Region has one job, "train", which keeps two checkpoints of each series for an hour.
+// Settle is how long the writers wait for writes to settle.
+const Settle = 30 * time.Millisecond
+
+// A Region has one job, "train", which keeps two states for an hour.
 type Region struct {
 	Service *checkpoints.Service
 	Metrics *prometheus.Registry
@@ -68,14 +71,21 @@ func New(t *testing.T, ranks int) *Region {
 // Resize registers a version of the job with the given number of ranks.
 func (r *Region) Resize(ranks int) {
 	r.size = ranks
-	r.eval = uuid.NewString()
-	r.MustApply(&state.RegisterJob{EvalID: r.eval, Job: &cluster.Job{
+	r.Submit(func(*cluster.TaskGroup) {})
+}
+
+// Submit registers a version of the job, after a change to its group.
+func (r *Region) Submit(change func(*cluster.TaskGroup)) {
+	job := &cluster.Job{
 		Namespace: "default", ID: "train", Name: "train", Type: cluster.JobTypeBatch, Priority: 50,
 		TaskGroups: []*cluster.TaskGroup{{
-			Name: "g", Count: ranks, Gang: &cluster.Gang{}, Tasks: []*cluster.Task{{Name: "t"}},
+			Name: "g", Count: r.size, Gang: &cluster.Gang{}, Tasks: []*cluster.Task{{Name: "t"}},
 			Checkpoints: &cluster.CheckpointPolicy{Keep: 2, Retention: time.Hour, Interval: time.Hour},
 		}},
-	}})
+	}
+	change(job.TaskGroups[0])
+	r.eval = uuid.NewString()
+	r.MustApply(&state.RegisterJob{EvalID: r.eval, Job: job})
 }
 
 // State implements checkpoints.Store.
@@ -155,6 +165,7 @@ type Rank struct {
 	Dir       string
 	Writer    *checkpoint.Writer
 	Announced checkpoint.Announcement
+	Resumed   *checkpoint.Resumed // set by Start
 	Warnings  string
 	BeforePut func() // runs before each pack is sent, unless it is nil
 
@@ -172,7 +183,8 @@ func (k *Rank) Reopen() {
 	var err error
 	k.Writer, err = checkpoint.NewWriter(checkpoint.Config{
 		Path: k.Dir, Servers: k, Rank: k.rank, Ranks: k.region.size, MaxBytes: 1 << 31, State: k.state,
-		Save: func(s checkpoint.State) { k.state = s }, Progress: func(string) {},
+		Settle: Settle,
+		Save:   func(s checkpoint.State) { k.state = s }, Progress: func(string) {},
 		Warn: func(text string) { k.Warnings += text + "\n" },
 	})
 	rxtest.Must(k.region.t, err)
@@ -213,8 +225,8 @@ func (k *Rank) Report(
 }
 
 // TryStart restores the directory.
-func (k *Rank) TryStart() error {
-	_, err := k.Writer.Start(context.Background(), checkpoint.Target{Perm: 0o700, UID: -1, GID: -1})
+func (k *Rank) TryStart() (err error) {
+	k.Resumed, err = k.Writer.Start(context.Background(), checkpoint.Target{Perm: 0o700, UID: -1, GID: -1})
 	return err
 }
 
@@ -224,16 +236,22 @@ func (k *Rank) Start() {
 	rxtest.Must(k.region.t, k.TryStart())
 }
 
-// Sync looks at the directory once, while the task runs.
+// Sync lets the writes settle, and looks at the directory once, while the task runs.
 func (k *Rank) Sync() {
 	k.region.t.Helper()
-	rxtest.Must(k.region.t, k.Writer.Sync(context.Background(), k.Announced, false))
+	time.Sleep(Settle)
+	rxtest.Must(k.region.t, k.Writer.Sync(context.Background(), k.Announced))
 }
 
-// Exit looks at the directory for the last time.
+// Finish looks at the directory for the last time. The task has ended at the moment of its last write.
+func (k *Rank) Finish(outcome checkpoint.Outcome) error {
+	return k.Writer.Finish(context.Background(), k.Announced, checkpoint.Exit{Outcome: outcome})
+}
+
+// Exit is like Finish for a task that was asked to stop, and must succeed.
 func (k *Rank) Exit() {
 	k.region.t.Helper()
-	rxtest.Must(k.region.t, k.Writer.Sync(context.Background(), k.Announced, true))
+	rxtest.Must(k.region.t, k.Finish(checkpoint.Stopped))
 }
 
 // End reports that the allocation has failed.

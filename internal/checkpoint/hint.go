@@ -1,0 +1,98 @@
+package checkpoint
+
+import (
+	"cmp"
+	"maps"
+	"path"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// Names decide only which path a task is pointed to, never what is stored.
+var (
+	temporaryName = regexp.MustCompile(`(?i)^\.|^tmp|(^|[-_.])(tmp|temp|partial|incomplete)($|[-_.0-9])|\.(part|new)$`)
+	reportName    = regexp.MustCompile(`(?i)\.(log|out|err|txt|md|csv|tsv|jsonl|ya?ml|png|jpe?g|html)$|tfevents`)
+	lastName      = regexp.MustCompile(`(?i)(^|[-_.])(last|latest)($|[-_.])`)
+	stepName      = regexp.MustCompile(`(?i)(step|epoch|iter|checkpoint|ckpt)[-_=]?[0-9]`)
+	bestName      = regexp.MustCompile(`(?i)(^|[-_.])best($|[-_.])`)
+	rankInName    = regexp.MustCompile(`(?i)(rank[-_=.]?)[0-9]+`)
+	lastNumber    = regexp.MustCompile(`([0-9]{1,18})[^0-9]*$`)
+)
+
+// stepOf returns the last number in the last element of a path, apart from a rank, or 0.
+func stepOf(name string) (step int64) {
+	if m := lastNumber.FindStringSubmatch(rankInName.ReplaceAllString(path.Base(name), "")); m != nil {
+		step, _ = strconv.ParseInt(m[1], 10, 64) // has at most 18 digits
+	}
+	return step
+}
+
+// forRank replaces the rank in a name such as "step-5-rank0.pt" or "step-5-rank*.pt".
+func forRank(name string, rank int) string {
+	return rankInName.ReplaceAllString(strings.ReplaceAll(name, "*", "0"), "${1}"+strconv.Itoa(rank))
+}
+
+// hint returns the path for RX_CHECKPOINT_PATH, or "". The guide states the rule.
+func (t *tree) hint() string {
+	hasTensors := slices.ContainsFunc(t.files, func(f *file) bool { return f.format == formatTensors })
+	var hint string
+	var hintClass int
+	var hintTime int64
+	for _, f := range t.files {
+		relevant := f.format == formatTensors || !hasTensors && !f.log && !reportName.MatchString(f.path)
+		elements := strings.Split(f.path, "/")
+		if !f.mode.IsRegular() || !relevant || slices.ContainsFunc(elements, temporaryName.MatchString) {
+			continue
+		}
+
+		name, class := candidate(elements)
+		order := cmp.Or(cmp.Compare(class, hintClass), cmp.Compare(f.modified, hintTime),
+			cmp.Compare(stepOf(name), stepOf(hint)))
+		if order > 0 && cluster.ValidCheckpointPath(name) {
+			hint, hintClass, hintTime = name, class, f.modified
+		}
+	}
+	return hint
+}
+
+// candidate returns the checkpoint that a file belongs to, and a class that is higher for a likelier one.
+func candidate(elements []string) (name string, class int) {
+	const best, plain, periodic = 1, 2, 3
+	if slices.ContainsFunc(elements, bestName.MatchString) {
+		return elements[0], best
+	}
+
+	// A file that is a checkpoint by itself wins over its directories, of which the innermost wins.
+	name = elements[len(elements)-1]
+	stem := strings.TrimSuffix(name, path.Ext(name))
+	numberedAtTop := len(elements) == 1 && lastNumber.MatchString(stem)
+	if numberedAtTop || stepName.MatchString(stem) || lastName.MatchString(stem) {
+		return path.Join(elements...), periodic
+	}
+	for i, element := range slices.Backward(elements[:len(elements)-1]) {
+		if lastName.MatchString(element) || lastNumber.MatchString(element) {
+			return path.Join(elements[:i+1]...), periodic
+		}
+	}
+	return elements[0], plain
+}
+
+// entries returns the newest names at the top of the tree, and the number of the others.
+func (t *tree) entries(skip func(*file) bool) (names []string, omitted int) {
+	newest := map[string]int64{}
+	for _, f := range t.files {
+		if top, _, _ := strings.Cut(f.path, "/"); !skip(f) {
+			newest[top] = max(newest[top], f.modified)
+		}
+	}
+	names = slices.SortedFunc(maps.Keys(newest), func(a, b string) int {
+		return cmp.Or(cmp.Compare(newest[b], newest[a]), cmp.Compare(a, b))
+	})
+	names = slices.DeleteFunc(names, func(name string) bool { return !cluster.ValidCheckpointName(name) })
+	names = names[:min(len(names), cluster.MaxCheckpointEntries)]
+	return names, len(newest) - len(names)
+}

@@ -1,0 +1,175 @@
+package checkpoint
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/sleep"
+)
+
+// Resumed is the checkpoint from which a task should resume.
+type Resumed struct {
+	Path    string // relative to the directory; "" if nothing in it looks like a checkpoint
+	Step    int64
+	Written cluster.Time
+}
+
+// Start prepares the directory for a run of the task, so that it holds the newest good state. It returns nil if there
+// is none. It deletes the files of an earlier run only after it has stored them. An error with cluster.CodeInvalid is
+// permanent.
+func (w *Writer) Start(ctx context.Context, to Target) (*Resumed, error) {
+	if w.State.Boot != "" && !w.State.Stored {
+		if err := w.Finish(ctx, Announcement{}, Exit{Failed, time.Now()}); err != nil {
+			return nil, fmt.Errorf("store the files of the previous run: %w", err)
+		}
+	}
+	if err := w.report(ctx, &cluster.CheckpointReport{Open: true}, nil); err != nil {
+		return nil, err
+	}
+	w.State = State{}
+	w.Save(w.State)
+	w.progress = progress{}
+	if err := w.clear(); err != nil {
+		return nil, err
+	}
+
+	to.Dir = w.dir
+	to.Rank = w.Rank
+	c, files, err := w.restoreNewest(ctx, to)
+	if err != nil {
+		return nil, err
+	}
+	t, err := scan(w.dir, w.Path, nil)
+	if err != nil {
+		return nil, err
+	}
+	w.tree = t
+	w.origins = map[string]origin{}
+	for _, f := range files {
+		if now := t.byPath[f.Path]; now != nil {
+			w.origins[f.Path] = origin{now.version(), f.rank != w.Rank, f.Chunks}
+		}
+	}
+
+	var resumed *Resumed
+	if c != nil {
+		resumed = &Resumed{c.Name, c.Step, c.Written}
+		if own := forRank(c.Name, w.Rank); w.Ranks > 1 && t.byPath[own] != nil {
+			resumed.Path = own
+		}
+		announced := func(p cluster.CheckpointPart) bool { return p.Tree != nil && p.Tree.Announced && p.Name == c.Name }
+		if slices.ContainsFunc(c.Parts, announced) {
+			w.State.Announced = Announcement{Path: resumed.Path, Step: c.Step}
+		}
+	}
+	w.State.Started = t.saved
+	if c == w.set.Head() { // otherwise, the directory is a new state as it is
+		w.State.Initial = t.versions(w.State.Announced, t.saved)
+	}
+	w.State.Uploaded = w.State.Initial
+	w.State.Boot = w.boot
+	w.Save(w.State)
+	sleep.For(ctx, clockTick)
+	return resumed, nil
+}
+
+// clear empties the directory.
+func (w *Writer) clear() error {
+	for {
+		names, err := w.dir.Names(maxFiles)
+		if err != nil || len(names) == 0 {
+			return err
+		}
+		for _, name := range names {
+			if err := w.dir.RemoveAll(name); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// restoreNewest restores the newest good state, or else the entries that version 0.2.0 would have restored. It returns
+// nil if there is nothing to restore.
+func (w *Writer) restoreNewest(ctx context.Context, to Target) (*cluster.StoredCheckpoint, []restored, error) {
+	if states := w.set.States(); states != nil {
+		return w.firstIntact(ctx, to, states, time.Now())
+	}
+
+	var newest *cluster.StoredCheckpoint
+	var all []restored
+	done := map[string]bool{}
+	notAfter := time.Now()
+	for _, head := range w.set.Resumable() {
+		if done[head.Name] {
+			continue
+		}
+		series := slices.DeleteFunc(slices.Clone(w.set.Stored[:slices.Index(w.set.Stored, head)+1]),
+			func(c *cluster.StoredCheckpoint) bool { return c.Series() != head.Series() })
+		slices.Reverse(series)
+		c, files, err := w.firstIntact(ctx, to, series, notAfter)
+		if err != nil {
+			return nil, nil, err
+		}
+		done[c.Name] = true
+		all = append(all, files...)
+		if newest == nil {
+			newest = c
+		}
+		notAfter = notAfter.Add(-time.Millisecond) // the next one is older, whatever the clocks of the nodes were
+	}
+	return newest, all, nil
+}
+
+// firstIntact restores the first of some checkpoints that is not damaged.
+func (w *Writer) firstIntact(
+	ctx context.Context, to Target, candidates []*cluster.StoredCheckpoint, notAfter time.Time,
+) (*cluster.StoredCheckpoint, []restored, error) {
+	var damage string
+	for _, c := range candidates {
+		files, err := w.restore(ctx, to, c, notAfter)
+		if !errors.Is(err, ErrDamaged) {
+			return c, files, err
+		}
+		damage = fmt.Sprintf("%s %v", c.Label(), err)
+		w.Warn("Checkpoint " + damage)
+	}
+	return nil, nil, cluster.Errorf(cluster.CodeInvalid,
+		"checkpoint %s, and no older one is intact: repair the bucket, or start over with `rxvision checkpoint delete`",
+		damage)
+}
+
+func (w *Writer) restore(
+	ctx context.Context, to Target, c *cluster.StoredCheckpoint, notAfter time.Time,
+) ([]restored, error) {
+	if c.Ranks != w.Ranks {
+		return nil, cluster.Errorf(cluster.CodeInvalid, "checkpoint %s is from a group of size %d, but the size is now %d: "+
+			"set count back, or start over with `rxvision checkpoint delete`", c.Label(), c.Ranks, w.Ranks)
+	}
+	files, err := to.merge(ctx, w.Servers.Get, c)
+	if err != nil {
+		return nil, err
+	}
+	var size int64
+	for _, f := range files {
+		for _, chunk := range f.Chunks {
+			size += int64(chunk.Size)
+		}
+	}
+	if size > w.MaxBytes {
+		return nil, cluster.Errorf(cluster.CodeInvalid,
+			"checkpoint %s has %d MiB, but ephemeral_disk is %d MiB: raise its size", c.Label(), size>>20, w.MaxBytes>>20)
+	}
+
+	w.Progress(fmt.Sprintf("Restoring checkpoint %s (%.1f MiB)", c.Label(), float64(size)/(1<<20)))
+	if _, err := to.create(ctx, w.Servers.Get, files, notAfter); err != nil {
+		return nil, err
+	}
+	if part := c.Part(w.Rank); part != nil {
+		w.State.Bases = append(w.State.Bases, part.Manifest)
+	}
+	return files, nil
+}

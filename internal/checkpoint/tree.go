@@ -1,0 +1,241 @@
+package checkpoint
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"hash"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+	"unicode/utf8"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+const (
+	// smallBytes is the most that a log grows in a second, and the size up to which a file is written in an instant.
+	smallBytes = 1 << 20
+	// binaryLogTime is how long a file that is not text must have grown to count as a log.
+	binaryLogTime = 10 * time.Second
+	tailBytes     = 64
+)
+
+// errChanged means that a file was changed or deleted while the directory was read.
+var errChanged = errors.New("changed while it was read")
+
+// stat is the metadata of a file. Every write changes it.
+type stat struct {
+	mode              fs.FileMode
+	inode             uint64
+	size              int64
+	modified, changed int64 // Unix nanoseconds
+}
+
+func statOf(info fs.FileInfo) stat {
+	sys := info.Sys().(*syscall.Stat_t)
+	return stat{info.Mode(), sys.Ino, info.Size(), info.ModTime().UnixNano(), sys.Ctim.Nano()}
+}
+
+// A file is a regular file, a directory or a link, as seen at one time.
+type file struct {
+	stat
+	path   string
+	target string // of a link
+	format format
+	tail   string // the last bytes, which show later whether the file was appended to
+
+	growing int64 // time of the first of the appends that led to this version, or 0
+	log     bool  // it grows slowly, by appends
+	saved   int64 // time of the last change that did not just extend a log
+}
+
+// A tree is a checkpoint directory, as seen at one time.
+type tree struct {
+	files   []*file // parents first
+	byPath  map[string]*file
+	size    int64    // bytes of data; holes do not count
+	saved   int64    // newest file.saved, or change of the top directory
+	unnamed []string // files whose names or targets cannot be stored
+}
+
+// scan reads a directory. The previous tree, which may be nil, shows which files are logs. An error with
+// cluster.CodeInvalid means that the directory cannot be stored as it is.
+func scan(dir *taskfs.Dir, top string, previous *tree) (*tree, error) {
+	if previous == nil {
+		previous = new(tree)
+	}
+	t := &tree{byPath: map[string]*file{}}
+	if err := t.addDir(dir, "", previous); err != nil {
+		return nil, err
+	}
+	info, err := os.Lstat(top)
+	if err != nil {
+		return nil, err
+	}
+	t.saved = max(t.saved, statOf(info).changed)
+	return t, nil
+}
+
+func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree) error {
+	infos, err := dir.ReadDir(maxFiles + 1 - len(t.files))
+	if err != nil {
+		return err
+	}
+	slices.SortFunc(infos, func(a, b fs.FileInfo) int { return strings.Compare(a.Name(), b.Name()) })
+
+	for _, info := range infos {
+		if len(t.files)+len(t.unnamed) >= maxFiles {
+			return cluster.Errorf(cluster.CodeInvalid,
+				"it has more than %d files: delete old checkpoints, and keep data sets elsewhere", maxFiles)
+		}
+		name := path.Join(prefix, info.Name())
+		if !info.IsDir() && !info.Mode().IsRegular() && info.Mode()&fs.ModeSymlink == 0 {
+			continue // sockets, pipes and devices hold no data
+		}
+		f, err := look(dir, name, info, previous.byPath[name])
+		if err != nil {
+			return err
+		}
+		if len(name) > maxPathBytes || !utf8.ValidString(name) || !utf8.ValidString(f.target) {
+			t.unnamed = append(t.unnamed, name)
+			continue
+		}
+
+		t.files = append(t.files, f)
+		t.byPath[name] = f
+		t.saved = max(t.saved, f.saved)
+		if f.mode.IsRegular() {
+			t.size += min(f.size, info.Sys().(*syscall.Stat_t).Blocks*512)
+		}
+		if !info.IsDir() {
+			continue
+		}
+		sub, err := dir.Sub(info.Name())
+		if err != nil {
+			return changedIfGone(name, err)
+		}
+		if err := errors.Join(t.addDir(sub, name, previous), sub.Close()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func changedIfGone(name string, err error) error {
+	if errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%.100q %w", name, errChanged)
+	}
+	return err
+}
+
+// look describes an entry of dir. It reads the file only if it differs from old, which may be nil.
+func look(dir *taskfs.Dir, name string, info fs.FileInfo, old *file) (_ *file, err error) {
+	f := &file{stat: statOf(info), path: name}
+	if old != nil && old.stat == f.stat {
+		return old, nil
+	}
+	f.saved = f.changed
+	if f.mode&fs.ModeSymlink != 0 {
+		f.target, err = dir.Readlink(info.Name())
+	}
+	if !f.mode.IsRegular() {
+		return f, changedIfGone(name, err)
+	}
+
+	r, _, err := dir.OpenFile(info.Name())
+	if err != nil {
+		return nil, changedIfGone(name, err)
+	}
+	defer r.Close()
+	f.format = detect(name, r, f.size)
+	f.tail = tailOf(r, f.size)
+
+	sameFile := old != nil && old.inode == f.inode && old.size > 0
+	if !sameFile || f.size <= old.size || tailOf(r, old.size) != old.tail {
+		return f, nil
+	}
+	f.growing = old.growing
+	if f.growing == 0 {
+		f.growing = f.changed
+	}
+	seconds := max(time.Duration(f.changed-old.changed).Seconds(), 1)
+	slow := float64(f.size-old.size) <= smallBytes*seconds
+	lasting := f.format == formatOther && time.Duration(f.changed-f.growing) >= binaryLogTime
+	f.log = slow && (f.format == formatText || lasting)
+	if f.log {
+		f.saved = old.saved
+	}
+	return f, nil
+}
+
+// tailOf returns the bytes before an offset, or as many of them as can be read.
+func tailOf(r io.ReaderAt, end int64) string {
+	tail := make([]byte, min(end, tailBytes))
+	n, _ := r.ReadAt(tail, end-int64(len(tail))) // a short result compares as different
+	return string(tail[:n])
+}
+
+// isText reports whether the start of a file looks like text.
+func isText(head []byte) bool {
+	return bytes.IndexByte(head, 0) < 0 && len(bytes.ToValidUTF8(head, nil)) > len(head)-utf8.UTFMax
+}
+
+// intact reports whether an open file still has the contents that f describes. It may have been renamed or deleted,
+// and a log may have grown.
+func (f *file) intact(r *os.File) bool {
+	info, err := r.Stat()
+	if err != nil {
+		return false
+	}
+	now := statOf(info)
+	if now.inode != f.inode {
+		return false
+	}
+	if f.log && now.size > f.size {
+		return tailOf(r, f.size) == f.tail
+	}
+	return now.size == f.size && now.modified == f.modified
+}
+
+// versions holds the digests of a cluster.CheckpointTree.
+type versions struct{ All, Saves, Tensors string }
+
+// versions returns the digests of the tree together with an announcement. Tensors covers only the newest file of
+// tensors that was written after since, so that deleting an old checkpoint is no save.
+func (t *tree) versions(announced Announcement, since int64) (v versions) {
+	all, saves := sha256.New(), sha256.New()
+	fmt.Fprintln(io.MultiWriter(all, saves), announced.Path, announced.Step)
+	var tensors int64
+	for _, f := range t.files {
+		if f.mode.IsDir() {
+			fmt.Fprintf(io.MultiWriter(all, saves), "%q\n", f.path)
+			continue
+		}
+		fmt.Fprintf(all, "%q %v\n", f.path, f.stat)
+		fmt.Fprintf(saves, "%q %d %d\n", f.path, f.inode, f.saved)
+		if f.format.holdsTensors() && f.changed > since {
+			tensors = max(tensors, f.changed)
+		}
+	}
+	short := func(h hash.Hash) string { return fmt.Sprintf("%x", h.Sum(nil)[:8]) }
+	v = versions{All: short(all), Saves: short(saves)}
+	if tensors > 0 {
+		v.Tensors = fmt.Sprint(tensors)
+	}
+	return v
+}
+
+// onlySmallWrites reports whether all files that changed after a time, apart from logs, were written in an instant.
+func (t *tree) onlySmallWrites(since int64) bool {
+	return !slices.ContainsFunc(t.files, func(f *file) bool {
+		return f.mode.IsRegular() && f.saved > since && !f.log && (f.size > smallBytes || f.growing != 0)
+	})
+}
