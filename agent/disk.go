@@ -47,8 +47,15 @@ func (w *diskWatcher) minFree(size uint64) int64 {
 func (w *diskWatcher) watchSpace(ctx context.Context) {
 	tick := time.NewTicker(spacePollInterval)
 	defer tick.Stop()
+	var nextRelief time.Time
 	for {
 		w.checkSpace()
+		if start := time.Now(); w.node.LowDisk() != "" && start.After(nextRelief) {
+			if _, missing := w.shortage(false); missing > 0 {
+				w.allocs.RelieveDisk(ctx)
+				nextRelief = time.Now().Add(20 * time.Since(start)) // measuring files is expensive
+			}
+		}
 		select {
 		case <-tick.C:
 		case <-ctx.Done():

@@ -58,6 +58,51 @@ func TestEphemeralDisk(t *testing.T) {
 	})
 }
 
+// TestDiskPressure checks that the default size is no limit, until the disk runs short.
+func TestDiskPressure(t *testing.T) {
+	for _, c := range []struct {
+		name      string
+		minFreeMB int64
+		want      string
+	}{
+		{"with room", 1, cluster.AllocClientComplete},
+		{"without room", 400, cluster.AllocClientFailed},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			rxtest.Require(t, rxtest.Root)
+			dir := t.TempDir()
+			if err := unix.Mount("tmpfs", dir, "tmpfs", 0, "size=700m"); errors.Is(err, unix.EPERM) {
+				t.Skip("mounting a small disk needs root: run the tests as root")
+			} else if err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(func() { rxtest.Must(t, unix.Unmount(dir, unix.MNT_DETACH)) })
+			s := newFleetServer(t)
+			cfg := testConfig(t, s)
+			cfg.DataDir = dir
+			cfg.MinFreeDiskMB = c.minFreeMB
+			stopTasksOnCleanup(t, s, startAgent(t, cfg))
+
+			run := func(id, script string) {
+				j, alloc := service(t, shell("t", script))
+				j.ID, alloc.JobID, alloc.ID = id, id, id
+				j.Type = cluster.JobTypeBatch
+				alloc.AllocatedResources.Shared.DiskMB = cluster.DefaultDiskMB
+				s.run(j, alloc)
+				s.waitStatus(t, id, cluster.AllocClientRunning)
+			}
+			run("small", "exec sleep 600")
+			wait := "sleep 3"
+			if c.want == cluster.AllocClientFailed {
+				wait = "exec sleep 600"
+			}
+			run("large", "sleep 1; head -c 320M /dev/zero > local/f; "+wait)
+			s.waitStatus(t, "large", c.want)
+			s.waitStatus(t, "small", cluster.AllocClientRunning)
+		})
+	}
+}
+
 // TestFullDisk checks that a node recovers after a task fills its disk.
 func TestFullDisk(t *testing.T) {
 	rxtest.Require(t, rxtest.Root)

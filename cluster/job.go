@@ -313,6 +313,18 @@ type EphemeralDisk struct {
 	SizeMB  int
 }
 
+// DefaultDiskMB is the size of an ephemeral_disk that sets none. Nomad's clients fill it in before they submit a job, so
+// a server cannot tell it from a size that the job wrote.
+const DefaultDiskMB = 300
+
+// DiskLimit returns the bytes that the group's job allows its files, or math.MaxInt64 if it sets no size.
+func (g *TaskGroup) DiskLimit() int64 {
+	if g.EphemeralDisk == nil || g.EphemeralDisk.SizeMB == DefaultDiskMB {
+		return math.MaxInt64
+	}
+	return int64(g.EphemeralDisk.SizeMB) << 20
+}
+
 // UpdateStrategy controls how a new version replaces the old one (Nomad: update block).
 type UpdateStrategy struct {
 	Stagger          time.Duration

@@ -26,6 +26,8 @@ const (
 	maxCheckpointRetry = 10 * time.Second
 	// overLimitRetry is the pause after an upload that exceeded the namespace's limit. Each leaves garbage behind.
 	overLimitRetry = time.Minute
+	// maxSignalDelay limits how long a stop waits for a pause in the writes.
+	maxSignalDelay = 3 * time.Second
 	// exitTerminated is the exit code with which scripts conventionally answer SIGTERM.
 	exitTerminated = 128 + int(syscall.SIGTERM)
 )
@@ -41,8 +43,9 @@ type checkpointDirHook struct {
 
 func newCheckpointDir(b base) Hook { return &checkpointDirHook{base: b} }
 
-func (h *checkpointDirHook) applies() bool {
-	spec := h.task.Spec()
+func (h *checkpointDirHook) applies() bool { return hasCheckpointDir(h.task.Spec()) }
+
+func hasCheckpointDir(spec Spec) bool {
 	t := spec.Group.CheckpointTask()
 	return t != nil && t.Name == spec.Task.Name
 }
@@ -54,7 +57,7 @@ func (h *checkpointDirHook) open() (err error) {
 	spec := h.task.Spec()
 	c := checkpoint.Config{
 		Path: h.task.Dir().Checkpoints(), Servers: h.node.Checkpoints(spec.Alloc.ID),
-		MaxBytes: int64(spec.Group.EphemeralDisk.SizeMB) << 20,
+		MaxBytes: spec.Group.DiskLimit(),
 		Settle:   checkpoint.DefaultSettle,
 		Save:     func(s checkpoint.State) { h.save(s) },
 		Warn:     h.warn,
@@ -158,6 +161,24 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 		default: // a directory with many files must not keep the agent busy
 			pause = min(max(checkpointPoll, time.Since(start)), 2*time.Second)
 		}
+	}
+}
+
+// awaitPause delays a signal until the task's writes have settled, for at most the given time. A task without a handler
+// dies of the signal, and its last save is good only if it is known to be over by then.
+func awaitPause(ctx context.Context, task Task, limit time.Duration) {
+	if spec := task.Spec(); !hasCheckpointDir(spec) || spec.Urgent {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, min(limit, maxSignalDelay))
+	defer cancel()
+	checkpoint.AwaitPause(ctx, task.Dir().Checkpoints(), checkpoint.DefaultSettle)
+}
+
+// BeforeKill delays a restart, or a stop together with the agent. At other stops, noticeHook has done so.
+func (h *checkpointDirHook) BeforeKill(ctx context.Context) {
+	if !h.task.Spec().Alloc.ServerTerminal() {
+		awaitPause(ctx, h.task, maxSignalDelay)
 	}
 }
 

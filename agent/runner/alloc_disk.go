@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
@@ -21,22 +23,22 @@ const (
 	measureShare = 20
 )
 
-// watchDisk stops the allocation when its files exceed its group's ephemeral_disk. Measuring the files is expensive, so
-// watchDisk monitors the disk's free space instead. For example, if the allocation is 100 MiB below its limit, the
-// files are measured again once free space has dropped by 100 MiB. They are also measured periodically, because
-// deletions elsewhere on the disk can hide the allocation's growth.
+// watchDisk stops the allocation when its files exceed its group's ephemeral_disk. The default size is a limit only if
+// the operator has limited the agent's share of the disk.
+//
+// Measuring the files is expensive, so watchDisk monitors the disk's free space instead. For example, if the allocation
+// is 100 MiB below its limit, the files are measured again once free space has dropped by 100 MiB. They are also
+// measured periodically, because deletions elsewhere on the disk can hide the allocation's growth.
 func (r *Alloc) watchDisk(ctx context.Context) {
 	r.mu.Lock()
 	exceeded := r.local.DiskExceeded
-	limit := int64(0)
-	if ar := r.alloc.AllocatedResources; ar != nil {
-		limit = ar.Shared.DiskMB << 20
-	}
 	r.mu.Unlock()
+	limit := r.diskRequest()
+	unwritten := limit == cluster.DefaultDiskMB<<20 && !r.env.Share.Disk
 	if exceeded { // recorded by a previous agent
 		r.requestStop()
 	}
-	if exceeded || limit == 0 {
+	if exceeded || limit == 0 || unwritten {
 		return
 	}
 	tick := time.NewTicker(spacePollInterval)
@@ -62,6 +64,51 @@ func (r *Alloc) watchDisk(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+	}
+}
+
+// diskRequest returns the bytes of disk that were reserved for the allocation.
+func (r *Alloc) diskRequest() int64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.alloc.AllocatedResources == nil {
+		return 0
+	}
+	return r.alloc.AllocatedResources.Shared.DiskMB << 20
+}
+
+// RelieveDisk stops the allocation whose files are furthest above its request, if there is one. It does nothing while
+// another allocation is stopping because of its files.
+func (m *Manager) RelieveDisk(ctx context.Context) {
+	m.mu.Lock()
+	allocs := slices.Collect(maps.Values(m.allocs))
+	m.mu.Unlock()
+
+	var worst *Alloc
+	var worstExcess int64
+	for _, r := range allocs {
+		r.mu.Lock()
+		ended, exceeded := r.ended, r.local.DiskExceeded
+		r.mu.Unlock()
+		request := r.diskRequest()
+		if ended || request == 0 {
+			continue
+		}
+		if exceeded {
+			return
+		}
+		used, err := r.diskUsage(ctx)
+		if errors.Is(err, taskfs.ErrTooDeep) {
+			r.failDiskLimit(diskViolation(used, request, err))
+			return
+		}
+		if used-request > worstExcess {
+			worst, worstExcess = r, used-request
+		}
+	}
+	if worst != nil {
+		request := worst.diskRequest()
+		worst.failDiskLimit("The node's disk is nearly full. " + diskViolation(request+worstExcess, request, nil))
 	}
 }
 

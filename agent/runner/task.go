@@ -486,6 +486,33 @@ func (t *taskRunner) watch(ctx context.Context, h driver.Handle) (cause stopCaus
 	return cause
 }
 
+// notifySuspended lets a task that stops with the agent save its work, as it could at any other stop. It returns false
+// if ctx is canceled first.
+func (t *taskRunner) notifySuspended(ctx context.Context, h driver.Handle) bool {
+	spec := t.Spec()
+	if !spec.Group.SavesOnStop() || spec.Task.Lifecycle != nil || spec.Task.Server != nil {
+		return true
+	}
+	grace := min(spec.Group.PreemptGrace(), MaxKillTimeout)
+	t.Emit(driver.MessageEvent(driver.EventSignaling,
+		fmt.Sprintf("The agent is shutting down: the task may save its work for %s", grace)))
+
+	saving, cancel := context.WithTimeout(ctx, grace)
+	defer cancel()
+	sig, err := driver.NoticeSignal(spec.Group, spec.Task)
+	if err == nil {
+		err = driver.Notify(saving, h, sig)
+	}
+	if err != nil && !errors.Is(err, os.ErrProcessDone) {
+		t.log.Warn("cannot send the stop notice", "error", err)
+	}
+	select {
+	case <-h.Done():
+	case <-saving.Done():
+	}
+	return ctx.Err() == nil
+}
+
 // terminate stops the process. It removes the task's services, runs the hooks, waits for the shutdown delay, sends the
 // kill signal, and sends SIGKILL after the kill timeout. It returns false if ctx is canceled first.
 func (t *taskRunner) terminate(ctx context.Context, h driver.Handle, cause stopCause, groupRestarts bool) bool {
@@ -498,6 +525,9 @@ func (t *taskRunner) terminate(ctx context.Context, h driver.Handle, cause stopC
 	}
 
 	spec := t.Spec().Task
+	if cause == suspended && !t.notifySuspended(ctx, h) {
+		return false
+	}
 	stop := t.owner.stopState()
 	sig, err := driver.StopSignal(spec, h.State())
 	if err != nil {

@@ -316,7 +316,7 @@ func runDev(ctx context.Context, c devConfig, out io.Writer) error {
 		},
 		Children:       c.children(),
 		Version:        cli.Version,
-		MaxKillTimeout: runner.MaxKillTimeout,
+		MaxKillTimeout: 2*runner.MaxKillTimeout + time.Minute, // a notice, the kill signal and the last upload
 		CheckPorts:     c.checkPorts,
 	}
 	if c.mlflow {

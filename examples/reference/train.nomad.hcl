@@ -42,8 +42,9 @@ job "train" {
 
   group "train" {
     meta {
-      rx_spot       = "require"
-      rx_checkpoint = "true"
+      rx_spot                = "require"
+      rx_checkpoint          = "true"
+      rx_checkpoint_continue = "true"
     }
 
     network {

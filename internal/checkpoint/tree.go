@@ -2,6 +2,7 @@ package checkpoint
 
 import (
 	"bytes"
+	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -82,6 +84,31 @@ func scan(dir *taskfs.Dir, top string, previous *tree) (*tree, error) {
 	}
 	t.saved = max(t.saved, statOf(info).changed)
 	return t, nil
+}
+
+// AwaitPause waits until nothing but logs has changed in a directory for the time settle, or until ctx is done. It
+// returns at once if the directory cannot be read.
+func AwaitPause(ctx context.Context, top string, settle time.Duration) {
+	dir, err := taskfs.Open(top)
+	if err != nil {
+		return
+	}
+	defer dir.Close()
+
+	var last *tree
+	for {
+		t, err := scan(dir, top, last)
+		switch {
+		case errors.Is(err, errChanged):
+		case err != nil, time.Since(time.Unix(0, t.saved)) >= settle+clockTick:
+			return
+		default:
+			last = t
+		}
+		if !sleep.For(ctx, settle/10) {
+			return
+		}
+	}
 }
 
 func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree) error {

@@ -36,7 +36,7 @@ job "resume" {
 
               file = pathlib.Path(os.environ["RX_CHECKPOINT_DIR"], f"step-{step}.tmp")
               file.write_text(json.dumps([step, slope]))
-              file.rename(file.with_suffix(".json"))  # marks it as finished
+              file.rename(file.with_suffix(".json"))  # so that it is never half written
               time.sleep(2)
         EOF
       }

@@ -254,8 +254,8 @@ func groupCount(in *api.TaskGroup) int {
 	return or(in.Count, 1)
 }
 
-// fitLogs checks that each task's logs fit on the group's disk, as Nomad does. Unlike Nomad, rxvision enforces the disk
-// size. If the logs of all tasks together would not fit, fitLogs therefore increases the size and adds a warning.
+// fitLogs checks that each task's logs fit on the group's disk, as Nomad does. Unlike Nomad, rxvision enforces a size
+// that the job sets. If the logs of all tasks together would not fit, fitLogs therefore increases it, with a warning.
 func (c *checker) fitLogs(g *cluster.TaskGroup, path string) {
 	size := g.EphemeralDisk.SizeMB
 	total := 0
@@ -269,7 +269,7 @@ func (c *checker) fitLogs(g *cluster.TaskGroup, path string) {
 		}
 		total += logs
 	}
-	if total > size {
+	if total > size && size != cluster.DefaultDiskMB {
 		g.EphemeralDisk.SizeMB = min(size+total, maxAmount)
 		c.warnf(path, "was raised from %d to %d MB, because the tasks' logs may take %d MB",
 			size, g.EphemeralDisk.SizeMB, total)
@@ -571,7 +571,7 @@ func (c *checker) disconnect(in *api.TaskGroup, path string) *cluster.Disconnect
 }
 
 func (c *checker) disk(in *api.EphemeralDisk, path string) *cluster.EphemeralDisk {
-	d := &cluster.EphemeralDisk{SizeMB: 300}
+	d := &cluster.EphemeralDisk{SizeMB: cluster.DefaultDiskMB}
 	if in != nil {
 		d.SizeMB = or(in.SizeMB, d.SizeMB)
 		d.Sticky = or(in.Sticky, false)

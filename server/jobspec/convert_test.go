@@ -13,6 +13,7 @@ func TestDerivedValues(t *testing.T) {
   update { canary = 1 }
   group "g" {
     update { canary = 0 }
+    ephemeral_disk { size = 200 }
     scaling {
       min = 2
       max = 3
@@ -40,8 +41,8 @@ func TestDerivedValues(t *testing.T) {
 	if g.Count != 2 {
 		t.Errorf("got count %d, want the scaling minimum", g.Count)
 	}
-	if g.EphemeralDisk.SizeMB != 700 {
-		t.Errorf("got %d MB of disk, want 300 plus 400 for logs", g.EphemeralDisk.SizeMB)
+	if g.EphemeralDisk.SizeMB != 600 {
+		t.Errorf("got %d MB of disk, want 200 plus 400 for logs", g.EphemeralDisk.SizeMB)
 	}
 }
 
@@ -49,7 +50,7 @@ func TestDerivedValues(t *testing.T) {
 func TestDoubtfulSettings(t *testing.T) {
 	for file, wanted := range map[string][]string{
 		"children":    {`"0 0 31 2 *" never matches any time`},
-		"config":      {"ephemeral_disk.size: was raised from 300"},
+		"config":      {"ephemeral_disk.size: was raised from 200"},
 		"constraints": {`unknown attribute "${atr.kernel.name}"`, `"meta.rack" is a literal`, "counts as true"},
 		"devices":     {`unknown attribute "${device.atr.memory}"`},
 		"disconnect":  {"max_client_disconnect: has no effect beside a disconnect block"},

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -82,7 +83,6 @@ save() {
   trap '' TERM INT
   sleep $RX_GANG_RANK
   mkdir step-7.tmp && echo "rank $RX_GANG_RANK" >step-7.tmp/part-$RX_GANG_RANK && mv step-7.tmp step-7
-  mkdir step-8 && echo half >step-8/part-$RX_GANG_RANK
   exit 143
 }
 trap save TERM INT
@@ -109,17 +109,22 @@ func TestCheckpointsUnderDev(t *testing.T) {
 	p.nomad(0, "job", "run", "-detach", checkpointJob(t, "exec", `meta { rx_checkpoint = "true" }
     restart { delay = "10ms" }`, `cd "$RX_CHECKPOINT_DIR"
 if [ -z "$RX_CHECKPOINT_PATH" ]; then
-  mkdir state && echo weights >state/file && echo half >later
+  mkdir state && echo weights >state/file && echo notes >later
   echo '{"step": 3, "path": "/checkpoints/state"}' >$NOMAD_TASK_DIR/rx_checkpoint.json
   exit 1
 fi
 test -O state/file && echo $(pwd -P) $RX_CHECKPOINT_STEP $RX_CHECKPOINT_PATH $(ls -A) >$NOMAD_TASK_DIR/found`))
 	found := awaitFile(p.await, filepath.Join(p.data, "*/alloc/*/t/local/found"), 1)
-	if want := "/checkpoints 3 /checkpoints/state state\n"; found[0] != want {
+	if want := "/checkpoints 3 /checkpoints/state later state\n"; found[0] != want {
 		t.Errorf("the task found %q, want %q", found[0], want)
 	}
 
-	p.rxvision(0, "checkpoint", "list", "train").matches(t, `train +g\[0\] +state +3 `)
+	p.await("the job has ended", func() bool {
+		var job struct{ Status string }
+		p.get("/v1/job/train", &job)
+		return job.Status == "dead"
+	})
+	p.rxvision(0, "checkpoint", "list", "train").matches(t, `train +g\[0\] +final +state +3 .* later`)
 	out := t.TempDir()
 	p.rxvision(0, "checkpoint", "get", "train", "-o", out)
 	if got := tail(filepath.Join(out, "state/file"), 100); got != "weights\n" {
@@ -132,5 +137,57 @@ test -O state/file && echo $(pwd -P) $RX_CHECKPOINT_STEP $RX_CHECKPOINT_PATH $(l
 	rxtest.Must(t, json.Unmarshal([]byte(p.rxvision(0, "checkpoint", "list", "--json").text), &left))
 	if len(left) != 0 {
 		t.Errorf("got the checkpoints %+v, want none", left)
+	}
+}
+
+// TestCheckpointsWithoutAHandler stops a task that dies of the signal, right after a save.
+func TestCheckpointsWithoutAHandler(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	p := newPlatform(t)
+	p.start()
+	job := checkpointJob(t, "raw_exec", `meta { rx_checkpoint = "true" }`,
+		`echo "$(cat "$RX_CHECKPOINT_PATH")." >$NOMAD_TASK_DIR/found.tmp
+echo saved >"$RX_CHECKPOINT_DIR/last"
+mv $NOMAD_TASK_DIR/found.tmp $NOMAD_TASK_DIR/found
+exec sleep 600`)
+	found := filepath.Join(p.data, "*/alloc/*/t/local/found")
+	p.rxvision(0, "job", "run", "--detach", job)
+	awaitFile(p.await, found, 1)
+	p.rxvision(0, "job", "stop", "--detach", "train")
+	p.rxvision(0, "job", "run", "--detach", job)
+	if got := awaitFile(p.await, found, 2); !slices.Contains(got, "saved.\n") {
+		t.Errorf("the two runs found %q, want the second to find the save", got)
+	}
+}
+
+// TestCheckpointsAcrossSubmissions stops `dev` under a task that saves only on its own signal, and slowly. It then
+// submits the finished job again with another script.
+func TestCheckpointsAcrossSubmissions(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	p := newPlatform(t)
+	p.start()
+	const group = `meta {
+      rx_checkpoint     = "true"
+      rx_preempt_signal = "SIGUSR1"
+    }`
+	p.nomad(0, "job", "run", "-detach", checkpointJob(t, "raw_exec", group, `cd "$RX_CHECKPOINT_DIR"
+if [ -e a/b/model ]; then cp a/b/model $NOMAD_TASK_DIR/found; exit 0; fi
+trap 'trap "" USR1; sleep 1; mkdir -p a/b; echo saved >a/b/model; exit 0' USR1
+echo ready >$NOMAD_TASK_DIR/ready
+while :; do sleep 0.1; done`))
+	awaitFile(p.await, filepath.Join(p.data, "*/alloc/*/t/local/ready"), 1)
+	rxtest.Must(t, p.interrupt())
+	p.start()
+	awaitFile(p.await, filepath.Join(p.data, "*/alloc/*/t/local/found"), 1)
+	p.await("the last state is final", func() bool {
+		return strings.Contains(p.rxvision(0, "checkpoint", "list", "train").text, "final")
+	})
+
+	other := checkpointJob(t, "raw_exec", group, `echo files: $(ls -A "$RX_CHECKPOINT_DIR") >$NOMAD_TASK_DIR/second`)
+	p.nomad(0, "job", "run", "-detach", other).has(t, "starts afresh", "rx_checkpoint_continue")
+	if got := awaitFile(p.await, filepath.Join(p.data, "*/alloc/*/t/local/second"), 1)[0]; got != "files:\n" {
+		t.Errorf("the other script found %q, want no files", got)
 	}
 }

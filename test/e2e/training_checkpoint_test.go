@@ -206,8 +206,8 @@ func measureCheckpoints(t *testing.T, figures map[string]float64) {
 		if step == 0 {
 			uploadBaseline = baseline()
 		}
-		timed(fmt.Sprintf("cp step-%d.pt %s/next.tmp && sync", step, dirs[0]))
-		rxtest.Must(t, os.Rename(filepath.Join(dirs[0], "next.tmp"), filepath.Join(dirs[0], "last.pt")))
+		timed(fmt.Sprintf("cp step-%d.pt %s/../next.tmp && sync", step, dirs[0]))
+		rxtest.Must(t, os.Rename(filepath.Join(dirs[0], "../next.tmp"), filepath.Join(dirs[0], "last.pt")))
 		start := time.Now()
 		var list []apitype.Checkpoint
 		p.awaitSlowly("the checkpoint is stored", func() bool {

@@ -3,7 +3,7 @@ job "config" {
     network {
       port "api" {}
     }
-
+    ephemeral_disk { size = 200 }
     task "a" {
       driver = "raw_exec"
       config {
