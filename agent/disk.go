@@ -122,5 +122,6 @@ func (w *diskWatcher) freeSpace(bytes int64) bool {
 			return true
 		}
 	}
+	removed = w.allocs.CollectUnclaimed(time.Now()) || removed
 	return w.spools.sweep(time.Now(), 0) || removed // last, because these logs may not have been shipped
 }

@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"io"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -191,4 +192,34 @@ func TestHeartbeatsDoNotWaitForAllocations(t *testing.T) {
 	<-stuck
 	s.change(func() { s.beats = 0 })
 	s.wait(t, "two heartbeats", func() bool { return s.beats >= 2 })
+}
+
+// Servers with another history may have lost an allocation, so its files outlast it.
+func TestFilesOutlastLostState(t *testing.T) {
+	s := newFleetServer(t)
+	s.timeline = "one"
+	a := startAgent(t, testConfig(t, s))
+	j, alloc := service(t, shell("t", "echo result >$NOMAD_ALLOC_DIR/out"))
+	j.Type = cluster.JobTypeBatch
+	s.run(j, alloc)
+	s.waitStatus(t, alloc.ID, cluster.AllocClientComplete)
+
+	s.change(func() {
+		s.timeline = "two"
+		s.allocs = nil
+		s.out = nil
+		s.hangUp()
+	})
+	rxtest.Await(t, "the agent to forget the allocation", func() bool { return a.allocs.Get(alloc.ID) == nil })
+	want := func(count int) {
+		t.Helper()
+		found, err := filepath.Glob(filepath.Join(a.allocRoot, "unclaimed", alloc.ID+".*", "alloc", "out"))
+		if len(found) != count || err != nil {
+			t.Errorf("found the files %q (error %v), want %d", found, err, count)
+		}
+	}
+	a.allocs.CollectGarbage()
+	want(1)
+	a.allocs.CollectUnclaimed(time.Now())
+	want(0)
 }

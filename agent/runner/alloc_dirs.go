@@ -75,8 +75,12 @@ func (r *Alloc) discardSecrets() {
 func (r *Alloc) Collect() error {
 	r.mu.Lock()
 	r.local.DataGone = true // set first, so that a concurrent moveData or ExportData notices the removal
+	remove := r.removeFiles
+	if r.local.Unclaimed {
+		remove = r.setAside
+	}
 	r.mu.Unlock()
-	err := r.removeFiles()
+	err := remove()
 	err = errors.Join(err, driver.RemovePrivate(r.env.statusDir(r.id)))
 	r.mu.Lock()
 	defer r.mu.Unlock()

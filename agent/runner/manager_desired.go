@@ -10,7 +10,8 @@ import (
 )
 
 // Apply stores the desired state and then starts, updates and stops allocations to match. It stops and deletes the
-// allocations in d.Gone. If d.Full is set, it also stops and deletes every allocation that d does not mention.
+// allocations in d.Gone. If d.Full is set, it also stops every allocation that d does not mention. It keeps the
+// files of those that the servers may have lost instead of deleted.
 func (m *Manager) Apply(d *pb.Desired) error {
 	if len(d.NetworkPolicy) > 0 { // first, because it applies to the allocations in d
 		policy := new(cluster.NetworkPolicy)
@@ -71,17 +72,18 @@ func (m *Manager) Apply(d *pb.Desired) error {
 		}
 		fresh = append(fresh, newAlloc(m.env, m, alloc, job, nil))
 	}
-	gone := d.Gone
 	if d.Full {
-		for id := range m.allocs {
+		changed := m.historyChanged(d.Timeline)
+		for id, r := range m.allocs {
 			if !named[id] {
-				gone = append(gone, id)
+				wanted := !r.terminal() && !r.Desired().ServerTerminal()
+				m.forget(r, changed || wanted)
 			}
 		}
 	}
-	for _, id := range gone {
+	for _, id := range d.Gone {
 		if r := m.allocs[id]; r != nil {
-			m.forget(r)
+			m.forget(r, false)
 		}
 	}
 	// Launch new allocations last, because their resource check (see claim) must know which allocations are gone.
@@ -90,7 +92,7 @@ func (m *Manager) Apply(d *pb.Desired) error {
 		m.launch(r)
 	}
 	m.remember(d, allocs, named)
-	if d.Full || len(gone) > 0 {
+	if d.Full || len(d.Gone) > 0 {
 		return m.dropJobs(jobs)
 	}
 	return nil
@@ -148,9 +150,13 @@ func neverRan(alloc *cluster.Allocation) *cluster.Allocation {
 	}
 }
 
-// forget stops an allocation and deletes its files and state. The caller must hold mu.
-func (m *Manager) forget(r *Alloc) {
+// forget stops an allocation and deletes its state. It deletes the files too, or sets them aside if they are unclaimed.
+// The caller must hold mu.
+func (m *Manager) forget(r *Alloc, unclaimed bool) {
 	r.mu.Lock()
+	if !r.local.Gone {
+		r.local.Unclaimed = unclaimed
+	}
 	r.local.Gone = true
 	err := m.env.Store.SaveLocal(r.id, r.local)
 	done := r.ended

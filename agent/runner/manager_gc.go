@@ -31,6 +31,7 @@ func (m *Manager) RunGC(ctx context.Context) {
 // allocation with a sticky disk keeps its directories until a replacement has taken over the data or the servers delete
 // the allocation.
 func (m *Manager) CollectGarbage() {
+	m.CollectUnclaimed(time.Now().Add(-unclaimedRetention))
 	ended := slices.DeleteFunc(m.Collectable(), (*Alloc).awaitsReplacement)
 	for _, r := range ended[:max(0, len(ended)-m.env.KeepAllocs)] {
 		if err := r.Collect(); err != nil {

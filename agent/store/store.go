@@ -58,6 +58,7 @@ type Alloc struct {
 	WatchFrom         cluster.Time // when health tracking for Deployment started
 	Collected         bool         // the directory was removed
 	Gone              bool         // unknown to the servers; deleted once its tasks have finished
+	Unclaimed         bool         `json:",omitempty"` // is gone, but the servers may have lost it; its files stay
 	Began             cluster.Time `json:",omitempty"` // when the first main task started, or 0
 	Overrun           bool         `json:",omitempty"` // reached its run time limit
 	DiskExceeded      bool         `json:",omitempty"` // exceeded its ephemeral_disk

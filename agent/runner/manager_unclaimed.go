@@ -1,0 +1,77 @@
+package runner
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// Servers that have lost their state, or were restored to an older one, do not know some allocations. That is no
+// evidence that the files are unwanted, so the agent moves them to Config.AllocDir/unclaimed/ID.TIME.
+const (
+	unclaimedDir = "unclaimed"
+	// unclaimedRetention is how long those files stay, unless the disk is nearly full.
+	unclaimedRetention = 7 * 24 * time.Hour
+	unclaimedLayout    = ".20060102T150405Z"
+
+	// timelineNote is the store key for the timeline of the last full state.
+	timelineNote = "timeline"
+)
+
+// historyChanged reports whether a full state is from another timeline than the last one, also across restarts.
+func (m *Manager) historyChanged(timeline string) bool {
+	var last string
+	err := m.env.Store.Note(timelineNote, &last)
+	if last != timeline {
+		err = errors.Join(err, m.env.Store.SaveNote(timelineNote, timeline))
+	}
+	if err != nil {
+		m.env.Log.Warn("cannot record the servers' timeline in the agent state", "error", err)
+	}
+	return last != "" && last != timeline
+}
+
+// setAside moves the directory of a finished allocation to unclaimedDir, which only the agent's user can enter.
+func (r *Alloc) setAside() error {
+	r.dir.UnmountSecrets()
+	from := filepath.Join(r.env.AllocDir, r.id)
+	if _, err := os.Lstat(from); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	to := filepath.Join(r.env.AllocDir, unclaimedDir, r.id+time.Now().UTC().Format(unclaimedLayout))
+	if err := os.MkdirAll(filepath.Dir(to), 0o700); err != nil {
+		return err
+	}
+	if err := os.Rename(from, to); err != nil {
+		return err
+	}
+	r.log.Warn("the servers no longer know this allocation; keeping its files", "dir", to, "for", unclaimedRetention)
+	return nil
+}
+
+// CollectUnclaimed removes the files that were set aside before the cutoff, and reports whether there were any.
+func (m *Manager) CollectUnclaimed(cutoff time.Time) (removed bool) {
+	path := filepath.Join(m.env.AllocDir, unclaimedDir)
+	entries, _ := os.ReadDir(path) // it rarely exists
+	for _, e := range entries {
+		since, err := time.Parse(unclaimedLayout, filepath.Ext(e.Name()))
+		if err != nil || since.After(cutoff) {
+			continue
+		}
+		dir, err := taskfs.Open(path)
+		if err == nil {
+			err = errors.Join(dir.RemoveAll(e.Name()), dir.Close())
+		}
+		if err != nil {
+			m.env.Log.Warn("cannot remove the files of an unclaimed allocation", "error", err)
+			continue
+		}
+		m.env.Log.Info("removed the files of an unclaimed allocation", "dir", filepath.Join(path, e.Name()))
+		removed = true
+	}
+	return removed
+}
