@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -33,6 +34,7 @@ const (
 	// Listings cost money, so the pause between two rounds is mirrorInterval, plus pausePerFile for each file.
 	mirrorInterval = 3 * time.Second
 	pausePerFile   = time.Millisecond
+	// Once the backup has maxMLflowFiles, it takes new files only from workspaces that have fewer than a tenth of that.
 	maxMLflowFiles = 500_000
 	// mirrorLagLimit is the age of the last complete round from which the status has a problem.
 	mirrorLagLimit = 30 * time.Minute
@@ -57,6 +59,16 @@ type mlflowFile struct {
 	size    int64
 	listed  fileVersion // of the object itself
 	version fileVersion // differs from listed if the file was restored
+}
+
+func (f mlflowFile) id() string { return fmt.Sprintf("%.16x", sha256.Sum256([]byte(f.key))) }
+
+// workspace returns the MLflow workspace that holds the file. Only the default one can write outside its directory.
+func (f mlflowFile) workspace() string {
+	if parts := strings.SplitN(f.key, "/", 3); len(parts) == 3 && parts[0] == "workspaces" {
+		return parts[1]
+	}
+	return "default"
 }
 
 // outdatedBy reports whether a copy should replace the file. The zero mlflowFile is outdated by any copy.
@@ -86,9 +98,11 @@ type mirror struct {
 	backup *recovery.Backup
 	store  *cloud.Bucket
 	active bool // a standby only restores
+	limit  int  // see maxMLflowFiles
 
 	report mlflowReport
 	files  map[string]mlflowFile // by the hash of the key
+	full   []string              // workspaces that have more files than the backup takes
 	unused map[string]time.Time  // since when each copy has lacked its file
 	pruned time.Time
 }
@@ -103,7 +117,7 @@ func (k *Keeper) mirrorMLflow(ctx context.Context, active bool) {
 	if k.cfg.MLflow == nil {
 		return
 	}
-	m := &mirror{backup: k.cfg.Backup, store: k.cfg.MLflow, active: active}
+	m := &mirror{backup: k.cfg.Backup, store: k.cfg.MLflow, active: active, limit: maxMLflowFiles}
 	k.repeat(ctx, "copy MLflow's artifacts", mirrorInterval, func(ctx context.Context) error {
 		sleep.For(ctx, time.Duration(len(m.files))*pausePerFile)
 		err := m.round(ctx, time.Now())
@@ -173,9 +187,13 @@ func (m *mirror) round(ctx context.Context, now time.Time) error {
 
 	m.report = mlflowReport{Site: epoch.Site, Files: len(m.files), Through: now}
 	if m.active && now.Sub(m.pruned) > time.Hour {
-		return m.prune(ctx, names, now)
+		err = m.prune(ctx, names, now)
 	}
-	return nil
+	if m.active && len(m.full) > 0 {
+		err = cmp.Or(err, fmt.Errorf("the backup has reached its limit of %d files, and skips new ones of the workspaces "+
+			"%s: delete their runs, or replicate the bucket instead", m.limit, summary(m.full)))
+	}
+	return err
 }
 
 func storeContext(ctx context.Context, bytes int64) (context.Context, context.CancelFunc) {
@@ -198,21 +216,9 @@ func (m *mirror) list(ctx context.Context, copies map[string]fileVersion) (compl
 	if unlessGone(err) != nil {
 		return "", err
 	}
-	files := map[string]mlflowFile{}
-	for objects := m.store.List(nil); ; {
-		o, err := objects.Next(listing)
-		if errors.Is(err, io.EOF) {
-			break
-		}
-		switch {
-		case err != nil:
-			return "", err
-		case len(files) > maxMLflowFiles:
-			return "", fmt.Errorf("it has more than %d files: delete runs, or replicate the bucket instead", maxMLflowFiles)
-		case o.Key != completeKey && o.Key != "" && !strings.HasSuffix(o.Key, "/"):
-			v := fileVersion(fmt.Sprintf("%s.%x%.8x", timeText(o.ModTime), o.Size, o.MD5))
-			files[fmt.Sprintf("%.16x", sha256.Sum256([]byte(o.Key)))] = mlflowFile{o.Key, o.Size, v, v}
-		}
+	files, err := m.selectFiles(listing, copies)
+	if err != nil {
+		return "", err
 	}
 
 	for id, f := range files {
@@ -229,6 +235,48 @@ func (m *mirror) list(ctx context.Context, copies map[string]fileVersion) (compl
 	}
 	m.files = files
 	return string(marker), nil
+}
+
+// selectFiles lists the store, and updates m.full. It returns all files that have a copy, because any other copy counts
+// as that of a deleted file. It adds the new files that are within the limit or within their workspace's share.
+func (m *mirror) selectFiles(ctx context.Context, copies map[string]fileVersion) (map[string]mlflowFile, error) {
+	files := map[string]mlflowFile{}
+	copied := map[string]int{} // by workspace
+	fresh := map[string][]mlflowFile{}
+	share := m.limit / 10
+	for objects := m.store.List(nil); ; {
+		o, err := objects.Next(ctx)
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		if err != nil {
+			return nil, err
+		}
+		if o.Key == completeKey || o.Key == "" || strings.HasSuffix(o.Key, "/") {
+			continue
+		}
+		v := fileVersion(fmt.Sprintf("%s.%x%.8x", timeText(o.ModTime), o.Size, o.MD5))
+		f := mlflowFile{o.Key, o.Size, v, v}
+		if id, workspace := f.id(), f.workspace(); copies[id] != "" {
+			files[id] = f
+			copied[workspace]++
+		} else if len(fresh[workspace]) <= max(share, m.limit-len(files)) { // one more shows that some are left out
+			fresh[workspace] = append(fresh[workspace], f)
+		}
+	}
+
+	m.full = nil
+	for _, workspace := range slices.Sorted(maps.Keys(fresh)) {
+		taken := fresh[workspace]
+		if room := max(0, share-copied[workspace], m.limit-len(files)); len(taken) > room {
+			taken = taken[:room]
+			m.full = append(m.full, strconv.Quote(workspace))
+		}
+		for _, f := range taken {
+			files[f.id()] = f
+		}
+	}
+	return files, nil
 }
 
 // attributes returns those of a file, which are empty if it does not exist.

@@ -1,6 +1,7 @@
 package asset
 
 import (
+	"fmt"
 	"os"
 	"testing"
 	"time"
@@ -14,7 +15,7 @@ func TestMLflowArtifacts(t *testing.T) {
 	f := newFixture(t)
 	ctx := t.Context()
 	site := func(active bool) *mirror {
-		return &mirror{backup: f.server, store: memblob.OpenBucket(nil), active: active}
+		return &mirror{backup: f.server, store: memblob.OpenBucket(nil), active: active, limit: maxMLflowFiles}
 	}
 	east, west := site(true), site(false)
 	now := time.Now()
@@ -62,7 +63,7 @@ func TestMLflowArtifacts(t *testing.T) {
 		write(east, "2/both", "east")
 		rounds(t, east)
 		write(west, "2/both", "west")
-		west = &mirror{backup: f.server, store: west.store, active: true}
+		west = &mirror{backup: f.server, store: west.store, active: true, limit: maxMLflowFiles}
 		rounds(t, west, west)
 		check(t, west, "2/late", "late")
 		check(t, west, "2/both", "west")
@@ -96,4 +97,30 @@ func TestMLflowArtifacts(t *testing.T) {
 		check(t, fresh, "1/model", gone)
 		check(t, fresh, completeKey, gone)
 	})
+}
+
+func TestOneWorkspaceCannotStopTheCopies(t *testing.T) {
+	f := newFixture(t)
+	m := &mirror{backup: f.server, store: memblob.OpenBucket(nil), active: true, limit: 10}
+	write := func(prefix string, count int) {
+		for i := range count {
+			rxtest.Must(t, m.store.WriteAll(t.Context(), fmt.Sprint("workspaces/", prefix, i), nil, nil))
+		}
+	}
+	now := time.Now()
+	round := func(want int) {
+		t.Helper()
+		now = now.Add(2 * copyLinger)
+		f.wantError(m.round(t.Context(), now), `the workspaces "greedy": delete`)
+		if got := len(f.files(mlflowIndex)); got != want {
+			t.Errorf("the backup has %d files, want %d", got, want)
+		}
+	}
+
+	write("greedy/z", 30)
+	round(10)
+	write("greedy/a", 30) // these are listed first
+	write("modest/", 1)
+	round(11)
+	round(11)
 }
