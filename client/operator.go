@@ -53,7 +53,7 @@ func (c *Client) SaveSnapshot(
 
 // RestoreSnapshot replaces the entire state with the contents of an archive. The server verifies the archive before
 // it changes anything. If progress is not nil, it is called with the number of bytes sent so far. The warning, if
-// any, names the models whose files are missing.
+// any, names missing files, and says if the blob store has files that the restored state does not know.
 func (c *Client) RestoreSnapshot(
 	ctx context.Context, archive io.Reader, size int64, progress func(sent, size int64),
 ) (warning string, err error) {
@@ -81,6 +81,17 @@ func (c *Client) Hold(ctx context.Context) (*apitype.Hold, error) {
 // replaced.
 func (c *Client) ReleaseHold(ctx context.Context) error {
 	return c.call(ctx, http.MethodDelete, []string{"operator", "hold"}, nil, nil)
+}
+
+// BlobOwner reports whether the state may delete files from the store of models and checkpoints.
+func (c *Client) BlobOwner(ctx context.Context) (*apitype.BlobOwner, error) {
+	out := new(apitype.BlobOwner)
+	return out, c.call(ctx, http.MethodGet, []string{"operator", "blobs", "owner"}, nil, out)
+}
+
+// AdoptBlobs makes the current state the owner of that store. The servers then delete the files that it does not know.
+func (c *Client) AdoptBlobs(ctx context.Context) error {
+	return c.call(ctx, http.MethodPut, []string{"operator", "blobs", "owner"}, nil, nil)
 }
 
 // Leave removes the server that c is connected to from its region. The server then exits.

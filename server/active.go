@@ -26,6 +26,7 @@ import (
 	"github.com/rxvision/rxvision/server/fleet"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/mlflow"
+	"github.com/rxvision/rxvision/server/ownership"
 	"github.com/rxvision/rxvision/server/registry"
 )
 
@@ -41,8 +42,10 @@ type active struct {
 	// checkpointData holds the objects of checkpoints. It is nil if there is no artifact store.
 	checkpointData *blob.Objects
 	receipts       *blob.Objects // of uploaded model files; nil if there is no artifact store
+	claims         *blob.Objects // of the state that owns the artifact store; nil if there is none
 
 	// assemble sets the following fields.
+	owner   *ownership.Guard // nil if there is no artifact store
 	keyring *identity.Keyring
 	keeper  *asset.Keeper // nil if the server keeps no backup
 	saves   *checkpoints.Service
@@ -72,6 +75,10 @@ func (s *instance) serveActive(ctx context.Context, store *raftstore.Store) (err
 			return fmt.Errorf("--blobs: open the list of uploads: %w", err)
 		}
 		defer func() { err = errors.Join(err, a.receipts.Close()) }()
+		if a.claims, err = a.blobs.Sub(ctx, "owner"); err != nil {
+			return fmt.Errorf("--blobs: open the record of the store's owner: %w", err)
+		}
+		defer func() { err = errors.Join(err, a.claims.Close()) }()
 	}
 	if a.archives, err = s.openArchiveBucket(ctx); err != nil {
 		return err
@@ -96,7 +103,10 @@ func (s *instance) serveActive(ctx context.Context, store *raftstore.Store) (err
 // assemble creates the parts and connects them. It starts none of them.
 func (a *active) assemble() (err error) {
 	c := a.conf
-	a.keeper, a.keyring = a.newKeeper(a.store, a.blobs, a.checkpointData)
+	if a.blobs != nil {
+		a.owner = a.newOwner()
+	}
+	a.keeper, a.keyring = a.newKeeper(a.store, a.blobs, a.checkpointData, a.mayDelete)
 	if a.keeper != nil {
 		a.metrics.MustRegister(a.keeper)
 	}
@@ -181,10 +191,11 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	g.Go(func() error { return a.sched.Run(ctx) })
 	g.Go(func() error { return scheduler.ExpireLocks(ctx, a.store, a.log.With("part", "scheduler")) })
 	g.Go(func() error { return a.meter.Run(ctx) })
-	g.Go(func() error { return a.saves.Run(ctx, a.confirmLead) })
+	g.Go(func() error { return a.saves.Run(ctx, a.mayDelete) })
 	g.Go(func() error { return a.keyring.Run(ctx) })
 	g.Go(func() error { return api.KeepEvents(ctx, a.store) })
-	if a.models != nil {
+	if a.blobs != nil {
+		g.Go(func() error { return a.owner.Run(ctx) })
 		g.Go(func() error { return sweep(ctx, a.store, a.models, a.log) })
 	}
 	if a.archives != nil {
@@ -244,7 +255,8 @@ func (a *active) newFleet(artifacts fleet.Blobs) *fleet.Server {
 
 func (a *active) newCheckpoints() *checkpoints.Service {
 	conf := checkpoints.Config{
-		Store: a.store, Objects: a.checkpointData, Logger: a.log.With("part", "checkpoints"), Registerer: a.metrics,
+		Store: verifiedStore{a.store, a.owner}, Objects: a.checkpointData,
+		Logger: a.log.With("part", "checkpoints"), Registerer: a.metrics,
 	}
 	if a.keeper != nil {
 		conf.Backup = a.keeper.CheckpointObject
@@ -262,7 +274,8 @@ func (a *active) confirmLead(ctx context.Context) error {
 
 func (a *active) newRegistry() *registry.Registry {
 	conf := registry.Config{
-		Store: a.store, Blobs: a.blobs, Checker: a.nodes, MaxModel: a.conf.MaxModelBytes, MaxPushes: a.conf.Limits.Uploads,
+		Store: verifiedStore{a.store, a.owner}, Blobs: a.blobs, Checker: a.nodes, MayDelete: a.mayDelete,
+		MaxModel: a.conf.MaxModelBytes, MaxPushes: a.conf.Limits.Uploads,
 		Logger: a.log.With("part", "registry"), KeepDeleted: a.conf.KeepDeletedModels, Receipts: a.receipts,
 	}
 	if a.keeper != nil {
@@ -319,10 +332,15 @@ func (a *active) apiConfig(stop func()) api.Config {
 		ACL:         api.ACL{BootstrapReset: bootstrapReset(resetFile, a.log)},
 		Registry:    a.metrics,
 	}
-	conf.CheckModels = func(ctx context.Context) error {
-		return asset.CheckModelFiles(ctx, a.store.State().Snapshot(), a.blobs, a.backup)
+	conf.CheckFiles = func(ctx context.Context) []error {
+		snap := a.store.State().Snapshot()
+		return []error{
+			asset.CheckModelFiles(ctx, snap, a.blobs, a.backup),
+			asset.CheckCheckpointFiles(ctx, snap, a.checkpointData, a.backup),
+		}
 	}
-	if a.models != nil {
+	if a.blobs != nil {
+		conf.BlobOwner = a.owner
 		conf.Models = a.models
 	}
 	if a.shipper != nil {

@@ -54,7 +54,7 @@ func (p *process) openArchiveBucket(ctx context.Context) (*blob.Objects, error) 
 // runArchiver writes scheduled archives whenever this server is the leader, until ctx is done.
 func (a *active) runArchiver(ctx context.Context) error {
 	return recovery.NewArchiver(recovery.ArchiveConfig{
-		ArchiveSchedule: a.conf.Archives.Schedule, Bucket: a.archives, Region: a.conf.Region,
+		ArchiveSchedule: a.conf.Archives.Schedule, Bucket: a.archives, Region: a.conf.Region, MayDelete: a.mayDelete,
 		Save:   func(ctx context.Context) (io.ReadCloser, error) { return a.store.SaveArchive(ctx) },
 		Logger: a.log.With("part", "archives"), Registerer: a.metrics,
 	}).Run(ctx, a.store.LeaderCh(ctx))

@@ -232,14 +232,15 @@ func (p *process) backupKeys(ctx context.Context) (keys *recovery.Keys, err erro
 // newKeeper returns the part of a server that backs up models and keys, and a keyring that cooperates with it. Without
 // a backup, the keeper is nil.
 func (p *process) newKeeper(
-	store identity.Store, blobs *blob.Store, checkpoints *blob.Objects,
+	store identity.Store, blobs *blob.Store, checkpoints *blob.Objects, mayDelete func(context.Context) bool,
 ) (keeper *asset.Keeper, keyring *identity.Keyring) {
 	if p.backup == nil {
 		return nil, p.newKeyring(store, nil)
 	}
 	conf := asset.Config{
 		Backup: p.backup, State: store.State, Blobs: blobs, Checkpoints: checkpoints, Sync: p.conf.Backup.Mode == "sync",
-		Databases: p.conf.Backup.Databases, MLflow: p.mlflowFiles, Logger: p.log.With("part", "recovery"),
+		Databases: p.conf.Backup.Databases, MLflow: p.mlflowFiles, MayDelete: mayDelete,
+		Logger: p.log.With("part", "recovery"),
 		Export: func(ctx context.Context, key *cluster.RootKey) ([]byte, error) { return keyring.Export(ctx, key) },
 	}
 	if !p.conf.Dev {

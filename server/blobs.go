@@ -11,9 +11,11 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/raftstore"
 	"github.com/rxvision/rxvision/server/fleet"
+	"github.com/rxvision/rxvision/server/ownership"
 	"github.com/rxvision/rxvision/server/registry"
 )
 
@@ -45,6 +47,33 @@ func (p *process) openBlobs(ctx context.Context) (*blob.Store, error) {
 			blobs.Close())
 	}
 	return blobs, nil
+}
+
+func (a *active) newOwner() *ownership.Guard {
+	conf := ownership.Config{
+		Store: a.store, Sync: a.confirmLead, Claims: a.claims, Models: a.blobs, Checkpoints: a.checkpointData,
+		Logger: a.log.With("part", "ownership"),
+	}
+	if a.backup != nil {
+		conf.Precedes = a.backup.Precedes
+	}
+	return ownership.New(conf)
+}
+
+// mayDelete reports whether the state may delete what it does not refer to. See package ownership.
+func (a *active) mayDelete(ctx context.Context) bool { return a.owner == nil || a.owner.MayDelete(ctx) }
+
+// verifiedStore is the store for the parts whose commands refer to files.
+type verifiedStore struct {
+	*raftstore.Store
+	owner *ownership.Guard // may be nil
+}
+
+func (s verifiedStore) Apply(ctx context.Context, cmd state.Command) (state.Result, error) {
+	if s.owner != nil {
+		s.owner.Verify(ctx)
+	}
+	return s.Store.Apply(ctx, cmd)
 }
 
 // noBlobs is the placeholder for a server without an artifact store.

@@ -66,7 +66,7 @@ func (s *instance) serveStandby(ctx context.Context) (*recovery.Activation, erro
 	if blobs != nil {
 		defer blobs.Close()
 	}
-	keeper, keyring := s.newKeeper(standby, blobs, nil)
+	keeper, keyring := s.newKeeper(standby, blobs, nil, nil)
 	reg := s.newMetrics()
 	reg.MustRegister(append(standby.Metrics(), keeper)...)
 

@@ -81,6 +81,11 @@ type Hold struct {
 	ModifyIndex uint64
 }
 
+// BlobOwner describes whether the state owns the store of models and checkpoints.
+type BlobOwner struct {
+	Problem string // why the servers delete no files, and what to do; "" if the state owns the store
+}
+
 // DefaultIntroTTL is the default lifetime of an introduction token.
 const DefaultIntroTTL = time.Hour
 

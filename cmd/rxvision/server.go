@@ -50,7 +50,7 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 	f.BoolVar(&leave.terminate, "leave-on-terminate", false, "leave the region before exiting on SIGTERM")
 	f.StringVar(&logLevel, "log-level", "info", "log level: debug, info, warn or error")
 	addConfig(cmd, func() error { return errors.Join(c.Check(), checkLogLevel(logLevel)) }, "log-level")
-	cmd.AddCommand(newServerRebuild(), newServerRebuildLog(), newServerRecover(), newServerLeave())
+	cmd.AddCommand(newServerRebuild(), newServerRebuildLog(), newServerRecover(), newServerLeave(), newServerAdopt())
 	return cmd
 }
 

@@ -191,7 +191,9 @@ func newSnapshotRestore() *cobra.Command {
 so save it first.
 
 The restore is atomic: if it fails, nothing changes. The archive is verified before it is
-uploaded, and again by the server. A warning names the models whose files are missing.`,
+uploaded, and again by the server. A warning names the models and checkpoints whose files are
+missing. If the blob store has files that the archive does not know, the servers delete nothing
+until you run "rxvision server adopt-blobs".`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			api, err := c.client()
@@ -257,7 +259,10 @@ has caught up with the leader. The old identity is removed like any dead server.
 would be unsafe: a voter that forgets its vote and log can cause acknowledged writes to be lost.
 
 The region's other servers must be reachable through --retry-join. The command fails for a
-region's only server, which has no peers to recover from. Use "rxvision server rebuild-log" instead.`,
+region's only server, which has no peers to recover from. Use "rxvision server rebuild-log" instead.
+
+With --force, such a server starts empty, so that you can restore a snapshot. It keeps all files
+of models and checkpoints.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			moved, err := raftstore.Rebuild(findRaftDir(dir), force)
@@ -272,5 +277,46 @@ region's only server, which has no peers to recover from. Use "rxvision server r
 	cmd.Flags().StringVar(&dir, "data-dir", filepath.Join(local.DefaultDataDir, "server"),
 		"data directory of the server, or its raft subdirectory")
 	cmd.Flags().BoolVar(&force, "force", false, "rebuild even if this server may hold the only copy of the state")
+	return cmd
+}
+
+func newServerAdopt() *cobra.Command {
+	var (
+		c   clientFlags
+		yes bool
+	)
+	cmd := &cobra.Command{
+		Use:   "adopt-blobs",
+		Short: "Let the current state delete the models and checkpoints that it does not know",
+		Long: `The blob store records which state it belongs to. An empty, older or foreign state deletes
+nothing from it, so that you can still restore the right one.
+
+Without --yes, the command only checks this, and exits with 1 if the servers delete nothing.
+With --yes, the current state becomes the owner. The servers then delete the checkpoints that
+it does not know within minutes, and such model files after a day.`,
+		Example: "  rxvision server adopt-blobs\n  rxvision server adopt-blobs --yes",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			api, err := c.client()
+			if err != nil {
+				return err
+			}
+			if yes {
+				if err := api.AdoptBlobs(cmd.Context()); err != nil {
+					return err
+				}
+			}
+			owner, err := api.BlobOwner(cmd.Context())
+			if err != nil {
+				return err
+			}
+			if owner.Problem != "" {
+				return errors.New(owner.Problem)
+			}
+			return c.print(cmd, owner, "the current state owns the blob store, and unused files are deleted")
+		},
+	}
+	c.add(cmd)
+	cmd.Flags().BoolVar(&yes, "yes", false, "give up the files that the current state does not know")
 	return cmd
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"math"
@@ -50,6 +51,24 @@ func TestPutOnAFullDisk(t *testing.T) {
 		}
 	}
 	mustPut(t, stored, random(2, 700_000))
+}
+
+func TestSmallWritesLeaveTheReserve(t *testing.T) {
+	dir := mustMountSmall(t)
+	s := mustOpenStore(t, "file://"+dir)
+	objects, err := s.Sub(t.Context(), "objects")
+	rxtest.Must(t, err)
+	rxtest.Must(t, objects.Fits(10_000))
+	for i := 0; err == nil; i++ {
+		_, _, err = s.Put(t.Context(), strings.NewReader(fmt.Sprint(i, strings.Repeat("x", 10_000))), math.MaxInt64)
+	}
+
+	if free, spare, _ := diskSpace(dir); !errors.Is(err, ErrNoSpace) || free < spare-4096 {
+		t.Errorf("Put = %v with %d bytes free, want ErrNoSpace with about %d", err, free, spare)
+	}
+	if err := objects.Fits(20_000); !errors.Is(err, ErrNoSpace) {
+		t.Errorf("Fits = %v, want ErrNoSpace", err)
+	}
 }
 
 func TestPutThatCannotBeStaged(t *testing.T) {

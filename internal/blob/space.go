@@ -13,7 +13,7 @@ const (
 	maxSpare   = 1 << 30 // bytes
 	spareShare = 20      // a small disk keeps one part in this many
 
-	spaceCheckBytes = 64 << 20 // written between two checks
+	spaceCheckBytes = 1 << 20 // written between two checks
 )
 
 // diskSpace returns the free bytes on dir's disk, and how many should stay free. If that is unknown, ok is false.
@@ -31,26 +31,39 @@ func (s *Store) Fits(size int64) error {
 	if s.files != nil {
 		dir = s.files.staging()
 	}
+	return fits(dir, size)
+}
+
+// Fits returns ErrNoSpace if the objects are in a directory whose disk has no room for size more bytes.
+func (o *Objects) Fits(size int64) error {
+	if f, ok := o.backend.(*fileBackend); ok {
+		return fits(f.dir, size)
+	}
+	return nil
+}
+
+func fits(dir string, size int64) error {
 	if free, spare, ok := diskSpace(dir); ok && size > free-spare {
 		return fmt.Errorf("%w of %s: %d bytes are free, and %d must stay free", ErrNoSpace, dir, free, spare)
 	}
 	return nil
 }
 
-// spaceWriter fails with ErrNoSpace before a long upload fills the store's disk.
+// spaceWriter fails with ErrNoSpace before an upload fills the store's disk.
 type spaceWriter struct {
 	io.Writer
-	store     *Store
-	unchecked int
+	store   *Store
+	checked int // bytes that may be written before the next check
 }
 
 func (w *spaceWriter) Write(p []byte) (int, error) {
-	if w.unchecked += len(p); w.unchecked >= spaceCheckBytes {
-		w.unchecked = 0
-		if err := w.store.Fits(spaceCheckBytes); err != nil {
+	if len(p) > w.checked {
+		if err := w.store.Fits(int64(len(p))); err != nil {
 			return 0, err
 		}
+		w.checked = spaceCheckBytes
 	}
+	w.checked -= len(p)
 	return w.Writer.Write(p)
 }
 

@@ -116,10 +116,18 @@ func (s *Store) Shared() bool { return s.shared }
 // are wrapped. Uploads to object storage are staged in os.TempDir, because the key is unknown until all data has been
 // hashed.
 func (s *Store) Put(ctx context.Context, r io.Reader, limit int64) (Digest, int64, error) {
+	return s.PutAfter(ctx, r, limit, func(Digest) error { return nil })
+}
+
+// PutAfter is like Put, but calls prepare once the digest is known and before the blob is written under it. An error
+// from prepare is wrapped, and nothing is stored.
+func (s *Store) PutAfter(
+	ctx context.Context, r io.Reader, limit int64, prepare func(Digest) error,
+) (Digest, int64, error) {
 	if limit < 0 {
 		return Digest{}, 0, fmt.Errorf("put blob: size limit %d is negative", limit)
 	}
-	d, n, err := s.put(ctx, r, limit)
+	d, n, err := s.put(ctx, r, limit, prepare)
 	switch {
 	case errors.Is(err, errExcess):
 		return Digest{}, 0, fmt.Errorf("put blob: %w: more than %d bytes", ErrTooLarge, limit)
@@ -129,7 +137,9 @@ func (s *Store) Put(ctx context.Context, r io.Reader, limit int64) (Digest, int6
 	return d, n, nil
 }
 
-func (s *Store) put(ctx context.Context, r io.Reader, limit int64) (d Digest, n int64, err error) {
+func (s *Store) put(
+	ctx context.Context, r io.Reader, limit int64, prepare func(Digest) error,
+) (d Digest, n int64, err error) {
 	stage := stageUnnamed
 	if s.files != nil {
 		stage = s.files.stage
@@ -144,6 +154,9 @@ func (s *Store) put(ctx context.Context, r io.Reader, limit int64) (d Digest, n 
 		return d, n, err
 	}
 	hash.Sum(d.sum[:0])
+	if err = prepare(d); err != nil {
+		return d, n, err
+	}
 	if s.files != nil {
 		return d, n, s.files.publish(f, key(d))
 	}

@@ -35,13 +35,15 @@ type ArchiveSchedule struct {
 	RetainAge   time.Duration // 0 means no limit
 }
 
-// ArchiveConfig configures an Archiver. All fields are required.
+// ArchiveConfig configures an Archiver. All fields are required, except for MayDelete.
 type ArchiveConfig struct {
 	ArchiveSchedule
 	Bucket *blob.Objects
 	Region string
 	// Save returns the current state in the format of "nomad operator snapshot save".
-	Save       func(context.Context) (io.ReadCloser, error)
+	Save func(context.Context) (io.ReadCloser, error)
+	// MayDelete reports whether the state is the region's latest. Archives of any other must not displace older ones.
+	MayDelete  func(context.Context) bool
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -121,6 +123,9 @@ func (a *Archiver) update(ctx context.Context, now time.Time) error {
 		}
 		a.lastSuccess.SetToCurrentTime()
 		archives = slices.Insert(archives, 0, storedArchive{start: start})
+	}
+	if a.cfg.MayDelete != nil && !a.cfg.MayDelete(ctx) {
+		return nil
 	}
 	var errs []error
 	for i, old := range archives {

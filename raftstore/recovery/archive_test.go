@@ -173,3 +173,12 @@ func TestArchiveFailures(t *testing.T) {
 		}
 	})
 }
+
+func TestArchivesOfOlderStateDisplaceNone(t *testing.T) {
+	runArchiveTest(t, func(x *archiveTest) {
+		a, leader := x.server(ArchiveSchedule{Interval: time.Hour, RetainCount: 1})
+		a.cfg.MayDelete = func(context.Context) bool { return false }
+		leader <- true
+		x.after(150*time.Minute, "00 01 02")
+	})
+}

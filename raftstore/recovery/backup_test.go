@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/raftstore/datadir"
@@ -248,4 +249,27 @@ func TestUploadResumes(t *testing.T) {
 	mustFail(t, b.Download(ctx, parts, io.Discard), "do not match their checksum")
 	rxtest.Must(t, bucket.Delete(ctx, "up/000000"))
 	mustFail(t, b.Download(ctx, parts, io.Discard), "up/000000 is missing")
+}
+
+func TestPrecedes(t *testing.T) {
+	b, _ := newBackup(t)
+	for i, id := range []string{"east", "west", "north"} {
+		rxtest.Must(t, b.claim(t.Context(), &Epoch{Number: uint64(i + 1), Cluster: id}))
+	}
+	for _, c := range []struct {
+		earlier, current string
+		epoch            uint64
+		want             bool
+	}{
+		{"east", "north", 3, true},
+		{"north", "west", 2, false},
+		{"foreign", "north", 3, false},
+		{"east", "foreign", 3, false},
+		{"east", "foreign", 0, false},
+	} {
+		got, err := b.Precedes(t.Context(), c.earlier, &cluster.ClusterMeta{ClusterID: c.current, Epoch: c.epoch})
+		if got != c.want || err != nil {
+			t.Errorf("%+v: got %t, %v", c, got, err)
+		}
+	}
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob"
 )
 
@@ -57,6 +58,20 @@ func (b *Backup) claim(ctx context.Context, e *Epoch) error {
 		return err
 	}
 	return b.Create(ctx, epochName(e.Number), data)
+}
+
+// Precedes reports whether promotions lead from the cluster with the given ID to the current one.
+func (b *Backup) Precedes(ctx context.Context, clusterID string, current *cluster.ClusterMeta) (bool, error) {
+	for number := current.Epoch; number > 0; number-- {
+		e, err := b.readEpoch(ctx, number)
+		if foreign := number == current.Epoch && e.Cluster != current.ClusterID; err != nil || foreign {
+			return false, err
+		}
+		if e.Cluster == clusterID {
+			return true, nil
+		}
+	}
+	return false, nil
 }
 
 // NewestEpoch returns the newest epoch, or the zero Epoch if there is none.

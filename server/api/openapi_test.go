@@ -62,6 +62,8 @@ var operations = map[string]operation{
 	"GET /v1/operator/demand":           {"", nil, capacity.Demand{}},
 	"GET /v1/operator/hold":             {"", nil, apitype.Hold{}},
 	"DELETE /v1/operator/hold":          {},
+	"GET /v1/operator/blobs/owner":      {"", nil, apitype.BlobOwner{}},
+	"PUT /v1/operator/blobs/owner":      {},
 	"GET /v1/intro-tokens":              {"", nil, []apitype.IntroToken{}},
 	"PUT /v1/intro-tokens":              {"", apitype.IntroRequest{}, apitype.IntroToken{}},
 	"DELETE /v1/intro-token/:id":        {},

@@ -2,10 +2,12 @@ package api
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"net/http"
 	"strconv"
+	"strings"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -63,25 +65,69 @@ func (s *Server) restoreSnapshot(r *request) (any, error) {
 				"run `nomad operator root keyring rotate`", err)
 		}
 	}
-	return nil, s.reportMissingModels(r)
+	return nil, s.reportRestoredFiles(r)
 }
 
-// reportMissingModels reports the model files that a restored state lacks. Nomad's CLI shows nothing but errors, so
-// only a client that sets the parameter "warnings" gets a warning instead.
-func (s *Server) reportMissingModels(r *request) error {
-	if s.cfg.CheckModels == nil {
-		return nil
+// reportRestoredFiles reports the files that a restored state lacks, and those that it does not know. Nomad's CLI shows
+// nothing but errors, so only a client that sets the parameter "warnings" gets a warning. Others get an error if files
+// are missing.
+func (s *Server) reportRestoredFiles(r *request) error {
+	var problems []string
+	if s.cfg.CheckFiles != nil {
+		for _, err := range s.cfg.CheckFiles(r.Context()) {
+			if err != nil {
+				s.logger(r).Error("the restored state may refer to missing files", "error", err)
+				problems = append(problems, err.Error())
+			}
+		}
 	}
-	err := s.cfg.CheckModels(r.Context())
-	if err == nil {
-		return nil
+	if !r.query.Has("warnings") {
+		if len(problems) == 0 {
+			return nil
+		}
+		return cluster.Errorf(cluster.CodeConflict, "the snapshot was restored, but %s", strings.Join(problems, "; also, "))
 	}
-	s.logger(r).Error("the restored state may refer to missing model files", "error", err)
-	if r.query.Has("warnings") {
-		r.http.Header().Set(apitype.WarningHeader, err.Error())
-		return nil
+
+	if s.cfg.BlobOwner != nil {
+		if problem, _ := s.cfg.BlobOwner.Check(r.Context()); problem != "" { // the leader logs errors
+			problems = append(problems, problem)
+		}
 	}
-	return cluster.Errorf(cluster.CodeConflict, "the snapshot was restored, but %v", err)
+	if len(problems) > 0 {
+		r.http.Header().Set(apitype.WarningHeader, strings.Join(problems, "; also, "))
+	}
+	return nil
+}
+
+// BlobOwner decides whether the state may delete files from the blob store.
+type BlobOwner interface {
+	// Check returns "" if it may. Otherwise it explains why not, and what an operator can do.
+	Check(context.Context) (problem string, err error)
+	// Adopt makes the current state the owner of the store.
+	Adopt(context.Context) error
+}
+
+var errNoBlobStore = cluster.Errorf(cluster.CodeInvalid, "this server has no blob store (--blobs)")
+
+func (s *Server) readBlobOwner(r *request) (any, error) {
+	if s.cfg.BlobOwner == nil {
+		return nil, errNoBlobStore
+	}
+	problem, err := s.cfg.BlobOwner.Check(r.Context())
+	if err != nil {
+		return nil, cluster.Errorf(cluster.CodeUnavailable, "check the blob store: %v", err)
+	}
+	return &apitype.BlobOwner{Problem: problem}, nil
+}
+
+func (s *Server) adoptBlobs(r *request) (any, error) {
+	if s.cfg.BlobOwner == nil {
+		return nil, errNoBlobStore
+	}
+	if err := s.cfg.BlobOwner.Adopt(r.Context()); err != nil {
+		return nil, cluster.Errorf(cluster.CodeUnavailable, "adopt the blob store: %v", err)
+	}
+	return nil, nil
 }
 
 // maxDiscardedArchive limits how many more bytes the server reads after it has rejected an archive.

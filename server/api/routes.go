@@ -248,6 +248,8 @@ var routes = []route{
 	get("/v1/operator/demand", (*Server).readDemand, need(scopeRegion).orAll(acl.OperatorRead, acl.NodeRead)),
 	get("/v1/operator/hold", (*Server).readHold, need(scopeRegion, acl.OperatorRead)),
 	del("/v1/operator/hold", (*Server).releaseHold, need(scopeRegion, acl.OperatorWrite)),
+	get("/v1/operator/blobs/owner", (*Server).readBlobOwner, need(scopeRegion, acl.Management)),
+	put("/v1/operator/blobs/owner", (*Server).adoptBlobs, need(scopeRegion, acl.Management)),
 	get("/v1/console/session", (*Server).consoleSession, need(scopeOwn)),
 	get("/v1/console/stream", (*Server).consoleChanges, need(scopeVisible)),
 	get("/v1/console/overview", sharedView((*Server).consoleOverview), need(scopeVisible)),

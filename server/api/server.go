@@ -156,13 +156,14 @@ type Config struct {
 	Agents    Agents
 	Process   *diag.Process
 	Recovery  Recovery
-	// CheckModels returns an error if the files of some model versions are missing. It may be nil.
-	CheckModels func(context.Context) error
-	Demand      DemandFunc
-	Logs        *logsearch.Store
-	MLflow      *mlflow.Bridge
-	Features    FeatureRegistry
-	Console     Console
+	// CheckFiles checks that the files of models and checkpoints exist, with one result for each kind. It may be nil.
+	CheckFiles func(context.Context) []error
+	BlobOwner  BlobOwner // nil if the server has no blob store
+	Demand     DemandFunc
+	Logs       *logsearch.Store
+	MLflow     *mlflow.Bridge
+	Features   FeatureRegistry
+	Console    Console
 
 	ID         string // this server's ID, as reported by Servers
 	Name       string

@@ -9,6 +9,8 @@ import (
 	"log/slog"
 	"strconv"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -44,15 +46,20 @@ type Config struct {
 type Service struct {
 	cfg       Config
 	transfers chan struct{} // semaphore
+	writing   atomic.Int64  // bytes in the writes that are in progress
 	bytes     *prometheus.CounterVec
 	failures  prometheus.Counter
-	swept     map[string]uint64 // ModifyIndex of the sets whose directories have no garbage; owned by Run
+
+	// Run owns the following fields.
+	timeline string                          // of the state that the others describe
+	swept    map[string]uint64               // ModifyIndex of the sets whose directories have no garbage
+	unused   map[string]map[string]time.Time // when each unneeded object was first seen, by directory and name
 }
 
 // New returns a Service. It deletes nothing until Run is called.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, transfers: make(chan struct{}, maxTransfers), swept: map[string]uint64{},
+		cfg: cfg, transfers: make(chan struct{}, maxTransfers),
 		bytes: metric.CheckpointTransferred.Vec(), failures: metric.CheckpointStorageErrors.New(),
 	}
 	cfg.Registerer.MustRegister(s.bytes, s.failures, collector{cfg.Store})
@@ -153,7 +160,10 @@ func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name strin
 		data, err = s.cfg.Objects.Get(ctx, object)
 		if errors.Is(err, blob.ErrNotFound) && s.cfg.Backup != nil {
 			if data, err = s.cfg.Backup(ctx, object); err == nil {
-				err = s.cfg.Objects.Put(ctx, object, data)
+				err = s.write(ctx, object, data)
+			}
+			if errors.Is(err, blob.ErrExists) || errors.Is(err, blob.ErrNoSpace) {
+				return nil // the data is complete, and the backup can be read again
 			}
 		}
 		return err
@@ -165,7 +175,7 @@ func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name strin
 // create writes an object, but never replaces one. Names are random, so one that exists is from a repeated request.
 func (s *Service) create(ctx context.Context, key cluster.CheckpointKey, name string, data []byte) error {
 	return s.transfer(ctx, func() error {
-		err := s.cfg.Objects.Create(ctx, key.Dir()+"/"+name, data)
+		err := s.write(ctx, key.Dir()+"/"+name, data)
 		if err == nil {
 			s.bytes.WithLabelValues("upload").Add(float64(len(data)))
 		}
@@ -174,6 +184,16 @@ func (s *Service) create(ctx context.Context, key cluster.CheckpointKey, name st
 		}
 		return err
 	})
+}
+
+// write creates an object, unless that would take the reserve of a disk that Raft's log may share.
+func (s *Service) write(ctx context.Context, object string, data []byte) error {
+	size := int64(len(data))
+	defer s.writing.Add(-size)
+	if err := s.cfg.Objects.Fits(s.writing.Add(size)); err != nil {
+		return err
+	}
+	return s.cfg.Objects.Create(ctx, object, data)
 }
 
 func (s *Service) putPack(

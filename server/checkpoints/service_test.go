@@ -419,6 +419,9 @@ func TestRetention(t *testing.T) {
 	sweep := func(after time.Duration, wantObjects int) {
 		t.Helper()
 		rxtest.Must(t, r.Service.Collect(t.Context(), time.Now().Add(after)))
+		if after > 0 { // the first round only starts the grace period
+			rxtest.Must(t, r.Service.Collect(t.Context(), time.Now().Add(after+10*time.Minute)))
+		}
 		if objects, _ := filepath.Glob(filepath.Join(r.Bucket, "[0-9a-f]*/*")); len(objects) != wantObjects {
 			t.Errorf("after %s the bucket has %q, want %d objects", after, objects, wantObjects)
 		}

@@ -19,14 +19,16 @@ const (
 	// An upload counts as abandoned this long after it wrote its manifest, or else its last pack.
 	manifestGrace = 2 * time.Minute
 	packGrace     = 15 * time.Minute
+	// unusedGrace is how long an object stays after it is first seen unneeded, for downloads that are in progress.
+	unusedGrace = 5 * time.Minute
 )
 
 // Run deletes expired checkpoints and unused objects while this server is the leader, until ctx is done. The function
-// lead returns nil if the server's state is current and its site is the active one.
-func (s *Service) Run(ctx context.Context, lead func(context.Context) error) error {
+// mayDelete reports whether the server's state is current and owns the storage.
+func (s *Service) Run(ctx context.Context, mayDelete func(context.Context) bool) error {
 	for sleep.For(ctx, sweepInterval) {
-		if s.cfg.Objects == nil || !s.cfg.Store.IsLeader() || lead(ctx) != nil {
-			clear(s.swept)
+		if s.cfg.Objects == nil || !s.cfg.Store.IsLeader() || !mayDelete(ctx) {
+			s.forget()
 			continue
 		}
 		if err := s.Collect(ctx, time.Now()); err != nil && ctx.Err() == nil {
@@ -34,6 +36,12 @@ func (s *Service) Run(ctx context.Context, lead func(context.Context) error) err
 		}
 	}
 	return nil
+}
+
+// forget discards what earlier rounds have seen, so that all grace periods start again.
+func (s *Service) forget() {
+	s.swept = nil
+	s.unused = nil
 }
 
 // Collect is one round of Run, at the given time. It must not be called concurrently.
@@ -69,14 +77,21 @@ func (s *Service) sweep(ctx context.Context, now time.Time) error {
 		sets[set.Key.Dir()] = set
 	}
 
+	if timeline := snap.Timeline(nil); timeline != s.timeline {
+		s.timeline = timeline
+		s.forget()
+	}
+
 	swept := map[string]uint64{}
+	unused := map[string]map[string]time.Time{}
 	for _, dir := range dirs {
 		set := cmp.Or(sets[dir.Name], &cluster.CheckpointSet{})
 		index, clean := s.swept[dir.Name]
 		// A writer leaves garbage without changing its set if it discards an upload.
 		if !clean || index != set.ModifyIndex || snap.ActiveWriter(set) != nil {
 			var err error
-			clean, err = s.sweepDir(ctx, dir.Name, set, now)
+			unused[dir.Name], err = s.sweepDir(ctx, dir.Name, set, now)
+			clean = err == nil && len(unused[dir.Name]) == 0
 			first = cmp.Or(first, err)
 		}
 		if clean && snap.ActiveWriter(set) == nil {
@@ -84,15 +99,18 @@ func (s *Service) sweep(ctx context.Context, now time.Time) error {
 		}
 	}
 	s.swept = swept
+	s.unused = unused
 	return first
 }
 
-// sweepDir deletes the objects that a set did not need at the time now, and reports whether no others are left. A later
-// part can use only the objects of those that the set held, and those of uploads that were in progress.
-func (s *Service) sweepDir(ctx context.Context, dir string, set *cluster.CheckpointSet, now time.Time) (bool, error) {
+// sweepDir deletes the objects that a set has not needed for unusedGrace, and returns since when it has not needed the
+// others. A later part can use only the objects of those that the set held, and those of uploads that were in progress.
+func (s *Service) sweepDir(
+	ctx context.Context, dir string, set *cluster.CheckpointSet, now time.Time,
+) (map[string]time.Time, error) {
 	objects, err := s.cfg.Objects.List(ctx, dir)
 	if err != nil {
-		return false, err
+		return nil, err
 	}
 	needed := map[string]bool{}
 	source := checkpoint.Source(func(ctx context.Context, name string) ([]byte, error) {
@@ -101,7 +119,7 @@ func (s *Service) sweepDir(ctx context.Context, dir string, set *cluster.Checkpo
 	for _, part := range set.Parts() {
 		m, err := source.Manifest(ctx, part)
 		if err != nil {
-			return false, err // its packs are unknown, and the manifest may come back
+			return nil, err // its packs are unknown, and the manifest may come back
 		}
 		needed[part.Manifest] = true
 		for _, p := range m.Packs {
@@ -110,20 +128,22 @@ func (s *Service) sweepDir(ctx context.Context, dir string, set *cluster.Checkpo
 	}
 
 	abandoned := abandonTimes(objects)
-	clean := true
+	unused := map[string]time.Time{}
 	for _, o := range objects {
 		id, ours := checkpoint.UploadOf(o.Name)
-		switch {
-		case needed[o.Name] || !ours:
-		case now.Before(abandoned[id]):
-			clean = false
-		default:
-			if err := s.cfg.Objects.Delete(ctx, dir+"/"+o.Name); err != nil {
-				return false, err
-			}
+		if needed[o.Name] || !ours {
+			continue
+		}
+		since := cmp.Or(s.unused[dir][o.Name], now)
+		due := !now.Before(abandoned[id]) && now.Sub(since) >= unusedGrace
+		if due && err == nil {
+			err = s.cfg.Objects.Delete(ctx, dir+"/"+o.Name)
+		}
+		if !due || err != nil {
+			unused[o.Name] = since
 		}
 	}
-	return clean, nil
+	return unused, err
 }
 
 // abandonTimes returns when each upload can no longer be in progress.

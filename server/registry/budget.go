@@ -99,16 +99,22 @@ func (r *Registry) putWithin(ctx context.Context, b *budget, body io.Reader, lim
 
 // putCharged is like put, and charges the file to a budget.
 func (r *Registry) putCharged(ctx context.Context, b *budget, body io.Reader, limit int64) (blob.Digest, int64, error) {
-	digest, size, err := r.cfg.Blobs.Put(ctx, body, limit)
-	if err == nil && b.limit > 0 {
-		lasting, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout) // leaving avoids no charge
-		defer cancel()
-		err = r.cfg.Receipts.Put(lasting, fmt.Sprintf("%s%s/%s.%d", chargesDir, b.namespace, digest.Hex(), size), nil)
-		b.left -= size - b.counted[digest.String()]
-		b.counted[digest.String()] = size
-	}
+	digest, size, err := r.putHeld(ctx, body, limit)
 	if err != nil {
 		return digest, 0, r.storeError(err)
 	}
-	return digest, size, r.holdStored(ctx, digest)
+	if b.limit == 0 {
+		return digest, size, nil
+	}
+
+	lasting, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout) // leaving avoids no charge
+	defer cancel()
+	charge := fmt.Sprintf("%s%s/%s.%d", chargesDir, b.namespace, digest.Hex(), size)
+	if err := r.cfg.Receipts.Put(lasting, charge, nil); err != nil {
+		r.release(digest)
+		return digest, 0, r.storeError(err)
+	}
+	b.left -= size - b.counted[digest.String()]
+	b.counted[digest.String()] = size
+	return digest, size, nil
 }

@@ -180,7 +180,7 @@ func (r *Registry) PushFiles(
 	}()
 	for _, f := range files {
 		d, _ := blob.ParseDigest(f.Digest) // see manifestOf
-		if err := r.hold(ctx, d); err != nil {
+		if _, err := r.hold(ctx, d); err != nil {
 			return nil, err
 		}
 		held = append(held, d)

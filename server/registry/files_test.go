@@ -72,8 +72,8 @@ func TestPushFiles(t *testing.T) {
 		if v.Platform != cluster.PlatformFiles || v.Bytes() != 21 || v.Manifest.Files[0].Path != "2/config.json" {
 			t.Errorf("got %+v with %+v", v, v.Manifest)
 		}
-		if left, err := r.cfg.Receipts.List(t.Context(), ""); err != nil || len(left) > 1 {
-			t.Errorf("got receipts %v (error %v), want only the directory of charges", left, err)
+		if left, err := r.cfg.Receipts.List(t.Context(), ""); err != nil || len(left) > 2 {
+			t.Errorf("got receipts %v (error %v), want only the charges and the unused files", left, err)
 		}
 	})
 	t.Run("the next version needs only new files", func(t *testing.T) {

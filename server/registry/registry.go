@@ -3,7 +3,8 @@
 // [Registry.PushDir]. Weights for other servers are stored unchecked; see [Registry.PushFiles].
 //
 // An artifact is durable before any version refers to it. A model that fails its check is not recorded, and its
-// artifacts are deleted. If servers share the blob store, deletion waits for Sweep. Servers never load a model.
+// artifacts are deleted. If servers share the blob store, or if it had the same file before, deletion waits for Sweep.
+// Servers never load a model.
 package registry
 
 import (
@@ -34,7 +35,7 @@ type Store interface {
 
 // Blobs is the part of [blob.Store] that the registry uses.
 type Blobs interface {
-	Put(ctx context.Context, r io.Reader, limit int64) (blob.Digest, int64, error)
+	PutAfter(ctx context.Context, r io.Reader, limit int64, prepare func(blob.Digest) error) (blob.Digest, int64, error)
 	Open(ctx context.Context, d blob.Digest, offset int64) (io.ReadCloser, int64, error)
 	Stat(ctx context.Context, d blob.Digest) (blob.Info, error)
 	Delete(ctx context.Context, d blob.Digest) error
@@ -59,6 +60,8 @@ type Config struct {
 	MaxPushes int
 	Logger    *slog.Logger
 	Backup    Backup // may be nil
+	// MayDelete reports whether the state is current and owns the blob store. If it is nil, the state always does.
+	MayDelete func(context.Context) bool
 
 	// The files of a deleted version stay for KeepDeleted, and until every restore point is later than the deletion.
 	KeepDeleted   time.Duration
@@ -87,7 +90,10 @@ type Registry struct {
 	mu       sync.Mutex
 	pending  map[blob.Digest]int           // number of holds on each artifact; a hold prevents deletion during a push
 	deleting map[blob.Digest]chan struct{} // artifacts that may be being deleted; the channel is closed afterward
+	fresh    map[blob.Digest]bool          // held artifacts that are new to the store, and that no upload leaves there
 	inDoubt  time.Time                     // time of the last write with an unknown outcome
+
+	unused unusedList // owned by Sweep
 }
 
 // New returns a Registry.
@@ -103,6 +109,7 @@ func New(cfg Config) *Registry {
 		slots:    make(chan struct{}, cfg.MaxPushes),
 		pending:  map[blob.Digest]int{},
 		deleting: map[blob.Digest]chan struct{}{},
+		fresh:    map[blob.Digest]bool{},
 	}
 }
 
@@ -160,17 +167,27 @@ func (r *Registry) put(ctx context.Context, body io.Reader, limit int64) (blob.D
 	return r.putCharged(ctx, new(budget), body, limit)
 }
 
-// holdStored takes a hold on an artifact that has just been stored.
-func (r *Registry) holdStored(ctx context.Context, digest blob.Digest) error {
-	if err := r.hold(ctx, digest); err != nil {
-		return err
+// putHeld takes a hold on an artifact and then stores it, so that no deletion can come in between.
+func (r *Registry) putHeld(ctx context.Context, body io.Reader, limit int64) (blob.Digest, int64, error) {
+	var held *blob.Digest
+	digest, size, err := r.cfg.Blobs.PutAfter(ctx, body, limit, func(d blob.Digest) error {
+		first, err := r.hold(ctx, d)
+		if err != nil {
+			return err
+		}
+		held = &d
+		if !first || r.cfg.Blobs.Shared() {
+			return nil
+		}
+		if _, err := r.cfg.Blobs.Stat(ctx, d); !errors.Is(err, blob.ErrNotFound) {
+			r.keep(d) // it belongs to another upload, or to a state that this server does not know
+		}
+		return nil
+	})
+	if err != nil && held != nil {
+		r.release(*held)
 	}
-	// Sweep, or a rejected push of the same content, may have deleted the artifact before we took our hold.
-	if _, err := r.cfg.Blobs.Stat(ctx, digest); err != nil {
-		r.release(digest)
-		return cluster.Errorf(cluster.CodeUnavailable, "the model could not be stored: %v", err)
-	}
-	return nil
+	return digest, size, err
 }
 
 // storeError explains an error of the blob store.

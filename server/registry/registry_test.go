@@ -203,6 +203,15 @@ func TestSweepDeletesUnreferencedArtifacts(t *testing.T) {
 	if err := r.Sweep(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+	if n := count(t, blobs); n != 3 {
+		t.Errorf("got %d blobs after the first sweep, want all 3", n)
+	}
+	for digest := range r.unused.Since {
+		r.unused.Since[digest] = time.Now().Add(-sweepAge)
+	}
+	if err := r.Sweep(t.Context()); err != nil {
+		t.Fatal(err)
+	}
 	if n := count(t, blobs); n != 2 {
 		t.Errorf("got %d blobs, want the recorded one and the recent one", n)
 	}

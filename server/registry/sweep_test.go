@@ -49,12 +49,13 @@ func newStalledRegistry(t *testing.T) (*Registry, *stalledBlobs) {
 	t.Cleanup(func() { store.Close() })
 	_, _, err = store.Put(t.Context(), strings.NewReader(orphan), 100)
 	rxtest.Must(t, err)
-	time.Sleep(2 * sweepAge)
 
 	blobs := &stalledBlobs{Store: store, resume: make(chan struct{}), listed: func() {}}
 	r, _ := newRegistry(t)
 	r.cfg.Blobs = blobs
 	r.cfg.Checker = checker{store}
+	rxtest.Must(t, r.Sweep(t.Context()))
+	time.Sleep(2 * sweepAge)
 	return r, blobs
 }
 
@@ -106,8 +107,10 @@ func TestPushOfArtifactBeingDeleted(t *testing.T) {
 
 			close(blobs.resume)
 			rxtest.Must(t, <-swept)
-			wantUnavailable(t, <-pushed)
-			rxtest.Must(t, pushText(t, r, orphan))
+			rxtest.Must(t, <-pushed)
+			if n := count(t, blobs); n != 1 {
+				t.Errorf("got %d artifacts, want 1", n)
+			}
 		})
 	})
 
@@ -115,7 +118,9 @@ func TestPushOfArtifactBeingDeleted(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r, _ := newStalledRegistry(t)
 			rxtest.Must(t, r.Sweep(t.Context()))
-			wantUnavailable(t, pushText(t, r, orphan))
+			err := pushText(t, r, orphan)
+			wantUnavailable(t, err)
+			wantError(t, err, "an unused copy of "+blob.Sum([]byte(orphan)).String()+" is still being deleted; try again later")
 
 			time.Sleep(deleteGrace)
 			rxtest.Must(t, pushText(t, r, orphan))
@@ -136,5 +141,64 @@ func TestSweepKeepsArtifactStoredAfterListing(t *testing.T) {
 		if n := count(t, blobs.Store); n != 1 {
 			t.Errorf("got %d artifacts, want 1", n)
 		}
+	})
+}
+
+func TestSweepNeedsOwnerAndGrace(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, blobs := newStalledRegistry(t)
+		close(blobs.resume)
+		cfg := r.cfg
+		var err error
+		cfg.Receipts, err = blob.OpenObjects(t.Context(), "mem://", nil)
+		rxtest.Must(t, err)
+		owns := false
+		cfg.MayDelete = func(context.Context) bool { return owns }
+		sweep := func(after time.Duration, want int) {
+			t.Helper()
+			time.Sleep(after)
+			rxtest.Must(t, New(cfg).Sweep(t.Context())) // as a new leader
+			if n := count(t, blobs); n != want {
+				t.Errorf("after another %s: got %d artifacts, want %d", after, n, want)
+			}
+		}
+
+		sweep(0, 1)
+		sweep(2*sweepAge, 1)
+		owns = true
+		sweep(0, 1)
+		sweep(sweepAge-time.Hour, 1)
+		sweep(time.Hour, 0)
+	})
+}
+
+func TestRejectedPushKeepsEqualFile(t *testing.T) {
+	const content = "bad for ONNX"
+	reject := func(t *testing.T, r *Registry) {
+		t.Helper()
+		wantError(t, pushText(t, r, content), "not an ONNX model")
+		if n := count(t, r.cfg.Blobs); n != 1 {
+			t.Errorf("got %d artifacts, want 1", n)
+		}
+		if len(r.pending)+len(r.fresh) > 0 {
+			t.Errorf("the holds %v and %v remain", r.pending, r.fresh)
+		}
+	}
+
+	t.Run("of an earlier upload", func(t *testing.T) {
+		r, _ := newFolderRegistry(t)
+		upload(t, r, "other", content)
+		reject(t, r)
+	})
+	t.Run("of an upload during the check", func(t *testing.T) {
+		r, _ := newFolderRegistry(t)
+		r.cfg.Checker = hookChecker{r.cfg.Checker.(checker), func() { upload(t, r, "other", content) }}
+		reject(t, r)
+	})
+	t.Run("of a lost state", func(t *testing.T) {
+		r, _ := newRegistry(t)
+		_, _, err := r.cfg.Blobs.(*blob.Store).Put(t.Context(), strings.NewReader(content), 100)
+		rxtest.Must(t, err)
+		reject(t, r)
 	})
 }

@@ -142,7 +142,7 @@ var rules = []rule{
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
 		"api", "audit", "checkpoints", "cost", "fleet", "identity", "jobspec", "jobspec/evaluator", "logsearch", "mlflow",
-		"registry",
+		"ownership", "registry",
 	}, "it wires its parts together"},
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},
 

@@ -188,9 +188,10 @@ func (k *Keeper) lostCheckpoints(ctx context.Context, set *cluster.CheckpointSet
 
 // A checkpointPruner deletes the copies of deleted checkpoints. It must not run during shipCheckpoints.
 type checkpointPruner struct {
-	keeper *Keeper
-	next   time.Time
-	unused map[string]time.Time // since when the state has lacked each copied part
+	keeper   *Keeper
+	next     time.Time
+	unused   map[string]time.Time // since when the state has lacked each copied part
+	timeline string               // of that state
 }
 
 func (p *checkpointPruner) prune(ctx context.Context, now time.Time) error {
@@ -198,13 +199,22 @@ func (p *checkpointPruner) prune(ctx context.Context, now time.Time) error {
 		return nil
 	}
 	p.next = now.Add(time.Hour)
+	if mayDelete := p.keeper.cfg.MayDelete; mayDelete != nil && !mayDelete(ctx) {
+		p.unused = nil
+		return nil
+	}
 	b := p.keeper.cfg.Backup
 	copies, err := nameSet(ctx, b, checkpointIndex)
 	if err != nil {
 		return err
 	}
+	snap := p.keeper.cfg.State().Snapshot()
+	if timeline := snap.Timeline(nil); timeline != p.timeline {
+		p.timeline = timeline
+		p.unused = nil
+	}
 	used := map[string]bool{}
-	for _, part := range partsOf(p.keeper.cfg.State().Snapshot()) {
+	for _, part := range partsOf(snap) {
 		used[part.id()] = true
 	}
 

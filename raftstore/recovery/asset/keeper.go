@@ -49,6 +49,8 @@ type Config struct {
 	Blobs *blob.Store
 	// Checkpoints holds the objects of checkpoints. Ship copies them, unless it is nil.
 	Checkpoints *blob.Objects
+	// MayDelete reports whether the state is current and owns Checkpoints. If it is nil, the state always does.
+	MayDelete func(context.Context) bool
 	// MLflow is this site's store of MLflow's artifacts, or nil if they are not copied.
 	MLflow *cloud.Bucket
 	// Sync makes a push wait for the copy of its model.
