@@ -170,3 +170,35 @@ func TestPointInTime(t *testing.T) {
 		t.Error("the second restore did not undo the first")
 	}
 }
+
+// TestWhoOwnsTheBlobStore checks that a promoted site may delete files, and that a restored state and a new region may
+// not.
+func TestWhoOwnsTheBlobStore(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	b := newBackup(t)
+	store := t.TempDir()
+	blobs := []string{"--blobs", "file://" + store + "?shared=true"}
+	east := b.site("east", "backup", 1, blobs...)[0].start()
+	west := b.site("west", "standby", 1, blobs...)[0].start()
+	east.write("first")
+	west.awaitJob("first")
+	east.rxvision(0, "server", "adopt-blobs").has(t, "owns the blob store")
+	rxtest.Must(t, os.MkdirAll(filepath.Join(store, "sha256/00"), 0o700))
+	rxtest.Must(t, os.WriteFile(filepath.Join(store, "sha256/00", strings.Repeat("0", 64)), nil, 0o600))
+
+	east.kill()
+	west.rxvision(0, "recovery", "promote", "--old-site-stopped")
+	west.write("second")
+	west.rxvision(0, "server", "adopt-blobs").has(t, "owns the blob store")
+
+	archive := filepath.Join(t.TempDir(), "state.snap")
+	west.rxvision(0, "snapshot", "save", archive)
+	west.rxvision(0, "snapshot", "restore", archive).has(t, "a later state of this region", "1 model file")
+	west.rxvision(1, "server", "adopt-blobs").has(t, "adopt-blobs --yes")
+	west.rxvision(0, "server", "adopt-blobs", "--yes").has(t, "owns the blob store")
+
+	other := newBackup(t).site("north", "backup", 1, blobs...)[0].start()
+	other.write("first")
+	other.rxvision(1, "server", "adopt-blobs").has(t, "written by another state")
+}
