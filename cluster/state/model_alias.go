@@ -258,6 +258,28 @@ func deploysAlias(j *cluster.Job, model, alias string) bool {
 	return false
 }
 
+// mountsNewStep reports whether a task of j would get the files of another model if its alias moved to a pipeline's
+// version. Only the steps that the task has now were authorized when the job was submitted.
+func (s *Snapshot) mountsNewStep(j *cluster.Job, alias string, to *cluster.ModelVersion) bool {
+	for _, g := range j.TaskGroups {
+		for _, task := range g.Tasks {
+			if !task.MountsModel() || task.Model.Name != to.Model || task.Model.Alias != alias {
+				continue
+			}
+			var has []*cluster.ModelRef
+			if from := s.ModelVersion(nil, to.Model, task.Model.Version); from != nil {
+				has = from.Steps()
+			}
+			for _, step := range to.Steps() {
+				if !slices.ContainsFunc(has, func(r *cluster.ModelRef) bool { return r.Name == step.Name }) {
+					return true
+				}
+			}
+		}
+	}
+	return false
+}
+
 // startMove updates the followers of an alias that has just been stored, and adds the move to the history.
 func (t *tx) startMove(m *cluster.Model, move *cluster.AliasMove, followers []*cluster.Job) {
 	followers = slices.DeleteFunc(followers, func(j *cluster.Job) bool {
@@ -273,9 +295,14 @@ func (t *tx) startMove(m *cluster.Model, move *cluster.AliasMove, followers []*c
 
 	var own, others []*cluster.AliasRollout
 	for _, old := range followers {
-		j := cluster.Clone(old)
-		pinAlias(j, move.Alias, t.ModelVersion(nil, m.Name, move.To))
-		j = t.updateJob(j, old)
+		j := old
+		to := t.ModelVersion(nil, m.Name, move.To)
+		exposes := t.stamp.Rules >= fourthRules && t.mountsNewStep(old, move.Alias, to)
+		if !exposes {
+			j = cluster.Clone(old)
+			pinAlias(j, move.Alias, to)
+			j = t.updateJob(j, old)
+		}
 		r := &cluster.AliasRollout{
 			Namespace: j.Namespace, JobID: j.ID, JobVersion: j.Version, Status: cluster.MoveUpdated,
 			Owner: j.Namespace == cmp.Or(m.Namespace, cluster.DefaultNamespace),
@@ -284,7 +311,11 @@ func (t *tx) startMove(m *cluster.Model, move *cluster.AliasMove, followers []*c
 		if unfinished := previous.Running(j.Key()); unfinished != nil {
 			r.From = unfinished.From
 		}
-		if deploysAlias(j, m.Name, move.Alias) {
+		if exposes {
+			r.Status = cluster.MoveFailed
+			r.From = followedVersion(old, m.Name, move.Alias).Version
+			r.Description = "its task would get the files of further steps: run the job again, with a token that may read them"
+		} else if deploysAlias(j, m.Name, move.Alias) {
 			r.Status = cluster.MoveRunning
 		}
 		if r.Owner {

@@ -366,3 +366,28 @@ func TestModelRetention(t *testing.T) {
 		}
 	}
 }
+
+func TestAliasMountsNoFurtherSteps(t *testing.T) {
+	r := newRegistry(t)
+	r.push(&cluster.ModelVersion{Model: "step", Digest: digestOf(9)})
+	steps := []*cluster.ModelRef{{Name: "step", Version: 1, Digest: digestOf(9)}}
+	pipeline := r.push(&cluster.ModelVersion{
+		Model: "m", Digest: digestOf(5), Manifest: &cluster.ModelManifest{Models: steps},
+	})
+	for k, driver := range map[cluster.JobKey]string{ownJob: "onnx", foreignJob: "exec"} {
+		j := testJob(k.ID, 1)
+		j.Namespace = k.Namespace
+		j.TaskGroups[0].Tasks[0].Driver = driver
+		j.TaskGroups[0].Tasks[0].Model = &cluster.ModelRef{Reference: "m@prod", Name: "m", Alias: "prod"}
+		r.must(&RegisterJob{Job: j})
+	}
+
+	r.promote(pipeline)
+	r.want(pipeline, served{ownJob: pipeline, foreignJob: 1})
+	if got := r.Snapshot().LatestAliasMove(nil, "m", "prod").Rollouts[1]; got.Status != cluster.MoveFailed {
+		t.Errorf("got the rollout %+v, want a failed one", got)
+	}
+
+	r.promote(2)
+	r.want(2, served{ownJob: 2, foreignJob: 2})
+}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/server/api/internal/auth"
@@ -324,10 +325,11 @@ func (s *Server) identifyLocally(r *request) (auth.Identity, error) {
 
 // checkServe rejects a job unless the caller may serve all of its models, and read their features. The check
 // matters because the job's replicas will receive the requests for those models.
-func (r *request) checkServe(j *cluster.Job) error {
+func (r *request) checkServe(snap *state.Snapshot, j *cluster.Job) error {
 	problems := []error{r.checkReadFeatures(j)}
 	for _, g := range j.TaskGroups {
 		for _, t := range g.Tasks {
+			problems = append(problems, r.checkSteps(snap, g, t))
 			if t.Model != nil && !r.may(acl.ModelServe, "", t.Model.Name) {
 				problems = append(problems,
 					cluster.Errorf(cluster.CodeForbidden,
@@ -354,9 +356,10 @@ func (s *Server) checkServeRegistered(r *request) error {
 	if err := s.catchUp(r); err != nil {
 		return err
 	}
-	j := s.cfg.Store.State().Snapshot().Job(nil, r.jobKey())
+	snap := s.snapshot()
+	j := snap.Job(nil, r.jobKey())
 	if j == nil {
 		return nil
 	}
-	return r.checkServe(j)
+	return r.checkServe(snap, j)
 }

@@ -51,6 +51,45 @@ func (r *request) unknownModels(snap *state.Snapshot, in *api.Job) (problems job
 // step.
 func (r *request) mayReadModel(model string) bool { return r.may(acl.ModelRead, "", model) }
 
+// checkSteps rejects a task whose model is a pipeline with steps that are closed to the caller. A task that gets the
+// files needs model:read for every step. A worker hides the files, so the right to serve a pipeline covers the steps of
+// the same owner. It does not cover those of others, or the right to a step could never be withdrawn.
+func (r *request) checkSteps(snap *state.Snapshot, g *cluster.TaskGroup, t *cluster.Task) error {
+	if t.Model == nil || !r.may(acl.ModelServe, "", t.Model.Name) {
+		return nil // checkServe rejects the latter without naming a step
+	}
+	for _, v := range reachableVersions(snap, t) {
+		owner := snap.Model(nil, v.Model).Namespace
+		for _, step := range v.Steps() {
+			m := snap.Model(nil, step.Name)
+			sameOwner := m != nil && m.Namespace == owner
+			mayServe := sameOwner || r.may(acl.ModelServe, "", step.Name)
+			if r.mayReadModel(step.Name) || (mayServe && !t.MountsModel()) {
+				continue
+			}
+			return cluster.Errorf(cluster.CodeForbidden,
+				"Permission denied: task %s of group %s uses model %q, whose version %d has the step %q, which needs %s",
+				t.Name, g.Name, v.Model, v.Version, step.Name, acl.ModelRead)
+		}
+	}
+	return nil
+}
+
+// reachableVersions returns the registered versions that a task may be pinned to. An alias or the latest version can
+// change before the job is committed, so such a reference reaches all of them.
+func reachableVersions(snap *state.Snapshot, t *cluster.Task) []*cluster.ModelVersion {
+	ref := t.Model
+	if ref.Version != 0 {
+		if v := snap.ModelVersion(nil, ref.Name, ref.Version); v != nil {
+			return []*cluster.ModelVersion{v}
+		}
+	}
+	if jobspec.Graph(t) != nil || t.Meta[jobspec.MetaModelSource] != "" {
+		return nil // inlineEnsembles checks the version that the job defines
+	}
+	return snap.ModelVersions(nil, ref.Name)
+}
+
 // inlineEnsembles builds the model versions that are defined in j's tasks: ensembles (pipelines of models), and the
 // versions of servers that bring their own weights. It updates each such task to refer to its version, but stores
 // nothing. In the returned snapshot, model references resolve as if j had been registered.

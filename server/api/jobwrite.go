@@ -177,7 +177,8 @@ func (s *Server) registerJob(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := cmp.Or(errors.Join(r.allowIn(j.Namespace), r.checkSubmit(j)), s.checkGrants(r, j)); err != nil {
+	denied := errors.Join(r.allowIn(j.Namespace), r.checkSubmit(s.snapshot(), j))
+	if err := cmp.Or(denied, s.checkGrants(r, j)); err != nil {
 		return nil, err
 	}
 	res, err := s.applyRegistration(r, &state.RegisterJob{
@@ -264,7 +265,8 @@ func (s *Server) jobToPlan(r *request, req *api.JobPlanRequest) (*cluster.Job, s
 	if err != nil {
 		return nil, "", err
 	}
-	if err := cmp.Or(errors.Join(r.allowIn(j.Namespace), r.checkSubmit(j)), s.checkGrants(r, j)); err != nil {
+	denied := errors.Join(r.allowIn(j.Namespace), r.checkSubmit(s.snapshot(), j))
+	if err := cmp.Or(denied, s.checkGrants(r, j)); err != nil {
 		return nil, "", err
 	}
 	return j, warningText(warnings), rejected(s.cfg.Store.State().Snapshot().Admits(j))
@@ -338,7 +340,8 @@ func (s *Server) validateJob(r *request) (any, error) {
 	if err == nil {
 		_, _, err = s.inlineEnsembles(r, j)
 	}
-	if err == nil && slices.ContainsFunc(j.TaskGroups, (*cluster.TaskGroup).ReadsFeatures) && r.checkServe(j) == nil {
+	readsFeatures := err == nil && slices.ContainsFunc(j.TaskGroups, (*cluster.TaskGroup).ReadsFeatures)
+	if readsFeatures && r.checkServe(s.snapshot(), j) == nil {
 		_, err = s.previewModels(r, j)
 	}
 	reply := &api.JobValidateResponse{DriverConfigValidated: true, Warnings: warningText(append(elsewhere, warnings...))}
@@ -495,7 +498,7 @@ func (s *Server) revertJob(r *request) (any, error) {
 	case target == nil:
 		return nil, rejectedf("job %q in namespace %q at version %d not found", key.ID, key.Namespace, req.JobVersion)
 	}
-	if err := cmp.Or(r.checkSubmit(target), s.checkGrants(r, target)); err != nil {
+	if err := cmp.Or(r.checkSubmit(s.snapshot(), target), s.checkGrants(r, target)); err != nil {
 		return nil, err
 	}
 	j := cluster.Clone(target)

@@ -11,6 +11,7 @@ import (
 type folderPush struct {
 	apitype.Folder
 	models Models
+	owner  string // namespace
 	origin *cluster.ModelOrigin
 }
 
@@ -22,10 +23,10 @@ func (s *Server) readFolder(r *request) (p folderPush, err error) {
 	if err := r.decode(&p.Folder); err != nil {
 		return p, err
 	}
-	if err := s.admitPush(r); err != nil {
+	if p.owner, err = s.admitPush(r); err != nil {
 		return p, err
 	}
-	if p.origin, err = s.origin(r); err != nil {
+	if p.origin, err = s.origin(r, p.owner); err != nil {
 		return p, err
 	}
 	return p, s.checkSupported(&state.CreateModelVersion{Version: &cluster.ModelVersion{Platform: cluster.PlatformFiles}})
@@ -36,7 +37,7 @@ func (s *Server) missingUploads(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return p.models.MissingFiles(r.Context(), r.params["model"], r.namespace, p.Files)
+	return p.models.MissingFiles(r.Context(), r.params["model"], p.owner, p.Files)
 }
 
 func (s *Server) uploadFile(r *request) (any, error) {
@@ -47,7 +48,8 @@ func (s *Server) uploadFile(r *request) (any, error) {
 	if r.ContentLength < 0 {
 		return nil, badRequest("the upload has no size: set Content-Length")
 	}
-	if err := s.admitPush(r); err != nil {
+	owner, err := s.admitPush(r)
+	if err != nil {
 		return nil, err
 	}
 	if _, err := s.acquire(r, s.uploads, ""); err != nil {
@@ -55,7 +57,7 @@ func (s *Server) uploadFile(r *request) (any, error) {
 	}
 
 	body := limit.NewPacedReader(r.http, r.Body, s.cfg.Limits.UploadRate)
-	err = models.Upload(r.Context(), r.params["model"], r.namespace, r.params["digest"], r.ContentLength, body)
+	err = models.Upload(r.Context(), r.params["model"], owner, r.params["digest"], r.ContentLength, body)
 	if body.TooSlow() {
 		return nil, errSlow
 	}
@@ -68,7 +70,7 @@ func (s *Server) pushFolder(r *request) (any, error) {
 		return nil, err
 	}
 	v, err := p.models.PushFiles(
-		r.Context(), r.params["model"], r.namespace, r.query.Get("description"), p.origin, p.Source, p.Files)
+		r.Context(), r.params["model"], p.owner, r.query.Get("description"), p.origin, p.Source, p.Files)
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -73,10 +74,11 @@ func (s *Server) pushModel(r *request) (any, error) {
 	if err := cluster.ValidModelName(r.params["model"]); err != nil {
 		return nil, err
 	}
-	if err := s.admitPush(r); err != nil {
+	owner, err := s.admitPush(r)
+	if err != nil {
 		return nil, err
 	}
-	origin, err := s.origin(r)
+	origin, err := s.origin(r, owner)
 	if err != nil {
 		return nil, err
 	}
@@ -87,9 +89,9 @@ func (s *Server) pushModel(r *request) (any, error) {
 	var v *cluster.ModelVersion
 	switch name, description := r.params["model"], r.query.Get("description"); r.query.Get("format") {
 	case "", "onnx":
-		v, err = models.Push(r.Context(), name, r.namespace, description, origin, body)
+		v, err = models.Push(r.Context(), name, owner, description, origin, body)
 	case "tar":
-		v, err = models.PushDir(r.Context(), name, r.namespace, description, origin, body, r.mayReadModel)
+		v, err = models.PushDir(r.Context(), name, owner, description, origin, body, r.mayReadModel)
 	default:
 		return nil, badRequest("format must be onnx or tar, not %q", r.query.Get("format"))
 	}
@@ -102,23 +104,33 @@ func (s *Server) pushModel(r *request) (any, error) {
 	return &response{body: v, index: v.ModifyIndex}, nil
 }
 
-// admitPush catches up, and keeps a tenant from charging a new model to another's namespace. The default namespace is
-// open, for tokens that have only rules for models. So is a task's own.
-func (s *Server) admitPush(r *request) error {
+// admitPush catches up, and returns the namespace that a push is charged to. That is the model's owner, even if the
+// model is deleted during the upload. A new model goes to the request's namespace, if the caller may write there.
+func (s *Server) admitPush(r *request) (owner string, err error) {
 	if err := s.catchUp(r); err != nil {
-		return err
+		return "", err
 	}
-	isNew := s.cfg.Store.State().Snapshot().Model(nil, r.params["model"]) == nil
-	open := r.namespace == cluster.DefaultNamespace || r.caller.Task != nil && r.caller.Task.Namespace == r.namespace
-	if isNew && !open && !r.may(acl.AnyInNamespace, r.namespace, "") {
-		return cluster.Errorf(cluster.CodeForbidden,
-			"Permission denied: a new model needs a capability in namespace %q, such as %s", r.namespace, acl.ReadJob)
+	if m := s.snapshot().Model(nil, r.params["model"]); m != nil {
+		return m.Namespace, nil
 	}
-	return nil
+	// A token that has only rules for models has no other place for them.
+	onlyModels := r.caller.Task == nil && !r.caller.ACL.AllowSome(acl.AnyInNamespace)
+	if r.mayCharge() || (onlyModels && r.namespace == cluster.DefaultNamespace) {
+		return r.namespace, nil
+	}
+	return "", cluster.Errorf(cluster.CodeForbidden,
+		"Permission denied: a new model needs %s in namespace %q: choose your own with --namespace",
+		acl.SubmitJob, r.namespace)
+}
+
+// mayCharge reports whether the caller may use up the limits of the request's namespace.
+func (r *request) mayCharge() bool {
+	ownTask := r.caller.Task != nil && r.caller.Task.Namespace == r.namespace
+	return ownTask || r.may(acl.SubmitJob, r.namespace, "")
 }
 
 // origin returns the job or allocation that produced a model, as given in the query, or nil if neither is given.
-func (s *Server) origin(r *request) (*cluster.ModelOrigin, error) {
+func (s *Server) origin(r *request, owner string) (*cluster.ModelOrigin, error) {
 	o := &cluster.ModelOrigin{Namespace: r.namespace, JobID: r.query.Get("job"), AllocID: r.query.Get("alloc")}
 	if o.JobID == "" && o.AllocID == "" {
 		return nil, nil
@@ -126,6 +138,10 @@ func (s *Server) origin(r *request) (*cluster.ModelOrigin, error) {
 	if !r.may(acl.ReadJob, r.namespace, "") {
 		return nil, cluster.Errorf(cluster.CodeForbidden,
 			"Permission denied: setting a model's origin needs %s in namespace %q", acl.ReadJob, r.namespace)
+	}
+	if r.namespace != cmp.Or(owner, cluster.DefaultNamespace) && !r.mayCharge() { // an origin is never collected
+		return nil, cluster.Errorf(cluster.CodeForbidden,
+			"Permission denied: an origin outside the model's namespace needs %s in namespace %q", acl.SubmitJob, r.namespace)
 	}
 	return o, s.cfg.Store.State().Snapshot().CheckOrigin(*o)
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/server/api"
 )
 
@@ -138,7 +139,7 @@ func TestModelsBelongToNamespaces(t *testing.T) {
 		g.request("PUT", "/v1/models/mine?namespace=lost", "bytes", g.managementToken()), 400, `nonexistent namespace "lost"`)
 	for _, route := range []string{"", "/uploads", "/uploads/digest", "/folder"} {
 		expect("a push at another's expense", g.request("PUT", "/v1/models/mine"+route+"?namespace=other", "{}", owner),
-			403, `Permission denied: a new model needs a capability in namespace "other", such as `)
+			403, `Permission denied: a new model needs submit-job in namespace "other"`)
 	}
 	expect("the first push", g.request("PUT", "/v1/models/mine?namespace=own", "bytes", owner), 200, `"Model":"mine"`)
 	expect("a push by another tenant", g.request("PUT", "/v1/models/mine?namespace=other", "more bytes", other),
@@ -205,6 +206,70 @@ func TestOwnServerPermissions(t *testing.T) {
 			model "fashion" { capabilities = [` + c.capabilities + `] }`)
 		if r := g.request("PUT", "/v1/jobs", pretty(t, map[string]any{"Job": j}), token); !strings.Contains(r.body, c.want) {
 			t.Errorf("with %s: got %d %s, want %q", c.capabilities, r.status, r.body, c.want)
+		}
+	}
+}
+
+func TestStepsNeedPermission(t *testing.T) {
+	g := newACLServer(t)
+	g.registerServer("s", state.CurrentRules)
+	g.apply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "other"}}})
+	for step, owner := range map[string]string{"near": "default", "far": "other"} {
+		digest := blob.Sum([]byte(step)).String()
+		g.apply(&state.CreateModelVersion{Namespace: owner, Version: &cluster.ModelVersion{Model: step, Digest: digest}})
+		manifest := &cluster.ModelManifest{Models: []*cluster.ModelRef{{Name: step, Version: 1, Digest: digest}}}
+		for _, v := range []*cluster.ModelVersion{{Digest: digest, Manifest: manifest}, {Digest: blob.Sum(nil).String()}} {
+			v.Model = "wraps-" + step
+			g.apply(&state.CreateModelVersion{Namespace: "default", Version: v})
+		}
+	}
+
+	for _, c := range []struct {
+		name, model, steps string
+		mounts             bool
+		want               int
+	}{
+		{"files of a closed step", "wraps-near:1", `"serve"`, true, 403},
+		{"files of a step in a version that may become the latest", "wraps-near", `"serve"`, true, 403},
+		{"files of a version without steps", "wraps-near:2", `"infer"`, true, 200},
+		{"files of a readable step", "wraps-far:1", `"read"`, true, 200},
+		{"worker with a step of the same owner", "wraps-near:1", `"infer"`, false, 200},
+		{"worker with a closed step of another owner", "wraps-far:1", `"infer"`, false, 403},
+		{"worker with a readable step of another owner", "wraps-far:1", `"read"`, false, 200},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			j := servingJob("j", c.model)
+			if c.mounts {
+				j = sleeper("own")
+				j.TaskGroups[0].Tasks[0].Meta = map[string]string{"rx_model": c.model, "rx_model_protocol": "oip"}
+			}
+			token := g.token(`namespace "default" { policy = "write" } model "wraps-*" { policy = "write" }
+				model "*" { capabilities = [` + c.steps + `] }`)
+			if r := g.request("PUT", "/v1/jobs", pretty(t, map[string]any{"Job": j}), token); r.status != c.want {
+				t.Errorf("got %d %s, want %d", r.status, r.body, c.want)
+			}
+		})
+	}
+}
+
+func TestPushesAreChargedToWriters(t *testing.T) {
+	g := newACLServer(t)
+	g.registerServer("s", state.CurrentRules)
+	g.apply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "own"}, {Name: "other"}}})
+	tenant := g.token(`namespace "own" { policy = "write" } namespace "other" { policy = "read" }
+		model "mine*" { policy = "write" }`)
+	for _, c := range []struct {
+		path string
+		want int
+	}{
+		{"mine?namespace=other", 403},
+		{"mine?namespace=default", 403},
+		{"mine?namespace=own", 200},
+		{"mine?namespace=other", 200}, // its owner is charged
+		{"mine?namespace=other&job=train", 403},
+	} {
+		if r := g.request("PUT", "/v1/models/"+c.path, "bytes", tenant); r.status != c.want {
+			t.Errorf("%s: got %d %s, want %d", c.path, r.status, r.body, c.want)
 		}
 	}
 }

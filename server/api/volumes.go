@@ -153,8 +153,8 @@ func (s *Server) deleteVolumeClaim(r *request) (any, error) {
 }
 
 // checkSubmit rejects a job unless the caller may serve its models, run its plugins and mount its volumes.
-func (r *request) checkSubmit(j *cluster.Job) error {
-	problems := []error{r.checkServe(j)}
+func (r *request) checkSubmit(snap *state.Snapshot, j *cluster.Job) error {
+	problems := []error{r.checkServe(snap, j)}
 	for _, g := range j.TaskGroups {
 		problems = append(problems, r.checkSubmitCSI(j, g)...)
 		for _, v := range g.VolumeRequests() {

@@ -244,6 +244,11 @@ func (f *modelDir) steps(
 		ref.Reference = fmt.Sprintf("%s:%d", ref.Name, ref.Version)
 		need(ref, at)
 		for _, below := range v.Steps() {
+			if !allowed(below.Name) {
+				code = cluster.CodeForbidden
+				problems = append(problems,
+					fmt.Sprintf("%s: Permission denied: its own step %s needs model:read too", at, below.Name))
+			}
 			need(below, at)
 		}
 	}

@@ -70,3 +70,16 @@ func TestUnknownOutcomeKeepsEnsembleBytes(t *testing.T) {
 		t.Errorf("got %d stored artifacts and %d entries in r.pending, want 3 and 0", n, len(r.pending))
 	}
 }
+
+func TestNestedStepsNeedPermission(t *testing.T) {
+	r, store := newRegistry(t)
+	cmd, ensembles := ensembleRegistration(t, r)
+	if _, err := r.RegisterJob(t.Context(), cmd, ensembles); err != nil {
+		t.Fatal(err)
+	}
+	onlyGraph := func(model string) bool { return model == "graph" }
+	_, err := NewEnsemble(store.State().Snapshot(), "wrapper", []byte(graph("graph")), onlyGraph)
+	if cluster.CodeOf(err) != cluster.CodeForbidden {
+		t.Errorf("got %v, want a denial for the step of the wrapped ensemble", err)
+	}
+}
