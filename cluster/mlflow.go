@@ -4,7 +4,8 @@ package cluster
 const (
 	// MLflowPrefix precedes MLflow's own paths on an agent's connection to the HTTP API.
 	MLflowPrefix = "/mlflow"
-	// MLflowRunHeader marks a request to create a run that asks for the job's run. In a response, it has the run's ID.
+	// MLflowRunHeader marks a request to create a run that asks for the job's run. Its value is "true", or the ID of a
+	// run that is to be replaced if MLflow has lost it. In a response, it has the run's ID.
 	MLflowRunHeader = "X-Rxvision-Job-Run"
 	// MLflowUnsentHeader marks an error response to a request that MLflow has not seen.
 	MLflowUnsentHeader = "X-Rxvision-Unsent"

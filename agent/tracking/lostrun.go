@@ -76,13 +76,13 @@ func (r *Relay) send(req *http.Request) (*http.Response, error) {
 	return r.roundTrip(next.request(req, body))
 }
 
-// reopen asks the servers for the job's run, which they replace if it is lost. If they refuse, run stays as it is.
+// reopen asks the servers for the task's run, which they replace if it is lost. If they refuse, run stays as it is.
 func (r *Relay) reopen(ctx context.Context, run jobRun) (*jobRun, error) {
 	req, err := call{apiRoot + "runs/create", fmt.Appendf(nil, `{"start_time": %d}`, time.Now().UnixMilli())}.request(ctx)
 	if err != nil {
 		return nil, err
 	}
-	req.Header.Set(cluster.MLflowRunHeader, "true")
+	req.Header.Set(cluster.MLflowRunHeader, run.current)
 	res, err := r.roundTrip(req)
 	if err != nil {
 		return nil, err

@@ -49,8 +49,8 @@ type Config struct {
 	Admit   func() (done func())                  // returns nil if the namespace has too many requests under way
 	Report  func(format string, args ...any)      // adds a task event
 
-	// Only the first run that the task's process opens is the job's run, as with MLFLOW_RUN_ID. RunID is set if it has
-	// done so, and GotRun is called when it does.
+	// The task's process gets the job's run at most once, as with MLFLOW_RUN_ID. RunID is set if it has opened that
+	// run, and GotRun is called when it does.
 	RunID  string
 	GotRun func(id string)
 }

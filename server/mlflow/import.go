@@ -33,7 +33,7 @@ func (s *aliasSync) trace(ctx context.Context, imported *cluster.MLflowImport) (
 	clip := func(id string) string { return cluster.Printable(id[:min(len(id), maxID)]) }
 	tags := s.remote.Tags
 	if tagValue(tags, tagJob) == "" && s.remote.RunID != "" { // it was registered by hand
-		got, _, err := s.runCall(ctx, s.link.Namespace, http.MethodGet, "runs/get", object{"run_id": s.remote.RunID})
+		got, err := s.runCall(ctx, s.link.Namespace, http.MethodGet, "runs/get", object{"run_id": s.remote.RunID})
 		if err != nil && !hasCode(err, codeMissing, codeInvalid) {
 			return nil, err
 		}
@@ -129,7 +129,7 @@ func (s *aliasSync) locate(ctx context.Context) (string, error) {
 	}
 	if rest, ok := strings.CutPrefix(got.URI, "runs:/"); ok {
 		id, dir, _ := strings.Cut(rest, "/")
-		run, _, err := s.runCall(ctx, s.link.Namespace, http.MethodGet, "runs/get", object{"run_id": id})
+		run, err := s.runCall(ctx, s.link.Namespace, http.MethodGet, "runs/get", object{"run_id": id})
 		if hasCode(err, codeMissing, codeInvalid) {
 			return "", refusal{err}
 		}

@@ -284,7 +284,7 @@ func (b *Bridge) reconcileAlias(
 	case s.remote == nil && last.MLflow.Version != "" && registered.Created > last.MLflow.Created:
 		return s.writeBack(ctx, "") // nobody has deleted the alias: the model was lost, and is registered again
 	case s.remote.id() != last.MLflow:
-		err := s.request(ctx, last)
+		err := s.request(ctx, registered, last)
 		if refused, ok := errors.AsType[refusal](err); ok {
 			return s.refuse(ctx, refused)
 		}
@@ -372,6 +372,16 @@ func (s *aliasSync) exists(ctx context.Context, id cluster.MLflowVersion) (bool,
 	return v.id() == id, err
 }
 
+// lost reports whether MLflow has gone back to a time before it had a version. A deleted version is not lost: deleting
+// updates the registered model's timestamp, and keeps the number from being used again.
+func (s *aliasSync) lost(ctx context.Context, registered registeredModel, id cluster.MLflowVersion) (bool, error) {
+	v, err := s.readVersion(ctx, "model-versions/get", object{"name": s.link.Name, "version": id.Version})
+	if hasCode(err, codeMissing) {
+		return registered.Updated < id.Created, nil
+	}
+	return v.id() != id, err
+}
+
 // errMoved ends a reconciliation whose alias has moved in MLflow meanwhile. The next one handles that move.
 var errMoved = errors.New("it has moved again in MLflow")
 
@@ -385,7 +395,7 @@ func (s *aliasSync) unmoved(ctx context.Context) error {
 }
 
 // request applies a change that was made in MLflow.
-func (s *aliasSync) request(ctx context.Context, last cluster.LinkedAlias) error {
+func (s *aliasSync) request(ctx context.Context, registered registeredModel, last cluster.LinkedAlias) error {
 	move := &state.SetAlias{Alias: s.alias, By: "MLflow", Expect: &s.local}
 	cmd := &state.PutModelLink{}
 	if s.remote != nil {
@@ -393,7 +403,7 @@ func (s *aliasSync) request(ctx context.Context, last cluster.LinkedAlias) error
 			return refusal{err}
 		}
 		if s.remote.Created < last.MLflow.Created && last.Version != 0 {
-			if kept, err := s.exists(ctx, last.MLflow); err != nil || !kept {
+			if lost, err := s.lost(ctx, registered, last.MLflow); err != nil || lost {
 				return cmp.Or(err, refusef("MLflow has lost the newer version %s, as after a restore: "+
 					"set the alias again to serve the older one", last.MLflow.Version))
 			}

@@ -365,6 +365,14 @@ const (
 	tagCheckpoint = "rxvision.checkpoint"
 	tagVersion    = "rxvision.version"
 	tagResult     = "rxvision.result"
+	tagPurpose    = "rxvision.purpose"
+	tagReported   = "rxvision.reported_status"
+)
+
+// Tags that MLflow's client sets.
+const (
+	tagParent  = "mlflow.parentRunId"
+	tagRunName = "mlflow.runName"
 )
 
 func tagValue(tags []tag, key string) string {

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
@@ -16,8 +17,9 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 )
 
-// Final statuses of a run.
+// Statuses of a run.
 const (
+	runRunning  = "RUNNING"
 	runFinished = "FINISHED"
 	runFailed   = "FAILED"
 	runKilled   = "KILLED"
@@ -76,33 +78,52 @@ func (b *Bridge) serveTask(w http.ResponseWriter, r Request, body object) (done 
 			addTags(body, tag{tagCheckpoint, id})
 		}
 	case "runs/update":
-		// A script reports FINISHED or FAILED when it is preempted, and when the first of its ranks ends.
 		run := snap.OpenMLflowRun(a.JobKey(), key)
 		if run != nil && (body["run_id"] == run.RunID || body["run_uuid"] == run.RunID) {
-			body["status"] = "RUNNING"
-			delete(body, "end_time")
+			return false, b.holdOpen(r.Context(), run, body)
 		}
 	case "runs/create":
-		nested := addTags(body, tag{tagNamespace, a.Namespace}, tag{tagJob, a.JobID})["mlflow.parentRunId"]
 		if body["experiment_id"], err = b.experiment(r.Context(), j, body["experiment_id"]); err != nil {
 			return false, err
 		}
-		if nested || r.Header.Get(cluster.MLflowRunHeader) == "" {
+		request := runRequest{job: a.JobKey(), key: key, body: body, header: r.Header.Get(cluster.MLflowRunHeader)}
+		if nested := addTags(body, tag{tagNamespace, a.Namespace}, tag{tagJob, a.JobID})[tagParent] != ""; nested {
 			return false, nil
 		}
-		run, err := b.jobRun(r.Context(), a.JobKey(), key, body)
+		run, err := b.jobRun(r.Context(), request)
 		if refusal, ok := errors.AsType[*apiError](err); ok {
 			w.WriteHeader(refusal.Status)
 			return true, json.NewEncoder(w).Encode(refusal)
 		}
-		var got runResponse
-		if err := cmp.Or(err, json.Unmarshal(run, &got)); err != nil {
+		if err != nil || run == nil {
 			return false, err
 		}
-		w.Header().Set(cluster.MLflowRunHeader, got.Run.Info.ID)
-		return true, respond(w, run)
+		w.Header().Set(cluster.MLflowRunHeader, run.Run.Info.ID)
+		return true, respond(w, run.raw)
 	}
 	return false, nil
+}
+
+// holdOpen changes an update of the job's run so that it does not end the run. A script reports FINISHED or FAILED when
+// it is preempted, and when the first of its ranks ends. The status goes to a tag, for continueRun.
+func (b *Bridge) holdOpen(ctx context.Context, run *cluster.MLflowRun, update object) error {
+	status, _ := update["status"].(string)
+	update["status"] = runRunning
+	delete(update, "end_time")
+	if status == "" {
+		return nil
+	}
+	return b.setReported(ctx, run, status)
+}
+
+// setReported stores the status that a script has given its job's run.
+func (b *Bridge) setReported(ctx context.Context, run *cluster.MLflowRun, status string) error {
+	body := object{"run_id": run.RunID, "key": tagReported, "value": status}
+	err := b.call(ctx, run.Namespace, http.MethodPost, "runs/set-tag", body, nil)
+	if hasCode(err, codeMissing, codeInvalid) { // the run is lost or deleted, which the script's own call reports
+		return nil
+	}
+	return err
 }
 
 // lastCheckpoint returns the ID of the last stored checkpoint that an allocation or its predecessors had written at a
@@ -123,18 +144,18 @@ func lastCheckpoint(snap *state.Snapshot, a *cluster.Allocation, at time.Time) s
 	return ""
 }
 
-// addTags sets tags in a request's body, and returns the keys of the tags that it had.
-func addTags(body object, more ...tag) map[string]bool {
-	had := map[string]bool{}
+// addTags sets tags in a request's body, and returns the tags that it had.
+func addTags(body object, more ...tag) map[string]string {
+	had := map[string]string{}
 	tags, _ := body["tags"].([]any)
 	tags = slices.DeleteFunc(tags, func(t any) bool {
 		fields, _ := t.(object)
 		key, _ := fields["key"].(string)
-		had[key] = true
+		had[key], _ = fields["value"].(string)
 		return tagValue(more, key) != ""
 	})
 	for _, t := range more {
-		tags = append(tags, t)
+		tags = append(tags, object{"key": t.Key, "value": t.Value})
 	}
 	body["tags"] = tags
 	return had
@@ -165,7 +186,7 @@ func (b *Bridge) experiment(ctx context.Context, j *cluster.Job, requested any) 
 	return found.Experiment.ID, err
 }
 
-// runResponse is the part of a response with a run that the bridge reads.
+// runResponse is a response with a run.
 type runResponse struct {
 	Run struct {
 		Info struct {
@@ -175,50 +196,128 @@ type runResponse struct {
 		}
 		Data struct{ Tags []tag }
 	}
+	raw json.RawMessage // the whole response
 }
 
-// runCall makes a call that returns a run. It returns the response both decoded and as it is.
-func (b *Bridge) runCall(
-	ctx context.Context, namespace, method, path string, in object,
-) (run runResponse, raw json.RawMessage, err error) {
-	if err = b.call(ctx, namespace, method, path, in, &raw); err == nil {
-		err = json.Unmarshal(raw, &run)
+// runCall makes a call that returns a run.
+func (b *Bridge) runCall(ctx context.Context, namespace, method, path string, in object) (run runResponse, err error) {
+	if err = b.call(ctx, namespace, method, path, in, &run.raw); err == nil {
+		err = json.Unmarshal(run.raw, &run)
 	}
-	return run, raw, err
+	return run, err
 }
 
-// jobRun returns a job's run. If there is none, or MLflow has lost it, it creates one with the given request. Of the
-// ranks that do so at once, the first to record its run wins, and the others delete theirs.
-func (b *Bridge) jobRun(ctx context.Context, job cluster.JobKey, key string, create object) (json.RawMessage, error) {
+// readRun returns a run, or nil if it is lost or deleted.
+func (b *Bridge) readRun(ctx context.Context, namespace, id string) (*runResponse, error) {
+	got, err := b.runCall(ctx, namespace, http.MethodGet, "runs/get", object{"run_id": id})
+	if hasCode(err, codeMissing) || got.Run.Info.Stage == "deleted" {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &got, nil
+}
+
+// A runRequest is a task's request for a run that is not nested.
+type runRequest struct {
+	job    cluster.JobKey
+	key    string
+	body   object
+	header string // the value of cluster.MLflowRunHeader; "" if the process has opened the job's run before
+}
+
+// purpose returns a hash of what the script has said about a new run: its experiment, name and tags. It leaves out the
+// tags that MLflow's client adds, such as the user and the path of the script.
+func purpose(body object) string {
+	tags := addTags(body)
+	name, _ := body["run_name"].(string)
+	name = cmp.Or(name, tags[tagRunName])
+	maps.DeleteFunc(tags, func(key, _ string) bool { return strings.HasPrefix(key, "mlflow.") || key == tagPurpose })
+	text, _ := json.Marshal([]any{body["experiment_id"], name, tags}) // it was decoded from JSON
+	return fmt.Sprintf("%.8x", sha256.Sum256(text))
+}
+
+// jobRun returns the job's run, or nil if the request is for a run of the script's own. If the job has no run, or
+// MLflow has lost it, it creates one with the request. Of the ranks that do so at once, the first to record its run
+// wins, and the others delete theirs.
+func (b *Bridge) jobRun(ctx context.Context, r runRequest) (*runResponse, error) {
+	wanted := ""
+	switch r.header {
+	case "":
+	case "true":
+		wanted = purpose(r.body)
+	default: // the task only needs another run if its own is lost
+		if got, err := b.readRun(ctx, r.job.Namespace, r.header); got != nil || err != nil {
+			return got, err
+		}
+	}
+
 	const attempts = 3
 	for range attempts {
-		if known := b.cfg.Store.State().Snapshot().OpenMLflowRun(job, key); known != nil {
-			got, raw, err := b.runCall(ctx, job.Namespace, http.MethodGet, "runs/get", object{"run_id": known.RunID})
-			if lost := hasCode(err, codeMissing) || got.Run.Info.Stage == "deleted"; !lost {
-				return raw, err
-			}
-			_, err = b.cfg.Store.Apply(ctx, &state.PutMLflowRun{Run: known, Delete: true})
-			if err != nil && cluster.CodeOf(err) != cluster.CodeNotFound {
-				return nil, err
+		if known := b.cfg.Store.State().Snapshot().OpenMLflowRun(r.job, r.key); known != nil {
+			got, gone, err := b.continueRun(ctx, known, r.header != "", wanted)
+			if !gone || err != nil {
+				return got, err
 			}
 			continue
 		}
+		if r.header == "" {
+			return nil, nil
+		}
 
-		got, raw, err := b.runCall(ctx, job.Namespace, http.MethodPost, "runs/create", create)
+		if wanted != "" {
+			addTags(r.body, tag{tagPurpose, wanted})
+		}
+		got, err := b.runCall(ctx, r.job.Namespace, http.MethodPost, "runs/create", r.body)
 		if err != nil {
 			return nil, err
 		}
-		run := &cluster.MLflowRun{Namespace: job.Namespace, JobID: job.ID, RunID: got.Run.Info.ID, Key: key}
+		run := &cluster.MLflowRun{Namespace: r.job.Namespace, JobID: r.job.ID, RunID: got.Run.Info.ID, Key: r.key}
 		if _, err = b.cfg.Store.Apply(ctx, &state.PutMLflowRun{Run: run}); err == nil {
-			return raw, nil
+			return &got, nil
 		}
 		// A failure leaves an empty run. If the record was committed after all, the next call replaces it.
-		_ = b.call(ctx, job.Namespace, http.MethodPost, "runs/delete", object{"run_id": run.RunID}, nil)
+		_ = b.call(ctx, run.Namespace, http.MethodPost, "runs/delete", object{"run_id": run.RunID}, nil)
 		if cluster.CodeOf(err) != cluster.CodeConflict {
 			return nil, err
 		}
 	}
-	return nil, cluster.Errorf(cluster.CodeUnavailable, "the run of job %q keeps changing: try again", job.ID)
+	return nil, cluster.Errorf(cluster.CodeUnavailable, "the run of job %q keeps changing: try again", r.job.ID)
+}
+
+// continueRun returns the job's run if a process's first request has the same purpose. An unknown purpose, "", matches
+// any other. If the script has instead ended the run and now opens a different one, the first was its own, and gets the
+// status that the script gave it. The result gone reports that the job no longer has this run.
+func (b *Bridge) continueRun(
+	ctx context.Context, known *cluster.MLflowRun, first bool, wanted string,
+) (got *runResponse, gone bool, err error) {
+	if got, err = b.readRun(ctx, known.Namespace, known.RunID); err != nil {
+		return nil, false, err
+	}
+	end := &state.PutMLflowRun{Run: known, Delete: true}
+	if got != nil {
+		had := tagValue(got.Run.Data.Tags, tagPurpose)
+		reported := tagValue(got.Run.Data.Tags, tagReported)
+		same := first && (had == "" || wanted == "" || had == wanted)
+		ended := slices.Contains([]string{runFinished, runFailed, runKilled}, reported)
+		switch {
+		case same && ended:
+			return got, false, b.setReported(ctx, known, runRunning)
+		case same:
+			return got, false, nil
+		case !ended:
+			return nil, false, nil
+		}
+		own := *known
+		own.Status = reported
+		end = &state.PutMLflowRun{Run: &own}
+	}
+
+	if _, err = b.cfg.Store.Apply(ctx, end); cluster.CodeOf(err) == cluster.CodeNotFound {
+		err = nil // another rank was faster
+	}
+	return nil, true, err
 }
 
 // outcome returns the final status of a run, or "" while its job may still log to it.
