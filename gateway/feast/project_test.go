@@ -225,3 +225,13 @@ auth: {type: oidc}`)
 		t.Errorf("a caller without operator:read sees details: %s", text)
 	}
 }
+
+func TestShippedSettingsKeepNewerValues(t *testing.T) {
+	for _, name := range []string{"jobs/platform/feast/stores.yaml", "examples/features/feature_store.yaml"} {
+		text, err := os.ReadFile(rxtest.Path(name))
+		rxtest.Must(t, err)
+		if bytes.Contains(text, []byte("skip_dedup")) {
+			t.Errorf("%s sets skip_dedup, which lets older rows replace newer values", name)
+		}
+	}
+}

@@ -3,6 +3,8 @@
 The registry remembers how far each view is materialized, but not where to. After a promotion or the loss of Redis's
 volume, an incremental run would therefore leave the store empty. A key in Redis tells whether it was ever filled.
 
+Redis keeps a value unless a row is newer. If an operator sets that key to "repair", one run replaces all values.
+
 At a standby site, the script waits for the promotion.
 """
 
@@ -38,12 +40,14 @@ store = FeatureStore("secrets")
 redis = RedisOnlineStore()._get_client(store.config.online_store)
 key = f"rxvision:materialized:{store.project}"
 now = datetime.now(timezone.utc)
+state = redis.get(key)
 
-if redis.get(key) == b"complete":
+if state == b"complete":
     store.materialize_incremental(now)
 else:
-    print("The online store is new or incomplete: materializing all rows.", flush=True)
-    redis.set(key, "started")
+    print("The online store is new, incomplete or to be repaired: materializing all rows.", flush=True)
+    store.config.online_store.skip_dedup = state == b"repair"
+    redis.set(key, "started", nx=True)
     store.materialize(datetime.fromtimestamp(0, timezone.utc), now)
     if not redis.set(key, "complete", xx=True):
         raise SystemExit("The online store was emptied during this run: run the job again.")
