@@ -837,6 +837,10 @@ var (
 		Description string
 		TaggedTime  int64
 	}{})
+	_ = KeptCordon(struct {
+		DeviceID string
+		Order    *DeviceOrder
+	}{})
 	_ = LinkedAlias(struct {
 		Version uint64
 		MLflow  MLflowVersion
@@ -1870,6 +1874,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendJobUI(b, v), true
 	case *JobVersionTag:
 		return appendJobVersionTag(b, v), true
+	case *KeptCordon:
+		return appendKeptCordon(b, v), true
 	case *LinkedAlias:
 		return appendLinkedAlias(b, v), true
 	case *LogConfig:
@@ -2342,6 +2348,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeJobUI(d, v)
 	case *JobVersionTag:
 		decodeJobVersionTag(d, v)
+	case *KeptCordon:
+		decodeKeptCordon(d, v)
 	case *LinkedAlias:
 		decodeLinkedAlias(d, v)
 	case *LogConfig:
@@ -2739,6 +2747,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyJobUI)
 	case *JobVersionTag:
 		return codec.CopyPtr(v, copyJobVersionTag)
+	case *KeptCordon:
+		return codec.CopyPtr(v, copyKeptCordon)
 	case *LinkedAlias:
 		return codec.CopyPtr(v, copyLinkedAlias)
 	case *LogConfig:
@@ -9361,6 +9371,39 @@ func decodeJobVersionTag(d *codec.Decoder, v *JobVersionTag) {
 }
 
 func copyJobVersionTag(v *JobVersionTag) {
+}
+
+func appendKeptCordon(b []byte, v *KeptCordon) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xa8"+"DeviceID"...), v.DeviceID)
+	b = appendDeviceOrder(append(b, "\xa5"+"Order"...), v.Order)
+	return b
+}
+
+var keysOfKeptCordon = []string{
+	"DeviceID",
+	"Order",
+}
+
+func decodeKeptCordon(d *codec.Decoder, v *KeptCordon) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfKeptCordon, &next) {
+		case 0: // DeviceID
+			v.DeviceID = d.Str()
+		case 1: // Order
+			v.Order = codec.DecodePtr(d, decodeDeviceOrder)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyKeptCordon(v *KeptCordon) {
+	v.Order = codec.CopyPtr(v.Order, nil)
 }
 
 func appendLinkedAlias(b []byte, v *LinkedAlias) []byte {

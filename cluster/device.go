@@ -22,6 +22,13 @@ type DeviceOrder struct {
 	HealthDescription string
 }
 
+// KeptCordon is the cordon of a device whose node has been garbage collected or purged. It returns to the record of the
+// next node that reports the device.
+type KeptCordon struct {
+	DeviceID string
+	Order    *DeviceOrder
+}
+
 // cordonOnly reports whether o cordons a healthy device without migrating its allocations.
 func (o *DeviceOrder) cordonOnly() bool { return o.Order == DeviceCordon && !o.Move && o.Healthy }
 

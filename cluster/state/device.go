@@ -7,6 +7,14 @@ import (
 	"github.com/rxvision/rxvision/cluster/internal/sorted"
 )
 
+// TableKeptCordons holds the cordons that have outlived their nodes.
+const TableKeptCordons = "kept_cordons"
+
+var keptCordonTable = &Table{
+	Name: TableKeptCordons, Record: 187, New: func() any { return new(cluster.KeptCordon) },
+	key: func(v any) string { return v.(*cluster.KeptCordon).DeviceID },
+}
+
 // OrderDevice overrides a device's health, or removes the override if Order is nil. DeviceID is the UUID of a GPU or
 // MIG slice.
 type OrderDevice struct {
@@ -58,6 +66,29 @@ func (t *tx) orderDevice(c *OrderDevice) *cluster.Error {
 	applyDeviceOrders(&n)
 	t.putNodeWithDevices(old, &n)
 	return nil
+}
+
+// deleteNode deletes a node's record, but keeps the cordons of its devices.
+func (t *tx) deleteNode(n *cluster.Node) {
+	t.delete(TableNodes, n)
+	for _, id := range sorted.Keys(n.DeviceOrders) {
+		if o := n.DeviceOrders[id]; o.Order == cluster.DeviceCordon && t.stamp.Rules >= fourthRules {
+			t.put(TableKeptCordons, &cluster.KeptCordon{DeviceID: id, Order: o})
+		}
+	}
+}
+
+// restoreCordons moves the kept cordons of a registering node's devices into its record.
+func (t *tx) restoreCordons(n *cluster.Node) {
+	for _, kept := range list[cluster.KeptCordon](t.txn, nil, TableKeptCordons, "id_prefix", "") {
+		if n.Device(kept.DeviceID) == nil {
+			continue
+		}
+		orders := map[string]*cluster.DeviceOrder{kept.DeviceID: kept.Order}
+		maps.Copy(orders, n.DeviceOrders)
+		n.DeviceOrders = orders
+		t.delete(TableKeptCordons, kept)
+	}
 }
 
 // cloneDevices copies r deeply enough that device health can be modified.

@@ -226,3 +226,37 @@ func TestInterruption(t *testing.T) {
 		t.Fatalf("strategy of a node that registered with a notice: %+v", n.DrainStrategy)
 	}
 }
+
+func TestCordonOutlivesNode(t *testing.T) {
+	for name, remove := range map[string]func(id string) Command{
+		"collected": func(id string) Command { return &Reap{Nodes: []string{id}} },
+		"purged":    func(id string) Command { return &DeregisterNode{NodeID: id} },
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := newHarness(t)
+			n := testNode(h.id())
+			gpu := n.NodeResources.Devices[0].Instances[0].ID
+			comeBack := func() *cluster.NodeDevice {
+				h.must(&UpdateNodeStatus{Updates: []NodeStatusUpdate{{NodeID: n.ID, Status: cluster.NodeStatusDown}}})
+				h.must(remove(n.ID))
+				if h.Snapshot().Node(nil, n.ID) != nil {
+					t.Fatal("the node's record still exists")
+				}
+				h.must(&RegisterNode{Node: withDeviceHealth(n, "")})
+				return h.Snapshot().Node(nil, n.ID).Device(gpu)
+			}
+			h.must(&RegisterNode{Node: withDeviceHealth(n, "")})
+
+			order := &cluster.DeviceOrder{Order: cluster.DeviceCordon, Reason: "fan"}
+			h.must(&OrderDevice{NodeID: n.ID, DeviceID: gpu, Order: order})
+			if d := comeBack(); d.Healthy || d.HealthDescription != "cordoned by an operator: fan" {
+				t.Errorf("got %+v, want a cordoned device", d)
+			}
+
+			h.must(&OrderDevice{NodeID: n.ID, DeviceID: gpu})
+			if d := comeBack(); !d.Healthy {
+				t.Errorf("got %+v after an uncordon, want a healthy device", d)
+			}
+		})
+	}
+}

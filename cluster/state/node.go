@@ -127,6 +127,8 @@ func (t *tx) registerNode(c *RegisterNode) *cluster.Error {
 		if n.Interruption != nil {
 			t.interrupt(n, n.Interruption.Reason, n.Interruption.At, nil)
 		}
+		t.restoreCordons(n)
+		applyDeviceOrders(n)
 		t.putNode(n)
 		t.evalSystem([]*cluster.Node{n})
 		return nil
@@ -144,6 +146,7 @@ func (t *tx) registerNode(c *RegisterNode) *cluster.Error {
 	}
 	t.diskEvent(old, n)
 	n.DeviceOrders = old.DeviceOrders
+	t.restoreCordons(n)
 	drained := t.applyInterruption(old, n)
 	applyDeviceOrders(n)
 	t.putNodeWithDevices(old, n)
@@ -388,7 +391,7 @@ func (t *tx) deregisterNode(c *DeregisterNode) *cluster.Error {
 	if n == nil {
 		return cluster.Errorf(cluster.CodeNotFound, "node not found")
 	}
-	t.delete(TableNodes, n)
+	t.deleteNode(n)
 	t.unenroll(n.ID)
 	t.evalNode(n, cluster.TriggerNodeUpdate)
 	return nil

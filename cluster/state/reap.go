@@ -63,7 +63,7 @@ func (t *tx) reap(c *Reap) {
 		case n == nil: // enrolled but never registered
 			t.absent(id)
 		case n.Status == cluster.NodeStatusDown && len(t.AllocsHolding(nil, id)) == 0:
-			t.delete(TableNodes, n)
+			t.deleteNode(n)
 			t.absent(id)
 		}
 	}

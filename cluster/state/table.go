@@ -278,6 +278,7 @@ var Tables = []*Table{
 	aclTokenTable,
 	introTokenTable,
 	enrollmentTable,
+	keptCordonTable,
 	{
 		Name: TableServers, Record: 203, New: func() any { return new(cluster.Server) },
 		key: func(v any) string { return v.(*cluster.Server).ID },
