@@ -111,5 +111,5 @@ func TestModelLargerThanCache(t *testing.T) {
 	task := shell("t", "true")
 	task.Model = s.folder(map[string]string{"a": strings.Repeat("a", 600), "b": strings.Repeat("b", 600)})
 	s.run(service(t, task))
-	s.waitEvent(t, allocID, "t", "Failed Artifact Download", "cache holds 1000: raise the agent's --artifact-cache-bytes")
+	s.waitEvent(t, allocID, "t", "Failed Artifact Download", "it may use 750 of the node's cache")
 }

@@ -91,6 +91,7 @@ type State struct {
 	Digest   string `json:",omitempty"` // onnx: the artifact in use
 	Size     int64  `json:",omitempty"`
 	Manifest bool   `json:",omitempty"` // onnx: the artifact is a manifest
+	Tenant   string `json:",omitempty"` // onnx: the namespace whose share of the cache it uses
 	Address  string `json:",omitempty"` // host:port of the model's worker or proxy
 	TLS      bool   `json:",omitempty"` // the worker or proxy uses TLS
 	IP       string `json:",omitempty"` // containers: the address on the engine's network

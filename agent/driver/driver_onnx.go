@@ -108,7 +108,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 		return nil, errors.New("the task has no registered model")
 	}
 	c.notice("Fetching model %s version %d", m.Name, m.Version)
-	files, release, err := o.d.fetchModel(ctx, m)
+	files, release, err := o.d.fetchModel(ctx, m, c.Alloc.Namespace)
 	if err != nil {
 		return nil, transient{fmt.Errorf("model %s version %d: %w", m.Name, m.Version, err)}
 	}
@@ -169,6 +169,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	s.Digest = m.Digest
 	s.Size = m.Size
 	s.Manifest = m.Manifest
+	s.Tenant = c.Alloc.Namespace
 	s.Address = address
 	s.TLS = tls != nil
 	p, err := startProcess(o.d.startWorker, spec, s, c.Save, release)
@@ -236,7 +237,8 @@ func (o *onnx) Recover(_ context.Context, s State) (Handle, error) {
 		return handle(p, err)
 	}
 	p.wg.Go(func() {
-		_, release, err := o.d.fetchModel(ctx, &cluster.ModelRef{Digest: s.Digest, Size: s.Size, Manifest: s.Manifest})
+		m := &cluster.ModelRef{Digest: s.Digest, Size: s.Size, Manifest: s.Manifest}
+		_, release, err := o.d.fetchModel(ctx, m, s.Tenant)
 		if err != nil {
 			release = func() {} // the worker has already loaded the model
 		}
@@ -363,7 +365,7 @@ func (d *Drivers) CheckModel(ctx context.Context, m *cluster.ModelRef) (*cluster
 	if err := d.mayServe(); err != nil {
 		return nil, cluster.Errorf(cluster.CodeUnavailable, "the model was not checked: %v", err)
 	}
-	files, release, err := d.fetchModel(ctx, m)
+	files, release, err := d.fetchModel(ctx, m, "")
 	if err != nil {
 		return nil, cluster.Errorf(cluster.CodeUnavailable, "fetch model for check: %v", err)
 	}

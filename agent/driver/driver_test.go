@@ -813,7 +813,7 @@ func TestCheckModelIsIsolated(t *testing.T) {
 		t.Skip("this host cannot isolate: " + n.host.IsolateReason + " (run the tests as root)")
 	}
 	neighbor := n.model("of another tenant")
-	if _, release, err := n.Drivers.fetchModel(t.Context(), neighbor); err != nil {
+	if _, release, err := n.Drivers.fetchModel(t.Context(), neighbor, ""); err != nil {
 		t.Fatal(err)
 	} else {
 		defer release()

@@ -84,6 +84,7 @@ type Drivers struct {
 	byName map[string]Driver
 	spares spares
 	mounts modelMounts
+	shares cacheShares
 
 	providers  providers
 	containers map[string]*containerDriver

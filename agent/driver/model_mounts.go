@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -28,9 +29,10 @@ const modelProgress = 30 * time.Second
 
 // Names in the directory of a task's model, DATA/models/ALLOC.TASK.
 const (
-	pinsFile = "digests"       // the files in use, for the next agent
-	gateDir  = "private"       // only the task's user can enter it
-	filesDir = "private/model" // hard links into the cache
+	pinsFile  = "digests"       // the files in use, for the next agent
+	ownerFile = "namespace"     // whose share of the cache they use
+	gateDir   = "private"       // only the task's user can enter it
+	filesDir  = "private/model" // hard links into the cache
 )
 
 // modelMounts tracks the models that tasks have in a directory.
@@ -55,19 +57,30 @@ func (d *Drivers) openModelMounts() {
 	entries, _ := os.ReadDir(m.root) // it may not exist
 	for _, e := range entries {
 		text, _ := os.ReadFile(filepath.Join(m.root, e.Name(), pinsFile)) // missing until the model is complete
-		d.pinModel(e.Name(), strings.Fields(string(text)))
+		namespace, _ := os.ReadFile(filepath.Join(m.root, e.Name(), ownerFile))
+		sizes := map[string]int64{}
+		for digest := range strings.FieldsSeq(string(text)) {
+			sum, _ := blob.ParseDigest(digest) // an invalid one has no size, and pins nothing
+			sizes[digest] = d.opts.Cache.Present(sum)
+		}
+		_ = d.pinModel(e.Name(), string(namespace), sizes, math.MaxInt64) // cannot fail without a limit
 	}
 }
 
-// pinModel replaces the files that a task keeps in the cache.
-func (d *Drivers) pinModel(key string, digests []string) {
-	unpin := d.opts.Cache.Pin(digests)
+// pinModel replaces the files that a task keeps in the cache. It fails if they exceed the namespace's share.
+func (d *Drivers) pinModel(key, namespace string, sizes map[string]int64, cacheBytes int64) error {
+	unclaim, err := d.shares.claim(namespace, sizes, cacheBytes)
+	if err != nil {
+		return err
+	}
+	unpin := d.opts.Cache.Pin(slices.Collect(maps.Keys(sizes)))
 	d.mounts.mu.Lock()
 	defer d.mounts.mu.Unlock()
 	if previous := d.mounts.unpin[key]; previous != nil {
 		previous()
 	}
-	d.mounts.unpin[key] = unpin
+	d.mounts.unpin[key] = releases{unpin, unclaim}.call
+	return nil
 }
 
 // MountModel fetches the task's model and adds it to c, read-only, at the path in RXVISION_MODEL_DIR. A folder of
@@ -85,16 +98,12 @@ func (d *Drivers) MountModel(ctx context.Context, c *Config, progress func(text 
 	}
 	defer release()
 
-	sizes := map[string]int64{ref.Digest: ref.Size}
-	for _, f := range files {
-		sizes[f.Digest] = f.Size
-	}
-	digests := slices.Collect(maps.Keys(sizes))
-	d.pinModel(key, digests) // or fetching one file could evict another
-	stop, err := d.watchFetch(ctx, ref, sizes, progress)
-	if err != nil {
+	// Pin all files first, or fetching one could evict another.
+	sizes := fileSizes(ref, files)
+	if err := d.pinModel(key, c.Alloc.Namespace, sizes, d.opts.Cache.Limit()); err != nil {
 		return err
 	}
+	stop := d.watchFetch(ctx, ref, sizes, progress)
 	paths, releaseFiles, err := d.fetchFiles(ctx, files)
 	stop()
 	if err != nil {
@@ -103,7 +112,7 @@ func (d *Drivers) MountModel(ctx context.Context, c *Config, progress func(text 
 	defer releaseFiles()
 
 	dir := filepath.Join(d.mounts.root, key)
-	if err := buildModelDir(dir, paths, digests, c); err != nil {
+	if err := buildModelDir(dir, paths, slices.Collect(maps.Keys(sizes)), c); err != nil {
 		return err
 	}
 	d.mounts.cached.Put(ref.Digest, sizes)
@@ -120,20 +129,11 @@ func (d *Drivers) MountModel(ctx context.Context, c *Config, progress func(text 
 	return nil
 }
 
-// watchFetch reports how much of a model the node has, now and then periodically until stop is called. It fails if the
-// model can never fit.
+// watchFetch reports how much of a model the node has, now and then periodically until stop is called.
 func (d *Drivers) watchFetch(
 	ctx context.Context, ref *cluster.ModelRef, sizes map[string]int64, progress func(string),
-) (stop func(), err error) {
-	var total int64
-	for _, size := range sizes {
-		total += size
-	}
-	if limit := d.opts.Cache.Limit(); total > limit {
-		return nil, fmt.Errorf("it has %d bytes, but the node's cache holds %d: raise the agent's --artifact-cache-bytes",
-			total, limit)
-	}
-
+) (stop func()) {
+	total := totalSize(sizes)
 	report := func() {
 		var present int64
 		for digest := range sizes {
@@ -159,7 +159,7 @@ func (d *Drivers) watchFetch(
 	return func() {
 		cancel()
 		wg.Wait()
-	}, nil
+	}
 }
 
 // buildModelDir creates the directory of a task's model anew.
@@ -177,7 +177,8 @@ func buildModelDir(dir string, paths modelFiles, digests []string, c *Config) er
 		}
 		return os.Chmod(name, 0o755) // the task may run as any user
 	})
-	err = errors.Join(err, os.WriteFile(filepath.Join(dir, pinsFile), []byte(strings.Join(digests, "\n")), 0o600))
+	err = errors.Join(err, os.WriteFile(filepath.Join(dir, ownerFile), []byte(c.Alloc.Namespace), 0o600),
+		os.WriteFile(filepath.Join(dir, pinsFile), []byte(strings.Join(digests, "\n")), 0o600))
 	if err != nil || c.Task.Driver != DriverRawExec {
 		return err
 	}

@@ -23,14 +23,32 @@ import (
 type modelFiles map[string]string
 
 // fetchModel fetches a model and its dependencies into the cache. They stay pinned until the returned function is
-// called.
-func (d *Drivers) fetchModel(ctx context.Context, m *cluster.ModelRef) (files modelFiles, release func(), err error) {
+// called. They count against the share of the namespace, unless that is "".
+func (d *Drivers) fetchModel(ctx context.Context, m *cluster.ModelRef, namespace string) (modelFiles, func(), error) {
 	list, releaseManifests, err := d.listModel(ctx, m)
 	if err != nil {
 		return nil, nil, err
 	}
 	defer releaseManifests()
-	return d.fetchFiles(ctx, list)
+	unclaim, err := d.shares.claim(namespace, fileSizes(m, list), d.opts.Cache.Limit())
+	if err != nil {
+		return nil, nil, err
+	}
+	files, unpin, err := d.fetchFiles(ctx, list)
+	if err != nil {
+		unclaim()
+		return nil, nil, err
+	}
+	return files, releases{unpin, unclaim}.call, nil
+}
+
+// fileSizes returns the sizes of a model's artifact and files, by digest.
+func fileSizes(m *cluster.ModelRef, files []cluster.ModelFile) map[string]int64 {
+	sizes := map[string]int64{m.Digest: m.Size}
+	for _, f := range files {
+		sizes[f.Digest] = f.Size
+	}
+	return sizes
 }
 
 // releases collects the functions that unpin artifacts.
@@ -47,6 +65,9 @@ func (all releases) call() {
 func (d *Drivers) listModel(
 	ctx context.Context, m *cluster.ModelRef,
 ) (files []cluster.ModelFile, release func(), err error) {
+	if d.opts.Cache == nil {
+		return nil, nil, errors.New("this node has no artifact cache")
+	}
 	var held releases
 	defer func() {
 		if err != nil {
@@ -170,9 +191,6 @@ const (
 
 // artifact fetches an artifact into the cache. The artifact stays pinned until the returned function is called.
 func (d *Drivers) artifact(ctx context.Context, digest string, size int64) (path string, release func(), err error) {
-	if d.opts.Cache == nil {
-		return "", nil, errors.New("this node has no artifact cache")
-	}
 	sum, err := blob.ParseDigest(digest)
 	if err != nil {
 		return "", nil, err
