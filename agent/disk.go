@@ -48,7 +48,7 @@ func (w *diskWatcher) watchSpace(ctx context.Context) {
 	tick := time.NewTicker(spacePollInterval)
 	defer tick.Stop()
 	for {
-		w.checkSpace()
+		w.checkSpace(ctx)
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -59,10 +59,10 @@ func (w *diskWatcher) watchSpace(ctx context.Context) {
 
 // checkSpace frees space when the disk is nearly full. If it cannot free enough, the node reports low disk space and
 // receives no new allocations until the disk recovers.
-func (w *diskWatcher) checkSpace() {
+func (w *diskWatcher) checkSpace(ctx context.Context) {
 	wasLow := w.node.LowDisk() != ""
 	low, missing := w.shortage(wasLow)
-	if missing > 0 && w.freeSpace(missing) {
+	if missing > 0 && w.freeSpace(ctx, missing) {
 		low, _ = w.shortage(wasLow)
 	}
 	if (low != "") == wasLow {
@@ -101,7 +101,7 @@ func (w *diskWatcher) shortage(wasLow bool) (text string, missing int64) {
 
 // freeSpace tries to free the given number of bytes. It removes unused models, and then the files of finished
 // allocations, oldest first. It reports whether it removed anything.
-func (w *diskWatcher) freeSpace(bytes int64) bool {
+func (w *diskWatcher) freeSpace(ctx context.Context, bytes int64) bool {
 	freed, err := w.cache.Shrink(bytes)
 	if err != nil {
 		w.log.Warn("cannot remove unused models", "error", err)
@@ -112,11 +112,14 @@ func (w *diskWatcher) freeSpace(bytes int64) bool {
 	removed := freed > 0
 	for _, r := range w.allocs.Collectable() {
 		log := w.log.With("alloc", r.ID(), "job", r.Desired().JobID)
-		if err := r.Collect(); err != nil {
-			log.Warn("cannot remove the directory of a finished allocation", "error", err)
+		hadFiles, err := r.FreeSpace(ctx)
+		if err != nil {
+			log.Warn("cannot remove the files of a finished allocation", "error", err)
+		}
+		if err != nil || !hadFiles {
 			continue
 		}
-		log.Info("removed the directory of a finished allocation because the disk is nearly full")
+		log.Info("removed the files of a finished allocation because the disk is nearly full")
 		removed = true
 		if _, missing := w.shortage(true); missing == 0 {
 			return true

@@ -89,7 +89,7 @@ func TestFullDisk(t *testing.T) {
 		return func() bool { return s.node != nil && (s.node.Attributes[cluster.AttrLowDisk] != "") == want }
 	}
 	s.wait(t, "a node with free disk space", low(false))
-	run("filler", `cat /dev/zero > local/f; exec sleep 600`)
+	run("filler", `trap "echo last words; exit" INT TERM; cat /dev/zero > local/f; while :; do sleep 0.1; done`)
 	s.wait(t, "the node to report a full disk", low(true))
 	run("next", `exec sleep 600`)
 	got := s.waitStatus(t, "next", cluster.AllocClientFailed)
@@ -104,8 +104,11 @@ func TestFullDisk(t *testing.T) {
 	// The node still accepts a stop request, and then removes the allocation's files to free space.
 	s.edit("filler", func(alloc *cluster.Allocation) { alloc.DesiredStatus = cluster.AllocDesiredStop })
 	s.wait(t, "free disk space", low(false))
-	if _, err := os.Stat(filepath.Join(a.allocRoot, "filler")); !errors.Is(err, os.ErrNotExist) {
+	if _, err := os.Stat(filepath.Join(a.allocRoot, "filler", "t")); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the files that filled the disk were not removed: %v", err)
+	}
+	if log, err := os.ReadFile(filepath.Join(a.allocRoot, "filler/alloc/logs/t.stdout.0")); string(log) != "last words\n" {
+		t.Errorf("got the log %q, %v; want the task's last words", log, err)
 	}
 	run("last", `exec sleep 600`)
 	s.waitStatus(t, "last", cluster.AllocClientRunning)

@@ -34,6 +34,32 @@ func (a AllocDir) Logs() string { return filepath.Join(a.Shared(), logsName) }
 // OpenLogs opens the log directory. Its contents are untrusted, because tasks can write to it.
 func (a AllocDir) OpenLogs() (*taskfs.Dir, error) { return taskfs.OpenBelow(string(a), a.Logs()) }
 
+// RemoveAllButLogs removes everything except the log directory. All tasks must have stopped.
+func (a AllocDir) RemoveAllButLogs() error {
+	a.UnmountSecrets()
+	return errors.Join(a.removeAllBut(string(a), sharedName), a.removeAllBut(a.Shared(), logsName))
+}
+
+func (a AllocDir) removeAllBut(path, keep string) error {
+	dir, err := taskfs.OpenBelow(string(a), path)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	for {
+		const batch = 1024
+		names, err := dir.Names(batch)
+		for _, name := range names {
+			if name != keep {
+				err = errors.Join(err, dir.RemoveAll(name))
+			}
+		}
+		if err != nil || len(names) < batch {
+			return err
+		}
+	}
+}
+
 // Hosts returns the file that the containers in the group's network share as /etc/hosts.
 func (a AllocDir) Hosts() string { return filepath.Join(string(a), hostsName) }
 

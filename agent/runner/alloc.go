@@ -40,6 +40,8 @@ type Alloc struct {
 	local *store.Alloc
 	tasks map[string]*taskRunner
 	ended bool
+	// onlyLogs is set once FreeSpace has removed the other files.
+	onlyLogs bool
 
 	changed  chan struct{} // wakes the run loop after a state change; capacity 1
 	stop     chan struct{} // closed when the allocation must stop

@@ -1,10 +1,18 @@
 package runner
 
 import (
+	"context"
 	"errors"
+	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// Limits on the logs that a finished allocation keeps while the disk is nearly full.
+const (
+	logGrace    = time.Hour
+	maxKeptLogs = 256 << 20 // bytes; more than a task's logs take by default
 )
 
 // Dir returns the allocation's directory.
@@ -90,6 +98,31 @@ func (r *Alloc) Collect() error {
 		err = errors.Join(err, r.env.Store.SaveLocal(r.id, r.local))
 	}
 	return err
+}
+
+// FreeSpace removes the files of a finished allocation, and reports whether there were any. It keeps the logs for
+// logGrace, because they may tell why the disk is full, unless they exceed maxKeptLogs.
+func (r *Alloc) FreeSpace(ctx context.Context) (removed bool, err error) {
+	if time.Since(r.finishedAt().Std()) > logGrace {
+		return true, r.Collect()
+	}
+	r.mu.Lock()
+	if r.onlyLogs {
+		r.mu.Unlock()
+		return false, nil
+	}
+	r.onlyLogs = true
+	r.local.DataGone = true // as in Collect
+	if !r.local.Gone {
+		err = r.env.Store.SaveLocal(r.id, r.local)
+	}
+	r.mu.Unlock()
+
+	err = errors.Join(err, r.dir.RemoveAllButLogs())
+	if left, usageErr := r.diskUsage(ctx); left > maxKeptLogs || errors.Is(usageErr, taskfs.ErrTooDeep) {
+		return true, r.Collect()
+	}
+	return true, err
 }
 
 // Collected reports whether the allocation's directories have been removed.

@@ -25,9 +25,13 @@ var ErrNotStarted = errors.New("nothing was started")
 //   - locked and empty: a start is in progress;
 //   - locked and not empty: the tree is running;
 //   - unlocked: the tree has exited.
+//
+// If the disk has no room for the status file, the supervisor adds the exit status as a second line. The space for
+// that line is allocated at the start.
 const (
 	identitySuffix = ".id"
 	identityLimit  = 64 << 10
+	statusReserve  = 512 // bytes; enough for any ExitStatus
 	findPoll       = 5 * time.Millisecond
 )
 
@@ -65,7 +69,21 @@ func (id Identity) save(fd int) error {
 	if err != nil {
 		return fmt.Errorf("save identity: %w", err)
 	}
+	_ = unix.Fallocate(fd, unix.FALLOC_FL_KEEP_SIZE, 0, int64(len(b))+statusReserve) // it rarely needs another block
 	return nil
+}
+
+// appendTo adds the exit status to the identity file, which is open as fd.
+func (s ExitStatus) appendTo(fd int) error {
+	b, err := json.Marshal(s)
+	if err != nil {
+		return err
+	}
+	end, err := unix.Seek(fd, 0, io.SeekEnd)
+	if err == nil {
+		_, err = unix.Pwrite(fd, append(b, '\n'), end)
+	}
+	return errors.Join(err, unix.Fsync(fd))
 }
 
 // Started returns the status file paths of all commands started in dir, whether running or exited.
@@ -106,9 +124,9 @@ func Find(ctx context.Context, statusFile string) (Identity, error) {
 		if err != nil {
 			return Identity{}, fmt.Errorf("find process: %w", err)
 		}
-		if bytes.HasSuffix(b, []byte("\n")) {
+		if line, _, complete := bytes.Cut(b, []byte("\n")); complete {
 			var id Identity
-			if err := json.Unmarshal(b, &id); err != nil {
+			if err := json.Unmarshal(line, &id); err != nil {
 				return Identity{}, fmt.Errorf("identity file of %s: %w", statusFile, err)
 			}
 			return id, nil

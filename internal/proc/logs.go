@@ -8,25 +8,31 @@ import (
 	"slices"
 	"strconv"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
 // maxSkipped limits the names that one rotation skips because a command has taken them.
 const maxSkipped = 100_000
 
+// logReserve is the disk space that a log holds beyond its end, in bytes. It is renewed when half of it is used.
+const logReserve = 256 << 10
+
 // rotator writes a LogFiles series. It writes only to regular files and never follows links, because an earlier command
 // may have planted links or special files in the directory. It ignores other users' files, and skips their names.
 //
-// Logging must never stop a task, so Write never fails and blocks only on file I/O. If the disk is full, Write drops
-// the output. It logs the number of dropped bytes once writing succeeds again.
+// Logging must never stop a task, so Write never fails and blocks only on file I/O. If the disk is full, Write uses up
+// the reserve, and then drops the output. It logs the number of dropped bytes once writing succeeds again.
 type rotator struct {
 	LogFiles
-	dir     *taskfs.Dir
-	file    *os.File
-	index   int
-	size    int64
-	dropped int64
-	cause   error
+	dir      *taskfs.Dir
+	file     *os.File
+	index    int
+	size     int64
+	reserved int64 // offset up to which the file's space is allocated
+	dropped  int64
+	cause    error
 }
 
 func openRotator(l LogFiles) (*rotator, error) {
@@ -78,7 +84,7 @@ func (r *rotator) open() error {
 		return fmt.Errorf("log: %w", err)
 	}
 	if r.file != nil {
-		r.file.Close()
+		_ = r.closeFile() // its output has been written or counted as dropped
 	}
 	r.file = f
 	r.size = fi.Size()
@@ -117,6 +123,7 @@ func (r *rotator) Write(p []byte) (int, error) {
 			}
 			continue
 		}
+		r.reserve()
 		r.append(p[:n])
 		p = p[n:]
 	}
@@ -147,4 +154,24 @@ func (r *rotator) drop(n int, err error) {
 	r.cause = err
 }
 
-func (r *rotator) Close() error { return errors.Join(r.file.Close(), r.dir.Close()) }
+// reserve allocates space for the next output, so that a task's last words survive a disk that fills up meanwhile.
+func (r *rotator) reserve() {
+	if r.reserved-r.size >= logReserve/2 {
+		return
+	}
+	err := withFD(r.file, func(fd int) error { return unix.Fallocate(fd, unix.FALLOC_FL_KEEP_SIZE, r.size, logReserve) })
+	if !errors.Is(err, unix.ENOSPC) { // after any other error, trying again with each write would not help
+		r.reserved = r.size + logReserve
+	}
+}
+
+// closeFile frees the unused reserve, and closes the current file.
+func (r *rotator) closeFile() error {
+	if info, err := r.file.Stat(); err == nil && r.reserved > 0 {
+		_ = r.file.Truncate(info.Size()) // a failure only wastes space
+	}
+	r.reserved = 0
+	return r.file.Close()
+}
+
+func (r *rotator) Close() error { return errors.Join(r.closeFile(), r.dir.Close()) }

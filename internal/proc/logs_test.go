@@ -183,3 +183,24 @@ func TestLogsIgnoreOtherUsersFiles(t *testing.T) {
 }
 
 func pathOf(r *rotator, i int) string { return filepath.Join(r.Dir, r.name(i)) }
+
+func TestExitOnFullDisk(t *testing.T) {
+	rxtest.Require(t, rxtest.Root)
+	spec := sh(t, `cat /dev/zero >filler; echo last words; exit 3`)
+	rxtest.Must(t, unix.Mount("tmpfs", spec.Dir, "tmpfs", 0, "size=2m"))
+	t.Cleanup(func() { rxtest.Must(t, unix.Unmount(spec.Dir, unix.MNT_DETACH)) })
+
+	st, out := mustRun(t, spec)
+	if st.Code != 3 {
+		t.Errorf("got %v, want exit code 3", st)
+	}
+	if out != "last words\n" {
+		t.Errorf("got the log %q, want the last words", out)
+	}
+
+	id, err := Find(t.Context(), spec.StatusFile)
+	rxtest.Must(t, err)
+	if st, err := Collect(id); st.Code != 3 {
+		t.Errorf("the next agent got %v, %v; want exit code 3", st, err)
+	}
+}

@@ -391,7 +391,7 @@ func (s *shim) supervise() int {
 	}
 	within(reapTimeout, s.killOrphans)
 	within(drainTimeout, s.logs.Wait)
-	if err := WriteJSON(s.spec.StatusFile, status); err != nil {
+	if WriteJSON(s.spec.StatusFile, status) != nil && status.appendTo(fdIdentity) != nil {
 		return 1 // waiters will report the status as Lost
 	}
 	return 0

@@ -37,6 +37,7 @@ func openLogFiles(l LogFiles) (io.WriteCloser, error) {
 	if err != nil {
 		return nil, err
 	}
+	log.reserve()
 	if l.Spool.Dir == "" {
 		return log, nil
 	}

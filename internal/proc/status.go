@@ -1,6 +1,7 @@
 package proc
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -82,9 +83,15 @@ func WriteJSON(path string, value any) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// readStatus reads the supervisor's status file. A missing file yields a Lost status.
+// readStatus reads the supervisor's status file, or else its identity file. Without a status, the result is Lost.
 func readStatus(path string) (ExitStatus, error) {
 	b, err := os.ReadFile(path)
+	if errors.Is(err, os.ErrNotExist) {
+		lines, _ := os.ReadFile(path + identitySuffix) // if it is unreadable, the status is lost
+		if _, b, _ = bytes.Cut(lines, []byte("\n")); bytes.HasSuffix(b, []byte("\n")) {
+			err = nil
+		}
+	}
 	if errors.Is(err, os.ErrNotExist) {
 		return ExitStatus{Code: -1, Lost: true, Finished: time.Now()}, nil
 	}
