@@ -204,8 +204,8 @@ func (s *Service) putPack(
 	if !ok || id == name || err != nil || len(data) > checkpoint.PackBytes {
 		return cluster.Errorf(cluster.CodeInvalid, "%.40q is not a pack", name)
 	}
-	if disk := g.EphemeralDisk; disk != nil && number > disk.SizeMB { // two packs in a row hold more than 2 MiB
-		return cluster.Errorf(cluster.CodeTooLarge, "it is larger than the ephemeral_disk of %d MiB", disk.SizeMB)
+	if limit := g.DiskLimit() >> 20; int64(number) > limit { // two packs in a row hold more than 2 MiB
+		return cluster.Errorf(cluster.CodeTooLarge, "it is larger than the ephemeral_disk of %d MiB", limit)
 	}
 	return s.create(ctx, key, name, data)
 }
