@@ -305,3 +305,22 @@ func TestBboltLogIsRefused(t *testing.T) {
 		}
 	}
 }
+
+// A full disk can keep the next segment from being created. The log is then intact, and must stay readable.
+func TestReplayWithoutTheNextSegment(t *testing.T) {
+	const size = 64 << 10
+	dir := t.TempDir()
+	rxtest.Must(t, createStable(dir, nil))
+	d, err := openOffline(dir, size, false)
+	rxtest.Must(t, err)
+	rxtest.Must(t, d.entries.StoreLogs([]*raft.Log{{Index: 1, Data: make([]byte, size)}}))
+	var names []string
+	rxtest.Await(t, "the next segment", func() bool {
+		names, err = Files(dir)
+		return err == nil && len(names) == 2
+	})
+	rxtest.Must(t, d.Close())
+	rxtest.Must(t, os.Remove(filepath.Join(dir, names[1])))
+
+	rxtest.Must(t, Replay(dir, 1, 1, func(*raft.Log) error { return nil }))
+}
