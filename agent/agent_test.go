@@ -958,7 +958,11 @@ func TestGarbageCollection(t *testing.T) {
 		s.waitStatus(t, alloc.ID, cluster.AllocClientComplete)
 		rxtest.Await(t, "the allocation to finish", func() bool { return a.allocs.Get(alloc.ID).Ended() })
 	}
-	a.allocs.CollectGarbage()
+	a.allocs.CollectGarbage(time.Now().Add(-time.Hour))
+	if left, err := os.ReadDir(a.allocRoot); len(left) != 3 {
+		t.Errorf("directories during the grace period: got %v (%v), want all three", left, err)
+	}
+	a.allocs.CollectGarbage(time.Now())
 	left, err := os.ReadDir(a.allocRoot)
 	if err != nil || len(left) != 1 || !strings.HasPrefix(left[0].Name(), "00000002") {
 		t.Errorf("remaining directories: got %v (%v), want only the newest", left, err)

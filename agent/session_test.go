@@ -218,7 +218,7 @@ func TestFilesOutlastLostState(t *testing.T) {
 			t.Errorf("found the files %q (error %v), want %d", found, err, count)
 		}
 	}
-	a.allocs.CollectGarbage()
+	a.allocs.CollectGarbage(time.Now())
 	want(1)
 	a.allocs.CollectUnclaimed(time.Now())
 	want(0)

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -90,7 +91,7 @@ func TestStickyDisk(t *testing.T) {
 	run("other", "")
 	s.waitStatus(t, "other", cluster.AllocClientRunning)
 	stop("other")
-	a.allocs.CollectGarbage()
+	a.allocs.CollectGarbage(time.Now())
 	s.run(j, last)
 	waitLog(t, s, "t", "xx\nxx\nx\n")
 }

@@ -56,6 +56,7 @@ func (c *Client) SearchLogs(ctx context.Context, s LogSearch, handle func(apityp
 // TaskLog selects the output of a task.
 type TaskLog struct {
 	AllocID, Task string
+	JobID         string // only for StoredTaskLog
 	Stream        string // "stdout" or "stderr"
 	Last          int64  // bytes from the end; 0 means the whole log
 	Follow        bool   // continue until the task ends

@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/server/checkpoints"
 	"github.com/rxvision/rxvision/server/cost"
 	"github.com/rxvision/rxvision/server/fleet"
+	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/mlflow"
 	"github.com/rxvision/rxvision/server/ownership"
@@ -43,6 +44,7 @@ type active struct {
 	checkpointData *blob.Objects
 	receipts       *blob.Objects // of uploaded model files; nil if there is no artifact store
 	claims         *blob.Objects // of the state that owns the artifact store; nil if there is none
+	historyData    *blob.Objects // of finished jobs; nil if there is no artifact store
 
 	// assemble sets the following fields.
 	owner   *ownership.Guard // nil if there is no artifact store
@@ -53,6 +55,7 @@ type active struct {
 	sched   *scheduler.Scheduler
 	meter   *cost.Meter
 	mlflow  *mlflow.Bridge     // nil if the region has no MLflow
+	history *history.Service   // nil if there is no artifact store
 	models  *registry.Registry // nil if there is no artifact store
 }
 
@@ -79,6 +82,10 @@ func (s *instance) serveActive(ctx context.Context, store *raftstore.Store) (err
 			return fmt.Errorf("--blobs: open the record of the store's owner: %w", err)
 		}
 		defer func() { err = errors.Join(err, a.claims.Close()) }()
+		if a.historyData, err = a.blobs.Sub(ctx, "history"); err != nil {
+			return fmt.Errorf("--blobs: open the history of jobs: %w", err)
+		}
+		defer func() { err = errors.Join(err, a.historyData.Close()) }()
 	}
 	if a.archives, err = s.openArchiveBucket(ctx); err != nil {
 		return err
@@ -120,6 +127,7 @@ func (a *active) assemble() (err error) {
 	if a.blobs != nil {
 		a.models = a.newRegistry()
 		artifacts.Blobs = a.models
+		a.history = a.newHistory()
 	}
 
 	a.mlflow = a.newBridge()
@@ -196,6 +204,7 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	g.Go(func() error { return api.KeepEvents(ctx, a.store) })
 	if a.blobs != nil {
 		g.Go(func() error { return a.owner.Run(ctx) })
+		g.Go(func() error { return a.history.Run(ctx) })
 		g.Go(func() error { return sweep(ctx, a.store, a.models, a.log) })
 	}
 	if a.archives != nil {
@@ -342,6 +351,8 @@ func (a *active) apiConfig(stop func()) api.Config {
 	if a.blobs != nil {
 		conf.BlobOwner = a.owner
 		conf.Models = a.models
+		conf.History = a.history
+		conf.Collector = recordingCollector{a}
 	}
 	if a.shipper != nil {
 		conf.Recovery = recoveryAPI{a.shipper, a.backup.Keys(), a.keeper, a.conf}

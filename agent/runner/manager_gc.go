@@ -10,15 +10,21 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// gcInterval is how often garbage collection runs.
-const gcInterval = time.Minute
+const (
+	// gcInterval is how often garbage collection runs.
+	gcInterval = time.Minute
+	// logGrace is how long the servers have to copy the logs of a finished allocation to the history of jobs.
+	logGrace = 10 * time.Minute
+	// graceFactor limits the directories that are kept during logGrace, as a multiple of Config.KeepAllocs.
+	graceFactor = 20
+)
 
 // RunGC calls CollectGarbage periodically until ctx is canceled.
 func (m *Manager) RunGC(ctx context.Context) {
 	tick := time.NewTicker(gcInterval)
 	defer tick.Stop()
 	for {
-		m.CollectGarbage()
+		m.CollectGarbage(time.Now().Add(-logGrace))
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -27,13 +33,16 @@ func (m *Manager) RunGC(ctx context.Context) {
 	}
 }
 
-// CollectGarbage removes the directories of finished allocations, except for the newest Config.KeepAllocs. An
-// allocation with a sticky disk keeps its directories until a replacement has taken over the data or the servers delete
-// the allocation.
-func (m *Manager) CollectGarbage() {
+// CollectGarbage removes the directories of finished allocations, except for the newest Config.KeepAllocs and
+// those that finished after the given time. An allocation with a sticky disk keeps its directories until a replacement
+// has taken over the data or the servers delete the allocation.
+func (m *Manager) CollectGarbage(recent time.Time) {
 	m.CollectUnclaimed(time.Now().Add(-unclaimedRetention))
 	ended := slices.DeleteFunc(m.Collectable(), (*Alloc).awaitsReplacement)
-	for _, r := range ended[:max(0, len(ended)-m.env.KeepAllocs)] {
+	for i, r := range ended[:max(0, len(ended)-m.env.KeepAllocs)] {
+		if r.finishedAt().Std().After(recent) && len(ended)-i <= graceFactor*m.env.KeepAllocs {
+			return
+		}
 		if err := r.Collect(); err != nil {
 			r.log.Warn("cannot remove the directory of a finished allocation", "error", err)
 			continue

@@ -25,7 +25,7 @@ import (
 func newJob() *cobra.Command {
 	cmd := &cobra.Command{Use: "job", Short: "Run, watch and stop jobs"}
 	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobStopPending(), newJobExplain(), newJobWhatIf(),
-		newJobLogs())
+		newJobLogs(), newJobDeleteHistory())
 	return cmd
 }
 
@@ -264,6 +264,7 @@ func newJobStatus() *cobra.Command {
 	var (
 		c         clientFlags
 		namespace string
+		run       uint
 	)
 	cmd := &cobra.Command{
 		Use: "status [JOB]", Short: "List jobs, or show one with its allocations", Args: cobra.MaximumNArgs(1),
@@ -273,9 +274,9 @@ func newJobStatus() *cobra.Command {
 				return err
 			}
 			if len(args) == 1 {
-				return showJob(cmd.Context(), api, args[0], c.json, cmd.OutOrStdout())
+				return showJob(cmd.Context(), api, args[0], run, c.json, cmd.OutOrStdout())
 			}
-			jobs, err := api.Jobs(cmd.Context(), "")
+			jobs, err := listJobs(cmd.Context(), api, cmd.ErrOrStderr())
 			if err != nil {
 				return err
 			}
@@ -288,41 +289,47 @@ func newJobStatus() *cobra.Command {
 			}
 			var rows [][]string
 			for _, j := range jobs {
-				status := j.Status
-				if j.Stop {
-					status += " (stopped)"
-				}
-				rows = append(rows, []string{j.ID, j.Type, strconv.Itoa(j.Priority), status, timeText(j.SubmitTime)})
+				rows = append(rows, j.row())
 			}
 			return table(cmd.OutOrStdout(), "ID|TYPE|PRIORITY|STATUS|SUBMITTED (UTC)", rows)
 		},
 	}
 	c.add(cmd)
 	addNamespace(cmd, &namespace)
+	addRun(cmd, &run)
 	return cmd
 }
 
-func showJob(ctx context.Context, api *client.Client, id string, asJSON bool, out io.Writer) error {
-	job, err := api.Job(ctx, id)
-	if err != nil {
-		return fmt.Errorf("job %q: %w", id, err)
-	}
-	allocs, err := api.JobAllocations(ctx, id)
+func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSON bool, out io.Writer) error {
+	found, err := findJob(ctx, api, id, run)
 	if err != nil {
 		return err
+	}
+	job := found.Job
+	allocs := found.Allocations
+	result := found.JobResult
+	if result.Result == "" && *job.Status == cluster.JobStatusDead {
+		if ended, err := api.JobHistory(ctx, id, 0); err == nil { // only batch jobs have a result
+			result = ended.JobResult
+		}
 	}
 	deployment, err := api.JobDeployment(ctx, id)
 	if err != nil {
 		return err
 	}
+
 	if asJSON {
 		failures := newFailureLog(io.Discard)
 		failures.report(ctx, api, unresolved(allocs))
-		return cli.PrintJSON(out,
-			map[string]any{"Job": job, "Allocations": allocs, "Deployment": deployment, "Failures": failures.found})
+		fields := map[string]any{"Job": job, "Allocations": allocs, "Deployment": deployment, "Failures": failures.found}
+		if result.Result != "" {
+			fields["Result"] = result
+		}
+		return cli.PrintJSON(out, fields)
 	}
 	fmt.Fprintf(out, "id        %s\ntype      %s\nstatus    %s\nversion   %d\n",
-		cluster.Printable(*job.ID), *job.Type, *job.Status, *job.Version)
+		cluster.Printable(*job.ID), *job.Type, withResult(*job.Status, result.Result), *job.Version)
+	printResult(out, result)
 	if deployment != nil {
 		fmt.Fprintf(out, "deployment %s %s: %s\n", short(deployment.ID), deployment.Status,
 			escapeLog(deployment.StatusDescription))
@@ -412,7 +419,7 @@ func newJobStop() *cobra.Command {
 	}
 	c.add(cmd)
 	addNamespace(cmd, &namespace)
-	cmd.Flags().BoolVar(&purge, "purge", false, "also delete the job and its history")
+	cmd.Flags().BoolVar(&purge, "purge", false, "also delete the job and its versions; see also delete-history")
 	cmd.Flags().BoolVar(&detach, "detach", false, "return without waiting for the evaluation to complete")
 	return cmd
 }

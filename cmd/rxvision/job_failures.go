@@ -98,7 +98,7 @@ func (l *failureLog) report(ctx context.Context, api *client.Client, allocs []*c
 				AllocID: a.ID, Node: a.NodeName, Group: a.TaskGroup, Task: task, Events: lastOf(s.Events, failureEvents),
 			}
 			if !s.StartedAt.IsZero() {
-				f.readLogs(ctx, api)
+				f.readLogs(ctx, api, a.JobID)
 			}
 			l.found = append(l.found, f)
 			f.print(l.out)
@@ -108,11 +108,11 @@ func (l *failureLog) report(ctx context.Context, api *client.Client, allocs []*c
 
 func lastOf[T any](items []T, n int) []T { return items[max(len(items)-n, 0):] }
 
-func (f *taskFailure) readLogs(ctx context.Context, api *client.Client) {
+func (f *taskFailure) readLogs(ctx context.Context, api *client.Client, jobID string) {
 	ctx, cancel := context.WithTimeout(ctx, failureLogWait)
 	defer cancel()
 	for stream, lines := range map[string]*[]string{"stdout": &f.Stdout, "stderr": &f.Stderr} {
-		log := client.TaskLog{AllocID: f.AllocID, Task: f.Task, Stream: stream, Last: failureBytes}
+		log := client.TaskLog{JobID: jobID, AllocID: f.AllocID, Task: f.Task, Stream: stream, Last: failureBytes}
 		err := readLines(ctx, api, log, func(line string) error {
 			*lines = lastOf(append(*lines, line), failureLines)
 			return nil

@@ -30,12 +30,14 @@ func newJobLogs() *cobra.Command {
 		c                      clientFlags
 		namespace, alloc, task string
 		options                client.TaskLog
+		run                    uint
 	)
 	cmd := &cobra.Command{
 		Use:   "logs JOB",
-		Short: "Print the output of a job's tasks, read from their nodes",
+		Short: "Print the output of a job's tasks",
 		Long: `Prints the standard output and standard error of the job's tasks. Of allocations that replaced each
 other, it reads the newest. It needs no log store; to search one, use "rxvision logs".
+The output comes from the nodes. Once they have lost it, its end comes from the history of batch jobs.
 
 Colors are removed, and other control characters are shown as escape sequences.`,
 		Example: "  rxvision job logs train --follow\n  rxvision job logs train --alloc 5f1c --task main --bytes 0",
@@ -48,14 +50,11 @@ Colors are removed, and other control characters are shown as escape sequences.`
 			if err != nil {
 				return err
 			}
-			if _, err := api.Job(cmd.Context(), args[0]); err != nil {
-				return fmt.Errorf("job %q: %w", args[0], err)
-			}
-			allocs, err := api.JobAllocations(cmd.Context(), args[0])
+			job, err := findJob(cmd.Context(), api, args[0], run)
 			if err != nil {
 				return err
 			}
-			logs := selectLogs(allocs, alloc, task, options)
+			logs := selectLogs(job.Allocations, alloc, task, options)
 			if len(logs) == 0 {
 				return fmt.Errorf("job %q has no matching task that has started: see `rxvision job status`", args[0])
 			}
@@ -69,6 +68,7 @@ Colors are removed, and other control characters are shown as escape sequences.`
 	}
 	c.add(cmd)
 	addNamespace(cmd, &namespace)
+	addRun(cmd, &run)
 	f := cmd.Flags()
 	f.StringVar(&alloc, "alloc", "", "ID or ID prefix of the allocation (default: the newest ones)")
 	f.StringVar(&task, "task", "", "name of the task (default: all)")
@@ -88,6 +88,7 @@ func selectLogs(allocs []*client.AllocationStub, alloc, task string, options cli
 		for _, name := range sortedKeys(a.TaskStates) {
 			if s := a.TaskStates[name]; s != nil && !s.StartedAt.IsZero() && (task == "" || task == name) {
 				newest[a.Name] = a
+				options.JobID = a.JobID
 				options.AllocID = a.ID
 				options.Task = name
 				logs = append(logs, options)
@@ -137,11 +138,15 @@ func printTaskLogs(cmd *cobra.Command, api *client.Client, logs []client.TaskLog
 	return errors.Join(errs...)
 }
 
-// readLines passes each line of a task's log to handle.
+// readLines passes each line of a task's log to handle. If the node cannot provide the log, it tries the history.
 func readLines(ctx context.Context, api *client.Client, log client.TaskLog, handle func(string) error) error {
 	body, err := api.TaskLog(ctx, log)
 	if err != nil {
-		return err
+		stored, storedErr := api.StoredTaskLog(ctx, log)
+		if storedErr != nil {
+			return err
+		}
+		body = stored
 	}
 	defer body.Close()
 	lines := bufio.NewScanner(body)

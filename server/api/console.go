@@ -205,10 +205,17 @@ func (s *Server) consoleJobs(r *request, f console.Filter) (any, error) {
 func (s *Server) consoleJob(r *request, f console.Filter) (any, error) {
 	snap := s.snapshot()
 	j := snap.Job(nil, r.jobKey())
-	if j == nil {
+	if j != nil {
+		return console.JobPage(snap, r.caller.ACL, j, f), nil
+	}
+	run, err := s.storedRun(r, 0)
+	if cluster.CodeOf(err) == cluster.CodeNotFound {
 		return nil, notFound("job %q not found in namespace %q", errtext.Clip(r.params["job"]), errtext.Clip(r.namespace))
 	}
-	return console.JobPage(snap, r.caller.ACL, j, f), nil
+	if err != nil {
+		return nil, err
+	}
+	return console.StoredJobPage(snap, r.caller.ACL, run, f), nil
 }
 
 func (s *Server) consoleNodes(r *request, f console.Filter) (any, error) {

@@ -74,6 +74,11 @@ var operations = map[string]operation{
 	"DELETE /v1/checkpoint/:id":             {"namespace", nil, nil},
 	"GET /v1/checkpoint/:id/object/:object": {"namespace", nil, binary{}},
 
+	"GET /v1/history":             {"namespace", nil, []apitype.JobResult{}},
+	"GET /v1/history/job/*job":    {"namespace run", nil, apitype.JobHistory{}},
+	"DELETE /v1/history/job/*job": {"namespace", nil, nil},
+	"GET /v1/history/logs/*job":   {"namespace alloc task type offset", nil, binary{}},
+
 	"GET /v1/models":                             {"prefix", nil, []cluster.Model{}},
 	"GET /v1/models/:model":                      {"", nil, apitype.ModelInfo{}},
 	"PUT /v1/models/:model":                      {pushQuery, binary{}, cluster.ModelVersion{}},

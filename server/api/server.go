@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/audit"
 	"github.com/rxvision/rxvision/server/console"
+	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/logsearch"
 	"github.com/rxvision/rxvision/server/mlflow"
@@ -158,7 +159,8 @@ type Config struct {
 	Recovery  Recovery
 	// CheckFiles checks that the files of models and checkpoints exist, with one result for each kind. It may be nil.
 	CheckFiles func(context.Context) []error
-	BlobOwner  BlobOwner // nil if the server has no blob store
+	BlobOwner  BlobOwner        // nil if the server has no blob store
+	History    *history.Service // nil if the server has no blob store
 	Demand     DemandFunc
 	Logs       *logsearch.Store
 	MLflow     *mlflow.Bridge
@@ -209,7 +211,7 @@ type Server struct {
 	// running.
 	blocked, nodeCalls, uploads, downloads, plans, parses, queued *limit.Limiter
 
-	logSearches, logFollows, mlflowCalls *limit.Limiter
+	logSearches, logFollows, mlflowCalls, historyReads *limit.Limiter
 
 	pendingSockets *limit.Limiter // see maxPendingSockets
 	logins         *limit.Limiter // see maxLogins
@@ -258,6 +260,7 @@ func New(cfg Config) *Server {
 	s.views = console.NewViews(s.snapshot, cfg.Console.Utilization)
 	s.tries = l.limiter("requests to try a model", maxTries)
 	s.historyCalls = l.limiter("queries for charts", maxHistoryCalls)
+	s.historyReads = l.limiter("requests for the history of jobs", maxHistoryReads)
 	s.routes = newRouter(routes, cfg.AuditFilters)
 	if cfg.Audit != nil {
 		cfg.Registry.MustRegister(cfg.Audit)

@@ -7,9 +7,11 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/server/history"
 )
 
 // Values of JobRow.State.
@@ -193,6 +195,7 @@ type Job struct {
 	Events      []Event  // of Allocs, newest first
 	Rollout     *Rollout // the latest
 	May         []acl.Capability
+	Expires     cluster.Time // 0 unless only the history has the job
 }
 
 // Group is a task group.
@@ -247,25 +250,44 @@ func JobPage(snap *state.Snapshot, caller *acl.ACL, j *cluster.Job, f Filter) *J
 	allocs := slices.DeleteFunc(snap.AllocsByJob(nil, j.Key()), func(a *cluster.Allocation) bool {
 		return a.CreateIndex < j.CreateIndex // it belongs to a purged job with the same ID
 	})
+	out.addAllocs(snap, allocs, f)
+	return out
+}
+
+// StoredJobPage is like JobPage, for a job that only the history has. Such a job offers no actions.
+func StoredJobPage(snap *state.Snapshot, caller *acl.ACL, run *history.Run, f Filter) *Job {
+	out := &Job{
+		JobRow: jobRow(snap, run.Job), NodePool: run.Job.NodePool, Expires: run.Expires,
+		May: held(caller, run.Namespace, "", acl.ReadLogs, acl.ReadFS),
+	}
+	out.State = run.Result
+	if run.Result == apitype.ResultSucceeded {
+		out.State = jobComplete
+	}
+	out.addAllocs(snap, run.Allocs, f)
+	return out
+}
+
+// addAllocs adds the allocations that f selects, and their events. It sorts allocs.
+func (j *Job) addAllocs(snap *state.Snapshot, allocs []*cluster.Allocation, f Filter) {
 	slices.SortFunc(allocs, func(a, b *cluster.Allocation) int {
 		return cmp.Or(rank(a.ClientTerminal())-rank(b.ClientTerminal()), cmp.Compare(b.CreateIndex, a.CreateIndex),
 			cmp.Compare(cluster.IndexOf(a.Name), cluster.IndexOf(b.Name)), cmp.Compare(a.ID, b.ID))
 	})
-	out.TotalAllocs = len(allocs)
+	j.TotalAllocs = len(allocs)
 	for _, a := range head(allocs[min(len(allocs), f.Offset):], f.Limit) {
 		a = a.Unpacked()
-		out.Allocs = append(out.Allocs, timelineAlloc(snap, a))
+		j.Allocs = append(j.Allocs, timelineAlloc(snap, a))
 		for _, task := range slices.Sorted(maps.Keys(a.TaskStates)) {
 			for _, e := range a.TaskStates[task].Events {
-				out.Events = append(out.Events, Event{
+				j.Events = append(j.Events, Event{
 					Time: cluster.Time(e.Time), Source: a.ID[:min(len(a.ID), 8)] + " " + task, Type: e.Type,
 					Text: cmp.Or(e.DisplayMessage, e.Message), Failed: e.FailsTask || e.ExitCode != 0,
 				})
 			}
 		}
 	}
-	out.Events = newestEvents(out.Events)
-	return out
+	j.Events = newestEvents(j.Events)
 }
 
 func rank(last bool) int {

@@ -82,7 +82,7 @@ func (p *platform) dumpState(t *testing.T) string {
 		fmt.Fprintf(&b, "%s index %s: %s\n", path, resp.Header.Get("X-Nomad-Index"), body)
 	}
 	err := filepath.WalkDir(filepath.Join(p.data, "server/blobs"), func(path string, d fs.DirEntry, err error) error {
-		if err == nil && d.Name() == "owner" { // the leader rewrites its claim in the background
+		if err == nil && (d.Name() == "owner" || d.Name() == "history") { // the leader writes these in the background
 			return fs.SkipDir
 		}
 		if err == nil && d.Type().IsRegular() {

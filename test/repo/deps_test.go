@@ -136,13 +136,14 @@ var rules = []rule{
 	{"server/jobspec/evaluator", []string{"jobspec"}, "it runs jobspec in a process that can be killed"},
 	{"server/api/internal/auth", []string{"identity"}, "it identifies callers and is independent of routes"},
 	{"server/api/internal/login", []string{"identity"}, "it verifies users and is independent of routes"},
+	{"server/console", []string{"history"}, "it builds pages from records and is independent of routes"},
 	{"server/api", []string{
 		"api/internal/auth", "api/internal/limit", "api/internal/login", "api/internal/query", "audit", "identity",
-		"console", "jobspec", "logsearch", "mlflow", "registry",
+		"console", "history", "jobspec", "logsearch", "mlflow", "registry",
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
-		"api", "audit", "checkpoints", "cost", "fleet", "identity", "jobspec", "jobspec/evaluator", "logsearch", "mlflow",
-		"ownership", "registry",
+		"api", "audit", "checkpoints", "cost", "fleet", "history", "identity", "jobspec", "jobspec/evaluator",
+		"logsearch", "mlflow", "ownership", "registry",
 	}, "it wires its parts together"},
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},
 

@@ -73,7 +73,7 @@ export function Load<T>({ from, children }: { from: UseQueryResult<T>; children:
 }
 
 const tones = {
-  good: "running ready serving successful live true healthy",
+  good: "running ready serving succeeded successful live true healthy",
   warn: "waiting starting pending draining ineligible paused initializing unknown idle preempted cordoned untested",
   bad: "failing failed lost down disconnected broken rolled",
   info: "used shared canary scheduled",

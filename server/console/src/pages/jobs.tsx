@@ -15,6 +15,7 @@ import {
   Page,
   Pager,
   Select,
+  Table,
   toneOf,
   useNow,
 } from "../parts";
@@ -46,15 +47,55 @@ export const jobColumns: Column<Schema["console.JobRow"]>[] = [
   ["Submitted", (j) => <Ago time={j.Submitted} />, "wide number"],
 ];
 
-export const Jobs = () => (
+type Result = Schema["apitype.JobResult"];
+
+const resultColumns: Column<Result>[] = [
+  ["Job", (j) => <Link to={jobPath(j.Namespace, j.ID)}>{j.ID}</Link>, "main"],
+  ["Result", (j) => <Badge state={j.Result} />],
+  ["Exit code", (j) => j.ExitCode ?? "–", "number"],
+  ["Tenant", (j) => j.Namespace, "wide"],
+  ["Finished", (j) => <Ago time={j.Finished} />, "wide number"],
+];
+
+const maxResults = 500;
+
+/** Lists the batch jobs that finished last, including those that were garbage collected. */
+function History() {
+  const results = useRead<Result[]>("/v1/history?namespace=*");
+  const newestFirst = (a: Result, b: Result) => Date.parse(b.Finished ?? "") - Date.parse(a.Finished ?? "");
+  return (
+    <Page title="History" parent={["Jobs", "/ui/jobs"]}>
+      <Load from={results}>
+        {(list) => (
+          <Card title="Finished batch jobs">
+            <Table
+              rows={[...list].sort(newestFirst).slice(0, maxResults)}
+              columns={resultColumns}
+              empty={<Empty>No batch job has finished in the last 30 days.</Empty>}
+            />
+          </Card>
+        )}
+      </Load>
+    </Page>
+  );
+}
+
+export function Jobs() {
+  const session = useSession();
+  const [view] = useParam("view");
+  if (view === "history") return <History />;
+  return (
   <Page
     title="Jobs"
     actions={
-      may(useSession(), "submit-job") && (
+      <>
+        <Link to="/ui/jobs?view=history" className="button">History</Link>
+        {may(session, "submit-job") && (
         <Link to="/ui/run" className="button primary">
           Run a job
         </Link>
-      )
+      )}
+      </>
     }
   >
     <List
@@ -65,6 +106,7 @@ export const Jobs = () => (
     />
   </Page>
 );
+}
 
 /** Leads from an allocation to its job. */
 export function Allocation({ id }: { id: string }) {

@@ -1,6 +1,6 @@
 import { useEffect, useLayoutEffect, useRef, useState } from "react";
 import { APIError, may, pause, readStream, request, type Schema, url } from "../api";
-import { shell, short } from "../format";
+import { operands, shell, short } from "../format";
 import { Card, Command, Problem, Select } from "../parts";
 import { useParam } from "../router";
 
@@ -8,7 +8,8 @@ const tailBytes = 50_000;
 const maxText = 200_000; // characters that the page keeps
 const terminalCodes = /\x1b\[[0-9;?]*[ -/]*[@-~]/g;
 
-function Log({ path, follow }: { path: string; follow: boolean }) {
+/** Shows a log from path or, if the node has lost a finished one, from the history. */
+function Log({ path, stored, follow }: { path: string; stored: string; follow: boolean }) {
   const [text, setText] = useState("");
   const [error, setError] = useState<Error | null>(null);
   const box = useRef<HTMLPreElement>(null);
@@ -21,7 +22,10 @@ function Log({ path, follow }: { path: string; follow: boolean }) {
     async function run() {
       while (!stop.signal.aborted) {
         try {
-          const response = await request(`${path}&follow=${follow}`, { signal: stop.signal });
+          const response = await request(`${path}&follow=${follow}`, { signal: stop.signal }).catch((error) => {
+            if (follow || path === stored) throw error;
+            return request(stored, { signal: stop.signal }).catch(() => Promise.reject(error));
+          });
           kept = "";
           setError(null);
           return await readStream(response, (piece) => (kept = (kept + piece).slice(-maxText)));
@@ -34,7 +38,7 @@ function Log({ path, follow }: { path: string; follow: boolean }) {
     }
     void run();
     return () => (stop.abort(), clearInterval(paint));
-  }, [path, follow]);
+  }, [path, stored, follow]);
   useLayoutEffect(() => void (atEnd.current && box.current!.scrollTo(0, box.current!.scrollHeight)), [text]);
 
   return (
@@ -65,7 +69,9 @@ export function Logs({ job }: { job: Schema["console.Job"] }) {
   if (!alloc || !(mayRead || may(job, "alloc-exec"))) return null;
 
   const task = alloc.Tasks!.includes(name) ? name : alloc.Tasks![0];
-  const path = url`/v1/client/fs/logs/${alloc.ID}?namespace=${job.Namespace}&task=${task}&type=${stream}&plain=true&origin=end&offset=${tailBytes}`;
+  const query = url`namespace=${job.Namespace}&task=${task}&type=${stream}&offset=${tailBytes}`;
+  const stored = url`/v1/history/logs/${job.ID}?alloc=${alloc.ID}&` + query;
+  const path = job.Expires ? stored : url`/v1/client/fs/logs/${alloc.ID}?plain=true&origin=end&` + query;
   return (
     <Card
       title="Logs"
@@ -91,8 +97,8 @@ export function Logs({ job }: { job: Schema["console.Job"] }) {
       {id && id !== alloc.ID && <p className="notice warn">Allocation {short(id)} is not among those listed above.</p>}
       {mayRead && (
         <>
-          <Log key={path} path={path} follow={!alloc.Ended} />
-          <Command>{shell`nomad alloc logs -namespace ${job.Namespace} -f -${stream} ${short(alloc.ID)} ${task}`}</Command>
+          <Log key={path} path={path} stored={stored} follow={!alloc.Ended} />
+          <Command>{job.Expires ? shell`rxvision job logs --namespace ${job.Namespace} ` + operands(job.ID) : shell`nomad alloc logs -namespace ${job.Namespace} -f -${stream} ${short(alloc.ID)} ${task}`}</Command>
         </>
       )}
     </Card>

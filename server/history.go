@@ -1,0 +1,84 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"io"
+	"path"
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/raftstore/recovery"
+	"github.com/rxvision/rxvision/server/api"
+	"github.com/rxvision/rxvision/server/history"
+)
+
+func (a *active) newHistory() *history.Service {
+	conf := history.Config{
+		Store: a.store, Objects: a.historyData, Tail: nodeCaller{a.nodes}.tail, MayDelete: a.mayDelete,
+		Logger: a.log.With("part", "history"),
+	}
+	if a.backup != nil {
+		conf.Backup = historyBackup{a.backup}
+	}
+	return history.New(conf)
+}
+
+// tail implements history.Config.Tail.
+func (n nodeCaller) tail(ctx context.Context, a *cluster.Allocation, task, stream string, limit int64) ([]byte, error) {
+	req := api.LogsRequest{AllocID: a.ID, Task: task, Type: stream, Origin: "end", Offset: limit}
+	log, err := n.Logs(ctx, a.NodeID, req)
+	if err != nil {
+		return nil, err
+	}
+	defer log.Close()
+	var data []byte
+	for int64(len(data)) < limit {
+		f, err := log.Next()
+		if errors.Is(err, io.EOF) {
+			return data, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		data = append(data, f.Data...)
+	}
+	return data[:limit], nil
+}
+
+// historyBackup is the directory of the backup that holds the history of jobs.
+type historyBackup struct{ backup *recovery.Backup }
+
+func (historyBackup) key(name string) string { return path.Join("history", name) }
+
+func (h historyBackup) Get(ctx context.Context, name string) ([]byte, error) {
+	return h.backup.Get(ctx, h.key(name))
+}
+
+func (h historyBackup) Put(ctx context.Context, name string, data []byte) error {
+	return h.backup.Put(ctx, h.key(name), data)
+}
+
+func (h historyBackup) Delete(ctx context.Context, name string) error {
+	return h.backup.Bucket().Delete(ctx, h.key(name))
+}
+
+func (h historyBackup) List(ctx context.Context, dir string) ([]blob.Object, error) {
+	return h.backup.Bucket().List(ctx, h.key(dir))
+}
+
+// recordTimeout limits how long the history may delay a forced garbage collection.
+const recordTimeout = 10 * time.Second
+
+// recordingCollector stores the jobs that have just finished before a forced garbage collection deletes them.
+type recordingCollector struct{ *active }
+
+func (c recordingCollector) ForceGC(ctx context.Context) error {
+	recordCtx, cancel := context.WithTimeout(ctx, recordTimeout)
+	defer cancel()
+	if err := c.history.Record(recordCtx); err != nil { // the operator may be collecting because the disk is full
+		c.log.Warn("collecting garbage although the history of jobs is incomplete", "error", err)
+	}
+	return c.sched.ForceGC(ctx)
+}

@@ -1,0 +1,166 @@
+package history
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
+)
+
+// maxAllocs limits the allocations of a run, and those whose logs are stored at one time.
+const maxAllocs = 100
+
+// A Run is a batch job as it ended.
+type Run struct {
+	apitype.JobResult
+	Job    *cluster.Job
+	Allocs []*cluster.Allocation // with only the fields that describe what happened
+}
+
+// allocsOf returns a job's allocations, newest first.
+func allocsOf(snap *state.Snapshot, j *cluster.Job) []*cluster.Allocation {
+	allocs := slices.DeleteFunc(snap.AllocsByJob(nil, j.Key()), func(a *cluster.Allocation) bool {
+		return a.JobCreateIndex != j.CreateIndex // it belongs to a purged job with the same ID
+	})
+	slices.SortFunc(allocs, func(a, b *cluster.Allocation) int {
+		return cmp.Or(cmp.Compare(b.CreateIndex, a.CreateIndex), cmp.Compare(a.ID, b.ID))
+	})
+	return allocs
+}
+
+// notable returns at most maxAllocs allocations. It prefers failed ones, and then keeps the order.
+func notable(allocs []*cluster.Allocation) []*cluster.Allocation {
+	var failed, others []*cluster.Allocation
+	for _, a := range allocs {
+		if a.ClientStatus == cluster.AllocClientFailed && len(failed) < maxAllocs/2 {
+			failed = append(failed, a)
+		} else {
+			others = append(others, a)
+		}
+	}
+	return append(failed, others[:min(len(others), maxAllocs-len(failed))]...)
+}
+
+// Describe returns the run of a batch job that has finished. It returns nil for other jobs, and if the state no longer
+// shows how the job ended.
+func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
+	if !j.Finite() || j.Spawns() || j.Status != cluster.JobStatusDead {
+		return nil
+	}
+	allocs := allocsOf(snap, j)
+	stopping := slices.ContainsFunc(allocs, func(a *cluster.Allocation) bool {
+		return a.ClientStatus == cluster.AllocClientRunning || a.ClientStatus == cluster.AllocClientPending
+	})
+	if stopping || (len(allocs) == 0 && !j.Stop) {
+		return nil
+	}
+
+	run := &Run{Job: j}
+	run.JobResult = apitype.JobResult{
+		Namespace: j.Namespace, ID: j.ID, Type: j.Type, Priority: j.Priority, Submitted: cluster.Time(j.SubmitTime),
+	}
+	run.Result, run.ExitCode = outcome(j, allocs)
+	if len(allocs) > 0 && j.Stop { // stopping a job adds a version
+		run.Submitted = cluster.Time(cmp.Or(snap.JobVersion(nil, j.Key(), allocs[0].JobVersion), j).SubmitTime)
+	}
+	for _, a := range allocs {
+		if a.JobVersion == allocs[0].JobVersion {
+			started, finished := times(a)
+			run.Started = min(cmp.Or(run.Started, started), cmp.Or(started, run.Started))
+			run.Finished = max(run.Finished, finished)
+		}
+	}
+	run.Finished = cmp.Or(run.Finished, run.Submitted)
+
+	for _, a := range notable(allocs) {
+		run.Allocs = append(run.Allocs, &cluster.Allocation{
+			ID: a.ID, Namespace: a.Namespace, Name: a.Name, NodeID: a.NodeID, NodeName: a.NodeName, JobID: a.JobID,
+			JobVersion: a.JobVersion, TaskGroup: a.TaskGroup, DesiredStatus: a.DesiredStatus, ClientStatus: a.ClientStatus,
+			TaskStates: taskStates(a), CreateIndex: a.CreateIndex, CreateTime: a.CreateTime,
+			ModifyTime: a.ModifyTime,
+		})
+	}
+	return run
+}
+
+// times returns when a finished allocation started, or 0, and when it ended.
+func times(a *cluster.Allocation) (started, finished cluster.Time) {
+	for _, t := range taskStates(a) {
+		started = min(cmp.Or(started, t.StartedAt), cmp.Or(t.StartedAt, started))
+		finished = max(finished, t.FinishedAt)
+	}
+	reported := cluster.Time(a.ModifyTime) // by a server's clock, so a node cannot extend the retention
+	return started, min(cmp.Or(finished, reported), reported)
+}
+
+// outcome returns the result of a dead job, given its allocations, newest first. Only the last attempt at each piece of
+// work counts.
+func outcome(j *cluster.Job, allocs []*cluster.Allocation) (result string, code *int) {
+	attempted := map[string]bool{}
+	succeeded := 0
+	var failed []*cluster.Allocation
+	for _, a := range allocs {
+		work := a.Name
+		if j.PerNode() {
+			work += a.NodeID
+		}
+		g := j.Group(a.TaskGroup)
+		wanted := g != nil && (j.PerNode() || cluster.IndexOf(a.Name) < g.Count)
+		if attempted[work] || !wanted {
+			continue
+		}
+		attempted[work] = true
+		switch {
+		case a.ClientStatus != cluster.AllocClientComplete:
+			failed = append(failed, a)
+		case a.DesiredStatus == cluster.AllocDesiredRun:
+			succeeded++
+		}
+	}
+
+	want := len(attempted)
+	if !j.PerNode() {
+		want = 0
+		for _, g := range j.TaskGroups {
+			want += g.Count
+		}
+	}
+	// Stopping adds one version. A further one was stopped before it ran.
+	neverRan := len(allocs) == 0 || (j.Stop && allocs[0].JobVersion+1 < j.Version)
+	switch {
+	case neverRan:
+		return apitype.ResultStopped, nil
+	case len(failed) > 0 && (!j.Stop || succeeded+len(failed) == want):
+		return apitype.ResultFailed, exitCode(failed)
+	case succeeded == want && want > 0:
+		return apitype.ResultSucceeded, new(0)
+	}
+	return apitype.ResultStopped, nil
+}
+
+// exitCode returns the last exit code of a task that failed, or nil if none has exited.
+func exitCode(allocs []*cluster.Allocation) *int {
+	for _, a := range allocs {
+		states := taskStates(a)
+		for _, task := range slices.Sorted(maps.Keys(states)) {
+			for _, e := range slices.Backward(states[task].Events) {
+				if states[task].Failed && e.ExitCode != 0 {
+					return new(e.ExitCode)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// taskStates returns the states of an allocation's tasks, without the malformed ones that a node may have sent.
+func taskStates(a *cluster.Allocation) map[string]*cluster.TaskState {
+	states := maps.Clone(a.Unpacked().TaskStates)
+	maps.DeleteFunc(states, func(_ string, t *cluster.TaskState) bool {
+		return t == nil || slices.Contains(t.Events, nil)
+	})
+	return states
+}
