@@ -22,6 +22,9 @@ const (
 // AllocUnknownDescription is the ClientDescription of an unknown allocation.
 const AllocUnknownDescription = "alloc is unknown since its node is disconnected"
 
+// AllocStoringDescription is the ClientDescription with which a node gives up the devices of a group's CheckpointTask.
+const AllocStoringDescription = "The task has exited; storing its files"
+
 // Task states as Nomad's API names them.
 const (
 	TaskStatePending = "pending"
@@ -106,6 +109,11 @@ func (a *Allocation) Terminal() bool { return a.ServerTerminal() || a.ClientTerm
 // Occupies reports whether the allocation still holds resources on its node. Even after a request to stop, an
 // allocation holds its resources until it is complete, failed or lost.
 func (a *Allocation) Occupies() bool { return !a.ClientTerminal() }
+
+// Storing reports whether the allocation's work has ended, and it only waits until its files are stored.
+func (a *Allocation) Storing() bool {
+	return a.ClientStatus == AllocClientRunning && a.ClientDescription == AllocStoringDescription
+}
 
 // Serving is the endpoint at which gateways reach an allocation's model.
 type Serving struct {

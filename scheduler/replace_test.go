@@ -61,7 +61,7 @@ func TestDrainLeavesTimeToSave(t *testing.T) {
 				}))
 				a := w.wantLive(w.agents(), "train", 1)[0]
 				if c.stored > 0 {
-					part := &cluster.CheckpointPart{Name: "step-1", Manifest: "m", Size: c.stored, Proof: cluster.ProofWhole}
+					part := &cluster.CheckpointPart{Manifest: "m", Size: c.stored, Tree: &cluster.CheckpointTree{All: "a", Saves: "a"}}
 					w.must(&state.ReportCheckpoint{AllocID: a.ID, Report: cluster.CheckpointReport{Open: true}})
 					w.must(&state.ReportCheckpoint{AllocID: a.ID, Report: cluster.CheckpointReport{Add: part}})
 				}

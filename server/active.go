@@ -365,6 +365,7 @@ func (a *active) newRPCServer() *grpc.Server {
 	s := grpc.NewServer(append(a.certs.rpc(),
 		grpc.MaxRecvMsgSize(fleet.MaxMessage),
 		grpc.MaxSendMsgSize(pb.MaxRoutes),
+		grpc.ForceServerCodecV2(pb.Codec),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
 	)...)

@@ -32,6 +32,9 @@ const (
 	exitTerminated = 128 + int(syscall.SIGTERM)
 )
 
+// ErrNotSaved means that a task's files remain only on the node.
+var ErrNotSaved = errors.New("the task's files are not stored")
+
 // checkpointDirHook restores the checkpoint directory before each run, and stores states of it during and after the
 // run. It does nothing unless the task is its group's CheckpointTask.
 type checkpointDirHook struct {
@@ -211,7 +214,7 @@ func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, st
 		late := !deadline.IsZero() && time.Now().After(deadline)
 		if permanent || late {
 			h.giveUp(exit, err)
-			return nil
+			return ErrNotSaved
 		}
 		h.warn(fmt.Sprintf("The task has exited, and waits until its checkpoint directory is stored: %v", err))
 		pause = nextPause(pause, err)
@@ -238,7 +241,7 @@ func (h *checkpointDirHook) giveUp(exit checkpoint.Exit, err error) {
 	if h.writer != nil && h.writer.State.Exit.Outcome != "" {
 		exit = h.writer.State.Exit // an earlier agent may have seen the exit before the request to stop
 	}
-	err = fmt.Errorf("the checkpoint directory is not stored, and remains on the node: %w", err)
+	err = fmt.Errorf("the checkpoint directory is not stored, and remains on the node for a week: %w", err)
 	event := driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err)
 	if exit.Outcome == checkpoint.Succeeded {
 		h.task.FailExit(event)
@@ -263,7 +266,7 @@ func (h *checkpointDirHook) use(call func(*checkpoint.Writer) error) error {
 	return err
 }
 
-// announcement returns the checkpoint that rx_checkpoint.json names. Its path may be relative to the checkpoint directory.
+// announcement returns the checkpoint that rx_checkpoint.json names. Its path may be relative to the directory.
 func (h *checkpointDirHook) announcement() (none checkpoint.Announcement) {
 	c, info, err := readAnnouncement(h.task.Dir(), nil)
 	if err != nil && info != nil && info.Size() > 0 { // an empty file is still being written

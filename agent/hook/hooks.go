@@ -81,9 +81,9 @@ type Hook interface {
 	// BeforeKill runs before the agent stops or restarts the process, ahead of the task's shutdown delay.
 	BeforeKill(ctx context.Context)
 
-	// SaveWork runs after the process has exited, before AfterExit, and may take long. It returns an error only if ctx
-	// is canceled first. If the agent is shutting down, the next agent then repeats the step. The function stopping
-	// reports whether the task has been asked to stop.
+	// SaveWork runs after the process has exited, before AfterExit, and may take long. It returns ErrNotSaved if it
+	// gives up, and another error only if ctx is canceled first. If the agent is shutting down, the next agent then
+	// repeats the step. The function stopping reports whether the task has been asked to stop.
 	SaveWork(ctx context.Context, exit driver.Exit, stopping func() bool) error
 
 	// AfterExit runs after the process has exited, even if no agent was running at the time, and before the exit

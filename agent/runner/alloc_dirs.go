@@ -79,12 +79,22 @@ func (r *Alloc) discardSecrets() {
 	}
 }
 
-// Collect removes the directories of a finished allocation and releases its user.
+// unsavedLocked reports whether a task has left files that the servers should have stored. The caller must hold mu.
+func (r *Alloc) unsavedLocked() bool {
+	for _, t := range r.local.Tasks {
+		if t.Unsaved {
+			return true
+		}
+	}
+	return false
+}
+
+// Collect removes the directories of a finished allocation, or sets them aside, and releases its user.
 func (r *Alloc) Collect() error {
 	r.mu.Lock()
 	r.local.DataGone = true // set first, so that a concurrent moveData or ExportData notices the removal
 	remove := r.removeFiles
-	if r.local.Unclaimed {
+	if r.local.Unclaimed || r.unsavedLocked() {
 		remove = r.setAside
 	}
 	r.mu.Unlock()
@@ -107,6 +117,12 @@ func (r *Alloc) Collect() error {
 // FreeSpace removes the files of a finished allocation, and reports whether there were any. It keeps the logs for
 // logGrace, because they may tell why the disk is full, unless they exceed maxKeptLogs.
 func (r *Alloc) FreeSpace(ctx context.Context) (removed bool, err error) {
+	r.mu.Lock()
+	unsaved := r.unsavedLocked()
+	r.mu.Unlock()
+	if unsaved {
+		return false, r.Collect() // files that are set aside are deleted last
+	}
 	if time.Since(r.finishedAt().Std()) > logGrace {
 		return true, r.Collect()
 	}

@@ -160,7 +160,7 @@ func (r *Alloc) moveData(ctx context.Context, g *cluster.TaskGroup, source *Allo
 		}
 		// Reject data that does not fit. Otherwise this allocation would fail for exceeding its disk limit, and so
 		// would each replacement that inherits the data.
-		if size > diskBytes(g) {
+		if size > r.diskLimit(g) {
 			return errDiskTooSmall(g)
 		}
 		for _, t := range trees {
@@ -198,7 +198,7 @@ func (r *Alloc) downloadData(ctx context.Context, g *cluster.TaskGroup) error {
 	request := &pb.DiskRequest{AllocId: r.id, Tasks: slices.Collect(maps.Keys(r.tasks))}
 	err := r.fillData(g, archiveUser, func(trees []taskfs.Tree) error {
 		return r.env.PreviousDisk(ctx, request, func(archive io.Reader) error {
-			return taskfs.Unpack(archive, trees, diskBytes(g))
+			return taskfs.Unpack(archive, trees, r.diskLimit(g))
 		})
 	})
 	if errors.Is(err, taskfs.ErrTooLarge) {
@@ -207,7 +207,13 @@ func (r *Alloc) downloadData(ctx context.Context, g *cluster.TaskGroup) error {
 	return err
 }
 
-func diskBytes(g *cluster.TaskGroup) int64 { return int64(g.EphemeralDisk.SizeMB) << 20 }
+// diskLimit returns the bytes that watchDisk allows the allocation.
+func (r *Alloc) diskLimit(g *cluster.TaskGroup) int64 {
+	if r.env.Share.Disk {
+		return int64(g.EphemeralDisk.SizeMB) << 20
+	}
+	return g.DiskLimit()
+}
 
 func errDiskTooSmall(g *cluster.TaskGroup) error {
 	return fmt.Errorf("it is larger than %d MiB; increase size in ephemeral_disk", g.EphemeralDisk.SizeMB)

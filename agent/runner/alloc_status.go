@@ -47,13 +47,14 @@ func (r *Alloc) update(change func()) {
 // only after every task has finished, because the servers reassign the allocation's resources as soon as they see
 // either status.
 func (r *Alloc) deriveStatus() {
-	var pending, running, failed bool
+	var pending, running, storing, failed bool
 	for _, t := range r.local.Tasks {
 		switch t.State.State {
 		case cluster.TaskStatePending:
 			pending = true
 		case cluster.TaskStateRunning:
 			running = true
+			storing = storing || t.Storing
 		default:
 			failed = failed || t.State.Failed
 		}
@@ -61,6 +62,9 @@ func (r *Alloc) deriveStatus() {
 	l := r.local
 	switch {
 	case len(l.Tasks) == 0:
+	case storing:
+		l.ClientStatus = cluster.AllocClientRunning
+		l.ClientDescription = cluster.AllocStoringDescription
 	case running:
 		l.ClientStatus = cluster.AllocClientRunning
 		l.ClientDescription = describeRunning

@@ -13,9 +13,9 @@ import (
 const (
 	// gcInterval is how often garbage collection runs.
 	gcInterval = time.Minute
-	// logGrace is how long the servers have to copy the logs of a finished allocation to the history of jobs.
-	logGrace = 10 * time.Minute
-	// graceFactor limits the directories that are kept during logGrace, as a multiple of Config.KeepAllocs.
+	// historyGrace is how long the servers have to copy the logs of a finished allocation to the history of jobs.
+	historyGrace = 10 * time.Minute
+	// graceFactor limits the directories that are kept during historyGrace, as a multiple of Config.KeepAllocs.
 	graceFactor = 20
 )
 
@@ -24,7 +24,7 @@ func (m *Manager) RunGC(ctx context.Context) {
 	tick := time.NewTicker(gcInterval)
 	defer tick.Stop()
 	for {
-		m.CollectGarbage(time.Now().Add(-logGrace))
+		m.CollectGarbage(time.Now().Add(-historyGrace))
 		select {
 		case <-tick.C:
 		case <-ctx.Done():

@@ -11,7 +11,8 @@ import (
 )
 
 // Servers that have lost their state, or were restored to an older one, do not know some allocations. That is no
-// evidence that the files are unwanted, so the agent moves them to Config.AllocDir/unclaimed/ID.TIME.
+// evidence that the files are unwanted, so the agent moves them to Config.AllocDir/unclaimed/ID.TIME. It does the
+// same with checkpoints that it could not store.
 const (
 	unclaimedDir = "unclaimed"
 	// unclaimedRetention is how long those files stay, unless the disk is nearly full.
@@ -49,7 +50,7 @@ func (r *Alloc) setAside() error {
 	if err := os.Rename(from, to); err != nil {
 		return err
 	}
-	r.log.Warn("the servers no longer know this allocation; keeping its files", "dir", to, "for", unclaimedRetention)
+	r.log.Warn("keeping the files of an allocation, because the servers may lack them", "dir", to, "for", unclaimedRetention)
 	return nil
 }
 

@@ -179,7 +179,7 @@ func (t *taskRunner) run(ctx context.Context) {
 				cause = lost
 			}
 			last = t.terminated(exit)
-			if !t.saveWork(ctx, exit, cause) {
+			if !t.saveWork(ctx, exit, cause, result) {
 				return // the next agent recovers the exit
 			}
 		}
@@ -196,7 +196,7 @@ func (t *taskRunner) run(ctx context.Context) {
 
 // saveWork lets the hooks store what a run has left. It returns false if the agent is shutting down and has to leave
 // that to the next agent.
-func (t *taskRunner) saveWork(ctx context.Context, exit driver.Exit, cause stopCause) bool {
+func (t *taskRunner) saveWork(ctx context.Context, exit driver.Exit, cause stopCause, result outcome) bool {
 	// If the tasks stop with the agent, the servers may be stopping too.
 	const suspendPatience = 20 * time.Second
 	saving, cancel := context.WithCancel(ctx)
@@ -205,10 +205,48 @@ func (t *taskRunner) saveWork(ctx context.Context, exit driver.Exit, cause stopC
 
 	asked := cause != exited && cause != lost
 	stopping := func() bool { return asked || t.kill.Err() != nil || t.owner.stopState().requested }
-	if t.hooks.SaveWork(saving, exit, stopping) == nil {
+	stopWaiting := func() {}
+	if t.isLastRun(cause, result) {
+		stopWaiting = t.freeDevicesAfter(slowSave)
+	}
+	err := t.hooks.SaveWork(saving, exit, stopping)
+	stopWaiting()
+
+	if unsaved := err != nil; unsaved != t.state().Unsaved {
+		t.update(func(l *store.Task) { l.Unsaved = unsaved })
+	}
+	if err == nil || errors.Is(err, hook.ErrNotSaved) {
 		return true
 	}
 	return ctx.Err() == nil && cause != exited // a task that has finished is not reported before its files are stored
+}
+
+// slowSave is how long a task that has exited keeps its devices while its files are stored.
+const slowSave = 3 * time.Second
+
+// isLastRun reports whether a task that has just exited will not be restarted.
+func (t *taskRunner) isLastRun(cause stopCause, result outcome) bool {
+	if cause != exited {
+		return cause == killed
+	}
+	spec := t.Spec()
+	policy := cmp.Or(spec.Task.RestartPolicy, spec.Group.RestartPolicy)
+	state := t.state()
+	return !decide(policy, restartsAs(spec.Job.Type, spec.Task.Lifecycle), result, &state, time.Now(), 0).restart
+}
+
+// freeDevicesAfter lets the servers reassign the task's devices after a delay, unless stop is called first.
+func (t *taskRunner) freeDevicesAfter(delay time.Duration) (stop func()) {
+	done := make(chan struct{})
+	timer := time.AfterFunc(delay, func() {
+		defer close(done)
+		t.update(func(l *store.Task) { l.Storing = true })
+	})
+	return func() {
+		if !timer.Stop() {
+			<-done
+		}
+	}
 }
 
 // terminated returns the event for an exit. A worker that crashes in C code just exits with status 2, so the cause is
@@ -366,6 +404,11 @@ func (t *taskRunner) start(ctx context.Context) (driver.Handle, outcome) {
 	defer cancel()
 	defer context.AfterFunc(t.env.suspend, cancel)()
 	defer context.AfterFunc(t.kill, cancel)() // a download must not delay stopping the task
+	if t.state().Storing {
+		err := errors.New("the task cannot run again in this allocation, because it has given up its devices")
+		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
+		return nil, unrecoverable
+	}
 	network, err := t.owner.setUpNetwork(ctx)
 	if err != nil {
 		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))

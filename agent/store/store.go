@@ -89,6 +89,8 @@ type Task struct {
 	Prepared bool             // every BeforeStart hook has succeeded at least once
 	Stopping bool             // a stop was requested
 	Failing  bool             `json:",omitempty"` // a hook requested the stop and wants the task to fail
+	Storing  bool             `json:",omitempty"` // it has exited for good, and given up its devices to store its files
+	Unsaved  bool             `json:",omitempty"` // the files of its last run exist only on this node
 
 	Checkpoint *cluster.Checkpoint `json:",omitempty"` // latest reported checkpoint; replaced, never modified
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -31,7 +32,7 @@ func (c checkpoints) call(ctx context.Context, req *pb.CheckpointRequest) ([]byt
 	ctx, cancel := context.WithTimeout(ctx, checkpointTimeout)
 	defer cancel()
 	req.AllocId = c.allocID
-	reply, err := server.Checkpoint(ctx, req)
+	reply, err := server.Checkpoint(ctx, req, grpc.ForceCodecV2(pb.Codec))
 	switch {
 	case status.Code(err) == codes.PermissionDenied:
 		return nil, cluster.Errorf(cluster.CodeForbidden, "%s", status.Convert(err).Message())

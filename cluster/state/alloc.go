@@ -149,6 +149,9 @@ func (t *tx) placeAlloc(a *cluster.Allocation, job *cluster.Job) {
 		a.NetworkStatus = old.NetworkStatus
 		a.UnknownSince = old.UnknownSince
 		a.Checkpoints = old.Checkpoints
+		if old.Storing() && t.stamp.Rules >= fourthRules { // the plan may be older than the release of its devices
+			a.AllocatedResources = old.AllocatedResources
+		}
 		// Keep the stored transition, because it may have been requested after the plan was made.
 		a.DesiredTransition = old.DesiredTransition
 		if old.PreemptedByAllocation != "" {
@@ -223,7 +226,15 @@ func (t *tx) updateAllocs(c *UpdateAllocs) {
 			t.cancelDisconnectEval(&a)
 		}
 		health := mergeHealth(&a, u.DeploymentStatus, t.index, cluster.Time(t.stamp.Time))
-		t.putAlloc(&a, old, false)
+		if a.Storing() && t.stamp.Rules >= fourthRules {
+			a.AllocatedResources = t.withoutExitedDevices(&a)
+		}
+		freed := a.AllocatedResources != old.AllocatedResources
+		if freed {
+			t.touch(IndexCapacity)
+			t.releaseGPUs(old)
+		}
+		t.putAlloc(&a, old, freed) // the node has to learn that the devices are free
 		switch {
 		case health == nil || !t.countHealth(&a, *health):
 		case *health:

@@ -2,6 +2,7 @@ package state
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -93,6 +94,9 @@ func (s *Snapshot) CheckpointTransferTime(a *cluster.Allocation, g *cluster.Task
 // stored a checkpoint of its own, which shows that saving works.
 func (s *Snapshot) Movable(a *cluster.Allocation) bool {
 	if len(a.Checkpoints) == 0 || a.ServerTerminal() || a.ClientStatus != cluster.AllocClientRunning {
+		return false
+	}
+	if a.Storing() {
 		return false
 	}
 	j := s.Job(nil, a.JobKey())
@@ -369,17 +373,47 @@ func trimCheckpoints(set *cluster.CheckpointSet) {
 // checkCheckpointBytes rejects a change of a set that takes its namespace's checkpoints beyond their limit.
 func (t *tx) checkCheckpointBytes(old, set *cluster.CheckpointSet) *cluster.Error {
 	growth := checkpointBytes(set) - checkpointBytes(old)
-	n := t.Namespace(nil, set.Key.Namespace)
-	if growth <= 0 || n == nil || n.Meta[cluster.MetaMaxCheckpointGB] == "" && t.singleUser() {
+	namespace := set.Key.Namespace
+	limit := t.CheckpointLimit(namespace)
+	if growth <= 0 || limit < 0 {
 		return nil
 	}
-	total := t.Footprint(n.Name).CheckpointBytes + growth
-	if limit := metaNumber(n, cluster.MetaMaxCheckpointGB, cluster.DefaultMaxCheckpointGB); total > limit<<30 {
+	if total := t.Footprint(namespace).CheckpointBytes + growth; total > limit {
 		return cluster.Errorf(cluster.CodeTooLarge,
 			"the checkpoints of namespace %q would take %d bytes, more than its limit of %d GiB: "+
-				"delete some, or have an operator raise its meta.%s", n.Name, total, limit, cluster.MetaMaxCheckpointGB)
+				"delete some, or have an operator raise its meta.%s", namespace, total, limit>>30, cluster.MetaMaxCheckpointGB)
 	}
 	return nil
+}
+
+// CheckpointLimit returns the bytes that a namespace's checkpoints may take, or -1 if there is no limit.
+func (s *Snapshot) CheckpointLimit(namespace string) int64 {
+	n := s.Namespace(nil, namespace)
+	if n == nil || (n.Meta[cluster.MetaMaxCheckpointGB] == "" && s.singleUser()) {
+		return -1
+	}
+	return metaNumber(n, cluster.MetaMaxCheckpointGB, cluster.DefaultMaxCheckpointGB) << 30
+}
+
+// withoutExitedDevices returns the resources of an allocation that only waits for its files to be stored. It returns
+// a.AllocatedResources itself if the task that has exited holds no devices.
+func (s *Snapshot) withoutExitedDevices(a *cluster.Allocation) *cluster.AllocatedResources {
+	g := s.CheckpointGroup(a)
+	if g == nil || g.CheckpointTask() == nil || a.AllocatedResources == nil {
+		return a.AllocatedResources
+	}
+	name := g.CheckpointTask().Name
+	old := a.AllocatedResources.Tasks[name]
+	if old == nil || len(old.Devices) == 0 {
+		return a.AllocatedResources
+	}
+
+	task := *old
+	task.Devices = nil
+	left := *a.AllocatedResources
+	left.Tasks = maps.Clone(left.Tasks)
+	left.Tasks[name] = &task
+	return &left
 }
 
 // checkpointBytes returns the size of the files in a set's stored and pending parts.

@@ -151,8 +151,11 @@ func printWaits(w io.Writer, allocs []*client.AllocationStub) {
 		if a.DesiredStatus != cluster.AllocDesiredRun {
 			doing = "stopping"
 		}
-		stopping := a.ClientStatus == cluster.AllocClientRunning && doing == "stopping"
-		if a.ClientStatus != cluster.AllocClientPending && !stopping {
+		if a.ClientDescription == cluster.AllocStoringDescription {
+			doing = "storing its files"
+		}
+		ending := a.ClientStatus == cluster.AllocClientRunning && doing != "starting"
+		if a.ClientStatus != cluster.AllocClientPending && !ending {
 			continue
 		}
 		for _, task := range sortedKeys(a.TaskStates) {

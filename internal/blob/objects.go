@@ -128,7 +128,10 @@ func (o *Objects) do(ctx context.Context, verb, key string, op func(fullKey stri
 //
 // It returns ErrNotFound only if the bucket answered that the key does not exist. A missing bucket, a denied request
 // and a response that was cut short are other errors.
-func (o *Objects) Get(ctx context.Context, key string) ([]byte, error) {
+func (o *Objects) Get(ctx context.Context, key string) ([]byte, error) { return o.GetInto(ctx, key, nil) }
+
+// GetInto is like Get, but reads into an empty buffer if that is large enough.
+func (o *Objects) GetInto(ctx context.Context, key string, buffer []byte) ([]byte, error) {
 	var data []byte
 	err := o.do(ctx, "get", key, func(key string) error {
 		body, size, err := o.backend.open(ctx, key)
@@ -136,18 +139,18 @@ func (o *Objects) Get(ctx context.Context, key string) ([]byte, error) {
 			return err
 		}
 		defer body.Close()
-		data, err = readObject(body, size)
+		data, err = readObject(body, size, buffer)
 		return err
 	})
 	return data, err
 }
 
 // readObject reads body to its end. A negative size means that the size is unknown.
-func readObject(body io.Reader, size int64) ([]byte, error) {
+func readObject(body io.Reader, size int64, buffer []byte) ([]byte, error) {
 	if size > maxGetSize {
 		return nil, fmt.Errorf("%w: %d bytes, and the limit is %d", ErrTooLarge, size, maxGetSize)
 	}
-	buf := bytes.NewBuffer(make([]byte, 0, max(size, 0)+bytes.MinRead))
+	buf := bytes.NewBuffer(slices.Grow(buffer, int(max(size, 0))+bytes.MinRead))
 	n, err := buf.ReadFrom(io.LimitReader(body, maxGetSize+1))
 	switch {
 	case err != nil:

@@ -33,7 +33,8 @@ const (
 // ErrDamaged means that an object of a checkpoint is missing or does not match its digest.
 var ErrDamaged = errors.New("is damaged")
 
-// A Source reads the objects of one checkpoint set. Its error has cluster.CodeNotFound if an object does not exist.
+// A Source reads the objects of one checkpoint set. Its error has cluster.CodeNotFound if an object does not exist. The
+// caller owns the data, and may pass it to bufpool.Put.
 type Source func(ctx context.Context, name string) ([]byte, error)
 
 // A Manifest lists the files of one rank's part of a checkpoint.

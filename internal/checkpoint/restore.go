@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -212,6 +213,7 @@ func (t Target) write(ctx context.Context, source Source, files []restored) (err
 			if err != nil {
 				return err
 			}
+			defer bufpool.Put(pack)
 			for _, d := range byPack[name] {
 				data := pack[min(d.Offset, len(pack)):min(d.Offset+d.Size, len(pack))]
 				if sum := sha256.Sum256(data); !bytes.Equal(sum[:], d.Sum) {

@@ -41,7 +41,7 @@ func (r *region) save(size int64) {
 		if a.Terminal() {
 			continue
 		}
-		part := &cluster.CheckpointPart{Name: "last", Manifest: a.ID, Size: size, Proof: cluster.ProofWhole}
+		part := &cluster.CheckpointPart{Manifest: a.ID, Size: size, Tree: &cluster.CheckpointTree{All: "a", Saves: "a"}}
 		r.apply(&state.ReportCheckpoint{AllocID: a.ID, Report: cluster.CheckpointReport{Open: true}})
 		r.apply(&state.ReportCheckpoint{AllocID: a.ID, Report: cluster.CheckpointReport{Add: part}})
 		r.apply(&state.UpdateAllocs{NodeID: a.NodeID, Allocs: []*cluster.Allocation{{

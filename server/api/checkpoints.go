@@ -9,6 +9,7 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/server/api/internal/query"
 )
 
@@ -35,19 +36,27 @@ func (s *Server) listCheckpoints(r *request) (any, error) {
 	})
 }
 
-// resumeNotes states for each group with stored checkpoints whether a submission resumes from them.
+// resumeNotes states for each group with checkpoints whether a submission resumes from them.
 func (r *request) resumeNotes(snap *state.Snapshot, j *cluster.Job) (notes []string) {
 	hasCheckpoints := func(g *cluster.TaskGroup) bool { return g.Checkpoints != nil }
 	if !slices.ContainsFunc(j.TaskGroups, hasCheckpoints) || r.allow(j.Namespace, "") != nil {
 		return nil
 	}
+	stored := map[string]bool{} // by group
 	for _, set := range snap.CheckpointSets(nil, j.Namespace) {
 		g := j.Group(set.Key.Group)
 		if set.Key.JobID != j.ID || g == nil || g.Checkpoints == nil || len(set.Stored) == 0 {
 			continue
 		}
+		stored[g.Name] = true
 		if note := fmt.Sprintf("group %q %s", g.Name, resumeNote(set, j, g)); !slices.Contains(notes, note) {
 			notes = append(notes, note)
+		}
+	}
+	for _, g := range j.TaskGroups {
+		if hasCheckpoints(g) && !stored[g.Name] {
+			notes = append(notes, fmt.Sprintf("group %q starts afresh, because it has no checkpoints yet. "+
+				"To resume after a later change, set meta.%s", g.Name, cluster.MetaCheckpointContinue))
 		}
 	}
 	return notes
@@ -113,6 +122,7 @@ func (s *Server) readCheckpointObject(r *request) (any, error) {
 		w.Header().Set("Content-Type", "application/octet-stream")
 		w.Header().Set("X-Content-Type-Options", "nosniff")
 		_, err := w.Write(data)
+		bufpool.Put(data)
 		return err
 	}), nil
 }

@@ -165,6 +165,7 @@ var writeRoutes = map[string]struct{ path, body string }{
 		"/v1/quota/q", `{"Name":"q","Limits":[{"Region":"global","RegionLimit":{"CPU":100}}]}`,
 	},
 	"/v1/operator/recovery/promote":  {"", `{"OldSiteStopped":true,"AcceptLoss":false}`},
+	"/v1/operator/blobs/owner":       {"", ""},
 	"/v1/intro-tokens":               {"", `{"Role":"node","NodeName":"n","Replace":true,"TTL":"1h","Uses":2}`},
 	"/v1/models/:model":              {"", ""},
 	"/v1/models/:model/namespaces":   {"/v1/models/fashion/namespaces", `{"Namespace":"default","Allowed":["n"]}`},

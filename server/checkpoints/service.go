@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
@@ -47,6 +49,7 @@ type Service struct {
 	cfg       Config
 	transfers chan struct{} // semaphore
 	writing   atomic.Int64  // bytes in the writes that are in progress
+	accounts  sync.Map      // *account by namespace
 	bytes     *prometheus.CounterVec
 	failures  prometheus.Counter
 
@@ -147,17 +150,23 @@ func (s *Service) transfer(ctx context.Context, do func() error) error {
 	return cluster.Errorf(cluster.CodeUnavailable, "the servers cannot use their storage (--blobs); their log says why")
 }
 
-// Get reads an object of a set. After the loss of a site, it first copies the object from the backup.
+// Get reads an object of a set. After the loss of a site, it first copies the object from the backup. The
+// caller may pass the data to bufpool.Put.
 func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name string) (data []byte, err error) {
 	if s.cfg.Objects == nil {
 		return nil, errNoStorage
 	}
-	if _, ok := checkpoint.UploadOf(name); !ok {
+	id, ok := checkpoint.UploadOf(name)
+	if !ok {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "%.40q is not the name of an object", name)
 	}
 	object := key.Dir() + "/" + name
 	err = s.transfer(ctx, func() (err error) {
-		data, err = s.cfg.Objects.Get(ctx, object)
+		var buffer []byte
+		if isPack := id != name; isPack {
+			buffer = bufpool.Get()
+		}
+		data, err = s.cfg.Objects.GetInto(ctx, object, buffer)
 		if errors.Is(err, blob.ErrNotFound) && s.cfg.Backup != nil {
 			if data, err = s.cfg.Backup(ctx, object); err == nil {
 				err = s.write(ctx, object, data)
@@ -174,6 +183,9 @@ func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name strin
 
 // create writes an object, but never replaces one. Names are random, so one that exists is from a repeated request.
 func (s *Service) create(ctx context.Context, key cluster.CheckpointKey, name string, data []byte) error {
+	if err := s.charge(ctx, key, int64(len(data))); err != nil {
+		return err
+	}
 	return s.transfer(ctx, func() error {
 		err := s.write(ctx, key.Dir()+"/"+name, data)
 		if err == nil {

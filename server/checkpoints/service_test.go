@@ -570,6 +570,32 @@ func TestFaults(t *testing.T) {
 		wantText(t, add("b"), "more than its limit of 1 GiB")
 		r.WantStored("a2 a3")
 	})
+
+	t.Run("uploads that are never reported", func(t *testing.T) {
+		r, _ := start(t, 1)
+		k := r.Place()[0]
+		k.Start()
+		r.MustApply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{
+			{Name: "default", Meta: map[string]string{cluster.MetaMaxCheckpointGB: "1"}},
+		}})
+		pack := make([]byte, checkpoint.PackBytes)
+		put := func() error { return k.Put(t.Context(), "0123456789abcdef-0", pack) }
+		rxtest.Must(t, put())
+		// A sparse object stands in for the earlier packs.
+		rxtest.Must(t, os.Truncate(filepath.Join(r.Bucket, r.Set().Key.Dir(), "0123456789abcdef-0"), 1<<30))
+		rxtest.Must(t, r.Service.Charge(t.Context(), r.Set().Key, 1<<30-checkpoint.PackBytes))
+		wantText(t, put(), "have reached its limit of 1 GiB")
+	})
+
+	t.Run("bytes that were deleted are no longer charged", func(t *testing.T) {
+		r, _ := start(t, 1)
+		r.MustApply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{
+			{Name: "default", Meta: map[string]string{cluster.MetaMaxCheckpointGB: "1"}},
+		}})
+		for range 2 {
+			rxtest.Must(t, r.Service.Charge(t.Context(), r.Set().Key, 900<<20))
+		}
+	})
 }
 
 func TestRetention(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 )
 
@@ -29,5 +30,6 @@ func (s *Server) Checkpoint(ctx context.Context, req *pb.CheckpointRequest) (*pb
 	if err != nil {
 		return &pb.CheckpointReply{Error: &pb.Error{Code: string(cluster.CodeOf(err)), Text: err.Error()}}, nil
 	}
+	bufpool.Put(req.Data) // after a failure, a bucket's client may still be reading it
 	return &pb.CheckpointReply{Data: data}, nil
 }

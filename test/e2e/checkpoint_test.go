@@ -39,6 +39,15 @@ EOS
 `, group, driver, script))
 }
 
+// withBothGPUs makes the job in a file of checkpointJob ask for the two GPUs of fakeGPUs, and returns the new file. The
+// header replaces the job's first line.
+func withBothGPUs(t testing.TB, file, header string) string {
+	replacer := strings.NewReplacer(
+		`job "train" {`, header,
+		"memory = 64", "memory = 64\n"+`device "nvidia/gpu" { count = 2 }`)
+	return write(t, "job.nomad.hcl", replacer.Replace(tail(file, 1<<20)))
+}
+
 // awaitFile waits until exactly n files match a pattern and are not empty, and returns their contents.
 func awaitFile(await func(string, func() bool), pattern string, n int) (contents []string) {
 	await(fmt.Sprintf("%d files match %s", n, pattern), func() bool {
@@ -190,4 +199,67 @@ while :; do sleep 0.1; done`))
 	if got := awaitFile(p.await, filepath.Join(p.data, "*/alloc/*/t/local/second"), 1)[0]; got != "files:\n" {
 		t.Errorf("the other script found %q, want no files", got)
 	}
+}
+
+// TestCheckpointsWaitForTheStore lets a job succeed while the storage is broken. Another job must get its GPUs, and it
+// must be complete only when its files are stored.
+func TestCheckpointsWaitForTheStore(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	flags, env := fakeGPUs(t)
+	p := newPlatform(t, flags...)
+	p.env = env
+	p.start()
+	store := filepath.Join(p.data, "server/blobs/checkpoints")
+	rxtest.Must(t, os.Rename(store, store+".away"))
+	rxtest.Must(t, os.WriteFile(store, nil, 0o600))
+
+	train := checkpointJob(t, "raw_exec", `meta { rx_checkpoint = "true" }`, `echo weights >"$RX_CHECKPOINT_DIR/model"`)
+	p.rxvision(0, "job", "run", "--detach", withBothGPUs(t, train, `job "train" {`))
+	p.await("the task waits", func() bool {
+		return strings.Contains(p.rxvision(0, "job", "status", "train").text, "task t is storing its files")
+	})
+	next := checkpointJob(t, "raw_exec", "", `echo $CUDA_VISIBLE_DEVICES >$NOMAD_TASK_DIR/gpus`)
+	p.rxvision(0, "job", "run", "--detach", withBothGPUs(t, next, `job "next" {`))
+	awaitFile(p.await, filepath.Join(p.data, "*/alloc/*/t/local/gpus"), 1)
+	p.rxvision(0, "job", "status", "train").matches(t, `status +running`)
+
+	rxtest.Must(t, os.Remove(store))
+	rxtest.Must(t, os.Rename(store+".away", store))
+	p.await("the job has succeeded", func() bool {
+		return strings.Contains(p.rxvision(0, "job", "status", "train").text, "dead (succeeded)")
+	})
+	p.rxvision(0, "checkpoint", "list", "train").matches(t, `final .* model`)
+}
+
+// TestHistoryOutlivesTheJob reads a failed job after the servers and the node have forgotten it.
+func TestHistoryOutlivesTheJob(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	p := newPlatform(t)
+	p.start()
+	p.rxvision(0, "job", "run", "--detach", checkpointJob(t, "raw_exec", `meta { rx_checkpoint = "true" }
+    restart { attempts = 0 }
+    reschedule { attempts = 0 }`, `echo weights >"$RX_CHECKPOINT_DIR/model"; echo loss is nan; exit 7`))
+	p.await("the job has failed", func() bool {
+		return strings.Contains(p.rxvision(0, "job", "status").text, "dead (failed)")
+	})
+	p.await("the job is collected", func() bool {
+		p.nomad(0, "system", "gc")
+		logs, _ := filepath.Glob(filepath.Join(p.data, "*/alloc/*/alloc/logs"))
+		return len(logs) == 0
+	})
+	p.nomad(1, "job", "status", "train")
+
+	p.rxvision(0, "job", "status").matches(t, `train +batch .* dead \(failed\)`)
+	p.rxvision(0, "job", "status", "train").has(t, "dead (failed)", "exit code 7", "expires")
+	p.rxvision(0, "job", "logs", "train").has(t, "loss is nan")
+	out := t.TempDir()
+	p.rxvision(0, "checkpoint", "get", "train", "-o", out)
+	if got := tail(filepath.Join(out, "model"), 100); got != "weights\n" {
+		t.Errorf("the downloaded file holds %q, want the weights", got)
+	}
+
+	p.rxvision(0, "job", "delete-history", "train")
+	p.rxvision(1, "job", "logs", "train").has(t, "not found")
 }

@@ -40,9 +40,14 @@ func pinnedPython() string { return filepath.Join(root, "out/tools/python/bin/py
 // awaitSlowly is like await, for programs that take minutes to start on a busy machine.
 func (p *platform) awaitSlowly(what string, ok func() bool) {
 	p.t.Helper()
+	awaitSlowly(p.t, what, ok)
+}
+
+func awaitSlowly(t testing.TB, what string, ok func() bool) {
+	t.Helper()
 	for deadline := time.Now().Add(15 * time.Minute); !ok(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			p.t.Fatalf("timed out waiting until %s", what)
+			t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }

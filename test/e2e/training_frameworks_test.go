@@ -14,8 +14,8 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// TestTrainingOrdinaryScripts runs scripts that handle no signal. Each is stopped once and killed once, and continues
-// in a new allocation. Its final model must be among the downloaded files.
+// TestTrainingOrdinaryScripts runs scripts that handle no signal. Each is preempted once, and later loses its node.
+// Its final model must be among the downloaded files.
 func TestTrainingOrdinaryScripts(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("training"))
 	for framework, model := range map[string]string{
@@ -23,13 +23,24 @@ func TestTrainingOrdinaryScripts(t *testing.T) {
 		"accelerate": "final/model.safetensors", "ultralytics": "train/weights/best.pt",
 	} {
 		t.Run(framework, func(t *testing.T) {
-			p := newPlatform(t)
-			p.start()
+			r := newRegion(t, 1, 1, "--min-heartbeat-ttl", "10s", "--node-lost-after", "15s")
+			r.start()
+			r.bootstrapACL()
+			r.nomad(0, 0, "operator", "scheduler", "set-config", "-preempt-batch-scheduler=true")
+			flags, env := fakeGPUs(t)
+			addNode := func(name string) *os.Process {
+				intro := strings.Fields(r.run("node", "intro", "--role", "node"))
+				agent, _ := r.spawnOn(-1, binary, append(env, "RXVISION_INTRO_TOKEN="+intro[len(intro)-1]), slices.Concat(
+					[]string{"agent", "--name", name, "--data-dir", r.path(name), "--tls-ca", "ca.pem"},
+					[]string{"--http-addr", freeAddr(t), "--raw-exec", "--stop-tasks-on-exit"}, flags, r.rpcServers())...)
+				return agent
+			}
+			first := addNode("first")
+
 			dir := t.TempDir()
 			script := filepath.Join(root, "test/e2e/testdata/frameworks/with_"+framework+".py")
 			job := checkpointJob(t, "raw_exec", `meta { rx_checkpoint = "true" }
-    restart { attempts = 0 }
-    reschedule { delay = "5s" }`, fmt.Sprintf(`cd %s
+    restart { attempts = 0 }`, fmt.Sprintf(`cd %s
 export YOLO_OFFLINE=true YOLO_CONFIG_DIR=$PWD MLFLOW_DISABLE_TELEMETRY=true OMP_NUM_THREADS=1
 unset MLFLOW_TRACKING_URI
 echo $$ >pid
@@ -46,20 +57,24 @@ exec %s %s $PWD/data >>output 2>&1`, dir, pinnedPython(), script))
 				return all
 			}
 			awaitStep := func(step string) {
-				p.awaitSlowly("step "+step+" begins", func() bool { return slices.Contains(steps(), step) })
+				awaitSlowly(t, "step "+step+" begins", func() bool { return slices.Contains(steps(), step) })
 			}
 
-			p.nomad(0, "job", "run", "-detach", job)
+			r.nomad(0, 0, "job", "run", "-detach", withBothGPUs(t, job, `job "train" {`))
 			awaitStep("2")
-			p.nomad(0, "job", "stop", "-detach", "train")
-			p.nomad(0, "job", "run", "-detach", job)
+			urgent := checkpointJob(t, "raw_exec", "", "echo ran >$NOMAD_TASK_DIR/urgent")
+			r.nomad(0, 0, "job", "run", "-detach", withBothGPUs(t, urgent, "job \"urgent\" {\npriority = 90"))
+			awaitFile(r.await, r.path("first/alloc/*/t/local/urgent"), 1)
+
 			awaitStep("5")
 			pid, err := strconv.Atoi(strings.TrimSpace(tail(filepath.Join(dir, "pid"), 20)))
 			rxtest.Must(t, err)
+			rxtest.Must(t, first.Kill())
 			rxtest.Must(t, syscall.Kill(pid, syscall.SIGKILL))
-			p.awaitSlowly("the last state is final", func() bool {
+			addNode("second")
+			awaitSlowly(t, "the last state is final", func() bool {
 				steps()
-				return regexp.MustCompile(`\] +final `).MatchString(p.rxvision(0, "checkpoint", "list").text)
+				return regexp.MustCompile(`\] +final `).MatchString(r.run("checkpoint", "list"))
 			})
 
 			// An interruption right after a save repeats that step and the interrupted one.
@@ -67,9 +82,9 @@ exec %s %s $PWD/data >>output 2>&1`, dir, pinnedPython(), script))
 			if len(got) > 7+4 || slices.Contains(got[1:], "0") || got[len(got)-1] != "6" {
 				t.Errorf("the script ran the steps %q, want 0 to 6 with at most four repetitions", got)
 			}
-			t.Logf("steps %v\n%s", got, p.rxvision(0, "checkpoint", "list").text)
+			t.Logf("steps %v\n%s", got, r.run("checkpoint", "list"))
 			out := filepath.Join(dir, "download")
-			p.rxvision(0, "checkpoint", "get", "train", "-o", out)
+			r.run("checkpoint", "get", "train", "-o", out)
 			_, err = os.Stat(filepath.Join(out, model))
 			rxtest.Must(t, err)
 		})

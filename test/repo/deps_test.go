@@ -41,7 +41,8 @@ var rules = []rule{
 
 	{"internal/interpolate", []string{"proc"}, "it evaluates expressions in a process that can be killed"},
 	{"internal/containerconfig", []string{"interpolate"}, "servers and agents must read a config block identically"},
-	{"internal/checkpoint", []string{"taskfs"}, "it sees the servers through an interface"},
+	{"internal/checkpoint", []string{"bufpool", "taskfs"}, "it sees the servers through an interface"},
+	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},
 	{"internal/proc", []string{"taskfs"}, "it manages processes regardless of what they run"},
 	{"internal/transport/http1", []string{
 		"transport/socket",

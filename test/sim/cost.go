@@ -183,7 +183,7 @@ func (r *rental) storeCheckpoints() error {
 			continue
 		}
 		id := j.live[0].ID
-		part := &cluster.CheckpointPart{Name: "checkpoint", Manifest: id, Proof: cluster.ProofWhole}
+		part := &cluster.CheckpointPart{Manifest: id, Tree: &cluster.CheckpointTree{All: id, Saves: id}}
 		for _, report := range []cluster.CheckpointReport{{Open: true}, {Add: part}} {
 			if _, err := r.apply(&state.ReportCheckpoint{AllocID: id, Report: report}); err != nil {
 				return err

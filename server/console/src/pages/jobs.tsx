@@ -85,27 +85,29 @@ export function Jobs() {
   const [view] = useParam("view");
   if (view === "history") return <History />;
   return (
-  <Page
-    title="Jobs"
-    actions={
-      <>
-        <Link to="/ui/jobs?view=history" className="button">History</Link>
-        {may(session, "submit-job") && (
-        <Link to="/ui/run" className="button primary">
-          Run a job
-        </Link>
-      )}
-      </>
-    }
-  >
-    <List
-      of="jobs"
-      topics={["jobs"]}
-      columns={jobColumns}
-      empty={<Empty command="rxvision job run jobs/examples/hello.nomad.hcl">There are no jobs yet. Run one:</Empty>}
-    />
-  </Page>
-);
+    <Page
+      title="Jobs"
+      actions={
+        <>
+          <Link to="/ui/jobs?view=history" className="button">
+            History
+          </Link>
+          {may(session, "submit-job") && (
+            <Link to="/ui/run" className="button primary">
+              Run a job
+            </Link>
+          )}
+        </>
+      }
+    >
+      <List
+        of="jobs"
+        topics={["jobs"]}
+        columns={jobColumns}
+        empty={<Empty command="rxvision job run jobs/examples/hello.nomad.hcl">There are no jobs yet. Run one:</Empty>}
+      />
+    </Page>
+  );
 }
 
 /** Leads from an allocation to its job. */

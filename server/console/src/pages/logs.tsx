@@ -98,7 +98,11 @@ export function Logs({ job }: { job: Schema["console.Job"] }) {
       {mayRead && (
         <>
           <Log key={path} path={path} stored={stored} follow={!alloc.Ended} />
-          <Command>{job.Expires ? shell`rxvision job logs --namespace ${job.Namespace} ` + operands(job.ID) : shell`nomad alloc logs -namespace ${job.Namespace} -f -${stream} ${short(alloc.ID)} ${task}`}</Command>
+          <Command>
+            {job.Expires
+              ? shell`rxvision job logs --namespace ${job.Namespace} ` + operands(job.ID)
+              : shell`nomad alloc logs -namespace ${job.Namespace} -f -${stream} ${short(alloc.ID)} ${task}`}
+          </Command>
         </>
       )}
     </Card>
