@@ -112,11 +112,11 @@ func NoticeSignal(g *cluster.TaskGroup, t *cluster.Task) (syscall.Signal, error)
 
 // Notify sends a signal to the program that does a task's work, even if a script has started it. It may wait for that
 // program's exit; see proc.Root.Notify.
-func Notify(ctx context.Context, h Handle, sig syscall.Signal) error {
+func Notify(ctx context.Context, h Handle, sig syscall.Signal, exited func(syscall.WaitStatus)) error {
 	root, err := rootOf(h.State())
 	if err == nil {
 		var delivered bool
-		if delivered, err = root.Notify(ctx, sig); delivered {
+		if delivered, err = root.Notify(ctx, sig, exited); delivered {
 			return err
 		}
 	}
@@ -130,9 +130,9 @@ func Notify(ctx context.Context, h Handle, sig syscall.Signal) error {
 }
 
 // ResumeNotice finishes a call of Notify that a previous agent began.
-func ResumeNotice(ctx context.Context, h Handle, sig syscall.Signal) {
+func ResumeNotice(ctx context.Context, h Handle, sig syscall.Signal, exited func(syscall.WaitStatus)) {
 	if root, err := rootOf(h.State()); err == nil {
-		root.ResumeNotice(ctx, sig)
+		root.ResumeNotice(ctx, sig, exited)
 	}
 }
 

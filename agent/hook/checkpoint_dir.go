@@ -2,6 +2,7 @@ package hook
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -199,6 +200,9 @@ func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, st
 		return nil
 	}
 	exit := checkpoint.Exit{Outcome: outcomeOf(status, stopping()), At: status.Finished}
+	if program, ok := h.programExit(status); ok {
+		exit.Outcome = outcomeOf(program, true)
+	}
 	var deadline time.Time
 	for pause := checkpointPoll; ; {
 		err := h.use(func(w *checkpoint.Writer) error { return w.Finish(ctx, h.announcement(), exit) })
@@ -222,6 +226,38 @@ func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, st
 			return ctx.Err()
 		}
 	}
+}
+
+// programExitKey is the name under which a task's state holds a programExit.
+const programExitKey = "program_exit"
+
+// programExit describes how the program behind a task's wrapper script ended after the stop notice.
+type programExit struct {
+	Status syscall.WaitStatus
+	At     time.Time
+}
+
+// RecordProgramExit returns the function for driver.Notify that tells whether the program could finish its save.
+func RecordProgramExit(task Task) func(syscall.WaitStatus) {
+	return func(status syscall.WaitStatus) {
+		state, _ := json.Marshal(programExit{status, time.Now()}) // cannot fail
+		task.SaveState(programExitKey, state)
+	}
+}
+
+// programExit returns the exit of the program behind a wrapper, unless the wrapper has gone on with work of its own.
+func (h *checkpointDirHook) programExit(wrapper driver.Exit) (program driver.Exit, ok bool) {
+	const maxDelay = 5 * time.Second // for the wrapper to die of the signal, on a busy node
+	var e programExit
+	if json.Unmarshal(h.task.LoadState(programExitKey), &e) != nil {
+		return program, false
+	}
+	if e.Status.Signaled() {
+		program.Signal = e.Status.Signal()
+	}
+	program.Code = e.Status.ExitStatus()
+	killed := wrapper.Signal != 0 || wrapper.Code > 128
+	return program, killed && wrapper.Finished.Sub(e.At).Abs() < maxDelay
 }
 
 // outcomeOf classifies an exit. A rank may hear of a stop from its peers before its own agent does.

@@ -125,9 +125,9 @@ func (h *noticeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 	switch {
 	case err != nil:
 	case h.sentBefore:
-		driver.ResumeNotice(ctx, run, sig)
+		driver.ResumeNotice(ctx, run, sig, RecordProgramExit(h.task))
 	case spec.Group.SavesOnStop():
-		err = driver.Notify(ctx, run, sig)
+		err = driver.Notify(ctx, run, sig, RecordProgramExit(h.task))
 	default:
 		err = run.Signal(sig)
 	}

@@ -544,7 +544,7 @@ func (t *taskRunner) notifySuspended(ctx context.Context, h driver.Handle) bool 
 	defer cancel()
 	sig, err := driver.NoticeSignal(spec.Group, spec.Task)
 	if err == nil {
-		err = driver.Notify(saving, h, sig)
+		err = driver.Notify(saving, h, sig, hook.RecordProgramExit(t))
 	}
 	if err != nil && !errors.Is(err, os.ErrProcessDone) {
 		t.log.Warn("cannot send the stop notice", "error", err)

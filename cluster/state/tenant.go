@@ -238,6 +238,11 @@ func (t *tx) deleteNamespaces(c *DeleteNamespaces) *cluster.Error {
 		if volumes := t.countInNamespace(TableCSIVolumes, name); volumes > 0 {
 			return cluster.Errorf(cluster.CodeInvalid, "namespace %q has %d CSI volumes: deregister them first", name, volumes)
 		}
+		hasFiles := func(set *cluster.CheckpointSet) bool { return len(set.Stored) > 0 }
+		if t.stamp.Rules >= fourthRules && slices.ContainsFunc(t.CheckpointSets(nil, name), hasFiles) {
+			return cluster.Errorf(cluster.CodeInvalid,
+				"namespace %q has checkpoints: delete them first, with `rxvision checkpoint delete`", name)
+		}
 		var live []string
 		jobs := t.Jobs(nil, name, "")
 		for _, j := range jobs {

@@ -163,6 +163,9 @@ func newCheckpointGet() *cobra.Command {
 				return fmt.Errorf("several allocations of job %q have checkpoints: pass an ID from `rxvision checkpoint list`",
 					args[0])
 			}
+			if rank < 0 || rank >= max(c.Ranks, 1) {
+				return fmt.Errorf("--rank is %d, but the checkpoint has the ranks 0 to %d", rank, c.Ranks-1)
+			}
 			output = cmp.Or(output, "checkpoint-"+filepath.Base(c.ID))
 			dir, err := openEmptyDir(output)
 			if err != nil {

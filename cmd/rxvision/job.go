@@ -276,6 +276,9 @@ func newJobStatus() *cobra.Command {
 			if len(args) == 1 {
 				return showJob(cmd.Context(), api, args[0], run, c.json, cmd.OutOrStdout())
 			}
+			if run > 0 {
+				return errors.New("--run selects a run of one job: name the job")
+			}
 			jobs, err := listJobs(cmd.Context(), api, cmd.ErrOrStderr())
 			if err != nil {
 				return err

@@ -128,7 +128,9 @@ func (o *Objects) do(ctx context.Context, verb, key string, op func(fullKey stri
 //
 // It returns ErrNotFound only if the bucket answered that the key does not exist. A missing bucket, a denied request
 // and a response that was cut short are other errors.
-func (o *Objects) Get(ctx context.Context, key string) ([]byte, error) { return o.GetInto(ctx, key, nil) }
+func (o *Objects) Get(ctx context.Context, key string) ([]byte, error) {
+	return o.GetInto(ctx, key, nil)
+}
 
 // GetInto is like Get, but reads into an empty buffer if that is large enough.
 func (o *Objects) GetInto(ctx context.Context, key string, buffer []byte) ([]byte, error) {
@@ -140,6 +142,20 @@ func (o *Objects) GetInto(ctx context.Context, key string, buffer []byte) ([]byt
 		}
 		defer body.Close()
 		data, err = readObject(body, size, buffer)
+		return err
+	})
+	return data, err
+}
+
+// GetStart is like Get, but returns at most the first n bytes, and reads little more.
+func (o *Objects) GetStart(ctx context.Context, key string, n int64) (data []byte, _ error) {
+	err := o.do(ctx, "get", key, func(key string) error {
+		body, size, err := o.backend.open(ctx, key)
+		if err != nil {
+			return err
+		}
+		defer body.Close()
+		data, err = readObject(io.LimitReader(body, n), min(size, n), nil)
 		return err
 	})
 	return data, err

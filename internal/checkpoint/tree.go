@@ -27,7 +27,11 @@ const (
 	smallBytes = 1 << 20
 	// binaryLogTime is how long a file that is not text must have grown to count as a log.
 	binaryLogTime = 10 * time.Second
-	tailBytes     = 64
+	// maxDatabase is the size up to which a file that never stops changing is read between two changes.
+	maxDatabase = 64 << 20
+	// busyGap is the longest pause in the changes of such a file. It exceeds the time between two looks.
+	busyGap   = 3 * time.Second
+	tailBytes = 64
 )
 
 // errChanged means that a file was changed or deleted while the directory was read.
@@ -55,6 +59,7 @@ type file struct {
 	tail   string // the last bytes, which show later whether the file was appended to
 
 	growing int64 // time of the first of the appends that led to this version, or 0
+	busy    int64 // time since which it has changed without a pause of busyGap
 	log     bool  // it grows slowly, by appends
 	saved   int64 // time of the last change that did not just extend a log
 }
@@ -170,6 +175,10 @@ func look(dir *taskfs.Dir, name string, info fs.FileInfo, old *file) (_ *file, e
 		return old, nil
 	}
 	f.saved = f.changed
+	f.busy = f.changed
+	if old != nil && old.inode == f.inode && time.Duration(f.changed-old.changed) < busyGap {
+		f.busy = old.busy
+	}
 	if f.mode&fs.ModeSymlink != 0 {
 		f.target, err = dir.Readlink(info.Name())
 	}
@@ -260,9 +269,15 @@ func (t *tree) versions(announced Announcement, since int64) (v versions) {
 	return v
 }
 
-// onlySmallWrites reports whether all files that changed after a time, apart from logs, were written in an instant.
-func (t *tree) onlySmallWrites(since int64) bool {
-	return !slices.ContainsFunc(t.files, func(f *file) bool {
-		return f.mode.IsRegular() && f.saved > since && !f.log && (f.size > smallBytes || f.growing != 0)
-	})
+// slowWrite returns a file that changed after a time and may be in the middle of a save, or nil. Logs are not, small
+// files are written in an instant, and one that has been changing for busyFor is taken to be a database.
+func (t *tree) slowWrite(since time.Time, busyFor time.Duration) *file {
+	for _, f := range t.files {
+		instant := f.size <= smallBytes && f.growing == 0
+		database := f.size <= maxDatabase && !f.format.holdsTensors() && time.Duration(f.changed-f.busy) >= busyFor
+		if f.mode.IsRegular() && f.saved > since.UnixNano() && !f.log && !instant && !database {
+			return f
+		}
+	}
+	return nil
 }

@@ -51,6 +51,8 @@ type upload struct {
 	buffer  []byte
 	created int
 	listed  int // number of chunks so far
+
+	open map[string]bool // versions of the files that could change without a trace; see openForWriting
 }
 
 func newUpload(put func(context.Context, string, []byte) error) *upload {
@@ -58,7 +60,7 @@ func newUpload(put func(context.Context, string, []byte) error) *upload {
 	_, _ = rand.Read(id[:]) // never fails
 	return &upload{
 		id: fmt.Sprintf("%x", id), put: put, known: map[[sha256.Size]byte]location{}, used: map[*Pack]int{},
-		chunks: map[string][]Chunk{}, free: make(chan []byte, parallel+1),
+		open: map[string]bool{}, chunks: map[string][]Chunk{}, free: make(chan []byte, parallel+1),
 	}
 }
 
@@ -118,6 +120,9 @@ func (u *upload) run(
 		if m.Files[i].Chunks, err = u.addFile(ctx, dir, f, chunk); err != nil {
 			break
 		}
+		if u.open[f.version()] {
+			m.Files[i].Version = ""
+		}
 	}
 	if err == nil {
 		u.flush(ctx)
@@ -159,6 +164,9 @@ func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, f *file, chunk in
 		return nil, changedIfGone(f.path, err)
 	}
 	defer r.Close()
+	if !f.log && openForWriting(r) {
+		u.open[f.version()] = true
+	}
 	if f.intact(r) {
 		chunks, err = u.read(ctx, r, f, chunk)
 	}
@@ -167,6 +175,16 @@ func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, f *file, chunk in
 	}
 	u.chunks[f.version()] = chunks // for hard links
 	return chunks, err
+}
+
+// openForWriting reports whether a process may have a file open for writing. Through a memory map, it can then change
+// the file without changing its times. The kernel refuses a read lease on exactly those files.
+func openForWriting(r *os.File) bool {
+	_, err := unix.FcntlInt(r.Fd(), unix.F_SETLEASE, unix.F_RDLCK)
+	if err == nil {
+		_, _ = unix.FcntlInt(r.Fd(), unix.F_SETLEASE, unix.F_UNLCK) // closing the file would do that too
+	}
+	return err != nil
 }
 
 // count limits the chunks of an upload, long before a manifest with many holes or hard links could fill the memory.

@@ -46,6 +46,7 @@ type State struct {
 	Uploaded  versions     `json:",omitzero"`  // of the latest upload, or else Initial
 	Announced Announcement `json:",omitzero"`  // the latest one, which may be from the restored state
 	Bases     []string     `json:",omitempty"` // manifests whose data is known to be intact
+	Open      bool         `json:",omitempty"` // the latest upload read files that were open for writing
 
 	Exit   Exit `json:",omitzero"`
 	Synced bool `json:",omitempty"` // the files were flushed to the disk after the exit
@@ -206,7 +207,7 @@ func (w *Writer) Sync(ctx context.Context, announced Announcement) error {
 		}
 		// Small files that never stop changing must not keep a gang from agreeing on a state.
 		sameTensors := s.versions.Tensors == w.State.Uploaded.Tensors
-		if !w.restless || !sameTensors || !s.onlySmallWrites(w.uploaded.UnixNano()) {
+		if !w.restless || !sameTensors || s.slowWrite(w.uploaded, restlessAfter*w.Settle) != nil {
 			return nil
 		}
 	} else {
@@ -236,8 +237,15 @@ func (w *Writer) treesAwaitState() bool {
 
 // settled reports whether the task seems to be between two saves.
 func (w *Writer) settled(s *snapshot) bool {
-	restless := time.Since(w.dirty) >= restlessAfter*w.Settle && s.onlySmallWrites(time.Now().Add(-w.Settle).UnixNano())
-	return w.quiet(s) || restless || s.declared()
+	if w.quiet(s) || s.declared() {
+		return true
+	}
+	slow := s.slowWrite(time.Now().Add(-w.Settle), restlessAfter*w.Settle)
+	if slow != nil && time.Duration(slow.changed-slow.busy) >= lagPatience*w.Settle {
+		w.Warn(fmt.Sprintf("No checkpoint is stored while %.200q keeps changing: keep such a file elsewhere, "+
+			"or write rx_checkpoint.json after each save", slow.path))
+	}
+	return slow == nil && time.Since(w.dirty) >= restlessAfter*w.Settle
 }
 
 // quiet reports whether nothing but logs has changed for a while. The clock may have been set back.
@@ -310,6 +318,11 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 		return err
 	}
 	s, err := w.snapshot(announced)
+	if err == nil && w.State.Open && w.State.Exit.Outcome != Failed {
+		if err = w.touchOpenFiles(s); err == nil {
+			s, err = w.snapshot(announced)
+		}
+	}
 	if err != nil {
 		return err
 	}
@@ -347,6 +360,27 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 	if exit.Outcome == Succeeded && !complete {
 		return cluster.Errorf(cluster.CodeInvalid, "%s", cmp.Or(doubt, unnamedText(s.unnamed)))
 	}
+	return nil
+}
+
+// touchOpenFiles marks the files as changed that were open for writing at the latest upload, because they may be. An
+// agent that has not made that upload marks all files of the run.
+func (w *Writer) touchOpenFiles(s *snapshot) error {
+	closed := map[string]bool{}
+	if w.manifest != nil {
+		for _, f := range w.manifest.Files {
+			closed[f.Path] = f.Version != ""
+		}
+	}
+	time.Sleep(clockTick)
+	for _, f := range s.files {
+		if f.mode.IsRegular() && f.changed > w.State.Started && !closed[f.path] {
+			if err := w.dir.SetModTime(f.path, time.Unix(0, f.modified)); err != nil { // only the change time moves
+				return err
+			}
+		}
+	}
+	w.State.Open = false
 	return nil
 }
 
@@ -388,6 +422,7 @@ func (w *Writer) upload(ctx context.Context, s *snapshot, failed bool, report cl
 	w.dirty = time.Time{}
 	w.State.Uploaded = s.versions
 	w.State.Bases = []string{u.id}
+	w.State.Open = len(u.open) > 0
 	w.Save(w.State)
 	return nil
 }

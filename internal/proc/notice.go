@@ -1,12 +1,14 @@
 package proc
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -34,11 +36,12 @@ func (c *Contained) Root() Root { return Root{pid: c.stat.pid, start: c.stat.sta
 // Notify delivers a signal to the programs that the root has started, if the root is only a wrapper around them. A
 // wrapper is a shell, or any process without a handler for the signal. Its death would end the task while its child
 // is still saving its work. Notify therefore pauses the wrappers, signals the outermost programs that have a handler,
-// waits until they have exited, and only then signals the wrappers. No process gets the signal twice.
+// waits until they have exited, and only then signals the wrappers. No process gets the signal twice. The
+// task's exit status is then a wrapper's, so Notify first passes the worst status of the programs to exited.
 //
 // Notify returns false, and signals nothing, if the root itself should get the signal. If ctx is canceled, the
 // wrappers stay paused until ResumeNotice is called or the task is killed.
-func (r Root) Notify(ctx context.Context, sig syscall.Signal) (bool, error) {
+func (r Root) Notify(ctx context.Context, sig syscall.Signal, exited func(syscall.WaitStatus)) (bool, error) {
 	tree, err := r.tree()
 	if err != nil {
 		return false, err
@@ -58,19 +61,22 @@ func (r Root) Notify(ctx context.Context, sig syscall.Signal) (bool, error) {
 		err = errors.Join(err, st.signal(sig))
 	}
 	if awaitExits(ctx, receivers) {
+		reportExits(receivers, exited)
 		r.release(wrappers, sig)
 	}
 	return true, err
 }
 
 // ResumeNotice finishes a Notify that was canceled. It does nothing if no wrapper is paused.
-func (r Root) ResumeNotice(ctx context.Context, sig syscall.Signal) {
+func (r Root) ResumeNotice(ctx context.Context, sig syscall.Signal, exited func(syscall.WaitStatus)) {
 	tree, err := r.tree()
 	if err != nil || !tree[0].stopped() {
 		return
 	}
 	receivers, _ := splitTree(tree, tree[0], sig)
-	if awaitExits(ctx, slices.DeleteFunc(receivers, procStat.stopped)) {
+	receivers = slices.DeleteFunc(receivers, procStat.stopped)
+	if awaitExits(ctx, receivers) {
+		reportExits(receivers, exited)
 		r.release(slices.DeleteFunc(tree, func(st procStat) bool { return !st.stopped() }), sig)
 	}
 }
@@ -127,6 +133,30 @@ func awaitExits(ctx context.Context, processes []procStat) bool {
 		}
 	}
 	return true
+}
+
+// reportExits calls exited with the worst status of some processes, if all are known. Their parents are paused, so
+// /proc still has it.
+func reportExits(processes []procStat, exited func(syscall.WaitStatus)) {
+	const exitCodeField = 52 - 3 // see proc_pid_stat(5); the fields after the name begin with the third
+	var worst syscall.WaitStatus
+	for _, st := range processes {
+		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", st.pid)) // a failure leaves no fields
+		fields := strings.Fields(string(text[bytes.LastIndexByte(text, ')')+1:]))
+		if len(fields) <= exitCodeField {
+			return
+		}
+		code, err := strconv.ParseUint(fields[exitCodeField], 10, 32)
+		if err != nil {
+			return
+		}
+		if status := syscall.WaitStatus(code); !worst.Signaled() && (status.Signaled() || status > worst) {
+			worst = status
+		}
+	}
+	if len(processes) > 0 {
+		exited(worst)
+	}
 }
 
 func (s procStat) handles(sig syscall.Signal) bool { return sig > 0 && s.caught&(1<<(sig-1)) != 0 }

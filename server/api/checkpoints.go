@@ -42,6 +42,11 @@ func (r *request) resumeNotes(snap *state.Snapshot, j *cluster.Job) (notes []str
 	if !slices.ContainsFunc(j.TaskGroups, hasCheckpoints) || r.allow(j.Namespace, "") != nil {
 		return nil
 	}
+	if old := snap.Job(nil, j.Key()); old != nil && old.Status == cluster.JobStatusDead && cluster.SpecEqual(old, j) {
+		return []string{"nothing runs, because the job has ended and is unchanged. Stop it and submit it again: it then " +
+			"resumes if it has failed, and starts afresh if it has succeeded, unless meta." +
+			cluster.MetaCheckpointContinue + " is set"}
+	}
 	stored := map[string]bool{} // by group
 	for _, set := range snap.CheckpointSets(nil, j.Namespace) {
 		g := j.Group(set.Key.Group)

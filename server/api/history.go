@@ -125,5 +125,17 @@ func (s *Server) deleteHistory(r *request) (any, error) {
 	if err := s.openHistory(r); err != nil {
 		return nil, err
 	}
+	s.recordJob(r)
 	return nil, s.cfg.History.Delete(r.Context(), r.jobKey())
+}
+
+// recordJob brings the history of the request's job up to date. A failure must not prevent a deletion: the storage may
+// be full.
+func (s *Server) recordJob(r *request) {
+	if s.cfg.History == nil {
+		return
+	}
+	if err := s.cfg.History.RecordJob(r.Context(), r.jobKey()); err != nil {
+		s.log.Warn("cannot store the history of a job before a deletion", "namespace", r.namespace, "error", err)
+	}
 }

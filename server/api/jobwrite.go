@@ -227,6 +227,9 @@ func (s *Server) deregisterJob(r *request) (any, error) {
 	if err := checkEvalPriority(int(priority)); err != nil {
 		return nil, err
 	}
+	if purge {
+		s.recordJob(r)
+	}
 	res, err := s.cfg.Store.Apply(r.Context(), &state.DeregisterJob{
 		Namespace: r.namespace, JobID: r.params["job"], Purge: purge, NoShutdownDelay: noDelay,
 		EvalID: uuid.NewString(), EvalPriority: int(priority),

@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -151,6 +152,38 @@ func TestDirectoryIsADisk(t *testing.T) {
 		rxtest.Must(t, k.Finish(checkpoint.Failed))
 		wantKinds(t, r, "saved saved logs")
 		next(r)[0].Want("log=abc model=1")
+	})
+
+	t.Run("a database that keeps changing delays a state only for a while", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		k := ranks[0]
+		k.Write("step-1", "1")
+		k.Write("metrics.db", strings.Repeat("\x00", 2<<20))
+		db, err := os.OpenFile(filepath.Join(k.Dir, "metrics.db"), os.O_WRONLY, 0)
+		rxtest.Must(t, err)
+		defer db.Close()
+		rxtest.Await(t, "a state", func() bool {
+			_, err := db.WriteAt([]byte{1}, 100)
+			rxtest.Must(t, errors.Join(err, k.Writer.Sync(t.Context(), checkpoint.Announcement{})))
+			return r.Set().Head() != nil
+		})
+		r.WantStored("step-1")
+	})
+
+	t.Run("writes through a memory map are stored", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		k := ranks[0]
+		k.Write("model", "0")
+		f, err := os.OpenFile(filepath.Join(k.Dir, "model"), os.O_RDWR, 0)
+		rxtest.Must(t, err)
+		mapped, err := syscall.Mmap(int(f.Fd()), 0, 1, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_SHARED)
+		rxtest.Must(t, errors.Join(err, f.Close()))
+		mapped[0] = '1'
+		k.Sync()
+		mapped[0] = '2' // changes none of the file's times
+		rxtest.Must(t, syscall.Munmap(mapped))
+		k.Exit()
+		next(r)[0].Want("model=2")
 	})
 
 	t.Run("links and holes are kept", func(t *testing.T) {

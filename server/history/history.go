@@ -9,6 +9,7 @@
 package history
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -191,8 +192,33 @@ func unavailable(err error) error {
 	return cluster.Errorf(cluster.CodeUnavailable, "the history of jobs is unavailable: %v", err)
 }
 
-func (s *Service) read(ctx context.Context, dir string, e entry, v any) error {
-	data, err := s.cfg.Objects.Get(ctx, dir+"/"+e.name())
+// maxResult limits the first line of a run's object, in bytes.
+const maxResult = 8 << 10
+
+// encode returns the object for a Run or for allocLogs. A run's first line repeats its result, so that a list need not
+// read the rest.
+func encode(v any) ([]byte, error) {
+	var b bytes.Buffer
+	e := json.NewEncoder(&b)
+	e.SetEscapeHTML(false)
+	var err error
+	if run, ok := v.(*Run); ok {
+		err = e.Encode(run.JobResult)
+	}
+	err = cmp.Or(err, e.Encode(v))
+	return b.Bytes(), err
+}
+
+// read decodes an object into a Run or allocLogs, or the start of a run's object into an apitype.JobResult.
+func (s *Service) read(ctx context.Context, dir string, e entry, v any) (err error) {
+	var data []byte
+	key := dir + "/" + e.name()
+	if _, onlyResult := v.(*apitype.JobResult); onlyResult {
+		data, err = s.cfg.Objects.GetStart(ctx, key, maxResult)
+		data, _, _ = bytes.Cut(data, []byte("\n"))
+	} else if data, err = s.cfg.Objects.Get(ctx, key); e.kind == kindRun {
+		_, data, _ = bytes.Cut(data, []byte("\n"))
+	}
 	if errors.Is(err, blob.ErrNotFound) {
 		return ErrNotFound
 	}

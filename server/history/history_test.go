@@ -243,6 +243,7 @@ func TestOutcome(t *testing.T) {
 		"one of two fails":        {false, allocs{bad, good}, "failed"},
 		"a node is lost":          {false, allocs{alloc(1, "stop", "lost"), good}, "failed"},
 		"stopped while running":   {true, allocs{alloc(1, "stop", "complete"), good}, "stopped"},
+		"stopped while training":  {true, allocs{alloc(1, "stop", "failed"), alloc(0, "stop", "failed")}, "stopped"},
 		"stopped while one waits": {true, allocs{good}, "stopped"},
 		"stopped before placing":  {true, nil, "stopped"},
 		"stopped after its end":   {true, allocs{alloc(1, "run", "complete"), good}, "succeeded"},

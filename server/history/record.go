@@ -3,7 +3,6 @@ package history
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -99,6 +98,29 @@ func (s *Service) Record(ctx context.Context) error {
 		})
 	}
 	return g.Wait()
+}
+
+// RecordJob is like Record for one batch job that has finished, and does nothing for other jobs. Call it before the job
+// is purged or its history is deleted, because the next round may be too late.
+func (s *Service) RecordJob(ctx context.Context, key cluster.JobKey) error {
+	snap := s.cfg.Store.State().Snapshot()
+	j := snap.Job(nil, key)
+	if j == nil || !j.Finite() || j.Spawns() || j.Status != cluster.JobStatusDead {
+		return nil
+	}
+	select {
+	case s.recording <- struct{}{}:
+		done := s.recorded[key] == lastChange(snap, j)
+		<-s.recording
+		if done {
+			return nil
+		}
+	default: // do not wait for other namespaces; writing an object twice does no harm
+	}
+	ctx, cancel := context.WithTimeout(ctx, logTimeout)
+	defer cancel()
+	_, err := s.recordNamespace(ctx, snap, key.Namespace, []*cluster.Job{j})
+	return err
 }
 
 // lastChange returns a log index that grows when a job or the status of one of its allocations changes.
@@ -252,7 +274,7 @@ func (w *writer) put(ctx context.Context, e entry, v any) error {
 	if w.used.exceeds(usage{bytes: w.limit.bytes * 5 / 4, objects: w.limit.objects * 5 / 4}) {
 		return fmt.Errorf("the history in %s is full until its oldest objects are deleted", w.dir)
 	}
-	data, err := json.Marshal(v)
+	data, err := encode(v)
 	if err = cmp.Or(err, w.cfg.Objects.Fits(int64(len(data)))); err != nil {
 		return err
 	}

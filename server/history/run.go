@@ -89,7 +89,11 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 // times returns when a finished allocation started, or 0, and when it ended.
 func times(a *cluster.Allocation) (started, finished cluster.Time) {
 	for _, t := range taskStates(a) {
-		started = min(cmp.Or(started, t.StartedAt), cmp.Or(t.StartedAt, started))
+		first := t.StartedAt // of the last run
+		if i := slices.IndexFunc(t.Events, func(e *cluster.TaskEvent) bool { return e.Type == "Started" }); i >= 0 {
+			first = min(first, cluster.Time(t.Events[i].Time))
+		}
+		started = min(cmp.Or(started, first), cmp.Or(first, started))
 		finished = max(finished, t.FinishedAt)
 	}
 	reported := cluster.Time(a.ModifyTime) // by a server's clock, so a node cannot extend the retention
@@ -113,11 +117,12 @@ func outcome(j *cluster.Job, allocs []*cluster.Allocation) (result string, code 
 			continue
 		}
 		attempted[work] = true
-		switch {
-		case a.ClientStatus != cluster.AllocClientComplete:
-			failed = append(failed, a)
-		case a.DesiredStatus == cluster.AllocDesiredRun:
+		complete := a.ClientStatus == cluster.AllocClientComplete
+		if complete && a.DesiredStatus == cluster.AllocDesiredRun {
 			succeeded++
+		}
+		if !complete && !interrupted(a) {
+			failed = append(failed, a)
 		}
 	}
 
@@ -139,6 +144,14 @@ func outcome(j *cluster.Job, allocs []*cluster.Allocation) (result string, code 
 		return apitype.ResultSucceeded, new(0)
 	}
 	return apitype.ResultStopped, nil
+}
+
+// interrupted reports whether an allocation has failed only because it was stopped, as one that saves its work does.
+func interrupted(a *cluster.Allocation) bool {
+	taskFailed := slices.ContainsFunc(slices.Collect(maps.Values(taskStates(a))), func(t *cluster.TaskState) bool {
+		return t.Failed
+	})
+	return a.ClientStatus == cluster.AllocClientFailed && a.ServerTerminal() && !taskFailed
 }
 
 // exitCode returns the last exit code of a task that failed, or nil if none has exited.

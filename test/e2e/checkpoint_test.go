@@ -170,6 +170,37 @@ exec sleep 600`)
 	}
 }
 
+// TestCheckpointsBehindAWrapper stops a program that saves on the signal. The shell that started it dies of the signal.
+func TestCheckpointsBehindAWrapper(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	p := newPlatform(t)
+	p.start()
+	script := write(t, "train.py", `import os, signal, time
+def save(*_):
+    with open(os.environ["RX_CHECKPOINT_DIR"] + "/step-7", "w") as f:
+        f.write("weights")
+    os._exit(143)
+signal.signal(signal.SIGTERM, save)
+with open(os.environ["NOMAD_TASK_DIR"] + "/found", "w") as f:
+    f.write("step " + os.environ.get("RX_CHECKPOINT_STEP", ""))
+time.sleep(600)
+`)
+	job := checkpointJob(t, "raw_exec", `meta { rx_checkpoint = "true" }`, "python3 "+script+"; echo done")
+	found := filepath.Join(p.data, "*/alloc/*/t/local/found")
+	p.rxvision(0, "job", "run", "--detach", job)
+	awaitFile(p.await, found, 1)
+	p.rxvision(0, "job", "stop", "--detach", "train")
+	p.await("the job counts as stopped", func() bool {
+		return strings.Contains(p.rxvision(0, "job", "status", "train").text, "submitted")
+	})
+	p.rxvision(0, "job", "status", "train").has(t, "dead (stopped)")
+	p.rxvision(0, "job", "run", "--detach", job)
+	if got := awaitFile(p.await, found, 2); !slices.Contains(got, "step 7") {
+		t.Errorf("the two runs found %q, want the second to find step 7", got)
+	}
+}
+
 // TestCheckpointsAcrossSubmissions stops `dev` under a task that saves only on its own signal, and slowly. It then
 // submits the finished job again with another script.
 func TestCheckpointsAcrossSubmissions(t *testing.T) {
@@ -238,12 +269,15 @@ func TestHistoryOutlivesTheJob(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t)
 	p.start()
-	p.rxvision(0, "job", "run", "--detach", checkpointJob(t, "raw_exec", `meta { rx_checkpoint = "true" }
+	job := checkpointJob(t, "raw_exec", `meta { rx_checkpoint = "true" }
     restart { attempts = 0 }
-    reschedule { attempts = 0 }`, `echo weights >"$RX_CHECKPOINT_DIR/model"; echo loss is nan; exit 7`))
+    reschedule { attempts = 0 }`, `echo weights >"$RX_CHECKPOINT_DIR/model"; echo loss is nan; exit 7`)
+	p.rxvision(0, "job", "run", "--detach", job)
 	p.await("the job has failed", func() bool {
 		return strings.Contains(p.rxvision(0, "job", "status").text, "dead (failed)")
 	})
+	p.rxvision(0, "job", "run", "--detach", job).has(t, "nothing runs")
+	p.rxvision(0, "job", "stop", "--purge", "train")
 	p.await("the job is collected", func() bool {
 		p.nomad(0, "system", "gc")
 		logs, _ := filepath.Glob(filepath.Join(p.data, "*/alloc/*/alloc/logs"))
