@@ -12,8 +12,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/net/netutil"
-
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/tracking"
 	"github.com/rxvision/rxvision/cluster"
@@ -139,7 +137,7 @@ func (h *mlflowHook) WhileRunning(ctx context.Context, run driver.Handle) {
 	}
 
 	server := &http.Server{
-		Handler: relay, BaseContext: func(net.Listener) context.Context { return ctx },
+		BaseContext:       func(net.Listener) context.Context { return ctx },
 		ReadHeaderTimeout: apiHeaderTimeout, IdleTimeout: apiIdleTimeout, MaxHeaderBytes: maxAPIHeader,
 		ErrorLog: slog.NewLogLogger(h.log.Handler(), slog.LevelDebug),
 	}
@@ -147,7 +145,7 @@ func (h *mlflowHook) WhileRunning(ctx context.Context, run driver.Handle) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { relay.Run(ctx) })
-	_ = server.Serve(netutil.LimitListener(l, maxAPIConns)) // closes the listener when ctx is done
+	_ = relay.Serve(server, l, maxAPIConns) // closes the listener when ctx is done
 }
 
 func (h *mlflowHook) Drain() time.Time {

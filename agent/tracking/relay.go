@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -59,6 +60,7 @@ type Config struct {
 type Relay struct {
 	cfg   Config
 	spool *spool
+	lobby lobby
 
 	stopping context.Context
 	// Stopping signals that the task's grace period has begun.
@@ -86,10 +88,15 @@ func fail(w http.ResponseWriter, status int, code, text string) {
 // ServeHTTP implements http.Handler.
 func (r *Relay) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	if subtle.ConstantTimeCompare([]byte(req.Header.Get("Authorization")), []byte("Bearer "+r.cfg.Secret)) != 1 {
+		w.Header().Set("Connection", "close")
 		fail(w, http.StatusUnauthorized, "UNAUTHENTICATED",
 			"this address belongs to one task: keep its MLFLOW_TRACKING_TOKEN, and set no user name or password")
 		return
 	}
+	if conn, ok := req.Context().Value(connKey{}).(net.Conn); ok {
+		r.lobby.leave(conn)
+	}
+
 	done := r.cfg.Admit()
 	if done == nil {
 		sleep.For(req.Context(), retryPause)
