@@ -3,6 +3,7 @@ package api
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"io"
 	"net/http"
 	"strings"
@@ -57,9 +58,17 @@ func (s *Server) proxyMLflow(r *request) (any, error) {
 	namespace := mlflow.Namespace(s.cfg.Store.State().Snapshot(), r.Request, caller)
 	r.bodyNamespace = namespace
 
+	call := mlflow.Request{Request: r.Request, Caller: caller, Namespace: namespace}
+	if err := call.Authorize(); err != nil {
+		return nil, s.mlflowError(r, err)
+	}
+
 	charged := s.requester(r)
-	if caller.Alloc != nil {
+	switch {
+	case caller.Alloc != nil:
 		charged.Tenant = "namespace " + namespace
+	case !caller.Belongs(namespace): // it loads the UI or moves an alias, and may name any namespace
+		charged.Tenant = "the group of callers from other namespaces"
 	}
 	release, err := s.mlflowCalls.Acquire("", charged)
 	if err != nil {
@@ -72,15 +81,22 @@ func (s *Server) proxyMLflow(r *request) (any, error) {
 	}{limit.NewPacedReader(r.http, r.Body, s.cfg.Limits.UploadRate), r.Body}
 
 	return streamFunc(func(w http.ResponseWriter) error {
-		err := bridge.Serve(w, mlflow.Request{Request: r.Request, Caller: caller, Namespace: namespace})
-		if mlflow.Retryable(err) {
-			w.Header().Set(cluster.MLflowUnsentHeader, "true")
-		}
-		if cluster.CodeOf(err) == cluster.CodeForbidden && acl.Secret(r.Header) == "" && s.cfg.ACL.Enabled {
-			return challenge(r, err)
-		}
-		return err
+		return s.mlflowError(r, bridge.Serve(w, call))
 	}), nil
+}
+
+// mlflowError adds the status and the headers that belong to an error of the proxy, which may be nil.
+func (s *Server) mlflowError(r *request, err error) error {
+	if mlflow.Retryable(err) {
+		r.http.Header().Set(cluster.MLflowUnsentHeader, "true")
+	}
+	if errors.Is(err, mlflow.ErrBusy) {
+		return &statusError{http.StatusTooManyRequests, err}
+	}
+	if cluster.CodeOf(err) == cluster.CodeForbidden && acl.Secret(r.Header) == "" && s.cfg.ACL.Enabled {
+		return challenge(r, err)
+	}
+	return err
 }
 
 // mlflowCaller authenticates the caller. A task is identified even without ACLs, because its job has a run. An

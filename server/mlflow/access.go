@@ -24,6 +24,11 @@ func (c Caller) may(capability acl.Capability, namespace string) bool {
 	return c.Alloc != nil && c.Alloc.Namespace == namespace || c.ACL.Allow(capability, namespace, "")
 }
 
+// Belongs reports whether the caller may use a namespace's workspace, and thus its share of the server.
+func (c Caller) Belongs(namespace string) bool {
+	return c.may(acl.ReadJob, namespace) || c.may(acl.ReadFS, namespace) || c.may(acl.SubmitJob, namespace)
+}
+
 // A right is what a route requires.
 type right int
 
@@ -38,7 +43,7 @@ const (
 )
 
 // The routes that the proxy offers. MLflow has more, which make it call other hosts, run code or sign URLs, or which
-// reach beyond one workspace. An API route is named by its path after /api/VERSION/mlflow/.
+// reach beyond one workspace. An API route is named by its path after /api/VERSION/mlflow/. Writes are in writes.go.
 var (
 	apiPath = regexp.MustCompile(`^/(?:ajax-)?api/[234]\.0/(?:mlflow/|(mlflow-artifacts/))(.+)$`)
 
@@ -47,23 +52,11 @@ var (
 		`logged-models/[^/]+/artifacts/files|` + artifactsRoute + `/.+)$`)
 	// queryRoutes only read, although they take a POST. GraphQL's two mutations are searches.
 	queryRoutes = regexp.MustCompile(`^(/graphql|experiments/search-datasets|registered-models/get-latest-versions|` +
-		`(experiments|runs|logged-models|traces|datasets)/search|traces/(batchGetInfos|metrics))$`)
-	trackingRoutes = regexp.MustCompile(`^(/v1/traces|upload-artifact|artifacts/list|` +
+		`(experiments|runs|logged-models|traces|datasets)/search|` +
+		`traces/(batchGetInfos|metrics|calculate-filter-correlation))$`)
+	trackingRoutes = regexp.MustCompile(`^(artifacts/list|` +
 		`(experiments|runs|metrics|logged-models|traces|datasets|` + artifactsRoute + `)(/.+)?)$`)
 	registryRoutes = regexp.MustCompile(`^(registered-models|model-versions)/[a-z-]+$`)
-
-	// registryWrites lists every route that may change the registry.
-	registryWrites = map[string]right{
-		"registered-models/create": rightWrite, "registered-models/update": rightWrite,
-		"registered-models/set-tag": rightWrite, "registered-models/delete-tag": rightWrite,
-		"model-versions/create": rightWrite, "model-versions/update": rightWrite,
-		"model-versions/set-tag": rightWrite, "model-versions/delete-tag": rightWrite,
-		"model-versions/transition-stage": rightWrite,
-
-		"registered-models/alias":  rightAlias,
-		"registered-models/rename": rightRemove, "registered-models/delete": rightRemove,
-		"model-versions/delete": rightRemove,
-	}
 )
 
 const artifactsRoute = "mlflow-artifacts/artifacts"
@@ -92,10 +85,8 @@ func rightOf(method, route string) right {
 	case (reads || method == http.MethodPost) && queryRoutes.MatchString(route),
 		reads && (trackingRoutes.MatchString(route) || registryRoutes.MatchString(route)):
 		return rightRead
-	case trackingRoutes.MatchString(route):
-		return rightWrite
 	}
-	return registryWrites[route]
+	return writeOf(method, route).need
 }
 
 // Routine reports whether a request is too frequent and harmless to audit: a file of the UI, or logged metrics.
@@ -183,6 +174,19 @@ func checkArtifactPath(p, namespace string) error {
 	outside := m == nil || strings.EqualFold(m[1], "workspaces") && m[2] != Workspace(namespace)
 	if outside || slices.Contains(strings.Split(p, "/"), "..") {
 		return denied("the artifact path %.200q is not in workspace %q", p, Workspace(namespace))
+	}
+	return nil
+}
+
+// checkSource returns an error unless the source of a new version lies in the namespace's workspace.
+func checkSource(source, namespace string) error {
+	file, inStore := strings.CutPrefix(source, "mlflow-artifacts:/")
+	escaped := inStore && strings.Contains(file, "%") // MLflow would decode it
+	if escaped || !storedSource.MatchString(source) {
+		return denied("the source %.200q is outside the workspace: log the model to MLflow, and register that", source)
+	}
+	if inStore {
+		return checkArtifactPath(file, namespace)
 	}
 	return nil
 }

@@ -203,10 +203,11 @@ func (s *aliasSync) writeArchive(ctx context.Context, w io.Writer, root, onnx st
 func (s *aliasSync) download(ctx context.Context, w io.Writer, root string, f remoteFile) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	body, err := s.open(ctx, s.link.Namespace, http.MethodGet, path.Join("/api/2.0", artifactsRoute, root, f.Path), nil)
+	res, err := s.open(ctx, s.link.Namespace, http.MethodGet, path.Join("/api/2.0", artifactsRoute, root, f.Path), nil)
 	if err != nil {
 		return fmt.Errorf("download %s: %w", f.Path, err)
 	}
+	body := res.Body
 	defer body.Close()
 
 	const chunk = 1 << 20

@@ -117,11 +117,18 @@ func (p *poller) pollNamespace(ctx context.Context, namespace string) {
 	}
 }
 
-// registeredModels returns a workspace's models by name.
+// registeredModels returns a workspace's linked models by name. Of too many aliases, it keeps only one too many.
 func (b *Bridge) registeredModels(ctx context.Context, namespace string) (map[string]registeredModel, error) {
 	if err := b.ensureWorkspace(ctx, namespace); err != nil {
 		return nil, err
 	}
+	linked := map[string]bool{}
+	for _, l := range b.cfg.Store.State().Snapshot().ModelLinks() {
+		if l.Namespace == namespace {
+			linked[l.Name] = true
+		}
+	}
+
 	models := map[string]registeredModel{}
 	query := object{"max_results": pageSize}
 	for range maxPages {
@@ -133,7 +140,10 @@ func (b *Bridge) registeredModels(ctx context.Context, namespace string) (map[st
 			return nil, err
 		}
 		for _, m := range page.Models {
-			models[m.Name] = m
+			if linked[m.Name] {
+				m.Aliases = slices.Clone(m.Aliases[:min(len(m.Aliases), maxAliases+1)])
+				models[m.Name] = m
+			}
 		}
 		if query["page_token"] = page.Next; page.Next == "" {
 			return models, nil

@@ -40,6 +40,8 @@ const (
 	headerTimeout = 10 * time.Minute
 	// maxJSON limits the JSON bodies of requests and responses, in bytes. MLflow holds them in memory too.
 	maxJSON = 16 << 20
+	// smallJSON is how much memory a body may take without a reservation, in bytes.
+	smallJSON = 64 << 10
 
 	pollInterval = time.Second
 	// minPollPause is the shortest time between polls, however many hints arrive.
@@ -123,12 +125,21 @@ type Bridge struct {
 	transport *http.Transport
 	hints     chan struct{} // wakes the poll
 
+	bodies  *budget // bytes of requests
+	answers *budget // bytes of MLflow's responses, while they are read and decoded
+	opens   *budget // tasks that open their job's run; each holds a response with that run
+
 	workspaces sync.Map // names that are known to exist; at most one for each namespace
 }
 
 // New returns a Bridge. It does not connect.
 func New(cfg Config) *Bridge {
-	b := &Bridge{cfg: cfg, hints: make(chan struct{}, 1)}
+	b := &Bridge{
+		cfg: cfg, hints: make(chan struct{}, 1),
+		bodies:  newBudget(4*maxJSON, maxJSON, smallJSON),
+		answers: newBudget(2*maxJSON, maxJSON, smallJSON),
+		opens:   newBudget(4, 1, 0),
+	}
 	b.base, _ = url.Parse(cfg.Upstream.URL) // Check has parsed it
 	dialer := &net.Dialer{Timeout: callTimeout}
 	b.transport = &http.Transport{
@@ -269,9 +280,9 @@ func (b *Bridge) send(r *http.Request, namespace string) (*http.Response, error)
 	return res, nil
 }
 
-// open sends a request and returns the body of a successful response. A GET has in as its query, and other methods
+// open sends a request and returns the response if it is successful. A GET has in as its query, and other methods
 // have it as JSON. A path without a leading slash is relative to /api/2.0/mlflow/.
-func (b *Bridge) open(ctx context.Context, namespace, method, path string, in object) (io.ReadCloser, error) {
+func (b *Bridge) open(ctx context.Context, namespace, method, path string, in object) (*http.Response, error) {
 	if !strings.HasPrefix(path, "/") {
 		path = "/api/2.0/mlflow/" + path
 	}
@@ -296,7 +307,7 @@ func (b *Bridge) open(ctx context.Context, namespace, method, path string, in ob
 		return nil, err
 	}
 	if res.StatusCode == http.StatusOK || res.StatusCode == http.StatusCreated { // the latter for a workspace
-		return res.Body, nil
+		return res, nil
 	}
 	defer res.Body.Close()
 	text, _ := io.ReadAll(io.LimitReader(res.Body, 64<<10)) // the status is enough
@@ -314,19 +325,40 @@ type object = map[string]any
 func (b *Bridge) call(ctx context.Context, namespace, method, path string, in object, out any) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	body, err := b.open(ctx, namespace, method, path, in)
+	res, err := b.open(ctx, namespace, method, path, in)
 	if err != nil {
 		return err
 	}
-	defer body.Close()
-	text, err := io.ReadAll(io.LimitReader(body, maxJSON))
-	if err == nil && out != nil {
-		err = json.Unmarshal(text, out)
+	defer res.Body.Close()
+
+	if out == nil {
+		_, err = io.Copy(io.Discard, io.LimitReader(res.Body, maxJSON))
+	} else {
+		err = b.decode(ctx, namespace, res, out)
 	}
 	if err != nil {
 		return fmt.Errorf("read MLflow's response to %s: %w", path, err)
 	}
 	return nil
+}
+
+// decode decodes a response within the namespace's share of memory. Tenants decide how large their runs and models are.
+func (b *Bridge) decode(ctx context.Context, namespace string, res *http.Response, out any) error {
+	if res.ContentLength > maxJSON {
+		return fmt.Errorf("it has %d bytes, but the limit is %d", res.ContentLength, maxJSON)
+	}
+	size := sizeOr(res.ContentLength, maxJSON)
+	release, err := b.answers.reserve(ctx, namespace, size)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	text, err := readSized(io.LimitReader(res.Body, size), max(res.ContentLength, 0))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(text, out)
 }
 
 // ensureWorkspace creates a namespace's workspace if it does not exist.

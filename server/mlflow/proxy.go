@@ -1,11 +1,11 @@
 package mlflow
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"strings"
@@ -35,18 +35,26 @@ type Request struct {
 	route string
 }
 
-// Serve responds to a call to MLflow's API or UI, if the caller may make it. If it returns an error and has written
-// nothing, the caller must report the error. MLflow has not seen the request if Retryable is true for that error.
-func (b *Bridge) Serve(w http.ResponseWriter, r Request) error {
-	r.route = routeOf(r.URL.Path)
-	need := rightOf(r.Method, r.route)
+// Authorize returns an error if the route is not offered, or if the caller lacks its right in the namespace. It reads
+// no body, so it can come before any reservation. Serve checks this too, and then the rights to a model.
+func (r Request) Authorize() error {
+	need := rightOf(r.Method, routeOf(r.URL.Path))
 	if need == rightNone {
 		return cluster.Errorf(cluster.CodeNotFound,
 			"rxvision does not offer this part of MLflow: only tracking, artifacts and the model registry")
 	}
-	if err := r.Caller.checkNamespace(need, r.Namespace); err != nil {
+	return r.Caller.checkNamespace(need, r.Namespace)
+}
+
+// Serve responds to a call to MLflow's API or UI, if the caller may make it. If it returns an error and has written
+// nothing, the caller must report the error. MLflow has not seen the request if Retryable is true for that error.
+// The caller must limit the number of concurrent calls, and how long a read of the body can block.
+func (b *Bridge) Serve(w http.ResponseWriter, r Request) error {
+	if err := r.Authorize(); err != nil {
 		return err
 	}
+	r.route = routeOf(r.URL.Path)
+	need := rightOf(r.Method, r.route)
 	if need == rightSession {
 		return b.serveSession(w, r)
 	}
@@ -58,21 +66,25 @@ func (b *Bridge) Serve(w http.ResponseWriter, r Request) error {
 	if err := r.checkPaths(); err != nil {
 		return err
 	}
-	var body object
-	if r.inspected(need) {
-		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxJSON)).Decode(&body); err != nil || body == nil {
-			return cluster.Errorf(cluster.CodeInvalid, "the body must be a JSON object of at most %d bytes", maxJSON)
+	var body *payload
+	if need >= rightWrite {
+		var err error
+		if body, err = b.inspect(w, r); err != nil {
+			return err
 		}
 	}
-	if err := b.checkBody(r, need, body); err != nil {
-		return err
+	if body != nil {
+		defer body.release()
+		if err := b.checkBody(r, need, body.fields); err != nil {
+			return err
+		}
 	}
 
 	if err := b.ensureWorkspace(r.Context(), r.Namespace); err != nil {
 		return unavailable(err)
 	}
-	if r.Caller.Alloc != nil && body != nil {
-		if done, err := b.serveTask(w, r, body); done || err != nil {
+	if r.Caller.Alloc != nil && body != nil && body.fields != nil {
+		if done, err := b.serveTask(w, r, body.fields); done || err != nil {
 			return unavailable(err)
 		}
 	}
@@ -82,14 +94,18 @@ func (b *Bridge) Serve(w http.ResponseWriter, r Request) error {
 	return b.forward(w, r, body)
 }
 
-// inspected reports whether the proxy must read the request's body. MLflow then gets the body as the proxy has
-// understood it, so duplicate keys and other tricks of encoding have no effect.
-func (r Request) inspected(need right) bool {
-	if need < rightWrite {
-		return false
+// inspect checks the fields in the query and the body of a write. It returns the body, or nil if that is streamed.
+func (b *Bridge) inspect(w http.ResponseWriter, r Request) (*payload, error) {
+	route := writeOf(r.Method, r.route)
+	for name := range r.URL.Query() {
+		if _, err := route.field(name); err != nil {
+			return nil, err
+		}
 	}
-	ofRun := r.Caller.Alloc != nil && (r.route == "runs/create" || r.route == "runs/update")
-	return need >= rightAlias || r.route == "model-versions/create" || ofRun
+	if route.body == bodyOpaque {
+		return nil, nil
+	}
+	return b.readPayload(w, r, route)
 }
 
 // checkPaths checks the paths of a request to the artifact store.
@@ -105,9 +121,9 @@ func (r Request) checkPaths() error {
 
 // checkBody checks what a call to the registry names in its body.
 func (b *Bridge) checkBody(r Request, need right, body object) error {
-	source, _ := body["source"].(string)
-	if r.route == "model-versions/create" && body != nil && !storedSource.MatchString(source) {
-		return denied("the source %.200q is outside the workspace: log the model to MLflow, and register that", source)
+	if r.route == "model-versions/create" {
+		source, _ := body["source"].(string)
+		return checkSource(source, r.Namespace)
 	}
 	if need < rightAlias {
 		return nil
@@ -120,7 +136,7 @@ func (b *Bridge) checkBody(r Request, need right, body object) error {
 	if name, _ := body["name"].(string); name == "" {
 		return cluster.Errorf(cluster.CodeInvalid, "the body lacks the name of the registered model")
 	}
-	for _, key := range []string{"name", "new_name", "newName"} {
+	for _, key := range []string{"name", "new_name"} {
 		if value, ok := body[key]; ok {
 			name, _ := value.(string)
 			if err := r.Caller.checkAliases(snap, r.Namespace, name); err != nil {
@@ -167,7 +183,7 @@ func respond(w http.ResponseWriter, body any) error {
 }
 
 // forward passes a request to MLflow and copies the response. A body that is not nil replaces the request's.
-func (b *Bridge) forward(w http.ResponseWriter, r Request, body object) error {
+func (b *Bridge) forward(w http.ResponseWriter, r Request, body *payload) error {
 	out := (&http.Request{Method: r.Method, URL: &url.URL{Path: r.URL.Path}, Header: http.Header{}}).
 		WithContext(r.Context())
 	copyHeaders(out.Header, r.Header, requestHeaders)
@@ -177,20 +193,24 @@ func (b *Bridge) forward(w http.ResponseWriter, r Request, body object) error {
 	}
 	switch {
 	case body != nil:
-		text, _ := json.Marshal(body) // it was decoded from JSON
-		out.Body = io.NopCloser(bytes.NewReader(text))
-		out.ContentLength = int64(len(text))
+		if text := body.encode(); len(text) > 0 {
+			out.Body = io.NopCloser(&net.Buffers{text}) // forgets the text once it is sent
+			out.ContentLength = int64(len(text))
+		}
 	case r.ContentLength > limit:
-		return cluster.Errorf(cluster.CodeTooLarge, "the body has %d bytes, but the limit is %d", r.ContentLength, limit)
+		return tooLarge(r.ContentLength, limit)
 	case r.ContentLength != 0:
 		out.Body = http.MaxBytesReader(w, r.Body, limit)
 		out.ContentLength = r.ContentLength
 	}
-	if body == nil {
+	if body == nil || body.fields == nil {
 		out.URL.RawQuery = r.URL.Query().Encode() // as checkPaths has read it
 	}
 
 	res, err := b.send(out, r.Namespace)
+	if body != nil {
+		body.release() // the caller may be slow to read the response
+	}
 	if err != nil {
 		return unavailable(err)
 	}
@@ -239,4 +259,4 @@ func (e unavailableError) Unwrap() []error {
 }
 
 // Retryable reports whether Serve failed before MLflow saw the request, so that even a write can be sent again.
-func Retryable(err error) bool { return errors.Is(err, errUnreachable) }
+func Retryable(err error) bool { return errors.Is(err, errUnreachable) || errors.Is(err, ErrBusy) }

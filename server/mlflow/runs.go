@@ -90,6 +90,11 @@ func (b *Bridge) serveTask(w http.ResponseWriter, r Request, body object) (done 
 		if nested := addTags(body, tag{tagNamespace, a.Namespace}, tag{tagJob, a.JobID})[tagParent] != ""; nested {
 			return false, nil
 		}
+		release, err := b.opens.admit(r.Context(), r.Namespace, 1)
+		if err != nil {
+			return false, err
+		}
+		defer release()
 		run, err := b.jobRun(r.Context(), request)
 		if refusal, ok := errors.AsType[*apiError](err); ok {
 			w.WriteHeader(refusal.Status)
@@ -147,17 +152,12 @@ func lastCheckpoint(snap *state.Snapshot, a *cluster.Allocation, at time.Time) s
 // addTags sets tags in a request's body, and returns the tags that it had.
 func addTags(body object, more ...tag) map[string]string {
 	had := map[string]string{}
-	tags, _ := body["tags"].([]any)
-	tags = slices.DeleteFunc(tags, func(t any) bool {
-		fields, _ := t.(object)
-		key, _ := fields["key"].(string)
-		had[key], _ = fields["value"].(string)
-		return tagValue(more, key) != ""
+	tags, _ := body["tags"].([]tag)
+	tags = slices.DeleteFunc(tags, func(t tag) bool {
+		had[t.Key] = t.Value
+		return tagValue(more, t.Key) != ""
 	})
-	for _, t := range more {
-		tags = append(tags, object{"key": t.Key, "value": t.Value})
-	}
-	body["tags"] = tags
+	body["tags"] = append(tags, more...)
 	return had
 }
 

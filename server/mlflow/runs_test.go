@@ -18,7 +18,12 @@ func (runs fakeRuns) answer(_, route string, in object) any {
 	switch {
 	case route == "runs/create":
 		id = fmt.Sprint(len(runs) + 1)
-		runs[id] = addTags(in)
+		runs[id] = map[string]string{}
+		tags, _ := in["tags"].([]any)
+		for _, t := range tags {
+			fields, _ := t.(object)
+			runs[id][fmt.Sprint(fields["key"])] = fmt.Sprint(fields["value"])
+		}
 	case runs[id] == nil:
 		return nil
 	case route == "runs/set-tag":
