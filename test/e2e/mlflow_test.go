@@ -218,6 +218,7 @@ func TestTrainingMLflow(t *testing.T) {
 		{"refusals", p.refuse},
 		{"reused numbers", p.reuseNumbers},
 		{"workspaces", p.separateWorkspaces},
+		{"the client's other writes", p.writeEverything},
 	} {
 		t.Log(step.name)
 		step.run()
@@ -419,6 +420,43 @@ mlflow.set_workspace([w.name for w in mlflow.list_workspaces() if w.name != "def
 	status, page, err := send(http.MethodGet, "http://"+p.addrs["mlflow-addr"]+"/", nil, nil)
 	if status != http.StatusOK || !strings.Contains(page, "<title>MLflow</title>") {
 		p.t.Errorf("the UI responded with %d %.200s %v", status, page, err)
+	}
+}
+
+// writeEverything checks that the proxy's list of fields has what the client sends.
+func (p *mlflowPlatform) writeEverything() {
+	p.py.run(`import numpy
+mlflow.end_run()
+own = mlflow.set_experiment("own").experiment_id
+mlflow.set_experiment_tag("a", "b"); client.delete_experiment_tag(own, "a")
+with mlflow.start_run(run_name="all", tags={"a": "b"}, description="text") as r:
+    mlflow.log_param("a", 1); mlflow.log_metrics({"a": float("nan")}); mlflow.delete_tag("a")
+    mlflow.log_input(mlflow.data.from_numpy(numpy.ones(2)), "training"); mlflow.log_text("a", "b/c.txt")
+    m = mlflow.create_external_model(name="m", params={"a": "b"}, tags={"a": "b"}).model_id
+    mlflow.log_model_params({"c": "d"}, m); mlflow.set_logged_model_tags(m, {"c": "d"})
+    mlflow.delete_logged_model_tag(m, "a")
+client.delete_run(r.info.run_id); client.restore_run(r.info.run_id); client.rename_experiment(own, "renamed")`)
+	p.py.run(`client.update_registered_model("linear", "text"); client.update_model_version("linear", "1", "text")
+client.set_registered_model_tag("linear", "a", "b"); client.delete_registered_model_tag("linear", "a")
+client.set_model_version_tag("linear", "1", "a", "b"); client.delete_model_version_tag("linear", "1", "a")
+client.transition_model_version_stage("linear", "1", "Staging"); client.copy_model_version("models:/linear/1", "copy")
+client.rename_registered_model("copy", "other"); client.delete_model_version("other", "1")
+mlflow.genai.register_prompt("prompt", "{{a}}")`)
+	p.py.run(`with mlflow.start_span("span") as span: span.set_inputs({"a": 1})
+mlflow.flush_trace_async_logging()
+trace = span.trace_id
+mlflow.set_trace_tag(trace, "a", "b"); mlflow.delete_trace_tag(trace, "a")
+feedback = mlflow.log_feedback(trace_id=trace, name="a", value=1).assessment_id
+mlflow.update_assessment(trace, feedback, mlflow.entities.Feedback(name="a", value=2))
+mlflow.delete_assessment(trace, feedback)`)
+	p.py.expect("1", "len(mlflow.get_trace(trace).data.spans)")
+	p.py.run(`client.delete_traces(own, trace_ids=[trace])
+data = mlflow.genai.datasets.create_dataset("data", experiment_id=own, tags={"a": "b"})
+data.merge_records([{"inputs": {"a": 1}}]); client.delete_dataset(data.dataset_id)`)
+
+	_, failure := p.py.try(`client.create_experiment("elsewhere", artifact_location="marker")`)
+	if !strings.Contains(failure, "rxvision does not pass the field") {
+		p.t.Errorf("an experiment with its own artifact_location: got %q, want the proxy's refusal", failure)
 	}
 }
 
