@@ -308,17 +308,22 @@ func (p *monitoredProcess) answers() bool {
 	return err == nil && status == http.StatusOK
 }
 
+// unmountBelow removes the mounts that a killed agent has left in a directory.
+func unmountBelow(t *testing.T, dir string) {
+	for _, field := range slices.Backward(strings.Fields(readGuideFile(t, "/proc/self/mounts"))) {
+		if strings.HasPrefix(field, dir+"/") {
+			_ = syscall.Unmount(field, syscall.MNT_DETACH) // if it fails, so does the removal of the directory
+		}
+	}
+}
+
 // cleanUp stops the process, and removes the tasks and mounts that a killed agent has left.
 func (p *monitoredProcess) cleanUp(t *testing.T) {
 	p.stop(syscall.SIGTERM)
 	for pid := range (&platform{data: p.data + "/"}).processes() {
 		_ = syscall.Kill(pid, syscall.SIGKILL)
 	}
-	for _, field := range slices.Backward(strings.Fields(readGuideFile(t, "/proc/self/mounts"))) {
-		if strings.HasPrefix(field, p.data+"/") {
-			_ = syscall.Unmount(field, syscall.MNT_DETACH) // if it fails, so does the removal of the directory
-		}
-	}
+	unmountBelow(t, p.data)
 	text := p.out.String()
 	if strings.Contains(text, "DATA RACE") || strings.Contains(text, "panic:") {
 		t.Errorf("%s crashed or raced:\n%s", p.name, text)
