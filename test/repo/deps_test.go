@@ -62,7 +62,8 @@ var rules = []rule{
 		"inference/modelconfig", "inference/modeldir", "inference/onnxfile",
 	}, "it downloads files and is independent of the registry"},
 	{"internal/fleet/dial", []string{"pki"}, "it chooses a server and is independent of the protocol"},
-	{"internal/inference/openai", []string{"inference/oip"}, "it translates messages and is independent of routing"},
+	{"internal/inference/route", []string{"acl", "inference/vision"}, "it lists the routes and serves none"},
+	{"internal/inference/openai", []string{"inference/oip", "inference/route"}, "it translates messages and is independent of routing"},
 	{"internal/inference/vision", []string{
 		"inference/modelconfig", "inference/oip",
 	}, "it describes images and never parses one"},
