@@ -61,6 +61,9 @@ var features = []struct {
 	{24, "features in config", (*TaskGroup).ReadsFeatures},
 	{25, "rx_model", (*TaskGroup).RunsModelServer},
 	{26, "rx_checkpoint", func(g *TaskGroup) bool { return g.Checkpoints != nil }},
+	{27, "rx_model_protocol http", func(g *TaskGroup) bool {
+		return g.anyTask(func(t *Task) bool { return t.Server != nil && t.Server.Protocol == ProtocolHTTP })
+	}},
 }
 
 // String returns the name of the feature.

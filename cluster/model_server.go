@@ -6,6 +6,14 @@ import "time"
 const (
 	ProtocolOIP    = "oip"    // the Open Inference Protocol, over HTTP
 	ProtocolOpenAI = "openai" // the OpenAI API
+	ProtocolHTTP   = "http"   // a plain HTTP service
+)
+
+// Keys in the meta block of a task with a ModelServer, which nodes and gateways read as they are.
+const (
+	MetaModelPaths        = "rx_model_paths"
+	MetaModelTimeout      = "rx_model_timeout"
+	MetaModelQueueTimeout = "rx_model_queue_timeout"
 )
 
 // MaxServerSlots limits ModelServer.Slots.

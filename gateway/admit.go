@@ -1,14 +1,13 @@
 package gateway
 
 import (
-	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"net/http"
 	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/gateway/auth"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
@@ -16,75 +15,86 @@ import (
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 )
 
-// requiredCapabilities lists the capabilities that permit each kind of call. The caller needs any one of them for the
-// requested model. Calls that cover all models use visibleModels instead.
-var requiredCapabilities = [kinds][]acl.Capability{
-	kindMetadata:      {acl.ModelRead, acl.ModelInfer},
-	kindModelReady:    {acl.ModelRead, acl.ModelInfer},
-	kindConfig:        {acl.ModelRead, acl.ModelInfer}, // clients need the config to size their requests
-	kindModelSettings: {acl.ModelRead, acl.ModelInfer},
-	kindStatistics:    {acl.ModelRead},
-	kindInfer:         {acl.ModelInfer},
-	kindClassify:      {acl.ModelInfer},
-	kindPredict:       {acl.ModelInfer},
-	kindChat:          {acl.ModelInfer},
-	kindCompletions:   {acl.ModelInfer},
-	kindResponses:     {acl.ModelInfer},
-	kindEmbeddings:    {acl.ModelInfer},
-
-	// These calls name no model, so any feature view admits them. They check each view later.
-	kindFeatures:       {acl.FeatureRead},
-	kindFeatureCatalog: {acl.FeatureRead},
+// admitter is the first stage: it authorizes calls, applies the limits of each client, and assigns rollouts.
+type admitter struct {
+	authorizer auth.Authorizer // nil if everything is allowed
+	clients    *clientLimiter
+	router     *routing.Router
+	tracer     *tracing.Tracer
 }
 
-// admit authorizes a call, applies the per-client limits and assigns the call to a canary rollout, if one applies. The
-// header function looks up request headers.
-func (g *Gateway) admit(c *call, header func(name string) string) error {
-	if requiredCapabilities[c.kind] == nil {
+// admit admits a call whose model is known. The header function looks up request headers.
+func (a *admitter) admit(c *call, header func(name string) string) error {
+	if c.route.Needs == nil {
 		return nil
 	}
 	if c.traced() {
-		c.span = g.cfg.Tracer.Start(kindNames[c.kind], c.startedAt, header(tracing.Parent), header(tracing.State))
+		c.span = a.tracer.Start(c.route.Name, c.startedAt, header(tracing.Parent), header(tracing.State))
 		c.span.SetRequest(c.requestID)
 	}
-	identity, err := g.identify(c, header)
+	table := a.router.Table()
+	c.target = table.Models[c.model]
+	identity, err := a.identify(c, c.model, header)
 	if err != nil {
 		return err
 	}
-	c.usage, err = g.clients.enter(identity, c.startedAt)
-	namesModel := c.kind != kindFeatures && c.kind != kindFeatureCatalog
-	if err == nil && namesModel && c.route == nil {
-		return g.unknownModel(c, oip.TokenOf(header))
+	if c.usage, err = a.clients.enter(identity, c.startedAt); err != nil {
+		return err
 	}
-	hasRollouts := c.route != nil && len(c.route.Rollouts) > 0
-	if err == nil && hasRollouts && c.infers() {
-		c.rollout = c.route.Assign(c.ref, header)
+
+	switch {
+	case c.model == "" && !c.route.Infers() && slices.Contains(c.route.Needs, acl.FeatureRead):
+		return c.chargeTo(a.callerAsTenant(identity))
+	case c.target == nil:
+		return a.unknownModel(c, oip.TokenOf(header))
+	case len(c.target.Rollouts) > 0 && c.route.Infers():
+		c.rollout = c.target.Assign(c.ref, header)
 		c.drawn = c.rollout == nil || !c.rollout.Requested(header)
 	}
-	return err
+	return c.chargeTo(tenant{c.target.Tenant, table.Shared})
+}
+
+// admitBody decides whether to read a body that names the model. That takes a caller who may use some model.
+func (a *admitter) admitBody(c *call, header func(name string) string) error {
+	identity, err := a.identify(c, auth.AnyModel, header)
+	lacksKey := oip.TokenOf(header) == "" && oip.StatusOf(err) == http.StatusForbidden
+	if errors.Is(err, auth.ErrUnknownToken) || lacksKey {
+		return oip.Errorf(http.StatusUnauthorized, "%s; use an ACL token as the API key", err)
+	}
+	if err != nil {
+		return err
+	}
+	if err := a.clients.peek(identity, c.startedAt); err != nil {
+		return err
+	}
+	return c.chargeTo(a.callerAsTenant(identity))
+}
+
+func (a *admitter) callerAsTenant(identity string) tenant {
+	return tenant{"caller " + identity, a.authorizer != nil || a.router.Table().Shared}
 }
 
 // unknownModel returns the error for a call to a model that has no route. The error lists only the models that the
 // caller's token may read or call.
-func (g *Gateway) unknownModel(c *call, secret string) error {
-	table := g.router.Table()
+func (a *admitter) unknownModel(c *call, secret string) error {
+	table := a.router.Table()
 	if !table.Loaded {
 		return routing.ErrNoRoutes
 	}
 	names := slices.DeleteFunc(slices.Sorted(maps.Keys(table.Models)), func(name string) bool {
-		if g.cfg.Authorizer == nil {
+		if a.authorizer == nil {
 			return false
 		}
-		_, err := g.cfg.Authorizer.Authorize(c.ctx, secret, name, acl.ModelRead, acl.ModelInfer)
+		_, err := a.authorizer.Authorize(c.ctx, secret, name, acl.ModelRead, acl.ModelInfer)
 		return err != nil
 	})
 	return oip.Errorf(http.StatusNotFound, "unknown model %q; available: %s", errtext.Clip(c.model), errtext.Names(names))
 }
 
-// identify authorizes a call and returns the caller's identity.
-func (g *Gateway) identify(c *call, header func(name string) string) (identity string, err error) {
-	if g.cfg.Authorizer != nil {
-		identity, err = g.cfg.Authorizer.Authorize(c.ctx, oip.TokenOf(header), c.model, requiredCapabilities[c.kind]...)
+// identify authorizes a call for a model and returns the caller's identity.
+func (a *admitter) identify(c *call, model string, header func(name string) string) (identity string, err error) {
+	if a.authorizer != nil {
+		identity, err = a.authorizer.Authorize(c.ctx, oip.TokenOf(header), model, c.route.Needs...)
 		if err != nil {
 			return "", err
 		}
@@ -98,15 +108,15 @@ func (g *Gateway) identify(c *call, header func(name string) string) (identity s
 
 // visibleModels returns the models for which the caller has any of the given capabilities, sorted by name. If access
 // to every model is denied, it returns the permission error, without the name of a hidden model.
-func (g *Gateway) visibleModels(
+func (a *admitter) visibleModels(
 	c *call, header func(name string) string, anyOf ...acl.Capability,
 ) (list []*routing.Model, err error) {
-	all := g.router.Table().Models
+	all := a.router.Table().Models
 	identity := ""
 	secret := oip.TokenOf(header)
 	for _, name := range slices.Sorted(maps.Keys(all)) {
-		if g.cfg.Authorizer != nil {
-			holder, authErr := g.cfg.Authorizer.Authorize(c.ctx, secret, name, anyOf...)
+		if a.authorizer != nil {
+			holder, authErr := a.authorizer.Authorize(c.ctx, secret, name, anyOf...)
 			if oip.StatusOf(authErr) == http.StatusForbidden {
 				err = oip.Errorf(http.StatusForbidden, "%s", strings.ReplaceAll(authErr.Error(), `"`+name+`"`, `"NAME"`))
 				continue
@@ -124,69 +134,6 @@ func (g *Gateway) visibleModels(
 	if identity == "" {
 		identity = hostOf(c.client)
 	}
-	c.usage, err = g.clients.enter(identity, c.startedAt)
+	c.usage, err = a.clients.enter(identity, c.startedAt)
 	return list, err
-}
-
-// enter takes one of the Config.MaxInFlight slots for concurrent requests. Call g.leave to release the slot.
-func (g *Gateway) enter(c *call) error {
-	ctx := c.ctx
-	if c.queueTimeout > 0 && c.priority > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, c.queueTimeout, errQueueTimeout)
-		defer cancel()
-	}
-	err := g.gate.enter(ctx, c.priority)
-	if errors.Is(err, errQueueTimeout) {
-		err = fmt.Errorf("%w after %s (its \"timeout\" parameter): in-flight limit of %d reached "+
-			"(the gateway's --max-in-flight)",
-			err, c.queueTimeout, g.cfg.MaxInFlight)
-	}
-	c.hasSlot = err == nil
-	return err
-}
-
-var errQueueTimeout = oip.Errorf(429, "request timed out in the queue")
-
-func (g *Gateway) leave(c *call) {
-	if c.hasSlot {
-		c.hasSlot = false
-		g.gate.leave()
-	}
-}
-
-// reserve counts more bytes against the gateway's memory limit and records them in the call. Call g.free to release
-// them.
-func (g *Gateway) reserve(c *call, more int64) error {
-	err := g.reserveBytes(more)
-	if err == nil {
-		c.reserved += more
-	}
-	return err
-}
-
-// reserveBytes charges memory to the gateway-wide limit. A negative amount releases memory.
-func (g *Gateway) reserveBytes(more int64) error {
-	if held := g.bodies.Add(more); held > g.cfg.MaxBodies && more > 0 {
-		g.bodies.Add(-more)
-		return oip.Errorf(429,
-			"gateway request memory limit of %d MiB reached: %d bytes in use, %d more needed; retry later",
-			g.cfg.MaxBodies>>20, held-more, more)
-	}
-	return nil
-}
-
-// free releases the memory of a finished call. It also releases anything else that the call still holds, such as its
-// in-flight slot after a panic.
-func (g *Gateway) free(c *call) {
-	g.leave(c)
-	g.retrier.release(c)
-	g.clients.leave(c.usage)
-	c.usage = nil
-	g.bodies.Add(-c.reserved)
-	putBuffer(c.in)
-	putBuffer(c.out)
-	c.in = nil
-	c.out = nil
-	c.reserved = 0
 }

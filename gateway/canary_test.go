@@ -391,7 +391,7 @@ func TestCanaryOutcomes(t *testing.T) {
 // TestCanaryRejections checks that a 4xx response counts against a canary if the incumbent does better.
 func TestCanaryRejections(t *testing.T) {
 	const sequence = `{"parameters":{"sequence_id":1},"inputs":[]}`
-	const operatorFailed = oip.RejectedInput + "x"
+	const operatorFailed = `x","code":"` + oip.CodeRejectedInput
 	for name, tc := range map[string]struct {
 		body, message string
 		incumbent     int

@@ -1,6 +1,8 @@
 package gateway
 
 import (
+	"cmp"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -31,7 +33,9 @@ type clientUsage struct {
 	at       time.Time
 	inFlight int
 
-	paidAt time.Time // when the rate will have paid for the tokens of language models that the client has used
+	// paidAt holds when the rate will have paid for the tokens of language models that the client has used. It is kept
+	// by the models' tenant, because their servers report the tokens, and could otherwise lock the client out of others.
+	paidAt map[string]time.Time
 }
 
 // enter admits a request, or returns an error with a retry delay. Call l.leave when the request finishes.
@@ -91,16 +95,16 @@ func (l *clientLimiter) leave(c *clientUsage) {
 }
 
 // checkTokens returns an error while a client has used more than a minute's worth of tokens in advance.
-func (l *clientLimiter) checkTokens(c *clientUsage, now time.Time) error {
+func (l *clientLimiter) checkTokens(c *clientUsage, tenant string, now time.Time) error {
 	if l.perMinute == 0 {
 		return nil
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !c.paidAt.After(now.Add(time.Minute)) {
+	if !c.paidAt[tenant].After(now.Add(time.Minute)) {
 		return nil
 	}
-	wait := c.paidAt.Sub(now) - time.Minute
+	wait := c.paidAt[tenant].Sub(now) - time.Minute
 	return &retryAfterError{
 		oip.Errorf(429, "client limit of %d tokens per minute exceeded (the gateway's --client-tokens-per-minute); "+
 			"retry in %s", l.perMinute, wait.Round(time.Second)), wait,
@@ -108,17 +112,20 @@ func (l *clientLimiter) checkTokens(c *clientUsage, now time.Time) error {
 }
 
 // spendTokens charges a client for a finished request. Only then is the number of tokens known.
-func (l *clientLimiter) spendTokens(c *clientUsage, tokens int64) {
+func (l *clientLimiter) spendTokens(c *clientUsage, tenant string, tokens int64) {
 	if l.perMinute == 0 {
 		return
 	}
 	const maxMinutes = 24 * 60 // for one request, whatever its server claims
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if now := time.Now(); c.paidAt.Before(now) {
-		c.paidAt = now
+	now := time.Now()
+	maps.DeleteFunc(c.paidAt, func(_ string, at time.Time) bool { return at.Before(now) })
+	if c.paidAt == nil {
+		c.paidAt = map[string]time.Time{}
 	}
-	c.paidAt = c.paidAt.Add(time.Duration(min(float64(tokens)/float64(l.perMinute), maxMinutes) * float64(time.Minute)))
+	debt := time.Duration(min(float64(tokens)/float64(l.perMinute), maxMinutes) * float64(time.Minute))
+	c.paidAt[tenant] = cmp.Or(c.paidAt[tenant], now).Add(debt)
 }
 
 // hostOf strips the port from an address, since one client connects from many ports.

@@ -25,7 +25,7 @@ const (
 	DefaultMaxInFlight = 4096             // concurrent requests; see gate for what happens to further ones
 	DefaultMaxHeld     = 2048             // requests waiting for a replica; further ones get 503
 	DefaultHold        = 10 * time.Second // how long to wait for a replica if none is starting
-	DefaultTimeout     = 60 * time.Second // per request; for the OpenAI API, until the first token and per pause
+	DefaultTimeout     = 60 * time.Second // per request; for a relayed call, between signs of progress
 	DefaultStreamDrain = 5 * time.Minute  // for open streams at shutdown
 
 	headerTimeout = 10 * time.Second
@@ -63,7 +63,7 @@ type Config struct {
 	// DrainDelay is how long the gateway keeps serving after it was told to stop. Readiness checks fail during that
 	// time, so that a load balancer can take the gateway out of rotation.
 	DrainDelay time.Duration
-	// StreamDrain limits how long a stopping gateway waits for requests to the OpenAI API.
+	// StreamDrain limits how long a stopping gateway waits for relayed calls.
 	StreamDrain time.Duration
 	// TrustedProxies lists the networks whose X-Forwarded-For header is taken as the client's address.
 	TrustedProxies []netip.Prefix

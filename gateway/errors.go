@@ -36,10 +36,14 @@ func retryAfter(err error) string {
 func (g *Gateway) clientError(c *call, err error) (int, error) {
 	status := oip.StatusOf(err)
 	switch {
+	case c.relayed() && errors.Is(context.Cause(c.ctx), errShuttingDown):
+		return http.StatusServiceUnavailable, errShuttingDown
+	case errors.Is(err, errClientGone):
+		return 499, err
 	case errors.Is(err, context.DeadlineExceeded):
 		limit := g.cfg.Timeout
 		by := "the gateway's --timeout"
-		if end, ok := c.ctx.Deadline(); ok && end.Sub(c.startedAt) < limit {
+		if end, ok := c.ctx.Deadline(); ok && (end.Sub(c.startedAt) < limit || c.relayed()) {
 			limit = end.Sub(c.startedAt).Round(time.Millisecond)
 			by = "the request's " + oip.HeaderTimeout
 		}

@@ -82,13 +82,6 @@ func TestRequestErrors(t *testing.T) {
 		},
 		{path: classify + "?top_k=0", status: 400, want: `top_k is "0"; want a positive integer`},
 		{
-			path: classify, body: "x", status: 422,
-			worker: func(w http.ResponseWriter, _ *http.Request) {
-				http.Error(w, `{"error":"unknown input \"rxvision.image\", the model has \"x\""}`, 400)
-			},
-			want: `model "m" has no usable image settings, and an older version of rxvision serves it: restart its job`,
-		},
-		{
 			path: classify, body: "x", worker: responds("x"), status: 502,
 			want: `cannot decode the replica's response: expected an inference response (a JSON object), got "x" at byte 0`,
 		},
@@ -220,9 +213,14 @@ func TestLimitsAreNamed(t *testing.T) {
 	}
 	held := newHoldQueue(2, 0)
 	for range 2 {
-		held.enter(new(holdTicket), "m")
+		held.enter(new(holdTicket), &call{model: "m"})
 	}
-	full := Gateway{cfg: Config{MaxBodies: 1 << 20, MaxInFlight: 1}, gate: gate{slots: 1, taken: 1, queue: 1}}
+	full := newCapacity(Config{MaxBodies: 1 << 20, MaxInFlight: 1})
+	full.gate.taken = 1
+	enter := func(c *call) error {
+		c.capacity = full
+		return c.enter()
+	}
 	conn, err := grpc.NewClient("127.0.0.1:1", grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)
@@ -240,12 +238,12 @@ func TestLimitsAreNamed(t *testing.T) {
 			"client rate limit of 0.5 requests per second exceeded (the gateway's --client-rate); retry in 2s",
 		},
 		{
-			full.reserveBytes(2 << 20),
+			full.holdMessage(2 << 20),
 			"gateway request memory limit of 1 MiB reached: 0 bytes in use, 2097152 more needed; retry later",
 		},
-		{full.enter(&call{ctx: t.Context()}), "in-flight limit of 1 reached (the gateway's --max-in-flight); retry later"},
+		{enter(&call{ctx: t.Context()}), "in-flight limit of 1 reached (the gateway's --max-in-flight); retry later"},
 		{
-			full.enter(&call{ctx: t.Context(), priority: 1, queueTimeout: time.Millisecond}),
+			enter(&call{ctx: t.Context(), priority: 1, queueTimeout: time.Millisecond}),
 			`request timed out in the queue after 1ms (its "timeout" parameter): ` +
 				`in-flight limit of 1 reached (the gateway's --max-in-flight)`,
 		},

@@ -15,20 +15,10 @@ import (
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
-// featureProject returns the project in a path for reading features, or "" if the path has none.
-func featureProject(path string) (project string, ok bool) {
-	rest, ok := strings.CutSuffix(path, feast.Path)
-	if !ok || rest == "" {
-		return "", ok
-	}
-	project, ok = strings.CutPrefix(rest, feast.CatalogPath+"/")
-	return project, ok && project != "" && !strings.Contains(project, "/")
-}
-
 // onlineFeatures serves Feast's route for reading features. It takes no in-flight slot, so that a slow store cannot
 // block models. Each project has a limit of its own.
-func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (any, error) {
-	name, _ := featureProject(c.path)
+func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (answer, error) {
+	name := c.part
 	if header := x.Header(feast.ProjectHeader); name == "" {
 		name = header
 	} else if header != "" && header != name {
@@ -44,13 +34,13 @@ func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (any, error) {
 	if x.ContentLength() > feast.MaxRequestBytes {
 		return nil, oip.TooLarge(x.ContentLength(), feast.MaxRequestBytes, "")
 	}
-	body, err := g.readBody(x, c)
+	body, err := c.readBody(x)
 	if err != nil {
 		return nil, err
 	}
-	kept := c.reserved                                   // a slow reader keeps only its request and its response in memory
-	defer func() { _ = g.reserve(c, kept-c.reserved) }() // releasing cannot fail
-	reserve := func(bytes int64) error { return g.reserveForFeatures(c, bytes) }
+	kept := c.bytes.Load()                                  // a slow reader keeps only its request and its response in memory
+	defer func() { _ = c.reserve(kept - c.bytes.Load()) }() // releasing cannot fail
+	reserve := c.reserveForFeatures
 	request, err := feast.ParseRequest(body, x.Header, reserve)
 	if err != nil {
 		return nil, err
@@ -95,16 +85,6 @@ func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (any, error) {
 	return &encoded{head: *c.out}, nil
 }
 
-// reserveForFeatures is like reserve, but leaves half of the gateway's memory to models. A small request for features
-// can need much memory, and holds it while the store is slow.
-func (g *Gateway) reserveForFeatures(c *call, more int64) error {
-	if limit := g.cfg.MaxBodies / 2; more > 0 && g.bodies.Load()+more > limit {
-		return oip.Errorf(http.StatusTooManyRequests,
-			"gateway memory limit of %d MiB for features reached; retry later, or with fewer entities", limit>>20)
-	}
-	return g.reserve(c, more)
-}
-
 // concealed returns err if the caller may read any of a project's views. Others learn nothing about the project, not
 // even whether it exists.
 func (g *Gateway) concealed(c *call, header func(name string) string, project string, views []string, err error) error {
@@ -131,7 +111,7 @@ func (g *Gateway) mayReadViews(c *call, header func(name string) string, project
 }
 
 // featureCatalog describes the features that the caller may read.
-func (g *Gateway) featureCatalog(x *http1.Exchange, c *call) (any, error) {
+func (g *Gateway) featureCatalog(x *http1.Exchange, c *call) (answer, error) {
 	may := func(name string, anyOf ...acl.Capability) bool {
 		if g.cfg.Authorizer == nil {
 			return true
@@ -152,7 +132,7 @@ func (g *Gateway) featureCatalog(x *http1.Exchange, c *call) (any, error) {
 			}
 		}
 	}
-	return catalog, err
+	return jsonAnswer{catalog}, err
 }
 
 // featureUsers returns the model versions that jobs serve with features, as sorted NAME:VERSION by project and service.

@@ -47,21 +47,22 @@ func (v *featureValues) serves(f *routing.Features) bool {
 }
 
 // fillAttempt returns an attempt's request with the features that its replica takes, if any, instead of entity keys.
-func (g *Gateway) fillAttempt(c *call, at attempt) (filled encodedRequest, err error) {
+func (p *pipeline) fillAttempt(c *call, at attempt) (filled encodedRequest, err error) {
 	f := at.version.FeaturesOf(at.replica)
-	if c.filledFor = f; f == nil {
+	if c.filledFor = f; f == nil || c.relayed() {
+		c.filledFor = nil
 		return at.caller, nil
 	}
 	r, err := at.caller.decode()
 	if err == nil {
-		r, err = g.fill(c, f, r)
+		r, err = p.fill(c, f, r)
 	}
 	if err == nil {
 		return encodeBinary(r)
 	}
 	if at.version.Rollout != nil && c.ctx.Err() == nil && !isTemporary(err) {
 		reply := &http1.Reply{Status: oip.StatusOf(err), Body: []byte(err.Error())}
-		g.shadows.addRejected(c, at.caller, &replicaResponse{Reply: reply, version: at.version})
+		p.shadows.addRejected(c, at.caller, &replicaResponse{Reply: reply, version: at.version})
 	}
 	return filled, err
 }
@@ -73,18 +74,18 @@ func isTemporary(err error) bool {
 }
 
 // fill returns a copy of r with the features of f instead of the entity keys. It reads the store once per call.
-func (g *Gateway) fill(c *call, f *routing.Features, r *oip.Request) (*oip.Request, error) {
-	reserve := func(bytes int64) error { return g.reserveForFeatures(c, bytes) }
+func (p *pipeline) fill(c *call, f *routing.Features, r *oip.Request) (*oip.Request, error) {
+	reserve := c.reserveForFeatures
 	if c.features.serves(f) {
 		return c.features.fill(f, r, reserve)
 	}
 
 	// Requests that wait for a slow store must not take the in-flight slots of other models.
 	hadSlot := c.hasSlot
-	g.leave(c)
-	values, err := readFeatures(c.span.NewContext(c.ctx), g.cfg.Features, f, r, reserve)
+	c.leave()
+	values, err := readFeatures(c.span.NewContext(c.ctx), p.features, f, r, reserve)
 	if err == nil && hadSlot {
-		err = g.enter(c)
+		err = c.enter()
 	}
 	if err != nil {
 		return nil, err

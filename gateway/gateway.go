@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"context"
 	"io"
 	"log/slog"
 	"runtime/debug"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/cache"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/lru"
 )
 
@@ -19,16 +21,16 @@ type Gateway struct {
 	cfg Config
 	log *slog.Logger
 
-	stopping   atomic.Bool  // set once Run has been told to stop
-	generating atomic.Int64 // requests to the OpenAI API in progress
+	stopping atomic.Bool  // set once Run has been told to stop
+	relaying atomic.Int64 // relayed calls in progress
 
 	// Admission.
-	clients clientLimiter
-	gate    gate
-	bodies  atomic.Int64  // bytes reserved for request and response bodies
-	queries chan struct{} // limits concurrent metadata requests to replicas
+	admitter *admitter
+	capacity *capacity
+	queries  chan struct{} // limits concurrent metadata requests to replicas
 
 	// Forwarding.
+	pipeline *pipeline
 	router   *routing.Router
 	outliers *routing.OutlierDetector
 	cache    *cache.Cache
@@ -41,7 +43,7 @@ type Gateway struct {
 	records       *recorder
 	shadows       *shadower
 	reporter      *reporter
-	unknownModels counts // requests that name no known model
+	unknownModels *counts // requests that name no known model
 	totals        []prometheus.Collector
 }
 
@@ -64,14 +66,15 @@ func New(cfg Config) (*Gateway, error) {
 	}
 	g := &Gateway{
 		cfg: cfg, log: cfg.Logger, access: newAccessLog(cfg.AccessLog), router: r,
-		outliers: routing.NewOutlierDetector(cfg.Logger),
-		gate:     gate{slots: cfg.MaxInFlight, queue: cfg.MaxInFlight},
-		held:     newHoldQueue(cfg.MaxHeld, cfg.Hold),
-		queries:  make(chan struct{}, maxQueries),
-		clients: clientLimiter{
+		outliers:      routing.NewOutlierDetector(cfg.Logger),
+		unknownModels: newCounts().(*counts),
+		capacity:      newCapacity(cfg),
+		held:          newHoldQueue(cfg.MaxHeld, cfg.Hold),
+		queries:       make(chan struct{}, maxQueries),
+		admitter: &admitter{authorizer: cfg.Authorizer, router: r, tracer: cfg.Tracer, clients: &clientLimiter{
 			rate: cfg.ClientRate, burst: cfg.ClientBurst, inFlight: cfg.ClientInFlight, perMinute: cfg.ClientTokens,
 			all: lru.New[string, *clientUsage](maxClients),
-		},
+		}},
 	}
 	if g.records, err = newRecorder(cfg); err != nil {
 		return nil, err
@@ -84,9 +87,35 @@ func New(cfg Config) (*Gateway, error) {
 	g.retrier = newRetrier(cfg, r, g.upstream, g.held)
 	g.shadows = newShadower(g.upstream, cfg.Timeout, cfg.Logger)
 	g.shadows.projects = cfg.Features
+	g.pipeline = &pipeline{
+		router: r, cache: g.cache, retrier: g.retrier, records: g.records, shadows: g.shadows, features: cfg.Features,
+		timeout: cfg.Timeout,
+	}
 	g.reporter = &reporter{name: cfg.Name, servers: cfg.Servers, router: r, held: g.held, log: cfg.Logger}
 	g.describe()
 	return g, cfg.Registry.Register(g)
+}
+
+// begin starts a call.
+func (g *Gateway) begin(ctx context.Context, m route.Match) *call {
+	c := &call{ctx: ctx, startedAt: time.Now(), route: m.Route, model: m.Model, ref: m.Version, part: m.Part}
+	c.capacity = g.capacity
+	return c
+}
+
+// free releases the memory of a finished call. It also releases anything else that the call still holds, such as its
+// in-flight slot after a panic.
+func (g *Gateway) free(c *call) {
+	c.watchdog.stop()
+	c.releaseReplica()
+	c.release()
+	g.retrier.release(c)
+	g.admitter.clients.leave(c.usage)
+	c.usage = nil
+	putBuffer(c.in)
+	putBuffer(c.out)
+	c.in = nil
+	c.out = nil
 }
 
 // setDefault sets *v to a default if it is zero.

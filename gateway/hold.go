@@ -14,7 +14,7 @@ import (
 // holdQueue holds a bounded number of requests while their model has no usable replica.
 type holdQueue struct {
 	timeout time.Duration
-	slots   chan struct{}
+	places  shares
 	demand  chan struct{} // signaled when a model gets its first waiting request
 
 	mu      sync.Mutex
@@ -23,14 +23,15 @@ type holdQueue struct {
 
 // holdTicket is a request's place in a holdQueue. The zero value means that the request is not queued.
 type holdTicket struct {
-	model string
-	since time.Time
+	model  string
+	tenant tenant
+	since  time.Time
 }
 
 func newHoldQueue(capacity int, timeout time.Duration) *holdQueue {
 	return &holdQueue{
 		timeout: timeout,
-		slots:   make(chan struct{}, capacity),
+		places:  shares{limit: int64(capacity)},
 		demand:  make(chan struct{}, 1),
 		byModel: map[string]int{},
 	}
@@ -43,9 +44,9 @@ func (q *holdQueue) wait(c *call, ticket *holdTicket, t *routing.Table, reason e
 	if outlook == routing.NoReplicaExpected {
 		return reason
 	}
-	if ticket.since.IsZero() && !q.enter(ticket, c.model) {
+	if ticket.since.IsZero() && !q.enter(ticket, c) {
 		return oip.Errorf(503, "%s; limit of %d requests waiting for a replica reached "+
-			"(the gateway's --max-held)", reason, cap(q.slots))
+			"(the gateway's --max-held)", reason, q.capacity())
 	}
 	left := q.timeout - time.Since(ticket.since)
 	if outlook == routing.ReplicaExpected {
@@ -67,13 +68,12 @@ func (q *holdQueue) wait(c *call, ticket *holdTicket, t *routing.Table, reason e
 }
 
 // enter takes a place in the queue and reports whether one was free.
-func (q *holdQueue) enter(ticket *holdTicket, model string) bool {
-	select {
-	case q.slots <- struct{}{}:
-	default:
+func (q *holdQueue) enter(ticket *holdTicket, c *call) bool {
+	if q.places.take(c.tenant, 1, 0) != nil {
 		return false
 	}
-	*ticket = holdTicket{model: model, since: time.Now()}
+	model := c.model
+	*ticket = holdTicket{model: model, tenant: c.tenant, since: time.Now()}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.byModel[model]++
@@ -97,12 +97,14 @@ func (q *holdQueue) leave(ticket *holdTicket) {
 		delete(q.byModel, ticket.model)
 	}
 	q.mu.Unlock()
-	<-q.slots
+	q.places.give(ticket.tenant, 1)
 	*ticket = holdTicket{}
 }
 
 // len returns the number of waiting requests.
-func (q *holdQueue) len() int { return len(q.slots) }
+func (q *holdQueue) len() int { return int(q.places.used()) }
+
+func (q *holdQueue) capacity() int { return int(q.places.limit) }
 
 // counts returns the number of waiting requests by model.
 func (q *holdQueue) counts() map[string]int {

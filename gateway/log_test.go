@@ -15,7 +15,7 @@ import (
 func TestAccessLog(t *testing.T) {
 	now := time.Now()
 	c := &call{
-		method: "POST", path: "/v2/models/\x01\"\\ü\u2028/infer\xff", client: "[::1]:5", model: "m", version: 3,
+		route: inferRoute, method: "POST", path: "/v2/models/\x01\"\\ü\u2028/infer\xff", client: "[::1]:5", model: "m", version: 3,
 		alloc: "a", attempts: 2, requestID: `r"1`,
 	}
 	failure := errors.New("line one\nline <two>")
@@ -47,7 +47,7 @@ func TestAccessLog(t *testing.T) {
 func TestAccessLogIsBounded(t *testing.T) {
 	var out bytes.Buffer
 	l := newAccessLog(&out)
-	c := &call{path: strings.Repeat("x", 200)}
+	c := &call{route: inferRoute, path: strings.Repeat("x", 200)}
 	n := 2 * maxLogBytes / 200
 	for range n {
 		l.add(time.Now(), c, 200, 0, nil)

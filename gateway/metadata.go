@@ -145,7 +145,7 @@ func (g *Gateway) statistics(c *call, header func(name string) string) (s oip.St
 			return s, why
 		}
 	} else {
-		models, err := g.visibleModels(c, header, acl.ModelRead)
+		models, err := g.admitter.visibleModels(c, header, acl.ModelRead)
 		if err != nil {
 			return s, err
 		}

@@ -11,23 +11,24 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 )
 
 // counts holds the metrics of one model. Requests for unknown models are all counted together, because clients can
 // invent any number of model names.
 type counts struct {
-	calls [kinds]tally
+	calls []tally  // by route.Route.ID
 	cache [2]event // misses and hits of the response cache
 
-	// These concern the OpenAI API.
+	// These concern relayed calls.
 	firstToken tally
 	tokens     tokenLedger
 	slots      slotQueue
 }
 
 // newCounts returns the initial value of routing.Model.Metrics. Use countsOf to read that field.
-func newCounts() any { return new(counts) }
+func newCounts() any { return &counts{calls: make([]tally, len(route.Names))} }
 
 func countsOf(m *routing.Model) *counts { return m.Metrics.(*counts) }
 
@@ -90,7 +91,7 @@ func (all *counts) collect(model string, out chan<- prometheus.Metric) {
 	}
 	for k := range all.calls {
 		t := &all.calls[k]
-		call := kindNames[k]
+		call := route.Names[k]
 		if t.codes.Load() == nil {
 			continue
 		}
@@ -168,7 +169,7 @@ func (g *Gateway) describe() {
 		return c.Func(func() float64 { return float64(load()) }, labels...)
 	}
 	g.totals = []prometheus.Collector{
-		metric.GatewayInFlight.Func(func() float64 { return float64(g.gate.inFlight()) }),
+		metric.GatewayInFlight.Func(func() float64 { return float64(g.capacity.gate.inFlight()) }),
 		metric.GatewayHeld.Func(func() float64 { return float64(g.held.len()) }),
 		count(metric.GatewayRetries, g.retrier.retries.Load),
 		count(metric.GatewayHedges, g.retrier.hedges.Load),
@@ -187,16 +188,16 @@ func (g *Gateway) describe() {
 
 // finish counts and logs a completed call.
 func (g *Gateway) finish(c *call, status int, err error) {
-	g.clients.leave(c.usage)
+	g.admitter.clients.leave(c.usage)
 	c.usage = nil
 	now := time.Now()
 	took := now.Sub(c.startedAt)
 	c.trace(status, err)
-	all := &g.unknownModels // an unknown name must not become a label
-	if c.route != nil {
-		all = countsOf(c.route)
+	all := g.unknownModels // an unknown name must not become a label
+	if c.target != nil {
+		all = countsOf(c.target)
 	}
-	all.calls[c.kind].add(status, took)
+	all.calls[c.route.ID].add(status, took)
 	if g.cfg.AccessLog != io.Discard && g.log.Enabled(c.ctx, c.level(status, err)) {
 		g.access.add(now, c, status, took, err)
 	}

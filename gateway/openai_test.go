@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -244,7 +245,7 @@ func TestOpenAIFailures(t *testing.T) {
 				answers(w, r)
 				return
 			}
-			w.Header().Set(headerDeclined, "busy")
+			w.Header().Set(route.HeaderDeclined, route.DeclinedBusy)
 			w.WriteHeader(503)
 		}},
 		{name: "no model", body: "{}", want: `the request has no \"model\"`},
@@ -363,9 +364,9 @@ func TestOpenAIAccess(t *testing.T) {
 }
 
 func TestOpenAIErrorsOmitPrompts(t *testing.T) {
-	_, syntax := openai.ParseRequest(openai.PathChat, []byte(`{"model":"m","prompt":"private",}`))
-	_, list := openai.ParseRequest(openai.PathChat, []byte(`["private"]`))
-	rejected := newRejection(attempt{}, http.StatusBadRequest, []byte(`{"detail":"private"}`))
+	_, syntax := openai.ParseRequest(route.Named(route.Chat), []byte(`{"model":"m","prompt":"private",}`))
+	_, list := openai.ParseRequest(route.Named(route.Chat), []byte(`["private"]`))
+	rejected := newRejection(http.StatusBadRequest, []byte(`{"detail":"private"}`))
 	for want, err := range map[string]error{
 		"invalid JSON at byte 33": syntax, "expected a JSON object": list, "the model's server reported an error": rejected,
 	} {

@@ -41,8 +41,15 @@ func (c *call) readOptions(r *oip.Request) {
 	c.priority = r.Priority()
 	c.queueTimeout = r.Timeout()
 	c.sequence, _, _ = r.Sequence()
-	if c.sequence != "" && c.drawn { // keep the whole sequence on one side of a rollout
-		c.rollout = c.route.AssignSequence(c.ref, c.sequence)
+	if c.sequence != "" {
+		c.keepTogether(c.sequence)
+	}
+}
+
+// keepTogether sends all requests of a sequence or a conversation to one side of a rollout.
+func (c *call) keepTogether(id string) {
+	if c.drawn {
+		c.rollout = c.target.AssignSequence(c.ref, id)
 	}
 }
 

@@ -34,7 +34,7 @@ func TestSequenceAffinity(t *testing.T) {
 				open.Store(id, true)
 			}
 			if _, ok := open.Load(id); !ok {
-				http.Error(w, `{"error":"`+oip.UnknownSequence+`here"}`, http.StatusBadRequest)
+				http.Error(w, `{"error":"no sequence here","code":"`+oip.CodeUnknownSequence+`"}`, http.StatusBadRequest)
 				return
 			}
 			fmt.Fprint(w, i)

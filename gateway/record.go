@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -56,6 +57,7 @@ func newRecorder(cfg Config) (r *recorder, err error) {
 type record struct {
 	Time     time.Time       `json:"time"`
 	Model    string          `json:"model"`
+	Route    string          `json:"route,omitempty"` // method and path, unless the request has tensors
 	Version  uint64          `json:"version"`
 	Alloc    string          `json:"alloc"`
 	Status   int             `json:"status"`
@@ -68,9 +70,12 @@ type record struct {
 	requestEncoding, responseEncoding string // see bodyEncoding
 }
 
-// add queues an inference for recording with probability r.share.
+// sample reports whether to record an inference, which it does with probability r.share.
+func (r *recorder) sample() bool { return r.bucket != nil && rand.Float64() < r.share }
+
+// add queues an inference for recording, if it was sampled.
 func (r *recorder) add(c *call, sent encodedRequest, a *replicaResponse) {
-	if r.bucket == nil || rand.Float64() >= r.share {
+	if !c.recorded {
 		return
 	}
 	var features json.RawMessage
@@ -89,6 +94,10 @@ func (r *recorder) add(c *call, sent encodedRequest, a *replicaResponse) {
 		Features: features,
 		request:  slices.Concat(sent.body...), requestEncoding: sent.encoding(),
 		response: slices.Clone(a.Body), responseEncoding: bodyEncoding(a.Header),
+	}
+	if sent.relay != nil {
+		path, _, _ := strings.Cut(sent.relay.path, "?")
+		rec.Route = sent.relay.method + " " + path
 	}
 	select {
 	case r.records <- rec:
@@ -157,12 +166,16 @@ func (r *recorder) write(ctx context.Context, lines []byte) error {
 func (rec *record) line() []byte {
 	rec.Request = rawBody(rec.request, rec.requestEncoding)
 	rec.Response = rawBody(rec.response, rec.responseEncoding)
-	if request, err := decodeRequest(rec.request, rec.requestEncoding); err == nil {
+	if rec.Route != "" && json.Valid(rec.request) {
+		rec.Request = rec.request
+	} else if request, err := decodeRequest(rec.request, rec.requestEncoding); err == nil {
 		if text, _, err := request.Encode(nil, false); err == nil {
 			rec.Request = text
 		}
 	}
-	if response, err := decodeResponse(rec.response, rec.responseEncoding); err == nil {
+	if rec.Route != "" && json.Valid(rec.response) {
+		rec.Response = rec.response
+	} else if response, err := decodeResponse(rec.response, rec.responseEncoding); err == nil {
 		if text, _, err := response.Encode(nil, new(oip.Request)); err == nil {
 			rec.Response = text
 		}

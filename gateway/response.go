@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"encoding/json"
+	"net/http"
 	"strconv"
 
 	"github.com/rxvision/rxvision/gateway/routing"
@@ -9,13 +10,32 @@ import (
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
-// replicaResponse is a fully buffered response from a worker. Buffering allows a retry if the replica dies
-// mid-response.
+// replicaResponse is a replica's response. Unless it has events, it is fully buffered, which allows a retry if the
+// replica dies mid-response.
 type replicaResponse struct {
 	*http1.Reply
 	version *routing.Version
 	replica *routing.Replica
-	buffer  *[]byte // backs the body
+	buffer  *[]byte // backs the body, unless it is nil
+
+	// These are set if the replica was asked for events.
+	header http.Header
+	events *eventStream // nil if it has sent none
+}
+
+// Header returns the first value of a header, or "".
+func (a *replicaResponse) Header(name string) string {
+	if a.header != nil {
+		return a.header.Get(name)
+	}
+	return a.Reply.Header(name)
+}
+
+// code returns the code of a worker's error, or "".
+func (a *replicaResponse) code() string {
+	var body struct{ Code string }
+	_ = json.Unmarshal(a.Body, &body) // other bodies have no code
+	return body.Code
 }
 
 // sizeWith returns the combined size of the response and its request, in bytes.

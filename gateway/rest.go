@@ -1,26 +1,18 @@
 package gateway
 
 import (
-	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
-	"os"
-	"slices"
 	"strconv"
-	"strings"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"github.com/rxvision/rxvision/gateway/feast"
-	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
-	"github.com/rxvision/rxvision/internal/inference/vision"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
@@ -53,76 +45,36 @@ func (g *Gateway) serveMetrics(w http.ResponseWriter, r *http.Request) {
 	promhttp.HandlerFor(visible, promhttp.HandlerOpts{}).ServeHTTP(w, r)
 }
 
-// parsePath returns the kind of call, the model and the version reference in a URL path.
-func parsePath(path string) (k kind, model, ref string, known bool) {
-	switch path {
-	case "/v2", "/v2/":
-		return kindServer, "", "", true
-	case "/", "/v2/health/live":
-		return kindLive, "", "", true
-	case "/v2/health/ready":
-		return kindReady, "", "", true
-	case "/v2/models/stats":
-		return kindAllStatistics, "", "", true
-	case "/v2/repository/index":
-		return kindIndex, "", "", true
-	case "/v1/models":
-		return kindModels, "", "", true
-	case feast.CatalogPath:
-		return kindFeatureCatalog, "", "", true
-	}
-	if _, ok := featureProject(path); ok {
-		return kindFeatures, "", "", true
-	}
-	switch settings, ok := oip.ParseSettingsPath(path); {
-	case ok && settings.Model == "":
-		return kindSettings, "", "", true
-	case ok:
-		return kindModelSettings, settings.Model, "", true
-	}
-	rest, isV2 := strings.CutPrefix(path, "/v2/models/")
-	predicts := false
-	if !isV2 {
-		if rest, known = strings.CutPrefix(path, "/v2/repository/models/"); known {
-			model, rest, _ = strings.Cut(rest, "/")
-			return kindControl, model, "", rest == "load" || rest == "unload"
-		}
-		if rest, known = strings.CutPrefix(path, "/v1/models/"); !known {
-			return 0, "", "", false
-		}
-		rest, predicts = strings.CutSuffix(rest, oip.PredictSuffix)
-	}
-	model, rest, _ = strings.Cut(rest, "/")
-	if after, ok := strings.CutPrefix(rest, "versions/"); ok {
-		if ref, rest, _ = strings.Cut(after, "/"); ref == "" {
-			return 0, "", "", false
-		}
-	}
-	switch {
-	case model == "":
-		return 0, "", "", false
-	case isV2 && rest == "infer":
-		k = kindInfer
-	case isV2 && rest == "":
-		k = kindMetadata
-	case isV2 && rest == "ready":
-		k = kindModelReady
-	case isV2 && rest == "config":
-		k = kindConfig
-	case isV2 && rest == "stats":
-		k = kindStatistics
-	case predicts && rest == "":
-		k = kindPredict
-	case predicts:
-		return 0, "", "", false
-	case rest == "" && !strings.Contains(model, ":"): // KServe V1 model readiness
-		k = kindModelReady
-	case !isV2 && slices.Contains(vision.Tasks, rest):
-		k = kindClassify
-	default:
-		return 0, "", "", false
-	}
-	return k, model, ref, true
+// A handler serves an admitted call.
+type handler func(*Gateway, *http1.Exchange, *call) (answer, error)
+
+// adapters holds the handlers of the routes that run a model. They translate for the pipeline, and do nothing else.
+var adapters = map[route.Codec]handler{
+	route.Tensors: (*Gateway).infer,
+	route.Predict: (*Gateway).predict,
+	route.Photo:   (*Gateway).photo,
+	route.JSON:    (*Gateway).openAI,
+	route.Form:    (*Gateway).openAI,
+	route.Opaque:  (*Gateway).service,
+}
+
+// handlers holds the handlers of the other routes, by name.
+var handlers = map[string]handler{
+	route.Server:         (*Gateway).serveServer,
+	route.Live:           (*Gateway).serveLive,
+	route.Ready:          (*Gateway).serveReady,
+	route.Models:         (*Gateway).serveModels,
+	route.Index:          (*Gateway).serveIndex,
+	route.AllStatistics:  (*Gateway).serveStatistics,
+	route.Statistics:     (*Gateway).serveStatistics,
+	route.Metadata:       (*Gateway).serveMetadata,
+	route.Config:         (*Gateway).serveConfig,
+	route.ModelReady:     (*Gateway).serveModelReady,
+	route.Control:        (*Gateway).serveControl,
+	route.Settings:       (*Gateway).serveSettings,
+	route.ModelSettings:  (*Gateway).serveSettings,
+	route.FeatureCatalog: (*Gateway).featureCatalog,
+	route.Features:       (*Gateway).onlineFeatures,
 }
 
 // serve handles one HTTP request.
@@ -136,157 +88,95 @@ func (g *Gateway) serve(x *http1.Exchange) {
 			return
 		}
 	}
-	c := &call{ctx: x.Context(), startedAt: time.Now(), method: x.Method(), path: x.Path()}
+	m, found := g.find(x)
+	if !found {
+		return
+	}
+
+	c := g.begin(x.Context(), m)
+	defer g.free(c)
+	c.method = x.Method()
+	c.path = x.Path()
 	c.client = g.clientAddress(x.RemoteAddr(), x.Header)
-	var known bool
-	if c.kind, known = parseOpenAIPath(c.path); known {
-		g.serveOpenAI(x, c)
-		return
-	}
-	if m := g.retrievedModel(c); m != nil {
-		c.kind = kindModelReady
-		c.model = m.Name
-	} else if c.kind, c.model, c.ref, known = parsePath(c.path); !known {
-		message := fmt.Sprintf("unknown endpoint %s %s; GET /v2 describes this server",
-			errtext.Clip(c.method), errtext.Clip(c.path))
-		_ = respondJSON(x, http.StatusNotFound, openai.UnknownRoute(c.path, message))
-		return
-	}
-	c.route = g.router.Table().Models[c.model]
-	method := http.MethodGet
-	switch c.kind {
-	case kindInfer, kindClassify, kindPredict, kindIndex, kindControl, kindFeatures:
-		method = http.MethodPost
-	case kindSettings, kindModelSettings:
-		settings, _ := oip.ParseSettingsPath(c.path)
-		method = settings.Method(c.method)
-	}
-	if c.method != method && (method != http.MethodGet || c.method != http.MethodHead) {
-		x.SetHeader("Allow", method)
-		_ = respondJSON(x, http.StatusMethodNotAllowed, oip.ErrorResponse{
-			Error: fmt.Sprintf("%s: expected method %s, got %s", errtext.Clip(c.path), method, errtext.Clip(c.method)),
-		})
-		return
-	}
 	if c.traced() {
 		c.requestID = tracing.RequestID(x.Header(tracing.RequestHeader))
 		x.SetHeader(tracing.RequestHeader, c.requestID)
 	}
-	defer g.free(c)
+	var to responder = x
+	if isRelayed(c.route) {
+		g.relaying.Add(1)
+		defer g.relaying.Add(-1)
+		c.stream = newClientStream(x, g.cfg.Timeout)
+		to = c.stream
+	}
+
+	var a answer
 	cancel, err := c.applyTimeout(x.Header(oip.HeaderTimeout))
-	var value any
 	if err == nil {
 		defer cancel()
-		value, err = g.dispatch(x, c)
+		a, err = g.handle(x, c)
 	}
-	g.leave(c) // free the in-flight slot first, because the client may read the response slowly
-	status := http.StatusOK
-	a, fromReplica := value.(*replicaResponse)
-	e, isEncoded := value.(*encoded)
-	if c.cache != "" {
-		x.SetHeader(cacheHeader, c.cache)
+	c.leave() // free the in-flight slot first, because the client may read the response slowly
+	if err != nil {
+		a = g.failure(c, err)
 	}
-	switch {
-	case err != nil:
-		delay := retryAfter(err)
-		if status, err = g.clientError(c, err); delay != "" {
-			x.SetHeader("Retry-After", delay)
-		}
-		// Ignore a write error, so that the log shows why the request failed.
-		_ = respondJSON(x, status, oip.ErrorResponse{Error: err.Error()})
-	case fromReplica:
-		status = a.Status
-		for _, name := range responseHeaders {
-			if v := a.Header(name); v != "" {
-				x.SetHeader(name, v)
-			}
-		}
-		if status == http.StatusOK {
-			err = x.RespondCompressed(a.Body)
-		} else if err = x.Respond(status, a.Body); status >= http.StatusBadRequest {
-			err = a.asError()
-		}
-	case isEncoded:
-		err = e.write(x)
-	default:
-		err = respondJSON(x, status, value)
-	}
+	c.describeAnswer(to)
+	status, err := a.deliver(to)
 	g.finish(c, status, err)
 }
 
-// Headers that are forwarded to workers and back to clients.
-var (
-	requestHeaders  = []string{"Content-Type", oip.HeaderLength}
-	responseHeaders = []string{"Content-Type", oip.HeaderLength, "Retry-After"}
-)
-
-// dispatch admits and runs a call. The result has type *replicaResponse or *encoded, or is a value to marshal as
-// JSON.
-func (g *Gateway) dispatch(x *http1.Exchange, c *call) (any, error) {
-	if err := g.admit(c, x.Header); err != nil {
-		return nil, err
+// find returns the route of a request. If there is none, or it has another method, find responds with an error.
+func (g *Gateway) find(x *http1.Exchange) (route.Match, bool) {
+	method, path := x.Method(), x.Path()
+	if m := g.retrievedModel(method, path); m != nil {
+		return route.Match{Route: route.Named(route.ModelReady), Model: m.Name}, true
 	}
-	switch c.kind {
-	case kindServer:
-		return g.describeServer(), nil
-	case kindLive:
-		if c.path == "/" {
-			return oip.AliveResponse, nil
-		}
-		return oip.LiveResponse{Live: true}, nil
-	case kindReady:
-		return oip.ReadyResponse{Ready: true}, g.checkReady()
-	case kindSettings, kindModelSettings:
-		return g.serveSettings(x, c)
-	case kindMetadata:
-		m, v, err := g.metadata(c)
-		if err == nil {
-			m.Replicas = g.executions(c.ctx, v)
-		}
-		return m, err
-	case kindConfig:
-		return g.configuration(c)
-	case kindStatistics, kindAllStatistics:
-		return g.statistics(c, x.Header)
-	case kindIndex:
-		models, err := g.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
-		if err != nil {
-			return nil, err
-		}
-		body, err := g.readBody(x, c)
-		if err != nil {
-			return nil, err
-		}
-		var request oip.IndexRequest
-		if err := json.Unmarshal(body, &request); len(body) > 0 && err != nil {
-			return nil, oip.Errorf(400, "expected {\"ready\": true} or no body, got %s", errtext.Clip(string(body)))
-		}
-		return index(models, request.Ready), nil
-	case kindModels:
-		models, err := g.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
-		return listModels(models), err
-	case kindPredict:
-		return g.predict(x, c)
-	case kindControl:
-		return nil, errControl
-	case kindModelReady:
-		if g.retrievedModel(c) != nil {
-			return g.retrieveModel(c), nil
-		}
-		return oip.ReadyResponse{Name: c.model, Ready: true}, g.modelReady(c)
-	case kindClassify:
-		return g.photo(x, c)
-	case kindFeatures:
-		return g.onlineFeatures(x, c)
-	case kindFeatureCatalog:
-		return g.featureCatalog(x, c)
+	m, found := route.Find(path)
+	switch {
+	case !found:
+		message := fmt.Sprintf("unknown endpoint %s %s; GET /v2 describes this server",
+			errtext.Clip(method), errtext.Clip(path))
+		_ = respondJSON(x, http.StatusNotFound, openai.UnknownRoute(path, message)) // the client may be gone
+	case !m.Allows(method):
+		x.SetHeader("Allow", m.Allow())
+		message := fmt.Sprintf("%s: expected method %s, got %s", errtext.Clip(path), m.Allow(), errtext.Clip(method))
+		_ = respondJSON(x, http.StatusMethodNotAllowed, errorBody(m.Route, http.StatusMethodNotAllowed, message))
+		found = false
 	}
-	return g.infer(x, c)
+	return m, found
 }
 
+// handle admits and runs a call.
+func (g *Gateway) handle(x *http1.Exchange, c *call) (answer, error) {
+	admit := g.admitter.admit
+	if c.route.NamesModelInBody() {
+		admit = g.admitter.admitBody
+	}
+	if err := admit(c, x.Header); err != nil {
+		return nil, err
+	}
+	if c.route.Infers() {
+		return adapters[c.route.Codec](g, x, c)
+	}
+	return handlers[c.route.Name](g, x, c)
+}
+
+// describeAnswer sets the headers that tell where an answer comes from.
+func (c *call) describeAnswer(to responder) {
+	if c.cache != "" {
+		to.SetHeader(cacheHeader, c.cache)
+	}
+	if c.version != 0 && c.route.Infers() {
+		to.SetHeader(route.HeaderVersion, strconv.FormatUint(c.version, 10))
+	}
+}
+
+// requestHeaders lists the headers that workers get with a client's tensors.
+var requestHeaders = []string{"Content-Type", oip.HeaderLength}
+
 // infer forwards a request unchanged, unless it is cacheable or has options for the gateway.
-func (g *Gateway) infer(x *http1.Exchange, c *call) (any, error) {
-	body, err := g.readBody(x, c)
+func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
+	body, err := c.readBody(x)
 	if err != nil {
 		return nil, err
 	}
@@ -296,14 +186,14 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (any, error) {
 	}
 	// A length of 0 means that the body is raw tensor data. Only the worker can decode such a request, so it bypasses
 	// the cache.
-	cached := g.cachedVersion(c) != nil && length != 0
+	cached := g.pipeline.cachedVersion(c) != nil && length != 0
 	if cached || mayHaveOptions(body, length) {
 		r, err := oip.DecodeRequest(body, length)
 		if err != nil {
 			return nil, err
 		}
 		if cached {
-			response, err := g.respond(c, r)
+			response, err := g.pipeline.respond(c, r)
 			if err != nil {
 				return nil, err
 			}
@@ -311,13 +201,7 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (any, error) {
 			return &encoded{head, tail}, err
 		}
 		c.readOptions(r)
-		if err := g.enter(c); err != nil {
-			return nil, err
-		}
-		return g.forward(c, c.binary(r))
-	}
-	if err := g.enter(c); err != nil {
-		return nil, err
+		return g.pipeline.forward(c, c.binary(r))
 	}
 	var fields [4]http1.Field
 	head := fields[:0]
@@ -329,12 +213,12 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (any, error) {
 	if length == 0 { // the header selects the format of the response to a raw request
 		head = append(head, http1.Field{Name: "Accept", Value: x.Header("Accept")})
 	}
-	return g.forward(c, func(*routing.Version) ([]http1.Field, [][]byte, error) { return head, [][]byte{body}, nil })
+	return g.pipeline.forward(c, encodedRequest{header: head, body: [][]byte{body}}.composer())
 }
 
 // predict serves a KServe V1 inference.
-func (g *Gateway) predict(x *http1.Exchange, c *call) (any, error) {
-	body, err := g.readBody(x, c)
+func (g *Gateway) predict(x *http1.Exchange, c *call) (answer, error) {
+	body, err := c.readBody(x)
 	if err != nil {
 		return nil, err
 	}
@@ -346,65 +230,10 @@ func (g *Gateway) predict(x *http1.Exchange, c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	response, err := g.respond(c, r)
+	response, err := g.pipeline.respond(c, r)
 	if err != nil {
 		return nil, err
 	}
 	text, err := response.EncodePredictions()
 	return &encoded{head: text}, err
-}
-
-// encoded is a response that the gateway has encoded in the requested format.
-type encoded struct {
-	head []byte
-	tail [][]byte
-}
-
-func (e *encoded) write(x *http1.Exchange) error {
-	x.SetHeader("Content-Type", "application/json")
-	if e.tail != nil {
-		x.SetHeader("Content-Type", "application/octet-stream")
-		x.SetHeader(oip.HeaderLength, strconv.Itoa(len(e.head)))
-	}
-	return x.RespondCompressed(append([][]byte{e.head}, e.tail...)...)
-}
-
-func respondJSON(x *http1.Exchange, status int, v any) error {
-	b, err := json.Marshal(v)
-	if err != nil {
-		status = http.StatusInternalServerError
-		b = []byte(`{"error":"cannot encode the response as JSON"}`)
-	}
-	x.SetHeader("Content-Type", "application/json")
-	return x.Respond(status, b)
-}
-
-// readBody reads the request body. It runs before the request takes an in-flight slot, so that a slow sender cannot
-// block other clients. Memory is reserved as bytes arrive, regardless of Content-Length, and is released by g.free.
-func (g *Gateway) readBody(x *http1.Exchange, c *call) ([]byte, error) {
-	if x.ContentLength() > g.cfg.MaxBody {
-		return nil, oip.TooLarge(x.ContentLength(), g.cfg.MaxBody, bodySetting)
-	}
-	c.in = buffers.Get().(*[]byte)
-	reserve := func(more int64) error { return g.reserve(c, more) }
-	if err := reserve(int64(cap(*c.in))); err != nil {
-		return nil, err
-	}
-	b, err := x.ReadBody(*c.in, g.cfg.MaxBody, reserve)
-	*c.in = b
-	var big *http.MaxBytesError
-	switch {
-	case err == nil, oip.StatusOf(err) != 0:
-		return b, err
-	case errors.As(err, &big):
-		return nil, oip.TooLarge(x.ContentLength(), big.Limit, bodySetting)
-	case errors.Is(err, http1.ErrUnsupportedEncoding):
-		return nil, oip.Errorf(415, "%s", err)
-	case errors.Is(err, http1.ErrDecompress):
-		return nil, oip.Errorf(400, "%s", err)
-	case errors.Is(err, os.ErrDeadlineExceeded):
-		return nil, oip.Errorf(408, "the body was not received within %s (the gateway's --timeout): got %d bytes",
-			g.cfg.Timeout, len(b))
-	}
-	return nil, oip.Errorf(400, "the body ended early, after %d bytes", len(b))
 }

@@ -1,17 +1,20 @@
 package gateway
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
 	"net/http"
-	"strings"
+	"strconv"
 	"sync/atomic"
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
@@ -20,13 +23,13 @@ import (
 const maxAttempts = 4
 
 // retrier retries requests while replicas fail, drain and start. Inference has no side effects, so any request
-// without a complete response can be sent to another replica.
+// whose answer has not begun to reach the client can be sent to another replica.
 type retrier struct {
-	router     *routing.Router
+	queue      *replicaQueue
 	upstream   *upstream
-	held       *holdQueue
 	log        *slog.Logger
 	hedgeAfter time.Duration // 0 disables hedging
+	timeout    time.Duration
 
 	suspects        suspects
 	budget          retryBudget
@@ -35,19 +38,19 @@ type retrier struct {
 
 func newRetrier(cfg Config, router *routing.Router, u *upstream, held *holdQueue) *retrier {
 	r := &retrier{
-		router:     router,
+		queue:      &replicaQueue{router: router, held: held},
 		upstream:   u,
-		held:       held,
 		log:        cfg.Logger,
 		hedgeAfter: cfg.HedgeAfter,
+		timeout:    cfg.Timeout,
 		suspects:   newSuspects(),
 	}
 	r.budget.thousandths.Store(retryBurst)
 	return r
 }
 
-// composer returns the header and body of a request for the chosen version.
-type composer func(*routing.Version) ([]http1.Field, [][]byte, error)
+// composer returns the request for an attempt.
+type composer func() (encodedRequest, error)
 
 // attempt is a request addressed to one replica.
 type attempt struct {
@@ -55,6 +58,14 @@ type attempt struct {
 	replica *routing.Replica
 	caller  encodedRequest // as composed: with entity keys instead of features
 	encodedRequest
+}
+
+// resource identifies what the attempt asks for, apart from its body.
+func (at attempt) resource() string {
+	if at.relay == nil {
+		return at.version.InferPath
+	}
+	return at.version.InferPath + " " + errtext.ClipTo(at.relay.path, maxLogError)
 }
 
 // retryState holds the state that a request keeps between attempts.
@@ -66,55 +77,112 @@ type retryState struct {
 	// unknown is the last response of a replica that does not hold the request's sequence. Such replicas are in skip.
 	unknown error
 
-	lastErr error
-	started int // failed attempts that count towards maxAttempts
-	ticket  holdTicket
+	doubt    *doubt
+	lastErr  error
+	started  int // failed attempts that count towards maxAttempts
+	ticket   holdTicket
+	queuedAt time.Time // when the request began to wait for a slot
 }
 
-// do tries replicas until one responds or the request may no longer be retried. It returns the response and the last
-// attempt. The function fill may change each attempt's request.
+// avoid keeps the next attempts from a replica. If that is a canary, its version may be at fault.
+func (s *retryState) avoid(at attempt) {
+	s.skip = append(s.skip, at.replica)
+	if at.version.Rollout != nil {
+		s.skip = append(s.skip, at.version.Ready...)
+	}
+}
+
+// do tries replicas until one responds or the request may no longer be retried. It returns the response and its
+// attempt. The function fill may change each attempt's request. The caller must call c.releaseReplica.
 func (r *retrier) do(
 	c *call, compose composer, fill func(*call, attempt) (encodedRequest, error),
 ) (a *replicaResponse, at attempt, err error) {
 	var s retryState
-	defer r.held.leave(&s.ticket)
+	defer r.queue.held.leave(&s.ticket)
 	r.budget.earn()
 	for {
-		if at.version, at.replica, err = r.nextReplica(c, &s); err != nil {
+		c.releaseReplica()
+		at.version, at.replica, err = r.queue.take(c, &s)
+		if err != nil && s.doubt != nil {
+			return s.doubt.response, s.doubt.at, c.watchdog.explain(s.doubt.err)
+		}
+		if err == nil {
+			at.caller, err = compose()
+			at.caller = at.caller.addressed(at.version, at.replica)
+		}
+		if err == nil {
+			at.encodedRequest, err = fill(c, at)
+		}
+		if err == nil {
+			err = r.screen(c, at)
+		}
+		if err != nil {
 			return nil, at, err
 		}
-		if at.caller.header, at.caller.body, err = compose(at.version); err != nil {
-			return nil, at, err
+		if c.relayed() { // the queue is for requests that wait, and this one may run for long
+			r.queue.held.leave(&s.ticket)
 		}
-		if at.encodedRequest, err = fill(c, at); err != nil {
-			return nil, at, err
-		}
-		if err = r.screen(c, at); err != nil {
-			return nil, at, err
-		}
-		if a, err = r.try(c, at); err == nil {
-			r.succeeded(c, at, a)
-			if !lacksSequence(c, a) {
-				return a, at, nil
+
+		a, err = r.try(c, at)
+		switch {
+		case s.doubt == nil && r.doubts(c, at, a, err):
+			s.doubt = &doubt{at, a, err}
+			s.avoid(at)
+		case err != nil:
+			if err = r.checkRetry(c, &s, at, err); err != nil {
+				return nil, at, err
 			}
-			// The sequence may have started before this replica did, so ask the next one.
+		case lacksSequence(c, a): // the sequence may have started before this replica did, so ask the next one
+			r.succeeded(c, at, a)
 			s.unknown = a.asError()
 			s.skip = append(s.skip, at.replica)
 			putBuffer(a.buffer)
-			continue
-		}
-		if err = r.checkRetry(c, &s, at, err); err != nil {
-			return nil, at, err
+		default:
+			r.succeeded(c, at, a)
+			r.settle(c, s.doubt, a)
+			return a, at, nil
 		}
 	}
 }
 
 // lacksSequence reports whether a replica rejected a request because it does not hold the request's sequence.
 func lacksSequence(c *call, a *replicaResponse) bool {
-	if c.sequence == "" || a.Status != http.StatusBadRequest {
+	return c.sequence != "" && a.Status == http.StatusBadRequest && a.code() == oip.CodeUnknownSequence
+}
+
+// A doubt is an attempt's failure that may be the fault of the replica or of the request. Servers answer some mistakes
+// of clients with status 500, a broken canary may answer everything with 400, and some requests are just slow. Such a
+// failure counts against the replica only if another one serves the same request.
+type doubt struct {
+	at       attempt
+	response *replicaResponse // nil if the replica was silent
+	err      error
+}
+
+var errNoSecondOpinion = errors.New("no other replica can take the request")
+
+// doubts reports whether the outcome of an attempt calls for a second opinion.
+func (r *retrier) doubts(c *call, at attempt, a *replicaResponse, err error) bool {
+	if !c.relayed() || !at.repeatable() {
 		return false
 	}
-	return strings.HasPrefix(a.asError().Error(), oip.UnknownSequence)
+	stuck := errors.Is(err, errSilent) && !at.replica.AnsweredSince(c.replicaSince)
+	rejected := err == nil && (a.Status >= http.StatusInternalServerError || (a.rejected() && at.version.Rollout != nil))
+	return (stuck || rejected) && c.ctx.Err() == nil && r.budget.spend()
+}
+
+// settle decides a doubt, which may be nil, by another replica's response.
+func (r *retrier) settle(c *call, d *doubt, a *replicaResponse) {
+	switch {
+	case d == nil:
+	case a.Status >= http.StatusBadRequest:
+		c.final = d.response != nil && d.response.Status == a.Status
+	default:
+		r.upstream.outliers.Failed(d.at.version, d.at.replica)
+		if rollout := d.at.version.Rollout; rollout != nil && d.response != nil { // silence has been counted
+			rollout.Count(canary.Failed)
+		}
+	}
 }
 
 // checkRetry is the retry policy. It returns nil if a failed attempt may be retried, or else the error for the client.
@@ -123,8 +191,13 @@ func (r *retrier) checkRetry(c *call, s *retryState, at attempt, err error) erro
 		return context.Cause(c.ctx)
 	}
 	status := oip.StatusOf(err)
-	busy := status == http.StatusTooManyRequests
-	if status != 0 && !busy {
+	busy := status == http.StatusTooManyRequests && !errors.As(err, new(memoryError))
+	switch {
+	case errors.Is(err, errBusy): // the request waits for a slot again
+		return nil
+	case errors.Is(err, errSilent):
+		return c.watchdog.explain(err)
+	case status != 0 && !busy:
 		return err
 	}
 	s.lastErr = err
@@ -132,13 +205,14 @@ func (r *retrier) checkRetry(c *call, s *retryState, at attempt, err error) erro
 	if errors.Is(err, errNotStarted) {
 		return nil // the replica did no work, so this attempt does not count
 	}
+	if !at.repeatable() {
+		return oip.Errorf(502, "the request may have taken effect, although model %q did not answer: %v", c.model, err)
+	}
 	if !busy { // the connection broke
 		if err := r.checkCrash(c, at, err); err != nil {
 			return err
 		}
-		if at.version.Rollout != nil { // the new version may be at fault, so avoid all its canaries
-			s.skip = append(s.skip, at.version.Ready...)
-		}
+		s.avoid(at)
 	}
 	s.started++
 	switch {
@@ -150,47 +224,10 @@ func (r *retrier) checkRetry(c *call, s *retryState, at attempt, err error) erro
 	return oip.Errorf(502, "model %q: %v", c.model, err)
 }
 
-// nextReplica returns the replica for the next attempt. While no replica is usable, the request waits in the hold
-// queue.
-func (r *retrier) nextReplica(c *call, s *retryState) (*routing.Version, *routing.Replica, error) {
-	for {
-		table := r.router.Table()
-		versions, missing := table.Candidates(c.model, c.ref, c.rollout)
-		if missing != nil {
-			return nil, nil, missing
-		}
-		if v, e := r.pick(c, versions, s.skip); e != nil {
-			return v, e, nil
-		}
-		var busy *oip.Error
-		if errors.As(s.lastErr, &busy) && busy.Status == http.StatusTooManyRequests {
-			return nil, nil, busy
-		}
-		if s.unknown != nil {
-			return nil, nil, s.unknown
-		}
-		why, outlook := routing.Unavailable(c.model, versions)
-		if err := r.held.wait(c, &s.ticket, table, why, outlook); err != nil {
-			return nil, nil, err
-		}
-		s.skip = nil
-	}
-}
-
-// pick chooses a replica by load, or by hashing if the request belongs to a sequence.
-func (r *retrier) pick(
-	c *call, versions []*routing.Version, skip []*routing.Replica,
-) (*routing.Version, *routing.Replica) {
-	if c.sequence == "" {
-		return routing.Pick(versions, skip, time.Now())
-	}
-	return routing.PickSequence(c.model+"\x00"+c.ref+"\x00"+c.sequence, versions, skip)
-}
-
 // screen delays or rejects a request that is suspected of crashing replicas.
 func (r *retrier) screen(c *call, at attempt) (err error) {
 	if c.suspect == nil && r.suspects.active(c.startedAt) {
-		c.suspect, err = r.suspects.enter(c.ctx, c.model, at.version.InferPath, at.body)
+		c.suspect, err = r.suspects.enter(c.ctx, c.model, at.resource(), at.body)
 	}
 	return err
 }
@@ -208,7 +245,7 @@ func (r *retrier) checkCrash(c *call, at attempt, err error) error {
 			"and will not be retried: %v", c.model, err)
 	}
 	r.suspects.leave(c.suspect)
-	c.suspect = r.suspects.add(at.version.InferPath, at.body)
+	c.suspect = r.suspects.add(at.resource(), at.body)
 	return nil
 }
 
@@ -218,6 +255,14 @@ func (r *retrier) succeeded(c *call, at attempt, a *replicaResponse) {
 		r.suspects.clear(c.suspect)
 	}
 	r.suspects.recordServed(a.replica, c.startedAt, at.body)
+	if !c.relayed() || a.Status != http.StatusOK {
+		return
+	}
+	waited := strconv.FormatInt(c.replicaSince.Sub(c.startedAt).Microseconds(), 10)
+	a.replica.QueueTime.Add(cmp.Or(a.Header(oip.HeaderQueueTime), waited))
+	if c.request != nil {
+		countsOf(c.target).firstToken.add(http.StatusOK, time.Since(c.startedAt))
+	}
 }
 
 // release must be called when c ends. Identical suspect requests run one at a time, so if c was a suspect, release lets
@@ -230,48 +275,90 @@ func (r *retrier) release(c *call) {
 // try makes one attempt and records it in the call.
 func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 	v := at.version
-	id := http1.Field{Name: tracing.RequestHeader, Value: c.requestID}
+	at.header = append(at.header, http1.Field{Name: tracing.RequestHeader, Value: c.requestID})
 	if deadline, ok := c.ctx.Deadline(); ok {
-		at.header = append(at.header, id, http1.Field{Name: oip.HeaderTimeout, Value: formatTimeout(time.Until(deadline))})
-	} else {
-		at.header = append(at.header, id)
+		at.header = append(at.header, http1.Field{Name: oip.HeaderTimeout, Value: formatTimeout(time.Until(deadline))})
 	}
+	if c.relayed() {
+		at.header = append(at.header, http1.Field{Name: route.HeaderProgress, Value: "1"},
+			http1.Field{Name: route.HeaderPatience, Value: formatTimeout(c.limits.silence)})
+	}
+
+	ctx := c.watch()
+	from := sender{c.span, &c.reservation, c.watchdog}
+	switch {
+	case c.request != nil && c.request.Events:
+		a, err = r.upstream.open(ctx, c, at)
+	case r.hedgeAfter > 0 && len(v.Ready) > 1 && c.sequence == "" && !c.route.Streams && at.repeatable():
+		a, err = r.hedge(ctx, from, at)
+	default:
+		a, err = r.upstream.send(ctx, from, at)
+	}
+	if errors.Is(err, errBusy) {
+		return nil, err
+	}
+
 	c.attempts++
 	if c.attempts > 1 {
 		r.retries.Add(1)
 	}
+	c.servedBy(v, at.replica)
+	r.judge(ctx, c, at, a, err)
+	return a, err
+}
+
+func (c *call) servedBy(v *routing.Version, e *routing.Replica) {
 	c.version = v.Number
 	c.rolloutID = v.RolloutID()
-	c.alloc = at.replica.Alloc
-	if v.Rollout != nil {
-		startedAt := time.Now()
-		defer func() {
-			if err != nil || !lacksSequence(c, a) {
-				countCanary(c.ctx, v.Rollout, time.Since(startedAt), a, err)
-			}
-		}()
+	c.alloc = e.Alloc
+	c.namespace = e.Namespace
+}
+
+// judge counts the outcome of an attempt for or against its replica, unless that is left to a later step.
+func (r *retrier) judge(ctx context.Context, c *call, at attempt, a *replicaResponse, err error) {
+	if err == nil && a.Status == http.StatusOK && at.version.Rollout == nil {
+		return
 	}
-	canHedge := r.hedgeAfter > 0 && len(v.Ready) > 1 && c.sequence == ""
-	if canHedge {
-		return r.hedge(c, at)
+	took := time.Since(c.replicaSince)
+	timedOut := (err != nil && ctx.Err() != nil) || (err == nil && a.Status == http.StatusGatewayTimeout)
+	// Tensors have no time left for a second opinion. The other replicas' answers to other requests stand in for one.
+	if !c.relayed() && timedOut && took > r.timeout/2 && at.version.OnlySilent(at.replica, c.replicaSince) {
+		r.upstream.outliers.Failed(at.version, at.replica)
 	}
-	return r.upstream.send(c.ctx, c.span, v, at.replica, at.header, at.body)
+
+	switch {
+	case err != nil:
+	case a.events != nil, lacksSequence(c, a):
+		return
+	case c.relayed() && at.repeatable() && a.Status >= http.StatusBadRequest: // see doubts
+		return
+	case c.route.Streams: // the time depends on the length of the answer
+		took = 0
+	}
+	countCanary(ctx, at.version.Rollout, took, a, err)
 }
 
 // hedge sends the request to at.replica. If there is no response within r.hedgeAfter, it also sends the request to a
 // second replica. It returns whichever response arrives first.
-func (r *retrier) hedge(c *call, at attempt) (*replicaResponse, error) {
+func (r *retrier) hedge(ctx context.Context, from sender, at attempt) (*replicaResponse, error) {
 	type outcome struct {
 		*replicaResponse
 		error
 	}
-	ctx, cancel := context.WithCancel(c.ctx)
+	ctx, cancel := context.WithCancel(ctx)
 	outcomes := make(chan outcome, 2)
 	running := 0
 	start := func(e *routing.Replica) {
 		running++
+		to := at
+		to.replica = e
+		to.encodedRequest = at.addressed(at.version, e)
 		go func() {
-			a, err := r.upstream.send(ctx, c.span, at.version, e, at.header, at.body)
+			if e != at.replica {
+				e.InFlight.Add(1)
+				defer e.InFlight.Add(-1)
+			}
+			a, err := r.upstream.send(ctx, from, to)
 			outcomes <- outcome{a, err}
 		}()
 	}
@@ -304,15 +391,18 @@ func (r *retrier) hedge(c *call, at attempt) (*replicaResponse, error) {
 	}
 }
 
-// countCanary records the outcome of an attempt on a canary. It ignores requests that the canary declined or never
+// countCanary records the outcome of an attempt, if r is not nil. It ignores requests that the canary declined or never
 // received. If the client canceled or timed out, the attempt is not a failure. It counts as slow if it had already
 // exceeded the latency limit, and is ignored otherwise.
 func countCanary(ctx context.Context, r *canary.Rollout, took time.Duration, a *replicaResponse, err error) {
+	if r == nil {
+		return
+	}
 	slow := r.SlowUs > 0 && took.Microseconds() > r.SlowUs
 	ended := context.Cause(ctx)
 	//nolint:errorlint // Gateway timeouts wrap DeadlineExceeded; client timeouts do not.
 	gatewayTimeout := errors.Is(ended, context.DeadlineExceeded) && ended != context.DeadlineExceeded
-	clientGaveUp := err != nil && ended != nil && !gatewayTimeout
+	clientGaveUp := errors.Is(err, errClientGone) || (err != nil && ended != nil && !gatewayTimeout)
 	switch {
 	case declined(err):
 	case clientGaveUp, err == nil && a.Status == http.StatusGatewayTimeout:

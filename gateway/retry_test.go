@@ -91,11 +91,11 @@ func TestRetrySubtractsElapsedTimeOnce(t *testing.T) {
 	c.startedAt = time.Now().Add(-elapsed)
 	compose := c.binary(&oip.Request{Parameters: map[string]any{"timeout": uint64(timeout.Microseconds())}})
 	for attempt := range 3 {
-		_, body, err := compose(nil)
+		request, err := compose()
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := oip.DecodeRequest(body[0], len(body[0]))
+		r, err := oip.DecodeRequest(request.body[0], len(request.body[0]))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -11,11 +11,11 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
-	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/grpcserver"
 	"github.com/rxvision/rxvision/internal/transport/http1"
@@ -33,7 +33,7 @@ func (g *Gateway) rpcServer() *grpcserver.Server {
 		Codec: oip.Codec(), MaxMessage: int(min(g.cfg.MaxBody, math.MaxInt32)), MessageSetting: bodySetting,
 		MaxStreams: maxStreams, MaxHeader: maxHeader,
 		MessageTimeout: g.cfg.Timeout, CallTimeout: g.cfg.Timeout, IdleTimeout: idleTimeout, Admit: g.precheck,
-		Hold: g.reserveBytes, ErrorLog: g.log,
+		Hold: g.capacity.holdMessage, ErrorLog: g.log,
 	})
 	r := &metadataService{Settings: g.settings(), gateway: g}
 	oip.RegisterServer(s, inferService{g}, r)
@@ -44,7 +44,7 @@ func (g *Gateway) rpcServer() *grpcserver.Server {
 
 // precheck applies authorization and client limits to a large message before it is read in full.
 func (g *Gateway) precheck(ctx context.Context, method string, size int, start []byte) error {
-	c := &call{ctx: ctx, kind: kindInfer, client: g.clientOf(ctx)}
+	c := &call{ctx: ctx, route: inferRoute, client: g.clientOf(ctx)}
 	if method != pb.GRPCInferenceService_ModelInfer_FullMethodName &&
 		method != pb.GRPCInferenceService_ModelStreamInfer_FullMethodName {
 		if size > maxMetadataBytes {
@@ -56,9 +56,9 @@ func (g *Gateway) precheck(ctx context.Context, method string, size int, start [
 		return oip.Errorf(400,
 			"expected model_name as the first field of a message of %d bytes: it is not among the first %d", size, len(start))
 	}
-	identity, err := g.identify(c, headerOf(ctx))
+	identity, err := g.admitter.identify(c, c.model, headerOf(ctx))
 	if err == nil {
-		err = g.clients.peek(identity, time.Now())
+		err = g.admitter.clients.peek(identity, time.Now())
 	}
 	return err
 }
@@ -90,22 +90,31 @@ type metadataService struct {
 	gateway *Gateway
 }
 
-// rpcCall admits a gRPC call, runs f, and counts and logs the result.
-func rpcCall[T any](ctx context.Context, g *Gateway, c *call, f func(*call) (T, error)) (T, error) {
-	c.ctx, c.startedAt, c.method, c.client = ctx, time.Now(), http.MethodPost, g.clientOf(ctx)
+var inferRoute = route.Named(route.Infer)
+
+// beginRPC starts a gRPC call, which stands for the route with the given name.
+func (g *Gateway) beginRPC(ctx context.Context, name, model, ref string) *call {
+	c := g.begin(ctx, route.Match{Route: route.Named(name), Model: model, Version: ref})
+	c.method = http.MethodPost
 	c.path, _ = grpc.Method(ctx)
+	c.client = g.clientOf(ctx)
+	return c
+}
+
+// rpcCall admits a gRPC call, runs f, and counts and logs the result.
+func rpcCall[T any](g *Gateway, c *call, f func(*call) (T, error)) (T, error) {
+	ctx := c.ctx
 	// A stream has no timeout, but each request on it does.
 	if oip.IsStream(ctx) {
 		var cancel context.CancelFunc
 		c.ctx, cancel = context.WithTimeoutCause(ctx, g.cfg.Timeout, http1.ErrRequestTimeout)
 		defer cancel()
 	}
-	c.route = g.router.Table().Models[c.model]
-	err := g.admit(c, headerOf(ctx))
+	err := g.admitter.admit(c, headerOf(ctx))
 	var out T
 	if err == nil {
 		out, err = f(c)
-		g.leave(c)
+		c.leave()
 	}
 	status := http.StatusOK
 	if err != nil {
@@ -118,14 +127,14 @@ func rpcCall[T any](ctx context.Context, g *Gateway, c *call, f func(*call) (T, 
 
 // ModelInfer implements oip.InferServer.
 func (g inferService) ModelInfer(ctx context.Context, in *oip.InferCall) (response *oip.Response, err error) {
-	c := &call{kind: kindInfer, model: in.Model, ref: in.Version}
+	c := g.beginRPC(ctx, route.Infer, in.Model, in.Version)
 	c.requestID = tracing.RPCRequestID(ctx, oip.IsStream(ctx), in.ID)
 	defer func() {
 		if response == nil { // also covers panics
 			g.free(c)
 		}
 	}()
-	response, err = rpcCall(ctx, g.Gateway, c, func(c *call) (*oip.Response, error) { return g.inferRPC(c, in) })
+	response, err = rpcCall(g.Gateway, c, func(c *call) (*oip.Response, error) { return g.inferRPC(c, in) })
 	if c.cache != "" {
 		_ = grpc.SetHeader(ctx, metadata.Pairs(cacheHeader, c.cache)) // fails on a stream after the first response
 	}
@@ -138,15 +147,11 @@ func (g inferService) ModelInfer(ctx context.Context, in *oip.InferCall) (respon
 
 // inferRPC forwards the request and the response unchanged, unless the request is cacheable or has a queue timeout.
 func (g *Gateway) inferRPC(c *call, in *oip.InferCall) (*oip.Response, error) {
-	if in.Request.Timeout() > 0 || g.cachedVersion(c) != nil {
-		return g.respond(c, &in.Request)
+	if in.Request.Timeout() > 0 || g.pipeline.cachedVersion(c) != nil {
+		return g.pipeline.respond(c, &in.Request)
 	}
 	c.readOptions(&in.Request)
-	if err := g.enter(c); err != nil {
-		return nil, err
-	}
-	body := in.Parts()
-	a, err := g.forward(c, func(*routing.Version) ([]http1.Field, [][]byte, error) { return messageHeader, body, nil })
+	a, err := g.pipeline.forward(c, encodedRequest{header: messageHeader, body: in.Parts()}.composer())
 	if err != nil {
 		return nil, err
 	}
@@ -162,19 +167,19 @@ func (g *Gateway) inferRPC(c *call, in *oip.InferCall) (*oip.Response, error) {
 var messageHeader = []http1.Field{{Name: "Content-Type", Value: oip.ContentProtobuf}}[:1:1]
 
 func (r *metadataService) ServerLive(ctx context.Context, _ *pb.ServerLiveRequest) (*pb.ServerLiveResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindLive}, func(*call) (*pb.ServerLiveResponse, error) {
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Live, "", ""), func(*call) (*pb.ServerLiveResponse, error) {
 		return &pb.ServerLiveResponse{Live: true}, nil
 	})
 }
 
 func (r *metadataService) ServerReady(ctx context.Context, _ *pb.ServerReadyRequest) (*pb.ServerReadyResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindReady}, func(*call) (*pb.ServerReadyResponse, error) {
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Ready, "", ""), func(*call) (*pb.ServerReadyResponse, error) {
 		return &pb.ServerReadyResponse{Ready: r.gateway.checkReady() == nil}, nil
 	})
 }
 
 func (r *metadataService) ModelReady(ctx context.Context, q *pb.ModelReadyRequest) (*pb.ModelReadyResponse, error) {
-	ready, err := rpcCall(ctx, r.gateway, &call{kind: kindModelReady, model: q.Name, ref: q.Version},
+	ready, err := rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.ModelReady, q.Name, q.Version),
 		func(c *call) (bool, error) { return r.gateway.modelReady(c) == nil, nil })
 	// As in Triton, an unknown model is merely not ready. The gateway may also lack its routes.
 	if status := oip.StatusOf(err); status == http.StatusNotFound || status == http.StatusServiceUnavailable {
@@ -186,7 +191,7 @@ func (r *metadataService) ModelReady(ctx context.Context, q *pb.ModelReadyReques
 func (r *metadataService) ServerMetadata(
 	ctx context.Context, _ *pb.ServerMetadataRequest,
 ) (*pb.ServerMetadataResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindServer}, func(*call) (*pb.ServerMetadataResponse, error) {
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Server, "", ""), func(*call) (*pb.ServerMetadataResponse, error) {
 		return oip.Proto(r.gateway.describeServer(), new(pb.ServerMetadataResponse))
 	})
 }
@@ -194,7 +199,7 @@ func (r *metadataService) ServerMetadata(
 func (r *metadataService) ModelMetadata(
 	ctx context.Context, q *pb.ModelMetadataRequest,
 ) (*pb.ModelMetadataResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindMetadata, model: q.Name, ref: q.Version},
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Metadata, q.Name, q.Version),
 		func(c *call) (*pb.ModelMetadataResponse, error) {
 			m, _, err := r.gateway.metadata(c)
 			if err != nil {
@@ -205,7 +210,7 @@ func (r *metadataService) ModelMetadata(
 }
 
 func (r *metadataService) ModelConfig(ctx context.Context, q *pb.ModelConfigRequest) (*pb.ModelConfigResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindConfig, model: q.Name, ref: q.Version},
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Config, q.Name, q.Version),
 		func(c *call) (*pb.ModelConfigResponse, error) {
 			text, err := r.gateway.configuration(c)
 			if err != nil {
@@ -219,11 +224,11 @@ func (r *metadataService) ModelConfig(ctx context.Context, q *pb.ModelConfigRequ
 func (r *metadataService) ModelStatistics(
 	ctx context.Context, q *pb.ModelStatisticsRequest,
 ) (*pb.ModelStatisticsResponse, error) {
-	c := &call{kind: kindStatistics, model: q.Name, ref: q.Version}
+	c := r.gateway.beginRPC(ctx, route.Statistics, q.Name, q.Version)
 	if q.Name == "" {
-		c.kind = kindAllStatistics
+		c.route = route.Named(route.AllStatistics)
 	}
-	return rpcCall(ctx, r.gateway, c, func(c *call) (*pb.ModelStatisticsResponse, error) {
+	return rpcCall(r.gateway, c, func(c *call) (*pb.ModelStatisticsResponse, error) {
 		s, err := r.gateway.statistics(c, headerOf(ctx))
 		if err != nil {
 			return nil, err
@@ -235,8 +240,8 @@ func (r *metadataService) ModelStatistics(
 func (r *metadataService) RepositoryIndex(
 	ctx context.Context, q *pb.RepositoryIndexRequest,
 ) (*pb.RepositoryIndexResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindIndex}, func(c *call) (*pb.RepositoryIndexResponse, error) {
-		models, err := r.gateway.visibleModels(c, headerOf(ctx), acl.ModelRead, acl.ModelInfer)
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Index, "", ""), func(c *call) (*pb.RepositoryIndexResponse, error) {
+		models, err := r.gateway.admitter.visibleModels(c, headerOf(ctx), acl.ModelRead, acl.ModelInfer)
 		if err != nil {
 			return nil, err
 		}
@@ -247,14 +252,14 @@ func (r *metadataService) RepositoryIndex(
 func (r *metadataService) RepositoryModelLoad(
 	ctx context.Context, q *pb.RepositoryModelLoadRequest,
 ) (*pb.RepositoryModelLoadResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindControl, model: q.ModelName},
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Control, q.ModelName, ""),
 		func(*call) (*pb.RepositoryModelLoadResponse, error) { return nil, errControl })
 }
 
 func (r *metadataService) RepositoryModelUnload(
 	ctx context.Context, q *pb.RepositoryModelUnloadRequest,
 ) (*pb.RepositoryModelUnloadResponse, error) {
-	return rpcCall(ctx, r.gateway, &call{kind: kindControl, model: q.ModelName},
+	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Control, q.ModelName, ""),
 		func(*call) (*pb.RepositoryModelUnloadResponse, error) { return nil, errControl })
 }
 

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
@@ -83,7 +84,7 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	return err
 }
 
-// awaitDrain waits for drainTimeout, calls stopRPC, and then waits for the requests to the OpenAI API. It returns early
+// awaitDrain waits for drainTimeout, calls stopRPC, and then waits for the relayed calls. It returns early
 // when ctx is done.
 func (g *Gateway) awaitDrain(ctx context.Context, stopRPC func()) {
 	wait := func(d time.Duration) {
@@ -94,10 +95,10 @@ func (g *Gateway) awaitDrain(ctx context.Context, stopRPC func()) {
 	}
 	wait(drainTimeout)
 	stopRPC()
-	if n := g.generating.Load(); n > 0 && ctx.Err() == nil {
+	if n := g.relaying.Load(); n > 0 && ctx.Err() == nil {
 		g.log.Info("waiting for open streams", "streams", n, "limit", g.cfg.StreamDrain)
 	}
-	for g.generating.Load() > 0 && ctx.Err() == nil {
+	for g.relaying.Load() > 0 && ctx.Err() == nil {
 		wait(pollInterval)
 	}
 }
@@ -108,14 +109,19 @@ var errStopping = oip.Errorf(503, "the gateway is shutting down")
 // errShuttingDown cancels requests that outlast the drain.
 var errShuttingDown = errors.New("request aborted: the gateway is shutting down")
 
-// httpServer returns a server that uses the http1 fast path for everything except metrics and the OpenAI API.
+// httpServer returns a server that uses the http1 fast path for everything except metrics and relayed calls.
 func (g *Gateway) httpServer() *http1.Server {
 	return &http1.Server{
-		Match:   func(_, path string) bool { return path != metricsPath && !isOpenAIPath(path) },
-		Handler: g.serve, Fallback: g.fallbackHandler(), Streams: isOpenAIPath,
+		Match:   func(_, path string) bool { return path != metricsPath && !isRelayedPath(path) },
+		Handler: g.serve, Fallback: g.fallbackHandler(), Streams: isRelayedPath,
 		TLS: g.cfg.TLS, ErrorLog: g.log,
 		HeaderTimeout: headerTimeout, BodyTimeout: g.cfg.Timeout, RequestTimeout: g.cfg.Timeout, IdleTimeout: idleTimeout,
 		WriteTimeout: g.cfg.Timeout, // a client that stops reading must not pin the response forever
 		MaxHeader:    maxHeader, MaxConns: maxConns,
 	}
+}
+
+func isRelayedPath(path string) bool {
+	m, found := route.Find(path)
+	return found && isRelayed(m.Route)
 }

@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
@@ -12,15 +13,15 @@ import (
 // the gateway's own. No such call reaches a worker.
 func (g *Gateway) settings() *oip.Settings {
 	checkModel := func(ctx context.Context, name string) error {
-		_, err := rpcCall(ctx, g, &call{kind: kindModelSettings, model: name}, func(*call) (any, error) { return nil, nil })
+		_, err := rpcCall(g, g.beginRPC(ctx, route.ModelSettings, name, ""), func(*call) (any, error) { return nil, nil })
 		return err
 	}
 	return &oip.Settings{Log: g.log, TraceShare: g.cfg.Tracer.Share(), CheckModel: checkModel}
 }
 
 // serveSettings serves an admitted REST call to oip.Settings. The call needs no token, so its body must be small.
-func (g *Gateway) serveSettings(x *http1.Exchange, c *call) (any, error) {
-	body, err := x.ReadBody(nil, maxMetadataBytes, func(more int64) error { return g.reserve(c, more) })
+func (g *Gateway) serveSettings(x *http1.Exchange, c *call) (answer, error) {
+	body, err := x.ReadBody(nil, maxMetadataBytes, c.reserve)
 	if err != nil && oip.StatusOf(err) == 0 {
 		err = oip.Errorf(http.StatusBadRequest, "expected settings of at most %d bytes: %v", maxMetadataBytes, err)
 	}
@@ -28,5 +29,5 @@ func (g *Gateway) serveSettings(x *http1.Exchange, c *call) (any, error) {
 		return nil, err
 	}
 	settings, _ := oip.ParseSettingsPath(c.path)
-	return g.settings().Serve(c.ctx, settings, body)
+	return asJSON(g.settings().Serve(c.ctx, settings, body))
 }

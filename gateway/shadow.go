@@ -5,7 +5,6 @@ import (
 	"log/slog"
 	"net/http"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -14,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
@@ -43,23 +43,24 @@ func newShadower(u *upstream, timeout time.Duration, log *slog.Logger) *shadower
 type shadowRequest struct {
 	canaries         *routing.Version
 	incumbent        *routing.Version // set if a canary rejected the request
-	header           []http1.Field
-	body, response   []byte
+	request          encodedRequest
+	response         []byte
+	bytes            int64          // that it counts against maxShadowBytes
 	responseEncoding string         // see bodyEncoding
 	features         *featureValues // what the original request read, or nil
 	ids              tracing.IDs
 }
 
-func (r *shadowRequest) size() int64 { return int64(len(r.body)+len(r.response)) + r.features.size() }
-
 // add queues a served request for replay to canaries. Each rollout decides separately whether it gets a copy. add never
 // blocks.
 func (s *shadower) add(c *call, request encodedRequest, a *replicaResponse) {
-	if a.version.Rollout != nil && a.rejected() {
+	if a.version.Rollout != nil && a.rejected() && request.relay == nil { // a relayed one had its second opinion
 		s.addRejected(c, request, a)
 	}
 	// Requests in a sequence are not replayed, because only the incumbent has the sequence's state.
-	if c.sequence != "" || a.Status != http.StatusOK {
+	// Generated answers differ anyway, and a plain HTTP service's have no known format.
+	canCompare := request.relay == nil || (c.route.Codec == route.JSON && !c.route.Streams)
+	if c.sequence != "" || a.Status != http.StatusOK || !canCompare {
 		return
 	}
 	for _, v := range a.version.Shadows {
@@ -73,7 +74,7 @@ func (s *shadower) add(c *call, request encodedRequest, a *replicaResponse) {
 func (s *shadower) addRejected(c *call, request encodedRequest, a *replicaResponse) {
 	rollout := a.version.Rollout
 	var incumbent *routing.Version
-	for _, v := range c.route.Versions {
+	for _, v := range c.target.Versions {
 		if v.Number == rollout.Incumbent && len(v.Ready) > 0 {
 			incumbent = v
 		}
@@ -84,7 +85,7 @@ func (s *shadower) addRejected(c *call, request encodedRequest, a *replicaRespon
 			rollout.Count(canary.ShadowDropped)
 		}
 	// There is nothing to compare with, so assume that the canary is at fault if the request fits its signature.
-	case strings.Contains(a.asError().Error(), oip.RejectedInput):
+	case a.code() == oip.CodeRejectedInput:
 		rollout.Count(canary.Failed)
 	default:
 		rollout.Count(canary.Answered)
@@ -98,8 +99,8 @@ func (s *shadower) enqueue(r *shadowRequest, c *call, request encodedRequest, a 
 		s.bytes.Add(-size)
 		return false
 	}
-	r.header = slices.Clone(request.header)
-	r.body = slices.Concat(request.body...)
+	r.bytes = size
+	r.request = request.clone()
 	r.features = c.features
 	r.response = slices.Clone(a.Body)
 	if r.incumbent == nil { // a rejection is never decoded, and has no header if it is the gateway's own
@@ -128,7 +129,7 @@ func (s *shadower) run(ctx context.Context) {
 			if ctx.Err() != nil {
 				return
 			}
-			s.bytes.Add(-r.size())
+			s.bytes.Add(-r.bytes)
 			rollout := r.canaries.Rollout
 			rollout.Count(outcome)
 			if difference != "" && rollout.ShouldLog(time.Now()) {
@@ -147,8 +148,8 @@ func (s *shadower) run(ctx context.Context) {
 func (s *shadower) send(
 	ctx context.Context, v *routing.Version, e *routing.Replica, r *shadowRequest,
 ) (*replicaResponse, error) {
-	request := encodedRequest{r.header, [][]byte{r.body}}
-	if f := v.FeaturesOf(e); f != nil {
+	request := r.request.addressed(v, e)
+	if f := v.FeaturesOf(e); f != nil && request.relay == nil {
 		var used int64
 		reserve := func(bytes int64) error {
 			if used += bytes; used > maxShadowBytes/shadowWorkers {
@@ -174,8 +175,10 @@ func (s *shadower) send(
 			return nil, err
 		}
 	}
-	header := append(request.header, http1.Field{Name: tracing.RequestHeader, Value: r.ids.Request})
-	return s.upstream.send(ctx, nil, v, e, header, request.body)
+	request.header = append(request.header, http1.Field{Name: tracing.RequestHeader, Value: r.ids.Request})
+	e.InFlight.Add(1)
+	defer e.InFlight.Add(-1)
+	return s.upstream.send(ctx, sender{}, attempt{version: v, replica: e, encodedRequest: request})
 }
 
 // recheck sends the incumbent a request that a canary rejected with a 4xx status. If the incumbent serves the request,
@@ -220,6 +223,9 @@ func (s *shadower) replay(ctx context.Context, r *shadowRequest) (canary.Outcome
 	if a.Status != http.StatusOK {
 		return canary.ShadowFailed, a.asError().Error()
 	}
+	if r.request.relay != nil {
+		return compared(canary.DiffJSON(r.response, a.Body))
+	}
 	got, err := a.decode()
 	if err != nil {
 		return canary.ShadowFailed, err.Error()
@@ -228,8 +234,12 @@ func (s *shadower) replay(ctx context.Context, r *shadowRequest) (canary.Outcome
 	if err != nil {
 		return canary.ShadowDropped, "" // nothing to compare against
 	}
-	if d := canary.Diff(want.Outputs, got.Outputs); d != "" {
-		return canary.ShadowDifferent, d
+	return compared(canary.Diff(want.Outputs, got.Outputs))
+}
+
+func compared(difference string) (canary.Outcome, string) {
+	if difference != "" {
+		return canary.ShadowDifferent, difference
 	}
 	return canary.ShadowSame, ""
 }

@@ -2,13 +2,14 @@ package gateway
 
 import (
 	"cmp"
+	"net/http"
 	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 )
@@ -32,11 +33,22 @@ type tokenCount struct {
 	changed           time.Time
 }
 
-// chargeTokens counts c.tokens, which the replica e has processed, for the metrics, the costs and the rate limit.
-func (g *Gateway) chargeTokens(c *call, e *routing.Replica) {
-	g.clients.spendTokens(c.usage, c.tokens.Prompt+c.tokens.Completion)
-	account := pb.TokenAccount{Namespace: e.Namespace, Model: c.model, Client: cmp.Or(c.caller, anonymousClient)}
-	countsOf(c.route).tokens.add(account.Clipped(), c.tokens)
+// chargeTokens counts the tokens of a call that has ended with err, for the metrics, the costs and the rate limit.
+func (g *Gateway) chargeTokens(c *call, err error) {
+	interrupted := c.ctx.Err() != nil || oip.StatusOf(err) == http.StatusGatewayTimeout
+	switch {
+	case c.attempts == 0: // refused, or answered from the cache
+		return
+	case c.reply != nil:
+		c.tokens = c.reply.Usage()
+	case interrupted: // the server has worked on the prompt
+		c.tokens.Prompt = c.request.EstimatePrompt()
+	default:
+		return
+	}
+	g.admitter.clients.spendTokens(c.usage, c.tenant.name, c.tokens.Prompt+c.tokens.Completion)
+	account := pb.TokenAccount{Namespace: c.namespace, Model: c.model, Client: cmp.Or(c.caller, anonymousClient)}
+	countsOf(c.target).tokens.add(account.Clipped(), c.tokens)
 }
 
 func (l *tokenLedger) add(account pb.TokenAccount, u openai.Usage) {

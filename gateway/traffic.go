@@ -6,6 +6,7 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
 // trafficSilence is how long a model is still reported after its last request. The zeros keep averages correct.
@@ -20,7 +21,7 @@ type traffic struct {
 
 func (all *counts) traffic() (sum traffic) {
 	for k := range all.calls {
-		if !kind(k).infers() {
+		if !route.Named(route.Names[k]).Infers() {
 			continue
 		}
 		t := &all.calls[k]

@@ -7,12 +7,13 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
 func TestTrafficSamples(t *testing.T) {
 	m := &routing.Model{Metrics: newCounts()}
 	table := &routing.Table{Models: map[string]*routing.Model{"m": m, "unused": {Metrics: newCounts()}}}
-	calls := &countsOf(m).calls
+	calls := countsOf(m).calls
 	var meter trafficMeter
 	start := time.Now()
 	expect := func(after time.Duration, want map[string]float64) {
@@ -27,11 +28,11 @@ func TestTrafficSamples(t *testing.T) {
 	}
 
 	for range 98 {
-		calls[slices.Index(kindNames[:], "infer")].add(200, time.Millisecond)
+		calls[slices.Index(route.Names, "infer")].add(200, time.Millisecond)
 	}
-	calls[slices.Index(kindNames[:], "classify")].add(400, 100*time.Millisecond)
-	calls[slices.Index(kindNames[:], "predict")].add(503, 100*time.Millisecond)
-	calls[slices.Index(kindNames[:], "metadata")].add(500, time.Second)
+	calls[slices.Index(route.Names, "classify")].add(400, 100*time.Millisecond)
+	calls[slices.Index(route.Names, "predict")].add(503, 100*time.Millisecond)
+	calls[slices.Index(route.Names, "metadata")].add(500, time.Second)
 	p99 := float64(float32((51.2 + 102.4) / 2)) // halfway through the bucket of the two slow requests
 	expect(0, map[string]float64{"m requests": 50, "m errors": 0.5, "m request_time": 149, "m p99": p99})
 	expect(2*time.Second, map[string]float64{"m requests": 0, "m errors": 0, "m request_time": 0})

@@ -13,7 +13,10 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/openai"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 	"github.com/rxvision/rxvision/internal/transport/socket"
@@ -27,7 +30,7 @@ const (
 // upstream sends single requests to replicas and reports the results to the outlier detector.
 type upstream struct {
 	client    *http1.Client
-	streams   *http.Transport // for the OpenAI API
+	streams   *http.Transport // for events
 	outliers  *routing.OutlierDetector
 	workerTLS func(allocID string) *tls.Config // nil for plain text
 	maxBody   int64
@@ -43,6 +46,8 @@ func newUpstream(cfg Config, outliers *routing.OutlierDetector) *upstream {
 var (
 	// errNotStarted means that the replica did no work, so the attempt does not count toward the retry limits.
 	errNotStarted = errors.New("not started")
+	// errBusy means that other gateways hold all slots of the replica.
+	errBusy = fmt.Errorf("no free slot: %w", errNotStarted)
 	// errUnreachable means that connecting to the replica failed.
 	errUnreachable = errors.New("unreachable")
 )
@@ -52,58 +57,106 @@ func declined(err error) bool {
 	return errors.Is(err, errNotStarted) || oip.StatusOf(err) == http.StatusTooManyRequests
 }
 
-// send sends a request to one replica. It fails if the replica is unreachable, breaks the connection, is draining
-// (503) or is full (429). Any other status is returned as a response.
-func (u *upstream) send(
-	ctx context.Context, request *tracing.Span, v *routing.Version, e *routing.Replica,
-	header []http1.Field, body [][]byte,
-) (_ *replicaResponse, err error) {
-	e.InFlight.Add(1)
-	defer e.InFlight.Add(-1)
-	span := request.Call("attempt")
+// A sender holds what a call adds to an attempt. The zero value suits a request that no client waits for.
+type sender struct {
+	span     *tracing.Span
+	memory   *reservation
+	watchdog *watchdog
+}
+
+// send sends a request to one replica, and reads the whole response. It fails if the replica is unreachable, breaks the
+// connection, is draining (503) or is full (429). Any other status is returned as a response.
+func (u *upstream) send(ctx context.Context, from sender, at attempt) (_ *replicaResponse, err error) {
+	v, e := at.version, at.replica
+	span := from.span.Call("attempt")
 	defer func() { span.End(err, slog.String("rxvision.alloc", e.Alloc)) }()
 	for name, value := range span.Header {
 		// Append to a copy, because a concurrent attempt (see retrier.hedge) may share the slice.
-		header = append(slices.Clip(header), http1.Field{Name: name, Value: value})
+		at.header = append(slices.Clip(at.header), http1.Field{Name: name, Value: value})
 	}
 	buffer := buffers.Get().(*[]byte)
+	call := http1.Call{
+		Key: e.Key, Host: e.Address, Method: http.MethodPost, Path: v.InferPath, Header: at.header, Body: at.body,
+		MaxResponse: u.maxBody, Buffer: *buffer,
+	}
+	if at.relay != nil {
+		call.Method = at.relay.method
+		call.Path = at.relay.path
+		call.Progress = func() {
+			from.watchdog.progress()
+			e.Recovered()
+		}
+	}
+
+	var reserved int64
+	if from.memory != nil {
+		call.Reserve = func(more int64) error {
+			err := from.memory.reserve(more)
+			if err == nil {
+				reserved += more
+			}
+			return err
+		}
+	}
 	defer func() {
 		if err != nil {
 			putBuffer(buffer)
 		}
+		if err != nil && reserved > 0 {
+			_ = from.memory.reserve(-reserved) // releasing cannot fail
+		}
 	}()
+
 	startedAt := time.Now()
-	reply, err := u.client.Do(ctx, &http1.Call{
-		Key: e.Key, Host: e.Address, Method: http.MethodPost, Path: v.InferPath, Header: header, Body: body,
-		MaxResponse: u.maxBody, Buffer: *buffer,
-	})
+	reply, err := u.client.Do(ctx, &call)
+	if err == nil && call.Reserve != nil { // the buffer's first part is charged only now, when it holds something
+		err = call.Reserve(int64(cap(*buffer)))
+	}
 	if err != nil {
 		return nil, u.sendError(ctx, v, e, err)
 	}
 	if cap(reply.Body) > cap(*buffer) {
 		*buffer = reply.Body
 	}
-	if err := u.checkReply(v, e, reply, time.Since(startedAt)); err != nil {
+	a := &replicaResponse{Reply: reply, version: v, replica: e, buffer: buffer}
+	if err := u.checkReply(at.encodedRequest, a, time.Since(startedAt)); err != nil {
 		return nil, err
 	}
-	return &replicaResponse{reply, v, e, buffer}, nil
+	return a, nil
 }
 
-// checkReply records a reply in the replica's statistics. It returns an error if the replica declined the request.
-func (u *upstream) checkReply(v *routing.Version, e *routing.Replica, reply *http1.Reply, took time.Duration) error {
+// checkReply records a response in the replica's statistics. It returns an error if the replica declined the request.
+func (u *upstream) checkReply(request encodedRequest, a *replicaResponse, took time.Duration) error {
+	v, e := a.version, a.replica
+	relayed := request.relay != nil
+	declined := ""
+	if a.Status == http.StatusServiceUnavailable {
+		declined = a.Header(route.HeaderDeclined)
+	}
 	switch {
-	case reply.Status == http.StatusServiceUnavailable:
-		return fmt.Errorf("replica %s is not ready: %w: %s", e.Alloc, errNotStarted, reply.Body)
-	case reply.Status == http.StatusTooManyRequests:
-		return oip.Errorf(429, "all replicas of model %q are busy: %s",
-			v.Metadata.Name, (&replicaResponse{Reply: reply}).asError())
-	case reply.Status == http.StatusGatewayTimeout: // the request's own timeout does not count against the replica
-	case reply.Status >= http.StatusInternalServerError:
+	case relayed && declined == route.DeclinedBusy:
+		e.MarkBusy(time.Now())
+		return errBusy
+	case relayed && request.relay.opaque && declined == "": // any status is the service's answer
+		e.Recovered()
+	case a.Status == http.StatusServiceUnavailable:
+		return fmt.Errorf("replica %s is not ready: %w: %s", e.Alloc, errNotStarted, errtext.ClipTo(string(a.Body), maxLogError))
+	case a.Status == http.StatusTooManyRequests:
+		message, _ := openai.ReadFailure(a.Status, a.Body)
+		return oip.Errorf(429, "all replicas of model %q are busy: %s", v.Metadata.Name, message)
+	case a.Status == http.StatusGatewayTimeout: // the request's own timeout does not count against the replica
+	case relayed && a.Status == http.StatusBadGateway: // the server behind the proxy has dropped the request
+		u.outliers.Failed(v, e)
+		return fmt.Errorf("replica %s: its server did not respond", e.Alloc)
+	case relayed && a.Status == http.StatusOK: // the latency depends on the request
+		e.Recovered()
+	case relayed: // see retrier.doubts
+	case a.Status >= http.StatusInternalServerError:
 		u.outliers.Failed(v, e)
 	default:
 		e.Succeeded(took)
-		if reply.Status == http.StatusOK {
-			e.QueueTime.Add(reply.Header(oip.HeaderQueueTime))
+		if a.Status == http.StatusOK {
+			e.QueueTime.Add(a.Header(oip.HeaderQueueTime))
 		}
 	}
 	return nil
@@ -114,7 +167,12 @@ func (u *upstream) sendError(ctx context.Context, v *routing.Version, e *routing
 	var big *http.MaxBytesError
 	var refused *net.OpError
 	isRefused := errors.As(err, &refused) && refused.Op == opAlert
+	if full, ok := errors.AsType[memoryError](err); ok {
+		return full
+	}
 	switch {
+	case errors.Is(context.Cause(ctx), errSilent):
+		return errSilent
 	case ctx.Err() != nil: // cancellation does not count against the replica
 	case errors.As(err, &big):
 		return oip.Errorf(502, "the model's response exceeds the limit of %d bytes: raise %s", big.Limit, bodySetting)

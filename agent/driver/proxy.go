@@ -9,6 +9,8 @@ import (
 	"strconv"
 
 	"github.com/rxvision/rxvision/agent/modelproxy"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/proc"
 )
 
@@ -25,6 +27,11 @@ const (
 func (c *Config) proxyAddresses() (address string, p modelproxy.Config, err error) {
 	t := c.Task
 	p = modelproxy.Config{Model: t.Model.Name, Version: t.Model.Version, Server: *t.Server}
+	if t.Server.Protocol == cluster.ProtocolHTTP {
+		if p.Paths, err = route.ParseServicePaths(t.Meta[cluster.MetaModelPaths]); err != nil {
+			return "", p, fmt.Errorf("%s: %w", cluster.MetaModelPaths, err)
+		}
+	}
 	if address, p.Listen, err = c.address(t.Server.Port); err != nil {
 		return "", p, err
 	}

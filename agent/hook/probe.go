@@ -5,11 +5,13 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"sync"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -22,7 +24,8 @@ const (
 	maxProbeDelay = 250 * time.Millisecond // longest interval while not ready
 	probeInterval = time.Second            // interval while ready
 	probeTimeout  = 2 * time.Second
-	probeFailures = 3 // consecutive failures after which a worker is no longer ready
+	probeFailures = 3  // consecutive failures after which a worker is no longer ready
+	frozenProbes  = 20 // consecutive timeouts after which a worker that was ready is restarted
 	probeBody     = 4 << 10
 )
 
@@ -63,11 +66,16 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 
 	start := time.Now()
 	failures := 0
+	frozen := frozenDetector{wasReady: serving.Ready}
 	for {
-		ok := h.node.WorkerReady(ctx, spec.Alloc.ID, run.State())
+		result := h.node.probe(ctx, spec.Alloc.ID, run.State())
 		if ctx.Err() != nil {
 			return
 		}
+		if reason := frozen.observe(result); reason != "" {
+			h.task.RestartUnhealthy(reason)
+		}
+		ok := result == probeReady
 		failures++
 		if ok {
 			failures = 0
@@ -136,18 +144,62 @@ func (h *probeHook) withdraw() {
 
 // WorkerReady reports whether an allocation's worker passes its readiness probe.
 func (s *Services) WorkerReady(ctx context.Context, allocID string, run driver.State) bool {
+	return s.probe(ctx, allocID, run) == probeReady
+}
+
+type probeResult int
+
+const (
+	probeFailed probeResult = iota
+	probeReady
+	probeTimedOut
+	probeStuck // the proxy of a model server has found it stuck
+)
+
+func (s *Services) probe(ctx context.Context, allocID string, run driver.State) probeResult {
 	client, url := s.WorkerClient(allocID, run)
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+probePath, nil)
 	if err != nil {
-		return false
+		return probeFailed
 	}
 	resp, err := client.Do(req)
+	if os.IsTimeout(err) {
+		return probeTimedOut
+	}
 	if err != nil {
-		return false
+		return probeFailed
 	}
 	defer resp.Body.Close()
 	_, _ = io.CopyN(io.Discard, resp.Body, probeBody)
-	return resp.StatusCode == http.StatusOK
+	switch {
+	case resp.StatusCode == http.StatusOK:
+		return probeReady
+	case resp.Header.Get(route.HeaderDeclined) == route.DeclinedStuck:
+		return probeStuck
+	}
+	return probeFailed
+}
+
+// A frozenDetector decides when a worker that still runs has to be restarted.
+type frozenDetector struct {
+	wasReady bool // loading may take any time
+	timeouts int
+}
+
+// observe returns the reason for a restart, or "".
+func (d *frozenDetector) observe(result probeResult) string {
+	d.wasReady = d.wasReady || result == probeReady
+	d.timeouts++
+	if result != probeTimedOut {
+		d.timeouts = 0
+	}
+	switch {
+	case result == probeStuck:
+		return "The model's server is stuck: it has stopped answering, also when it had no other work"
+	case d.wasReady && d.timeouts >= frozenProbes:
+		return fmt.Sprintf("The model is frozen: it has ignored %d readiness probes in a row", d.timeouts)
+	}
+	return ""
 }
 
 // WorkerClient returns an HTTP client for an allocation's worker, and the worker's base URL.

@@ -3,6 +3,7 @@ package hook
 import (
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"testing"
 
 	"github.com/rxvision/rxvision/agent/driver"
@@ -20,5 +21,26 @@ func TestWorkerRedirect(t *testing.T) {
 	defer worker.Close()
 	if new(Services).WorkerReady(t.Context(), "", driver.State{Address: worker.Listener.Addr().String()}) {
 		t.Error("a worker that redirects counts as ready")
+	}
+}
+
+func TestFrozenDetector(t *testing.T) {
+	timeouts := slices.Repeat([]probeResult{probeTimedOut}, frozenProbes)
+	for name, c := range map[string]struct {
+		results []probeResult
+		restart bool
+	}{
+		"slow to load": {timeouts, false},
+		"frozen":       {slices.Concat([]probeResult{probeReady}, timeouts), true},
+		"answers sometimes": {
+			slices.Concat([]probeResult{probeReady}, timeouts[1:], []probeResult{probeFailed}, timeouts[1:]), false,
+		},
+		"stuck": {[]probeResult{probeStuck}, true},
+	} {
+		var d frozenDetector
+		restart := slices.ContainsFunc(c.results, func(r probeResult) bool { return d.observe(r) != "" })
+		if restart != c.restart {
+			t.Errorf("%s: got a restart: %v, want %v", name, restart, c.restart)
+		}
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
 // maxBody limits each response, and all buffered requests together, in bytes.
@@ -43,7 +44,7 @@ func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
 	}
 
 	start := time.Now()
-	release, err := p.awaitSlot(r.Context(), request.Timeout())
+	release, err := p.awaitSlot(r, request.Timeout())
 	if err != nil {
 		return p.fail(w, err)
 	}
@@ -53,7 +54,7 @@ func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
 	release()
 	switch {
 	case notSent(err):
-		return p.decline(w, r, declinedUnavailable)
+		return p.decline(w, r, route.DeclinedUnavailable)
 	case oip.StatusOf(err) != 0:
 		return p.fail(w, err)
 	case err != nil:
@@ -76,16 +77,22 @@ func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
 	return http.StatusOK
 }
 
-// awaitSlot is like acquire, but gives up after the request's own queue timeout, unless that is 0.
-func (p *proxy) awaitSlot(ctx context.Context, timeout time.Duration) (release func(), err error) {
+// awaitSlot is like acquire, but gives up after the request's own queue timeout, unless that is 0. It also leaves half
+// of the gateway's time for the work. Under overload, each request would otherwise get its slot when its time is up.
+func (p *proxy) awaitSlot(r *http.Request, timeout time.Duration) (release func(), err error) {
+	ctx := r.Context()
+	status := http.StatusGatewayTimeout
+	if total, ok := oip.ParseTimeout(r.Header.Get(oip.HeaderTimeout)); ok && (timeout == 0 || total/2 < timeout) {
+		timeout = total / 2
+		status = http.StatusTooManyRequests
+	}
 	if timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
 	}
 	if release, err = p.acquire(ctx); err != nil {
-		return nil, oip.Errorf(http.StatusGatewayTimeout, "the request timed out while all %d slots were taken",
-			p.Server.Slots)
+		return nil, oip.Errorf(status, "the request timed out while all %d slots were taken", p.Server.Slots)
 	}
 	return release, nil
 }

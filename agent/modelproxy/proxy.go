@@ -13,7 +13,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -24,6 +23,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
@@ -35,19 +35,12 @@ const (
 	// that is on its way would find a closed connection, and the gateway could not tell whether it has run.
 	linger = 200 * time.Millisecond
 
-	queryTimeout  = 5 * time.Second // for the health route and metadata
+	queryTimeout  = 5 * time.Second         // for metadata
+	healthTimeout = 1500 * time.Millisecond // shorter than the agent's, which would take the proxy itself for frozen
 	maxQueryBytes = 4 << 20
 	headerTimeout = 10 * time.Second
 	idleTimeout   = 5 * time.Minute // longer than a gateway's, so that the gateway closes first
 	maxHeader     = 64 << 10
-)
-
-// headerDeclined explains a response with status 503. It promises that the server has not seen the request.
-const (
-	headerDeclined      = "Rx-Replica"
-	declinedBusy        = "busy"
-	declinedDraining    = "draining"
-	declinedUnavailable = "unavailable"
 )
 
 // Config describes one proxy. The agent passes it to the process as JSON.
@@ -57,6 +50,7 @@ type Config struct {
 	Model   string // name in the registry
 	Version uint64
 	Server  cluster.ModelServer
+	Paths   route.ServicePaths // of a plain HTTP service
 }
 
 type proxy struct {
@@ -66,6 +60,7 @@ type proxy struct {
 	slots     *semaphore.Weighted
 	memory    *semaphore.Weighted // bytes of buffered requests
 	stats     statistics
+	stuck     stuckDetector
 
 	open     atomic.Int64 // requests that run or wait
 	draining atomic.Bool
@@ -76,14 +71,14 @@ type proxy struct {
 // ended, however long that takes. A nil TLS configuration means plaintext.
 func Run(ctx context.Context, c Config, l net.Listener, secure *tls.Config, log *slog.Logger) error {
 	p := &proxy{
-		Config: c, log: log,
+		Config: c, log: log, stuck: stuckDetector{after: stuckAfter},
 		slots:  semaphore.NewWeighted(int64(cmp.Or(c.Server.Slots, maxRequests))),
 		memory: semaphore.NewWeighted(maxBody),
 		transport: &http.Transport{
 			DisableCompression: true, MaxIdleConnsPerHost: 256, IdleConnTimeout: time.Minute,
 			MaxResponseHeaderBytes: maxHeader,
 			// llama-server closes connections that it has promised to keep, and a generation must not be sent twice.
-			DisableKeepAlives: c.Server.Protocol == cluster.ProtocolOpenAI,
+			DisableKeepAlives: c.Server.Protocol != cluster.ProtocolOIP,
 		},
 	}
 	defer p.transport.CloseIdleConnections()
@@ -127,34 +122,53 @@ func Run(ctx context.Context, c Config, l net.Listener, secure *tls.Config, log 
 	return server.Close()
 }
 
-// routes lists everything that passes. The server's other routes may load models or change settings.
+// routes returns the handler. Of the table's routes, only those for this kind of server pass. The server's other routes
+// may load models or change settings.
 func (p *proxy) routes() http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collector{p})
-	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
-	mux.HandleFunc("GET /v2/health/live", func(http.ResponseWriter, *http.Request) {})
-	mux.HandleFunc("GET /v2/health/ready", p.ready)
-
-	model := "/v2/models/" + p.Model + "/versions/" + strconv.FormatUint(p.Version, 10)
-	api := "the Open Inference Protocol: use POST /v2/models/" + p.Model + "/infer"
-	if p.Server.Protocol == cluster.ProtocolOpenAI {
-		api = "the OpenAI API: use a route such as POST /v1/chat/completions"
-		for _, path := range []string{"chat/completions", "completions", "responses", "embeddings"} {
-			mux.Handle("POST /v1/"+path, p.counted(p.relay))
-		}
-	} else {
-		mux.Handle("POST "+model+"/infer", p.counted(p.infer))
-		mux.HandleFunc("GET "+model, p.describe(""))
-		mux.HandleFunc("GET "+model+"/config", p.describe("/config"))
-		mux.HandleFunc("GET "+model+"/stats", p.statistics)
-		mux.HandleFunc("GET /v2/models/stats", p.statistics)
+	own := map[string]http.Handler{
+		"/metrics":         promhttp.HandlerFor(registry, promhttp.HandlerOpts{}),
+		"/v2/health/live":  http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}),
+		"/v2/health/ready": http.HandlerFunc(p.ready),
 	}
-	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+	backend := route.BackendOf(p.Server.Protocol)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		handler := own[r.URL.Path]
+		if m, found := route.Find(r.URL.Path); found && m.On&backend != 0 && m.Allows(r.Method) && p.serves(m) {
+			handler = p.handlerOf(m)
+		}
+		if handler != nil {
+			handler.ServeHTTP(w, r)
+			return
+		}
 		discard(r)
-		p.fail(w, oip.Errorf(http.StatusBadRequest, "model %q is served by %s", p.Model, api))
+		p.fail(w, oip.Errorf(http.StatusBadRequest, "model %q has another API: use %s", p.Model, backend.Example(p.Model)))
 	})
-	return mux
+}
+
+// serves reports whether a path names no other model or version.
+func (p *proxy) serves(m route.Match) bool {
+	return (m.Model == "" || m.Model == p.Model) && (m.Version == "" || m.Version == p.version())
+}
+
+// handlerOf returns nil for the routes that a gateway translates.
+func (p *proxy) handlerOf(m route.Match) http.Handler {
+	switch {
+	case m.Codec == route.Tensors:
+		return p.counted(p.infer)
+	case m.Codec == route.Opaque:
+		return p.counted(func(w http.ResponseWriter, r *http.Request) int { return p.service(w, r, m) })
+	case m.NamesModelInBody():
+		return p.counted(func(w http.ResponseWriter, r *http.Request) int { return p.relay(w, r, m.Route, m.Pattern) })
+	case m.Name == route.Metadata:
+		return p.describe("")
+	case m.Name == route.Config:
+		return p.describe("/config")
+	case m.Name == route.Statistics, m.Name == route.AllStatistics:
+		return http.HandlerFunc(p.statistics)
+	}
+	return nil
 }
 
 // discard reads a request's body. A gateway that is still sending would otherwise see a broken connection instead of
@@ -167,7 +181,7 @@ func (p *proxy) counted(handler func(http.ResponseWriter, *http.Request) int) ht
 		open := p.open.Add(1) // before the check, so that a drain cannot miss this request
 		defer p.open.Add(-1)
 		if p.draining.Load() {
-			p.decline(w, r, declinedDraining)
+			p.decline(w, r, route.DeclinedDraining)
 			return
 		}
 
@@ -175,7 +189,7 @@ func (p *proxy) counted(handler func(http.ResponseWriter, *http.Request) int) ht
 		status := http.StatusBadGateway // if the handler aborts
 		defer func() { p.stats.record(r.Context(), status, time.Since(start)) }()
 		if open > maxRequests {
-			status = p.decline(w, r, declinedBusy)
+			status = p.decline(w, r, route.DeclinedBusy)
 			return
 		}
 		status = handler(w, r)
@@ -185,9 +199,9 @@ func (p *proxy) counted(handler func(http.ResponseWriter, *http.Request) int) ht
 // decline makes the gateway try another replica. It returns the status.
 func (p *proxy) decline(w http.ResponseWriter, r *http.Request, why string) int {
 	discard(r)
-	w.Header().Set(headerDeclined, why)
+	w.Header().Set(route.HeaderDeclined, why)
 	w.Header().Set("Retry-After", "1")
-	if why == declinedDraining {
+	if why == route.DeclinedDraining {
 		w.Header().Set("Connection", "close")
 	}
 	return p.fail(w, oip.Errorf(http.StatusServiceUnavailable, "the replica is %s", why))
@@ -226,8 +240,15 @@ func (p *proxy) acquire(ctx context.Context) (release func(), err error) {
 
 func (p *proxy) ready(w http.ResponseWriter, r *http.Request) {
 	if p.draining.Load() {
-		p.decline(w, r, declinedDraining)
-	} else if err := p.query(r.Context(), p.Server.Health, nil); err != nil {
+		p.decline(w, r, route.DeclinedDraining)
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), healthTimeout)
+	defer cancel()
+	err := p.query(ctx, p.Server.Health, nil)
+	if p.stuck.checked(err == nil, errors.Is(err, context.DeadlineExceeded), p.stats.running.Load() > 0) {
+		p.decline(w, r, route.DeclinedStuck)
+	} else if err != nil {
 		p.fail(w, oip.Errorf(http.StatusServiceUnavailable, "GET %s: %v", p.Server.Health, err))
 	}
 }

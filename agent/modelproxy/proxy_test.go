@@ -19,10 +19,14 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-const inferPath = "/v2/models/outer/versions/3/infer"
+const (
+	inferPath      = "/v2/models/outer/versions/3/infer"
+	headerDeclined = route.HeaderDeclined
+)
 
 type fixture struct {
 	t      *testing.T
@@ -39,7 +43,7 @@ func start(t *testing.T, protocol string, handler http.HandlerFunc) *fixture {
 	ctx, cancel := context.WithCancel(t.Context())
 	f := &fixture{t, "http://" + l.Addr().String(), httptest.NewServer(handler), cancel, make(chan struct{})}
 	c := Config{
-		Backend: f.server.Listener.Addr().String(), Model: "outer", Version: 3,
+		Backend: f.server.Listener.Addr().String(), Model: "outer", Version: 3, Paths: []string{"GET /items/*"},
 		Server: cluster.ModelServer{Protocol: protocol, Slots: 1, Name: "inner", Health: "/health"},
 	}
 	go func() {
@@ -163,7 +167,7 @@ func TestOnlyInferencePasses(t *testing.T) {
 	f.expect("token= trace=t", "POST /v1/responses", "", "Authorization", "Bearer secret", "Traceparent", "t")
 	f.expect("403", "POST /v1/responses", "", "Origin", "https://example.com")
 	for _, route := range []string{"POST /v1/load_lora_adapter", "GET /slots", "POST " + inferPath} {
-		f.expect(`400  {"error":"model \"outer\" is served by the OpenAI API`, route, "")
+		f.expect(`400  {"error":"model \"outer\" has another API: use a route of the OpenAI API`, route, "")
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 )
 
@@ -207,24 +208,20 @@ func (r *reference) accessRule(e ast.Expr) string {
 	return cmp.Or(strings.Join(alternatives, " or "), "results depend on the token")
 }
 
-// GatewayCalls returns a table row for every kind of call that the gateway's path parser recognizes.
+// GatewayCalls returns a table row for each name in the table of inference routes.
 func (r *reference) GatewayCalls() (rows []string) {
-	var kinds []string
-	for _, fn := range findNodes[*ast.FuncDecl](r.source.files["gateway"]...) {
-		if !strings.HasPrefix(fn.Name.Name, "parse") {
-			continue
-		}
-		for _, id := range findNodes[*ast.Ident](fn.Body) {
-			if strings.HasPrefix(id.Name, "kind") && !slices.Contains(kinds, id.Name) {
-				kinds = append(kinds, id.Name)
+	texts := r.descriptions("gateway calls", route.Names)
+	for _, name := range route.Names {
+		var requests, capabilities []string
+		for _, of := range route.Table {
+			if of.Name == name {
+				requests = append(requests, of.Allow()+" "+strings.Replace(of.Pattern, "[/versions/{version}]", "", 1))
 			}
 		}
-	}
-	texts := r.descriptions("gateway calls", kinds)
-	required := literalFields(r.table("gateway.requiredCapabilities"))
-	for _, kind := range kinds {
-		capabilities := mdCodes(r.source.eval("gateway", required[kind], nil), " or ")
-		rows = append(rows, mdRow(texts[kind], cmp.Or(capabilities, "none")))
+		for _, capability := range route.Named(name).Needs {
+			capabilities = append(capabilities, string(capability))
+		}
+		rows = append(rows, mdRow(mdCodes(requests, ", "), texts[name], cmp.Or(mdCodes(capabilities, " or "), "none")))
 	}
 	return rows
 }

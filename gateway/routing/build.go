@@ -1,6 +1,7 @@
 package routing
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
@@ -40,6 +41,7 @@ func (r *Router) buildModel(route *pb.ModelRoute, live map[string]*Replica) (*Mo
 		}
 		m.addVersion(v)
 		for _, ep := range vr.Endpoints {
+			m.Tenant = cmp.Or(m.Tenant, ep.Namespace)
 			owner := m.versionOf(ep, v)
 			f := features[int(ep.Features)%len(features)]
 			if !ep.Ready {
@@ -53,6 +55,7 @@ func (r *Router) buildModel(route *pb.ModelRoute, live map[string]*Replica) (*Mo
 			owner.Ready = append(owner.Ready, replica)
 		}
 	}
+	m.Tenant = cmp.Or(m.Tenant, "model "+m.Name)
 	m.All = slices.Concat(m.Versions, m.Canaries)
 	for _, v := range m.All {
 		if v.Features != nil && v.Features.Err == nil {
@@ -94,11 +97,17 @@ func newVersion(model string, route *pb.VersionRoute) (*Version, []*Features, er
 		Obstacle:  route.Obstacle,
 		Features:  features[min(1, len(route.Features))],
 	}
-	var server struct{ Protocol string }
+	var server struct {
+		Protocol     string
+		Timeout      time.Duration `json:"rx_model_timeout"`
+		QueueTimeout time.Duration `json:"rx_model_queue_timeout"`
+	}
 	if json.Unmarshal(route.Config, &server) == nil && server.Protocol == cluster.ProtocolOIP {
 		v.Described = new(atomic.Pointer[oip.ModelMetadata])
 	}
 	v.Protocol = server.Protocol
+	v.Timeout = server.Timeout
+	v.QueueTimeout = server.QueueTimeout
 	v.OpenAI = v.Protocol == cluster.ProtocolOpenAI || record.Properties[openai.EmbeddingProperty] != ""
 	v.Created = time.Unix(0, record.CreateTime)
 	if v.Cached {
@@ -161,4 +170,18 @@ func metadataOf(v *cluster.ModelVersion) oip.ModelMetadata {
 		Name: v.Model, Versions: []string{strconv.FormatUint(v.Version, 10)}, Platform: v.Platform,
 		Inputs: tensorsOf(v.Inputs), Outputs: tensorsOf(v.Outputs), Properties: v.Properties,
 	}
+}
+
+// haveSeveralTenants reports whether requests of several tenants can run or wait.
+func haveSeveralTenants(models map[string]*Model) bool {
+	served := func(v *Version) bool { return len(v.Ready) > 0 || v.Starting > 0 || v.Wakes }
+	first := ""
+	for _, m := range models {
+		if slices.ContainsFunc(m.All, served) {
+			if first = cmp.Or(first, m.Tenant); first != m.Tenant {
+				return true
+			}
+		}
+	}
+	return false
 }

@@ -43,6 +43,7 @@ var ejectionNames = [numReasons]string{"unreachable", "failing", "slow"}
 type health struct {
 	ejectedUntil atomic.Int64 // Unix nanoseconds
 	failures     atomic.Int64 // number of consecutive failures
+	answeredAt   atomic.Int64 // Unix nanoseconds
 	nanos        atomic.Int64 // total latency since the last call to ejectSlow
 	responses    atomic.Int64
 	ejections    atomic.Int64 // number of recent ejections; see forgetAfter
@@ -61,11 +62,20 @@ func (h *health) Succeeded(took time.Duration) {
 	h.Recovered()
 }
 
-// Recovered records a response whose latency says nothing about the replica.
+// Recovered records a response, or progress on one, whose latency says nothing about the replica.
 func (h *health) Recovered() {
+	h.answeredAt.Store(time.Now().UnixNano())
 	if h.failures.Load() != 0 {
 		h.failures.Store(0)
 	}
+}
+
+// AnsweredSince reports whether the replica has answered any request since t, or has made progress on one.
+func (h *health) AnsweredSince(t time.Time) bool { return h.answeredAt.Load() > t.UnixNano() }
+
+// OnlySilent reports whether e has answered nothing since t, while another replica of v has.
+func (v *Version) OnlySilent(e *Replica, t time.Time) bool {
+	return !e.AnsweredSince(t) && slices.ContainsFunc(v.Ready, func(other *Replica) bool { return other.AnsweredSince(t) })
 }
 
 // OutlierDetector temporarily ejects replicas that are unreachable, failing or slow. Pick skips a replica while it is

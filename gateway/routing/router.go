@@ -113,6 +113,7 @@ func (r *Router) apply(u *pb.RoutesUpdate) error {
 		next.Models[name] = m
 	}
 	r.reuse = reuse
+	next.Shared = haveSeveralTenants(next.Models)
 	old := r.current.Swap(next)
 	close(old.changed)
 	return nil

@@ -25,6 +25,7 @@ import (
 type Table struct {
 	Models  map[string]*Model
 	Loaded  bool // false until routes arrive from a server or from disk
+	Shared  bool // the models that are served have several tenants
 	changed chan struct{}
 }
 
@@ -34,6 +35,7 @@ func (t *Table) Changed() <-chan struct{} { return t.changed }
 // Model holds the routes of one model.
 type Model struct {
 	Name     string
+	Tenant   string // the namespace of its replicas; without any, a name of its own
 	aliases  map[string]uint64
 	Versions []*Version // newest first, without canaries
 	Rollouts []*canary.Rollout
@@ -64,6 +66,8 @@ type Version struct {
 	Protocol string // of the servers behind the proxies; empty for workers
 	OpenAI   bool   // the version serves a route of the OpenAI API
 	Created  time.Time
+
+	Timeout, QueueTimeout time.Duration // set by the job of its servers, or 0
 
 	// Described is nil unless the replicas are other servers of the Open Inference Protocol. Only they know the model's
 	// inputs and outputs, and it caches their answer.

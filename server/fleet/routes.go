@@ -3,6 +3,7 @@ package fleet
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -396,13 +397,19 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 }
 
 // modelConfig returns the model configuration that gateways get for a task. The config of a task with its own server
-// describes a command, which may hold secrets and is of no use to them. They learn only the protocol, which they
-// need even while there are no replicas.
+// describes a command, which may hold secrets and is of no use to them. They learn only the protocol and the time
+// limits, which they need even while there are no replicas.
 func modelConfig(t *cluster.Task) []byte {
-	if t.Server != nil {
-		return []byte(`{"protocol":"` + t.Server.Protocol + `"}`)
+	if t.Server == nil {
+		return t.Config
 	}
-	return t.Config
+	config := []byte(`{"protocol":"` + t.Server.Protocol + `"`)
+	for _, key := range []string{cluster.MetaModelTimeout, cluster.MetaModelQueueTimeout} {
+		if limit, err := time.ParseDuration(t.Meta[key]); err == nil {
+			config = fmt.Appendf(config, `,%q:%d`, key, int64(limit))
+		}
+	}
+	return append(config, '}')
 }
 
 // addFeatures adds the features of a task in a namespace to a version, and returns the value for pb.Endpoint. Each

@@ -46,9 +46,11 @@ func (c *checker) canaryAnalysis(job *cluster.Job, g *cluster.TaskGroup, path st
 		case !servesModel(g):
 			c.errorf(at(name),
 				"has no effect: no task in the group serves a model (onnx or rx_model), so there is no traffic to split")
-		case name == "shadow" && slices.ContainsFunc(g.Tasks, servesOpenAI):
+		case name == "shadow" && slices.ContainsFunc(g.Tasks, speaks(cluster.ProtocolOpenAI)):
 			c.errorf(at(name),
 				"has no effect with the OpenAI API: answers differ even at temperature 0, so they are not compared")
+		case name == "shadow" && slices.ContainsFunc(g.Tasks, speaks(cluster.ProtocolHTTP)):
+			c.errorf(at(name), "has no effect with a plain HTTP service: its requests may have side effects")
 		}
 	}
 	if len(in) == 0 {
@@ -109,8 +111,9 @@ func (c *checker) checkCanaryKeys(t *cluster.CanaryAnalysis, in map[string]strin
 	}
 }
 
-func servesOpenAI(t *cluster.Task) bool {
-	return t != nil && t.Server != nil && t.Server.Protocol == cluster.ProtocolOpenAI
+// speaks returns a function that reports whether a task has its own server with the given protocol.
+func speaks(protocol string) func(*cluster.Task) bool {
+	return func(t *cluster.Task) bool { return t != nil && t.Server != nil && t.Server.Protocol == protocol }
 }
 
 // servesModel reports whether any task in the group serves a model.

@@ -44,26 +44,29 @@ var metaKeys = map[string]level{
 	// "10%": share of non-canary requests to mirror to canaries; the canaries' responses are only used for comparison
 	"rx_canary_shadow": levelGroup,
 	// "5% 10m, 25% 10m, 50%": traffic share and duration per step; the last step may run until promotion
-	"rx_canary_steps":         levelGroup,
-	"rx_checkpoint":           levelGroup, // "true": the files in RX_CHECKPOINT_DIR follow the group; see checkpoint.go
-	"rx_checkpoint_continue":  levelGroup, // "true": resume even if the job has changed or finished
-	"rx_checkpoint_interval":  levelGroup, // time without a checkpoint that raises an alert, default 2h
-	"rx_checkpoint_keep":      levelGroup, // number of states to keep, default 3
-	"rx_checkpoint_retention": levelGroup, // age at which a checkpoint is deleted, default 720h
-	"rx_gang":                 levelGroup, // "true": place all of the group's allocations or none; see gang.go
-	"rx_max_run_duration":     levelGroup, // time limit from the start of the main tasks; then the allocation fails
-	"rx_model":                levelTask,  // the model that the task's own server serves; see modelserver.go
-	"rx_model_drain":          levelTask,
-	"rx_model_health":         levelTask,
-	"rx_model_name":           levelTask,
-	"rx_model_port":           levelTask,
-	"rx_model_protocol":       levelTask,
-	"rx_model_slots":          levelTask,
-	"rx_model_source":         levelTask,
-	"rx_movable":              levelGroup, // whether an allocation may be moved to another node to free capacity
-	"rx_min_runtime":          levelGroup, // how long a newly started allocation is protected from preemption
-	"rx_preempt_grace":        levelGroup, // time between the preemption notice and the kill, default 30s
-	"rx_preempt_signal":       levelGroup, // signal sent as the preemption notice, default SIGTERM
+	"rx_canary_steps":             levelGroup,
+	"rx_checkpoint":               levelGroup, // "true": the files in RX_CHECKPOINT_DIR follow the group; see checkpoint.go
+	"rx_checkpoint_continue":      levelGroup, // "true": resume even if the job has changed or finished
+	"rx_checkpoint_interval":      levelGroup, // time without a checkpoint that raises an alert, default 2h
+	"rx_checkpoint_keep":          levelGroup, // number of states to keep, default 3
+	"rx_checkpoint_retention":     levelGroup, // age at which a checkpoint is deleted, default 720h
+	"rx_gang":                     levelGroup, // "true": place all of the group's allocations or none; see gang.go
+	"rx_max_run_duration":         levelGroup, // time limit from the start of the main tasks; then the allocation fails
+	"rx_model":                    levelTask,  // the model that the task's own server serves; see modelserver.go
+	"rx_model_drain":              levelTask,
+	"rx_model_health":             levelTask,
+	"rx_model_name":               levelTask,
+	cluster.MetaModelPaths:        levelTask,
+	cluster.MetaModelTimeout:      levelTask,
+	cluster.MetaModelQueueTimeout: levelTask,
+	"rx_model_port":               levelTask,
+	"rx_model_protocol":           levelTask,
+	"rx_model_slots":              levelTask,
+	"rx_model_source":             levelTask,
+	"rx_movable":                  levelGroup, // whether an allocation may be moved to another node to free capacity
+	"rx_min_runtime":              levelGroup, // how long a newly started allocation is protected from preemption
+	"rx_preempt_grace":            levelGroup, // time between the preemption notice and the kill, default 30s
+	"rx_preempt_signal":           levelGroup, // signal sent as the preemption notice, default SIGTERM
 	// "false": never preempted; "true": may run on borrowed quota, which even jobs of equal priority can take back
 	"rx_preemptible": levelGroup,
 	// "node, ${meta.rack}": attributes that gang members should share, narrowest first

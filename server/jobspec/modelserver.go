@@ -10,6 +10,7 @@ import (
 	"unicode"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
 // Keys in the meta block of a task that serves a model with its own server.
@@ -21,6 +22,7 @@ const (
 const (
 	defaultServerDrain = 5 * time.Minute
 	maxServerDrain     = time.Hour
+	maxServerTimeout   = time.Hour
 	maxServerText      = 1024 // bytes in a name, a path or a source
 )
 
@@ -70,12 +72,14 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 	switch s.Protocol {
 	case cluster.ProtocolOIP:
 		s.Health = cmp.Or(s.Health, "/v2/models/"+url.PathEscape(s.Name)+"/ready")
-	case cluster.ProtocolOpenAI:
+	case cluster.ProtocolOpenAI, cluster.ProtocolHTTP:
 		s.Health = cmp.Or(s.Health, "/health")
 	default:
 		c.errorf(join(path, "rx_model_protocol"),
-			`is %s: use "openai" for the OpenAI API, or "oip" for the Open Inference Protocol`, quote(s.Protocol))
+			`is %s: use "openai" for the OpenAI API, "oip" for the Open Inference Protocol, or "http" for a plain service`,
+			quote(s.Protocol))
 	}
+	c.checkRelayKeys(t.Meta, s.Protocol, path)
 	if text, has := t.Meta["rx_model_slots"]; has {
 		if s.Slots, err = strconv.Atoi(text); err != nil || s.Slots < 1 || s.Slots > cluster.MaxServerSlots {
 			c.errorf(join(path, "rx_model_slots"), "%s must be a number between 1 and %d",
@@ -84,6 +88,26 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 	}
 	t.Model = model
 	t.Server = s
+}
+
+// checkRelayKeys checks the keys that only some protocols have.
+func (c *checker) checkRelayKeys(meta map[string]string, protocol, path string) {
+	for _, key := range []string{cluster.MetaModelTimeout, cluster.MetaModelQueueTimeout} {
+		if c.metaDuration(meta, key, path, maxServerTimeout) > 0 && protocol == cluster.ProtocolOIP {
+			c.errorf(join(path, key), `has no effect with "oip": set the gateway's --timeout, or a timeout in each request`)
+		}
+	}
+
+	list, listed := meta[cluster.MetaModelPaths]
+	at := join(path, cluster.MetaModelPaths)
+	switch _, err := route.ParseServicePaths(list); {
+	case protocol != cluster.ProtocolHTTP && listed:
+		c.errorf(at, `has no effect unless rx_model_protocol is "http"`)
+	case protocol == cluster.ProtocolHTTP && !listed:
+		c.errorf(at, `is missing: list what callers may reach, such as "POST /predict, GET /items/*"`)
+	case listed && err != nil:
+		c.errorf(at, "%v", err)
+	}
 }
 
 // needsOwnNetwork reports whether a task's model server must run in a network namespace of its group. In the node's,

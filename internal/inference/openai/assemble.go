@@ -2,16 +2,24 @@ package openai
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/json"
+	"maps"
 	"slices"
 	"strings"
+
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
 // text is a string that arrives in pieces.
 type text struct{ strings.Builder }
 
 func (t *text) MarshalJSON() ([]byte, error) { return marshal(t.String()), nil }
+
+// indexed holds choices or tool calls by their index member.
+type indexed map[int64]any
+
+// maxAssembledEvent limits an event of a stream that is assembled, in bytes. Decoding it takes many times as much.
+const maxAssembledEvent = 256 << 10
 
 // repeated lists the strings inside a delta that a server sends whole, possibly several times.
 var repeated = []string{"role", "id", "type", "name", "format"}
@@ -21,53 +29,111 @@ func (r *Reply) merge(chunk []byte) {
 	d := json.NewDecoder(bytes.NewReader(chunk))
 	d.UseNumber()
 	var object map[string]any
-	if d.Decode(&object) != nil {
-		r.Failure = Failure(502, "the model's server sent an event that is not a JSON object")
+	if len(chunk) > maxAssembledEvent || d.Decode(&object) != nil {
+		r.Failure = Failure(502, "the model's server sent an event that is not a JSON object of at most 256 KiB")
 		return
 	}
-	r.merged, _ = mergeValue(r.merged, object, "", false).(map[string]any)
+	r.merged, _ = r.size.merge(r.merged, object, "", false).(map[string]any)
 }
 
-// mergeValue returns old, extended by the value that a later chunk has for the same key. Inside a delta, strings are
+// A tally estimates the memory of a response that is being assembled, in bytes.
+type tally int64
+
+// valueBytes is roughly what a decoded value takes, apart from its text.
+const valueBytes = 256
+
+// add counts a decoded value.
+func (t *tally) add(value any) {
+	*t += valueBytes
+	switch value := value.(type) {
+	case string:
+		*t += tally(len(value))
+	case json.Number:
+		*t += tally(len(value))
+	case []any:
+		for _, v := range value {
+			t.add(v)
+		}
+	case map[string]any:
+		for k, v := range value {
+			*t += tally(len(k))
+			t.add(v)
+		}
+	}
+}
+
+// merge returns old, extended by the value that a later chunk has for the same key. Inside a delta, strings are
 // pieces of one text. Elsewhere, the later value wins.
-func mergeValue(old, value any, key string, inDelta bool) any {
+func (t *tally) merge(old, value any, key string, inDelta bool) any {
 	switch value := value.(type) {
 	case nil:
 		return old
+	case json.Number:
+		was, _ := old.(json.Number)
+		*t += tally(len(value) - len(was))
 	case string:
 		if !inDelta || slices.Contains(repeated, key) {
 			if value == "" && old != nil {
 				return old
 			}
+			was, _ := old.(string)
+			*t += tally(len(value) - len(was))
 			return value
 		}
-		t, ok := old.(*text)
+		pieces, ok := old.(*text)
 		if !ok {
-			t = new(text)
+			pieces = new(text)
 		}
-		t.WriteString(value)
-		return t
+		*t += tally(2 * len(value))
+		pieces.WriteString(value)
+		return pieces
 	case map[string]any:
 		object, _ := old.(map[string]any)
 		if object == nil {
 			object = map[string]any{}
 		}
 		for k, v := range value {
-			object[k] = mergeValue(object[k], v, k, inDelta || k == "delta" || key == "choices" && k == "text")
+			if _, known := object[k]; !known {
+				t.add(k)
+			}
+			object[k] = t.merge(object[k], v, k, inDelta || k == "delta" || (key == "choices" && k == "text"))
 		}
 		return object
 	case []any:
-		list, _ := old.([]any)
 		if key != "choices" && key != "tool_calls" {
+			for _, element := range value {
+				t.add(element)
+			}
+			list, _ := old.([]any)
 			return append(slices.Grow(list, 1), value...) // never nil, which would become null
 		}
+		byIndex, _ := old.(indexed)
+		if byIndex == nil {
+			byIndex = indexed{}
+		}
 		for _, element := range value {
-			i := slices.IndexFunc(list, func(e any) bool { return indexOf(e) == indexOf(element) })
-			if i < 0 {
-				i = len(list)
-				list = append(list, nil)
+			i := indexOf(element)
+			if _, known := byIndex[i]; !known {
+				t.add(nil)
 			}
-			list[i] = mergeValue(list[i], element, key, inDelta)
+			byIndex[i] = t.merge(byIndex[i], element, key, inDelta)
+		}
+		return byIndex
+	}
+	return value
+}
+
+// withLists replaces each indexed in a merged value by a sorted list.
+func withLists(value any) any {
+	switch value := value.(type) {
+	case map[string]any:
+		for k, v := range value {
+			value[k] = withLists(v)
+		}
+	case indexed:
+		list := []any{}
+		for _, i := range slices.Sorted(maps.Keys(value)) {
+			list = append(list, withLists(value[i]))
 		}
 		return list
 	}
@@ -88,9 +154,9 @@ func (r *Reply) Assembled() []byte {
 	if r.merged == nil {
 		return r.whole
 	}
+	withLists(r.merged)
 	choices, _ := r.merged["choices"].([]any)
-	slices.SortFunc(choices, func(a, b any) int { return cmp.Compare(indexOf(a), indexOf(b)) })
-	if r.request.Path == PathChat {
+	if r.request.Route.Name == route.Chat {
 		r.merged["object"] = "chat.completion"
 		for _, c := range choices {
 			if choice, ok := c.(map[string]any); ok {
@@ -110,7 +176,8 @@ func (r *Reply) Assembled() []byte {
 
 // messageOf turns the sum of a choice's deltas into a message.
 func messageOf(delta any) map[string]any {
-	message, _ := mergeValue(delta, map[string]any{"role": "assistant", "content": nil}, "", true).(map[string]any)
+	defaults := map[string]any{"role": "assistant", "content": nil}
+	message, _ := new(tally).merge(delta, defaults, "", true).(map[string]any)
 	calls, _ := message["tool_calls"].([]any)
 	for _, c := range calls {
 		if call, ok := c.(map[string]any); ok {

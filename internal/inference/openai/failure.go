@@ -7,9 +7,14 @@ import (
 
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
-const maxMessage = 2 << 10 // bytes of a server's error that is not in OpenAI's format
+// Limits on a server's error, in bytes.
+const (
+	maxFailure = 64 << 10
+	maxMessage = 2 << 10 // if it is not in OpenAI's format
+)
 
 // Failure returns the JSON of an error in OpenAI's format.
 func Failure(status int, message string) []byte {
@@ -45,6 +50,7 @@ func UnknownRoute(path, message string) any {
 // ReadFailure returns the message of a server's error, and the error in OpenAI's format. It also understands
 // {"error": TEXT}, FastAPI's {"detail": …} and plain text.
 func ReadFailure(status int, body []byte) (message string, failure []byte) {
+	body = body[:min(len(body), maxFailure)]
 	var standard struct{ Error struct{ Message string } }
 	if json.Unmarshal(body, &standard) == nil && standard.Error.Message != "" {
 		return standard.Error.Message, body
@@ -63,10 +69,10 @@ func ReadFailure(status int, body []byte) (message string, failure []byte) {
 }
 
 // FailureEvent returns the event that ends a broken stream. Clients raise an error when they read it.
-func FailureEvent(path string, failure []byte) []byte {
+func FailureEvent(of *route.Route, failure []byte) []byte {
 	var event map[string]any
 	_ = json.Unmarshal(failure, &event) // it comes from Failure or ReadFailure
-	if path != PathResponses {
+	if of.Name != route.Responses && of.Name != route.Messages {
 		return []byte("data: " + string(marshal(event)) + "\n\n")
 	}
 	event["type"] = "error"

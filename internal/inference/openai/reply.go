@@ -2,8 +2,11 @@ package openai
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"net/http"
+
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
 // Usage counts the tokens of a request.
@@ -44,6 +47,7 @@ type Reply struct {
 	byChoice map[string]Usage
 
 	merged map[string]any // the chunks so far, unless the client wants events
+	size   tally          // of merged
 	whole  []byte         // the final object of the Responses API
 }
 
@@ -97,10 +101,12 @@ func (r *Reply) event(out []byte) []byte {
 	case kind == `"response.completed"`, kind == `"response.incomplete"`, kind == `"response.failed"`:
 		r.finished = true
 		r.whole = bytes.Clone(member(out[body:], "response"))
+	case kind == `"message_stop"`, kind == `"transcript.text.done"`:
+		r.finished = true
 	}
 
 	onlyUsage := r.count(f)
-	if !r.request.Stream && r.request.Path != PathResponses {
+	if !r.request.Stream && r.request.hasChoices() {
 		r.merge(out[body:])
 	}
 	if !r.request.Stream || onlyUsage && !r.request.wantsUsage {
@@ -119,21 +125,25 @@ type found struct {
 func (r *Reply) rename(out, b []byte) ([]byte, found) {
 	var f found
 	copied := 0
+	replace := func(start, end int) {
+		if copied == 0 { // only once, so that the answer cannot grow much
+			out = append(append(out, b[:start]...), r.model...)
+			copied = end
+		}
+	}
 	members(b, func(key []byte, start, end int) {
 		switch value := b[start:end]; string(key) {
 		case "model":
-			out = append(append(out, b[copied:start]...), r.model...)
-			copied = end
-		case "response":
-			out = append(out, b[copied:start]...)
-			copied = start
+			replace(start, end)
+		case "response", "message":
 			members(value, func(key []byte, from, to int) {
 				if string(key) == "model" {
-					out = append(append(out, b[copied:start+from]...), r.model...)
-					copied = start + to
+					replace(start+from, start+to)
 				}
 			})
-			f.usage = member(value, "usage")
+			if usage := member(value, "usage"); usage != nil {
+				f.usage = usage
+			}
 		case "type":
 			f.kind = value
 		case "choices":
@@ -152,7 +162,7 @@ func (r *Reply) rename(out, b []byte) ([]byte, found) {
 // count records an event's tokens, and reports whether it is a chunk that holds only the usage.
 func (r *Reply) count(f found) (onlyUsage bool) {
 	hasChoice := bytes.HasPrefix(f.choices, []byte("{"))
-	if hasChoice || bytes.HasSuffix(f.kind, []byte(`.delta"`)) {
+	if hasChoice || bytes.HasSuffix(f.kind, []byte(`.delta"`)) || string(f.kind) == `"content_block_delta"` {
 		r.events++
 	}
 	if _, after, ok := bytes.Cut(f.choices, []byte(`"finish_reason"`)); ok {
@@ -160,6 +170,10 @@ func (r *Reply) count(f found) (onlyUsage bool) {
 	}
 	switch {
 	case f.usage == nil:
+	case r.request.Route.Name == route.Messages: // each report has totals, but not all of them
+		u := parseUsage(f.usage)
+		r.total = Usage{max(r.total.Prompt, u.Prompt), max(r.total.Cached, u.Cached), max(r.total.Completion, u.Completion)}
+		r.reports = 1
 	case !hasChoice:
 		r.total = r.total.Plus(parseUsage(f.usage)) // llama.cpp sends one for each choice
 		r.reports++
@@ -168,7 +182,8 @@ func (r *Reply) count(f found) (onlyUsage bool) {
 		r.byChoice = map[string]Usage{}
 		fallthrough
 	case len(r.byChoice) < maxChoices:
-		r.byChoice[string(member(f.choices, "index"))] = parseUsage(f.usage) // the choice's total so far
+		index := member(f.choices, "index")
+		r.byChoice[string(index[:min(len(index), maxName)])] = parseUsage(f.usage) // the choice's total so far
 	}
 	return false
 }
@@ -178,19 +193,25 @@ func parseUsage(b []byte) Usage {
 		_ = json.Unmarshal(member(object, key), &n) // absent means 0
 		return min(max(n, 0), maxTokens)
 	}
+	// Anthropic's input_tokens leaves out the tokens that were read from a cache or written to one.
+	read := number(b, "cache_read_input_tokens")
+	input := number(b, "input_tokens") + read + number(b, "cache_creation_input_tokens")
+	completion := max(number(b, "completion_tokens"), number(b, "output_tokens"))
 	return Usage{
-		Prompt: max(number(b, "prompt_tokens"), number(b, "input_tokens")),
-		Cached: max(number(member(b, "prompt_tokens_details"), "cached_tokens"),
+		Prompt: cmp.Or(max(number(b, "prompt_tokens"), input), max(number(b, "total_tokens")-completion, 0)),
+		Cached: max(read, number(member(b, "prompt_tokens_details"), "cached_tokens"),
 			number(member(b, "input_tokens_details"), "cached_tokens")),
-		Completion: max(number(b, "completion_tokens"), number(b, "output_tokens")),
+		Completion: completion,
 	}
 }
 
 // Events returns the number of events so far that may hold a token.
 func (r *Reply) Events() int64 { return r.events }
 
-// Buffered returns the size of the incomplete event, in bytes.
-func (r *Reply) Buffered() int { return len(r.line) + len(r.head) + len(r.data) }
+// Memory estimates the bytes that r holds: its buffers for one event, and the response that it assembles.
+func (r *Reply) Memory() int64 {
+	return int64(cap(r.line)+cap(r.head)+cap(r.data)+len(r.whole)) + int64(r.size)
+}
 
 // Complete reports whether the stream may end here. Some servers send no [DONE].
 func (r *Reply) Complete() bool { return r.Failure == nil && (r.done || r.finished) }
@@ -200,7 +221,7 @@ func (r *Reply) Done() bool { return r.done }
 
 // End appends the last event of a complete stream to out.
 func (r *Reply) End(out []byte) []byte {
-	if r.request.Path == PathResponses {
+	if !r.done && !r.request.hasChoices() {
 		return out
 	}
 	return append(out, "data: [DONE]\n\n"...)
@@ -209,10 +230,14 @@ func (r *Reply) End(out []byte) []byte {
 // Whole returns a response that the server did not stream, with the client's name for the model.
 func (r *Reply) Whole(body []byte) []byte {
 	out, f := r.rename(make([]byte, 0, len(body)+len(r.model)), body)
-	if f.usage != nil {
-		r.total = parseUsage(f.usage)
+	if u := parseUsage(f.usage); u != (Usage{}) { // a transcription's usage may be in seconds
+		r.total = u
 		r.reports = 1
 	}
+	if r.request.Route.Streams {
+		r.events = int64(len(body) / bytesPerToken)
+	}
+	r.finished = true
 	return out
 }
 
@@ -227,7 +252,7 @@ func (r *Reply) Usage() Usage {
 		}
 	}
 	if reports == 0 {
-		return Usage{Prompt: r.request.estimatePrompt(), Completion: r.events}
+		return Usage{Prompt: r.request.EstimatePrompt(), Completion: r.events}
 	}
 	// The choices for one prompt each report that prompt.
 	repeats := max(1, min(reports, r.request.choices))

@@ -3,7 +3,11 @@ package openai
 import (
 	"strings"
 	"testing"
+
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
+
+var chat = route.Named(route.Chat)
 
 func TestReply(t *testing.T) {
 	for _, tc := range []struct {
@@ -13,7 +17,7 @@ func TestReply(t *testing.T) {
 		usage               Usage
 	}{
 		{
-			name: "tool calls", path: PathChat, request: `{"model":"m"}`,
+			name: "tool calls", path: route.Chat, request: `{"model":"m"}`,
 			events: []string{
 				`{"choices":[{"index":0,"delta":{"role":"assistant","tool_calls":[{"index":0,"id":"1",` +
 					`"function":{"name":"f","arguments":"{\"model\""}}]}}]}`,
@@ -26,7 +30,7 @@ func TestReply(t *testing.T) {
 			usage: Usage{Completion: 2},
 		},
 		{
-			name: "usage for each choice", path: PathCompletions, request: `{"model":"m","n":2}`,
+			name: "usage for each choice", path: route.Completions, request: `{"model":"m","n":2}`,
 			events: []string{
 				`{"choices":[{"index":1,"text":"b"}]}`,
 				`{"choices":[{"index":1,"text":"c","finish_reason":"stop"}],"usage":{"prompt_tokens":5,"completion_tokens":2}}`,
@@ -37,7 +41,7 @@ func TestReply(t *testing.T) {
 			usage: Usage{Prompt: 5, Completion: 3},
 		},
 		{
-			name: "responses", path: PathResponses, request: `{"model":"m"}`,
+			name: "responses", path: route.Responses, request: `{"model":"m"}`,
 			events: []string{
 				`{"type":"response.created","response":{"model":"own","usage":null,"error":null}}`,
 				`{"type":"response.completed","response":{"model":"own","usage":{"input_tokens":4,"output_tokens":2}}}`,
@@ -45,9 +49,19 @@ func TestReply(t *testing.T) {
 			want:  `{"model":"m","usage":{"input_tokens":4,"output_tokens":2}}`,
 			usage: Usage{Prompt: 4, Completion: 2},
 		},
+		{
+			name: "Anthropic's messages", path: route.Messages, request: `{"model":"m","stream":true}`,
+			events: []string{
+				`{"type":"message_start","message":{"usage":{"cache_read_input_tokens":6,"input_tokens":4,"output_tokens":0}}}`,
+				`{"type":"content_block_delta","delta":{"type":"text_delta","text":"a"}}`,
+				`{"type":"message_delta","usage":{"output_tokens":2}}`,
+				`{"type":"message_stop"}`,
+			},
+			usage: Usage{Prompt: 10, Cached: 6, Completion: 2},
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			request, err := ParseRequest(tc.path, []byte(tc.request))
+			request, err := ParseRequest(route.Named(tc.path), []byte(tc.request))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -70,7 +84,7 @@ func TestReply(t *testing.T) {
 
 func TestBeginning(t *testing.T) {
 	beginning := func(messages string) string {
-		r, err := ParseRequest(PathChat, []byte(`{"model":"m","messages":[{"role":"system","content":"s"},`+messages+`]}`))
+		r, err := ParseRequest(chat, []byte(`{"model":"m","messages":[{"role":"system","content":"s"},`+messages+`]}`))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -94,12 +108,12 @@ func FuzzReply(f *testing.F) {
 		f.Add(seed)
 	}
 	f.Fuzz(func(_ *testing.T, event string) {
-		request, _ := ParseRequest(PathChat, []byte(`{"model":"m"}`))
+		request, _ := ParseRequest(chat, []byte(`{"model":"m"}`))
 		r := NewReply(request)
 		r.Feed(nil, []byte("data: "+event+"\n\n"))
 		r.Assembled()
 		r.Whole([]byte(event))
 		_, failure := ReadFailure(500, []byte(event))
-		FailureEvent(PathResponses, failure)
+		FailureEvent(route.Named(route.Responses), failure)
 	})
 }

@@ -2,131 +2,259 @@ package openai
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"net/http"
 	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
-// Paths of the routes that run a model.
+// Paths of the most common routes.
 const (
-	PathChat        = "/v1/chat/completions"
-	PathCompletions = "/v1/completions"
-	PathResponses   = "/v1/responses"
-	PathEmbed       = "/v1/embeddings"
+	PathChat  = "/v1/chat/completions"
+	PathEmbed = "/v1/embeddings"
+)
+
+// Limits on a request.
+const (
+	maxFields = 256
+	maxName   = 256  // bytes in the name of a field or a model
+	maxOption = 4096 // bytes in a value that is decoded here
 )
 
 const (
 	promptPrefix  = 256 // bytes of a plain prompt that count as its beginning
 	bytesPerToken = 4   // typical of English text
+	tokensPerFile = 256 // typical of an image
 )
 
-// Request is a client's request to one of the routes that run a model.
+// Request is a client's request to a route whose body names the model.
 type Request struct {
-	Path   string
+	Route  *route.Route
 	Model  string // as the client wrote it
 	Stream bool   // the client wants events
+	Events bool   // the server is asked for events
+
+	// ContentType and Rest describe the body for a server, which is Head followed by Rest.
+	ContentType string
+	Rest        []byte
+	Head        func(model string) []byte // does not refer to the client's body
 
 	wantsUsage bool
-	choices    int64 // for each prompt
-	fields     map[string]json.RawMessage
+	choices    int64  // for each prompt
+	fields     []byte // a JSON object, without the fields in Head
+	estimate   int64  // tokens in a form's files
 }
 
-// ParseRequest checks the fields that a gateway needs, and copies the body. Errors have status 400.
-func ParseRequest(path string, body []byte) (*Request, error) {
-	r := &Request{Path: path, choices: 1}
-	if err := json.Unmarshal(body, &r.fields); err != nil {
-		// Errors are logged, so they must not quote the prompt.
-		if syntax := (*json.SyntaxError)(nil); errors.As(err, &syntax) {
-			return nil, oip.Errorf(http.StatusBadRequest, "invalid JSON at byte %d: %v", syntax.Offset, err)
-		}
-		return nil, oip.Errorf(http.StatusBadRequest, "expected a JSON object, got another JSON value")
-	}
-	var options map[string]json.RawMessage
-	for _, f := range []struct {
-		name, want string
-		into       any
-	}{
-		{"model", "a string", &r.Model},
-		{"stream", "true or false", &r.Stream},
-		{"stream_options", "an object", &options},
-		{"n", "an integer", &r.choices},
-	} {
-		if value := r.fields[f.name]; value != nil && json.Unmarshal(value, f.into) != nil {
-			return nil, oip.Errorf(http.StatusBadRequest, "%s: expected %s, got %s",
-				f.name, f.want, errtext.Clip(string(value)))
+// ParseRequest checks the fields that a gateway needs. It rearranges the body and keeps it, so that its memory does not
+// grow with the request. Errors have status 400, and do not quote the prompt.
+func ParseRequest(of *route.Route, body []byte) (*Request, error) {
+	if !json.Valid(body) {
+		if syntax, ok := errors.AsType[*json.SyntaxError](json.Unmarshal(body, new(struct{}))); ok {
+			return nil, badRequest("invalid JSON at byte %d: %v", syntax.Offset, syntax)
 		}
 	}
-	if r.Model == "" {
-		return nil, oip.Errorf(http.StatusBadRequest, `the request has no "model"; GET /v1/models lists the models`)
+	body = bytes.TrimSpace(body)
+	if !bytes.HasPrefix(body, []byte("{")) {
+		return nil, badRequest("expected a JSON object, got another JSON value")
 	}
-	r.Stream = r.Stream && path != PathEmbed
-	r.wantsUsage = string(options["include_usage"]) == "true"
 
-	// Always ask for a stream. A server notices that a stream's reader has left, but may finish any other response.
-	// Completions with best_of cannot be streamed.
-	bestOf := 0
-	_ = json.Unmarshal(r.fields["best_of"], &bestOf) // the server reports an invalid value
-	if path == PathEmbed || path == PathCompletions && bestOf > 1 && !r.Stream {
-		return r, nil
+	r := &Request{Route: of, ContentType: "application/json", choices: 1}
+	var options map[string]json.RawMessage
+	taken := []field{{"model", "a string", &r.Model}}
+	if of.Streams {
+		taken = append(taken, field{"stream", "true or false", &r.Stream}, field{"stream_options", "an object", &options})
 	}
-	r.fields["stream"] = []byte("true")
-	if path != PathResponses {
+	var err error
+	if r.fields, err = takeFields(body, taken); err != nil {
+		return nil, err
+	}
+	if n := member(r.fields, "n"); n != nil {
+		err = field{"n", "an integer", &r.choices}.decode(n)
+	}
+	if err = errors.Join(err, r.checkModel()); err != nil {
+		return nil, err
+	}
+
+	r.wantsUsage = string(options["include_usage"]) == "true"
+	r.Events = r.Stream || r.streamHasWholeAnswer()
+	r.Rest = r.fields[1:]
+	r.Head = r.jsonHead(options)
+	return r, nil
+}
+
+func badRequest(format string, args ...any) error {
+	return oip.Errorf(http.StatusBadRequest, format, args...)
+}
+
+func (r *Request) checkModel() error {
+	if r.Model == "" {
+		return badRequest(`the request has no "model"; GET /v1/models lists the models`)
+	}
+	if len(r.Model) > maxName {
+		return badRequest("model: expected a name of at most %d bytes, got %d", maxName, len(r.Model))
+	}
+	return nil
+}
+
+// A field is a member of a request that is decoded here.
+type field struct {
+	name, want string
+	into       any
+}
+
+func (f field) decode(value []byte) error {
+	if len(value) > maxOption || json.Unmarshal(value, f.into) != nil {
+		return badRequest("%s: expected %s, got %s", f.name, f.want, errtext.Clip(string(value[:min(len(value), maxOption)])))
+	}
+	return nil
+}
+
+// takeFields decodes some members of a valid JSON object, and returns the object without them, in the same memory.
+func takeFields(object []byte, taken []field) (rest []byte, err error) {
+	var kept [][]byte // members, as "key": value
+	count := 0
+	members(object, func(key []byte, start, end int) {
+		count++
+		if err != nil {
+			return
+		}
+		// A server must not find a model under another spelling of the key.
+		if count > maxFields || len(key) > maxName || bytes.ContainsRune(key, '\\') {
+			err = badRequest("expected at most %d fields, whose names are short and have no escapes", maxFields)
+			return
+		}
+		switch i := slices.IndexFunc(taken, func(f field) bool { return strings.EqualFold(f.name, string(key)) }); {
+		case i < 0:
+			kept = append(kept, object[bytes.LastIndexByte(object[:start], '"')-len(key)-1:end])
+		case taken[i].name != string(key):
+			err = badRequest("unknown field %q: use %q", key, taken[i].name)
+		default:
+			err = taken[i].decode(object[start:end])
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	rest = object[:1]
+	for i, m := range kept { // each moves towards the start, if at all
+		if i > 0 {
+			rest = append(rest, ',')
+		}
+		rest = append(rest, m...)
+	}
+	return append(rest, '}'), nil
+}
+
+// jsonHead returns the value for r.Head.
+func (r *Request) jsonHead(options map[string]json.RawMessage) func(model string) []byte {
+	var more []byte
+	if r.Events {
+		more = append(more, `,"stream":true`...)
+	}
+	if r.Events && r.hasChoices() {
 		if options == nil {
 			options = map[string]json.RawMessage{}
 		}
 		options["include_usage"] = []byte("true")
-		r.fields["stream_options"] = marshal(options)
 	}
-	return r, nil
+	if r.Events && options != nil {
+		more = append(append(more, `,"stream_options":`...), marshal(options)...)
+	}
+	if len(r.fields) > len("{}") {
+		more = append(more, ',')
+	}
+	return func(model string) []byte { return slices.Concat([]byte(`{"model":`), marshal(model), more) }
 }
 
-// Encode returns the body for a server that knows the model by the given name.
-func (r *Request) Encode(model string) []byte {
-	r.fields["model"] = marshal(model)
-	return marshal(r.fields)
+// hasChoices reports whether the route's events are chunks with choices.
+func (r *Request) hasChoices() bool {
+	return r.Route.Name == route.Chat || r.Route.Name == route.Completions
 }
 
-// Beginning returns the part of the request that all turns of a conversation share: everything through the first user
-// message, or the start of a plain prompt. It returns nil for embeddings.
+// notInStreams lists parts of the names of fields for which a server's stream may lack some of its whole answer.
+var notInStreams = []string{
+	"prob", "best_of", "beam", "echo", "return_", "verbose", "response_fields", "continue_final", "include", "background",
+}
+
+// streamHasWholeAnswer reports whether the whole answer can be assembled from a stream. That is better than asking for
+// it: a server notices that a stream's reader has left, and a stream shows progress.
+func (r *Request) streamHasWholeAnswer() bool {
+	same := r.hasChoices() || r.Route.Name == route.Responses
+	members(r.fields, func(key []byte, start, end int) {
+		value := string(r.fields[start:min(end, start+len("false "))])
+		isSet := value != "null" && value != "false" && value != "[]"
+		differs := func(part string) bool { return bytes.Contains(key, []byte(part)) }
+		same = same && (!isSet || !slices.ContainsFunc(notInStreams, differs))
+	})
+
+	var last []byte // only a whole answer repeats an assistant's message that it continues
+	elements(r.messages(), func(m []byte) bool {
+		last = m
+		return true
+	})
+	return same && string(member(last, "role")) != `"assistant"`
+}
+
+// messages returns the conversation: a list, or a string that stands for a user's message.
+func (r *Request) messages() []byte {
+	if r.Route.Name == route.Responses {
+		return member(r.fields, "input")
+	}
+	return member(r.fields, "messages")
+}
+
+// Beginning returns a hash of what all turns of a conversation share: everything through the first user message, or the
+// start of a plain prompt. It returns nil if the request has neither.
 func (r *Request) Beginning() []byte {
-	list := r.fields["messages"]
-	switch r.Path {
-	case PathEmbed:
-		return nil
-	case PathCompletions:
-		prompt := r.fields["prompt"]
-		return prompt[:min(len(prompt), promptPrefix)]
-	case PathResponses:
-		list = r.fields["input"]
+	sum := sha256.New()
+	size := 0
+	add := func(b []byte) {
+		size += len(b)
+		sum.Write(b)
 	}
-	beginning := slices.Clone(r.fields["instructions"])
-	var messages []json.RawMessage
-	if json.Unmarshal(list, &messages) != nil {
-		return append(beginning, list...) // a string, which equals the content of a first user message
-	}
-	for _, m := range messages {
-		beginning = append(beginning, member(m, "content")...)
-		if string(member(m, "role")) == `"user"` {
-			break
+	if r.Route.Streams {
+		prompt := member(r.fields, "prompt")
+		add(prompt[:min(len(prompt), promptPrefix)])
+		add(member(r.fields, "instructions"))
+		add(member(r.fields, "system"))
+		if list := r.messages(); bytes.HasPrefix(list, []byte(`"`)) {
+			add(list)
 		}
+		elements(r.messages(), func(m []byte) bool {
+			add(member(m, "content"))
+			return string(member(m, "role")) != `"user"`
+		})
 	}
-	return beginning
+	if size == 0 {
+		return nil
+	}
+	return sum.Sum(nil)
 }
 
-// estimatePrompt guesses the prompt's tokens from the length of its text, without embedded files.
-func (r *Request) estimatePrompt() int64 {
+// fileParts lists the types of the parts of a message whose data is not text.
+var fileParts = []string{`"image_url"`, `"input_image"`, `"image"`, `"input_audio"`, `"audio_url"`, `"video_url"`}
+
+// EstimatePrompt guesses the prompt's tokens from the length of its text.
+func (r *Request) EstimatePrompt() int64 {
 	size := 0
-	for _, name := range []string{"messages", "prompt", "input", "instructions", "tools"} {
-		for rest := []byte(r.fields[name]); len(rest) > 0; {
-			var text []byte
-			text, rest, _ = bytes.Cut(rest, []byte(";base64,"))
-			_, rest, _ = bytes.Cut(rest, []byte(`"`))
-			size += len(text)
-		}
+	for _, name := range []string{"messages", "prompt", "input", "instructions", "system", "tools", "query", "documents"} {
+		size += len(member(r.fields, name))
 	}
-	return int64(size / bytesPerToken)
+	elements(r.messages(), func(m []byte) bool {
+		elements(member(m, "content"), func(part []byte) bool {
+			if kind := member(part, "type"); len(kind) < maxName && slices.Contains(fileParts, string(kind)) {
+				size += len(member(part, "text")) + tokensPerFile*bytesPerToken - len(part)
+			}
+			return true
+		})
+		return true
+	})
+	return int64(size/bytesPerToken) + r.estimate
 }

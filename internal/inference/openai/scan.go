@@ -36,6 +36,19 @@ func member(b []byte, name string) (value []byte) {
 	return value
 }
 
+// elements calls visit with each element of the JSON list b, until that returns false.
+func elements(b []byte, visit func(element []byte) bool) {
+	i := 0
+	for separator := byte('['); i < len(b) && b[i] == separator; separator = ',' {
+		start := skipSpace(b, i+1)
+		end := skipValue(b, start)
+		if end <= start || !visit(b[start:end]) {
+			return
+		}
+		i = skipSpace(b, end)
+	}
+}
+
 func skipSpace(b []byte, i int) int {
 	for i < len(b) && b[i] <= ' ' {
 		i++

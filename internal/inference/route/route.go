@@ -61,6 +61,17 @@ func BackendOf(protocol string) Backends { return backends[protocol] }
 
 var backends = map[string]Backends{"": Worker, "oip": OIP, "openai": OpenAI, "http": HTTP}
 
+// Example returns a request that a model with this kind of replica serves, for error messages.
+func (b Backends) Example(model string) string {
+	switch b {
+	case OpenAI:
+		return "a route of the OpenAI API, such as POST /v1/chat/completions"
+	case HTTP:
+		return "a path below /v1/models/" + model + "/http/"
+	}
+	return "POST /v2/models/" + model + "/infer"
+}
+
 // Infers reports whether the route runs a model.
 func (r *Route) Infers() bool { return r.Codec != NoModel }
 

@@ -55,3 +55,26 @@ func TestFindDoesNotAllocate(t *testing.T) {
 		t.Errorf("got %v allocations, want none", n)
 	}
 }
+
+func TestServicePaths(t *testing.T) {
+	paths, err := ParseServicePaths("POST /predict/, GET  /items/*")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for request, want := range map[string]bool{
+		"POST /predict/": true, "GET /items/a/b": true, "HEAD /items/a": true,
+		"GET /predict/": false, "POST /predict/more": false, "GET /items": false, "GET /itemsets": false,
+		"GET /items/../docs": false, "GET /items//a": false,
+	} {
+		method, path, _ := strings.Cut(request, " ")
+		if got := paths.Allow(method, path); got != want {
+			t.Errorf("%s: got %v, want %v", request, got, want)
+		}
+	}
+
+	for _, list := range []string{"", "/predict", "TRACE /a", "GET a", "GET /a*", "GET /*/a", "GET /a,"} {
+		if _, err := ParseServicePaths(list); err == nil {
+			t.Errorf("%q was accepted", list)
+		}
+	}
+}

@@ -20,14 +20,17 @@ var (
 // Table lists all routes. Of several that match a path, the first wins.
 var Table = build([]Route{
 	// Routes that run a model.
-	{Name: Infer, Method: "POST", Pattern: v2Model + "/infer", Needs: mayInfer, Codec: Tensors, On: Worker | OIP},
-	{Name: "predict", Method: "POST", Pattern: v1Model + ":predict", Needs: mayInfer, Codec: Predict, On: Worker | OIP},
-	{Name: "classify", Method: "POST", Pattern: v1Model + "/{task}", Needs: mayInfer, Codec: Photo, On: Worker},
-	{Name: Chat, Method: "POST", Pattern: "/v1/chat/completions", Needs: mayInfer, Codec: JSON, On: OpenAI, Streams: true},
-	{Name: Completions, Method: "POST", Pattern: "/v1/completions", Needs: mayInfer, Codec: JSON, On: OpenAI, Streams: true},
-	{Name: Responses, Method: "POST", Pattern: "/v1/responses", Needs: mayInfer, Codec: JSON, On: OpenAI, Streams: true},
-	{Name: Rerank, Method: "POST", Pattern: "/v1/rerank", Needs: mayInfer, Codec: JSON, On: Worker | OpenAI},
-	{Name: Embeddings, Method: "POST", Pattern: "/v1/embeddings", Needs: mayInfer, Codec: JSON, On: Worker | OpenAI},
+	infer(Infer, v2Model+"/infer", Tensors, Worker|OIP),
+	infer("predict", v1Model+":predict", Predict, Worker|OIP),
+	infer("classify", v1Model+"/{task}", Photo, Worker),
+	infer(Embeddings, "/v1/embeddings", JSON, Worker|OpenAI),
+	infer(Rerank, "/v1/rerank", JSON, Worker|OpenAI),
+	generate(Chat, "/v1/chat/completions", JSON),
+	generate(Completions, "/v1/completions", JSON),
+	generate(Responses, "/v1/responses", JSON),
+	generate(Messages, "/v1/messages", JSON),
+	generate("transcriptions", "/v1/audio/transcriptions", Form),
+	{Name: "http", Method: ServiceMethods, Pattern: v1Model + "/http/{path...}", Needs: mayInfer, Codec: Opaque, On: HTTP},
 
 	// Routes that describe a server or its models.
 	{Name: Server, Method: "GET", Pattern: "/v2[/]", On: Worker},
@@ -61,6 +64,16 @@ var Table = build([]Route{
 	{Name: Features, Method: "POST", Pattern: "[/v1/features/{name}]/get-online-features", Needs: mayLookUp},
 })
 
+func infer(name, pattern string, codec Codec, on Backends) Route {
+	return Route{Name: name, Method: "POST", Pattern: pattern, Needs: mayInfer, Codec: codec, On: on}
+}
+
+func generate(name, pattern string, codec Codec) Route {
+	r := infer(name, pattern, codec, OpenAI)
+	r.Streams = true
+	return r
+}
+
 // choices limits the values of some parts of a pattern.
 var choices = map[string][]string{"task": vision.Tasks}
 
@@ -70,6 +83,7 @@ const (
 	Chat        = "chat"
 	Completions = "completions"
 	Responses   = "responses"
+	Messages    = "messages"
 	Embeddings  = "embeddings"
 	Rerank      = "rerank"
 

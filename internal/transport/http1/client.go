@@ -56,6 +56,10 @@ type Call struct {
 	Body        [][]byte
 	MaxResponse int64  // maximum response body size in bytes
 	Buffer      []byte // used for the response body if large enough
+
+	// These functions may be nil.
+	Reserve  func(more int64) error // called before Buffer grows; an error ends the call
+	Progress func()                 // called for each "102 Processing", of which there may then be any number
 }
 
 // Reply is a fully read response.
@@ -193,7 +197,7 @@ func (l *clientConn) exchange(call *Call, maxHeader int) (reply *Reply, reusable
 	// response.
 	sendErr := l.send(call.Body)
 
-	for range maxInterim + 1 {
+	for interim := 0; interim <= maxInterim; interim++ {
 		text, err := l.readHead(l.last, maxHeader, 0)
 		if err != nil {
 			err = errors.Join(sendErr, unexpectedEOF(err))
@@ -225,6 +229,10 @@ func (l *clientConn) exchange(call *Call, maxHeader int) (reply *Reply, reusable
 		if l.last.status == http.StatusSwitchingProtocols {
 			break
 		}
+		if l.last.status == http.StatusProcessing && call.Progress != nil {
+			call.Progress()
+			interim--
+		}
 	}
 	return nil, false, errors.New("too many interim responses, or unexpected protocol switch")
 }
@@ -244,17 +252,17 @@ func (l *clientConn) body(call *Call, h *head) (b []byte, reusable bool, err err
 	case call.Method == http.MethodHead || h.status == http.StatusNoContent || h.status == http.StatusNotModified:
 		return call.Buffer[:0], true, nil
 	case h.encoding == "" && h.length >= 0:
-		b, err = readBody(&l.stream, call.Buffer, h.length, call.MaxResponse, nil)
+		b, err = readBody(&l.stream, call.Buffer, h.length, call.MaxResponse, call.Reserve)
 		return b, true, err
 	case h.encoding == "":
-		b, err = readBody(&l.stream, call.Buffer, -1, call.MaxResponse, nil)
+		b, err = readBody(&l.stream, call.Buffer, -1, call.MaxResponse, call.Reserve)
 		return b, false, err
 	case !strings.EqualFold(h.encoding, "chunked") || h.length >= 0 || h.http10:
 		return nil, false, fmt.Errorf("ambiguous length: Transfer-Encoding %q, Content-Length %d, %.8s",
 			h.encoding, h.length, h.line)
 	}
 	r := bufio.NewReader(&l.stream)
-	if b, err = readBody(httputil.NewChunkedReader(r), call.Buffer, -1, call.MaxResponse, nil); err != nil {
+	if b, err = readBody(httputil.NewChunkedReader(r), call.Buffer, -1, call.MaxResponse, call.Reserve); err != nil {
 		return b, false, err
 	}
 	// An empty line follows the last chunk. If there are trailers, drop the connection rather than parse them.

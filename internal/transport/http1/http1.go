@@ -204,6 +204,11 @@ func (s *stream) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// ReadAll reads r to its end, with the limit and the reservations of [Exchange.ReadBody].
+func ReadAll(r io.Reader, limit int64, reserve func(more int64) error) ([]byte, error) {
+	return readBody(r, nil, -1, limit, reserve)
+}
+
 // readBody reads length bytes from r into b[:0], or reads to EOF if length is negative. The buffer grows only as data
 // arrives. See Exchange.ReadBody for the reserve function.
 func readBody(r io.Reader, b []byte, length, limit int64, reserve func(more int64) error) ([]byte, error) {

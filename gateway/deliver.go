@@ -1,0 +1,130 @@
+package gateway
+
+import (
+	"encoding/json"
+	"errors"
+	"net/http"
+	"strconv"
+
+	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/openai"
+	"github.com/rxvision/rxvision/internal/inference/route"
+)
+
+// A responder is the client's side of an HTTP call: an http1.Exchange or a clientStream.
+type responder interface {
+	SetHeader(name, value string)
+	Respond(status int, parts ...[]byte) error
+	RespondCompressed(parts ...[]byte) error
+}
+
+// An answer is the result of an HTTP call.
+type answer interface {
+	// deliver sends the answer, and returns its status and the error for the access log.
+	deliver(to responder) (status int, err error)
+}
+
+// jsonAnswer is a value that is sent as JSON.
+type jsonAnswer struct{ value any }
+
+func asJSON[T any](value T, err error) (answer, error) { return jsonAnswer{value}, err }
+
+func (a jsonAnswer) deliver(to responder) (int, error) {
+	return http.StatusOK, respondJSON(to, http.StatusOK, a.value)
+}
+
+func respondJSON(to responder, status int, v any) error {
+	b, err := json.Marshal(v)
+	if err != nil {
+		status = http.StatusInternalServerError
+		b = []byte(`{"error":"cannot encode the response as JSON"}`)
+	}
+	to.SetHeader("Content-Type", "application/json")
+	return to.Respond(status, b)
+}
+
+// encoded is a response that the gateway has encoded in the requested format.
+type encoded struct {
+	head []byte
+	tail [][]byte
+}
+
+func (e *encoded) deliver(to responder) (int, error) {
+	to.SetHeader("Content-Type", "application/json")
+	if e.tail != nil {
+		to.SetHeader("Content-Type", "application/octet-stream")
+		to.SetHeader(oip.HeaderLength, strconv.Itoa(len(e.head)))
+	}
+	return http.StatusOK, to.RespondCompressed(append([][]byte{e.head}, e.tail...)...)
+}
+
+// responseHeaders lists the headers that clients get with a worker's tensors.
+var responseHeaders = []string{"Content-Type", oip.HeaderLength, "Retry-After"}
+
+func (a *replicaResponse) deliver(to responder) (int, error) {
+	for _, name := range responseHeaders {
+		if v := a.Header(name); v != "" {
+			to.SetHeader(name, v)
+		}
+	}
+	if a.Status == http.StatusOK {
+		return a.Status, to.RespondCompressed(a.Body)
+	}
+	err := to.Respond(a.Status, a.Body)
+	if a.Status >= http.StatusBadRequest {
+		err = a.asError()
+	}
+	return a.Status, err
+}
+
+// streamed is an answer whose events the client has received.
+type streamed struct{}
+
+func (streamed) deliver(responder) (int, error) { return http.StatusOK, nil }
+
+// A failure is an error for the client.
+type failure struct {
+	call       *call
+	status     int
+	err        error
+	retryAfter string
+}
+
+func (g *Gateway) failure(c *call, err error) *failure {
+	f := &failure{call: c, retryAfter: retryAfter(err)}
+	f.status, f.err = g.clientError(c, err)
+	return f
+}
+
+// deliver sends the error as a response or as the last event. It ignores write errors, so that the log shows why the
+// request failed.
+func (f *failure) deliver(to responder) (int, error) {
+	c := f.call
+	body := errorBody(c.route, f.status, f.err.Error())
+	if r, ok := errors.AsType[*rejection](f.err); ok {
+		body = r.body
+	}
+	if c.relayed() && c.stream.streaming {
+		_ = c.stream.writeEvents(openai.FailureEvent(c.route, body))
+		return f.status, withoutPrompt(f.err)
+	}
+
+	if f.retryAfter != "" {
+		to.SetHeader("Retry-After", f.retryAfter)
+	}
+	if c.final {
+		to.SetHeader("X-Should-Retry", "false") // OpenAI's clients would try twice more
+	}
+	to.SetHeader("Content-Type", "application/json")
+	_ = to.Respond(f.status, body)
+	return f.status, withoutPrompt(f.err)
+}
+
+// errorBody returns an error in the format of a route.
+func errorBody(r *route.Route, status int, message string) json.RawMessage {
+	if r.NamesModelInBody() {
+		return openai.Failure(status, message)
+	}
+	body, _ := json.Marshal(oip.ErrorResponse{Error: message}) // cannot fail
+	return body
+}

@@ -1,0 +1,72 @@
+package gateway
+
+import (
+	"mime"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/transport/http1"
+)
+
+// service is the adapter for a plain HTTP service. The node's proxy checks the path against the job's list.
+func (g *Gateway) service(x *http1.Exchange, c *call) (answer, error) {
+	query := x.Query()
+	if strings.ContainsFunc(query, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return nil, oip.Errorf(http.StatusBadRequest, "the query has characters that need percent-encoding")
+	}
+	if err := g.pipeline.prepare(c); err != nil {
+		return nil, err
+	}
+	body, err := c.readBody(x)
+	if err != nil {
+		return nil, err
+	}
+
+	target := url.URL{Path: "/v1/models/" + c.model + "/http/" + c.part, RawQuery: query}
+	request := encodedRequest{body: [][]byte{body}, relay: &relay{method: c.method, path: target.String(), opaque: true}}
+	for _, name := range []string{"Content-Type", "Accept"} { // nothing else, and thus no credentials
+		if value := x.Header(name); value != "" {
+			request.header = append(request.header, http1.Field{Name: name, Value: value})
+		}
+	}
+	a, err := g.pipeline.forward(c, request.composer())
+	if err != nil {
+		return nil, err
+	}
+	return &foreignAnswer{a.Status, a.Header("Content-Type"), a.Header("Retry-After"), a.Body}, nil
+}
+
+// A foreignAnswer comes from a tenant's server. A browser must never take it for a page or a script of the gateway.
+type foreignAnswer struct {
+	status                  int
+	contentType, retryAfter string
+	body                    []byte
+}
+
+func (a *foreignAnswer) deliver(to responder) (int, error) {
+	to.SetHeader("Content-Type", passiveType(a.contentType))
+	to.SetHeader("X-Content-Type-Options", "nosniff")
+	to.SetHeader("Content-Security-Policy", "sandbox; default-src 'none'")
+	if a.retryAfter != "" {
+		to.SetHeader("Retry-After", a.retryAfter)
+	}
+	return a.status, to.Respond(a.status, a.body)
+}
+
+var passiveTypes = []string{
+	"application/json", "application/problem+json", "application/x-ndjson", "text/plain", "text/csv", "text/vtt",
+	"text/event-stream", "image/png", "image/jpeg", "image/gif", "image/webp", "audio/wav", "audio/mpeg", "audio/ogg",
+	"audio/flac", "video/mp4", "video/webm",
+}
+
+// passiveType returns a Content-Type, or application/octet-stream if a browser might run such content.
+func passiveType(contentType string) string {
+	kind, parameters, err := mime.ParseMediaType(contentType)
+	if err != nil || !slices.Contains(passiveTypes, kind) {
+		return "application/octet-stream"
+	}
+	return mime.FormatMediaType(kind, parameters)
+}

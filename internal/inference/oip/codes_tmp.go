@@ -1,0 +1,7 @@
+package oip
+
+// Codes.
+const (
+	CodeUnknownSequence = "unknown_sequence"
+	CodeRejectedInput   = "rejected_input"
+)
