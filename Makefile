@@ -465,6 +465,13 @@ bench-platform: platform-programs nomad consul vault #: time an installation of 
 bench-training: build ort python #: measure checkpoints and promotions with the real PyTorch and MLflow
 	@$(call go_test,long/bench-training,-run '^TestBenchTraining' ./test/e2e)
 
+.PHONY: bench-overload
+bench-overload: TEST_TIMEOUT := 2h
+bench-overload: build ort llm out/tools/testreport #: send 3 and 10 times the capacity of four models, for 45 minutes; OVERLOAD_TIMEOUT=6s takes a tenth
+	@tools/models/run.sh out/models resnet18
+	@out/tools/python/bin/python -B tools/embeddings/reference.py models out/embeddings/models
+	@$(call go_test,long/bench-overload,-run '^TestBenchOverload$$' ./test/e2e)
+
 .PHONY: bench-llm
 bench-llm: build ort llm bench-embeddings out/tools/testreport #: measure broken streams, cancellation, tokens per CPU second against nginx, and prefix affinity
 	@tools/debian.sh haproxy nginx-light

@@ -253,7 +253,7 @@ func (h *checkpointDirHook) programExit(wrapper driver.Exit) (program driver.Exi
 		return program, false
 	}
 	if e.Status.Signaled() {
-		program.Signal = e.Status.Signal()
+		program.Signal = int(e.Status.Signal())
 	}
 	program.Code = e.Status.ExitStatus()
 	killed := wrapper.Signal != 0 || wrapper.Code > 128

@@ -93,13 +93,13 @@ func TestBenchOverload(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("bench-overload"))
 	timeout, err := time.ParseDuration(cmp.Or(os.Getenv("OVERLOAD_TIMEOUT"), "60s"))
 	rxtest.Must(t, err)
-	photo, err := os.ReadFile(rxtest.Path("PHOTO"))
+	photo, err := os.ReadFile(rxtest.Path("examples/ocr/photo.jpg"))
 	rxtest.Must(t, err)
 
 	p := newPlatform(t)
 	p.start()
-	p.servePretrained("minilm", "MINILM")
-	p.servePretrained("resnet", "RESNET")
+	p.servePretrained("minilm", "out/embeddings/models/all-MiniLM-L6-v2")
+	p.servePretrained("resnet", "out/models/resnet18")
 	p.rxvision(0, "model", "push", "chat", "out/llm/smol.gguf")
 	p.rxvision(0, "job", "run", "-var", "llama_server="+rxtest.Path("out/tools/llama/bin/llama-server"),
 		"-var", "file=smol.gguf", "jobs/examples/llama.nomad.hcl")
