@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/canary"
+	"github.com/rxvision/rxvision/gateway/fill"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/openai"
@@ -40,7 +41,7 @@ type call struct {
 	cache        string // Cache-Status value; empty if the cache was not used
 	recorded     bool   // the recorder has sampled the call
 
-	features  *featureValues    // nil until they have been read
+	features  *fill.Values      // nil until they have been read
 	filledFor *routing.Features // the features in the last attempt, or nil
 
 	// These describe the latest attempt.

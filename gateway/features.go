@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"github.com/rxvision/rxvision/gateway/feast"
+	"github.com/rxvision/rxvision/gateway/fill"
+	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -151,4 +153,52 @@ func (g *Gateway) featureUsers() map[[2]string][]string {
 		users[service] = slices.Compact(models)
 	}
 	return users
+}
+
+// fillAttempt returns an attempt's request with the features that its replica takes, if any, instead of entity keys.
+func (p *pipeline) fillAttempt(c *call, at attempt) (filled encodedRequest, err error) {
+	f := at.version.FeaturesOf(at.replica)
+	if c.filledFor = f; f == nil || c.relayed() {
+		c.filledFor = nil
+		return at.caller, nil
+	}
+	r, err := at.caller.decode()
+	if err == nil {
+		r, err = p.fill(c, f, r)
+	}
+	if err == nil {
+		return encodeBinary(r)
+	}
+	if at.version.Rollout != nil && c.ctx.Err() == nil && !isTemporary(err) {
+		reply := &http1.Reply{Status: oip.StatusOf(err), Body: []byte(err.Error())}
+		p.shadows.addRejected(c, at.caller, &replicaResponse{Reply: reply, version: at.version})
+	}
+	return filled, err
+}
+
+// isTemporary reports whether err is the fault of the feature store or of the load, and thus not of a model's version.
+func isTemporary(err error) bool {
+	status := oip.StatusOf(err)
+	return status == 0 || status == http.StatusServiceUnavailable || status == http.StatusTooManyRequests
+}
+
+// fill returns a copy of r with the features of f instead of the entity keys. It reads the store once per call.
+func (p *pipeline) fill(c *call, f *routing.Features, r *oip.Request) (*oip.Request, error) {
+	reserve := c.reserveForFeatures
+	if c.features.Serves(f) {
+		return c.features.Fill(f, r, reserve)
+	}
+
+	// Requests that wait for a slow store must not take the in-flight slots of other models.
+	hadSlot := c.hasSlot
+	c.leave()
+	values, err := fill.Read(c.span.NewContext(c.ctx), p.features, f, r, reserve)
+	if err == nil && hadSlot {
+		err = c.enter()
+	}
+	if err != nil {
+		return nil, err
+	}
+	c.features = values
+	return values.Fill(f, r, reserve)
 }

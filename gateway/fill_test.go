@@ -62,7 +62,7 @@ func giveFeatures(v *pb.VersionRoute, f *cluster.TaskFeatures, width int64, orde
 // returnsInputs is a worker whose outputs are its inputs.
 func returnsInputs(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
-	request, err := decodeRequest(body, bodyEncoding(r.Header.Get))
+	request, err := oip.DecodeRequestAs(body, bodyEncoding(r.Header.Get))
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return

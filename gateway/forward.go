@@ -8,10 +8,12 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/cache"
 	"github.com/rxvision/rxvision/gateway/feast"
+	"github.com/rxvision/rxvision/gateway/record"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -24,7 +26,7 @@ type pipeline struct {
 	router   *routing.Router
 	cache    *cache.Cache
 	retrier  *retrier
-	records  *recorder
+	records  *record.Recorder
 	shadows  *shadower
 	features *feast.Projects
 	timeout  time.Duration
@@ -67,7 +69,7 @@ func (p *pipeline) forward(c *call, compose composer) (*replicaResponse, error) 
 	if err := c.enter(); err != nil {
 		return nil, err
 	}
-	c.recorded = p.records.sample()
+	c.recorded = p.records.Sample()
 	defer c.releaseReplica()
 	a, sent, err := p.retrier.do(c, compose, p.fillAttempt)
 	if err != nil {
@@ -89,9 +91,28 @@ func (p *pipeline) forward(c *call, compose composer) (*replicaResponse, error) 
 	if err != nil {
 		return nil, err
 	}
-	p.records.add(c, sent.encodedRequest, a)
+	if c.recorded {
+		p.records.Add(recordOf(c, sent.encodedRequest, a))
+	}
 	p.shadows.add(c, sent.caller, a)
 	return a, nil
+}
+
+func recordOf(c *call, sent encodedRequest, a *replicaResponse) record.Record {
+	rec := record.Record{
+		Time: c.startedAt, Model: c.model, Version: a.version.Number, Alloc: a.replica.Alloc, Status: a.Status,
+		Took:     time.Since(c.startedAt),
+		Request:  record.Body{Parts: sent.body, Encoding: sent.encoding()},
+		Response: record.Body{Parts: [][]byte{a.Body}, Encoding: bodyEncoding(a.Header)},
+	}
+	if c.filledFor != nil {
+		rec.Features = c.features.Record(c.filledFor)
+	}
+	if sent.relay != nil {
+		path, _, _ := strings.Cut(sent.relay.path, "?")
+		rec.Route = sent.relay.method + " " + path
+	}
+	return rec
 }
 
 // relay serves a request whose body names the model, using the response cache if the model enables it.
@@ -223,7 +244,7 @@ func (e encodedRequest) decode() (*oip.Request, error) {
 	if len(e.body) > 1 {
 		body = slices.Concat(e.body...)
 	}
-	r, err := decodeRequest(body, encoding)
+	r, err := oip.DecodeRequestAs(body, encoding)
 	if err == nil && encoding == oip.ContentProtobuf {
 		r = withBinaryOutputs(r)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/gateway/cache"
+	"github.com/rxvision/rxvision/gateway/record"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/lru"
@@ -40,7 +41,7 @@ type Gateway struct {
 
 	// Observation.
 	access        *accessLog
-	records       *recorder
+	records       *record.Recorder
 	shadows       *shadower
 	reporter      *reporter
 	unknownModels *counts // requests that name no known model
@@ -76,7 +77,11 @@ func New(cfg Config) (*Gateway, error) {
 			all: lru.New[string, *clientUsage](maxClients),
 		}},
 	}
-	if g.records, err = newRecorder(cfg); err != nil {
+	g.records, err = record.New(record.Config{
+		To: cfg.RecordTo, Credentials: cfg.RecordCredentials, Share: cfg.RecordShare, Gateway: cfg.Name,
+		WatchSkew: cfg.Features != nil, Logger: cfg.Logger,
+	})
+	if err != nil {
 		return nil, err
 	}
 	if cfg.Cache == nil {

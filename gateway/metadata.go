@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/gateway/fill"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -109,7 +110,7 @@ func (g *Gateway) askAnyReplica(c *call, suffix string) (text json.RawMessage, e
 		for _, h := range hosts[:min(len(hosts), maxAttempts)] {
 			err = g.queryReplica(c.ctx, h.Replica, h.Path+suffix, &text)
 			if err == nil && h.Features != nil && suffix != "" {
-				return configWithKeys(h.Features, text)
+				return fill.ConfigWithKeys(h.Features, text)
 			}
 			if status := oip.StatusOf(err); status != http.StatusBadGateway && status != http.StatusServiceUnavailable {
 				return text, err

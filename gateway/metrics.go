@@ -142,7 +142,7 @@ func (g *Gateway) Describe(out chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector.
 func (g *Gateway) Collect(out chan<- prometheus.Metric) {
 	g.unknownModels.collect("", out)
-	g.records.collectSkew(out)
+	g.records.CollectSkew(out)
 	for name, m := range g.router.Table().Models {
 		countsOf(m).collect(name, out)
 		m.CanaryMetrics.Collect(name, out)
@@ -174,7 +174,7 @@ func (g *Gateway) describe() {
 		count(metric.GatewayRetries, g.retrier.retries.Load),
 		count(metric.GatewayHedges, g.retrier.hedges.Load),
 		count(metric.GatewayCacheFailures, g.cache.Failures),
-		count(metric.GatewayRecordsLost, g.records.lost.Load),
+		count(metric.GatewayRecordsLost, g.records.Lost),
 		count(metric.GatewayLogLinesLost, g.access.lost.Load),
 	}
 	if g.cfg.Features != nil {

@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"github.com/rxvision/rxvision/gateway/fill"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/transport/http1"
@@ -18,7 +19,7 @@ func (g *Gateway) photo(x *http1.Exchange, c *call) (answer, error) {
 	}
 	if versions, missing := g.router.Table().Candidates(c.model, c.ref, c.rollout); missing == nil {
 		if f := routing.Preferred(versions).Features; f != nil {
-			keys, err := queryKeys(f, x.Query())
+			keys, err := fill.QueryKeys(f, x.Query())
 			if err != nil {
 				return nil, err
 			}

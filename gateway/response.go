@@ -65,16 +65,8 @@ func bodyEncoding(header func(name string) string) string {
 }
 
 // decodeResponse parses the body of a replica's response.
-func decodeResponse(body []byte, encoding string) (r *oip.Response, err error) {
-	if encoding == oip.ContentProtobuf {
-		r, err = oip.DecodeMessage(body)
-	} else {
-		var n int
-		if n, err = oip.ParseHeaderLength(encoding); err != nil {
-			return nil, err
-		}
-		r, err = oip.DecodeResponse(body, n)
-	}
+func decodeResponse(body []byte, encoding string) (*oip.Response, error) {
+	r, err := oip.DecodeResponseAs(body, encoding)
 	if err != nil {
 		return nil, oip.Errorf(502, "cannot decode the replica's response: %v", err)
 	}

@@ -30,7 +30,7 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	background.Go(func() { g.reporter.run(backgroundCtx) })
 	background.Go(func() { g.outliers.Run(backgroundCtx, g.router) })
 	background.Go(func() { g.access.run(backgroundCtx) })
-	background.Go(func() { g.records.run(backgroundCtx) })
+	background.Go(func() { g.records.Run(backgroundCtx) })
 	background.Go(func() { g.cfg.Features.Run(backgroundCtx) })
 	for range shadowWorkers {
 		background.Go(func() { g.shadows.run(backgroundCtx) })

@@ -10,6 +10,7 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/gateway/feast"
+	"github.com/rxvision/rxvision/gateway/fill"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -45,9 +46,9 @@ type shadowRequest struct {
 	incumbent        *routing.Version // set if a canary rejected the request
 	request          encodedRequest
 	response         []byte
-	bytes            int64          // that it counts against maxShadowBytes
-	responseEncoding string         // see bodyEncoding
-	features         *featureValues // what the original request read, or nil
+	bytes            int64        // that it counts against maxShadowBytes
+	responseEncoding string       // see bodyEncoding
+	features         *fill.Values // what the original request read, or nil
 	ids              tracing.IDs
 }
 
@@ -94,7 +95,7 @@ func (s *shadower) addRejected(c *call, request encodedRequest, a *replicaRespon
 
 // enqueue copies a request and its response into r and queues r. It returns false if the queue is full.
 func (s *shadower) enqueue(r *shadowRequest, c *call, request encodedRequest, a *replicaResponse) bool {
-	size := a.sizeWith(request.body) + c.features.size()
+	size := a.sizeWith(request.body) + c.features.Size()
 	if s.bytes.Add(size) > maxShadowBytes {
 		s.bytes.Add(-size)
 		return false
@@ -159,11 +160,11 @@ func (s *shadower) send(
 		}
 		values := r.features
 		decoded, err := request.decode()
-		if err == nil && !values.serves(f) {
-			values, err = readFeatures(ctx, s.projects, f, decoded, reserve)
+		if err == nil && !values.Serves(f) {
+			values, err = fill.Read(ctx, s.projects, f, decoded, reserve)
 		}
 		if err == nil {
-			decoded, err = values.fill(f, decoded, reserve)
+			decoded, err = values.Fill(f, decoded, reserve)
 		}
 		if err == nil {
 			request, err = encodeBinary(decoded)

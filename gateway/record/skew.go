@@ -1,4 +1,4 @@
-package gateway
+package record
 
 import (
 	"context"
@@ -33,7 +33,7 @@ type skewReport struct {
 }
 
 // watchSkew reloads the skew reports until ctx is done. It keeps the last ones if the bucket fails.
-func (r *recorder) watchSkew(ctx context.Context) {
+func (r *Recorder) watchSkew(ctx context.Context) {
 	for failing := false; ; {
 		reports, err := readSkew(ctx, r.bucket)
 		if err == nil {
@@ -73,8 +73,8 @@ func readSkew(ctx context.Context, bucket *cloud.Bucket) (map[string]skewReport,
 	return reports, nil
 }
 
-// collectSkew sends the metrics of the newest skew reports.
-func (r *recorder) collectSkew(ch chan<- prometheus.Metric) {
+// CollectSkew sends the metrics of the newest skew reports.
+func (r *Recorder) CollectSkew(ch chan<- prometheus.Metric) {
 	reports := r.skew.Load()
 	if reports == nil {
 		return

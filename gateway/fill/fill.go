@@ -1,4 +1,5 @@
-package gateway
+// Package fill replaces the entity keys in a request with the features that a model takes.
+package fill
 
 import (
 	"context"
@@ -17,12 +18,11 @@ import (
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
-	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
-// featureValues holds the features of one request's entities. Retries, the cache key, the record and copies for
+// Values holds the features of one request's entities. Retries, the cache key, the record and copies for
 // canaries all use the same values. It is immutable, and does not alias the request.
-type featureValues struct {
+type Values struct {
 	job      *cluster.TaskFeatures // what the values were read for
 	plan     *feast.Plan
 	entities map[string][]any // by key
@@ -30,76 +30,28 @@ type featureValues struct {
 	bytes    int64 // the memory that reading took
 }
 
-// size returns the memory of v, which may be nil, in bytes.
-func (v *featureValues) size() int64 {
+// Size returns the memory of v, which may be nil, in bytes.
+func (v *Values) Size() int64 {
 	if v == nil {
 		return 0
 	}
 	return v.bytes
 }
 
-// serves reports whether v, which may be nil, was read from the service of f, with the same keys and features.
-func (v *featureValues) serves(f *routing.Features) bool {
+// Serves reports whether v, which may be nil, was read from the service of f, with the same keys and features.
+func (v *Values) Serves(f *routing.Features) bool {
 	if v == nil || v.job.Project != f.Project || v.job.Service != f.Service {
 		return false
 	}
 	return slices.Equal(v.job.Keys, f.Keys) && slices.Equal(v.job.Features, f.Features)
 }
 
-// fillAttempt returns an attempt's request with the features that its replica takes, if any, instead of entity keys.
-func (p *pipeline) fillAttempt(c *call, at attempt) (filled encodedRequest, err error) {
-	f := at.version.FeaturesOf(at.replica)
-	if c.filledFor = f; f == nil || c.relayed() {
-		c.filledFor = nil
-		return at.caller, nil
-	}
-	r, err := at.caller.decode()
-	if err == nil {
-		r, err = p.fill(c, f, r)
-	}
-	if err == nil {
-		return encodeBinary(r)
-	}
-	if at.version.Rollout != nil && c.ctx.Err() == nil && !isTemporary(err) {
-		reply := &http1.Reply{Status: oip.StatusOf(err), Body: []byte(err.Error())}
-		p.shadows.addRejected(c, at.caller, &replicaResponse{Reply: reply, version: at.version})
-	}
-	return filled, err
-}
-
-// isTemporary reports whether err is the fault of the feature store or of the load, and thus not of a model's version.
-func isTemporary(err error) bool {
-	status := oip.StatusOf(err)
-	return status == 0 || status == http.StatusServiceUnavailable || status == http.StatusTooManyRequests
-}
-
-// fill returns a copy of r with the features of f instead of the entity keys. It reads the store once per call.
-func (p *pipeline) fill(c *call, f *routing.Features, r *oip.Request) (*oip.Request, error) {
-	reserve := c.reserveForFeatures
-	if c.features.serves(f) {
-		return c.features.fill(f, r, reserve)
-	}
-
-	// Requests that wait for a slow store must not take the in-flight slots of other models.
-	hadSlot := c.hasSlot
-	c.leave()
-	values, err := readFeatures(c.span.NewContext(c.ctx), p.features, f, r, reserve)
-	if err == nil && hadSlot {
-		err = c.enter()
-	}
-	if err != nil {
-		return nil, err
-	}
-	c.features = values
-	return values.fill(f, r, reserve)
-}
-
-// readFeatures reads the features of the entities that r names. It ignores what the service has gained since the job
+// Read reads the features of the entities that r names. It ignores what the service has gained since the job
 // was submitted: that may need other keys, or fail to be read.
-func readFeatures(
+func Read(
 	ctx context.Context, projects *feast.Projects, f *routing.Features, r *oip.Request, reserve func(int64) error,
-) (*featureValues, error) {
-	v := &featureValues{job: f.TaskFeatures, entities: map[string][]any{}}
+) (*Values, error) {
+	v := &Values{job: f.TaskFeatures, entities: map[string][]any{}}
 	err := checkRequestInputs(f, r)
 	if err != nil {
 		return nil, err
@@ -212,8 +164,8 @@ func keyValues(key cluster.FeatureField, t *oip.Tensor) ([]any, error) {
 	return values, nil
 }
 
-// queryKeys returns the entity keys of an image request, which are in its query string.
-func queryKeys(f *routing.Features, rawQuery string) (keys []oip.Tensor, err error) {
+// QueryKeys returns the entity keys of an image request, which are in its query string.
+func QueryKeys(f *routing.Features, rawQuery string) (keys []oip.Tensor, err error) {
 	query, _ := url.ParseQuery(rawQuery) // vision.NewRequest reports errors
 	for _, key := range f.Keys {
 		texts := query[key.Name]
@@ -231,7 +183,7 @@ func queryKeys(f *routing.Features, rawQuery string) (keys []oip.Tensor, err err
 }
 
 // column returns the values of a feature. It fails if the feature has changed since the job was submitted.
-func (v *featureValues) column(want cluster.FeatureField) ([]feast.Value, error) {
+func (v *Values) column(want cluster.FeatureField) ([]feast.Value, error) {
 	alias, name, _ := strings.Cut(want.Name, ":")
 	for i := range v.plan.Features {
 		f := &v.plan.Features[i]
@@ -244,8 +196,8 @@ func (v *featureValues) column(want cluster.FeatureField) ([]feast.Value, error)
 		"of type %s: restore it, or run the model's job again", v.job.Service, want.Name, want.Type)
 }
 
-// fill returns a copy of r with the features of f instead of the entity keys.
-func (v *featureValues) fill(f *routing.Features, r *oip.Request, reserve func(int64) error) (*oip.Request, error) {
+// Fill returns a copy of r with the features of f instead of the entity keys.
+func (v *Values) Fill(f *routing.Features, r *oip.Request, reserve func(int64) error) (*oip.Request, error) {
 	if err := checkRequestInputs(f, r); err != nil {
 		return nil, err
 	}
@@ -264,7 +216,7 @@ func (v *featureValues) fill(f *routing.Features, r *oip.Request, reserve func(i
 }
 
 // tensor builds one input. Its shape is [rows] or [rows, columns], like the model's.
-func (v *featureValues) tensor(
+func (v *Values) tensor(
 	f *routing.Features, in cluster.FilledInput, reserve func(int64) error,
 ) (oip.Tensor, error) {
 	t := oip.Tensor{Name: in.Name, Datatype: oip.Datatype(in.Datatype), Shape: []int64{int64(v.result.Rows)}}
@@ -310,7 +262,7 @@ func (v *featureValues) tensor(
 	return t, nil
 }
 
-func (v *featureValues) describeRow(f *routing.Features, row int) string {
+func (v *Values) describeRow(f *routing.Features, row int) string {
 	text := "row " + strconv.Itoa(row)
 	for _, key := range f.Keys {
 		text += fmt.Sprintf(", %s %q", key.Name, errtext.Clip(fmt.Sprintf("%v", v.entities[key.Name][row])))
@@ -380,7 +332,7 @@ func appendInt(data []byte, datatype oip.Datatype, n int64) []byte {
 
 // record encodes the values that filled the inputs of f, for a recorded request. A missing value is null, whatever the
 // model got instead. Features have Feast's full names.
-func (v *featureValues) record(f *routing.Features) json.RawMessage {
+func (v *Values) Record(f *routing.Features) json.RawMessage {
 	values := map[string]json.RawMessage{}
 	for _, in := range f.Filled {
 		for _, feature := range in.Features {
@@ -399,8 +351,8 @@ func (v *featureValues) record(f *routing.Features) json.RawMessage {
 	return text
 }
 
-// configWithKeys returns a model's configuration with the inputs that callers send.
-func configWithKeys(f *routing.Features, text json.RawMessage) (json.RawMessage, error) {
+// ConfigWithKeys returns a model's configuration with the inputs that callers send.
+func ConfigWithKeys(f *routing.Features, text json.RawMessage) (json.RawMessage, error) {
 	var config map[string]json.RawMessage
 	var own struct {
 		MaxBatchSize int              `json:"max_batch_size"`
