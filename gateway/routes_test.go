@@ -159,7 +159,7 @@ func TestSettingsOnAllRoutes(t *testing.T) {
 			t.want(504, oip.HeaderTimeout, "20m")
 		}},
 		"the gateway's timeout": {nil, func(t *trial) {
-			t.start(routesFor(nil, t.replica(hangs)), func(c *Config) { c.Timeout = 300 * time.Millisecond })
+			t.start(routesFor(nil, t.replica(hangs)), func(c *Config) { c.Timeout = 100 * time.Millisecond })
 			t.want(504)
 		}},
 		"retry": {nil, func(t *trial) {
