@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"image"
-	"image/png"
 	"io"
 	"log/slog"
 	"net"
@@ -449,49 +447,6 @@ func TestImagesPassThrough(t *testing.T) {
 			t.Errorf("got %d %s, want %s", code, body, want)
 		}
 	}
-}
-
-// TestImagesForOldWorkers uses a worker that takes only tensors, as one that has outlived an upgrade does.
-func TestImagesForOldWorkers(t *testing.T) {
-	r := startRegion(t)
-	g, srv := startGateway(t, r, nil)
-	addr, _ := fakeWorker(t, func(w http.ResponseWriter, r *http.Request) {
-		body, _ := io.ReadAll(r.Body)
-		if bytes.Contains(body, []byte(vision.ImageInput)) {
-			http.Error(w, `{"error":"unknown input \"rxvision.image\", the model has \"x\""}`, 400)
-			return
-		}
-		r.Body = io.NopCloser(bytes.NewReader(body))
-		brightness(w, r)
-	})
-	settings := map[string]string{
-		vision.KeyLabels: `["dark","bright"]`, vision.KeyPreprocess: `{"width":2,"height":2,"channels":1}`,
-	}
-	r.send(routesFor(settings, addr))
-	awaitRoutes(t, g, ready(1))
-	classify := func(shade byte) (int, string) {
-		var file bytes.Buffer
-		_ = png.Encode(&file, &image.Gray{Pix: bytes.Repeat([]byte{shade}, 16), Stride: 4, Rect: image.Rect(0, 0, 4, 4)})
-		code, body, _ := post(t, srv.URL+"/v1/models/m/classify?top_k=1", file.Bytes())
-		return code, body
-	}
-	for shade, label := range map[byte]string{10: "dark", 200: "bright"} {
-		if code, body := classify(shade); code != 200 || !strings.Contains(body, `[{"label":"`+label) {
-			t.Errorf("shade %d: got %d %s, want %s", shade, code, body, label)
-		}
-	}
-
-	other, _ := fakeWorker(t, func(w http.ResponseWriter, r *http.Request) {
-		if body, _ := io.ReadAll(r.Body); bytes.Contains(body, []byte(vision.ImageInput)) {
-			w.WriteHeader(400)
-		}
-		fmt.Fprint(w, `{"model_name":"m","outputs":[],"error":"unknown input \"rxvision.image\""}`)
-	})
-	r.send(routesFor(settings, other))
-	rxtest.Await(t, "an error for a response without outputs", func() bool {
-		_, body := classify(1)
-		return strings.Contains(body, `cannot interpret the model's response: output \"y\"`)
-	})
 }
 
 func TestStartsFromSavedRoutesWithAllServersDown(t *testing.T) {

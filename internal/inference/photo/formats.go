@@ -8,14 +8,11 @@ import (
 	"image"
 	"image/color"
 	"image/gif"
-	"image/jpeg"
-	"image/png"
 	"io"
 	"net/http"
 	"slices"
 
 	"golang.org/x/image/bmp"
-	"golang.org/x/image/webp"
 
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -77,7 +74,6 @@ type header struct {
 	size   image.Point // as stored
 	shrink int         // the decoder divides the size by this, rounding down
 	turn   orientation
-	goOnly bool // the pixels must not reach C code
 }
 
 func (h header) decoded() image.Point { return h.size.Div(h.shrink) }
@@ -297,49 +293,6 @@ func (f *format) decodeInGo(file []byte, h *header, p *vision.Preprocess, maxPix
 		}
 	}
 	return out, nil
-}
-
-// goDecoders holds Go's decoders for the formats that gateways of version 0.1 accepted.
-var goDecoders = map[string]struct {
-	config func(io.Reader) (image.Config, error)
-	decode func(io.Reader) (image.Image, error)
-}{
-	"JPEG": {jpeg.DecodeConfig, jpeg.Decode},
-	"PNG":  {png.DecodeConfig, png.Decode},
-	"WebP": {webp.DecodeConfig, webp.Decode},
-}
-
-// DecodeInGo is like Decoders.Decode, but runs in this process and calls no C code. It is slow, its pixels can differ
-// from Pillow's, and it refuses some valid files. It exists only for workers that cannot decode images themselves.
-// Before it allocates memory, it passes an upper bound in bytes to reserve.
-func DecodeInGo(file []byte, p *vision.Preprocess, reserve func(bytes int64) error) (Image, error) {
-	const maxPixels, bytesPerPixel = 25_000_000, 16 // a progressive JPEG needs the most
-	known, err := formatOf(file)
-	if err != nil {
-		return Image{}, err
-	}
-	f := *known
-	h := header{shrink: 1, turn: upright, goOnly: true}
-	d, ok := goDecoders[f.name]
-	if !ok {
-		return Image{}, f.invalid(errors.New("restart the model's job to use this format"))
-	}
-	f.config = d.config
-	f.decode = func(file []byte) (image.Image, error) { return d.decode(bytes.NewReader(file)) }
-	h.turn = f.metadata(file).orientation()
-	if config, err := f.config(bytes.NewReader(file)); err == nil { // decodeInGo reports errors
-		if size := image.Pt(config.Width, config.Height); checkSize(size, maxPixels) == nil {
-			need := bytesPerPixel*size.X*size.Y + 2*TensorBytes(p, p.Place(size).Tensor)
-			if err := reserve(int64(need)); err != nil {
-				return Image{}, err
-			}
-		}
-	}
-	out, err := f.decodeInGo(file, &h, p, maxPixels)
-	if err != nil {
-		return Image{}, err
-	}
-	return Image{Pixels: out.finish(), Size: p.Place(h.upright()).Tensor, Original: h.upright()}, nil
 }
 
 // decodeGIF returns the first frame on its canvas. Decoders replace the transparent color by black, but Pillow keeps

@@ -70,7 +70,6 @@ type pass struct {
 	taps    int
 	stride  int     // taps, rounded up to an even number
 	weights []int32 // stride for each output
-	goOnly  bool    // never call C
 }
 
 // line describes one direction of a resize.
@@ -172,10 +171,7 @@ func toByte(sum int32) byte { return byte(max(0, min((sum+1<<(precision-1))>>pre
 // horizontal resamples rows of RGB pixels from src to dst. Both hold exactly that many rows.
 func (p *pass) horizontal(dst, src []byte, rows int) {
 	n := len(p.first)
-	done := 0
-	if !p.goOnly {
-		done = p.horizontalSIMD(dst, src, rows)
-	}
+	done := p.horizontalSIMD(dst, src, rows)
 	for y := range rows {
 		in := src[y*len(src)/rows:]
 		out := dst[y*3*n:]
@@ -197,10 +193,7 @@ func (p *pass) horizontal(dst, src []byte, rows int) {
 func (p *pass) vertical(dst, ring []byte, i int) {
 	weights := p.weights[i*p.stride:][:p.taps]
 	start := int(p.first[i]) * len(dst) % len(ring)
-	done := 0
-	if !p.goOnly {
-		done = verticalSIMD(dst, ring, start, weights)
-	}
+	done := verticalSIMD(dst, ring, start, weights)
 	for x := done; x < len(dst); x++ {
 		sum := int32(0)
 		at := start + x
@@ -249,7 +242,6 @@ func newResampler(p *vision.Preprocess, h header) *resampler {
 		r.x, r.y = windows(r.columns, x.size), windows(r.rows, y.size)
 	} else {
 		r.x, r.y = x.pass(p), y.pass(p)
-		r.x.goOnly, r.y.goOnly = h.goOnly, h.goOnly
 	}
 
 	r.rowBytes = 3 * len(r.x.first)
