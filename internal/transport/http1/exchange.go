@@ -38,7 +38,8 @@ type Exchange struct {
 	unread    int64 // remaining body bytes
 	fields    []Field
 	responded bool
-	last      bool // close the connection after this exchange
+	last      bool      // close the connection after this exchange
+	informed  time.Time // when Processing last sent a response
 }
 
 // Context returns a context that is canceled when the client disconnects, the request times out or shutdown is forced.
@@ -160,6 +161,41 @@ func (x *Exchange) SetHeader(name, value string) {
 
 // Close makes the server send "Connection: close" and close the connection after the response.
 func (x *Exchange) Close() { x.last = true }
+
+// Extend restarts [Server.RequestTimeout], for a request that has made progress.
+func (x *Exchange) Extend() {
+	if x.r == nil {
+		x.conn.extended.Store(int64(time.Since(x.conn.server.startedAt)))
+	} else if extend, ok := x.r.Context().Value(extendKey{}).(func()); ok {
+		extend()
+	}
+}
+
+// processingEvery is the shortest time between two interim responses.
+const processingEvery = 500 * time.Millisecond
+
+// Processing sends the interim response 102, unless it has sent one in the last half second. Call it only if the client
+// has asked for that: some take any response for the final one. If the client is gone, the context reports it.
+func (x *Exchange) Processing() {
+	now := time.Now()
+	if x.responded || now.Sub(x.informed) < processingEvery {
+		return
+	}
+	x.informed = now
+
+	if x.r != nil {
+		if x.r.ProtoAtLeast(1, 1) {
+			x.w.WriteHeader(http.StatusProcessing)
+		}
+		return
+	}
+	c := x.conn
+	c.out = append(c.out[:0], "HTTP/1.1 102 Processing\r\n\r\n"...)
+	c.writeWithin(now, c.server.WriteTimeout)
+	if c.send(nil) != nil {
+		c.stop(c.running.Load(), ErrClientGone)
+	}
+}
 
 // Respond writes a response whose body is the concatenation of parts, in a single system call if possible. It may be
 // called only once. The status must be at least 200, and a response with status 204 or 304 must have no body. An error

@@ -93,6 +93,9 @@ func (h *handover) Close() error {
 // Addr returns a placeholder for log messages.
 func (h *handover) Addr() net.Addr { return &net.UnixAddr{Name: "http1", Net: "unix"} }
 
+// extendKey is the context key of the function that implements Exchange.Extend for a request that net/http serves.
+type extendKey struct{}
+
 // serveFallback calls s.Fallback with the server's timeouts applied.
 func (s *Server) serveFallback(w http.ResponseWriter, r *http.Request) {
 	if s.Fallback == nil {
@@ -100,9 +103,16 @@ func (s *Server) serveFallback(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if s.RequestTimeout > 0 && (s.Streams == nil || !s.Streams(r.URL.Path)) {
-		ctx, cancel := context.WithTimeoutCause(r.Context(), s.RequestTimeout, ErrRequestTimeout)
-		defer cancel()
-		r = r.WithContext(ctx)
+		ctx, cancel := context.WithCancelCause(r.Context())
+		defer cancel(nil)
+		timeout := time.AfterFunc(s.RequestTimeout, func() { cancel(ErrRequestTimeout) })
+		defer timeout.Stop()
+		r = r.WithContext(context.WithValue(ctx, extendKey{}, func() {
+			timeout.Reset(s.RequestTimeout)
+			if limit := s.fallback.WriteTimeout; limit > 0 {
+				_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(limit)) // if this fails, so does the write
+			}
+		}))
 	}
 	if s.BodyTimeout > 0 && r.Body != http.NoBody {
 		control := http.NewResponseController(w)

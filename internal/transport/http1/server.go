@@ -34,7 +34,7 @@ type Server struct {
 
 	HeaderTimeout  time.Duration // for reading a head, and for the TLS handshake
 	BodyTimeout    time.Duration // for reading a body, measured from the first blocking read
-	RequestTimeout time.Duration // until a request's context is canceled
+	RequestTimeout time.Duration // until a request's context is canceled; see Exchange.Extend
 	WriteTimeout   time.Duration // for writing a response
 	IdleTimeout    time.Duration // between requests on a connection
 	MaxHeader      int           // maximum head size in bytes; 0 means 64 KiB
@@ -299,11 +299,12 @@ type conn struct {
 	last    *head
 	x       Exchange
 
-	running atomic.Int64
-	watched atomic.Bool
-	ctx     atomic.Pointer[cancelCtx]
-	seen    int64 // when an exchange was last seen running; owned by the watchdog
-	polled  int64 // when the socket was last polled; owned by the watchdog
+	running  atomic.Int64
+	extended atomic.Int64 // when Exchange.Extend was last called, in the unit of running
+	watched  atomic.Bool
+	ctx      atomic.Pointer[cancelCtx]
+	seen     int64 // when an exchange was last seen running; owned by the watchdog
+	polled   int64 // when the socket was last polled; owned by the watchdog
 }
 
 // cancelCtx is a context and its cancel function.
@@ -617,7 +618,7 @@ func (c *conn) check(now int64) bool {
 	}
 	c.seen = now
 	age := now - startedAt
-	if limit := int64(c.server.RequestTimeout); limit > 0 && age > limit {
+	if limit := int64(c.server.RequestTimeout); limit > 0 && min(age, now-c.extended.Load()) > limit {
 		c.stop(startedAt, ErrRequestTimeout)
 		return false
 	}
