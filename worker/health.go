@@ -56,7 +56,7 @@ func (h *health) blame(ctx context.Context, inputs []oip.Tensor, err error) erro
 		shapes = append(shapes, fmt.Sprintf("%q of shape %v", t.Name, t.Shape))
 	}
 	return oip.Errorf(http.StatusBadRequest, oip.RejectedInput+"%s: check the sizes and values: %s",
-		strings.Join(shapes, " and "), rejected.Message)
+		strings.Join(shapes, " and "), rejected.Message).WithCode(oip.CodeRejectedInput)
 }
 
 // observe records the outcome of a run.

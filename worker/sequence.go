@@ -364,7 +364,7 @@ func (s *sequences) enter(ctx context.Context, p *sequencePos) (*sequence, error
 			return nil, oip.Errorf(http.StatusBadRequest,
 				oip.UnknownSequence+"%q here: the first request must set sequence_start; the sequence may have ended, "+
 					"been idle for longer than %v (max_sequence_idle_microseconds), or started on another replica",
-				errtext.Clip(p.id), s.idle)
+				errtext.Clip(p.id), s.idle).WithCode(oip.CodeUnknownSequence)
 		case len(s.open) >= maxSequences:
 			s.mu.Unlock()
 			return nil, oip.Errorf(http.StatusTooManyRequests,

@@ -190,7 +190,7 @@ func responseError(resp *http.Response, body []byte) error {
 			e.Error += ": " + errtext.ClipTo(text, 512)
 		}
 	}
-	return &Error{Status: resp.StatusCode, Message: e.Error}
+	return &Error{Status: resp.StatusCode, Message: e.Error, Code: e.Code}
 }
 
 // StatusOf returns the HTTP status of the *Error in err's chain, or 0 if there is none.
@@ -200,4 +200,12 @@ func StatusOf(err error) int {
 		return e.Status
 	}
 	return 0
+}
+
+// CodeOf returns the code of the *Error in err's chain, or "" if there is none.
+func CodeOf(err error) string {
+	if e, ok := errors.AsType[*Error](err); ok {
+		return e.Code
+	}
+	return ""
 }

@@ -54,14 +54,36 @@ func TokenOf(header func(name string) string) string {
 // HeaderQueueTime is the HTTP header in which a worker reports how long a request was queued, in microseconds.
 const HeaderQueueTime = "Rxvision-Queue-Time-Us"
 
+// HeaderModelVersion is the header in which a worker names the version of the model that has answered.
+const HeaderModelVersion = "Rx-Model-Version"
+
+// HeaderProgress is the HTTP header with which a client asks for the interim response 102 whenever a part of a long
+// request has finished. Its value is 1.
+const HeaderProgress = "Rx-Progress"
+
+// Values of Error.Code.
+const (
+	// CodeUnknownSequence means that a request continues a sequence that the worker does not hold.
+	CodeUnknownSequence = "unknown_sequence"
+	// CodeRejectedInput means that a request fits a model's signature, but one of the model's operators fails on it.
+	CodeRejectedInput = "rejected_input"
+)
+
 // Error is an HTTP status with a one-sentence message. It represents either a server's {"error": …} response or a
 // decoding failure, which has status 400.
 type Error struct {
 	Status  int
 	Message string
+	Code    string // set if programs need to tell this error from others with its status
 }
 
 func (e *Error) Error() string { return e.Message }
+
+// WithCode sets e.Code and returns e.
+func (e *Error) WithCode(code string) *Error {
+	e.Code = code
+	return e
+}
 
 // Errorf returns an Error with the given status and a formatted message.
 func Errorf(status int, format string, args ...any) *Error {
@@ -111,12 +133,10 @@ const (
 	paramSequenceEnd   = "sequence_end"
 )
 
-// UnknownSequence starts the error message for a request that continues a sequence the worker does not hold. Gateways
-// recognize it and try another replica.
+// UnknownSequence starts the message of an error with CodeUnknownSequence. Older gateways look for this text.
 const UnknownSequence = "no sequence "
 
-// RejectedInput is part of the error message for a request that fits a model's signature, but on which one of the
-// model's operators fails. Gateways recognize it.
+// RejectedInput is part of the message of an error with CodeRejectedInput. Older gateways look for this text.
 const RejectedInput = "the model cannot process "
 
 // Priority returns the request's priority level. 1 is the highest, and 0 selects the model's default.
@@ -275,6 +295,7 @@ var AliveResponse = map[string]string{"status": "alive"}
 // ErrorResponse is the body of every error response.
 type ErrorResponse struct {
 	Error string `json:"error"`
+	Code  string `json:"code,omitempty"` // see Error.Code
 }
 
 // ModelStatistics holds the statistics of one model version since it was loaded.
