@@ -195,8 +195,8 @@ test-models: build ort python #: export five pretrained models and compare their
 	@$(call go_test,long/models,-run '^Test(PretrainedModels|.*Equal(Pillows|TheLibraries))$$' ./internal/inference/photo ./test/e2e)
 
 .PHONY: test-embeddings
-test-embeddings: build ort python #: compare token IDs and text embeddings with tokenizers and sentence-transformers; downloads 8 GB
-	@for what in tokens models; do out/tools/python/bin/python -B tools/embeddings/reference.py $$what out/embeddings/$$what || exit; done
+test-embeddings: build ort python #: compare token IDs, embeddings, reranking and text classes with the real libraries; downloads 8 GB
+	@for what in tokens classes models tasks; do out/tools/python/bin/python -B tools/embeddings/reference.py $$what out/embeddings/$$what || exit; done
 	@$(call go_test,long/embeddings,-run '^TestPublished' ./internal/inference/tokenizer ./worker)
 
 .PHONY: test-training

@@ -82,13 +82,6 @@ func TestRequestErrors(t *testing.T) {
 		},
 		{path: classify + "?top_k=0", status: 400, want: `top_k is "0"; want a positive integer`},
 		{
-			path: classify, body: "x", status: 422,
-			worker: func(w http.ResponseWriter, _ *http.Request) {
-				http.Error(w, `{"error":"unknown input \"rxvision.image\", the model has \"x\""}`, 400)
-			},
-			want: `model "m" has no usable image settings, and an older version of rxvision serves it: restart its job`,
-		},
-		{
 			path: classify, body: "x", worker: responds("x"), status: 502,
 			want: `cannot decode the replica's response: expected an inference response (a JSON object), got "x" at byte 0`,
 		},

@@ -28,7 +28,6 @@ import (
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/vision"
-	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -110,6 +110,7 @@ type call struct {
 	ctx        context.Context
 	arrived    time.Time
 	started    time.Time
+	deadline   time.Time // of ctx, if the call has had to wait
 	level      int
 	unbatched  bool // cannot be batched
 	next, prev *call
@@ -187,14 +188,17 @@ type batcher struct {
 	calls    sync.Pool              // pool of *call
 	disabled atomic.Pointer[string] // why batching is disabled; nil if it is enabled
 	health   health
+	// The requests that are accepted for this batcher. They include those that are still being prepared.
+	requests, texts backlog
 
 	mu      sync.Mutex
-	waiting []queue     // one queue per priority level
-	delayed []queue     // calls that exceeded their timeout, by priority level
-	running int         // runs in progress
-	inRuns  int         // calls in those runs
-	last    int64       // rows in the previous batch
-	timer   *time.Timer // fires when the batching delay expires
+	waiting []queue          // one queue per priority level
+	delayed []queue          // calls that exceeded their timeout, by priority level
+	running int              // runs in progress
+	inRuns  int              // calls in those runs
+	last    int64            // rows in the previous batch
+	took    [2]time.Duration // of the last two successful runs
+	timer   *time.Timer      // fires when the batching delay expires
 	sent    chan struct{}
 }
 
@@ -203,6 +207,8 @@ func newBatcher(r runner, p policy, t *tuner, s *statistics, log *slog.Logger) *
 		runner: r, policy: p, tuner: t, stats: s, log: log, waiting: make([]queue, len(p.levels)),
 		delayed: make([]queue, len(p.levels)),
 	}
+	b.requests.instances = p.instances
+	b.texts.instances = p.instances
 	b.calls.New = func() any { return &call{wake: make(chan *batch, 1)} }
 	b.timer = time.AfterFunc(time.Hour, func() {
 		b.mu.Lock()
@@ -249,6 +255,9 @@ func (b *batcher) infer(ctx context.Context, j job) (a reply, t timings, err err
 			errQueueFull, b.policy.levels[c.level].size,
 			"max_queue_size in the model's configuration (if unset, --max-queue of rxvision serve)")
 	}
+	if c.in != nil {
+		c.deadline, _ = ctx.Deadline()
+	}
 	b.mu.Unlock()
 	if own == nil {
 		own, err = b.wait(c)
@@ -268,8 +277,8 @@ func (b *batcher) infer(ctx context.Context, j job) (a reply, t timings, err err
 }
 
 // wait blocks while c is queued or while another call runs c's batch. There are three outcomes. If c becomes the leader
-// of a batch, wait returns the batch for c to run. If another leader has run c, wait returns nil. If c is canceled or
-// times out in the queue, wait returns an error.
+// of a batch, wait returns the batch for c to run. If another leader has run c, or form has refused it, wait returns
+// nil. If c is canceled or times out in the queue, wait returns an error.
 func (b *batcher) wait(c *call) (own *batch, err error) {
 	canceled := c.ctx.Done()
 	var timeout <-chan time.Time
@@ -281,7 +290,7 @@ func (b *batcher) wait(c *call) (own *batch, err error) {
 	for {
 		select {
 		case got := <-c.wake:
-			if got.calls[0] == c {
+			if got != nil && got.calls[0] == c {
 				return got, nil
 			}
 			return nil, nil
@@ -291,7 +300,7 @@ func (b *batcher) wait(c *call) (own *batch, err error) {
 			}
 			// A running batch is already reading this call's inputs, so keep waiting until the run finishes.
 			canceled = nil
-			if got := <-c.wake; got.calls[0] == c {
+			if got := <-c.wake; got != nil && got.calls[0] == c {
 				return got, nil
 			}
 			return nil, nil
@@ -413,6 +422,12 @@ func (b *batcher) form(now time.Time) (*batch, time.Duration) {
 		if c.ctx.Err() != nil {
 			continue // canceled; about to leave the queue
 		}
+		if b.isTooLate(c, now) {
+			c.in.remove(c)
+			c.err = errTooLate
+			c.wake <- nil
+			continue
+		}
 		if next.rows == 0 && c.textRows > 0 {
 			maxRows = c.textRows
 		}
@@ -445,14 +460,25 @@ func (b *batcher) form(now time.Time) (*batch, time.Duration) {
 	return next, 0
 }
 
-// inOrder yields the queued calls, highest priority first.
+var errTooLate = fmt.Errorf("%w: the request has waited too long to finish within its timeout", errOverloaded)
+
+// isTooLate reports whether a call has waited for so long that its run would end after its deadline. The margin grows
+// with the wait, because the oldest call of a long queue would otherwise always start at the last moment.
+func (b *batcher) isTooLate(c *call, now time.Time) bool {
+	const marginShare = 10
+	return !c.deadline.IsZero() && c.deadline.Sub(now) < min(b.took[0], b.took[1])+now.Sub(c.arrived)/marginShare
+}
+
+// inOrder yields the queued calls, highest priority first. The yielded call may leave its queue.
 func (b *batcher) inOrder(yield func(*call) bool) {
 	for i := range b.waiting {
 		for _, q := range []*queue{&b.waiting[i], &b.delayed[i]} {
-			for c := q.first; c != nil; c = c.next {
+			for c := q.first; c != nil; {
+				next := c.next
 				if !yield(c) {
 					return
 				}
+				c = next
 			}
 		}
 	}
@@ -525,6 +551,9 @@ func (b *batcher) lead(next *batch) {
 		b.tuner.observe(next.calls[0].kind(), next.rows, took)
 	}
 	b.mu.Lock()
+	if ok {
+		b.took = [2]time.Duration{took, b.took[0]}
+	}
 	b.running--
 	b.inRuns -= len(next.calls)
 	b.dispatch(nil)

@@ -130,7 +130,8 @@ func (s *statistics) failedWith(err error, d time.Duration) {
 	s.failed.add(d)
 	reason := reasonBackend
 	switch {
-	case errors.Is(err, errQueueFull) || errors.Is(err, errNoMemory) || errors.Is(err, errTimeout):
+	case errors.Is(err, errQueueFull), errors.Is(err, errOverloaded), errors.Is(err, errNoMemory),
+		errors.Is(err, errTimeout):
 		reason = reasonRejected
 	case errors.Is(err, context.Canceled):
 		reason = reasonCanceled

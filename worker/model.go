@@ -20,6 +20,8 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/inference/task"
+	"github.com/rxvision/rxvision/internal/inference/text"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/worker/ort"
 )
@@ -37,8 +39,7 @@ type model struct {
 	config    *pb.ModelConfig
 	sequences *sequences          // nil if the model keeps no state between requests
 	record    *vision.Record      // image settings; nil if the model takes no images
-	text      *textModel          // nil if the model embeds no texts
-	noText    error               // why text is nil
+	tasks     task.Set            // what the model does with photos and texts
 	labels    map[string][]string // class labels, by output name
 	placement ort.Placement       // where the model runs, and why
 	threads   string              // explains the thread count, if it was tuned
@@ -46,6 +47,8 @@ type model struct {
 	coupling  []string            // operators that can make a row's output depend on other rows
 	example   []oip.Tensor        // one row of the model's samples; nil if it has none
 	warmUpErr error               // why the model failed on a made-up input; nil if it did not
+	// textBatches limits the batches of texts. With the zero value, each text runs alone.
+	textBatches text.Limits
 	// pendingCheck finishes checking, in the background, whether the model is safe to batch. It may be nil.
 	pendingCheck func(context.Context)
 
@@ -269,8 +272,8 @@ func load(
 		return nil, err
 	}
 	m.recordSource()
-	m.resolveText(ctx)
-	for _, warning := range m.textWarnings() {
+	m.recognizeTasks(ctx)
+	for _, warning := range m.tasks.Warnings {
 		log.Warn("check the model's text settings", "model", source.Name, "reason", warning)
 	}
 	if m.record != nil && !filepath.IsAbs(vision.DecoderLibrary(library)) {
@@ -369,7 +372,7 @@ func (m *model) schedule(ctx context.Context, s *settings, stats *statistics, lo
 	if s.unbatched != "" || s.policy.maxRows == 1 {
 		return nil
 	}
-	if m.text != nil {
+	if m.tasks.Text != nil {
 		m.decideTextBatching(ctx, log)
 	}
 	m.batcher.disabled.Store(&undecided)
@@ -645,7 +648,7 @@ func Check(ctx context.Context, source Model, repository, library string) (oip.M
 	if err != nil {
 		return oip.ModelMetadata{}, err
 	}
-	if warnings := append(m.warnings(ctx, sample), m.textWarnings()...); warnings != nil {
+	if warnings := append(m.warnings(ctx, sample), m.tasks.Warnings...); warnings != nil {
 		m.metadata.Properties[modelconfig.WarningsProperty] = strings.Join(warnings, "\n")
 	}
 	m.metadata.Execution = nil // these details describe this process, not the model

@@ -1,6 +1,7 @@
 package worker
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/photo"
+	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -38,8 +40,7 @@ func (m *model) resolveImages() (err error) {
 	if m.record, err = vision.Resolve(&m.metadata, read, overrides); err != nil {
 		return fmt.Errorf("%s: image settings: %s", m.file, strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
-	if m.record != nil && m.record.Postprocess.Task == vision.TaskClassify {
-		m.record.SettleActivation(m.session.LastOperator(m.record.Postprocess.Output))
+	if m.record != nil && m.record.Postprocess.Task == task.Classify {
 		m.labels[m.record.Postprocess.Output] = m.record.Labels
 	}
 	return nil
@@ -52,9 +53,8 @@ func (m *model) hasImage(r *oip.Request) bool {
 
 func (m *model) takesFeatures() bool { return m.metadata.Properties[vision.KeyFeatures] != "" }
 
-// checkTask returns a client error unless the model takes images for the given task, which may be empty. A detector
-// also accepts "classify", because its response has the same form.
-func (m *model) checkTask(task string) error {
+// checkTask returns a client error unless the model takes images for the given task, which may be empty.
+func (m *model) checkTask(asked string) error {
 	name := m.metadata.Name
 	in := m.metadata.Inputs
 	switch why := m.metadata.Properties[vision.KeyRefusal]; {
@@ -70,11 +70,11 @@ func (m *model) checkTask(task string) error {
 				"used in training", name)
 	}
 	own := m.record.Postprocess.Task
-	if task == "" || task == own || task == vision.TaskClassify && own == vision.TaskDetect {
+	if asked == "" || asked == own || asked == m.record.Postprocess.Traits().AlsoAnswers {
 		return nil
 	}
 	return oip.Errorf(http.StatusUnprocessableEntity,
-		"the task of model %q is %s, not %s: use /v1/models/%[1]s/%[2]s", name, own, errtext.Clip(task))
+		"the task of model %q is %s, not %s: use /v1/models/%[1]s/%[2]s", name, own, errtext.Clip(asked))
 }
 
 // runImage is like runModel, for a request that holds an image file; see vision.ImageInput.
@@ -93,36 +93,38 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 			vision.ImageInput, r.Inputs[0].Datatype, r.Inputs[0].Shape)
 	}
 
-	// A small file can become a large tensor, so the tensor counts as part of the body.
+	// A small file can become a large tensor, so the tensor counts as part of the body. Reserve its usual size first, so
+	// that no time goes into decoding a photo for which there is no room.
 	pre := &m.record.Preprocess
-	var held int64
-	defer func() { w.bodies.release(held) }()
-	im, err := w.repository.decoders.Decode(ctx, files[0], pre, photo.MaxPixels, func(size image.Point) error {
-		need := int64(photo.TensorBytes(pre, size))
-		err := w.bodies.reserve(need)
-		if err == nil {
-			held = need
-		}
-		return err
-	})
+	memory := reservation{budget: w.bodies}
+	defer memory.release()
+	reserve := func(size image.Point) error { return memory.add(int64(photo.TensorBytes(pre, size)) - memory.held) }
+	if err := reserve(image.Pt(cmp.Or(pre.Width, pre.Shorter), cmp.Or(pre.Height, pre.Shorter))); err != nil {
+		return reply{}, t, err
+	}
+	im, err := w.repository.decoders.Decode(ctx, files[0], pre, photo.MaxPixels, reserve)
 	if err != nil {
 		return reply{}, t, err
 	}
-	size := im.Original
-	inputs := append(m.record.Inputs(photo.Tensor(pre, im), im.Size), r.Inputs[1:]...)
-	prepared := time.Since(start)
+	in := &task.Input{Photo: m.record.Photo(photo.Tensor(pre, im), im.Original, query)}
+	in.Photo.Inputs = append(in.Photo.Inputs, r.Inputs[1:]...)
 
-	raw, t, err := w.runModel(ctx, m, &oip.Request{Parameters: r.Parameters, Inputs: inputs, Outputs: m.record.Outputs()})
+	name := m.record.Postprocess.Task
+	handler, err := m.tasks.Handler(name)
 	if err != nil {
 		return reply{}, t, err
 	}
-	defer raw.release()
+	work, err := handler.Prepare(ctx, in)
+	if err != nil {
+		return reply{}, t, err
+	}
+	prepared := time.Since(start)
+	if t, err = m.perform(ctx, work, r.Parameters, func(*task.Run) {}); err != nil {
+		return reply{}, t, err
+	}
 	t.input = prepared
-	result, err := m.record.Interpret(raw.outputs, size, query)
-	if err != nil {
-		return reply{}, t, err
-	}
-	outputs, err := requestedOutputs(result.Tensors(m.record.Postprocess.Task), r.Outputs)
+	result := work.Answer().Photo
+	outputs, err := requestedOutputs(result.Tensors(name), r.Outputs)
 	return reply{outputs: outputs}, t, err
 }
 

@@ -72,6 +72,9 @@ func (w inferenceService) ModelInfer(ctx context.Context, c *oip.InferCall) (_ *
 		return nil, err
 	}
 	defer m.life.RUnlock()
+	if !oip.IsStream(ctx) {
+		_ = grpc.SetHeader(ctx, metadata.Pairs(oip.HeaderModelVersion, s.Version)) // fails only if the call has ended
+	}
 	header := func(name string) string { return strings.Join(metadata.ValueFromIncomingContext(ctx, name), ",") }
 	span := w.trace(s, start, ids.Request, header(tracing.Parent), header(tracing.State))
 	ids.Span = span

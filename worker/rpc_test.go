@@ -250,8 +250,8 @@ func TestRepository(t *testing.T) {
 			`configuration"}`)
 	check("POST", "/v2/repository/models/b/load", `{"parameters":{"config":"{\"max_batch_size\":-1}"}}`,
 		`{"error":"config: max_batch_size: expected a number from 0 to 65536, got -1"}`)
-	check("POST", "/v2/repository/models/..%2Fa/load", ``,
-		`{"error":"\"../a\" is not a valid model name: expected a directory in the repository"}`)
+	check("POST", "/v2/repository/models/%2E%2E/load", ``,
+		`{"error":"\"..\" is not a valid model name: expected a directory in the repository"}`)
 	check("POST", "/v2/repository/models/odd/load", ``,
 		`{"error":"model \"odd\": config.pbtxt: model_transaction_policy.decoupled: is not supported: `+
 			`each request has exactly one response"}`)

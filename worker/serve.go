@@ -63,7 +63,7 @@ const (
 	bodyTimeout   = 60 * time.Second
 	writeTimeout  = 60 * time.Second
 	idleTimeout   = 2 * time.Minute
-	maxRequest    = 10 * time.Minute // applies if there is no shorter timeout
+	maxRequest    = 10 * time.Minute // without progress; applies if there is no shorter timeout
 	maxHeader     = 64 << 10
 	maxConns      = 16 << 10
 )
@@ -519,11 +519,29 @@ func (w *worker) inferFailed(ctx context.Context, model string, ids tracing.IDs,
 	return status
 }
 
-// runModel queues a request and runs it on m. The caller must release the reply.
+// runModel runs a request with tensors or a photo on m, unless it would wait too long. The caller must release the
+// reply.
 func (w *worker) runModel(ctx context.Context, m *model, r *oip.Request) (a reply, t timings, err error) {
+	// With priorities or sequences, the requests ahead of this one do not determine its wait.
+	if len(m.batcher.policy.levels) == 1 && m.sequences == nil {
+		// The cap keeps a shape that is not checked yet from distorting the backlog.
+		const maxRows = 1 << 20
+		rows := min(max(1, m.rows(r)), maxRows)
+		ticket, refusal := m.batcher.requests.admit(ctx, rows)
+		if refusal != nil {
+			return a, t, refusal
+		}
+		defer func() {
+			if err == nil {
+				ticket.advance(rows)
+			}
+			ticket.leave(ctx)
+		}()
+	}
 	if m.hasImage(r) {
 		return w.runImage(ctx, m, r)
 	}
+
 	j, err := m.job(r)
 	if err != nil {
 		return a, t, err

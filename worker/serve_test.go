@@ -201,7 +201,7 @@ func TestCoreEndpoints(t *testing.T) {
 		{"GET", "/v2/health/live", "", 200, `{"live":true}`},
 		{"GET", "/v2/health/ready", "", 200, `{"ready":true}`},
 		{"GET", "/v2/systemsharedmemory/status", "", 200, `[]`},
-		{"PUT", "/v2/logging", "", 405, `{"error":"/v2/logging: expected method GET, got PUT"}`},
+		{"PUT", "/v2/logging", "", 405, `{"error":"/v2/logging: expected method GET or POST, got PUT"}`},
 		{"HEAD", "/v2/health/ready", "", 200, ``},
 		{"GET", "/v2/models/m", "", 200, metadata},
 		{"GET", "/v2/models/m/versions/3", "", 200, metadata},

@@ -15,11 +15,44 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/rxvision/rxvision/internal/inference/embedding"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
+
+const (
+	idsInput       = "input_ids"
+	embeddingsPath = "/v1/embeddings"
+	sentenceFile   = "config_sentence_transformers.json"
+	vocabulary     = `"pre_tokenizer":{"type":"BertPreTokenizer"},` +
+		`"model":{"unk_token":"?","max_input_chars_per_word":9,"vocab":{"?":0,"a":1,"b":2,"c":3}}`
+)
+
+// framed holds a tokenizer that puts "?" around each text.
+var framed = with(nil, "tokenizer.json",
+	`{`+vocabulary+`,"post_processor":{"type":"BertProcessing","cls":["?",0],"sep":["?",0]}}`)
+
+// with returns files and one more.
+func with(files map[string]string, name, text string) map[string]string {
+	all := map[string]string{}
+	maps.Copy(all, files)
+	all[name] = text
+	return all
+}
+
+func writeBeside(t *testing.T, model string, files map[string]string) {
+	for name, text := range files {
+		file := filepath.Join(filepath.Dir(model), name)
+		rxtest.Must(t, os.MkdirAll(filepath.Dir(file), 0o700))
+		rxtest.Must(t, os.WriteFile(file, []byte(text), 0o600))
+	}
+}
+
+// weights returns the safetensors file of a layer that maps (x, y) to (first·x + 2y, -x, y).
+func weights(first float32) string {
+	header := `{"linear.weight":{"dtype":"F32","shape":[3,2],"data_offsets":[0,24]}}`
+	return string(raw(uint64(len(header)))) + header + string(raw([]float32{first, 2, -1, 0, 0, 1}))
+}
 
 const twoModules = `[{"type":"sentence_transformers.models.Transformer"},` +
 	`{"type":"sentence_transformers.models.Pooling","path":"1_Pooling"}`
@@ -39,18 +72,14 @@ func letters(t *testing.T, op string, files map[string]string) *testWorker {
 		Outputs:      []onnxtest.Value{{Name: "last_hidden_state", Elem: onnxtest.Float, Dims: []int64{-1, -1, 2}}},
 	}.Write(t)
 	all := map[string]string{
-		"tokenizer.json": `{"pre_tokenizer":{"type":"BertPreTokenizer"},` +
-			`"model":{"unk_token":"?","max_input_chars_per_word":9,"vocab":{"?":0,"a":1,"b":2,"c":3}}}`,
+		"tokenizer.json":                    "{" + vocabulary + "}",
 		"modules.json":                      twoModules + "]",
 		"1_Pooling/config.json":             `{"pooling_mode_mean_tokens":true,"pooling_mode_cls_token":false}`,
 		"sentence_bert_config.json":         `{"max_seq_length":4,"do_lower_case":true}`,
 		"config_sentence_transformers.json": `{"prompts":{"query":"b "}}`,
 	}
 	maps.Copy(all, files)
-	rxtest.Must(t, os.Mkdir(filepath.Join(filepath.Dir(path), "1_Pooling"), 0o700))
-	for name, text := range all {
-		rxtest.Must(t, os.WriteFile(filepath.Join(filepath.Dir(path), name), []byte(text), 0o600))
-	}
+	writeBeside(t, path, all)
 	return start(t, path, nil)
 }
 
@@ -74,6 +103,13 @@ func TestEmbeddings(t *testing.T) {
 	module := func(name string) map[string]string {
 		return map[string]string{"modules.json": twoModules + `,{"type":"sentence_transformers.models.` + name + `"}]`}
 	}
+	encoder := func(keys string) map[string]string {
+		return with(nil, "sentence_bert_config.json", `{"max_seq_length":4,`+keys+`}`)
+	}
+	dense := func(keys string) map[string]string {
+		files := with(module("Dense"), "2_Dense/model.safetensors", weights(1))
+		return with(files, "2_Dense/config.json", `{"in_features":2,"out_features":3,"bias":false,`+keys+`}`)
+	}
 	for _, tc := range []struct {
 		name, fields, want string
 		files              map[string]string
@@ -82,8 +118,8 @@ func TestEmbeddings(t *testing.T) {
 			`{"object":"embedding","index":0,"embedding":[1,0]},{"object":"embedding","index":1,"embedding":[0.5,1]}],` +
 			`"usage":{"prompt_tokens":3,"total_tokens":3}}`, nil},
 		{"truncation", `"input":"a a a a c"`, `[1,0]`, nil},
-		{"token IDs", `"input":[1,2]`, `[0.5,1]`, nil},
-		{"base64", `"input":[[1]],"encoding_format":"base64"`, `"AACAPwAAAAA="`, nil},
+		{"token IDs", `"input":[0,1,2,0]`, `[4.75,5]`, framed},
+		{"base64", `"input":["a"],"encoding_format":"base64"`, `"AACAPwAAAAA="`, nil},
 		{"prompt", `"input":"a","prompt_name":"query"`, `[0.5,1]`, nil},
 		{"default prompt", `"input":"a"`, `[2,2]`, map[string]string{
 			"config_sentence_transformers.json": `{"prompts":{"p":"c "},"default_prompt_name":"p"}`,
@@ -93,8 +129,22 @@ func TestEmbeddings(t *testing.T) {
 		{"last token", `"input":"b a"`, `[1,0]`, pooling("lasttoken")},
 		{"normalized", `"input":"c"`, `[0.6,0.8]`, module("Normalize")},
 		{"dimensions", `"input":"c","dimensions":1`, `[1]`, module("Normalize")},
-		{"dense", `"input":"c"`, `model \"m\" does not embed texts: modules.json: expected Transformer, Pooling and ` +
-			`optionally Normalize, got Transformer, Pooling, Dense`, module("Dense")},
+		{"dense", `"input":"c"`, `[11,0,4]`, dense(`"activation_function":"torch.nn.modules.activation.ReLU"`)},
+		{"truncate_dim", `"input":"c"`, `[0.6]`, with(module("Normalize"), sentenceFile, `{"truncate_dim":1}`)},
+		{"query_length", `"input":"c c","prompt_name":"query"`, `[1.5,3]`, encoder(`"query_length":2`)},
+		{"IDs without special tokens", `"input":[1,2]`, `from this model's tokenizer`, nil},
+		{"foreign IDs", `"input":[1,2]`, `from this model's tokenizer`, framed},
+		{"not finite", `"input":"c"`, `input 0: the model's result is not finite`, with(dense(
+			`"activation_function":"torch.nn.Identity"`), "2_Dense/model.safetensors", weights(math.MaxFloat32))},
+
+		{"unknown key", `"input":"c"`, `model \"m\" does not embed texts: sentence_bert_config.json: the key \"x\"`,
+			encoder(`"x":1`)},
+		{"chat template", `"input":"c"`, `the key \"message\"`, encoder(`"modality_config":{"message":{}}`)},
+		{"processing", `"input":"c"`, `processing_kwargs: {`, encoder(`"processing_kwargs":{"text":{"max_length":2}}`)},
+		{"sparse", `"input":"c"`, `SparseEncoder`, with(nil, sentenceFile, `{"model_type":"SparseEncoder"}`)},
+		{"residual", `"input":"c"`, `use_residual: true is not supported`, dense(`"use_residual":true`)},
+		{"other module", `"input":"c"`, `got Transformer, Pooling, LayerNorm`, module("LayerNorm")},
+		{"pooling key", `"input":"c"`, `the key \"y\"`, with(nil, "1_Pooling/config.json", `{"y":1}`)},
 		{"other pooling", `"input":"c"`, `got [\"weightedmean\"]`, pooling("weightedmean")},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -107,13 +157,13 @@ func TestEmbeddings(t *testing.T) {
 
 func TestBadEmbeddingRequests(t *testing.T) {
 	w := letters(t, "Identity", nil)
-	const badInput = "invalid embeddings request: input: expected a text, a list of token IDs, or a list of up to 2048 " +
-		"of them"
 	for fields, want := range map[string]string{
 		`"input":[]`:         "input: expected at least one text",
-		`"input":["a",null]`: badInput,
-		`"input":[` + strings.Repeat(`"a",`, 2048) + `"a"]`: badInput,
-		`"input":[4]`: "input 0: expected 1 to 4 token IDs below 4, from this model's tokenizer: send text instead",
+		`"input":""`:         "input 0: the text has no tokens",
+		`"input":["a",null]`: "invalid request: expected a text, got null",
+		`"input":[1,null]`:   "invalid request: input: expected a text, a list of token IDs, or a list of either",
+		`"input":[` + strings.Repeat(`"a",`, 2048) + `"a"]`: "invalid request: a list has more than 2048 texts",
+		`"model":"` + strings.Repeat("m", 5000) + `"`:       "invalid request: model: the name is too long",
 		`"input":"` + strings.Repeat("a", 300000) + `"`: "input 0: the text has 300000 bytes, but the limit is 262144: " +
 			"split it",
 		`"input":"a","dimensions":3`:           "dimensions: expected 1 to 2, got 3",
@@ -126,14 +176,6 @@ func TestBadEmbeddingRequests(t *testing.T) {
 		if status != http.StatusBadRequest || got.Error.Message != want {
 			t.Errorf("%.50s: got %d %s, want 400 %s", fields, status, body, want)
 		}
-	}
-}
-
-func TestTextThatIsNotFinite(t *testing.T) {
-	m := textModel{Settings: &embedding.Settings{Pooling: "mean"}}
-	_, err := m.pool(oip.FromFloat32("y", []int64{1, 1, 1}, []float32{float32(math.Inf(1))}), [][]int32{{1}}, 1, 1)
-	if want := "the model's vector for a text is not finite"; fmt.Sprint(err) != want {
-		t.Errorf("got %v, want %s", err, want)
 	}
 }
 
@@ -150,23 +192,6 @@ func TestTextsShareRuns(t *testing.T) {
 	w.embed(t, `"input":["a","a b","c","b b b"]`)
 	if !hasMetric(t, w.Client, `nv_inference_exec_count{model="m",version="3"} 1`) {
 		t.Error("four short texts did not share one run")
-	}
-}
-
-func TestTextBatchesHaveLittlePadding(t *testing.T) {
-	m := textModel{Settings: &embedding.Settings{MaxTokens: 256}, batchTokens: 256}
-	var texts [][]int32
-	for _, length := range []int{201, 200, 61, 55, 51, 50, 9, 5} {
-		texts = append(texts, make([]int32, length))
-	}
-	got := ""
-	for len(texts) > 0 {
-		count, length, _ := m.nextBatch(texts, 32)
-		got += fmt.Sprintf("%dx%d ", count, length)
-		texts = texts[count:]
-	}
-	if want := "1x201 1x200 3x61 1x50 2x12 "; got != want {
-		t.Errorf("got batches %s, want %s", got, want)
 	}
 }
 
@@ -195,7 +220,8 @@ func TestTextModelIsDescribed(t *testing.T) {
 func TestPublishedModels(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("embeddings"))
 	files, _ := filepath.Glob(rxtest.Path("out/embeddings/models/*/expected.json"))
-	if len(files) == 0 {
+	dense, _ := filepath.Glob(rxtest.Path("out/embeddings/tasks/dense/expected.json"))
+	if files = append(files, dense...); len(files) == 0 {
 		t.Fatal("no models: run `make test-embeddings`")
 	}
 	for _, file := range files {

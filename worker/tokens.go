@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
 // tokens holds the hashes of the accepted bearer tokens. If it is empty, anyone may call. Liveness and readiness
@@ -50,7 +51,8 @@ func (t tokens) middleware(next http.Handler) http.Handler {
 		return next
 	}
 	return http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
-		if !slices.Contains([]string{"/", "/v2/health/live", "/v2/health/ready"}, r.URL.Path) {
+		at, found := findRoute(r.URL.Path)
+		if isProbe := found && (at.Name == route.Live || at.Name == route.Ready); !isProbe {
 			if err := t.admit(r.Header.Get); err != nil {
 				rw.Header().Set("WWW-Authenticate", "Bearer")
 				writeJSON(rw, oip.StatusOf(err), oip.ErrorResponse{Error: err.Error()})

@@ -25,6 +25,7 @@ import (
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 )
 
@@ -56,6 +57,7 @@ func newInfer() *cobra.Command {
 	var (
 		server  modelServer
 		tensors string
+		query   string
 		texts   []string
 		photos  photoOptions
 		asJSON  bool
@@ -72,7 +74,8 @@ embedding of each image (JPEG, PNG, WebP, TIFF, GIF or BMP).
 If the model or ensemble has a single BYTES input, each file is sent unchanged. The output shows
 one row per detected object and the first values of larger tensors. Use --json to see all values.
 
-With --text, the command prints the embedding of each text.
+With --text, the command prints the embedding or the classes of each text. With --query too, it
+ranks the texts by their relevance to the query.
 
 With --tensors, the command sends an Open Inference Protocol request from a JSON file and prints
 the response.`,
@@ -93,8 +96,11 @@ the response.`,
 			switch {
 			case texts != nil && (tensors != "" || len(args) > 1):
 				return errors.New("--text cannot be combined with files or --tensors: repeat --text for each text")
+			case texts == nil && query != "":
+				return errors.New("--query needs the texts to rank: add --text for each")
 			case texts != nil:
-				return inferTexts(cmd.Context(), client, args[0], texts, asJSON, cmd.OutOrStdout())
+				q := task.Question{Model: args[0], Query: query, Texts: texts, Top: photos.topK}
+				return inferTexts(cmd.Context(), client, q, asJSON, cmd.OutOrStdout())
 			case tensors != "" && len(args) > 1:
 				return fmt.Errorf("expected files or --tensors, got %s and --tensors %s", strings.Join(args[1:], " "), tensors)
 			case tensors != "":
@@ -123,9 +129,10 @@ the response.`,
 	f := cmd.Flags()
 	server.add(f)
 	f.StringVar(&tensors, "tensors", "", "file containing a JSON inference request, or - for standard input")
-	f.StringArrayVar(&texts, "text", nil, "text to embed; repeat the flag for several texts")
+	f.StringArrayVar(&texts, "text", nil, "text to embed, classify or rank; repeat the flag for several texts")
+	f.StringVar(&query, "query", "", "query by which a reranker ranks the texts")
 	f.IntVar(&photos.topK, "top-k", 0,
-		"number of classes or detections to print per image (default: the best class, or all detections)")
+		"number of classes, detections or ranked texts to print (default: the best class, or all)")
 	f.StringVar(&photos.threshold, "threshold", "",
 		"probability that a result must exceed (default: 0.25 for YOLO, 0.5 for DETR, none for classifiers)")
 	f.StringVar(&photos.draw, "draw", "", "PNG file to write, showing the image with its labels and boxes")
@@ -195,24 +202,24 @@ func (o *photoOptions) check(files []string) error {
 func (o *photoOptions) infer(
 	ctx context.Context, client *oip.Client, meta oip.ModelMetadata, version string, files []string,
 ) (results []classified, err error) {
-	task := vision.TaskClassify
+	settings := task.Postprocess{Task: task.Classify}
 	record, _ := vision.Parse(meta) // without settings, the server explains what is missing
 	if record != nil {
-		task = record.Postprocess.Task
+		settings = record.Postprocess
 	}
-	if task == vision.TaskEmbed && o.draw != "" {
+	if settings.Traits().Unlabeled && o.draw != "" {
 		return nil, fmt.Errorf("--draw: model %s returns an embedding, not labels and boxes", meta.Name)
 	}
 	query := url.Values{}
 	if o.topK > 0 {
 		query.Set("top_k", strconv.Itoa(o.topK))
-	} else if task == vision.TaskClassify && o.threshold == "" {
+	} else if settings.Task == task.Classify && o.threshold == "" {
 		query.Set("top_k", "1")
 	}
 	if o.threshold != "" {
 		query.Set("threshold", o.threshold)
 	}
-	path := bench.ModelPath("/v1", meta.Name, version, task) + "?" + query.Encode()
+	path := bench.ModelPath("/v1", meta.Name, version, settings.Task) + "?" + query.Encode()
 
 	for _, file := range files {
 		body, err := cli.ReadInput(file)
@@ -225,7 +232,7 @@ func (o *photoOptions) infer(
 		if err == nil {
 			err = json.Unmarshal(response, &c.Response)
 		}
-		if record == nil && strings.Contains(fmt.Sprint(err), "no images") {
+		if record == nil && oip.StatusOf(err) == http.StatusUnprocessableEntity {
 			err = fmt.Errorf("%w; to send tensors, use --tensors FILE", err)
 		}
 		if err != nil {
@@ -247,7 +254,7 @@ func printClassified(w io.Writer, results []classified) error {
 	for _, r := range results {
 		if len(r.Embedding) > 0 {
 			heading = "IMAGE|EMBEDDING|LATENCY"
-			rows = append(rows, []string{r.Image, summarizeEmbedding(r.Embedding), fmt.Sprintf("%.1f ms", r.LatencyMS)})
+			rows = append(rows, []string{r.Image, task.SummarizeVector(r.Embedding), fmt.Sprintf("%.1f ms", r.LatencyMS)})
 		} else if len(r.Classes) == 0 {
 			rows = append(rows, []string{r.Image, "nothing found", "", fmt.Sprintf("%.1f ms", r.LatencyMS)})
 		}

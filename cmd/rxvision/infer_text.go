@@ -6,37 +6,45 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/route"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
-// inferTexts prints the embedding of each text.
-func inferTexts(ctx context.Context, client *oip.Client, model string, texts []string, asJSON bool, w io.Writer) error {
-	request, _ := json.Marshal(map[string]any{"model": model, "input": texts}) // cannot fail
-	body, err := post(ctx, client, "/v1/embeddings", "application/json", request)
+// inferTexts sends texts to the model's task, and prints the results.
+func inferTexts(ctx context.Context, client *oip.Client, q task.Question, asJSON bool, w io.Writer) error {
+	t := chooseTextTask(ctx, client, q)
+	request, _ := json.Marshal(t.Ask(q)) // cannot fail
+	body, err := post(ctx, client, route.Named(t.Name()).Pattern, "application/json", request)
 	if err != nil {
 		return err
 	}
-	var response struct {
-		Data []struct{ Embedding []float32 }
-	}
-	if err := json.Unmarshal(body, &response); err != nil || len(response.Data) != len(texts) {
-		return fmt.Errorf("expected %d embeddings, got %s", len(texts), errtext.Clip(string(body)))
+	heading, rows, err := t.Show(q, body)
+	if err != nil {
+		return fmt.Errorf("%w, got %s", err, errtext.Clip(string(body)))
 	}
 	if asJSON {
 		_, err = fmt.Fprintf(w, "%s\n", bytes.TrimSpace(body))
 		return err
 	}
 
-	var rows [][]string
-	for i, d := range response.Data {
-		rows = append(rows, []string{fmt.Sprintf("%.40q", texts[i]), summarizeEmbedding(d.Embedding)})
+	for _, row := range rows {
+		for i, cell := range row {
+			row[i] = printable(cell)
+		}
 	}
-	return table(w, "TEXT|EMBEDDING", rows)
+	return table(w, strings.Join(heading, "|"), rows)
 }
 
-func summarizeEmbedding[T float32 | float64](vector []T) string {
-	first := fmt.Sprintf("%.3f", vector[:min(len(vector), 4)])
-	return fmt.Sprintf("%s … %d values; use --json to see all", first[1:len(first)-1], len(vector))
+// chooseTextTask returns the first task of the model that takes the parts of q. If the model lists none, it returns the
+// first of all such tasks: a job's own server may still offer it, and a worker explains why it does not.
+func chooseTextTask(ctx context.Context, client *oip.Client, q task.Question) task.TextTask {
+	model, version := splitModel(q.Model)
+	meta, _ := fetchMetadata(ctx, client, model, version) // the request itself reports any problem
+	tasks := slices.Concat(task.OfTexts(meta.Properties), task.Texts)
+	return tasks[slices.IndexFunc(tasks, func(t task.TextTask) bool { return t.About().HasQuery == (q.Query != "") })]
 }

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 )
 
@@ -287,4 +288,19 @@ func (*reference) MetricLabels() (rows []string) {
 	}
 	slices.Sort(rows)
 	return slices.Compact(rows)
+}
+
+// WorkerRoutes returns a table row for every route that a worker serves.
+func (r *reference) WorkerRoutes() (rows []string) {
+	methods := map[string]string{"/metrics": "GET"}
+	for _, row := range route.Table {
+		if row.On&route.Worker != 0 {
+			methods[row.Pattern] = row.Allow()
+		}
+	}
+	texts := r.descriptions("worker routes", sortedKeys(methods))
+	for _, pattern := range sortedKeys(methods) {
+		rows = append(rows, mdRow(mdCode(pattern), methods[pattern], texts[pattern]))
+	}
+	return rows
 }

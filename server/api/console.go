@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -17,7 +18,8 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
-	"github.com/rxvision/rxvision/internal/inference/openai"
+	inference "github.com/rxvision/rxvision/internal/inference/route"
+	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/console"
@@ -337,56 +339,71 @@ func awaitChanges(ctx context.Context, caller *acl.ACL, watcher *console.Watcher
 	return nil, ctx.Err()
 }
 
-// gatewayRequest returns the request with which the console tries a version of a model.
+// gatewayRequest returns the request with which the console tries a version of a model. The parameter "task" is the
+// name of a task or of a route.
 func gatewayRequest(ctx context.Context, r *request, gateway *url.URL, version int64) (*http.Request, error) {
-	model := r.params["model"]
-	path := "/models/" + model
-	if version > 0 {
-		path += fmt.Sprint("/versions/", version)
-		model += fmt.Sprint(":", version)
+	name := r.query.Get("task")
+	names := slices.Concat(task.Names(task.Photos), task.Names(task.Texts),
+		[]string{inference.Infer, inference.Chat, inference.Metadata})
+	if !slices.Contains(names, name) {
+		return nil, badRequest("unknown task %q: use one of %s", errtext.Clip(name), strings.Join(names, ", "))
 	}
+	isPhoto := task.Named(task.Photos, name) != nil
+	i := slices.IndexFunc(inference.Table, func(row *inference.Route) bool {
+		return (isPhoto && row.Codec == inference.Photo) || (!isPhoto && row.Name == name)
+	})
+	at := inference.Match{Route: inference.Table[i], Model: r.params["model"], Part: name}
+	if version > 0 {
+		at.Version = fmt.Sprint(version)
+	}
+	address := gateway.JoinPath(at.URLPath()).String()
+	if !at.Infers() {
+		return http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
+	}
+
 	var body io.Reader = http.MaxBytesReader(r.http, r.Body, maxTryRequest)
 	length := r.ContentLength
-	contentType := "application/json"
-
-	switch task := r.query.Get("task"); task {
-	case "metadata":
-		return http.NewRequestWithContext(ctx, http.MethodGet, gateway.JoinPath("v2", path).String(), nil)
-	case "classify", "detect", "embed":
-		path = "/v1" + path + "/" + task
-		contentType = "application/octet-stream"
-	case "infer":
-		path = "/v2" + path + "/infer"
-	case "chat", "embed-text": // the JSON is written here, so that it names the model that was authorized and audited
+	if at.NamesModelInBody() { // the JSON is written here, so that it names the model that was authorized and audited
 		text, err := io.ReadAll(http.MaxBytesReader(r.http, r.Body, maxTryText))
 		if err != nil {
 			return nil, badRequest("read the text, which may have %d bytes: %v", maxTryText, err)
 		}
-		path = openai.PathEmbed
-		fields := map[string]any{"model": model, "input": string(text)}
-		if task == "chat" {
-			path = openai.PathChat
-			messages := []map[string]string{{"role": "user", "content": string(text)}}
-			fields = map[string]any{"model": model, "messages": messages, "max_tokens": maxTryTokens}
-		}
-		encoded, err := json.Marshal(fields)
+		encoded, err := json.Marshal(textRequest(at, string(text)))
 		if err != nil {
 			return nil, err
 		}
 		body = bytes.NewReader(encoded)
 		length = int64(len(encoded))
-	default:
-		return nil, badRequest("unknown task %q: use classify, detect, embed, infer, chat, embed-text or metadata",
-			errtext.Clip(task))
 	}
 
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, gateway.JoinPath(path).String(), body)
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, address, body)
 	if err != nil {
 		return nil, err
 	}
 	req.ContentLength = length
-	req.Header.Set("Content-Type", contentType)
+	req.Header.Set("Content-Type", "application/json")
+	if isPhoto {
+		req.Header.Set("Content-Type", "application/octet-stream")
+	}
 	return req, nil
+}
+
+// textRequest returns the request for a text. If the task has a query, that is the first line, and each other line
+// is a document.
+func textRequest(at inference.Match, text string) any {
+	model := strings.TrimSuffix(at.Model+":"+at.Version, ":")
+	t := task.Named(task.Texts, at.Name)
+	if t == nil {
+		messages := []map[string]string{{"role": "user", "content": text}}
+		return map[string]any{"model": model, "messages": messages, "max_tokens": maxTryTokens}
+	}
+	q := task.Question{Model: model, Texts: []string{text}}
+	if t.About().HasQuery {
+		first, rest, _ := strings.Cut(text, "\n")
+		q.Query = first
+		q.Texts = strings.FieldsFunc(rest, func(r rune) bool { return r == '\n' })
+	}
+	return t.Ask(q)
 }
 
 // tryModel sends a photo, a text or tensors to a gateway with the caller's token, and returns the gateway's JSON.

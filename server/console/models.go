@@ -11,7 +11,7 @@ import (
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
-	"github.com/rxvision/rxvision/internal/inference/openai"
+	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 )
 
@@ -112,10 +112,13 @@ type Version struct {
 	MLflow          []*cluster.MLflowImport
 	Files           []cluster.ModelFile  // of a folder of weights; only for the newest version
 	Source          string               // where the weights come from, if the server brings its own
-	Embedding       string               // describes the vectors of a model that embeds texts
+	Texts           []TextTask           // what it does with texts
 	Protocol        string               // of the server, unless that is our worker
 	Request         []cluster.TensorSpec // what callers send instead of Inputs, if gateways add features
 }
+
+// TextTask is something that a version does with texts.
+type TextTask struct{ Name, Title, Settings string }
 
 // ModelPage returns the page of a model. The caller must have model:read.
 func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
@@ -164,7 +167,10 @@ func describeVersion(v *cluster.ModelVersion, ready int) Version {
 	out := Version{
 		Version: v.Version, Digest: v.Digest, Bytes: v.Bytes(), Created: cluster.Time(v.CreateTime), Ready: ready,
 		Task: photoTask(v), Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow,
-		Embedding: v.Properties[openai.EmbeddingProperty], From: v.Properties[modelconfig.SourceProperty],
+		From: v.Properties[modelconfig.SourceProperty],
+	}
+	for _, t := range task.OfTexts(v.Properties) {
+		out.Texts = append(out.Texts, TextTask{t.Name(), t.About().Title, v.Properties[t.About().Property]})
 	}
 	if v.Platform == cluster.PlatformFiles {
 		out.Source = v.Properties["source"]

@@ -63,12 +63,17 @@ var rules = []rule{
 	}, "it downloads files and is independent of the registry"},
 	{"internal/fleet/dial", []string{"pki"}, "it chooses a server and is independent of the protocol"},
 	{"internal/inference/route", []string{"acl", "inference/vision"}, "it lists the routes and serves none"},
-	{"internal/inference/openai", []string{"inference/oip", "inference/route"}, "it translates messages and is independent of routing"},
+	{"internal/inference/openai", []string{
+		"inference/oip", "inference/task",
+	}, "it translates messages and is independent of routing"},
 	{"internal/inference/vision", []string{
-		"inference/modelconfig", "inference/oip",
+		"inference/modelconfig", "inference/oip", "inference/task",
 	}, "it describes images and never parses one"},
 	{"internal/inference/tokenizer", nil, "text in, token IDs out"},
-	{"internal/inference/embedding", []string{"inference/tokenizer"}, "it reads settings and never runs a model"},
+	{"internal/inference/text", []string{"inference/oip", "inference/tokenizer"}, "texts in, tensors out"},
+	{"internal/inference/task", []string{
+		"inference/oip", "inference/text", "inference/tokenizer",
+	}, "it prepares and interprets runs, and knows neither queues nor HTTP"},
 	{"internal/inference/photo", []string{"inference/oip", "inference/vision"}, "files in, tensors out"},
 	{"internal/bootstrap", []string{
 		"blob", "consul", "fleet/dial", "fleet/pb", "pki", "transport/http1", "vault",

@@ -1,8 +1,11 @@
-"""Writes what the real libraries compute, for the tests and the benchmark of text embeddings.
+"""Writes what the real libraries compute, for the tests and the benchmark of text models.
 
-reference.py golden DIR   trains three small tokenizers, and records their token IDs
-reference.py tokens DIR   records the token IDs of published tokenizers
-reference.py models DIR   exports published models to ONNX, and records the vectors of sentence-transformers
+reference.py golden DIR    trains three small tokenizers, and records their token IDs
+reference.py variants DIR  records how each tokenizer class of transformers changes those three
+reference.py tokens DIR    records the token IDs of published tokenizers
+reference.py classes DIR   does the same through transformers, also for pairs of texts
+reference.py models DIR    exports published models to ONNX, and records the vectors of sentence-transformers
+reference.py tasks DIR     does the same for a model with Dense layers, a reranker and a classifier
 """
 import gettext
 import json
@@ -10,6 +13,7 @@ import os
 import pathlib
 import random
 import sys
+import tempfile
 import unicodedata
 
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
@@ -19,6 +23,23 @@ MODELS = [MINILM, "sentence-transformers/all-mpnet-base-v2",
           "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2", "intfloat/e5-small-v2"]
 TOKENIZERS = MODELS[:3] + ["google-bert/bert-base-multilingual-cased", "FacebookAI/xlm-roberta-base",
                            "FacebookAI/roberta-base", "openai-community/gpt2"]
+CLASSES = TOKENIZERS + ["google/flan-t5-small", "HuggingFaceTB/SmolLM2-135M-Instruct"]
+RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
+CLASSIFIER = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
+# A tokenizer of `golden`, a tokenizer class or a model type, and other keys of tokenizer_config.json.
+VARIANTS = [
+    *[("wordpiece", name, {}) for name in (
+        "BertTokenizer", "DistilBertTokenizerFast", "ElectraTokenizer", "MobileBertTokenizer", "MPNetTokenizer",
+        "PreTrainedTokenizerFast", "distilbert", "mpnet", "modernbert")],
+    ("wordpiece", "BertTokenizer", {"do_lower_case": False, "strip_accents": True, "tokenize_chinese_chars": False}),
+    ("wordpiece", "TokenizersBackend", {"model_input_names": ["input_ids", "token_type_ids"]}),
+    *[("bpe", name, {}) for name in ("RobertaTokenizer", "BartTokenizer", "GPT2Tokenizer")],
+    ("bpe", "roberta", {"add_prefix_space": True}),
+    *[("unigram", name, {}) for name in (
+        "XLMRobertaTokenizer", "CamembertTokenizer", "T5Tokenizer", "DebertaV2Tokenizer", "AlbertTokenizer")],
+    ("unigram", "xlm-roberta", {"add_prefix_space": False}),
+    ("unigram", "deberta-v2", {"do_lower_case": True}),
+]
 EDGES = [
     "", " ", "Hello, world!", "  two  spaces \t\n\n and a tab ", "I'm sure they'll say it's 3.14, isn't it?",
     "a [MASK] b <mask> c<mask>  </s><s>[SEP] <|endoftext|>", "İstanbul ΟΔΟΣ Straße ǅ", "café cafe\u0301 ﬁn ① ｆｕｌｌ ½",
@@ -95,31 +116,76 @@ def tokens(out):
         record(Tokenizer.from_str(text), texts, [16, 100000], out / f"{name}.cases.json")
 
 
+def class_case(tokenizer, texts, limit):
+    got = tokenizer(*([text] for text in texts), truncation=True, max_length=limit)
+    return {"texts": texts, "limit": limit, "ids": got.input_ids[0], "ones": sum(got.get("token_type_ids", [[]])[0])}
+
+
+def variants(out):
+    from transformers import AutoTokenizer
+    special = {"unk_token": "[UNK]", "pad_token": "[UNK]", "cls_token": "[CLS]", "bos_token": "[CLS]",
+               "sep_token": "[SEP]", "eos_token": "[SEP]", "mask_token": "[MASK]"}
+    text = " The  café's ``ﬁrst''\t你好 [MASK] 12 \n"
+    found = []
+    for file, name, options in VARIANTS:
+        model_type = "" if name[0].isupper() else name
+        config = special | options | ({} if model_type else {"tokenizer_class": name})
+        with tempfile.TemporaryDirectory() as temp:
+            folder = pathlib.Path(temp)
+            (folder / "tokenizer.json").write_text((out / f"{file}.tokenizer.json").read_text())
+            (folder / "tokenizer_config.json").write_text(json.dumps(config))
+            (folder / "config.json").write_text(json.dumps({"model_type": model_type} if model_type else {}))
+            tokenizer = AutoTokenizer.from_pretrained(folder)
+        asked = [([text], 48), (["a ", "the"], 48), ([text + text, text], 12), ([text, text], 13)]
+        cases = [class_case(tokenizer, texts, limit) for texts, limit in asked]
+        found.append(json.dumps({"file": file, "type": model_type, "config": config, "cases": cases},
+                                separators=(",", ":")))
+    (out / "variants.json").write_text("[\n" + ",\n".join(found) + "\n]\n")
+
+
+def classes(out):
+    from huggingface_hub import snapshot_download
+    from transformers import AutoTokenizer
+    texts = corpus(200) + ["a line break at the end\n", "  1 and  23"]
+    inputs = [[text] for text in texts] + list(zip(texts, texts[1:]))
+    for model in CLASSES:
+        folder = out / model.split("/")[1]
+        snapshot_download(model, local_dir=folder, allow_patterns=["config.json", "tokenizer*.json"])
+        tokenizer = AutoTokenizer.from_pretrained(folder)
+        cases = [class_case(tokenizer, parts, limit) for limit in (16, 17, 500) for parts in inputs]
+        (folder / "cases.json").write_text(json.dumps(cases))
+
+
+def to_onnx(model, tokenizer, folder, output):
+    """Exports one output of a model of transformers, unless the folder already has the file."""
+    import torch
+    file = folder / "onnx" / "model.onnx"
+    if file.exists():
+        return
+    example = tokenizer(["one text", "and a longer one"], padding=True, return_tensors="pt")
+    names = list(example)
+
+    class Output(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def forward(self, *inputs):
+            return self.model(**dict(zip(names, inputs)))[output]
+
+    file.parent.mkdir(exist_ok=True)
+    axes = {output: {0: "batch"} if output == "logits" else {0: "batch", 1: "tokens"}}
+    torch.onnx.export(Output().eval(), tuple(example.values()), file, input_names=names, output_names=[output],
+                      dynamo=False, dynamic_axes=axes | {n: {0: "batch", 1: "tokens"} for n in names})
+
+
 def export(model, folder):
     """Saves a published model's settings with an ONNX export, and returns it as a SentenceTransformer."""
-    import torch
     from huggingface_hub import snapshot_download
     from sentence_transformers import SentenceTransformer
     snapshot_download(model, local_dir=folder, allow_patterns=["*.json"])
     reference = SentenceTransformer(model, device="cpu")
-    file = folder / "onnx" / "model.onnx"
-    if file.exists():
-        return reference
-
-    class Encoder(torch.nn.Module):
-        def __init__(self):
-            super().__init__()
-            self.model = reference[0].auto_model
-
-        def forward(self, input_ids, attention_mask):
-            return self.model(input_ids=input_ids, attention_mask=attention_mask).last_hidden_state
-
-    file.parent.mkdir(exist_ok=True)
-    names = ["input_ids", "attention_mask"]
-    example = reference.tokenizer(["one text", "and a longer one"], padding=True, return_tensors="pt")
-    torch.onnx.export(Encoder().eval(), tuple(example[n] for n in names), file, input_names=names, dynamo=False,
-                      output_names=["last_hidden_state"],
-                      dynamic_axes={n: {0: "batch", 1: "tokens"} for n in names + ["last_hidden_state"]})
+    to_onnx(reference[0].auto_model, reference.tokenizer, folder, "last_hidden_state")
     return reference
 
 
@@ -131,7 +197,49 @@ def models(out):
         (folder / "expected.json").write_text(json.dumps({"texts": texts, "vectors": vectors}))
 
 
+def dense(folder, texts):
+    import torch
+    from sentence_transformers import SentenceTransformer
+    from sentence_transformers.base.modules import Dense, Normalize
+    torch.manual_seed(1)
+    encoder, pooling, _ = SentenceTransformer(MINILM, device="cpu")
+    layers = [Dense(384, 256), Dense(256, 128, bias=False, activation_function=None), Normalize()]
+    SentenceTransformer(modules=[encoder, pooling, *layers], truncate_dim=64, device="cpu").save(str(folder))
+    model = SentenceTransformer(str(folder), device="cpu")
+    to_onnx(model[0].auto_model, model.tokenizer, folder, "last_hidden_state")
+    return {"vectors": model.encode(texts, batch_size=2).tolist()}
+
+
+def rerank(folder, texts):
+    from huggingface_hub import snapshot_download
+    from sentence_transformers import CrossEncoder
+    snapshot_download(RERANKER, local_dir=folder, allow_patterns=["*.json"])
+    model = CrossEncoder(RERANKER, device="cpu")
+    to_onnx(model.model, model.tokenizer, folder, "logits")
+    asked = [("What does the quick fox do?", texts), ("Which text is cut off? " * 100, texts[-3:])]
+    return {"queries": [{"query": query, "documents": documents,
+                         "scores": model.predict([(query, d) for d in documents], batch_size=1).tolist()}
+                        for query, documents in asked]}
+
+
+def classify(folder, texts):
+    from transformers import pipeline
+    model = pipeline("text-classification", CLASSIFIER, device="cpu", top_k=None, truncation=True)
+    model.tokenizer.save_pretrained(folder)
+    model.model.config.save_pretrained(folder)
+    to_onnx(model.model, model.tokenizer, folder, "logits")
+    return {"classes": model(texts)}
+
+
+def tasks(out):
+    texts = corpus(0)[:30] + ["I loved it.", "A dull, slow film.", "A long text is cut off. " * 200]
+    for task in dense, rerank, classify:
+        folder = out / task.__name__
+        expected = task(folder, texts)
+        (folder / "expected.json").write_text(json.dumps({"texts": texts, **expected}))
+
+
 if __name__ == "__main__":
     target = pathlib.Path(sys.argv[2])
     target.mkdir(parents=True, exist_ok=True)
-    {"golden": golden, "tokens": tokens, "models": models}[sys.argv[1]](target)
+    {f.__name__: f for f in (golden, variants, tokens, classes, models, tasks)}[sys.argv[1]](target)

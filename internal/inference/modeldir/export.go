@@ -26,11 +26,13 @@ const (
 	onnxDir     = "onnx" // where Hugging Face repositories keep their ONNX files
 )
 
-// settingsFiles lists the files in which Hugging Face's libraries describe a model's inputs and outputs.
+// settingsFiles matches the files in which Hugging Face's libraries describe a model's inputs and outputs.
 var settingsFiles = []string{
 	"config.json", "preprocessor_config.json", "processor_config.json",
-	"tokenizer.json", "tokenizer_config.json",
-	"modules.json", "sentence_bert_config.json", "config_sentence_transformers.json", "1_Pooling/config.json",
+	"tokenizer.json", "tokenizer_config.json", "chat_template.jinja",
+	"modules.json", "sentence_*_config.json", "config_sentence_transformers.json",
+	"[1-9]_Pooling/config.json", "[1-9]_Normalize/config.json",
+	"[1-9]_Dense/config.json", "[1-9]_Dense/model.safetensors",
 }
 
 // ErrNoModel is returned for a folder without an ONNX file.

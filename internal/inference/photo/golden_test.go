@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
@@ -170,13 +171,24 @@ func TestDetectionsEqualTheLibraries(t *testing.T) {
 	}](t, "detections.json") {
 		t.Run(tc.Name, func(t *testing.T) {
 			var declared []oip.TensorMetadata
-			var outputs []oip.Tensor
+			outputs := map[string]oip.Tensor{}
 			for name, o := range tc.Outputs {
 				declared = append(declared, oip.TensorMetadata{Name: name, Datatype: oip.FP32, Shape: o.Shape})
-				outputs = append(outputs, oip.FromFloat32(name, o.Shape, o.Values))
+				outputs[name] = oip.FromFloat32(name, o.Shape, o.Values)
 			}
-			result, err := tc.record(t, declared...).Interpret(outputs, image.Pt(1000, 601), vision.Query{})
+			r := tc.record(t, declared...)
+			tasks := task.Recognize(&task.Model{Metadata: oip.ModelMetadata{Outputs: declared}, Photo: r.PhotoSettings()})
+			handler, err := tasks.Handler("detect")
 			rxtest.Must(t, err)
+			photo := r.Photo(oip.Tensor{}, image.Pt(1000, 601), task.Query{})
+			work, err := handler.Prepare(t.Context(), &task.Input{Photo: photo})
+			rxtest.Must(t, err)
+			var inOrder []oip.Tensor
+			for _, name := range work.Outputs {
+				inOrder = append(inOrder, outputs[name])
+			}
+			rxtest.Must(t, work.Runs[0].Interpret(inOrder))
+			result := work.Answer().Photo
 			if len(result.Classes) != len(tc.Found) || len(tc.Found) == 0 {
 				t.Fatalf("got %v, want %v", result.Classes, tc.Found)
 			}

@@ -42,19 +42,24 @@ func unmarshalList(text json.RawMessage, into any) error {
 	return json.Unmarshal(text, into)
 }
 
+// kind returns the type of the model. Older files do not name it.
+func (f *modelFile) kind() string {
+	switch {
+	case f.Type != "":
+		return f.Type
+	case f.Merges != nil:
+		return "BPE"
+	case bytes.HasPrefix(f.Vocab, []byte("[")):
+		return "Unigram"
+	case f.MaxChars > 0:
+		return "WordPiece"
+	}
+	return ""
+}
+
 // build returns the model and its vocabulary.
 func (f *modelFile) build() (m model, vocab map[string]int32, err error) {
-	kind := f.Type
-	switch { // older files have no type
-	case kind != "":
-	case f.Merges != nil:
-		kind = "BPE"
-	case bytes.HasPrefix(f.Vocab, []byte("[")):
-		kind = "Unigram"
-	case f.MaxChars > 0:
-		kind = "WordPiece"
-	}
-
+	kind := f.kind()
 	switch {
 	case f.ByteFallback:
 		return nil, nil, unsupported("option", "byte_fallback")
@@ -133,6 +138,9 @@ func (f *modelFile) unigram() (model, map[string]int32, error) {
 	var pieces []pair[float64]
 	if err := unmarshalList(f.Vocab, &pieces); err != nil {
 		return nil, nil, fmt.Errorf("vocab: %w", err)
+	}
+	if f.UnkID == nil && f.UnkToken != nil {
+		f.UnkID = new(int32(slices.IndexFunc(pieces, func(p pair[float64]) bool { return p.token == *f.UnkToken })))
 	}
 	if f.UnkID == nil || *f.UnkID < 0 || int(*f.UnkID) >= len(pieces) {
 		return nil, nil, errors.New("unk_id is not in the vocabulary")

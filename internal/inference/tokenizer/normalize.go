@@ -15,7 +15,17 @@ import (
 // normalizer rewrites a text before it is split.
 type normalizer func(string) string
 
-var spaces = regexp.MustCompile(" {2,}")
+// Patterns of the normalizer Replace.
+const (
+	plainSpaces = " {2,}"
+	anySpaces   = `\s{2,}|[\n\r\t]`
+)
+
+// patterns holds the translations of the supported patterns. Others may mean something else in Go.
+var patterns = map[string]*regexp.Regexp{
+	plainSpaces: regexp.MustCompile(plainSpaces),
+	anySpaces:   regexp.MustCompile(`[\s\v\x{85}\p{Z}]{2,}|[\n\r\t]`),
+}
 
 func newNormalizer(c component) (normalizer, error) {
 	switch c.Type {
@@ -28,6 +38,8 @@ func newNormalizer(c component) (normalizer, error) {
 		return forms[c.Type].String, nil
 	case "Strip":
 		return c.strip, nil
+	case "StripAccents":
+		return func(s string) string { return without(s, isMark) }, nil
 	case "Precompiled":
 		return newCharsmap(c.Charsmap)
 	case "Replace":
@@ -36,8 +48,8 @@ func newNormalizer(c component) (normalizer, error) {
 			return nil, unsupported("replacement", c.Content)
 		case c.Pattern.String != "":
 			return func(s string) string { return strings.ReplaceAll(s, c.Pattern.String, c.Content) }, nil
-		case c.Pattern.Regex == spaces.String(): // other patterns may mean something else in Go
-			return func(s string) string { return spaces.ReplaceAllLiteralString(s, c.Content) }, nil
+		case patterns[c.Pattern.Regex] != nil:
+			return func(s string) string { return patterns[c.Pattern.Regex].ReplaceAllLiteralString(s, c.Content) }, nil
 		}
 		return nil, unsupported("pattern", c.Pattern.Regex)
 	}
@@ -75,6 +87,17 @@ func isAccent(r rune) bool {
 	return r > unicode.MaxASCII && unicode.Is(unicode.Mn, r) && !isRecent(r) || r == 0x1734
 }
 
+func isMark(r rune) bool { return unicode.IsMark(r) && !isRecent(r) }
+
+func without(s string, drop func(rune) bool) string {
+	return strings.Map(func(r rune) rune {
+		if drop(r) {
+			return -1
+		}
+		return r
+	}, s)
+}
+
 func (c *component) bert(s string) string {
 	var b strings.Builder
 	b.Grow(len(s))
@@ -94,12 +117,7 @@ func (c *component) bert(s string) string {
 	s = b.String()
 
 	if c.StripAccents == nil && c.Lowercase || c.StripAccents != nil && *c.StripAccents {
-		s = strings.Map(func(r rune) rune {
-			if isAccent(r) {
-				return -1
-			}
-			return r
-		}, norm.NFD.String(s))
+		s = without(norm.NFD.String(s), isAccent)
 	}
 	if c.Lowercase {
 		s = lower(s)

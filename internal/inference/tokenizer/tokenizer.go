@@ -1,4 +1,4 @@
-// Package tokenizer turns text into the token IDs that Hugging Face's library computes from a tokenizer.json.
+// Package tokenizer turns text into the token IDs that Hugging Face's libraries compute from a tokenizer.json.
 // It implements WordPiece, Unigram and byte-level BPE, and refuses any component that it does not know.
 package tokenizer
 
@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"unicode"
@@ -28,7 +29,8 @@ type Tokenizer struct {
 	normalizers     []normalizer
 	splitters       []splitter
 	model           model
-	before, after   []int32 // special tokens around each text
+	single, pair    *frame // pair is nil if the file's template for pairs is not understood
+	types           bool   // the model gets the type IDs of a pair
 	size            int
 }
 
@@ -42,7 +44,7 @@ type component struct {
 	StripAccents *bool `json:"strip_accents"`
 	Lowercase    bool
 	Charsmap     []byte `json:"precompiled_charsmap"`
-	Pattern      struct{ String, Regex string }
+	Pattern      pattern
 	Content      string
 	StripLeft    bool `json:"strip_left"`
 	StripRight   bool `json:"strip_right"`
@@ -54,9 +56,11 @@ type component struct {
 	Split          *bool
 
 	Cls, Sep      pair[int32]
-	Single        []struct{ SpecialToken, Sequence *templateItem }
+	Single, Pair  []struct{ SpecialToken, Sequence *templateItem }
 	SpecialTokens map[string]struct{ IDs []int32 } `json:"special_tokens"`
 }
+
+type pattern struct{ String, Regex string }
 
 type templateItem struct {
 	ID     string
@@ -96,9 +100,15 @@ func unsupported(kind, name string) error {
 	return fmt.Errorf("the %s %.60q is not supported", kind, name)
 }
 
-// Parse reads a tokenizer.json. If lowercase is true, texts are lower-cased first. The file's settings for padding and
-// truncation are ignored, as transformers does.
-func Parse(text []byte, lowercase bool) (*Tokenizer, error) {
+// steps holds the parts of a tokenizer that its class may replace.
+type steps struct {
+	normalizers, splitters, processors []component
+	model                              modelFile
+}
+
+// Parse reads a tokenizer.json, and changes it as transformers does for the given configuration. The file's length for
+// padding and truncation is ignored.
+func Parse(text []byte, c Config) (*Tokenizer, error) {
 	if len(text) > MaxFile {
 		return nil, fmt.Errorf("larger than %d bytes", MaxFile)
 	}
@@ -107,6 +117,7 @@ func Parse(text []byte, lowercase bool) (*Tokenizer, error) {
 		Normalizer    json.RawMessage
 		PreTokenizer  json.RawMessage `json:"pre_tokenizer"`
 		PostProcessor json.RawMessage `json:"post_processor"`
+		Truncation    struct{ Direction string }
 		Model         modelFile
 	}
 	if err := json.Unmarshal(text, &sections); err != nil {
@@ -115,43 +126,57 @@ func Parse(text []byte, lowercase bool) (*Tokenizer, error) {
 	normalizers, err1 := parseComponents(sections.Normalizer)
 	splitters, err2 := parseComponents(sections.PreTokenizer)
 	processors, err3 := parseComponents(sections.PostProcessor)
-	if err := errors.Join(err1, err2, err3); err != nil {
+	if err := errors.Join(err1, err2, err3, c.check(sections.Truncation.Direction)); err != nil {
+		return nil, err
+	}
+	s := steps{normalizers, splitters, processors, sections.Model}
+	class, err := c.class(&s)
+	if err == nil {
+		err = class.apply(&c, &s)
+	}
+	if err != nil {
 		return nil, err
 	}
 
-	t := new(Tokenizer)
-	if lowercase && !slices.ContainsFunc(normalizers, func(c component) bool { return c.Type == "Lowercase" }) {
-		t.normalizers = append(t.normalizers, lower)
+	t := &Tokenizer{types: class.hasTypes(&c)}
+	if err := t.addSteps(&s, c.Lowercase); err != nil {
+		return nil, err
 	}
-	for _, c := range normalizers {
-		n, err := newNormalizer(c)
-		if err != nil {
-			return nil, err
-		}
-		t.normalizers = append(t.normalizers, n)
-	}
-	for i, c := range splitters {
-		s, err := newSplitter(c, i == len(splitters)-1)
-		if err != nil {
-			return nil, err
-		}
-		t.splitters = append(t.splitters, s)
-	}
-	for _, c := range processors {
-		if err := t.addProcessor(c); err != nil {
-			return nil, err
-		}
-	}
-
 	var vocab map[string]int32
-	var err error
-	if t.model, vocab, err = sections.Model.build(); err != nil {
+	if t.model, vocab, err = s.model.build(); err != nil {
 		return nil, err
 	}
 	for _, id := range vocab {
 		t.size = max(t.size, int(id)+1)
 	}
-	return t, t.addTokens(sections.Added, vocab)
+	if err := t.addTokens(sections.Added, c.addedTokens(class, vocab), vocab); err != nil {
+		return nil, err
+	}
+	if class.frames != nil {
+		return t, t.addClassFrames(class, &c, vocab)
+	}
+	return t, t.addFrames(s.processors)
+}
+
+func (t *Tokenizer) addSteps(s *steps, lowercase bool) error {
+	if lowercase && !slices.ContainsFunc(s.normalizers, func(c component) bool { return c.Type == "Lowercase" }) {
+		t.normalizers = append(t.normalizers, lower)
+	}
+	for _, c := range s.normalizers {
+		n, err := newNormalizer(c)
+		if err != nil {
+			return err
+		}
+		t.normalizers = append(t.normalizers, n)
+	}
+	for i, c := range s.splitters {
+		split, err := newSplitter(c, i == len(s.splitters)-1)
+		if err != nil {
+			return err
+		}
+		t.splitters = append(t.splitters, split)
+	}
+	return nil
 }
 
 func parseComponents(text json.RawMessage) ([]component, error) {
@@ -173,55 +198,85 @@ func parseComponents(text json.RawMessage) ([]component, error) {
 	return all, nil
 }
 
-func (t *Tokenizer) addProcessor(c component) error {
-	if c.Type == "ByteLevel" { // changes only offsets
-		return nil
-	}
-	if len(t.before)+len(t.after) > 0 {
-		return unsupported("second post-processor", c.Type)
-	}
-	if c.Type == "BertProcessing" || c.Type == "RobertaProcessing" {
-		t.before, t.after = []int32{c.Cls.value}, []int32{c.Sep.value}
-		return nil
-	}
-	if c.Type != "TemplateProcessing" {
-		return unsupported("post-processor", c.Type)
-	}
-
-	side := &t.before
-	for _, item := range c.Single {
-		switch {
-		case item.Sequence != nil && *item.Sequence == templateItem{ID: "A"} && side == &t.before:
-			side = &t.after
-		case item.SpecialToken != nil && item.SpecialToken.TypeID == 0 && len(*side) < maxSteps:
-			*side = append(*side, c.SpecialTokens[item.SpecialToken.ID].IDs...)
-		default:
-			return errors.New("the template must hold the text once, a few special tokens, and only type ID 0")
-		}
-	}
-	if side != &t.after {
-		return errors.New("the template lacks the text")
-	}
-	return nil
-}
-
-// Size returns the highest token ID plus one.
-func (t *Tokenizer) Size() int { return t.size }
-
 // Encode returns at most limit token IDs, including the special tokens. It drops the end of a longer text. It fails if
 // the text is not UTF-8 or is longer than MaxText, or if the limit leaves no room for it.
 func (t *Tokenizer) Encode(text string, limit int) ([]int32, error) {
-	room := limit - len(t.after)
+	room, err := t.single.room(limit)
+	if err != nil {
+		return nil, err
+	}
+	ids, err := t.tokens(text, room)
+	if err != nil {
+		return nil, err
+	}
+	return slices.Concat(t.single.before, ids, t.single.after), nil
+}
+
+// A Sequence is the input of a model for a text or a pair of texts.
+type Sequence struct {
+	IDs  []int32
+	Ones int // number of tokens at the end whose type ID is 1 instead of 0
+}
+
+// Pairs returns a function that encodes the pair of first and another text, in at most limit tokens. The longer text is
+// cut first.
+func (t *Tokenizer) Pairs(first string, limit int) (func(second string) (Sequence, error), error) {
+	f := t.pair
+	if f == nil {
+		return nil, errors.New("the tokenizer's template for pairs must hold both texts, with type ID 0 before type ID 1")
+	}
+	room, err := f.room(limit)
+	if err != nil {
+		return nil, err
+	}
+	a, err := t.tokens(first, math.MaxInt)
+	if err != nil {
+		return nil, err
+	}
+
+	return func(second string) (Sequence, error) {
+		b, err := t.tokens(second, max(room, len(a))) // enough to tell which text is longer
+		keepA, keepB := share(len(a), len(b), room)
+		s := Sequence{IDs: slices.Concat(f.before, a[:keepA], f.between, b[:keepB], f.after)}
+		if f.typed && t.types {
+			s.Ones = f.onesBetween + keepB + len(f.after)
+		}
+		return s, err
+	}, nil
+}
+
+// share returns how many tokens to keep of two texts. If both are cut, the longer one gets the odd token, or else b.
+func share(a, b, room int) (keepA, keepB int) {
+	if a > b {
+		keepB, keepA = share(b, a, room)
+		return keepA, keepB
+	}
+	keepA = min(a, room/2)
+	return keepA, min(b, room-keepA)
+}
+
+// Owns reports whether token IDs start and end with this tokenizer's special tokens, and are all in its vocabulary. A
+// tokenizer without special tokens owns none, because nothing tells its IDs from those of another.
+func (t *Tokenizer) Owns(ids []int32) bool {
+	before, after := t.single.before, t.single.after
+	special := len(before) + len(after)
+	if special == 0 || len(ids) < special {
+		return false
+	}
+	framed := slices.Equal(ids[:len(before)], before) && slices.Equal(ids[len(ids)-len(after):], after)
+	return framed && slices.Min(ids) >= 0 && int(slices.Max(ids)) < t.size
+}
+
+// tokens returns the first token IDs of a text, without special tokens.
+func (t *Tokenizer) tokens(text string, room int) ([]int32, error) {
 	switch {
 	case len(text) > MaxText:
 		return nil, fmt.Errorf("the text has %d bytes, but the limit is %d: split it", len(text), MaxText)
 	case !utf8.ValidString(text):
 		return nil, errors.New("the text is not UTF-8")
-	case room <= len(t.before):
-		return nil, fmt.Errorf("a limit of %d tokens leaves no room for text", limit)
 	}
 
-	ids := slices.Clone(t.before)
+	var ids []int32
 	var err error
 	token := func(id int32) bool {
 		ids = append(ids, id)
@@ -242,7 +297,7 @@ func (t *Tokenizer) Encode(text string, limit int) ([]int32, error) {
 	if err != nil {
 		return nil, err
 	}
-	return slices.Concat(ids[:min(room, len(ids))], t.after), nil
+	return ids[:min(room, len(ids))], nil
 }
 
 func (t *Tokenizer) normalize(s string) (string, error) {
@@ -268,14 +323,20 @@ type addedTokens struct {
 	lengths   [256][]int // of the tokens that start with a byte, ascending
 }
 
-func (t *Tokenizer) addTokens(text json.RawMessage, vocab map[string]int32) error {
+// addTokens adds the tokens in a file's list, and those of others that the list lacks.
+func (t *Tokenizer) addTokens(list json.RawMessage, others []addedToken, vocab map[string]int32) error {
 	var all []addedToken
-	if err := unmarshalList(text, &all); err != nil {
+	if err := unmarshalList(list, &all); err != nil {
 		return fmt.Errorf("added_tokens: %w", err)
 	}
 	t.raw.byContent = map[string]addedToken{}
 	t.normalized.byContent = map[string]addedToken{}
-	for _, a := range all {
+	seen := map[string]bool{}
+	for _, a := range append(all, others...) {
+		if seen[a.Content] {
+			continue
+		}
+		seen[a.Content] = true
 		if id, known := vocab[a.Content]; known {
 			a.ID = id
 		}

@@ -29,7 +29,7 @@ func each(tb testing.TB, dir string, f func(name string, text []byte)) {
 func compare(t *testing.T, dir string) {
 	each(t, dir, func(name string, text []byte) {
 		t.Run(name, func(t *testing.T) {
-			tokenizer, err := Parse(text, false)
+			tokenizer, err := Parse(text, Config{})
 			rxtest.Must(t, err)
 			var cases []struct {
 				Text  string
@@ -70,7 +70,7 @@ func TestRefusals(t *testing.T) {
 		`byte_fallback`:           `"model":{"type":"BPE","byte_fallback":true}`,
 		`unk_id`:                  `"model":{"vocab":[["a",0]],"unk_id":1}`,
 	} {
-		if _, err := Parse([]byte("{"+file+"}"), false); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := Parse([]byte("{"+file+"}"), Config{}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want an error with %s", err, want)
 		}
 	}
@@ -78,7 +78,7 @@ func TestRefusals(t *testing.T) {
 
 func TestGrowthIsBounded(t *testing.T) {
 	steps := strings.Repeat(`,{"type":"Replace","pattern":{"String":"a"},"content":"aaaaaaaa"}`, maxSteps)
-	tokenizer, err := Parse([]byte(`{`+tiny+`,"normalizer":{"type":"Sequence","normalizers":[`+steps[1:]+`]}}`), false)
+	tokenizer, err := Parse([]byte(`{`+tiny+`,"normalizer":{"type":"Sequence","normalizers":[`+steps[1:]+`]}}`), Config{})
 	rxtest.Must(t, err)
 	if _, err := tokenizer.Encode("a", 8); err == nil {
 		t.Error("a text that would grow to 8^16 bytes was accepted")
@@ -88,7 +88,7 @@ func TestGrowthIsBounded(t *testing.T) {
 // TestLongestText would take minutes with a quadratic algorithm.
 func TestLongestText(t *testing.T) {
 	each(t, "testdata", func(name string, text []byte) {
-		tokenizer, err := Parse(text, false)
+		tokenizer, err := Parse(text, Config{})
 		rxtest.Must(t, err)
 		word := strings.Repeat("ll", MaxText/2)
 		if ids, err := tokenizer.Encode(word, 8); err != nil || len(ids) > 8 {
@@ -104,7 +104,7 @@ func FuzzEncode(f *testing.F) {
 	each(f, "testdata", func(_ string, text []byte) { f.Add(text, "It's  a [MASK] é你") })
 	f.Add([]byte(`{`+tiny+`,"normalizer":{"type":"Precompiled","precompiled_charsmap":"BAAAAGEBAABiAA=="}}`), "a")
 	f.Fuzz(func(t *testing.T, file []byte, text string) {
-		if tokenizer, err := Parse(file, true); err == nil {
+		if tokenizer, err := Parse(file, Config{Lowercase: true}); err == nil {
 			if ids, _ := tokenizer.Encode(text, 32); len(ids) > 32 {
 				t.Errorf("got %d tokens, want at most 32", len(ids))
 			}

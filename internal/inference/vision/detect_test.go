@@ -1,7 +1,6 @@
 package vision
 
 import (
-	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -64,67 +63,6 @@ func TestParseNames(t *testing.T) {
 		if got, ok := parseNames(text); strings.Join(got, "|") != want || ok != (want != "") {
 			t.Errorf("%s: got %q, %t", text, got, ok)
 		}
-	}
-}
-
-// TestDetect checks that every output layout yields the same two detections.
-func TestDetect(t *testing.T) {
-	nan := float32(math.NaN())
-	// The input is 100×100 pixels. The padded 400×200 image covers rows 25 to 75.
-	rows := map[string]struct {
-		shape  []int64
-		values []float32
-	}{
-		"YOLOv5": {[]int64{1, 1001, 7}, append([]float32{
-			30, 50, 20, 20, 0.9, 0.1, 1,
-			31, 50, 20, 20, 0.8, 0.1, 1, // duplicate
-			30, 50, 20, 20, 0.8, 1, nan, // another class
-			70, 50, 20, 20, 0.2, 1, 1,
-		}, make([]float32, 997*7)...)},
-		"RT-DETR": {[]int64{1, 8, 7}, append([]float32{
-			0.30, 0.50, 0.20, 0.20, 0.1, 0.9, 0,
-			0.30, 0.50, 0.20, 0.20, 0.8, nan, 0,
-			0.70, 0.50, 0.20, 0.20, 0.2, 0.2, 0,
-		}, make([]float32, 5*7)...)},
-		"filtered": {[]int64{1, 8, 6}, append([]float32{
-			20, 40, 40, 60, 0.9, 1,
-			20, 40, 40, 60, 0.8, 0,
-			20, 40, 40, 60, nan, 0,
-			60, 40, 80, 60, 0.2, 0,
-		}, make([]float32, 4*6)...)},
-	}
-	columns := make([]float32, 6*9)
-	for i, row := range [][]float32{
-		{30, 50, 20, 20, 0.1, 0.9}, {31, 50, 20, 20, 0.1, 0.8}, {30, 50, 20, 20, 0.8, nan}, {70, 50, 20, 20, 0.2, 0.2},
-	} {
-		for k, v := range row {
-			columns[k*9+i] = v
-		}
-	}
-	rows["YOLOv8"] = struct {
-		shape  []int64
-		values []float32
-	}{[]int64{1, 6, 9}, columns}
-	want := []Class{{"b", 0.9, 1, []int{80, 60, 160, 140}}, {"a", 0.8, 0, []int{80, 60, 160, 140}}}
-	for name, out := range rows {
-		r := record(TaskDetect, "auto", "a", "b")
-		r.Preprocess.Resize = "pad"
-		if name == "RT-DETR" { // with two classes, the output would look like the [boxes, 6] layout
-			r.Labels = []string{"a", "b", "c"}
-		}
-		got, err := interpret(r, Query{}, out.shape, out.values...)
-		if err != nil || !sameClasses(got.Classes, want) {
-			t.Errorf("%s: got %v, %v\nwant %v", name, got, err, want)
-		}
-		for _, q := range []Query{{TopK: 1}, {Threshold: 0.85}} {
-			if got, err = interpret(r, q, out.shape, out.values...); err != nil || !sameClasses(got.Classes, want[:1]) {
-				t.Errorf("%s with %+v: got %v, %v", name, q, got, err)
-			}
-		}
-	}
-	got, err := interpret(record(TaskDetect, "auto"), Query{}, []int64{1, 6, 9}, make([]float32, 54)...)
-	if err != nil || got.Classes == nil || len(got.Classes) != 0 {
-		t.Errorf("no detections: got %v, %v", got, err)
 	}
 }
 

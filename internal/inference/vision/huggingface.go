@@ -9,10 +9,10 @@ import (
 	"maps"
 	"math"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // Files that Hugging Face's libraries save with a model. timm writes only the first.
@@ -24,16 +24,8 @@ const (
 
 // hubModel is the content of hubConfig.
 type hubModel struct {
-	Architectures []string          `json:"architectures"`
-	Type          string            `json:"model_type"`
-	Problem       string            `json:"problem_type"`
-	Labels        map[string]string `json:"id2label"`
-	FocalLoss     *bool             `json:"use_focal_loss"`
-
-	// Fields of timm.
-	Timm       *timmConfig `json:"pretrained_cfg"`
-	Classes    *int        `json:"num_classes"`
-	LabelNames []string    `json:"label_names"`
+	task.HubModel
+	Timm *timmConfig `json:"pretrained_cfg"`
 }
 
 // addHubSettings adds the settings in Hugging Face's files to m.Properties, if these files describe an image model. The
@@ -60,24 +52,25 @@ func addHubSettings(m *oip.ModelMetadata, read func(string) ([]byte, error), ove
 		preErr = readJSON(hubPreprocessor, &outer.Images)
 	}
 
-	var pre map[string]any
+	model.FromTimm = model.Timm != nil
+	var pre *Preprocess
 	switch file := outer.Images; {
 	case model.Timm != nil:
 		pre, preErr = model.Timm.settings()
 	case preErr != nil:
 	case file != nil && (file.Mean != nil || file.Size != nil || file.Class != ""):
 		pre, preErr = file.settings(model.Type)
-	case model.hasSuffix("ForImageClassification", "ForObjectDetection"):
+	case model.HasSuffix("ForImageClassification", "ForObjectDetection"):
 		preErr = errors.New(hubPreprocessor + " is missing beside the model")
 	default:
 		return nil // no image model
 	}
-	post, labels, postErr := model.settings(m.Outputs)
+	post, labels, postErr := model.Settings(m.Outputs)
 	postErr = cmp.Or(modelErr, postErr)
 
 	flags := fieldsOf(overrides[KeyPreprocess])
 	if preErr == nil {
-		properties[KeyPreprocess] = toJSON(pre)
+		properties[KeyPreprocess] = pre.property()
 	} else if !has(flags, "mean") || !has(flags, "std") || !has(flags, "resize") {
 		return fmt.Errorf("%w; if you know the model's preprocessing, set --mean, --std and --resize", preErr)
 	}
@@ -93,66 +86,6 @@ func addHubSettings(m *oip.ModelMetadata, read func(string) ([]byte, error), ove
 	return nil
 }
 
-// hasSuffix reports whether the name of the model's class ends with one of the suffixes.
-func (m *hubModel) hasSuffix(suffixes ...string) bool {
-	return len(m.Architectures) > 0 &&
-		slices.ContainsFunc(suffixes, func(s string) bool { return strings.HasSuffix(m.Architectures[0], s) })
-}
-
-// detrActivations maps the model types of supported detectors to their activation.
-var detrActivations = map[string]string{
-	"detr": "softmax", "table-transformer": "softmax", "yolos": "softmax",
-	"conditional_detr": "sigmoid", "deformable_detr": "sigmoid", "rt_detr": "sigmoid", "rt_detr_v2": "sigmoid",
-}
-
-// settings returns the fields of KeyPostprocess and the labels, as the pipelines of transformers would apply them.
-func (m *hubModel) settings(outputs []oip.TensorMetadata) (post map[string]any, labels []string, err error) {
-	switch {
-	case m.Timm != nil && m.Classes != nil && *m.Classes == 0:
-		return map[string]any{"task": TaskEmbed}, nil, nil
-	case m.Timm != nil && len(m.Architectures) == 0:
-		labels = m.LabelNames
-		if labels == nil && m.Classes != nil { // numbers as labels let Parse check the size of the output
-			for i := range min(*m.Classes, maxLabels+1) {
-				labels = append(labels, strconv.Itoa(i))
-			}
-		}
-		return map[string]any{"activation": "auto"}, labels, nil
-	case len(m.Architectures) == 0:
-		return nil, nil, nil
-	case m.hasSuffix("Dinov2Model", "Dinov2WithRegistersModel") && findOutput(outputs, tokensOutput) != nil:
-		return map[string]any{"task": TaskEmbed, "output": tokensOutput}, nil, nil // pooler_output is the first token
-	case m.hasSuffix("Model", "ModelWithProjection"):
-		return map[string]any{"task": TaskEmbed}, nil, nil
-	}
-
-	for i := range len(m.Labels) {
-		label, ok := m.Labels[strconv.Itoa(i)]
-		if !ok {
-			return nil, nil, fmt.Errorf("%s: id2label has %d entries, but none for class %d", hubConfig, len(m.Labels), i)
-		}
-		labels = append(labels, cmp.Or(label, strconv.Itoa(i)))
-	}
-	if labels == nil {
-		labels = m.LabelNames
-	}
-	if m.hasSuffix("ForImageClassification", "ForImageClassificationWithTeacher") {
-		activation := "auto" // an export may include the softmax
-		switch {
-		case m.Problem == "regression":
-			activation = "none"
-		case m.Problem == "multi_label_classification" || len(labels) == 1:
-			activation = "sigmoid"
-		}
-		return map[string]any{"task": TaskClassify, "activation": activation}, labels, nil
-	}
-	activation := detrActivations[m.Type]
-	if m.hasSuffix("ForObjectDetection") && activation != "" && (m.FocalLoss == nil || *m.FocalLoss) {
-		return map[string]any{"task": TaskDetect, "activation": activation, "boxes": boxesOutput}, labels, nil
-	}
-	return nil, labels, fmt.Errorf("%s: the outputs of %.80s are not supported", hubConfig, m.Architectures[0])
-}
-
 // timmConfig holds the settings from which timm.data.create_transform builds the transform for inference.
 type timmConfig struct {
 	Mean, Std     []float64
@@ -162,7 +95,7 @@ type timmConfig struct {
 	Interpolation string
 }
 
-func (c *timmConfig) settings() (map[string]any, error) {
+func (c *timmConfig) settings() (*Preprocess, error) {
 	if len(c.Input) != 3 || len(c.Mean) == 0 || len(c.Std) == 0 {
 		return nil, errors.New(hubConfig + ": pretrained_cfg lacks input_size, mean or std")
 	}
@@ -170,9 +103,9 @@ func (c *timmConfig) settings() (map[string]any, error) {
 	if resize == "" {
 		return nil, fmt.Errorf("%s: timm's crop_mode %.40q is not supported, only center and squash", hubConfig, c.CropMode)
 	}
-	return map[string]any{
-		"channels": c.Input[0], "height": c.Input[1], "width": c.Input[2], "scale": 1.0 / 255, "mean": c.Mean,
-		"std": c.Std, "resize": resize, "crop_pct": cmp.Or(c.CropPct, 0.875), "filter": cmp.Or(c.Interpolation, "bicubic"),
+	return &Preprocess{
+		Channels: c.Input[0], Height: c.Input[1], Width: c.Input[2], Scale: 1.0 / 255, Mean: c.Mean, Std: c.Std,
+		Resize: resize, CropPct: cmp.Or(c.CropPct, 0.875), Filter: cmp.Or(c.Interpolation, "bicubic"),
 	}, nil
 }
 
@@ -300,8 +233,8 @@ var classOfModel = map[string]string{
 	"resnet": "ConvNext", "regnet": "ConvNext", "bit": "Bit", "dinov2": "Bit", "clip": "CLIP", "detr": "Detr",
 }
 
-// settings returns the fields of KeyPreprocess that give the same tensor as transformers.
-func (f *processorFile) settings(modelType string) (map[string]any, error) {
+// settings returns the settings that give the same tensor as transformers.
+func (f *processorFile) settings(modelType string) (*Preprocess, error) {
 	full := cmp.Or(f.Class, f.OldClass)
 	name := cmp.Or(full, classOfModel[modelType])
 	for _, suffix := range []string{"Fast", "Pil", "ImageProcessor", "FeatureExtractor"} {
@@ -318,30 +251,30 @@ func (f *processorFile) settings(modelType string) (map[string]any, error) {
 		return nil, fmt.Errorf("%s: %s is not supported with %w", hubPreprocessor, name+"ImageProcessor", err)
 	}
 
-	pre["filter"] = class.filter
+	pre.Filter = class.filter
 	if f.Resample != nil {
 		number := *f.Resample
 		if number < 0 || number > 5 {
 			return nil, fmt.Errorf("%s: resample: expected 0 to 5, got %d", hubPreprocessor, number)
 		}
-		pre["filter"] = Filters[number]
+		pre.Filter = Filters[number]
 	}
-	pre["scale"] = 1
+	pre.Scale = 1
 	if f.Rescales.or(true) {
-		pre["scale"] = cmp.Or(f.Factor, 1.0/255)
+		pre.Scale = cmp.Or(f.Factor, 1.0/255)
 	}
 	if !class.bgr && f.Normalizes.or(!class.rawByDefault) {
-		pre["mean"] = class.mean
-		pre["std"] = class.std
+		pre.Mean = class.mean
+		pre.Std = class.std
 		if f.Mean != nil {
-			pre["mean"] = f.Mean
+			pre.Mean = f.Mean
 		}
 		if f.Std != nil {
-			pre["std"] = f.Std
+			pre.Std = f.Std
 		}
 	}
 	if class.bgr && f.Flips.or(true) {
-		pre["order"] = "BGR"
+		pre.Order = "BGR"
 	}
 	return pre, nil
 }
@@ -353,8 +286,8 @@ func orDefault[T any](value *T, byDefault T) T {
 	return *value
 }
 
-// geometry returns the fields of KeyPreprocess that control resizing and cropping. The error names unsupported keys.
-func (f *processorFile) geometry(class *processorClass) (map[string]any, error) {
+// geometry returns the settings that control resizing and cropping. The error names unsupported keys.
+func (f *processorFile) geometry(class *processorClass) (*Preprocess, error) {
 	size := orDefault(f.Size, class.size)
 	switch {
 	case size.number == 0:
@@ -388,18 +321,19 @@ func (f *processorFile) geometry(class *processorClass) (map[string]any, error) 
 		size = hubSize{Shortest: int(float64(size.Shortest) / cmp.Or(f.CropPct, 0.875))}
 	}
 
-	pre := map[string]any{"rounding": "transformers"}
+	pre := &Preprocess{Rounding: "transformers"}
 	switch {
 	case !crops && size.Shortest > 0 && class.detector:
-		maps.Copy(pre, map[string]any{
-			"resize": "fit", "shorter": size.Shortest, "longest": size.Longest, "multiple": class.multiple,
-		})
+		pre.Resize = "fit"
+		pre.Shorter, pre.Longest = size.Shortest, size.Longest
+		pre.Multiple = class.multiple
 	case !crops && size.Width > 0 && size.Height > 0:
-		maps.Copy(pre, map[string]any{"resize": "stretch", "width": size.Width, "height": size.Height})
+		pre.Resize = "stretch"
+		pre.Width, pre.Height = size.Width, size.Height
 	case crops && crop.Width > 0 && size.Longest == 0:
-		resize := "squash"
+		pre.Resize = "squash"
 		if size.Shortest > 0 {
-			resize = "crop"
+			pre.Resize = "crop"
 			size = square(size.Shortest)
 		}
 		pct, ok := cropFraction(crop, size)
@@ -407,7 +341,8 @@ func (f *processorFile) geometry(class *processorClass) (map[string]any, error) 
 			return nil, fmt.Errorf("a crop_size of %d×%d after resizing to %d×%d",
 				crop.Width, crop.Height, size.Width, size.Height)
 		}
-		maps.Copy(pre, map[string]any{"resize": resize, "crop_pct": pct, "width": crop.Width, "height": crop.Height})
+		pre.CropPct = pct
+		pre.Width, pre.Height = crop.Width, crop.Height
 	default:
 		return nil, errors.New("this combination of size, do_center_crop and crop_size")
 	}

@@ -5,10 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"image"
+	"maps"
 	"math"
+	"reflect"
 	"slices"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // MaxSide is the largest width or height of an input tensor, in pixels.
@@ -78,6 +81,13 @@ func (p *Preprocess) Fields() map[string]any {
 	}
 }
 
+// property returns the settings that have a value, in the form of KeyPreprocess.
+func (p *Preprocess) property() string {
+	fields := p.Fields()
+	maps.DeleteFunc(fields, func(_ string, field any) bool { return reflect.ValueOf(field).Elem().IsZero() })
+	return toJSON(fields)
+}
+
 // Complete validates settings that are not tied to a model, and expands Mean and Std to p.Channels values. The error
 // lists all problems found, each as "key: field: problem".
 func (p *Preprocess) Complete(key string) error {
@@ -87,14 +97,14 @@ func (p *Preprocess) Complete(key string) error {
 	return errors.Join(found.errs...)
 }
 
-// usePhotoPreset applies the settings that most photo models with such outputs expect.
-func (p *Preprocess) usePhotoPreset(post *Postprocess) {
+// usePhotoPreset applies the settings that most photo models with the given framing expect.
+func (p *Preprocess) usePhotoPreset(framing task.Framing) {
 	p.Scale = 1.0 / 255
-	switch {
-	case post.Task != TaskDetect:
+	switch framing {
+	case task.Crop:
 		p.Resize = "crop"
 		p.CropPct = 0.875
-	case post.Boxes == "" && !post.fractions:
+	case task.Letterbox:
 		p.Resize = "pad"
 		p.Fill = 114
 		p.Filter = "opencv"
@@ -390,8 +400,8 @@ func (p *parser) inferSize(r *Preprocess, fixed image.Point) image.Point {
 	return image.Pt(r.Width, r.Height)
 }
 
-// Inputs returns the model's inputs for one image, given as a tensor of the given size.
-func (r *Record) Inputs(pixels oip.Tensor, size image.Point) []oip.Tensor {
+// inputs returns the model's inputs for one image, given as a tensor of the given size.
+func (r *Record) inputs(pixels oip.Tensor, size image.Point) []oip.Tensor {
 	if r.mask == nil {
 		return []oip.Tensor{pixels}
 	}
@@ -406,11 +416,17 @@ func (r *Record) Inputs(pixels oip.Tensor, size image.Point) []oip.Tensor {
 	return []oip.Tensor{pixels, {Name: maskInput, Datatype: oip.INT64, Shape: shape, Data: ones}}
 }
 
+// Photo returns what a task needs to know of an upright image with the given size, whose pixels are resized.
+func (r *Record) Photo(pixels oip.Tensor, size image.Point, q task.Query) task.Photo {
+	at := r.Preprocess.Place(size)
+	return task.Photo{Inputs: r.inputs(pixels, at.Tensor), Size: size, Tensor: at.Tensor, Resized: at.Resized, Query: q}
+}
+
 // WarmUp returns the model's inputs for one blank image.
 func (r *Record) WarmUp() []oip.Tensor {
 	p := &r.Preprocess
 	size := p.Place(image.Pt(max(1, p.Width), max(1, p.Height))).Tensor
-	return r.Inputs(oip.Tensor{
+	return r.inputs(oip.Tensor{
 		Name: p.Input, Datatype: p.Datatype, Shape: p.Shape(1, size),
 		Data: make([]byte, p.Channels*size.X*size.Y*p.Datatype.Size()),
 	}, size)

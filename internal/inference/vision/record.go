@@ -1,5 +1,5 @@
-// Package vision describes how a model takes images, and converts its outputs to labels, labeled boxes or an
-// embedding. It never parses image files; package photo does. Three model properties hold the settings:
+// Package vision describes how a model takes images. It never parses image files, which package photo does, and it
+// leaves the model's outputs to package task. Three model properties hold the settings:
 //
 //	rxvision.preprocess   {"input":"images","width":28,"height":28,"channels":1,"layout":"NCHW",
 //	                       "scale":0.00392156862745098,"mean":[0.286],"std":[0.353],
@@ -24,6 +24,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // Model property keys.
@@ -39,15 +40,20 @@ const (
 
 var settingKeys = []string{KeyPreprocess, KeyPostprocess, KeyLabels}
 
-const maxLabels = 100_000
+const maxLabels = task.MaxLabels
 
 // Record holds a model's image settings.
 type Record struct {
 	Preprocess  Preprocess
-	Postprocess Postprocess
+	Postprocess task.Postprocess
 	Labels      []string // if empty, classes are labeled by index
 
 	mask []int64 // shape of the input maskInput, if the model has it
+}
+
+// PhotoSettings returns a copy of the settings that a task needs.
+func (r *Record) PhotoSettings() *task.PhotoSettings {
+	return &task.PhotoSettings{Postprocess: r.Postprocess, Labels: r.Labels}
 }
 
 // Resolve combines all sources of a model's image settings, stores the result in m.Properties, and returns the record.
@@ -132,10 +138,15 @@ func Parse(m oip.ModelMetadata) (*Record, error) {
 	preset := !exported && string(fieldsOf(m.Properties[KeyPreprocess])["preset"]) == `"`+presetPhoto+`"`
 	p.readLabels(r, m.Properties)
 	if p.readPostprocess(&r.Postprocess, m.Properties) {
-		p.postprocess(r, m.Outputs, preset || exported)
+		settings := r.PhotoSettings()
+		settings.Preset = preset || exported
+		if err := settings.Complete(m.Outputs); err != nil {
+			p.addError(KeyPostprocess, "%v", err)
+		}
+		r.Postprocess = settings.Postprocess
 	}
 	if preset {
-		r.Preprocess.usePhotoPreset(&r.Postprocess)
+		r.Preprocess.usePhotoPreset(r.Postprocess.Traits().Framing)
 	}
 	if p.readPreprocess(&r.Preprocess, m.Properties) {
 		if preset && r.Preprocess.hasPixelUnits() && !has(fieldsOf(m.Properties[KeyPreprocess]), "scale") {
@@ -187,13 +198,14 @@ func (p *parser) readPreprocess(to *Preprocess, properties map[string]string) bo
 }
 
 // readPostprocess is like readPreprocess, for KeyPostprocess.
-func (p *parser) readPostprocess(to *Postprocess, properties map[string]string) bool {
-	fields := map[string]any{"output": &to.Output, "activation": &to.Activation, "task": &to.Task, "boxes": &to.Boxes}
+func (p *parser) readPostprocess(to *task.Postprocess, properties map[string]string) bool {
+	activation := (*string)(&to.Activation)
+	fields := map[string]any{"output": &to.Output, "activation": activation, "task": &to.Task, "boxes": &to.Boxes}
 	if text, ok := properties[KeyPostprocess]; ok && !p.object(KeyPostprocess, text, fields) {
 		return false
 	}
 	if to.Activation != "" {
-		p.oneOf(KeyPostprocess, "activation", to.Activation, "softmax", "sigmoid", "none", "auto")
+		p.oneOf(KeyPostprocess, "activation", *activation, "softmax", "sigmoid", "none", "auto")
 	}
 	if to.Task != "" {
 		p.oneOf(KeyPostprocess, "task", to.Task, Tasks...)

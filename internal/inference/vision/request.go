@@ -17,29 +17,28 @@ import (
 
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // ImageInput is the name of an input that every model with image settings accepts instead of its own: one image file,
-// as BYTES of shape [1]. The request may have the parameters "top_k", "threshold" and "task"; see Query. The response
-// has the output "embedding" FP32 [size], or else "label" BYTES [k], "probability" FP64 [k], "index" INT64 [k] and, for
-// a detector, "box" INT64 [k, 4].
+// as BYTES of shape [1]. The request may have the parameters "top_k", "threshold" and "task"; see task.Query. The
+// response has the outputs of task.Result.Tensors.
 //
 // The routes POST /v1/models/NAME/TASK translate to such a request. Gateways thus treat a photo like any other
 // inference.
 const ImageInput = "rxvision.image"
 
-// Query holds the options of a request with an image.
-type Query struct {
-	Task      string  // the task that the client expects; empty accepts any
-	TopK      int     // maximum number of results; 0 means DefaultTopK classes or all detections
-	Threshold float64 // results need a higher probability; 0 means the default of the model's library
-}
+// Result and Class are parts of a Response.
+type (
+	Result = task.Result
+	Class  = task.Class
+)
 
-// Result is the answer for one image: classes or detections, best first, or an embedding.
-type Result struct {
-	Classes   []Class   `json:"classes,omitzero"`
-	Embedding []float32 `json:"embedding,omitzero"`
-}
+// TaskClassify is the task of a model whose settings name none.
+const TaskClassify = task.Classify
+
+// Tasks lists the names of the tasks that take an image.
+var Tasks = task.Names(task.Photos)
 
 // Response is the body of a response to POST /v1/models/NAME/TASK.
 type Response struct {
@@ -49,7 +48,7 @@ type Response struct {
 }
 
 // CutTask splits a path that ends with a task, such as /v1/models/m/classify.
-func CutTask(path string) (rest, task string, found bool) {
+func CutTask(path string) (rest, name string, found bool) {
 	i := strings.LastIndexByte(path, '/')
 	if i < 0 || !slices.Contains(Tasks, path[i+1:]) {
 		return path, "", false
@@ -59,12 +58,12 @@ func CutTask(path string) (rest, task string, found bool) {
 
 // NewRequest converts a call of POST /v1/models/NAME/TASK to an inference request. The body is an image file, or a
 // multipart form with one file. NewRequest rewrites *body in place, and the request aliases it. Errors have status 400.
-func NewRequest(task, rawQuery, contentType string, body *[]byte) (*oip.Request, error) {
+func NewRequest(taskName, rawQuery, contentType string, body *[]byte) (*oip.Request, error) {
 	query, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return nil, oip.Errorf(http.StatusBadRequest, "invalid query string: %v", err)
 	}
-	parameters := map[string]any{"task": task}
+	parameters := map[string]any{"task": taskName}
 	if media, attributes, _ := mime.ParseMediaType(contentType); media == "multipart/form-data" {
 		if *body, err = formFile(*body, attributes["boundary"], query); err != nil {
 			return nil, oip.Errorf(http.StatusBadRequest, "invalid multipart form: %v", err)
@@ -128,7 +127,7 @@ func formFile(form []byte, boundary string, query url.Values) ([]byte, error) {
 }
 
 // ParseQuery reads the parameters of a request with an image. Numbers may be given as strings. Errors have status 400.
-func ParseQuery(parameters map[string]any) (q Query, err error) {
+func ParseQuery(parameters map[string]any) (q task.Query, err error) {
 	if v, ok := parameters["top_k"]; ok {
 		if q.TopK, err = strconv.Atoi(fmt.Sprint(v)); err != nil || q.TopK < 1 {
 			return q, oip.Errorf(http.StatusBadRequest, "top_k is %q; want a positive integer", errtext.Clip(fmt.Sprint(v)))
@@ -145,78 +144,12 @@ func ParseQuery(parameters map[string]any) (q Query, err error) {
 	return q, nil
 }
 
-// Tensors encodes the result of a task as the outputs that ImageInput describes.
-func (r *Result) Tensors(task string) []oip.Tensor {
-	if task == TaskEmbed {
-		return []oip.Tensor{oip.FromFloat32("embedding", []int64{int64(len(r.Embedding))}, r.Embedding)}
-	}
-	var labels []string
-	var probabilities, indexes, boxes []byte
-	for _, c := range r.Classes {
-		labels = append(labels, c.Label)
-		probabilities = binary.LittleEndian.AppendUint64(probabilities, math.Float64bits(c.Probability))
-		indexes = binary.LittleEndian.AppendUint64(indexes, uint64(c.Index))
-		for _, v := range c.Box {
-			boxes = binary.LittleEndian.AppendUint64(boxes, uint64(v))
-		}
-	}
-	k := int64(len(r.Classes))
-	outputs := []oip.Tensor{
-		oip.FromStrings("label", []int64{k}, labels...),
-		{Name: "probability", Datatype: oip.FP64, Shape: []int64{k}, Data: probabilities},
-		{Name: "index", Datatype: oip.INT64, Shape: []int64{k}, Data: indexes},
-	}
-	if task == TaskDetect {
-		outputs = append(outputs, oip.Tensor{Name: "box", Datatype: oip.INT64, Shape: []int64{k, 4}, Data: boxes})
-	}
-	return outputs
-}
-
 // NewResponse decodes a worker's response to a request with an image. The error has status 502.
 func NewResponse(from *oip.Response) (*Response, error) {
-	r := &Response{Model: from.ModelName}
-	r.Version, _ = strconv.ParseUint(from.ModelVersion, 10, 64) // the version is optional
-	byName := map[string]*oip.Tensor{}
-	for i := range from.Outputs {
-		byName[from.Outputs[i].Name] = &from.Outputs[i]
+	result, ok := task.Decode(from.Outputs)
+	if !ok {
+		return nil, oip.Errorf(http.StatusBadGateway, "the replica's response has neither classes nor an embedding")
 	}
-	// words returns the elements of an output with 8-byte elements.
-	words := func(name string) (values []uint64) {
-		if t := byName[name]; t != nil && t.Datatype.Size() == 8 && len(t.Data)%8 == 0 {
-			for word := range slices.Chunk(t.Data, 8) {
-				values = append(values, binary.LittleEndian.Uint64(word))
-			}
-		}
-		return values
-	}
-	invalid := oip.Errorf(http.StatusBadGateway, "the replica's response has neither classes nor an embedding")
-
-	if t := byName["embedding"]; t != nil {
-		values, err := t.Floats()
-		if err == nil {
-			r.Embedding, err = embedding(nil, values)
-		}
-		if err != nil {
-			return nil, invalid
-		}
-		return r, nil
-	}
-	if byName["label"] == nil {
-		return nil, invalid
-	}
-	labels, err := byName["label"].ByteStrings()
-	probabilities, indexes, boxes := words("probability"), words("index"), words("box")
-	k := len(labels)
-	if err != nil || len(probabilities) != k || len(indexes) != k || len(boxes) != 0 && len(boxes) != 4*k {
-		return nil, invalid
-	}
-	r.Classes = make([]Class, k)
-	for i := range r.Classes {
-		c := &r.Classes[i]
-		*c = Class{Label: string(labels[i]), Probability: math.Float64frombits(probabilities[i]), Index: int(indexes[i])}
-		if boxes != nil {
-			c.Box = []int{int(boxes[4*i]), int(boxes[4*i+1]), int(boxes[4*i+2]), int(boxes[4*i+3])}
-		}
-	}
-	return r, nil
+	version, _ := strconv.ParseUint(from.ModelVersion, 10, 64) // the version is optional
+	return &Response{Model: from.ModelName, Version: version, Result: result}, nil
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/oiptest"
+	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -43,12 +44,13 @@ func TestNewRequest(t *testing.T) {
 		"form": {"threshold=0.5", formType, formBody},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r, err := NewRequest(TaskDetect, tc.query, tc.contentType, &tc.body)
+			r, err := NewRequest("detect", tc.query, tc.contentType, &tc.body)
 			rxtest.Must(t, err)
 			if files, err := r.Inputs[0].ByteStrings(); err != nil || string(files[0]) != file {
 				t.Errorf("got another file than was sent, %v", err)
 			}
-			if got, err := ParseQuery(r.Parameters); err != nil || got != (Query{TaskDetect, 3, 0.5}) {
+			want := task.Query{Task: "detect", TopK: 3, Threshold: 0.5}
+			if got, err := ParseQuery(r.Parameters); err != nil || got != want {
 				t.Errorf("got %+v, %v", got, err)
 			}
 		})
@@ -80,14 +82,18 @@ func TestResponseRoundTrip(t *testing.T) {
 		result Result
 		json   string
 	}{
-		{TaskClassify, Result{Classes: []Class{{"a", 0.5, 7, nil}}}, `"classes":[{"label":"a","probability":0.5,"index":7}]`},
 		{
-			TaskDetect,
-			Result{Classes: []Class{{"a", 1, 0, []int{-1, 2, 3, 4}}}},
+			TaskClassify,
+			Result{Classes: []Class{{Label: "a", Probability: 0.5, Index: 7}}},
+			`"classes":[{"label":"a","probability":0.5,"index":7}]`,
+		},
+		{
+			"detect",
+			Result{Classes: []Class{{Label: "a", Probability: 1, Box: []int{-1, 2, 3, 4}}}},
 			`"classes":[{"label":"a","probability":1,"index":0,"box":[-1,2,3,4]}]`,
 		},
-		{TaskDetect, Result{Classes: []Class{}}, `"classes":[]`},
-		{TaskEmbed, Result{Embedding: []float32{0.1, -2}}, `"embedding":[0.1,-2]`},
+		{"detect", Result{Classes: []Class{}}, `"classes":[]`},
+		{"embed", Result{Embedding: []float32{0.1, -2}}, `"embedding":[0.1,-2]`},
 	} {
 		got, err := NewResponse(&oip.Response{ModelName: "m", ModelVersion: "2", Outputs: tc.result.Tensors(tc.task)})
 		rxtest.Must(t, err)

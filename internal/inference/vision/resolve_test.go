@@ -11,6 +11,8 @@ import (
 
 // The tests in internal/inference/photo compare the supported settings with the reference libraries.
 
+const tokensOutput, boxesOutput = "last_hidden_state", "pred_boxes"
+
 type texts = map[string]string
 
 func output(name string, shape ...int64) oip.TensorMetadata {
@@ -117,7 +119,7 @@ func TestTasks(t *testing.T) {
 			if err != nil {
 				got = err.Error()
 			} else if r != nil {
-				got = r.Postprocess.Task + " " + r.Postprocess.Output + " " + r.Postprocess.Activation
+				got = r.Postprocess.Task + " " + r.Postprocess.Output + " " + string(r.Postprocess.Activation)
 			}
 			if !strings.Contains(got, tc.want) {
 				t.Errorf("got %q, want %q", got, tc.want)

@@ -3,11 +3,11 @@ package vision
 import (
 	"encoding/json"
 	"errors"
-	"fmt"
 	"strconv"
 	"strings"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // fromUltralytics reports whether Ultralytics exported the model. It writes the properties "names", "stride", "imgsz"
@@ -23,28 +23,16 @@ func (r *Record) useUltralytics(m oip.ModelMetadata) error {
 	if r.Labels, ok = parseNames(m.Properties["names"]); !ok && !has(m.Properties, KeyLabels) {
 		return errors.New(`cannot read the class names in the model's property "names": set --labels`)
 	}
-	post := &r.Postprocess
-	switch task := m.Properties["task"]; task {
-	case "classify":
-		post.Task = TaskClassify
-	case "detect", "segment", "pose": // segment and pose models also output boxes
-		post.Task = TaskDetect
-	case "":
-		post.Task = TaskClassify
-		if len(m.Outputs) > 0 && len(m.Outputs[0].Shape) == 3 {
-			post.Task = TaskDetect
-		}
-	default:
-		return fmt.Errorf("the Ultralytics task %.40q is not supported, only classify, detect, segment and pose", task)
+	var err error
+	if r.Postprocess, err = task.FromUltralytics(m); err != nil {
+		return err
 	}
-	post.extras = true
-	kind := strings.ToLower(m.Properties["head"] + m.Properties["description"])
-	post.fractions = strings.Contains(kind, "rtdetr") || strings.Contains(kind, "rt-detr")
 
+	framing := r.Postprocess.Traits().Framing
 	pre := &r.Preprocess
-	pre.usePhotoPreset(post)
+	pre.usePhotoPreset(framing)
 	pre.CropPct = 1
-	if post.fractions {
+	if framing == task.Stretch {
 		pre.Filter = "opencv"
 	}
 	pre.Multiple, _ = strconv.Atoi(m.Properties["stride"]) // without a stride, the input gets the entire border
@@ -52,7 +40,7 @@ func (r *Record) useUltralytics(m oip.ModelMetadata) error {
 	if json.Unmarshal([]byte(m.Properties["imgsz"]), &size) == nil && len(size) == 2 {
 		pre.Height, pre.Width = size[0], size[1]
 	}
-	if post.Task == TaskClassify && pre.Width != pre.Height {
+	if framing == task.Crop && pre.Width != pre.Height {
 		pre.Resize = "stretch"
 	}
 	return nil

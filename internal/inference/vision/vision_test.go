@@ -1,15 +1,12 @@
 package vision
 
 import (
-	"encoding/json"
-	"image"
-	"math"
 	"reflect"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // model returns the metadata of a valid image model. The arguments are key-value pairs that override properties; an
@@ -44,7 +41,7 @@ func TestParse(t *testing.T) {
 			Mean: []float64{0.286}, Std: []float64{0.353}, Resize: "stretch", CropPct: 1, Rounding: "pillow",
 			Filter: "bilinear", Decode: "full", Datatype: oip.FP32,
 		},
-		Postprocess: Postprocess{Task: "classify", Output: "logits", Activation: "softmax"},
+		Postprocess: task.Postprocess{Task: "classify", Output: "logits", Activation: "softmax"},
 	}
 	if err != nil || !reflect.DeepEqual(r, want) {
 		t.Errorf("got %+v, %v", r, err)
@@ -125,112 +122,6 @@ func TestParseReportsEveryError(t *testing.T) {
 		r, err := Parse(tc.m)
 		if want := strings.Join(tc.want, "\n"); r != nil || err == nil || err.Error() != want {
 			t.Errorf("got\n%v\nwant\n%s", err, want)
-		}
-	}
-}
-
-// record returns the settings of a model with the input 100×100 and the output "y".
-func record(task, activation string, labels ...string) *Record {
-	r := &Record{
-		Preprocess: DefaultPreprocess(), Postprocess: Postprocess{Task: task, Output: "y", Activation: activation},
-		Labels: labels,
-	}
-	r.Preprocess.Width, r.Preprocess.Height = 100, 100
-	return r
-}
-
-// interpret interprets the output "y" for an image of 400×200 pixels.
-func interpret(r *Record, q Query, shape []int64, values ...float32) (Result, error) {
-	return r.Interpret([]oip.Tensor{oip.FromFloat32("y", shape, values)}, image.Pt(400, 200), q)
-}
-
-func sameClasses(got, want []Class) bool {
-	return slices.EqualFunc(got, want, func(a, b Class) bool {
-		return a.Label == b.Label && a.Index == b.Index && slices.Equal(a.Box, b.Box) &&
-			math.Abs(a.Probability-b.Probability) < 1e-3
-	})
-}
-
-func TestClassify(t *testing.T) {
-	for _, tc := range []struct {
-		activation string
-		query      Query
-		scores     []float32
-		want       []Class
-	}{
-		{"softmax", Query{TopK: 2}, []float32{1000, 1001, 999}, []Class{{"b", 0.665, 1, nil}, {"a", 0.245, 0, nil}}},
-		{"softmax", Query{TopK: 2}, []float32{0, 0, 0}, []Class{{"a", 0.333, 0, nil}, {"b", 0.333, 1, nil}}},
-		{"sigmoid", Query{Threshold: 0.5}, []float32{2, -4, 3}, []Class{{"c", 0.953, 2, nil}, {"a", 0.881, 0, nil}}},
-		{"auto", Query{TopK: 1}, []float32{0.1, 0.2, 0.7}, []Class{{"c", 0.464, 2, nil}}}, // logits that sum to 1
-		{"auto", Query{TopK: 1}, []float32{0, 0, 2}, []Class{{"c", 0.787, 2, nil}}},
-		{"none", Query{TopK: 1}, []float32{5, 7, 6}, []Class{{"b", 7, 1, nil}}},
-	} {
-		got, err := interpret(record(TaskClassify, tc.activation, "a", "b", "c"), tc.query, []int64{1, 3}, tc.scores...)
-		if err != nil || !sameClasses(got.Classes, tc.want) {
-			t.Errorf("%s of %v: got %v, %v; want %v", tc.activation, tc.scores, got.Classes, err, tc.want)
-		}
-	}
-}
-
-func TestEmbeddingIsTheFirstToken(t *testing.T) {
-	got, err := interpret(record(TaskEmbed, ""), Query{}, []int64{1, 2, 3}, 1, 2, 3, 4, 5, 6)
-	if err != nil || !slices.Equal(got.Embedding, []float32{1, 2, 3}) {
-		t.Errorf("got %v, %v; want [1 2 3]", got.Embedding, err)
-	}
-}
-
-func TestUnexpectedOutputs(t *testing.T) {
-	nan := float32(math.NaN())
-	for _, tc := range []struct {
-		task   string
-		shape  []int64
-		values []float32
-		want   string
-	}{
-		{TaskClassify, []int64{1}, []float32{1}, "expected one row for one image, got shape [1]"},
-		{TaskClassify, []int64{1, 2}, []float32{nan, nan}, "expected scores, got 2 values that are all NaN"},
-		{TaskEmbed, []int64{1, 2}, []float32{1, nan}, "expected finite numbers, got NaN"},
-		{TaskDetect, []int64{1, 2}, []float32{1, 2}, "expected shape [N, boxes, values] or [N, values, boxes], got [1 2]"},
-	} {
-		_, err := interpret(record(tc.task, "softmax"), Query{}, tc.shape, tc.values...)
-		if want := `output "y": ` + tc.want; err == nil || err.Error() != want {
-			t.Errorf("got %v, want %s", err, want)
-		}
-	}
-}
-
-// TestClassifyNonFiniteScores checks that NaN does not mask other classes and that the result can be encoded as JSON.
-func TestClassifyNonFiniteScores(t *testing.T) {
-	nan := float32(math.NaN())
-	inf := float32(math.Inf(1))
-	for _, tc := range []struct {
-		activation string
-		scores     []float32
-		want       []Class
-	}{
-		{"softmax", []float32{nan, 1, 3, 1}, []Class{{"2", 0.787, 2, nil}, {"1", 0.107, 1, nil}, {"3", 0.107, 3, nil}}},
-		{
-			"softmax",
-			[]float32{1, inf, -inf, inf},
-			[]Class{{"1", 0.5, 1, nil}, {"3", 0.5, 3, nil}, {"0", 0, 0, nil}, {"2", 0, 2, nil}},
-		},
-		{
-			"softmax",
-			[]float32{-inf, -inf, nan, -inf},
-			[]Class{{"0", 1.0 / 3, 0, nil}, {"1", 1.0 / 3, 1, nil}, {"3", 1.0 / 3, 3, nil}},
-		},
-		{
-			"none",
-			[]float32{nan, 0.25, inf, -inf},
-			[]Class{{"2", math.MaxFloat64, 2, nil}, {"1", 0.25, 1, nil}, {"3", -math.MaxFloat64, 3, nil}},
-		},
-	} {
-		got, err := interpret(record(TaskClassify, tc.activation), Query{}, []int64{1, 4}, tc.scores...)
-		if err != nil || !sameClasses(got.Classes, tc.want) {
-			t.Errorf("%s of %v: got %v, %v; want %v", tc.activation, tc.scores, got.Classes, err, tc.want)
-		}
-		if _, err := json.Marshal(got); err != nil {
-			t.Error(err)
 		}
 	}
 }

@@ -154,7 +154,7 @@ function Contents({ version: v }: { version: Version }) {
         of={{
           API: { openai: "OpenAI", oip: "Open Inference Protocol" }[v.Protocol],
           "The server's own weights": v.Source,
-          "Text embeddings": v.Embedding,
+          ...Object.fromEntries((v.Texts ?? []).map((task) => [task.Title, task.Settings])),
           Inputs: !v.Files && tensors(v.Inputs),
           Outputs: !v.Files && tensors(v.Outputs),
         }}

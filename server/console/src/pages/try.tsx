@@ -250,7 +250,7 @@ const Chat = (target: Target) => (
 const Embed = (target: Target) => (
   <Ask
     {...target}
-    task="embed-text"
+    task="embeddings"
     label="Text to embed"
     example="A cat sleeps."
     show={({ data }) => describeVector(data[0].embedding)}
@@ -258,11 +258,55 @@ const Embed = (target: Target) => (
   />
 );
 
+function Rerank(target: Target) {
+  function command(text: string) {
+    const [query, ...documents] = text.split("\n");
+    return callOpenAI(target, "rerank", { query, documents: documents.filter(Boolean) });
+  }
+  const line = (result: { index: number; relevance_score: number }) =>
+    `Document ${result.index + 1}: ${number(result.relevance_score, 3)}`;
+  return (
+    <Ask
+      {...target}
+      task="rerank"
+      label="A query, and then one document per line"
+      example={"Where do cats sleep?\nPrices rose in May.\nCats sleep in warm places."}
+      show={({ results }) => results.map(line).join("\n")}
+      command={command}
+    />
+  );
+}
+
+function Classify(target: Target) {
+  function show({ data: [first], labels }: { data: { label: string; probs: number[] }[]; labels?: string[] }) {
+    const best = first.probs.map((p, i) => ({ p, label: labels?.[i] ?? `Class ${i}` })).sort((a, b) => b.p - a.p);
+    const lines = best.slice(0, maxClasses).map(({ p, label }) => `${label}: ${number(100 * p, 1)}%`);
+    return lines.join("\n");
+  }
+  return (
+    <Ask
+      {...target}
+      task="classify_text"
+      label="Text to classify"
+      example="I loved this film."
+      show={show}
+      command={(input) => callOpenAI(target, "classify", { input })}
+    />
+  );
+}
+
+/** The kind of input for each text task. */
+const textInputs: Record<string, string> = {
+  embeddings: "Text",
+  rerank: "Documents",
+  classify_text: "Text to classify",
+};
+
 /** Returns the kinds of input that a version takes, the most likely one first. */
 function inputsOf(v: Version): string[] {
-  if (v.Protocol === "openai") return ["Chat", "Text"];
+  if (v.Protocol === "openai") return ["Chat", "Text", "Documents"];
   if (v.Protocol || v.Request) return ["Tensors"];
-  return [v.Task && "Photo", v.Embedding && "Text", "Tensors"].filter(Boolean);
+  return [v.Task && "Photo", ...(v.Texts ?? []).map((task) => textInputs[task.Name]), "Tensors"].filter(Boolean);
 }
 
 export function TryIt({ model, photo, choice }: { model: Schema["console.Model"]; photo?: File; choice?: ReactNode }) {
@@ -300,6 +344,8 @@ export function TryIt({ model, photo, choice }: { model: Schema["console.Model"]
       {input === "Photo" && <Photo {...target} task={described.Task} photo={photo} />}
       {input === "Chat" && <Chat {...target} />}
       {input === "Text" && <Embed {...target} />}
+      {input === "Documents" && <Rerank {...target} />}
+      {input === "Text to classify" && <Classify {...target} />}
       {input === "Tensors" && <Tensors key={version} {...target} described={described} />}
     </Card>
   );

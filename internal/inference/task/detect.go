@@ -1,7 +1,9 @@
-package vision
+package task
 
 import (
 	"cmp"
+	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"image"
@@ -39,17 +41,106 @@ func centered(x, y, width, height float64, unit image.Point) detection {
 	}
 }
 
-// checkDetector checks the shape of a detector's main output as far as it is known. For the DETR family, it also infers
-// the activation from the number of labels.
-func (r *Record) checkDetector(shape []int64) error {
-	post := &r.Postprocess
+// boxesOutput is the conventional name of the output with the boxes of the DETR family.
+const boxesOutput = "pred_boxes"
+
+// detrActivations maps the model types of supported detectors to their activation.
+var detrActivations = map[string]Activation{
+	"detr": Softmax, "table-transformer": Softmax, "yolos": Softmax,
+	"conditional_detr": Sigmoid, "deformable_detr": Sigmoid, "rt_detr": Sigmoid, "rt_detr_v2": Sigmoid,
+}
+
+// detect returns the labeled boxes that a model of the YOLO or the DETR family finds in a photo.
+type detect struct{}
+
+func (detect) Name() string { return "detect" }
+
+func (detect) Traits(post *Postprocess) Traits {
+	t := Traits{Framing: Stretch, AlsoAnswers: Classify}
+	t.Ultralytics = []string{"detect", "segment", "pose"} // segment and pose models also output boxes
+	if post.Boxes == "" && !post.fractions {
+		t.Framing = Letterbox
+	}
+	return t
+}
+
+func (t detect) fromHub(c *HubModel, _ int, _ []oip.TensorMetadata) *Postprocess {
+	activation := detrActivations[c.Type]
+	focal := c.FocalLoss == nil || *c.FocalLoss
+	if c.HasSuffix("ForObjectDetection") && activation != "" && focal {
+		return &Postprocess{Task: t.Name(), Activation: activation, Boxes: boxesOutput}
+	}
+	return nil
+}
+
+func (detect) suggested(s *PhotoSettings, outputs []oip.TensorMetadata) bool {
+	return s.Boxes != "" || findOutput(outputs, boxesOutput) != nil
+}
+
+func (t detect) Recognize(m *Model) (Handler, error) {
+	if !m.takesPhotosFor(t) {
+		return nil, ErrUnsuited
+	}
+	r := &detector{m.Photo}
+	if r.Boxes == "" && findOutput(m.Metadata.Outputs, boxesOutput) != nil {
+		r.Boxes = boxesOutput
+	}
+	return r, m.chooseOutput(3, []string{"logits", "pred_logits", "output0"}, func(shape []int64) error {
+		if r.Boxes != "" && len(shape) == 3 {
+			r.Activation = r.detrActivation(shape[2])
+		}
+		return r.checkShape(shape)
+	})
+}
+
+// encode adds the output "box" INT64 [k, 4] to those of a classifier.
+func (detect) encode(r *Result) []oip.Tensor {
+	boxes := oip.Tensor{Name: "box", Datatype: oip.INT64, Shape: []int64{int64(len(r.Classes)), 4}}
+	for _, c := range r.Classes {
+		for _, v := range c.Box {
+			boxes.Data = binary.LittleEndian.AppendUint64(boxes.Data, uint64(v))
+		}
+	}
+	return append(encodeClasses(r.Classes), boxes)
+}
+
+func (detect) decode(outputs map[string]*oip.Tensor) (Result, bool) {
+	classes, ok := decodeClasses(outputs)
+	boxes := words(outputs["box"])
+	if !ok || len(outputs) != 4 || len(boxes) != 4*len(classes) {
+		return Result{}, false
+	}
+	for i, v := range boxes {
+		classes[i/4].Box = append(classes[i/4].Box, int(v))
+	}
+	return Result{Classes: classes}, true
+}
+
+type detector struct{ *PhotoSettings }
+
+// detrActivation returns the activation for the given number of scores per box, unless the settings have one.
+func (r *detector) detrActivation(scores int64) Activation {
+	labels := int64(len(r.Labels))
+	switch {
+	case r.Activation == Softmax || r.Activation == Sigmoid || labels == 0:
+		return r.Activation
+	case scores == labels+1:
+		return Softmax
+	case scores == labels:
+		return Sigmoid
+	}
+	return r.Activation
+}
+
+// checkShape checks the shape of the main output as far as it is known.
+func (r *detector) checkShape(shape []int64) error {
 	if len(shape) != 0 && len(shape) != 3 {
 		return fmt.Errorf("expected shape [N, boxes, values] or [N, values, boxes], got %v", shape)
 	}
 	if len(shape) == 0 {
 		shape = []int64{-1, -1, -1}
 	}
-	if post.Boxes == "" {
+	if r.Boxes == "" {
 		if shape[1] < 0 || shape[2] < 0 {
 			return nil
 		}
@@ -57,19 +148,13 @@ func (r *Record) checkDetector(shape []int64) error {
 		return err
 	}
 
-	labels := int64(len(r.Labels))
-	switch {
-	case post.Activation == "softmax" || post.Activation == "sigmoid":
-	case labels > 0 && shape[2] == labels+1:
-		post.Activation = "softmax"
-	case labels > 0 && shape[2] == labels:
-		post.Activation = "sigmoid"
-	default:
-		return errors.New(`cannot tell whether the last score of each box in "` + post.Boxes + `" means "no object": ` +
+	if r.Activation != Softmax && r.Activation != Sigmoid {
+		return errors.New(`cannot tell whether the last score of each box in "` + r.Boxes + `" means "no object": ` +
 			"set --labels, or --activation to softmax (it does, as in DETR) or sigmoid (as in RT-DETR)")
 	}
+	labels := int64(len(r.Labels))
 	scores := labels
-	if post.Activation == "softmax" {
+	if r.Activation == Softmax {
 		scores++
 	}
 	if labels > 0 && shape[2] >= 0 && shape[2] != scores {
@@ -78,28 +163,37 @@ func (r *Record) checkDetector(shape []int64) error {
 	return nil
 }
 
-// detect returns the detections in an image, highest score first.
-func (r *Record) detect(
-	outputs []oip.Tensor, shape []int64, values []float64, size image.Point, q Query,
-) ([]Class, error) {
-	at := r.Preprocess.Place(size)
+func (r *detector) Prepare(_ context.Context, in *Input) (*Work, error) {
+	names := []string{r.Output}
+	if r.Boxes != "" {
+		names = append(names, r.Boxes)
+	}
+	return photoWork(&in.Photo, names, func(outputs []rowValues) (result Result, err error) {
+		if err = r.checkShape(outputs[0].shape); err == nil {
+			result.Classes, err = r.detect(outputs, &in.Photo)
+		}
+		return result, err
+	}), nil
+}
+
+// detect returns the detections in a photo, highest score first.
+func (r *detector) detect(outputs []rowValues, p *Photo) ([]Class, error) {
+	shape, values := outputs[0].shape, outputs[0].values
+	q := p.Query
 	var found []detection
 	var overlapping bool
-	if name := r.Postprocess.Boxes; name != "" {
-		boxShape, boxes, err := floats(outputs, name)
-		if err != nil {
-			return nil, err
+	if r.Boxes != "" {
+		boxes := outputs[1]
+		if !slices.Equal(boxes.shape, []int64{1, shape[1], 4}) || shape[2] < 1 {
+			return nil, fmt.Errorf("expected scores and 4 coordinates for each box, got shapes %v and %v", shape, boxes.shape)
 		}
-		if !slices.Equal(boxShape, []int64{1, shape[1], 4}) || shape[2] < 1 {
-			return nil, fmt.Errorf("expected scores and 4 coordinates for each box, got shapes %v and %v", shape, boxShape)
-		}
-		found = r.detrDetections(values, boxes, at.Tensor, cmp.Or(q.Threshold, detrThreshold))
+		found = r.detrDetections(values, boxes.values, p.Tensor, cmp.Or(q.Threshold, detrThreshold))
 	} else {
 		layout, err := r.yoloLayout(int(shape[1]), int(shape[2]))
 		if err != nil {
 			return nil, err
 		}
-		found = layout.detections(values, at.Tensor, cmp.Or(q.Threshold, yoloThreshold))
+		found = layout.detections(values, p.Tensor, cmp.Or(q.Threshold, yoloThreshold))
 		overlapping = !layout.filtered && !layout.fractions
 	}
 
@@ -110,9 +204,9 @@ func (r *Record) detect(
 	}
 	classes := []Class{}
 	for _, d := range found[:min(len(found), limit)] {
-		clip := r.Postprocess.Boxes == "" && !r.Postprocess.fractions // as the model's own library does
+		clip := r.Boxes == "" && !r.fractions // as the model's own library does
 		classes = append(classes, Class{
-			Label: r.label(d.class), Probability: min(d.score, 1), Index: d.class, Box: at.inImage(d, size, clip),
+			Label: r.label(d.class), Probability: min(d.score, 1), Index: d.class, Box: p.inImage(d, clip),
 		})
 	}
 	return classes, nil
@@ -121,13 +215,13 @@ func (r *Record) detect(
 // detrDetections interprets the outputs of the DETR family: logits [boxes, scores] and boxes [boxes, 4], given as
 // center and size in fractions of the input. With a softmax, the last score means "no object" and each box has one
 // class. With a sigmoid, a box is reported once for each of its classes.
-func (r *Record) detrDetections(logits, boxes []float64, input image.Point, threshold float64) (found []detection) {
+func (r *detector) detrDetections(logits, boxes []float64, input image.Point, threshold float64) (found []detection) {
 	n := len(boxes) / 4
 	for i := range n {
 		scores := logits[i*len(logits)/n:][:len(logits)/n]
-		activate(r.Postprocess.Activation, scores)
+		r.Activation.apply(scores)
 		best := -1
-		if r.Postprocess.Activation == "softmax" {
+		if r.Activation == Softmax {
 			if scores = scores[:len(scores)-1]; len(scores) > 0 {
 				best = slices.Index(scores, slices.Max(scores))
 			}
@@ -158,10 +252,9 @@ type yoloLayout struct {
 }
 
 // yoloLayout infers the layout of an output with shape [rows, columns].
-func (r *Record) yoloLayout(rows, columns int) (yoloLayout, error) {
-	post := &r.Postprocess
+func (r *detector) yoloLayout(rows, columns int) (yoloLayout, error) {
 	labels := len(r.Labels)
-	y := yoloLayout{boxes: rows, perBox: columns, firstScore: 4, classes: labels, fractions: post.fractions}
+	y := yoloLayout{boxes: rows, perBox: columns, firstScore: 4, classes: labels, fractions: r.fractions}
 	few := rows <= maxFilteredBoxes
 	switch {
 	case few && columns == 6:
@@ -172,7 +265,7 @@ func (r *Record) yoloLayout(rows, columns int) (yoloLayout, error) {
 		y.boxes, y.perBox = columns, rows
 	case few && labels > 0 && columns == 4+labels:
 		y.fractions = true
-	case few && post.extras && columns > 6:
+	case few && r.extras && columns > 6:
 		y.filtered = true
 		return y, nil
 	case !few:
@@ -184,7 +277,7 @@ func (r *Record) yoloLayout(rows, columns int) (yoloLayout, error) {
 		y.classes = y.perBox - y.firstScore
 	}
 	rest := y.perBox - y.firstScore - y.classes
-	if y.classes < 1 || rest < 0 || rest > 0 && !post.extras {
+	if y.classes < 1 || rest < 0 || rest > 0 && !r.extras {
 		return y, fmt.Errorf("shape [N, %d, %d] matches no known detector with %d labels: expected the output of YOLO, "+
 			"or DETR's \"logits\" and %q", rows, columns, labels, boxesOutput)
 	}
@@ -254,9 +347,9 @@ func suppressOverlaps(sorted []detection, limit int) (kept []detection) {
 	return kept
 }
 
-// inImage maps a box from the model's input to an image of the given size, and clips it to the image if asked. It
-// returns left, top, right and bottom.
-func (at *Placement) inImage(d detection, size image.Point, clip bool) []int {
+// inImage maps a box from the model's input to the photo, and clips it to the photo if asked. It returns
+// left, top, right and bottom.
+func (p *Photo) inImage(d detection, clip bool) []int {
 	convert := func(v float64, offset, resized, original int) int {
 		v = (v - float64(offset)) * float64(original) / float64(resized)
 		low, high := 0.0, float64(original)
@@ -268,7 +361,7 @@ func (at *Placement) inImage(d detection, size image.Point, clip bool) []int {
 		}
 		return int(math.Round(max(low, min(v, high))))
 	}
-	x := func(v float64) int { return convert(v, at.Resized.Min.X, at.Resized.Dx(), size.X) }
-	y := func(v float64) int { return convert(v, at.Resized.Min.Y, at.Resized.Dy(), size.Y) }
+	x := func(v float64) int { return convert(v, p.Resized.Min.X, p.Resized.Dx(), p.Size.X) }
+	y := func(v float64) int { return convert(v, p.Resized.Min.Y, p.Resized.Dy(), p.Size.Y) }
 	return []int{x(d.left), y(d.top), x(d.right), y(d.bottom)}
 }
