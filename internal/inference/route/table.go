@@ -27,6 +27,7 @@ var Table = build([]Route{
 	{Name: Completions, Method: "POST", Pattern: "/v1/completions", Needs: mayInfer, Codec: JSON, On: OpenAI, Streams: true},
 	{Name: Responses, Method: "POST", Pattern: "/v1/responses", Needs: mayInfer, Codec: JSON, On: OpenAI, Streams: true},
 	{Name: Rerank, Method: "POST", Pattern: "/v1/rerank", Needs: mayInfer, Codec: JSON, On: Worker | OpenAI},
+	{Name: "classify_text", Method: "POST", Pattern: "/v1/classify", Needs: mayInfer, Codec: JSON, On: Worker | OpenAI},
 	{Name: Embeddings, Method: "POST", Pattern: "/v1/embeddings", Needs: mayInfer, Codec: JSON, On: Worker | OpenAI},
 
 	// Routes that describe a server or its models.

@@ -20,6 +20,7 @@ var All = []Task{
 	embed{},
 	embedText{},
 	rerank{},
+	classifyText{},
 }
 
 // Result is the answer for one photo. Each task sets one field.
