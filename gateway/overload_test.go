@@ -14,6 +14,7 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/lru"
@@ -175,7 +176,7 @@ func TestConversationKeepsItsVersion(t *testing.T) {
 			body := fmt.Sprintf(`{"model":"m","messages":[{"role":"user","content":"%d"}%s]}`,
 				topic, strings.Repeat(`,{"role":"user","content":"go on"}`, turn))
 			_, _, header := post(t, tr.front.URL+openai.PathChat, []byte(body))
-			versions[header.Get(route.HeaderVersion)] = true
+			versions[header.Get(oip.HeaderModelVersion)] = true
 		}
 		if len(versions) != 1 {
 			t.Errorf("conversation %d got the versions %v, want one", topic, versions)

@@ -33,7 +33,7 @@ func (a *replicaResponse) Header(name string) string {
 
 // code returns the code of a worker's error, or "".
 func (a *replicaResponse) code() string {
-	var body struct{ Code string }
+	var body oip.ErrorResponse
 	_ = json.Unmarshal(a.Body, &body) // other bodies have no code
 	return body.Code
 }
@@ -79,5 +79,5 @@ func (a *replicaResponse) asError() error {
 	if err := json.Unmarshal(a.Body, &body); err != nil || body.Error == "" {
 		body.Error = "the model returned status " + strconv.Itoa(a.Status)
 	}
-	return oip.Errorf(a.Status, "%s", body.Error)
+	return oip.Errorf(a.Status, "%s", body.Error).WithCode(body.Code)
 }

@@ -167,7 +167,7 @@ func (c *call) describeAnswer(to responder) {
 		to.SetHeader(cacheHeader, c.cache)
 	}
 	if c.version != 0 && c.route.Infers() {
-		to.SetHeader(route.HeaderVersion, strconv.FormatUint(c.version, 10))
+		to.SetHeader(oip.HeaderModelVersion, strconv.FormatUint(c.version, 10))
 	}
 }
 

@@ -280,8 +280,11 @@ func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 		at.header = append(at.header, http1.Field{Name: oip.HeaderTimeout, Value: formatTimeout(time.Until(deadline))})
 	}
 	if c.relayed() {
-		at.header = append(at.header, http1.Field{Name: route.HeaderProgress, Value: "1"},
-			http1.Field{Name: route.HeaderPatience, Value: formatTimeout(c.limits.silence)})
+		at.header = append(at.header, http1.Field{Name: oip.HeaderProgress, Value: "1"})
+	}
+	if at.replica.Protocol != "" {
+		patience := cmp.Or(c.limits.silence, r.timeout)
+		at.header = append(at.header, http1.Field{Name: route.HeaderPatience, Value: formatTimeout(patience)})
 	}
 
 	ctx := c.watch()

@@ -132,7 +132,7 @@ func TestSettingsOnAllRoutes(t *testing.T) {
 			t.start(routes, nil)
 			t.want(200)
 			h := t.want(200)
-			if got := h.Get(cacheHeader) + " " + h.Get(route.HeaderVersion); got != "rxvision; hit 1" || calls.Load() != 1 {
+			if got := h.Get(cacheHeader) + " " + h.Get(oip.HeaderModelVersion); got != "rxvision; hit 1" || calls.Load() != 1 {
 				t.Errorf("got %q after %d calls to the replica, want a hit of version 1 after one", got, calls.Load())
 			}
 		}},
@@ -147,7 +147,7 @@ func TestSettingsOnAllRoutes(t *testing.T) {
 		"canary": {nil, func(t *trial) {
 			rollout := &pb.Trial{Id: "t", Version: 2, Incumbent: 1, Share: 1000}
 			t.start(canaryRoutes(rollout, []string{t.replica(servesAll)}, []string{t.replica(servesAll)}), nil)
-			if got := t.want(200).Get(route.HeaderVersion); got != "2" {
+			if got := t.want(200).Get(oip.HeaderModelVersion); got != "2" {
 				t.Errorf("got version %q, want 2", got)
 			}
 			rxtest.Await(t, "the canary's answer to count", func() bool {

@@ -14,7 +14,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
-	"github.com/rxvision/rxvision/internal/inference/openai"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // buildModel builds a Model from its route, carrying state over from the current table. It also adds the model's
@@ -108,7 +108,7 @@ func newVersion(model string, route *pb.VersionRoute) (*Version, []*Features, er
 	v.Protocol = server.Protocol
 	v.Timeout = server.Timeout
 	v.QueueTimeout = server.QueueTimeout
-	v.OpenAI = v.Protocol == cluster.ProtocolOpenAI || record.Properties[openai.EmbeddingProperty] != ""
+	v.OpenAI = v.Protocol == cluster.ProtocolOpenAI || len(task.OfTexts(record.Properties)) > 0
 	v.Created = time.Unix(0, record.CreateTime)
 	if v.Cached {
 		v.CacheKey = fmt.Sprintf("%s/%d/%s/%x", model, route.Version, record.Digest, sha256.Sum256(route.Config))

@@ -1,11 +1,7 @@
 package route
 
-// Headers between clients, gateways and replicas.
+// Headers between gateways and a node's proxy.
 const (
-	// HeaderVersion names the model version that made an answer.
-	HeaderVersion = "Rx-Model-Version"
-	// HeaderProgress asks a replica for "102 Processing" whenever a whole answer has made progress.
-	HeaderProgress = "Rx-Progress"
 	// HeaderPatience is how long the gateway waits for a sign of progress, in the format of Grpc-Timeout. Unlike that
 	// header, no client can shorten it.
 	HeaderPatience = "Rx-Patience"

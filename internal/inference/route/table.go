@@ -25,6 +25,7 @@ var Table = build([]Route{
 	infer("classify", v1Model+"/{task}", Photo, Worker),
 	infer(Embeddings, "/v1/embeddings", JSON, Worker|OpenAI),
 	infer(Rerank, "/v1/rerank", JSON, Worker|OpenAI),
+	infer("classify_text", "/v1/classify", JSON, Worker|OpenAI),
 	generate(Chat, "/v1/chat/completions", JSON),
 	generate(Completions, "/v1/completions", JSON),
 	generate(Responses, "/v1/responses", JSON),

@@ -1,7 +1,0 @@
-package oip
-
-// Codes.
-const (
-	CodeUnknownSequence = "unknown_sequence"
-	CodeRejectedInput   = "rejected_input"
-)
