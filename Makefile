@@ -195,8 +195,8 @@ test-models: build ort python #: export five pretrained models and compare their
 	@$(call go_test,long/models,-run '^Test(PretrainedModels|.*Equal(Pillows|TheLibraries))$$' ./internal/inference/photo ./test/e2e)
 
 .PHONY: test-embeddings
-test-embeddings: build ort python #: compare token IDs and text embeddings with tokenizers and sentence-transformers; downloads 8 GB
-	@for what in tokens models; do out/tools/python/bin/python -B tools/embeddings/reference.py $$what out/embeddings/$$what || exit; done
+test-embeddings: build ort python #: compare token IDs, embeddings, reranking and text classes with the real libraries; downloads 8 GB
+	@for what in tokens classes models tasks; do out/tools/python/bin/python -B tools/embeddings/reference.py $$what out/embeddings/$$what || exit; done
 	@$(call go_test,long/embeddings,-run '^TestPublished' ./internal/inference/tokenizer ./worker)
 
 .PHONY: test-training
@@ -464,6 +464,13 @@ bench-platform: platform-programs nomad consul vault #: time an installation of 
 .PHONY: bench-training
 bench-training: build ort python #: measure checkpoints and promotions with the real PyTorch and MLflow
 	@$(call go_test,long/bench-training,-run '^TestBenchTraining' ./test/e2e)
+
+.PHONY: bench-overload
+bench-overload: TEST_TIMEOUT := 2h
+bench-overload: build ort llm out/tools/testreport #: send 3 and 10 times the capacity of four models, for 45 minutes; OVERLOAD_TIMEOUT=6s takes a tenth
+	@tools/models/run.sh out/models resnet18
+	@out/tools/python/bin/python -B tools/embeddings/reference.py models out/embeddings/models
+	@$(call go_test,long/bench-overload,-run '^TestBenchOverload$$' ./test/e2e)
 
 .PHONY: bench-llm
 bench-llm: build ort llm bench-embeddings out/tools/testreport #: measure broken streams, cancellation, tokens per CPU second against nginx, and prefix affinity

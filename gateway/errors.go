@@ -36,10 +36,14 @@ func retryAfter(err error) string {
 func (g *Gateway) clientError(c *call, err error) (int, error) {
 	status := oip.StatusOf(err)
 	switch {
+	case c.relayed() && errors.Is(context.Cause(c.ctx), errShuttingDown):
+		return http.StatusServiceUnavailable, errShuttingDown
+	case errors.Is(err, errClientGone):
+		return 499, err
 	case errors.Is(err, context.DeadlineExceeded):
 		limit := g.cfg.Timeout
 		by := "the gateway's --timeout"
-		if end, ok := c.ctx.Deadline(); ok && end.Sub(c.startedAt) < limit {
+		if end, ok := c.ctx.Deadline(); ok && (end.Sub(c.startedAt) < limit || c.relayed()) {
 			limit = end.Sub(c.startedAt).Round(time.Millisecond)
 			by = "the request's " + oip.HeaderTimeout
 		}
@@ -48,7 +52,7 @@ func (g *Gateway) clientError(c *call, err error) (int, error) {
 			return http.StatusGatewayTimeout, fmt.Errorf("no response within %s (%s): %s", limit, by, why.Message)
 		}
 		return http.StatusGatewayTimeout, fmt.Errorf("no response within %s (%s)", limit, by)
-	case status == http.StatusServiceUnavailable && errors.Is(c.ctx.Err(), context.DeadlineExceeded):
+	case status == http.StatusServiceUnavailable && errors.Is(context.Cause(c.ctx), context.DeadlineExceeded):
 		return status, err // something was unavailable until the deadline, and the client is still there
 	case c.ctx.Err() != nil:
 		return 499, err // the client disconnected

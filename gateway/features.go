@@ -9,26 +9,18 @@ import (
 	"strings"
 
 	"github.com/rxvision/rxvision/gateway/feast"
+	"github.com/rxvision/rxvision/gateway/fill"
+	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
-// featureProject returns the project in a path for reading features, or "" if the path has none.
-func featureProject(path string) (project string, ok bool) {
-	rest, ok := strings.CutSuffix(path, feast.Path)
-	if !ok || rest == "" {
-		return "", ok
-	}
-	project, ok = strings.CutPrefix(rest, feast.CatalogPath+"/")
-	return project, ok && project != "" && !strings.Contains(project, "/")
-}
-
 // onlineFeatures serves Feast's route for reading features. It takes no in-flight slot, so that a slow store cannot
 // block models. Each project has a limit of its own.
-func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (any, error) {
-	name, _ := featureProject(c.path)
+func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (answer, error) {
+	name := c.part
 	if header := x.Header(feast.ProjectHeader); name == "" {
 		name = header
 	} else if header != "" && header != name {
@@ -44,13 +36,13 @@ func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (any, error) {
 	if x.ContentLength() > feast.MaxRequestBytes {
 		return nil, oip.TooLarge(x.ContentLength(), feast.MaxRequestBytes, "")
 	}
-	body, err := g.readBody(x, c)
+	body, err := c.readBody(x)
 	if err != nil {
 		return nil, err
 	}
-	kept := c.reserved                                   // a slow reader keeps only its request and its response in memory
-	defer func() { _ = g.reserve(c, kept-c.reserved) }() // releasing cannot fail
-	reserve := func(bytes int64) error { return g.reserveForFeatures(c, bytes) }
+	kept := c.bytes.Load()                                  // a slow reader keeps only its request and its response in memory
+	defer func() { _ = c.reserve(kept - c.bytes.Load()) }() // releasing cannot fail
+	reserve := c.reserveForFeatures
 	request, err := feast.ParseRequest(body, x.Header, reserve)
 	if err != nil {
 		return nil, err
@@ -95,16 +87,6 @@ func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (any, error) {
 	return &encoded{head: *c.out}, nil
 }
 
-// reserveForFeatures is like reserve, but leaves half of the gateway's memory to models. A small request for features
-// can need much memory, and holds it while the store is slow.
-func (g *Gateway) reserveForFeatures(c *call, more int64) error {
-	if limit := g.cfg.MaxBodies / 2; more > 0 && g.bodies.Load()+more > limit {
-		return oip.Errorf(http.StatusTooManyRequests,
-			"gateway memory limit of %d MiB for features reached; retry later, or with fewer entities", limit>>20)
-	}
-	return g.reserve(c, more)
-}
-
 // concealed returns err if the caller may read any of a project's views. Others learn nothing about the project, not
 // even whether it exists.
 func (g *Gateway) concealed(c *call, header func(name string) string, project string, views []string, err error) error {
@@ -131,7 +113,7 @@ func (g *Gateway) mayReadViews(c *call, header func(name string) string, project
 }
 
 // featureCatalog describes the features that the caller may read.
-func (g *Gateway) featureCatalog(x *http1.Exchange, c *call) (any, error) {
+func (g *Gateway) featureCatalog(x *http1.Exchange, c *call) (answer, error) {
 	may := func(name string, anyOf ...acl.Capability) bool {
 		if g.cfg.Authorizer == nil {
 			return true
@@ -152,7 +134,7 @@ func (g *Gateway) featureCatalog(x *http1.Exchange, c *call) (any, error) {
 			}
 		}
 	}
-	return catalog, err
+	return jsonAnswer{catalog}, err
 }
 
 // featureUsers returns the model versions that jobs serve with features, as sorted NAME:VERSION by project and service.
@@ -171,4 +153,52 @@ func (g *Gateway) featureUsers() map[[2]string][]string {
 		users[service] = slices.Compact(models)
 	}
 	return users
+}
+
+// fillAttempt returns an attempt's request with the features that its replica takes, if any, instead of entity keys.
+func (p *pipeline) fillAttempt(c *call, at attempt) (filled encodedRequest, err error) {
+	f := at.version.FeaturesOf(at.replica)
+	if c.filledFor = f; f == nil || c.relayed() {
+		c.filledFor = nil
+		return at.caller, nil
+	}
+	r, err := at.caller.decode()
+	if err == nil {
+		r, err = p.fill(c, f, r)
+	}
+	if err == nil {
+		return encodeBinary(r)
+	}
+	if at.version.Rollout != nil && c.ctx.Err() == nil && !isTemporary(err) {
+		reply := &http1.Reply{Status: oip.StatusOf(err), Body: []byte(err.Error())}
+		p.shadows.addRejected(c, at.caller, &replicaResponse{Reply: reply, version: at.version})
+	}
+	return filled, err
+}
+
+// isTemporary reports whether err is the fault of the feature store or of the load, and thus not of a model's version.
+func isTemporary(err error) bool {
+	status := oip.StatusOf(err)
+	return status == 0 || status == http.StatusServiceUnavailable || status == http.StatusTooManyRequests
+}
+
+// fill returns a copy of r with the features of f instead of the entity keys. It reads the store once per call.
+func (p *pipeline) fill(c *call, f *routing.Features, r *oip.Request) (*oip.Request, error) {
+	reserve := c.reserveForFeatures
+	if c.features.Serves(f) {
+		return c.features.Fill(f, r, reserve)
+	}
+
+	// Requests that wait for a slow store must not take the in-flight slots of other models.
+	hadSlot := c.hasSlot
+	c.leave()
+	values, err := fill.Read(c.span.NewContext(c.ctx), p.features, f, r, reserve)
+	if err == nil && hadSlot {
+		err = c.enter()
+	}
+	if err != nil {
+		return nil, err
+	}
+	c.features = values
+	return values.Fill(f, r, reserve)
 }

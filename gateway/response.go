@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"encoding/json"
+	"net/http"
 	"strconv"
 
 	"github.com/rxvision/rxvision/gateway/routing"
@@ -9,13 +10,32 @@ import (
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
-// replicaResponse is a fully buffered response from a worker. Buffering allows a retry if the replica dies
-// mid-response.
+// replicaResponse is a replica's response. Unless it has events, it is fully buffered, which allows a retry if the
+// replica dies mid-response.
 type replicaResponse struct {
 	*http1.Reply
 	version *routing.Version
 	replica *routing.Replica
-	buffer  *[]byte // backs the body
+	buffer  *[]byte // backs the body, unless it is nil
+
+	// These are set if the replica was asked for events.
+	header http.Header
+	events *eventStream // nil if it has sent none
+}
+
+// Header returns the first value of a header, or "".
+func (a *replicaResponse) Header(name string) string {
+	if a.header != nil {
+		return a.header.Get(name)
+	}
+	return a.Reply.Header(name)
+}
+
+// code returns the code of a worker's error, or "".
+func (a *replicaResponse) code() string {
+	var body oip.ErrorResponse
+	_ = json.Unmarshal(a.Body, &body) // other bodies have no code
+	return body.Code
 }
 
 // sizeWith returns the combined size of the response and its request, in bytes.
@@ -45,16 +65,8 @@ func bodyEncoding(header func(name string) string) string {
 }
 
 // decodeResponse parses the body of a replica's response.
-func decodeResponse(body []byte, encoding string) (r *oip.Response, err error) {
-	if encoding == oip.ContentProtobuf {
-		r, err = oip.DecodeMessage(body)
-	} else {
-		var n int
-		if n, err = oip.ParseHeaderLength(encoding); err != nil {
-			return nil, err
-		}
-		r, err = oip.DecodeResponse(body, n)
-	}
+func decodeResponse(body []byte, encoding string) (*oip.Response, error) {
+	r, err := oip.DecodeResponseAs(body, encoding)
 	if err != nil {
 		return nil, oip.Errorf(502, "cannot decode the replica's response: %v", err)
 	}
@@ -67,5 +79,5 @@ func (a *replicaResponse) asError() error {
 	if err := json.Unmarshal(a.Body, &body); err != nil || body.Error == "" {
 		body.Error = "the model returned status " + strconv.Itoa(a.Status)
 	}
-	return oip.Errorf(a.Status, "%s", body.Error)
+	return oip.Errorf(a.Status, "%s", body.Error).WithCode(body.Code)
 }

@@ -1,0 +1,18 @@
+package route
+
+// Headers between gateways and a node's proxy.
+const (
+	// HeaderPatience is how long the gateway waits for a sign of progress, in the format of Grpc-Timeout. Unlike that
+	// header, no client can shorten it.
+	HeaderPatience = "Rx-Patience"
+	// HeaderDeclined explains status 503 from a node's proxy. It promises that the server has not seen the request.
+	HeaderDeclined = "Rx-Replica"
+)
+
+// Values of HeaderDeclined.
+const (
+	DeclinedBusy        = "busy"
+	DeclinedDraining    = "draining"
+	DeclinedUnavailable = "unavailable"
+	DeclinedStuck       = "stuck" // the server has to be restarted
+)
