@@ -187,7 +187,7 @@ func (r *reservation) leave() {
 	}
 }
 
-// release gives everything back.
+// release returns the slot and the memory.
 func (r *reservation) release() {
 	r.leave()
 	if bytes := r.bytes.Swap(0); bytes != 0 {
