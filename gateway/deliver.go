@@ -123,7 +123,7 @@ func (f *failure) deliver(to responder) (int, error) {
 // errorBody returns an error in the format of a route.
 func errorBody(r *route.Route, status int, message string) json.RawMessage {
 	if r.NamesModelInBody() {
-		return openai.Failure(status, message)
+		return openai.FailureOn(r, status, message)
 	}
 	body, _ := json.Marshal(oip.ErrorResponse{Error: message}) // cannot fail
 	return body

@@ -162,6 +162,11 @@ func (p *pipeline) fillAttempt(c *call, at attempt) (filled encodedRequest, err 
 		c.filledFor = nil
 		return at.caller, nil
 	}
+	if length, err := oip.ParseHeaderLength(at.caller.encoding()); err == nil { // a gRPC message has no JSON
+		if err := c.reserveTensors(at.caller.body[0], length); err != nil {
+			return filled, err
+		}
+	}
 	r, err := at.caller.decode()
 	if err == nil {
 		r, err = p.fill(c, f, r)

@@ -53,8 +53,8 @@ func (p *pipeline) prepare(c *call) error {
 		return nil
 	}
 	if c.route.Streams && !c.request.Events {
-		c.limits.silence *= wholeFactor
-		c.limits.setting = strconv.Itoa(wholeFactor) + " times " + c.limits.setting
+		c.limits.silence = min(wholeFactor*c.limits.silence, maxAnswerTime)
+		c.limits.setting = strconv.Itoa(wholeFactor) + " times " + c.limits.setting + ", up to an hour"
 	}
 	if beginning := c.request.Beginning(); beginning != nil {
 		c.affinity = routing.Hash(beginning)
@@ -117,11 +117,6 @@ func recordOf(c *call, sent encodedRequest, a *replicaResponse) record.Record {
 
 // relay serves a request whose body names the model, using the response cache if the model enables it.
 func (p *pipeline) relay(c *call, request encodedRequest) (*foreignAnswer, error) {
-	if c.request.Events { // the transport needs a copy
-		if err := c.reserve(int64(len(c.request.Rest))); err != nil {
-			return nil, err
-		}
-	}
 	a := &foreignAnswer{status: http.StatusOK}
 	load := func() (*oip.Response, error) {
 		response, err := p.forward(c, request.composer())
@@ -307,11 +302,8 @@ func (p *pipeline) cached(
 		if shared { // other requests need the response even if this client disconnects
 			clientCtx := c.ctx
 			defer func() { c.ctx = clientCtx }()
-			c.ctx = context.WithoutCancel(clientCtx)
-		}
-		if shared && !c.relayed() { // a relayed call has limits of its own
 			var cancel context.CancelFunc
-			c.ctx, cancel = context.WithTimeoutCause(c.ctx, p.timeout, http1.ErrRequestTimeout)
+			c.ctx, cancel = p.detach(c)
 			defer cancel()
 		}
 		response, err := load()
@@ -330,6 +322,19 @@ func (p *pipeline) cached(
 	c.cache = cacheStatus[result]
 	countsOf(c.target).cache[result].add(time.Since(c.startedAt))
 	return response, nil
+}
+
+// detach returns a context that has the time limits of a call, but outlasts its client.
+func (p *pipeline) detach(c *call) (context.Context, context.CancelFunc) {
+	ctx := context.WithoutCancel(c.ctx)
+	deadline, limited := c.ctx.Deadline()
+	switch ofClient := c.relayed() || deadline.Sub(c.startedAt) < p.timeout*9/10; {
+	case limited && ofClient:
+		return context.WithDeadline(ctx, deadline)
+	case c.relayed(): // its watchdog limits it
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeoutCause(ctx, p.timeout, http1.ErrRequestTimeout)
 }
 
 // cachedVersion returns the version that would serve c. It returns nil if that version does not use the cache.

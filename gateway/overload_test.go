@@ -29,15 +29,18 @@ func TestSharesLeaveRoomForOthers(t *testing.T) {
 		}
 		return held
 	}
-	if got := fmt.Sprint(fill("a"), fill("b"), fill("c")); got != "75 18 5" {
-		t.Errorf("three tenants got %s, want 75 18 5", got)
+	if got := fmt.Sprint(fill("a"), fill("b"), fill("c"), fill("d")); got != "75 18 1 1" {
+		t.Errorf("four tenants got %s, want 75 18 1 1", got)
 	}
 
 	s = shares{limit: 100}
-	if err := s.take(tenant{"a", true}, 100, 0); err != nil {
+	if err := s.take(tenant{"a", true}, 94, 0); err != nil {
 		t.Errorf("a tenant's only request: %v", err)
 	}
-	if err := s.take(tenant{"b", true}, 1, 0); !errors.Is(err, errOverLimit) {
+	if err := s.take(tenant{"b", true}, 6, 0); !errors.Is(err, errOverShare) {
+		t.Errorf("got %v, want the rest to be kept for small requests", err)
+	}
+	if err := s.take(tenant{"b", false}, 7, 0); !errors.Is(err, errOverLimit) {
 		t.Errorf("got %v, want the limit to hold", err)
 	}
 }
@@ -60,7 +63,7 @@ func TestOneNamespaceCannotTakeEverything(t *testing.T) {
 	wantText(t, fmt.Sprint(begin("greedy").enter()),
 		"this namespace's share of the in-flight limit of 4 is in use (the gateway's --max-in-flight); retry later")
 	c := begin("other")
-	rxtest.Must(t, errors.Join(c.reserve(1<<20), c.enter()))
+	rxtest.Must(t, errors.Join(c.reserve(1<<19), c.enter()))
 }
 
 func TestProgressHasAnEnd(t *testing.T) {
@@ -184,5 +187,18 @@ func TestConversationKeepsItsVersion(t *testing.T) {
 	}
 	if n := canaries.Load(); n == 0 || n == topics*turns {
 		t.Errorf("the canary got %d requests, want some of the %d", n, topics*turns)
+	}
+}
+
+func TestDecodedTensorsAreReserved(t *testing.T) {
+	tr := &trial{T: t, route: inferRoute}
+	tr.start(routesFor(nil, tr.replica(servesAll)), func(c *Config) { c.MaxBodies = 5 << 20 })
+	zeros := strings.Repeat("0,", 400_000) + "0"
+	for path, body := range map[string]string{
+		"/v2/models/m/infer":   `{"parameters":{"priority":1},"inputs":[{"name":"x","data":[` + zeros + `]}]}`,
+		"/v1/models/m:predict": `{"instances":[` + zeros + `]}`,
+	} {
+		_, answer, _ := post(t, tr.front.URL+path, []byte(body))
+		wantText(t, answer, "memory limit")
 	}
 }

@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -21,7 +22,7 @@ type tenant struct {
 }
 
 // shares divides a resource among tenants. A tenant may hold three times what is still free. One alone can thus take
-// three quarters, and some is left for a newcomer however many there are.
+// three quarters. The last sixteenth is only for tenants that hold little, so that a few cannot take everything.
 type shares struct {
 	limit int64
 
@@ -36,16 +37,18 @@ var (
 )
 
 // take adds n, which may be negative, to what t holds. The calling request holds own already. A tenant's only request
-// is bound by the limit alone, so that the largest allowed request can pass.
+// may exceed its share, so that the largest allowed request can pass.
 func (s *shares) take(t tenant, n, own int64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	held := s.held[t.name]
 	free := s.limit - s.total - n
+	little := held+n <= max(1, s.limit/256)
+	exceeds := free < s.limit/16 || (held > own && held+n > 3*free)
 	switch {
 	case n > 0 && free < 0:
 		return errOverLimit
-	case n > 0 && t.limited && held > own && held+n > 3*free:
+	case n > 0 && t.limited && !little && exceeds:
 		return errOverShare
 	}
 
@@ -134,6 +137,16 @@ func (r *reservation) reserveForFeatures(more int64) error {
 	return r.reserve(more)
 }
 
+// reserveTensors reserves the memory for decoding tensors from JSON, which can be four times the text. The JSON is the
+// first jsonBytes of the body, or all of it if that is negative.
+func (r *reservation) reserveTensors(body []byte, jsonBytes int) error {
+	const elementBytes = 16 // the widest type, in a slice that may have just grown
+	if jsonBytes >= 0 {
+		body = body[:min(jsonBytes, len(body))]
+	}
+	return r.reserve(elementBytes * int64(bytes.Count(body, []byte(","))))
+}
+
 // chargeTo moves the reserved memory to another tenant. The call must not have a slot.
 func (r *reservation) chargeTo(t tenant) error {
 	bytes := r.bytes.Swap(0)
@@ -202,12 +215,16 @@ func (c *call) readBody(x *http1.Exchange) ([]byte, error) {
 	if x.ContentLength() > limit {
 		return nil, oip.TooLarge(x.ContentLength(), limit, bodySetting)
 	}
-	c.in = buffers.Get().(*[]byte)
-	if err := c.reserve(int64(cap(*c.in))); err != nil {
+	buffer := new([]byte)
+	if !c.relayed() { // a relayed call is long, and should not be charged for a large buffer that it does not need
+		buffer = buffers.Get().(*[]byte)
+		c.in = buffer
+	}
+	if err := c.reserve(int64(cap(*buffer))); err != nil {
 		return nil, err
 	}
-	b, err := x.ReadBody(*c.in, limit, c.reserve)
-	*c.in = b
+	b, err := x.ReadBody(*buffer, limit, c.reserve)
+	*buffer = b
 	var big *http.MaxBytesError
 	switch {
 	case err == nil, oip.StatusOf(err) != 0:

@@ -188,6 +188,9 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
 	// the cache.
 	cached := g.pipeline.cachedVersion(c) != nil && length != 0
 	if cached || mayHaveOptions(body, length) {
+		if err := c.reserveTensors(body, length); err != nil {
+			return nil, err
+		}
 		r, err := oip.DecodeRequest(body, length)
 		if err != nil {
 			return nil, err
@@ -224,6 +227,9 @@ func (g *Gateway) predict(x *http1.Exchange, c *call) (answer, error) {
 	}
 	m, _, err := g.metadata(c)
 	if err != nil {
+		return nil, err
+	}
+	if err := c.reserveTensors(body, -1); err != nil {
 		return nil, err
 	}
 	r, err := oip.DecodePredict(body, m.Inputs)

@@ -136,6 +136,12 @@ func TestSettingsOnAllRoutes(t *testing.T) {
 				t.Errorf("got %q after %d calls to the replica, want a hit of version 1 after one", got, calls.Load())
 			}
 		}},
+		"cache and timeout": {onWorkers, func(t *trial) {
+			routes := routesFor(nil, t.replica(hangs))
+			routes.Models[0].Versions[0].Config = []byte(`{"response_cache":{"enable":true}}`)
+			t.start(routes, func(c *Config) { c.Timeout = time.Hour })
+			t.want(504, oip.HeaderTimeout, "20m")
+		}},
 		"mirror": {onWorkers, func(t *trial) {
 			rollout := &pb.Trial{Id: "t", Version: 2, Incumbent: 1, Shadow: 1000}
 			t.start(canaryRoutes(rollout, []string{t.replica(servesAll)}, []string{t.replica(servesAll)}), nil)

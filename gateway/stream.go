@@ -1,7 +1,6 @@
 package gateway
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -89,11 +89,12 @@ func (u *upstream) roundTrip(ctx context.Context, span *tracing.Span, at attempt
 		return nil, err
 	}
 
-	// The transport may still read the body after a response, when the call's buffer is in use again.
-	body := bytes.Join(at.body, nil)
-	r.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
+	// The transport may still read the body after a response, so a relayed call's body is not from the pool.
+	r.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(new(net.Buffers(slices.Clone(at.body)))), nil }
 	r.Body, _ = r.GetBody()
-	r.ContentLength = int64(len(body))
+	for _, part := range at.body {
+		r.ContentLength += int64(len(part))
+	}
 	r.Host = e.Address
 	r.Header["Idempotency-Key"] = nil // not sent; lets net/http replace an idle connection that has just closed
 	for _, f := range at.header {

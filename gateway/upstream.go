@@ -84,7 +84,7 @@ func (u *upstream) send(ctx context.Context, from sender, at attempt) (_ *replic
 		call.Path = at.relay.path
 		call.Progress = func() {
 			from.watchdog.progress()
-			e.Recovered()
+			e.Progressed()
 		}
 	}
 

@@ -64,11 +64,14 @@ func (h *health) Succeeded(took time.Duration) {
 
 // Recovered records a response, or progress on one, whose latency says nothing about the replica.
 func (h *health) Recovered() {
-	h.answeredAt.Store(time.Now().UnixNano())
+	h.Progressed()
 	if h.failures.Load() != 0 {
 		h.failures.Store(0)
 	}
 }
+
+// Progressed records a part of a response, which may yet turn out to be an error.
+func (h *health) Progressed() { h.answeredAt.Store(time.Now().UnixNano()) }
 
 // AnsweredSince reports whether the replica has answered any request since t, or has made progress on one.
 func (h *health) AnsweredSince(t time.Time) bool { return h.answeredAt.Load() > t.UnixNano() }

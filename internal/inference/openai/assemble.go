@@ -42,12 +42,23 @@ type tally int64
 // valueBytes is roughly what a decoded value takes, apart from its text.
 const valueBytes = 256
 
+// cost returns the memory that a string takes until the response is sent. Encoding escapes it, and copies it twice.
+func cost(s string) tally {
+	size := len(s)
+	for _, r := range s {
+		if r < ' ' || r == '"' || r == '\\' || r == '\u2028' || r == '\u2029' {
+			size += len(`\u0000`)
+		}
+	}
+	return tally(4 * size)
+}
+
 // add counts a decoded value.
 func (t *tally) add(value any) {
 	*t += valueBytes
 	switch value := value.(type) {
 	case string:
-		*t += tally(len(value))
+		*t += cost(value)
 	case json.Number:
 		*t += tally(len(value))
 	case []any:
@@ -56,7 +67,7 @@ func (t *tally) add(value any) {
 		}
 	case map[string]any:
 		for k, v := range value {
-			*t += tally(len(k))
+			*t += cost(k)
 			t.add(v)
 		}
 	}
@@ -77,14 +88,14 @@ func (t *tally) merge(old, value any, key string, inDelta bool) any {
 				return old
 			}
 			was, _ := old.(string)
-			*t += tally(len(value) - len(was))
+			*t += cost(value) - cost(was)
 			return value
 		}
 		pieces, ok := old.(*text)
 		if !ok {
 			pieces = new(text)
 		}
-		*t += tally(2 * len(value))
+		*t += cost(value)
 		pieces.WriteString(value)
 		return pieces
 	case map[string]any:

@@ -34,6 +34,15 @@ func Failure(status int, message string) []byte {
 	return marshal(failureOf(kind, code, message))
 }
 
+// FailureOn is like Failure, but adds what the clients of a route expect.
+func FailureOn(of *route.Route, status int, message string) []byte {
+	failure := Failure(status, message)
+	if of.Name == route.Messages {
+		return append([]byte(`{"type":"error",`), failure[1:]...)
+	}
+	return failure
+}
+
 func failureOf(kind string, code any, message string) map[string]any {
 	return map[string]any{"error": map[string]any{"message": message, "type": kind, "param": nil, "code": code}}
 }

@@ -117,3 +117,14 @@ func FuzzReply(f *testing.F) {
 		FailureEvent(route.Named(route.Responses), failure)
 	})
 }
+
+func TestMemoryCoversTheAssembledAnswer(t *testing.T) {
+	request, _ := ParseRequest(chat, []byte(`{"model":"m"}`))
+	r := NewReply(request)
+	for range 100 {
+		r.Feed(nil, []byte(`data: {"choices":[{"delta":{"content":"`+strings.Repeat(`\u0001`, 100)+`"}}]}`+"\n\n"))
+	}
+	if counted, size := r.Memory(), len(r.Assembled()); counted < 3*int64(size) {
+		t.Errorf("counted %d bytes for an answer of %d, want at least three times as many", counted, size)
+	}
+}

@@ -238,8 +238,11 @@ func (r *Request) Beginning() []byte {
 	return sum.Sum(nil)
 }
 
-// fileParts lists the types of the parts of a message whose data is not text.
-var fileParts = []string{`"image_url"`, `"input_image"`, `"image"`, `"input_audio"`, `"audio_url"`, `"video_url"`}
+// fileMembers holds the member with the file, for each type of a message's part that is not text.
+var fileMembers = map[string]string{
+	`"image_url"`: "image_url", `"input_image"`: "image_url", `"image"`: "source", `"input_audio"`: "input_audio",
+	`"audio_url"`: "audio_url", `"video_url"`: "video_url",
+}
 
 // EstimatePrompt guesses the prompt's tokens from the length of its text.
 func (r *Request) EstimatePrompt() int64 {
@@ -249,8 +252,8 @@ func (r *Request) EstimatePrompt() int64 {
 	}
 	elements(r.messages(), func(m []byte) bool {
 		elements(member(m, "content"), func(part []byte) bool {
-			if kind := member(part, "type"); len(kind) < maxName && slices.Contains(fileParts, string(kind)) {
-				size += len(member(part, "text")) + tokensPerFile*bytesPerToken - len(part)
+			if name, isFile := fileMembers[string(member(part, "type"))]; isFile {
+				size += tokensPerFile*bytesPerToken - len(member(part, name))
 			}
 			return true
 		})

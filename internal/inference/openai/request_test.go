@@ -77,7 +77,8 @@ func TestEstimatePrompt(t *testing.T) {
 	for content, want := range map[string][2]int64{
 		`"` + data + `"`: {10_000, 10_100},
 		`[{"type":"text","text":"` + data + `"}]`:                   {10_000, 10_100},
-		`[{"type":"image_url","image_url":{"url":"` + data + `"}}]`: {tokensPerFile, tokensPerFile + 20},
+		`[{"type":"image_url","other":"` + data + `"}]`:             {10_000, 10_400},
+		`[{"type":"image_url","image_url":{"url":"` + data + `"}}]`: {tokensPerFile, tokensPerFile + 30},
 	} {
 		r, err := ParseRequest(chat, []byte(`{"model":"m","messages":[{"content":`+content+`}]}`))
 		if err != nil {

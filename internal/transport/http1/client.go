@@ -59,7 +59,7 @@ type Call struct {
 
 	// These functions may be nil.
 	Reserve  func(more int64) error // called before Buffer grows; an error ends the call
-	Progress func()                 // called for each "102 Processing", of which there may then be any number
+	Progress func()                 // called for each part of the body, and each of any number of "102 Processing"
 }
 
 // Reply is a fully read response.
@@ -245,23 +245,41 @@ func unexpectedEOF(err error) error {
 	return err
 }
 
+// progressReader calls a function after each read that returns data.
+type progressReader struct {
+	io.Reader
+	progress func()
+}
+
+func (r progressReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	if n > 0 {
+		r.progress()
+	}
+	return n, err
+}
+
 // body reads the response body and reports whether the connection can be reused. A body delimited by EOF rules out
 // reuse.
 func (l *clientConn) body(call *Call, h *head) (b []byte, reusable bool, err error) {
+	var in io.Reader = &l.stream
+	if call.Progress != nil {
+		in = progressReader{in, call.Progress}
+	}
 	switch {
 	case call.Method == http.MethodHead || h.status == http.StatusNoContent || h.status == http.StatusNotModified:
 		return call.Buffer[:0], true, nil
 	case h.encoding == "" && h.length >= 0:
-		b, err = readBody(&l.stream, call.Buffer, h.length, call.MaxResponse, call.Reserve)
+		b, err = readBody(in, call.Buffer, h.length, call.MaxResponse, call.Reserve)
 		return b, true, err
 	case h.encoding == "":
-		b, err = readBody(&l.stream, call.Buffer, -1, call.MaxResponse, call.Reserve)
+		b, err = readBody(in, call.Buffer, -1, call.MaxResponse, call.Reserve)
 		return b, false, err
 	case !strings.EqualFold(h.encoding, "chunked") || h.length >= 0 || h.http10:
 		return nil, false, fmt.Errorf("ambiguous length: Transfer-Encoding %q, Content-Length %d, %.8s",
 			h.encoding, h.length, h.line)
 	}
-	r := bufio.NewReader(&l.stream)
+	r := bufio.NewReader(in)
 	if b, err = readBody(httputil.NewChunkedReader(r), call.Buffer, -1, call.MaxResponse, call.Reserve); err != nil {
 		return b, false, err
 	}
