@@ -313,7 +313,7 @@ type EphemeralDisk struct {
 	SizeMB  int
 }
 
-// DefaultDiskMB is the size of an ephemeral_disk that sets none. Nomad's clients fill it in before they submit a job, so
+// DefaultDiskMB is the size of an ephemeral_disk that sets none. Nomad's clients fill it in before a submission, so
 // a server cannot tell it from a size that the job wrote.
 const DefaultDiskMB = 300
 

@@ -40,7 +40,8 @@ func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	kept := c.bytes.Load()                                  // a slow reader keeps only its request and its response in memory
+	// a slow reader keeps only its request and its response in memory
+	kept := c.bytes.Load()
 	defer func() { _ = c.reserve(kept - c.bytes.Load()) }() // releasing cannot fail
 	reserve := c.reserveForFeatures
 	request, err := feast.ParseRequest(body, x.Header, reserve)

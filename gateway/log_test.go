@@ -15,8 +15,8 @@ import (
 func TestAccessLog(t *testing.T) {
 	now := time.Now()
 	c := &call{
-		route: inferRoute, method: "POST", path: "/v2/models/\x01\"\\ü\u2028/infer\xff", client: "[::1]:5", model: "m", version: 3,
-		alloc: "a", attempts: 2, requestID: `r"1`,
+		route: inferRoute, method: "POST", path: "/v2/models/\x01\"\\ü\u2028/infer\xff", client: "[::1]:5",
+		model: "m", version: 3, alloc: "a", attempts: 2, requestID: `r"1`,
 	}
 	failure := errors.New("line one\nline <two>")
 	var got, want bytes.Buffer

@@ -191,7 +191,8 @@ func (r *metadataService) ModelReady(ctx context.Context, q *pb.ModelReadyReques
 func (r *metadataService) ServerMetadata(
 	ctx context.Context, _ *pb.ServerMetadataRequest,
 ) (*pb.ServerMetadataResponse, error) {
-	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Server, "", ""), func(*call) (*pb.ServerMetadataResponse, error) {
+	c := r.gateway.beginRPC(ctx, route.Server, "", "")
+	return rpcCall(r.gateway, c, func(*call) (*pb.ServerMetadataResponse, error) {
 		return oip.Proto(r.gateway.describeServer(), new(pb.ServerMetadataResponse))
 	})
 }
@@ -240,7 +241,8 @@ func (r *metadataService) ModelStatistics(
 func (r *metadataService) RepositoryIndex(
 	ctx context.Context, q *pb.RepositoryIndexRequest,
 ) (*pb.RepositoryIndexResponse, error) {
-	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Index, "", ""), func(c *call) (*pb.RepositoryIndexResponse, error) {
+	c := r.gateway.beginRPC(ctx, route.Index, "", "")
+	return rpcCall(r.gateway, c, func(c *call) (*pb.RepositoryIndexResponse, error) {
 		models, err := r.gateway.admitter.visibleModels(c, headerOf(ctx), acl.ModelRead, acl.ModelInfer)
 		if err != nil {
 			return nil, err

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/routing"
-	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/route"
@@ -140,7 +139,7 @@ func (u *upstream) checkReply(request encodedRequest, a *replicaResponse, took t
 	case relayed && request.relay.opaque && declined == "": // any status is the service's answer
 		e.Recovered()
 	case a.Status == http.StatusServiceUnavailable:
-		return fmt.Errorf("replica %s is not ready: %w: %s", e.Alloc, errNotStarted, errtext.ClipTo(string(a.Body), maxLogError))
+		return fmt.Errorf("replica %s is not ready: %w: %.2000s", e.Alloc, errNotStarted, a.Body)
 	case a.Status == http.StatusTooManyRequests:
 		message, _ := openai.ReadFailure(a.Status, a.Body)
 		return oip.Errorf(429, "all replicas of model %q are busy: %s", v.Metadata.Name, message)

@@ -137,8 +137,10 @@ func TestEmbeddings(t *testing.T) {
 		{"not finite", `"input":"c"`, `input 0: the model's result is not finite`, with(dense(
 			`"activation_function":"torch.nn.Identity"`), "2_Dense/model.safetensors", weights(math.MaxFloat32))},
 
-		{"unknown key", `"input":"c"`, `model \"m\" does not embed texts: sentence_bert_config.json: the key \"x\"`,
-			encoder(`"x":1`)},
+		{
+			"unknown key", `"input":"c"`, `model \"m\" does not embed texts: sentence_bert_config.json: the key \"x\"`,
+			encoder(`"x":1`),
+		},
 		{"chat template", `"input":"c"`, `the key \"message\"`, encoder(`"modality_config":{"message":{}}`)},
 		{"processing", `"input":"c"`, `processing_kwargs: {`, encoder(`"processing_kwargs":{"text":{"max_length":2}}`)},
 		{"sparse", `"input":"c"`, `SparseEncoder`, with(nil, sentenceFile, `{"model_type":"SparseEncoder"}`)},

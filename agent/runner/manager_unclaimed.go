@@ -50,7 +50,7 @@ func (r *Alloc) setAside() error {
 	if err := os.Rename(from, to); err != nil {
 		return err
 	}
-	r.log.Warn("keeping the files of an allocation, because the servers may lack them", "dir", to, "for", unclaimedRetention)
+	r.log.Warn("keeping an allocation's files, which the servers may lack", "dir", to, "for", unclaimedRetention)
 	return nil
 }
 

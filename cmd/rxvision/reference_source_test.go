@@ -72,15 +72,6 @@ func findNodes[T, R ast.Node](roots ...R) (found []T) {
 	return found
 }
 
-// literalFields returns the keyed elements of a composite literal.
-func literalFields(e ast.Expr) map[string]ast.Expr {
-	fields := map[string]ast.Expr{}
-	for _, kv := range findNodes[*ast.KeyValueExpr](e) {
-		fields[types.ExprString(kv.Key)] = kv.Value
-	}
-	return fields
-}
-
 // bindings holds the values of local variables.
 type bindings map[string][]string
 

@@ -330,7 +330,7 @@ func appendInt(data []byte, datatype oip.Datatype, n int64) []byte {
 	return binary.LittleEndian.AppendUint64(data, uint64(n))[:len(data)+datatype.Size()]
 }
 
-// record encodes the values that filled the inputs of f, for a recorded request. A missing value is null, whatever the
+// Record encodes the values that filled the inputs of f, for a recorded request. A missing value is null, whatever the
 // model got instead. Features have Feast's full names.
 func (v *Values) Record(f *routing.Features) json.RawMessage {
 	values := map[string]json.RawMessage{}

@@ -25,8 +25,10 @@ func TestHint(t *testing.T) {
 		{"accelerate", "*checkpoints/checkpoint_2/random_states_0.pkl", "checkpoints/checkpoint_2"},
 		{"accelerate in place", "*state/model.safetensors *state/random_states_0.pkl", "state"},
 		{"DCP in place", "*dcp/__0_0.distcp dcp/.metadata", "dcp"},
-		{"Lightning's default", "*lightning_logs/version_0/checkpoints/epoch=1.ckpt",
-			"lightning_logs/version_0/checkpoints/epoch=1.ckpt"},
+		{
+			"Lightning's default", "*lightning_logs/version_0/checkpoints/epoch=1.ckpt",
+			"lightning_logs/version_0/checkpoints/epoch=1.ckpt",
+		},
 		{"a folder for each run", "*run-1/step-10.pt", "run-1/step-10.pt"},
 		{"a temporary file", "*step-1.pt *step-2.pt.tmp", "step-1.pt"},
 		{"settings beside tensors", "*model.pt config-2.json", "model.pt"},

@@ -440,7 +440,9 @@ func (w *Writer) part(s *snapshot, failed bool) *cluster.CheckpointPart {
 	}
 	t.Entries, t.Omitted = s.entries(func(f *file) bool { return w.describe(f).Borrowed })
 
-	part := &cluster.CheckpointPart{Name: s.announced.Path, Step: s.announced.Step, Written: cluster.Time(s.saved), Tree: t}
+	part := &cluster.CheckpointPart{
+		Name: s.announced.Path, Step: s.announced.Step, Written: cluster.Time(s.saved), Tree: t,
+	}
 	if !t.Announced {
 		part.Name = s.hint()
 		part.Step = stepOf(part.Name)

@@ -45,7 +45,7 @@ var metaKeys = map[string]level{
 	"rx_canary_shadow": levelGroup,
 	// "5% 10m, 25% 10m, 50%": traffic share and duration per step; the last step may run until promotion
 	"rx_canary_steps":             levelGroup,
-	"rx_checkpoint":               levelGroup, // "true": the files in RX_CHECKPOINT_DIR follow the group; see checkpoint.go
+	"rx_checkpoint":               levelGroup, // "true": RX_CHECKPOINT_DIR follows the group; see checkpoint.go
 	"rx_checkpoint_continue":      levelGroup, // "true": resume even if the job has changed or finished
 	"rx_checkpoint_interval":      levelGroup, // time without a checkpoint that raises an alert, default 2h
 	"rx_checkpoint_keep":          levelGroup, // number of states to keep, default 3

@@ -26,8 +26,10 @@ type write struct {
 // artifact_location, with which MLflow would read and write any address with its own credentials. Check new fields for
 // the same when you add them.
 var writes = []write{
-	{"POST runs/log-metric", rightWrite, bodyChecked,
-		"run_id run_uuid key value timestamp step model_id dataset_name dataset_digest"},
+	{
+		"POST runs/log-metric", rightWrite, bodyChecked,
+		"run_id run_uuid key value timestamp step model_id dataset_name dataset_digest",
+	},
 	{"POST runs/log-batch", rightWrite, bodyChecked, "run_id metrics params tags"},
 	{"POST runs/log-parameter", rightWrite, bodyChecked, "run_id run_uuid key value"},
 	{"POST runs/log-model", rightWrite, bodyChecked, "run_id model_json"},
@@ -70,8 +72,10 @@ var writes = []write{
 	{"PATCH traces/*/assessments/*", rightWrite, bodyChecked, "assessment update_mask"},
 	{"DELETE traces/*/assessments/*", rightWrite, bodyChecked, "trace_id assessment_id"},
 
-	{"POST datasets/create", rightWrite, bodyChecked,
-		"name experiment_ids source_type source schema profile created_by tags"},
+	{
+		"POST datasets/create", rightWrite, bodyChecked,
+		"name experiment_ids source_type source schema profile created_by tags",
+	},
 	{"DELETE datasets/*", rightWrite, bodyChecked, "dataset_id"},
 	{"PATCH datasets/*/tags", rightWrite, bodyChecked, "dataset_id tags"},
 	{"DELETE datasets/*/tags/*", rightWrite, bodyChecked, "dataset_id key"},

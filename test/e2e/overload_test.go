@@ -161,7 +161,8 @@ func TestLLMFrozenServerIsRestarted(t *testing.T) {
 	replica := readyReplica(t, p.get, "own")
 	frozen := 0
 	for pid := range p.processes() {
-		if line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)); bytes.Contains(line, []byte(".test\x00model-server")) {
+		line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+		if bytes.Contains(line, []byte(".test\x00model-server")) {
 			rxtest.Must(t, syscall.Kill(pid, syscall.SIGSTOP))
 			frozen++
 		}

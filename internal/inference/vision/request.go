@@ -28,11 +28,11 @@ import (
 // inference.
 const ImageInput = "rxvision.image"
 
-// Result and Class are parts of a Response.
-type (
-	Result = task.Result
-	Class  = task.Class
-)
+// Result is the part of a Response that its task sets.
+type Result = task.Result
+
+// Class is a label with its score.
+type Class = task.Class
 
 // TaskClassify is the task of a model whose settings name none.
 const TaskClassify = task.Classify
