@@ -12,21 +12,47 @@ import (
 
 // Codec is gRPC's protobuf codec, except for the large Data of checkpoint messages. It decodes that into a buffer from
 // bufpool, which the receiver may put back. After it has encoded a reply, it puts back the reply's Data.
+//
+// gRPC's own pool is of little use here. It allocates whenever the buffer that it finds first is too small.
 var Codec encoding.CodecV2 = codec{encoding.GetCodecV2(grpcproto.Name)}
 
 type codec struct{ encoding.CodecV2 }
 
 func (c codec) Marshal(v any) (mem.BufferSlice, error) {
-	encoded, err := c.CodecV2.Marshal(v)
-	if reply, ok := v.(*CheckpointReply); ok {
-		bufpool.Put(reply.Data)
-		reply.Data = nil
+	switch m := v.(type) {
+	case *CheckpointRequest:
+		return c.marshalPooled(m)
+	case *CheckpointReply:
+		defer func() {
+			bufpool.Put(m.Data)
+			m.Data = nil
+		}()
+		return c.marshalPooled(m)
 	}
-	return encoded, err
+	return c.CodecV2.Marshal(v)
 }
 
+func (c codec) marshalPooled(m proto.Message) (mem.BufferSlice, error) {
+	if !suitsPool(proto.Size(m)) {
+		return c.CodecV2.Marshal(m)
+	}
+	encoded, err := proto.MarshalOptions{}.MarshalAppend(bufpool.Get(), m)
+	if err != nil {
+		return nil, err
+	}
+	return mem.BufferSlice{mem.NewBuffer(&encoded, pool{})}, nil
+}
+
+func suitsPool(size int) bool { return size > bufpool.Size/4 && size <= bufpool.Size }
+
+// pool lets gRPC put a buffer back once it is sent.
+type pool struct{}
+
+func (pool) Get(length int) *[]byte { return new(make([]byte, length)) }
+func (pool) Put(b *[]byte)          { bufpool.Put(*b) }
+
 func (c codec) Unmarshal(encoded mem.BufferSlice, v any) error {
-	if size := encoded.Len(); size > bufpool.Size/4 && size <= bufpool.Size {
+	if suitsPool(encoded.Len()) {
 		switch m := v.(type) {
 		case *CheckpointRequest:
 			return unmarshalPooled(encoded, m, &m.Data)
