@@ -202,3 +202,17 @@ func TestDecodedTensorsAreReserved(t *testing.T) {
 		wantText(t, answer, "memory limit")
 	}
 }
+
+// TestWorkersLearnTheTimeLimit covers what lets an overloaded worker refuse requests early.
+func TestWorkersLearnTheTimeLimit(t *testing.T) {
+	received := make(chan string, 1)
+	tr := &trial{T: t, route: inferRoute}
+	tr.start(routesFor(nil, tr.replica(func(w http.ResponseWriter, r *http.Request) {
+		received <- r.Header.Get(oip.HeaderTimeout)
+		servesAll(w, r)
+	})), func(c *Config) { c.Timeout = time.Hour })
+	tr.want(200)
+	if got, _ := oip.ParseTimeout(<-received); got.Round(time.Hour) != time.Hour {
+		t.Errorf("the worker got the limit %s, want about an hour", got)
+	}
+}

@@ -276,15 +276,12 @@ func (r *retrier) release(c *call) {
 func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 	v := at.version
 	at.header = append(at.header, http1.Field{Name: tracing.RequestHeader, Value: c.requestID})
-	if deadline, ok := c.ctx.Deadline(); ok {
+	if deadline, ok := r.deadline(c); ok {
 		at.header = append(at.header, http1.Field{Name: oip.HeaderTimeout, Value: formatTimeout(time.Until(deadline))})
 	}
 	if c.relayed() {
-		at.header = append(at.header, http1.Field{Name: oip.HeaderProgress, Value: "1"})
-	}
-	if at.replica.Protocol != "" {
-		patience := cmp.Or(c.limits.silence, r.timeout)
-		at.header = append(at.header, http1.Field{Name: route.HeaderPatience, Value: formatTimeout(patience)})
+		at.header = append(at.header, http1.Field{Name: oip.HeaderProgress, Value: "1"},
+			http1.Field{Name: route.HeaderPatience, Value: formatTimeout(c.limits.silence)})
 	}
 
 	ctx := c.watch()
@@ -308,6 +305,16 @@ func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 	c.servedBy(v, at.replica)
 	r.judge(ctx, c, at, a, err)
 	return a, err
+}
+
+// deadline returns when a call's time is up, so that an overloaded replica can refuse what it would not finish.
+func (r *retrier) deadline(c *call) (time.Time, bool) {
+	if deadline, ok := c.ctx.Deadline(); ok || c.relayed() {
+		return deadline, ok
+	}
+	// The gateway's own limit must end the attempt first. A replica's timeout would pass for the client's.
+	const margin = time.Second
+	return c.startedAt.Add(r.timeout + margin), true
 }
 
 func (c *call) servedBy(v *routing.Version, e *routing.Replica) {

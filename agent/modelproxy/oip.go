@@ -2,7 +2,6 @@ package modelproxy
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -83,7 +82,7 @@ func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
 func (p *proxy) awaitSlot(r *http.Request, timeout time.Duration) (release func(), err error) {
 	ctx := r.Context()
 	status := http.StatusGatewayTimeout
-	total, ok := oip.ParseTimeout(cmp.Or(r.Header.Get(oip.HeaderTimeout), r.Header.Get(route.HeaderPatience)))
+	total, ok := oip.ParseTimeout(r.Header.Get(oip.HeaderTimeout))
 	if ok && (timeout == 0 || total/2 < timeout) {
 		timeout = total / 2
 		status = http.StatusTooManyRequests
