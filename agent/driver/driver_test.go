@@ -753,12 +753,10 @@ func TestONNXFetchIsRetried(t *testing.T) {
 	start(t, n, DriverONNX, c)
 
 	n.fetch = func(blob.Digest, int64) (io.ReadCloser, error) { return nil, errors.New("no server") }
-	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-	defer cancel()
 	d, _ := n.Get(DriverONNX)
 	c = config(t, &cluster.Task{Driver: DriverONNX, Model: n.model("another")},
 		map[string]any{"model": "m", "port": "http-api"}, k)
-	if _, err := d.Start(ctx, c); err == nil || !Transient(err) || !strings.Contains(err.Error(), "no server") {
+	if _, err := d.Start(t.Context(), c); err == nil || !Transient(err) || !strings.Contains(err.Error(), "no server") {
 		t.Errorf("error %v", err)
 	}
 }
