@@ -125,7 +125,7 @@ RACE := -race -gcflags=all=-dwarf=false
 # time in other processes. `make test-race` covers them too.
 WITHOUT_RACE := ./client/... ./cluster ./cluster/state ./cmd/... ./monitoring ./packer/... ./terraform ./test/...
 WITHOUT_RACE += ./scheduler/place/... ./server/drill ./server/jobspec/...
-WITHOUT_RACE += $(addprefix ./internal/,acl cli/... containerconfig cron errtext taskfs telemetry/metric)
+WITHOUT_RACE += $(addprefix ./internal/,acl cli/... containerconfig cron errtext interpolate taskfs telemetry/metric)
 WITHOUT_RACE += $(addprefix ./internal/inference/,embedding hub modelconfig modeldir oip/... onnxfile tokenizer vision)
 # $(call packages,filter) and $(call packages,filter-out) return the packages in PKG that are, or are not, among those.
 # Both add rxtest, so that neither list is empty.
@@ -470,7 +470,7 @@ bench-overload: TEST_TIMEOUT := 2h
 bench-overload: build ort llm out/tools/testreport #: send 3 and 10 times the capacity of four models, for 45 minutes; OVERLOAD_TIMEOUT=6s takes a tenth
 	@tools/models/run.sh out/models resnet18
 	@out/tools/python/bin/python -B tools/embeddings/reference.py models out/embeddings/models
-	@$(call go_test,long/bench-overload,-run '^TestBenchOverload$$' ./test/e2e)
+	@$(call go_test,long/bench-overload,-run '^TestBench(Overload|HostileTenant)$$' ./test/e2e)
 
 .PHONY: bench-llm
 bench-llm: build ort llm bench-embeddings out/tools/testreport #: measure broken streams, cancellation, tokens per CPU second against nginx, and prefix affinity
