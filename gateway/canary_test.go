@@ -2,11 +2,9 @@ package gateway
 
 import (
 	"bytes"
-	"context"
 	"fmt"
 	"io"
 	"log/slog"
-	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -19,6 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/gateway/mirror"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -468,35 +467,11 @@ func TestShadowsAreBounded(t *testing.T) {
 	r.send(canaryRoutes(&pb.Trial{Id: "a", Version: 2, Incumbent: 1, Shadow: 200}, nil, nil))
 	awaitRoutes(t, g, rolloutReady(0, 0))
 	v := g.router.Table().Models["m"].Versions[1]
-	s := newShadower(nil, 0, nil) // never run
-	addr, _ := fakeWorker(t, func(http.ResponseWriter, *http.Request) {})
-	client := &http1.Client{Dial: func(ctx context.Context, addr string) (net.Conn, error) {
-		return new(net.Dialer).DialContext(ctx, "tcp", addr)
-	}}
-	defer client.Close()
-	reply, err := client.Do(t.Context(), &http1.Call{Key: addr, Host: addr, Method: http.MethodPost, Path: "/"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	a := &replicaResponse{Reply: reply, version: v}
-	dropped := func() int { return int(outcomesOf(t, g, "rxvision_gateway_shadow_requests_total")["dropped"]) }
+	huge := encodedRequest{body: [][]byte{make([]byte, mirror.MaxBytes)}}
 	for range 1000 {
-		s.add(&call{}, encodedRequest{body: [][]byte{make([]byte, 10)}}, a)
+		g.shadows.add(&call{}, huge, &replicaResponse{Reply: &http1.Reply{Status: http.StatusOK}, version: v})
 	}
-	if n := len(s.waiting); n != 200 || s.bytes.Load() != 2000 || dropped() != 0 {
-		t.Errorf("small requests: %d queued (%d bytes), %d dropped; want 200, 2000, 0", n, s.bytes.Load(), dropped())
-	}
-	huge := make([]byte, maxShadowBytes)
-	for range 1000 {
-		s.add(&call{}, encodedRequest{body: [][]byte{huge}}, a)
-	}
-	if n := len(s.waiting); n != 200 || dropped() != 200 {
-		t.Errorf("huge requests: %d queued, %d dropped; want 200, 200", n, dropped())
-	}
-	for range 1000 {
-		s.add(&call{}, encodedRequest{}, a)
-	}
-	if n := len(s.waiting); n != maxShadows || dropped() != 400-(maxShadows-200) || s.bytes.Load() != 2000 {
-		t.Errorf("full queue: %d queued (%d bytes), %d dropped", n, s.bytes.Load(), dropped())
+	if got := outcomesOf(t, g, "rxvision_gateway_shadow_requests_total")["dropped"]; got != 200 {
+		t.Errorf("got %v dropped requests, want 200", got)
 	}
 }

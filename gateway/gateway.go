@@ -9,8 +9,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/rxvision/rxvision/gateway/cache"
+	"github.com/rxvision/rxvision/gateway/mirror"
 	"github.com/rxvision/rxvision/gateway/record"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/inference/route"
@@ -28,7 +30,7 @@ type Gateway struct {
 	// Admission.
 	admitter *admitter
 	capacity *capacity
-	queries  chan struct{} // limits concurrent metadata requests to replicas
+	queries  queryLimiter
 
 	// Forwarding.
 	pipeline *pipeline
@@ -71,7 +73,7 @@ func New(cfg Config) (*Gateway, error) {
 		unknownModels: newCounts().(*counts),
 		capacity:      newCapacity(cfg),
 		held:          newHoldQueue(cfg.MaxHeld, cfg.Hold),
-		queries:       make(chan struct{}, maxQueries),
+		queries:       queryLimiter{all: semaphore.NewWeighted(maxQueries)},
 		admitter: &admitter{authorizer: cfg.Authorizer, router: r, tracer: cfg.Tracer, clients: &clientLimiter{
 			rate: cfg.ClientRate, burst: cfg.ClientBurst, inFlight: cfg.ClientInFlight, perMinute: cfg.ClientTokens,
 			all: lru.New[string, *clientUsage](maxClients),
@@ -90,8 +92,10 @@ func New(cfg Config) (*Gateway, error) {
 	g.cache = cache.New(cfg.Cache, cfg.Logger)
 	g.upstream = newUpstream(cfg, g.outliers)
 	g.retrier = newRetrier(cfg, r, g.upstream, g.held)
-	g.shadows = newShadower(g.upstream, cfg.Timeout, cfg.Logger)
-	g.shadows.projects = cfg.Features
+	g.shadows = &shadower{
+		upstream: g.upstream, projects: cfg.Features, timeout: cfg.Timeout, log: cfg.Logger,
+		queue: mirror.NewQueue(), capacity: g.capacity,
+	}
 	g.pipeline = &pipeline{
 		router: r, cache: g.cache, retrier: g.retrier, records: g.records, shadows: g.shadows, features: cfg.Features,
 		timeout: cfg.Timeout,

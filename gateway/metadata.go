@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/fill"
@@ -30,15 +31,36 @@ const (
 	executionTTL  = 10 * time.Second // how long a replica's execution details are cached
 )
 
+// queryLimiter limits the concurrent queries. A namespace gets a quarter, because its own servers may be slow.
+type queryLimiter struct {
+	all        *semaphore.Weighted
+	namespaces sync.Map // of *semaphore.Weighted, by name
+}
+
+func (l *queryLimiter) acquire(ctx context.Context, namespace string) (release func(), err error) {
+	entry, _ := l.namespaces.LoadOrStore(namespace, semaphore.NewWeighted(maxQueries/4))
+	own := entry.(*semaphore.Weighted)
+	if own.Acquire(ctx, 1) != nil {
+		return nil, context.Cause(ctx)
+	}
+	if l.all.Acquire(ctx, 1) != nil {
+		own.Release(1)
+		return nil, context.Cause(ctx)
+	}
+	return func() {
+		l.all.Release(1)
+		own.Release(1)
+	}, nil
+}
+
 // queryReplica sends a GET request to a replica and decodes the JSON response. The error has status 502 if the
 // replica does not respond.
 func (g *Gateway) queryReplica(ctx context.Context, e *routing.Replica, path string, into any) error {
-	select {
-	case g.queries <- struct{}{}:
-		defer func() { <-g.queries }()
-	case <-ctx.Done():
-		return context.Cause(ctx)
+	release, err := g.queries.acquire(ctx, e.Namespace)
+	if err != nil {
+		return err
 	}
+	defer release()
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	reply, err := g.upstream.client.Do(ctx, &http1.Call{

@@ -21,6 +21,8 @@ type counts struct {
 	calls []tally  // by route.Route.ID
 	cache [2]event // misses and hits of the response cache
 
+	retries retryBudget
+
 	// These concern relayed calls.
 	firstToken tally
 	tokens     tokenLedger

@@ -124,7 +124,7 @@ func (c *capacity) takeMemory(t tenant, more, own int64) error {
 	return nil
 }
 
-// holdMessage accounts for a gRPC message that no call owns yet.
+// holdMessage accounts for a gRPC message until its model is known.
 func (c *capacity) holdMessage(more int64) error { return c.takeMemory(tenant{}, more, 0) }
 
 // reserveForFeatures is like reserve, but leaves half of the gateway's memory to models. A small request for features

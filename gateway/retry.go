@@ -32,12 +32,11 @@ type retrier struct {
 	timeout    time.Duration
 
 	suspects        suspects
-	budget          retryBudget
 	retries, hedges atomic.Int64
 }
 
 func newRetrier(cfg Config, router *routing.Router, u *upstream, held *holdQueue) *retrier {
-	r := &retrier{
+	return &retrier{
 		queue:      &replicaQueue{router: router, held: held},
 		upstream:   u,
 		log:        cfg.Logger,
@@ -45,8 +44,6 @@ func newRetrier(cfg Config, router *routing.Router, u *upstream, held *holdQueue
 		timeout:    cfg.Timeout,
 		suspects:   newSuspects(),
 	}
-	r.budget.thousandths.Store(retryBurst)
-	return r
 }
 
 // composer returns the request for an attempt.
@@ -99,7 +96,7 @@ func (r *retrier) do(
 ) (a *replicaResponse, at attempt, err error) {
 	var s retryState
 	defer r.queue.held.leave(&s.ticket)
-	r.budget.earn()
+	c.budget().earn()
 	for {
 		c.releaseReplica()
 		at.version, at.replica, err = r.queue.take(c, &s)
@@ -168,7 +165,7 @@ func (r *retrier) doubts(c *call, at attempt, a *replicaResponse, err error) boo
 	}
 	stuck := errors.Is(err, errSilent) && !at.replica.AnsweredSince(c.replicaSince)
 	rejected := err == nil && (a.Status >= http.StatusInternalServerError || (a.rejected() && at.version.Rollout != nil))
-	return (stuck || rejected) && c.ctx.Err() == nil && r.budget.spend()
+	return (stuck || rejected) && c.ctx.Err() == nil && c.budget().spend()
 }
 
 // settle decides a doubt, which may be nil, by another replica's response.
@@ -216,7 +213,7 @@ func (r *retrier) checkRetry(c *call, s *retryState, at attempt, err error) erro
 	}
 	s.started++
 	switch {
-	case s.started < maxAttempts && r.budget.spend():
+	case s.started < maxAttempts && c.budget().spend():
 		return nil
 	case busy:
 		return err
@@ -290,7 +287,7 @@ func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 	case c.request != nil && c.request.Events:
 		a, err = r.upstream.open(ctx, c, at)
 	case r.hedgeAfter > 0 && len(v.Ready) > 1 && c.sequence == "" && !c.route.Streams && at.repeatable():
-		a, err = r.hedge(ctx, from, at)
+		a, err = r.hedge(ctx, from, at, c.budget())
 	default:
 		a, err = r.upstream.send(ctx, from, at)
 	}
@@ -350,7 +347,7 @@ func (r *retrier) judge(ctx context.Context, c *call, at attempt, a *replicaResp
 
 // hedge sends the request to at.replica. If there is no response within r.hedgeAfter, it also sends the request to a
 // second replica. It returns whichever response arrives first.
-func (r *retrier) hedge(ctx context.Context, from sender, at attempt) (*replicaResponse, error) {
+func (r *retrier) hedge(ctx context.Context, from sender, at attempt, budget *retryBudget) (*replicaResponse, error) {
 	type outcome struct {
 		*replicaResponse
 		error
@@ -388,7 +385,7 @@ func (r *retrier) hedge(ctx context.Context, from sender, at attempt) (*replicaR
 		case <-timer.C:
 			_, other := routing.Pick([]*routing.Version{at.version}, []*routing.Replica{at.replica}, time.Now())
 			takesSame := at.version.FeaturesOf(other).Same(at.version.FeaturesOf(at.replica))
-			if other != nil && takesSame && r.budget.spend() {
+			if other != nil && takesSame && budget.spend() {
 				r.hedges.Add(1)
 				start(other)
 			}
@@ -429,25 +426,28 @@ func countCanary(ctx context.Context, r *canary.Rollout, took time.Duration, a *
 	}
 }
 
-// retryBudget limits retries and hedges to a share of the requests, so that they cannot make an outage worse. Each
-// request adds a fifth of a retry to the budget, and each retry or hedge spends a whole one.
-type retryBudget struct{ thousandths atomic.Int64 }
+// retryBudget limits one model's retries and hedges to a share of its requests, so that they cannot make an outage
+// worse. Each request adds a fifth of a retry to the budget, and each retry or hedge spends a whole one. The zero value
+// is full.
+type retryBudget struct{ spent atomic.Int64 } // in thousandths of a retry
 
 const (
 	retryShare = 200       // budget added per request, in thousandths of a retry
 	retryBurst = 1_000_000 // cap of 1,000 retries, enough for all requests in flight on a crashed replica
 )
 
+func (c *call) budget() *retryBudget { return &countsOf(c.target).retries }
+
 func (b *retryBudget) earn() {
-	if b.thousandths.Load() < retryBurst {
-		b.thousandths.Add(retryShare)
+	if b.spent.Load() > 0 {
+		b.spent.Add(-retryShare)
 	}
 }
 
 func (b *retryBudget) spend() bool {
-	if b.thousandths.Add(-1000) >= 0 {
+	if b.spent.Add(1000) <= retryBurst {
 		return true
 	}
-	b.thousandths.Add(1000)
+	b.spent.Add(-1000)
 	return false
 }

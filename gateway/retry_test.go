@@ -23,7 +23,7 @@ func TestRetriesAreBudgeted(t *testing.T) {
 	three, third := fakeWorker(t, breaking)
 	r.send(routesFor(nil, one, two, three))
 	awaitRoutes(t, g, ready(3))
-	g.retrier.budget.thousandths.Store(10_000)
+	countsOf(g.router.Table().Models["m"]).retries.spent.Store(retryBurst - 10_000)
 	const n = 300
 	for i := range n {
 		if code, _, _ := post(t, srv.URL+"/v2/models/m/infer", []byte(strconv.Itoa(i))); code != 502 && code != 503 {

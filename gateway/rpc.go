@@ -42,25 +42,31 @@ func (g *Gateway) rpcServer() *grpcserver.Server {
 	return s
 }
 
-// precheck applies authorization and client limits to a large message before it is read in full.
-func (g *Gateway) precheck(ctx context.Context, method string, size int, start []byte) error {
+// precheck applies authorization and client limits to a large message before it is read in full. It charges the
+// message to the namespace of its model.
+func (g *Gateway) precheck(ctx context.Context, method string, size int, start []byte) (grpcserver.Holder, error) {
 	c := &call{ctx: ctx, route: inferRoute, client: g.clientOf(ctx)}
 	if method != pb.GRPCInferenceService_ModelInfer_FullMethodName &&
 		method != pb.GRPCInferenceService_ModelStreamInfer_FullMethodName {
 		if size > maxMetadataBytes {
-			return oip.Errorf(413, "messages for this method are limited to %d bytes, got %d", maxMetadataBytes, size)
+			return nil, oip.Errorf(413,
+				"messages for this method are limited to %d bytes, got %d", maxMetadataBytes, size)
 		}
-		return nil
+		return nil, nil
 	}
 	if c.model = oip.CalledModel(start); c.model == "" {
-		return oip.Errorf(400,
+		return nil, oip.Errorf(400,
 			"expected model_name as the first field of a message of %d bytes: it is not among the first %d", size, len(start))
 	}
 	identity, err := g.admitter.identify(c, c.model, headerOf(ctx))
 	if err == nil {
 		err = g.admitter.clients.peek(identity, time.Now())
 	}
-	return err
+	memory := &reservation{capacity: g.capacity, tenant: g.admitter.callerAsTenant(identity)}
+	if table := g.router.Table(); table.Models[c.model] != nil {
+		memory.tenant = tenant{table.Models[c.model].Tenant, table.Shared}
+	}
+	return memory.reserve, err
 }
 
 func (g *Gateway) clientOf(ctx context.Context) string {

@@ -32,10 +32,8 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	background.Go(func() { g.access.run(backgroundCtx) })
 	background.Go(func() { g.records.Run(backgroundCtx) })
 	background.Go(func() { g.cfg.Features.Run(backgroundCtx) })
-	for range shadowWorkers {
-		background.Go(func() { g.shadows.run(backgroundCtx) })
-	}
 	defer g.upstream.client.Close()
+	defer g.shadows.queue.Close()
 	defer g.upstream.streams.CloseIdleConnections()
 	if store, ok := g.cfg.Cache.(io.Closer); ok {
 		defer store.Close()

@@ -5,24 +5,18 @@ import (
 	"log/slog"
 	"net/http"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/gateway/feast"
 	"github.com/rxvision/rxvision/gateway/fill"
+	"github.com/rxvision/rxvision/gateway/mirror"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
-)
-
-const (
-	shadowWorkers  = 16       // concurrent replays
-	maxShadows     = 256      // queue length; excess requests are dropped and counted
-	maxShadowBytes = 64 << 20 // total size, including the incumbents' responses
 )
 
 // shadower replays completed requests in the background and compares the responses. It replays the incumbent's requests
@@ -32,12 +26,8 @@ type shadower struct {
 	projects *feast.Projects
 	timeout  time.Duration
 	log      *slog.Logger
-	waiting  chan *shadowRequest
-	bytes    atomic.Int64
-}
-
-func newShadower(u *upstream, timeout time.Duration, log *slog.Logger) *shadower {
-	return &shadower{upstream: u, timeout: timeout, log: log, waiting: make(chan *shadowRequest, maxShadows)}
+	queue    *mirror.Queue
+	capacity *capacity
 }
 
 // shadowRequest is a copy of a request and of the response that its client received.
@@ -46,7 +36,7 @@ type shadowRequest struct {
 	incumbent        *routing.Version // set if a canary rejected the request
 	request          encodedRequest
 	response         []byte
-	bytes            int64        // that it counts against maxShadowBytes
+	memory           reservation  // for the features and the response of the replay
 	responseEncoding string       // see bodyEncoding
 	features         *fill.Values // what the original request read, or nil
 	ids              tracing.IDs
@@ -95,52 +85,37 @@ func (s *shadower) addRejected(c *call, request encodedRequest, a *replicaRespon
 
 // enqueue copies a request and its response into r and queues r. It returns false if the queue is full.
 func (s *shadower) enqueue(r *shadowRequest, c *call, request encodedRequest, a *replicaResponse) bool {
-	size := a.sizeWith(request.body) + c.features.Size()
-	if s.bytes.Add(size) > maxShadowBytes {
-		s.bytes.Add(-size)
-		return false
-	}
-	r.bytes = size
-	r.request = request.clone()
-	r.features = c.features
-	r.response = slices.Clone(a.Body)
-	if r.incumbent == nil { // a rejection is never decoded, and has no header if it is the gateway's own
-		r.responseEncoding = bodyEncoding(a.Header)
-	}
-	r.ids = c.ids()
-	select {
-	case s.waiting <- r:
-		return true
-	default:
-		s.bytes.Add(-size)
-		return false
-	}
+	return s.queue.Add(c.tenant.name, a.sizeWith(request.body)+c.features.Size(), func() mirror.Replay {
+		r.memory = reservation{capacity: s.capacity, tenant: c.tenant}
+		r.request = request.clone()
+		r.features = c.features
+		r.response = slices.Clone(a.Body)
+		if r.incumbent == nil { // a rejection is never decoded, and has no header if it is the gateway's own
+			r.responseEncoding = bodyEncoding(a.Header)
+		}
+		r.ids = c.ids()
+		return func(ctx context.Context) { s.run(ctx, r) }
+	})
 }
 
-// run replays queued requests, one at a time, until ctx ends.
-func (s *shadower) run(ctx context.Context) {
-	for {
-		select {
-		case r := <-s.waiting:
-			replay := s.replay
-			if r.incumbent != nil {
-				replay = s.recheck
-			}
-			outcome, difference := replay(ctx, r)
-			if ctx.Err() != nil {
-				return
-			}
-			s.bytes.Add(-r.bytes)
-			rollout := r.canaries.Rollout
-			rollout.Count(outcome)
-			if difference != "" && rollout.ShouldLog(time.Now()) {
-				s.log.With(r.ids.Attr()).Info("canary response differs from the incumbent's",
-					"trial", rollout.Id, "model", r.canaries.Metadata.Name,
-					"version", rollout.Version, "incumbent", rollout.Incumbent, "difference", difference)
-			}
-		case <-ctx.Done():
-			return
-		}
+// run replays a request, and counts the outcome.
+func (s *shadower) run(ctx context.Context, r *shadowRequest) {
+	defer r.memory.release()
+	replay := s.replay
+	if r.incumbent != nil {
+		replay = s.recheck
+	}
+	outcome, difference := replay(ctx, r)
+	if ctx.Err() != nil {
+		return
+	}
+
+	rollout := r.canaries.Rollout
+	rollout.Count(outcome)
+	if difference != "" && rollout.ShouldLog(time.Now()) {
+		s.log.With(r.ids.Attr()).Info("canary response differs from the incumbent's",
+			"trial", rollout.Id, "model", r.canaries.Metadata.Name,
+			"version", rollout.Version, "incumbent", rollout.Incumbent, "difference", difference)
 	}
 }
 
@@ -151,13 +126,7 @@ func (s *shadower) send(
 ) (*replicaResponse, error) {
 	request := r.request.addressed(v, e)
 	if f := v.FeaturesOf(e); f != nil && request.relay == nil {
-		var used int64
-		reserve := func(bytes int64) error {
-			if used += bytes; used > maxShadowBytes/shadowWorkers {
-				return errNotStarted
-			}
-			return nil
-		}
+		reserve := r.memory.reserveForFeatures
 		values := r.features
 		decoded, err := request.decode()
 		if err == nil && !values.Serves(f) {
@@ -179,7 +148,7 @@ func (s *shadower) send(
 	request.header = append(request.header, http1.Field{Name: tracing.RequestHeader, Value: r.ids.Request})
 	e.InFlight.Add(1)
 	defer e.InFlight.Add(-1)
-	return s.upstream.send(ctx, sender{}, attempt{version: v, replica: e, encodedRequest: request})
+	return s.upstream.send(ctx, sender{memory: &r.memory}, attempt{version: v, replica: e, encodedRequest: request})
 }
 
 // recheck sends the incumbent a request that a canary rejected with a 4xx status. If the incumbent serves the request,

@@ -29,8 +29,10 @@ func (w *worker) rpcServer() *grpcserver.Server {
 		Codec: oip.Codec(), MaxMessage: int(min(w.config.MaxBody, math.MaxInt32)), MessageSetting: bodySetting,
 		MaxStreams: maxStreams, MaxHeader: maxHeader,
 		MessageTimeout: bodyTimeout, CallTimeout: maxRequest, IdleTimeout: idleTimeout, Align: oip.FirstTensor,
-		Admit: func(ctx context.Context, _ string, _ int, _ []byte) error { return w.tokens.authorize(ctx) },
-		Hold:  w.bodies.reserve, ErrorLog: w.log,
+		Admit: func(ctx context.Context, _ string, _ int, _ []byte) (grpcserver.Holder, error) {
+			return nil, w.tokens.authorize(ctx)
+		},
+		Hold: w.bodies.reserve, ErrorLog: w.log,
 	})
 	all := grpc.ServiceRegistrar(server)
 	if len(w.tokens) > 0 {

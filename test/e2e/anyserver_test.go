@@ -57,6 +57,9 @@ func serveTestModel(address string) error {
 		body, _ := io.ReadAll(r.Body)
 		_ = json.Unmarshal(body, &request) // the gateway has checked it
 		w.Header().Set("Content-Type", "text/event-stream")
+		if misbehave(w, r, body) {
+			return
+		}
 		fmt.Fprintf(w, event, "first", "null")
 		if pauseStream(w, r, request.File) && !request.Break {
 			fmt.Fprintf(w, event, "last", `"stop"`)

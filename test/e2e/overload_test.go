@@ -131,21 +131,29 @@ func TestBenchOverload(t *testing.T) {
 			text(`{"model":"chat","max_tokens":8,"ignore_eos":true,"messages":[{"role":"user","content":"%d"}]}`)),
 	} {
 		t.Run(name, func(t *testing.T) {
-			capacity := f.capacity(t.Context(), timeout)
-			figures[name+"_capacity"] = capacity
+			// The other tenant shares the cores, so it is also there while the capacity is measured.
+			ctx, finish := context.WithCancel(t.Context())
+			var beside sync.WaitGroup
+			var otherFailures int64
+			beside.Go(func() { _, otherFailures = other.run(ctx, 2, 0, time.Hour) })
+
+			f.capacity(ctx, timeout/4) // the first requests are slower
+			before := f.capacity(ctx, timeout)
+			figures[name+"_capacity"] = before
 			for _, factor := range []float64{3, 10} {
-				var beside sync.WaitGroup
-				var otherAnswers float64
-				var otherFailures int64
-				beside.Go(func() { otherAnswers, otherFailures = other.run(t.Context(), 2, 0, 5*timeout) })
-				answers, failures := f.run(t.Context(), factor*capacity, 3*timeout, 2*timeout)
-				beside.Wait()
-				figures[fmt.Sprintf("%s_at_%g", name, factor)] = answers / capacity
+				answers, failures := f.run(ctx, factor*before, 3*timeout, 2*timeout)
+				f.capacity(ctx, timeout/4) // abandoned requests end
+				after := f.capacity(ctx, timeout)
+				ratio := 2 * answers / (before + after)
+				figures[fmt.Sprintf("%s_at_%g", name, factor)] = ratio
 				figures[name+"_failures"] += float64(failures)
-				figures["other_tenant_failures"] += float64(otherFailures)
-				t.Logf("MEASURED %s at %g times %.1f/s: %.2f of that, %d failures; the other tenant: %.1f of 2/s",
-					name, factor, capacity, answers/capacity, failures, otherAnswers)
+				t.Logf("MEASURED %s at %g times %.1f/s (afterward %.1f/s): %.2f of that, %d failures",
+					name, factor, before, after, ratio, failures)
+				before = after
 			}
+			finish()
+			beside.Wait()
+			figures["other_tenant_failures"] += float64(otherFailures)
 		})
 	}
 	writeFigures(t, "overload", figures)

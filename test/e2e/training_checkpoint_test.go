@@ -240,7 +240,7 @@ func measureCheckpoints(t *testing.T, figures map[string]float64) {
 	}
 }
 
-// peakMemory returns the highest resident memory of the agent and of the server so far, in MB.
+// peakMemory returns the highest resident memory of each role so far, in MB.
 func (p *platform) peakMemory() map[string]int {
 	peaks := map[string]int{}
 	for pid := range p.processes() {
@@ -248,7 +248,7 @@ func (p *platform) peakMemory() map[string]int {
 		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 		args := strings.Split(string(command), "\x00")
 		m := regexp.MustCompile(`VmHWM:\s+(\d+)`).FindSubmatch(status)
-		if m != nil && len(args) > 1 && (args[1] == "agent" || args[1] == "server") {
+		if m != nil && len(args) > 1 && slices.Contains([]string{"agent", "server", "gateway", "worker"}, args[1]) {
 			kb, _ := strconv.Atoi(string(m[1]))
 			peaks[args[1]] = kb * 1024 / 1e6
 		}

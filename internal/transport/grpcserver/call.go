@@ -46,6 +46,7 @@ type call struct {
 	inbox          []*message // complete or admitted messages that the handler has not asked for
 	requestDone    bool       // the client has ended its side of the stream
 	reserved       int        // memory in bytes
+	holder         Holder     // from Config.Admit; nil until then
 	users          int        // the call is released when its stream, its handler and its response are all done
 	receivingSince time.Time  // zero unless a message is due
 	sendingSince   time.Time  // zero unless a response is waiting to be sent
@@ -138,7 +139,7 @@ func (c *call) reserve(n int) error {
 		return status.Errorf(codes.ResourceExhausted, "messages on this connection would use %d bytes and the limit "+
 			"is %d: wait for responses or open another connection", total, limit)
 	}
-	if err := cfg.Hold(int64(n)); err != nil {
+	if err := c.hold(n); err != nil {
 		return err
 	}
 	c.reserved += n
@@ -157,7 +158,15 @@ func (c *call) freeLocked(n int) {
 	n = min(n, c.reserved) // nothing is reserved once the call has been released
 	c.reserved -= n
 	c.conn.reserved -= n
-	_ = c.conn.server.cfg.Hold(int64(-n)) // releasing cannot fail
+	_ = c.hold(-n) // releasing cannot fail
+}
+
+// hold calls the call's Holder. The caller must hold conn.mu.
+func (c *call) hold(n int) error {
+	if c.holder != nil {
+		return c.holder(int64(n))
+	}
+	return c.conn.server.cfg.Hold(int64(n))
 }
 
 // receive accounts for the data of a frame before grpc-go buffers it, and then wakes the handler. It clears the
@@ -261,9 +270,25 @@ func (c *call) nextMessage() {
 // admit calls Config.Admit.
 func (c *call) admit(size int, start []byte) (err error) {
 	defer c.recoverPanic(&err)
-	if admit := c.conn.server.cfg.Admit; admit != nil {
-		return admit(c.ctx, c.method, size, start)
+	admit := c.conn.server.cfg.Admit
+	if admit == nil {
+		return nil
 	}
+	holder, err := admit(c.ctx, c.method, size, start)
+	if err != nil || holder == nil {
+		return err
+	}
+
+	c.conn.mu.Lock()
+	defer c.conn.mu.Unlock()
+	if c.holder != nil {
+		return nil
+	}
+	if err := holder(int64(c.reserved)); err != nil {
+		return err
+	}
+	_ = c.hold(-c.reserved) // releasing cannot fail
+	c.holder = holder
 	return nil
 }
 

@@ -55,17 +55,21 @@ type Config struct {
 
 	// Admit, if non-nil, inspects the first 4 KiB of a message before the rest is buffered. An error rejects the call.
 	// The context carries the call's metadata and peer. The connection is not read while Admit runs. During
-	// decompression, Admit is called again whenever the message has grown fourfold.
-	Admit func(ctx context.Context, method string, size int, start []byte) error
+	// decompression, Admit is called again whenever the message has grown fourfold. The first Holder that it
+	// returns for a call takes over that call's memory from Hold.
+	Admit func(ctx context.Context, method string, size int, start []byte) (Holder, error)
 	// Align, if non-nil, returns the offset of a part of a message, such as tensor data, given the first bytes of the
 	// message. The server places the message so that this part starts on an 8-byte boundary.
 	Align func(start []byte) int
-	// Hold, if non-nil, is called before received data is buffered. An error rejects the call. A negative argument
-	// releases memory. Hold must not block.
-	Hold func(more int64) error
+	// Hold, if non-nil, accounts for the memory of calls.
+	Hold Holder
 
 	ErrorLog *slog.Logger // logs panics and abusive clients; may be nil
 }
+
+// A Holder is called before received data is buffered. An error rejects the call. A negative argument releases memory.
+// A Holder must not block.
+type Holder func(more int64) error
 
 // Server is a gRPC server. Its listeners must return plaintext connections or established TLS connections.
 //

@@ -949,13 +949,13 @@ func (r *raw) every(pause time.Duration, do func(*raw)) (stop func()) {
 // arrive in one piece.
 func TestAdmit(t *testing.T) {
 	var admitCalls atomic.Int64
-	address, _ := start(t, Config{Admit: func(ctx context.Context, _ string, size int, start []byte) error {
+	address, _ := start(t, Config{Admit: func(ctx context.Context, _ string, size int, start []byte) (Holder, error) {
 		admitCalls.Add(1)
 		md, _ := metadata.FromIncomingContext(ctx)
 		if len(md.Get("token")) == 0 && bytes.HasPrefix(start[4:], []byte("secret")) {
-			return status.Errorf(codes.PermissionDenied, "%d bytes from an untrusted client", size)
+			return nil, status.Errorf(codes.PermissionDenied, "%d bytes from an untrusted client", size)
 		}
-		return nil
+		return nil, nil
 	}}, nil)
 	r := connect(t, address)
 	begin := append([]byte{0, 0, 1, 0x86, 0xa4, 0x0a, 0xa0, 0x8d, 0x06}, "secret"...) // a 100,000-byte message
@@ -974,6 +974,20 @@ func TestAdmit(t *testing.T) {
 	}
 	if _, err := callEcho(metadata.AppendToOutgoingContext(t.Context(), "token", "x"), c, secret); err != nil {
 		t.Errorf("a large message with a token: %v", err)
+	}
+}
+
+func TestAdmitChoosesTheHolder(t *testing.T) {
+	tenant := new(service)
+	address, _ := start(t, Config{Admit: func(context.Context, string, int, []byte) (Holder, error) {
+		return tenant.holdUpTo(500_000), nil
+	}}, nil)
+	c := dial(t, address, nil)
+	for size, want := range map[int]codes.Code{100_000: codes.OK, 1 << 20: codes.ResourceExhausted} {
+		if _, err := callEcho(t.Context(), c, noise(size)); status.Code(err) != want {
+			t.Errorf("a message of %d bytes: got %v, want %v", size, err, want)
+		}
+		rxtest.Await(t, "the memory to be free", func() bool { return tenant.held.Load() == 0 })
 	}
 }
 
@@ -996,14 +1010,14 @@ func TestCompressedMessages(t *testing.T) {
 	codec := &alignmentCodec{CodecV2: protoCodec}
 	address, _ := start(t, Config{
 		MaxMessage: 2 << 20, Codec: codec, Align: func([]byte) int { return 13 },
-		Admit: func(_ context.Context, _ string, size int, start []byte) error {
+		Admit: func(_ context.Context, _ string, size int, start []byte) (Holder, error) {
 			switch begin := start[:20]; {
 			case bytes.Contains(begin, []byte("secret")):
-				return status.Error(codes.PermissionDenied, "no")
+				return nil, status.Error(codes.PermissionDenied, "no")
 			case bytes.Contains(begin, []byte("question")) && size > 64<<10:
-				return status.Error(codes.OutOfRange, "too long")
+				return nil, status.Error(codes.OutOfRange, "too long")
 			}
-			return nil
+			return nil, nil
 		},
 	}, nil)
 	c := dial(t, address, nil)
