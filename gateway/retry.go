@@ -273,7 +273,7 @@ func (r *retrier) release(c *call) {
 func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 	v := at.version
 	at.header = append(at.header, http1.Field{Name: tracing.RequestHeader, Value: c.requestID})
-	if deadline, ok := r.deadline(c); ok {
+	if deadline, ok := r.deadline(c, at.replica); ok {
 		at.header = append(at.header, http1.Field{Name: oip.HeaderTimeout, Value: formatTimeout(time.Until(deadline))})
 	}
 	if c.relayed() {
@@ -305,9 +305,12 @@ func (r *retrier) try(c *call, at attempt) (a *replicaResponse, err error) {
 }
 
 // deadline returns when a call's time is up, so that an overloaded replica can refuse what it would not finish.
-func (r *retrier) deadline(c *call) (time.Time, bool) {
+func (r *retrier) deadline(c *call, e *routing.Replica) (time.Time, bool) {
 	if deadline, ok := c.ctx.Deadline(); ok || c.relayed() {
 		return deadline, ok
+	}
+	if e.DoneWithin(r.timeout / 20) { // a deadline would cost a fast model several percent, for the timer
+		return time.Time{}, false
 	}
 	// The gateway's own limit must end the attempt first. A replica's timeout would pass for the client's.
 	const margin = time.Second

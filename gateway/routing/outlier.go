@@ -45,6 +45,7 @@ type health struct {
 	failures     atomic.Int64 // number of consecutive failures
 	answeredAt   atomic.Int64 // Unix nanoseconds
 	nanos        atomic.Int64 // total latency since the last call to ejectSlow
+	latest       atomic.Int64 // latency of the last response, in nanoseconds
 	responses    atomic.Int64
 	ejections    atomic.Int64 // number of recent ejections; see forgetAfter
 }
@@ -58,8 +59,16 @@ func (h *health) Failures() int64 { return h.failures.Load() }
 // Succeeded records a response and its latency.
 func (h *health) Succeeded(took time.Duration) {
 	h.nanos.Add(int64(took))
+	h.latest.Store(int64(took))
 	h.responses.Add(1)
 	h.Recovered()
+}
+
+// DoneWithin reports whether the replica would finish its requests in time, even one after the other. It is false until
+// the replica has responded.
+func (e *Replica) DoneWithin(limit time.Duration) bool {
+	latest := time.Duration(e.latest.Load())
+	return latest > 0 && latest*time.Duration(e.InFlight.Load()) < limit
 }
 
 // Recovered records a response, or progress on one, whose latency says nothing about the replica.
