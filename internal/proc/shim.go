@@ -48,6 +48,16 @@ const (
 
 var mainCalled atomic.Bool
 
+// A supervisor lives as long as its task, so it starts before most other packages are initialized. Those would allocate
+// 10 MB. Go initializes this package early, because it imports little.
+//
+//nolint:gochecknoinits // see above
+func init() {
+	if len(os.Args) > 1 && (os.Args[1] == argShim || os.Args[1] == argRelay) {
+		Main()
+	}
+}
+
 // Main must be the first call in main and TestMain of every program that uses Start. Normally it only records that it
 // was called. In a process that Start launched as a supervisor, it runs the supervisor and exits.
 func Main() {
