@@ -69,7 +69,7 @@ func (*censusCollector) Describe(ch chan<- *prometheus.Desc) {
 	for _, m := range []metric.Gauge{
 		metric.RegionNodes, metric.NodeSilence, metric.RegionGPUs, metric.RegionJobs, metric.RegionAllocations,
 		metric.TaskFailures, metric.QueueJobs, metric.QueueAllocations, metric.QueueAge, metric.Deployments,
-		metric.DeploymentWait, metric.QuotaLimit, metric.QuotaUsed,
+		metric.DeploymentWait, metric.QuotaLimit, metric.QuotaUsed, metric.IntroTokenExpiry,
 	} {
 		ch <- m.Desc()
 	}
@@ -109,6 +109,7 @@ func (s *Scheduler) watchCensus(ctx context.Context) error {
 		c.countNodes(snap)
 		c.countJobs(snap, allocs)
 		c.countQuotas(snap)
+		c.noteIntroTokens(snap)
 		incomplete := waits.count(c, snap, now())
 		expiry := failures.count(c, snap, allocs, now())
 		s.metrics.census.Store(c)
@@ -359,6 +360,17 @@ func (c *census) nameOldest(m metric.Gauge, jobs []namedJob) {
 	for _, j := range jobs[:min(len(jobs), maxNamedJobs)] {
 		labels := append([]string{j.job.Namespace, j.job.ID, j.kind}, j.more...)
 		c.since[seriesOf(m, labels...)] = j.since
+	}
+}
+
+// noteIntroTokens exports when the tokens expire that operators keep ready for new hosts.
+func (c *census) noteIntroTokens(snap *state.Snapshot) {
+	const standing = 7 * 24 * time.Hour
+	for _, t := range snap.IntroTokens(nil, "") {
+		if t.Uses == 0 && time.Duration(t.ExpiresTime-t.CreateTime) >= standing-time.Minute {
+			s := seriesOf(metric.IntroTokenExpiry, t.Role, t.NodePool)
+			c.values[s] = max(c.values[s], time.Duration(t.ExpiresTime).Seconds())
+		}
 	}
 }
 

@@ -142,6 +142,16 @@ groups:
             expired{{ end }}.
           runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionCAExpiring.md
 
+      - alert: RxvisionIntroTokenExpiring
+        expr: max by (role, node_pool) (rxvision_intro_token_expiry_timestamp_seconds) - time() < 5 * 86400
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            The token with which a new {{ $labels.role }} joins {{ if gt $value 0.0 }}expires in
+            {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}.
+          runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionIntroTokenExpiring.md
+
   - name: rxvision-servers
     rules:
       - alert: RxvisionNoLeader

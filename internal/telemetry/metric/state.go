@@ -49,6 +49,9 @@ var (
 
 // Quotas. Namespaces that share a quota report the same values.
 var (
+	IntroTokenExpiry = gauge(Leader, "rxvision_intro_token_expiry_timestamp_seconds", Timestamp,
+		"Unix time at which the newest introduction token for any number of hosts and at least a week expires.",
+		oneOf("role", "node", "gateway"), nodePool)
 	QuotaLimit = gauge(Leader, "rxvision_quota_limit", ByResource,
 		"Limit of a namespace's quota: MHz for cpu, MiB for memory, and the quota's own unit for devices.",
 		namespace, quota, quotaResource)

@@ -185,6 +185,21 @@ tests:
               summary: The region's CA expires in 20d 0h 0m 0s.
               runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionCAExpiring.md
 
+  - name: only a token that has not been replaced is about to expire
+    interval: 10s
+    input_series:
+      - {series: 'rxvision_intro_token_expiry_timestamp_seconds{role="node",node_pool="default"}', values: 86520x30}
+      - {series: 'rxvision_intro_token_expiry_timestamp_seconds{role="gateway"}', values: 2592000x30}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: RxvisionIntroTokenExpiring}
+      - eval_time: 2m
+        alertname: RxvisionIntroTokenExpiring
+        exp_alerts:
+          - exp_labels: {severity: ticket, role: node, node_pool: default}
+            exp_annotations:
+              summary: The token with which a new node joins expires in 1d 0h 0m 0s.
+              runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionIntroTokenExpiring.md
+
   - name: an election is no outage, but a lost quorum is
     interval: 10s
     input_series:
