@@ -73,7 +73,7 @@ help-all:
 .PHONY: run
 run: ## build, download ONNX Runtime and start the platform with a demo; stop it with Ctrl-C
 	@tools/compile.sh out/bin/rxvision ./cmd/rxvision out/lib
-	@exec out/bin/rxvision dev --demo $(RUNFLAGS)
+	@RUNFLAGS="$${RUNFLAGS:-}" exec out/bin/rxvision dev --demo $(RUNFLAGS)
 
 .PHONY: demo
 demo: build ort python out/fashion-mnist ## train with PyTorch, survive a preemption, promote in MLflow and roll back; downloads 7 GB

@@ -207,6 +207,7 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 		LinkPrefix: network.EngineLinkPrefix, Guard: a.networks.GuardEngine, Problem: a.networks.FirewallProblem(),
 	}
 	cfg.Engines.MayPull = a.mayPull
+	_, simulated := cfg.GPUs.(*gpu.Simulated)
 	a.drivers = driver.NewDrivers(ctx, driver.Options{
 		RawExec: cfg.RawExec, CgroupParent: cfg.Cgroup, Containers: cfg.Containers, CDIDirs: cfg.CDIDirs,
 		GPUIndexes: func(uuids []string) []int { return a.devices.Indexes(uuids) }, // openNode sets a.devices later
@@ -215,7 +216,7 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 		Spares: cfg.SpareWorkers, SpareDir: filepath.Join(a.runRoot, "spare"),
 		CheckDir: cfg.DataDir, Cache: a.cache, Fetch: a.uplink.Fetch, ModelsChanged: func() { a.node.Refresh() },
 		SharedHost: a.owned.partial, Budgeted: a.owned.limited(), CPUs: a.owned.pinned,
-		IdleGPU: a.idleGPU, SpoolDir: spoolDir, NodeName: cfg.Name,
+		IdleGPU: a.idleGPU, SpoolDir: spoolDir, NodeName: cfg.Name, SimulatedGPUs: simulated,
 		Engines: cfg.Engines, NodeID: a.nodeID, DataDir: cfg.DataDir, Log: a.log,
 	})
 	if cfg.Drivers != nil {

@@ -217,6 +217,8 @@ const (
 	WaitHealth   = "health"           // a deployment is waiting for healthy allocations
 	WaitHalted   = "deployment"       // a deployment has failed or is paused
 	WaitQuota    = "quota"
+
+	WaitUnreachable = "unreachable" // a gateway cannot connect to a replica that is ready
 )
 
 // Wait is a reason, other than capacity, why a job or group is waiting.

@@ -263,8 +263,7 @@ func index(models []*routing.Model, onlyReady bool) []oip.ModelIndex {
 
 // errControl is the response to load and unload requests.
 var errControl = oip.Errorf(http.StatusForbidden,
-	"this API cannot load or unload models: start a job that serves the model (rxvision job run FILE) "+
-		"or stop it (rxvision job stop JOB)")
+	"this API cannot load or unload models: use `rxvision model deploy` and `rxvision model undeploy`")
 
 // executions returns the execution details, such as the provider, for each replica of v. Results are cached so that
 // frequent metadata requests put little load on workers.

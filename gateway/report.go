@@ -78,6 +78,9 @@ func (r *reporter) run(ctx context.Context) {
 				if ms, known := e.QueueTime.Mean(e.InFlight.Load()); known {
 					samples = append(samples, &pb.Sample{Of: e.Alloc, Metric: cluster.MetricQueueTime, Value: ms})
 				}
+				if e.Unreached() {
+					samples = append(samples, &pb.Sample{Of: e.Alloc, Metric: pb.MetricUnreachable, Value: 1})
+				}
 			}
 			r.reportTokens(ctx)
 			now := time.Now()

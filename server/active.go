@@ -348,7 +348,15 @@ func (a *active) apiConfig(stop func()) api.Config {
 			asset.CheckCheckpointFiles(ctx, snap, a.checkpointData, a.backup),
 		}
 	}
+	conf.Unreachable = func(alloc string) bool {
+		gateways, _ := a.nodes.Mean(alloc, pb.MetricUnreachable, 15*time.Second)
+		return gateways > 0
+	}
+	if !a.conf.Dev {
+		conf.CA = a.conf.readCA
+	}
 	if a.blobs != nil {
+		conf.SharedStore = a.blobs.Shared()
 		conf.BlobOwner = a.owner
 		conf.Models = a.models
 		conf.History = a.history

@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"os"
 
+	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/scheduler/promquery"
 	"github.com/rxvision/rxvision/server/api"
 )
@@ -41,6 +42,16 @@ func (c *Config) gatewayTransport() http.RoundTripper {
 	return &http.Transport{
 		TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}, DisableKeepAlives: true,
 	}
+}
+
+// readCA returns the certificates in the CA's file, and nothing else that the file may hold.
+func (c *Config) readCA() (string, error) {
+	certs, err := pki.ReadCerts(c.TLS.CA)
+	var chain [][]byte
+	for _, cert := range certs {
+		chain = append(chain, cert.Raw)
+	}
+	return string(pki.EncodeChain(chain)), err
 }
 
 // consoleConfig connects the console to the other parts. It ignores errors in settings, which Check has rejected.

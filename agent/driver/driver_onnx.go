@@ -136,7 +136,11 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	if cfg.model != "" {
 		args = append(args, "-model-config", cfg.model)
 	}
-	args = append(args, gpuArgs(allocated(c.Alloc, c.Task.Name), c.CPUFallback)...)
+	if devices := allocated(c.Alloc, c.Task.Name); !o.d.opts.SimulatedGPUs {
+		args = append(args, gpuArgs(devices, c.CPUFallback)...)
+	} else if len(devices) > 0 {
+		c.notice("The GPU is simulated, so the model runs on the CPU")
+	}
 	s := c.state(DriverONNX)
 	var tls *TLSFiles
 	if c.Certify != nil {

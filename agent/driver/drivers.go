@@ -38,10 +38,11 @@ const (
 
 // Options configure the drivers of a node.
 type Options struct {
-	Containers ContainerPolicy
-	HostUsers  grant.List                 // accounts of the host that exec and java tasks may run as
-	CDIDirs    []string                   // directories of CDI specifications
-	GPUIndexes func(uuids []string) []int // returns the NVML indexes of GPUs; may be nil
+	Containers    ContainerPolicy
+	HostUsers     grant.List                 // accounts of the host that exec and java tasks may run as
+	CDIDirs       []string                   // directories of CDI specifications
+	GPUIndexes    func(uuids []string) []int // returns the NVML indexes of GPUs; may be nil
+	SimulatedGPUs bool                       // the GPUs compute nothing, so models run on the CPU
 	// IdleGPU returns a GPU on which to probe the execution providers. If it is nil, they are not probed.
 	IdleGPU func() (ProbeGPU, error)
 

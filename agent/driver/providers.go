@@ -66,9 +66,11 @@ func (p *providers) copyTo(attrs map[string]string) {
 	maps.Copy(attrs, p.attrs)
 }
 
+func (d *Drivers) probesProviders() bool { return d.opts.IdleGPU != nil && !d.opts.SimulatedGPUs }
+
 // resetProviders sets the attributes that apply before the first probe, which takes too long to delay the start.
 func (d *Drivers) resetProviders() {
-	if d.opts.IdleGPU == nil {
+	if !d.probesProviders() {
 		return
 	}
 	value := cluster.ProviderUntested
@@ -89,7 +91,7 @@ func (d *Drivers) resetProviders() {
 func (d *Drivers) WatchProviders(ctx context.Context, changed func()) {
 	var probed string   // the libraryStamp at the last probe
 	var retry time.Time // zero unless CUDA has failed
-	for ok := d.opts.IdleGPU != nil; ok; ok = sleep.For(ctx, providerPoll) {
+	for ok := d.probesProviders(); ok; ok = sleep.For(ctx, providerPoll) {
 		stamp := d.libraryStamp()
 		due := stamp != probed || !retry.IsZero() && time.Now().After(retry)
 		if !due {

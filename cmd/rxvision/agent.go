@@ -1,10 +1,12 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -14,6 +16,7 @@ import (
 	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/daemon"
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/volume"
 	"github.com/rxvision/rxvision/internal/bootstrap"
@@ -38,6 +41,7 @@ type agentFlags struct {
 	meta, hostNetworks          []string
 	volumes, volumePaths        []string
 	users, ortLibrary, logLevel string
+	simulatedGPUs               int
 	engines                     engineFlags
 	networks                    networkFlags
 	vault                       vault.Config
@@ -57,12 +61,21 @@ If the servers are unreachable, allocations keep running and workers remain reac
 for at least two days.
 
 SIGHUP reloads the CA file and the log level.`,
-		Args: cobra.NoArgs,
+		Example: "  rxvision agent join 10.0.0.1\n  rxvision agent --config /etc/rxvision/agent",
+		Args:    cobra.NoArgs,
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		c := a.Config
 		if c.Agent.Log, c.Reload, err = daemonLogger(cmd, newAgent, a.logLevel); err != nil {
 			return err
+		}
+		if !cmd.Flags().Changed("task-addr") && !cmd.Flags().Changed("address") {
+			if c.Agent.Address, err = defaultTaskAddress(cmd.Context(), &c); err != nil {
+				return err
+			}
+		}
+		if a.simulatedGPUs > 0 {
+			c.Agent.GPUs = gpu.NewSimulated(c.Agent.Name, a.simulatedGPUs, filepath.Join(c.Agent.DataDir, faultDir))
 		}
 		c.Agent.Version = cli.Version
 		c.Agent.ORTLibrary = local.ORTLibrary(a.ortLibrary)
@@ -78,8 +91,20 @@ SIGHUP reloads the CA file and the log level.`,
 	a.addStorageFlags(f)
 	a.addSpotFlags(f)
 	addConfig(cmd, func() error { return errors.Join(a.Check(), a.parse()) }, "log-level")
-	cmd.AddCommand(newAgentRebuild())
+	cmd.AddCommand(newAgentJoin(), newAgentToken(), newAgentRebuild())
 	return cmd
+}
+
+// defaultTaskAddress returns an address that other hosts can reach, unless the region is on this host's loopback.
+func defaultTaskAddress(ctx context.Context, c *daemon.Config) (string, error) {
+	isRemote := func(server string) bool { return !bootstrap.IsLoopback(server) }
+	if !c.Enrollment.TLS() || !slices.ContainsFunc(c.Agent.Servers, isRemote) {
+		return agent.DefaultAddress, nil
+	}
+	if address := bootstrap.OwnAddress(ctx, c.Agent.Servers); address != "" {
+		return address, nil
+	}
+	return "", errors.New("this host has no route to a server, and no default route: set --task-addr")
 }
 
 // addProcessFlags adds the flags for the agent itself, and for its connections to the servers, Consul and Vault.
@@ -116,6 +141,8 @@ func (a *agentFlags) addNodeFlags(f *pflag.FlagSet) {
 		"comma-separated command and arguments that must exit with 0 before a failed GPU returns to service; "+
 			"the command sees only that GPU")
 	addShareFlags(f, &c.Share)
+	f.IntVar(&a.simulatedGPUs, "simulated-gpus", 0, `number of GPUs to simulate, for "rxvision dev"`)
+	_ = f.MarkHidden("simulated-gpus") // cannot fail: the flag exists
 }
 
 // addDriverFlags adds the flags that control how tasks are run and isolated.
@@ -142,7 +169,9 @@ func (a *agentFlags) addDriverFlags(f *pflag.FlagSet) {
 
 func (a *agentFlags) addNetworkFlags(f *pflag.FlagSet) {
 	c := &a.Agent
-	f.StringVar(&c.Address, "task-addr", agent.DefaultAddress, "IP address on which task ports are bound and advertised")
+	f.StringVar(&c.Address, "task-addr", agent.DefaultAddress,
+		"IP address on which task ports are bound and advertised; with TLS and a server that is not on loopback, "+
+			"the default is this host's address on the route to that server")
 	f.StringVar(&c.Address, "address", agent.DefaultAddress, "alias for --task-addr")
 	_ = f.MarkHidden("address") // cannot fail: the flag exists
 	f.StringArrayVar(&a.hostNetworks, "host-network", nil, hostNetworkHelp)
@@ -189,6 +218,9 @@ func (a *agentFlags) addSpotFlags(f *pflag.FlagSet) {
 func (a *agentFlags) parse() error {
 	c := &a.Agent
 	var errs []error
+	if a.simulatedGPUs != 0 && a.Enrollment.TLS() {
+		errs = append(errs, errors.New("GPUs can be simulated only under `rxvision dev --simulate-gpus`"))
+	}
 	if _, err := fmt.Sscanf(a.users, "%d-%d", &c.Users.First, &c.Users.Last); err != nil {
 		errs = append(errs, fmt.Errorf("--task-users %q: want FIRST-LAST, two user IDs", a.users))
 	}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/login"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/pki"
@@ -40,7 +41,8 @@ func (c *clientFlags) add(cmd *cobra.Command) {
 // addServer adds only the flags that select the server.
 func (c *clientFlags) addServer(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&c.address, "address", "",
-		"URL or HOST:PORT of the server's HTTP API (default: $NOMAD_ADDR, then http://"+local.DefaultHTTPAddr+")")
+		"URL or HOST:PORT of the server's HTTP API (default: $NOMAD_ADDR, then the saved login, then http://"+
+			local.DefaultHTTPAddr+")")
 	cmd.Flags().StringVar(&c.ca, "ca-cert", "",
 		"PEM file of the CA that signed the server's certificate (default: $NOMAD_CACERT, then the system's CAs)")
 }
@@ -65,10 +67,11 @@ func (c *clientFlags) clientWith(token string) (*client.Client, error) {
 		return client.New("http://localhost", token, &http.Client{Transport: socketTransport(path)})
 	}
 
-	config, err := clientTLS(c.ca)
+	config, savedToken, err := credentialsFor(c.addr(), c.ca)
 	if err != nil {
 		return nil, err
 	}
+	token = cmp.Or(token, savedToken)
 	var httpClient *http.Client
 	if config != nil {
 		config.ServerName = c.serverName
@@ -80,7 +83,24 @@ func (c *clientFlags) clientWith(token string) (*client.Client, error) {
 }
 
 func (c *clientFlags) addr() string {
-	return addressURL(cmp.Or(c.address, os.Getenv("NOMAD_ADDR"), local.DefaultHTTPAddr))
+	saved, _ := login.Load() // credentialsFor reports the error
+	return addressURL(cmp.Or(c.address, os.Getenv("NOMAD_ADDR"), saved.Address, local.DefaultHTTPAddr))
+}
+
+// credentialsFor returns the TLS configuration for a server or gateway, and the token that is saved for it, if any.
+func credentialsFor(address, ca string) (config *tls.Config, token string, err error) {
+	saved, err := login.Load()
+	if err != nil {
+		return nil, "", err
+	}
+	saved = saved.For(address)
+	config, err = clientTLS(ca)
+	return cmp.Or(config, saved.TLS()), saved.Token, err
+}
+
+// savedGateway returns the gateway of a login, unless NOMAD_ADDR selects another region.
+func savedGateway(saved login.Login) string {
+	return saved.For(addressURL(cmp.Or(os.Getenv("NOMAD_ADDR"), saved.Address))).Gateway
 }
 
 // socketTransport sends all requests to a Unix socket. It connects through the socket's directory, because a task's

@@ -5,92 +5,172 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net/http"
+	"os"
+	"os/exec"
 	"path/filepath"
 	"time"
 
 	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/examples"
 	"github.com/rxvision/rxvision/internal/cli"
-	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/inference/hub"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/jobs"
 	"github.com/rxvision/rxvision/server/jobspec"
 )
 
-// The demo's job file, relative to the project directory, and the number of images to classify.
 const (
-	demoJob   = "jobs/examples/fashion.nomad.hcl"
-	demoCount = 10
+	photoModel = "resnet18"
+	// hubPatience is how long the demo waits for a silent hub, unless HF_HUB_DOWNLOAD_TIMEOUT is set.
+	hubPatience = 5 * time.Second
 )
 
-// checkDemoFiles returns an error if a file that the demo needs is missing.
-func checkDemoFiles(dir string) error {
-	for _, f := range []string{local.SampleModel, demoJob} {
-		if !local.FileExists(filepath.Join(dir, f)) {
-			return fmt.Errorf("the demo needs %s: run it from the project directory, or set --demo-dir",
-				filepath.Join(dir, f))
-		}
-	}
-	if len(demoFiles(dir)) == 0 {
-		return fmt.Errorf("the demo needs images at %s: run it from the project directory, or set --demo-dir",
-			filepath.Join(dir, local.SampleImages))
-	}
-	return nil
+// demo serves the sample models and starts a training. Running it again changes nothing.
+type demo struct {
+	dir     string // holds the embedded files
+	api     *client.Client
+	gateway *oip.Client
+	out     io.Writer
 }
 
-// demoFiles returns sample images spread evenly across all classes.
-func demoFiles(dir string) []string {
-	all, err := filepath.Glob(filepath.Join(dir, local.SampleImages))
-	if err != nil || len(all) == 0 {
-		return nil
+func runDemo(ctx context.Context, cfg devConfig, api *client.Client, started time.Time, out io.Writer) error {
+	d := &demo{
+		dir: cfg.demoDir(), api: api, out: out,
+		gateway: &oip.Client{BaseURL: "http://" + cfg.gatewayAddr, HTTP: http.DefaultClient},
 	}
-	var out []string
-	for i := range min(demoCount, len(all)) {
-		out = append(out, all[i*len(all)/min(demoCount, len(all))])
+	if err := errors.Join(os.RemoveAll(d.dir), os.CopyFS(d.dir, examples.Files), os.CopyFS(d.dir, jobs.Files)); err != nil {
+		return err
 	}
-	return out
-}
 
-// sampleImage returns the name of an image for the example command.
-func sampleImage(dir string) string {
-	if files := demoFiles(dir); files != nil {
-		return filepath.Base(files[0])
-	}
-	return "IMAGE.png"
-}
+	// The photo model gets ready while the other one does. Its messages follow.
+	photoCtx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	bar := newBar(out, "download "+photoModel)
+	downloading := make(chan struct{})
+	photoErr := make(chan error, 1)
+	go func() { photoErr <- d.servePhotoModel(photoCtx, downloading, bar) }()
 
-// runDemo pushes the sample model, runs its job and classifies real images. It is idempotent.
-func runDemo(ctx context.Context, cfg devConfig, started time.Time, out io.Writer) error {
-	api, err := client.New("http://"+cfg.http, "", nil)
-	if err != nil {
+	if err := d.serveFashion(ctx); err != nil {
 		return err
 	}
-	v, err := pushSingleFile(ctx, api, "fashion", filepath.Join(cfg.demoDir, local.SampleModel),
-		client.PushOptions{Description: "Fashion-MNIST classifier, the sample model"}, newBar(out, "push fashion").Set)
-	if err != nil {
-		return fmt.Errorf("push the model: %w", err)
-	}
-	fmt.Fprintf(out, "model fashion version %d, %s\n", v.Version, cli.FormatBytes(v.Size))
-	r, err := submit(ctx, api, filepath.Join(cfg.demoDir, demoJob), jobspec.ParseOptions{})
-	if err != nil {
-		return fmt.Errorf("submit the job: %w", err)
-	}
-	fmt.Fprintf(out, "job fashion submitted from %s\n", filepath.Join(cfg.demoDir, demoJob))
-	if err := watchJob(ctx, api, r.EvalID, newFailureLog(out)); err != nil {
-		var code cli.ExitCode
-		if errors.As(err, &code) {
-			return errors.New("the job could not be placed; see above")
-		}
-		return err
-	}
-	gateway := &oip.Client{BaseURL: "http://" + cfg.gatewayAddr, HTTP: http.DefaultClient}
-	results, err := new(photoOptions).infer(ctx, gateway, oip.ModelMetadata{Name: "fashion"}, "", demoFiles(cfg.demoDir))
-	if err != nil {
-		return err
-	}
-	fmt.Fprintln(out)
-	if err := printClassified(out, results); err != nil {
+	if err := d.classify(ctx, "fashion", "fashion/images/*.png", "a tiny model for 28 × 28 pictures of clothes"); err != nil {
 		return err
 	}
 	fmt.Fprintf(out, "\nfirst results %.1f s after startup\n", time.Since(started).Seconds())
+
+	close(downloading)
+	err := <-photoErr
+	if err == nil {
+		err = d.classify(ctx, photoModel, "imagenet/photos/*.jpg", "a pretrained model for everyday photos")
+	}
+	if err != nil && ctx.Err() == nil {
+		fmt.Fprintf(out, "\nThe demo goes on without %s, its model for everyday photos: %v\n", photoModel, err)
+	}
+	return d.train(ctx)
+}
+
+func (d *demo) serveFashion(ctx context.Context) error {
+	opts := client.PushOptions{Description: "Fashion-MNIST classifier: ten kinds of clothes, and no other photos"}
+	_, err := pushSingleFile(ctx, d.api, "fashion", filepath.Join(d.dir, "fashion/fashion.onnx"), opts, func(int64, int64) {})
+	if err != nil {
+		return fmt.Errorf("push the model: %w", err)
+	}
+	r, err := submit(ctx, d.api, filepath.Join(d.dir, "examples/fashion.nomad.hcl"), jobspec.ParseOptions{})
+	if err != nil {
+		return fmt.Errorf("submit the job: %w", err)
+	}
+	fmt.Fprintln(d.out, "job fashion submitted")
+	err = watchJob(ctx, d.api, r.EvalID, newFailureLog(d.out))
+	if errors.As(err, new(cli.ExitCode)) {
+		return errors.New("the job could not be placed; see above")
+	}
+	return err
+}
+
+// servePhotoModel downloads, pushes and deploys the model for photos, as far as that is not done yet. It shows the
+// download's progress once the channel is closed.
+func (d *demo) servePhotoModel(ctx context.Context, show <-chan struct{}, bar *cli.Progress) error {
+	_, err := d.api.Model(ctx, photoModel)
+	if cluster.CodeOf(err) == cluster.CodeNotFound {
+		err = d.pushPhotoModel(ctx, func(done, total int64) {
+			select {
+			case <-show:
+				bar.Set(done, total)
+			default:
+			}
+		})
+	}
+	if err != nil {
+		return err
+	}
+	plan, err := d.api.PlanDeploy(ctx, photoModel, map[string][]string{"version": {"current"}})
+	if err != nil || plan.Running {
+		return err
+	}
+	return deploy(ctx, d.api, photoModel, plan, false, io.Discard)
+}
+
+func (d *demo) pushPhotoModel(ctx context.Context, progress func(done, total int64)) error {
+	c, err := hub.FromEnvironment()
+	if err != nil {
+		return err
+	}
+	c.Token = "" // the weights are public
+	c.Progress = func(string) func(done, total int64) { return progress }
+	if os.Getenv("HF_HUB_DOWNLOAD_TIMEOUT") == "" {
+		c.Timeout = hubPatience
+	}
+	from := hub.Address{Repository: examples.WeightsRepository, Revision: examples.WeightsCommit, Path: examples.WeightsFile}
+	weights, err := c.DownloadPinned(ctx, from, examples.WeightsSHA256, examples.WeightsBytes)
+	if err != nil {
+		return err
+	}
+
+	files := map[string]string{
+		"1/model.onnx": filepath.Join(d.dir, "imagenet/model.onnx"), "1/" + examples.WeightsFile: weights,
+		"1/config.json": filepath.Join(d.dir, "imagenet/config.json"),
+	}
+	opts := client.PushOptions{Description: "ResNet-18: everyday photos of animals, food, vehicles and other things"}
+	_, err = d.api.PushDir(ctx, photoModel, opts, files, func(int64, int64) {})
+	return err
+}
+
+// classify prints a model's answers for the embedded images that match a pattern.
+func (d *demo) classify(ctx context.Context, model, pattern, about string) error {
+	names, err := fs.Glob(examples.Files, pattern)
+	if err != nil {
+		return err
+	}
+	var files []string
+	for _, name := range names {
+		files = append(files, filepath.Join(d.dir, name))
+	}
+	results, err := new(photoOptions).infer(ctx, d.gateway, oip.ModelMetadata{Name: model}, "", files)
+	if err != nil {
+		return err
+	}
+	for i := range results {
+		results[i].Image = "examples/" + names[i]
+	}
+	fmt.Fprintf(d.out, "\n%s, %s:\n", model, about)
+	return printClassified(d.out, results)
+}
+
+// train starts the small training job once, if the host has Python.
+func (d *demo) train(ctx context.Context) error {
+	if _, err := exec.LookPath("python3"); err != nil {
+		fmt.Fprintln(d.out, "\nWith python3 on this host, the demo would also run a training.")
+		return ctx.Err()
+	}
+	if _, err := findJob(ctx, d.api, "resume", 0); err == nil {
+		return nil
+	}
+	if _, err := submit(ctx, d.api, filepath.Join(d.dir, "examples/resume.nomad.hcl"), jobspec.ParseOptions{}); err != nil {
+		return fmt.Errorf("submit the training: %w", err)
+	}
+	fmt.Fprintf(d.out, "\nA small training saves checkpoints for the next ten minutes: %s job logs resume\n", shortSelf())
 	return nil
 }

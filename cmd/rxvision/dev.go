@@ -9,6 +9,7 @@ import (
 	"maps"
 	"net/url"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -19,6 +20,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent"
 	"github.com/rxvision/rxvision/agent/runner"
+	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/gateway/feast"
 	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/cli"
@@ -42,7 +44,7 @@ type devConfig struct {
 	hostVolumes                             []string
 	python                                  string
 	disableExec, enableDebug                bool
-	demoDir                                 string
+	simulate                                simulation
 	stop                                    bool
 
 	mlflow        bool
@@ -74,7 +76,8 @@ Ctrl-C stops everything. Jobs, models and history are kept for the next run.
 
 If dev itself is killed, its processes keep running. Run "rxvision dev" again to take them
 over, or "rxvision dev --stop" to stop them.`,
-		Args: cobra.NoArgs,
+		Example: "  rxvision dev --demo\n  rxvision dev --simulate-gpus 2x4",
+		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			dir, err := filepath.Abs(c.dataDir)
 			if err != nil {
@@ -147,11 +150,16 @@ over, or "rxvision dev --stop" to stop them.`,
 	f.StringVar(&c.python, "python", "",
 		"Python environment to show to exec tasks and to put on the PATH of all tasks, together with this program")
 	f.BoolVar(&c.disableExec, "disable-remote-exec", false, disableExecHelp)
-	f.BoolVar(&c.demo, "demo", false, "push the sample model, run its job and classify ten images")
-	f.StringVar(&c.demoDir, "demo-dir", ".", "project directory, which contains the files for --demo")
+	f.BoolVar(&c.demo, "demo", false,
+		"serve two sample models and start a small training; the first run downloads 47 MB from Hugging Face")
+	f.Var(&c.simulate, "simulate-gpus", "nodes with simulated GPUs to add, as NODESxGPUS such as 2x4 (default: none)")
 	f.BoolVar(&c.stop, "stop", false, "stop the processes that use --data-dir, then exit")
+	cmd.AddCommand(newDevFailGPU())
 	return cmd
 }
+
+// demoDir returns the directory into which the demo writes its files.
+func (c devConfig) demoDir() string { return filepath.Join(c.dataDir, "dev", "demo") }
 
 // resolveMLflow completes the settings for MLflow. Afterward, c.proxy.Listen is empty if there is no MLflow.
 func (c *devConfig) resolveMLflow() (err error) {
@@ -227,6 +235,7 @@ func (c devConfig) children() []local.Child {
 		{Name: "agent", Args: node},
 		{Name: "gateway", Args: append(gateway, common...)},
 	}
+	children = append(children, c.simulate.children(c.dataDir, c.agentHTTP, node)...)
 	if c.mlflow {
 		children = append(children, local.Dev{DataDir: c.dataDir}.MLflowChild(c.mlflowProgram))
 	}
@@ -268,26 +277,41 @@ func (c devConfig) ports(child string) map[string]string {
 			all["mlflow-addr"] = c.proxy.Listen
 		}
 		return all
-	case "mlflow":
-		return nil
 	case "agent":
 		return map[string]string{"agent-http-addr": c.agentHTTP}
+	case "gateway":
+		all := map[string]string{"gateway-addr": c.gatewayAddr}
+		if c.gatewayRPC != "" {
+			all["gateway-grpc-addr"] = c.gatewayRPC
+		}
+		return all
 	}
-	all := map[string]string{"gateway-addr": c.gatewayAddr}
-	if c.gatewayRPC != "" {
-		all["gateway-grpc-addr"] = c.gatewayRPC
-	}
-	return all
+	return nil
 }
 
-// checkPorts reports each of a child's listen addresses that is in use.
-func (c devConfig) checkPorts(child string) error {
+// checkPorts reports each listen address of the children that is in use, and a command that avoids them all.
+func (c devConfig) checkPorts(children []string) error {
 	var errs []error
-	ports := c.ports(child)
-	for _, flag := range sortedKeys(ports) {
-		errs = append(errs, checkPortFree(flag, ports[flag]))
+	var flags []string
+	tried := map[string]bool{}
+	for _, child := range children {
+		ports := c.ports(child)
+		for _, flag := range sortedKeys(ports) {
+			if err := checkPortFree(flag, ports[flag]); err != nil {
+				errs = append(errs, err)
+				flags = append(flags, "--"+flag, freePortNear(ports[flag], tried))
+			}
+		}
 	}
-	return errors.Join(errs...)
+	if errs == nil {
+		return nil
+	}
+
+	command := shellWords(slices.Concat([]string{shortSelf()}, os.Args[1:], flags))
+	if own, fromMake := os.LookupEnv("RUNFLAGS"); fromMake {
+		command = "make run RUNFLAGS=" + shellWords([]string{strings.TrimSpace(own + " " + strings.Join(flags, " "))})
+	}
+	return fmt.Errorf("%w\nThis command uses free ports:\n  %s", errors.Join(errs...), command)
 }
 
 // check validates the settings before any process starts.
@@ -299,13 +323,7 @@ func (c devConfig) check() error {
 	if err := bootstrap.LoopbackOnly(all); err != nil {
 		return err
 	}
-	if err := errors.Join(c.checkAgentFlags(), c.features.Check()); err != nil {
-		return err
-	}
-	if c.demo {
-		return checkDemoFiles(c.demoDir)
-	}
-	return nil
+	return errors.Join(c.checkAgentFlags(), c.features.Check())
 }
 
 func runDev(ctx context.Context, c devConfig, out io.Writer) error {
@@ -338,8 +356,15 @@ func runDev(ctx context.Context, c devConfig, out io.Writer) error {
 			fmt.Fprintf(out,
 				"but models cannot be served here: %s\nrun `make ort` to install ONNX Runtime, or set --ort-library\n", why)
 		}
+		api, err := client.New("http://"+c.http, "", nil)
+		if err != nil {
+			return err
+		}
+		if err := c.simulate.await(ctx, api, out); err != nil {
+			return err
+		}
 		if c.demo {
-			if err := runDemo(ctx, c, started, out); err != nil {
+			if err := runDemo(ctx, c, api, started, out); err != nil {
 				return fmt.Errorf("demo: %w", err)
 			}
 		}
@@ -359,24 +384,38 @@ func (c devConfig) printAddresses(out io.Writer) {
   agent metrics               http://%s/metrics
 
 Try:
+`, c.http, c.gatewayAddr, c.agentHTTP)
+	if c.demo {
+		fmt.Fprintf(out, "  curl --data-binary @%s http://%s/v1/models/fashion/classify\n",
+			shortPath(filepath.Join(c.demoDir(), "fashion/images/0000-9.png")), c.gatewayAddr)
+	}
+	address := ""
+	if new(clientFlags).addr() != "http://"+c.http {
+		address = "NOMAD_ADDR=http://" + c.http + " "
+	}
+	fmt.Fprintf(out, `  %s%s model deploy NAME MODEL.onnx
   NOMAD_ADDR=http://%s nomad job status
-  curl --data-binary @examples/fashion/images/%s http://%s/v1/models/fashion/classify
-  %s job run jobs/examples/hello.nomad.hcl
 
 Press Ctrl-C to stop everything.
-`, c.http, c.gatewayAddr, c.agentHTTP, c.http, sampleImage(c.demoDir), c.gatewayAddr, shortSelf())
+`, address, shortSelf(), c.http)
 }
 
-// shortSelf returns the program's path, relative to the working directory if the program is inside it.
+// shortSelf returns a short way to call this program.
 func shortSelf() string {
 	self, err := os.Executable()
-	if err != nil {
+	found, _ := exec.LookPath("rxvision")
+	if found, _ = filepath.EvalSymlinks(found); err != nil || found == self {
 		return "rxvision"
 	}
+	return shortPath(self)
+}
+
+// shortPath returns a path relative to the working directory, if it is inside that.
+func shortPath(path string) string {
 	if wd, err := os.Getwd(); err == nil {
-		if rel, err := filepath.Rel(wd, self); err == nil && !strings.HasPrefix(rel, "..") {
+		if rel, err := filepath.Rel(wd, path); err == nil && !strings.HasPrefix(rel, "..") {
 			return rel
 		}
 	}
-	return self
+	return path
 }

@@ -429,6 +429,8 @@ func (t *explainer) wait(w *cluster.Wait) {
 		t.item(yellow, "Waiting:", "%sfor the canaries to be promoted: nomad deployment promote %s", group, short(w.ID))
 	case cluster.WaitHealth:
 		t.item(yellow, "Waiting:", "%sfor deployment %s to become healthy: %s", group, short(w.ID), w.Why)
+	case cluster.WaitUnreachable:
+		t.item(red, "No route:", "%s%s.", group, w.Why)
 	case cluster.WaitHalted:
 		t.item(red, "Halted:", "deployment %s is %s", short(w.ID), w.Why)
 	default:

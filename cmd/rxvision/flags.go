@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"net"
 	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/rxvision/rxvision/internal/cli"
 )
@@ -21,6 +23,32 @@ func checkPortFree(flag, addr string) error {
 			"or choose another with --%s or %s", addr, errors.Unwrap(err), flag, cli.EnvName(flag))
 	}
 	return l.Close()
+}
+
+// freePortNear returns a free address above addr that is not in tried yet, and adds it. It returns addr if there is none.
+func freePortNear(addr string, tried map[string]bool) string {
+	const step = 10 // the default ports are next to each other
+	host, text, _ := net.SplitHostPort(addr)
+	port, _ := strconv.Atoi(text)
+	for n := 2; n < 100; n++ {
+		next := net.JoinHostPort(host, strconv.Itoa(port+n*step))
+		if !tried[next] && checkPortFree("", next) == nil {
+			tried[next] = true
+			return next
+		}
+	}
+	return addr
+}
+
+// shellWords returns a command line for a POSIX shell.
+func shellWords(words []string) string {
+	quoted := slices.Clone(words)
+	for i, word := range words {
+		if !plainName.MatchString(strings.TrimLeft(word, "-/.")) {
+			quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(quoted, " ")
 }
 
 func sortedKeys[V any](m map[string]V) []string {

@@ -39,7 +39,8 @@ comes from Vault instead, and the gateway needs no introduction token.
 Without servers, only the ACL tokens that this gateway has seen before work, for --token-grace.
 
 SIGHUP reloads the certificates and the log level.`,
-		Args: cobra.NoArgs,
+		Example: "  rxvision gateway --config /etc/rxvision/gateway",
+		Args:    cobra.NoArgs,
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if c.Gateway.Logger, c.Reload, err = daemonLogger(cmd, newGateway, logLevel); err != nil {

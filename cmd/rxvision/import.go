@@ -130,11 +130,12 @@ func (o *importFlags) run(cmd *cobra.Command) (err error) {
 	if im.From, err = o.sourceClient(); err != nil {
 		return err
 	}
-	config, err := clientTLS(o.target.ca)
+	config, savedToken, err := credentialsFor(o.target.addr(), o.target.ca)
 	if err != nil {
 		return err
 	}
-	if im.To, err = importClient(o.target.addr(), os.Getenv("NOMAD_TOKEN"), config); err != nil {
+	token := cmp.Or(os.Getenv("NOMAD_TOKEN"), savedToken)
+	if im.To, err = importClient(o.target.addr(), token, config); err != nil {
 		return err
 	}
 	mode := importer.Read

@@ -21,6 +21,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/login"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
@@ -37,7 +38,8 @@ type modelServer struct{ address, gateway, ca string }
 
 func (s *modelServer) add(f *pflag.FlagSet) {
 	f.StringVar(&s.address, "address", "", "URL or HOST:PORT of a gateway or worker (default: $RXVISION_GATEWAY, "+
-		"then the local gateway at "+local.DefaultGatewayAddr+`, then "rxvision serve" at `+local.DefaultWorkerAddr+")")
+		"then the saved login, then the local gateway at "+local.DefaultGatewayAddr+
+		`, then "rxvision serve" at `+local.DefaultWorkerAddr+")")
 	f.StringVar(&s.gateway, "gateway", "", "alias for --address")
 	_ = f.MarkHidden("gateway") // cannot fail: the flag exists
 	f.StringVar(&s.ca, "ca-cert", "",
@@ -46,7 +48,8 @@ func (s *modelServer) add(f *pflag.FlagSet) {
 }
 
 func (s *modelServer) target(ctx context.Context) (bench.Target, error) {
-	address := cmp.Or(s.address, s.gateway)
+	saved, _ := login.Load() // targetAt reports the error
+	address := cmp.Or(s.address, s.gateway, savedGateway(saved))
 	if address == "" {
 		address = localModelServer(ctx)
 	}
@@ -403,9 +406,10 @@ func targetAt(address, ca string) (t bench.Target, err error) {
 		return t, fmt.Errorf("invalid address %q: want HOST:PORT or a URL", address)
 	}
 	t.Header = http.Header{}
-	if token := os.Getenv("NOMAD_TOKEN"); token != "" {
+	var savedToken string
+	t.TLS, savedToken, err = credentialsFor(address, ca)
+	if token := cmp.Or(os.Getenv("NOMAD_TOKEN"), savedToken); token != "" {
 		t.Header.Set("X-Nomad-Token", token)
 	}
-	t.TLS, err = clientTLS(ca)
 	return t, err
 }

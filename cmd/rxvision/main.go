@@ -56,7 +56,7 @@ Exit codes:
 			root.AddCommand(c)
 		}
 	}
-	group("Get started", newDev(), newServe())
+	group("Get started", newDev(), newServe(), newLogin(), newLogout())
 	group("Work with jobs and models",
 		newJob(), newCheckpoint(), newModel(), newFeature(), newInfer(), newLogs(), newBench())
 	group("Run a cluster", newServer(), newAgent(), newGateway(), newWorker(), newFirstBoot(), newRuntime(), newDoctor())
@@ -66,5 +66,6 @@ Exit codes:
 	root.SetVersionTemplate("{{.Version}}\n")
 	root.Flags().Bool("version", false, "print the version")
 	applyConventions(root)
+	groupFlags(root)
 	return root
 }

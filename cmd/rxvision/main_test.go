@@ -11,7 +11,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	proc.Main() // never returns if this process is a task supervisor
+	proc.Main()                                      // never returns if this process is a task supervisor
+	_ = os.Setenv("XDG_CONFIG_HOME", "/nonexistent") // hides the developer's login
 	os.Exit(m.Run())
 }
 

@@ -27,11 +27,11 @@ import (
 )
 
 func newModel() *cobra.Command {
-	cmd := &cobra.Command{Use: "model", Short: "Push, promote, roll back and delete models"}
+	cmd := &cobra.Command{Use: "model", Short: "Deploy, push, promote, roll back and delete models"}
 	cmd.AddCommand(newModelPush(), newModelList(), newModelShow(), newModelAlias(), newModelShare())
 	cmd.AddCommand(newModelURL())
 	cmd.AddCommand(newModelPromote(), newModelRollback(), newModelHistory(), newModelDelete(), newModelRetain())
-	cmd.AddCommand(newModelLink(), newModelUnlink())
+	cmd.AddCommand(newModelLink(), newModelUnlink(), newModelUndeploy())
 	for _, sub := range cmd.Commands() {
 		run := sub.RunE
 		sub.RunE = func(cmd *cobra.Command, args []string) error {
@@ -41,16 +41,14 @@ func newModel() *cobra.Command {
 			return run(cmd, args)
 		}
 	}
+	cmd.AddCommand(newModelDeploy()) // its first argument may include a version
 	return cmd
 }
 
 func newModelPush() *cobra.Command {
 	var (
-		c        clientFlags
-		opts     client.PushOptions
-		images   imageFlags
-		folders  folderFlags
-		features []string
+		c clientFlags
+		p pushFlags
 	)
 	cmd := &cobra.Command{
 		Use:   "push NAME FILE|DIR|hf://ORG/MODEL",
@@ -87,45 +85,11 @@ They keep the job, job version, allocation and evaluation as long as the model v
 			if err != nil {
 				return err
 			}
-			opts.Namespace = namespaceOr(opts.Namespace)
-			if err := cluster.ValidModelName(args[0]); err != nil {
-				return err
+			out := cmd.OutOrStdout()
+			if c.json {
+				out = io.Discard
 			}
-			parameters, err := images.parameters()
-			if err != nil {
-				return err
-			}
-			if parameters, err = addFeatureOrder(parameters, features); err != nil {
-				return err
-			}
-			switch folder, err := folders.find(cmd, args[1]); {
-			case err != nil:
-				return err
-			case folder != nil && len(parameters) > 0:
-				return fmt.Errorf("%s is no ONNX model: remove the flags for images and features", args[1])
-			case folder != nil:
-				return pushFolder(cmd, api, args[0], folder, opts, c.json)
-			}
-
-			source, err := findModel(cmd, args[1])
-			if err != nil {
-				return err
-			}
-			report := func(v *cluster.ModelVersion) {
-				printWarnings(cmd.ErrOrStderr(), v)
-				if !c.json {
-					printVersion(cmd.OutOrStdout(), v)
-				}
-			}
-			var v *cluster.ModelVersion
-			if source.file == "" {
-				v, err = pushDir(cmd, api, args[0], source.dir, opts, parameters, report)
-			} else {
-				progress := newBar(cmd.ErrOrStderr(), "push "+args[0]).Set
-				if v, err = pushFile(cmd.Context(), api, args[0], source.file, opts, parameters, progress); err == nil {
-					report(v)
-				}
-			}
+			v, err := p.push(cmd, api, args[0], args[1], out)
 			if err == nil && c.json {
 				return cli.PrintJSON(cmd.OutOrStdout(), v)
 			}
@@ -134,17 +98,71 @@ They keep the job, job version, allocation and evaluation as long as the model v
 	}
 	c.add(cmd)
 	f := cmd.Flags()
-	f.StringVar(&opts.Description, "description", "", "description of the model")
-	f.StringVar(&opts.AllocID, "alloc", "", "ID of the allocation that produced the model")
-	f.StringVar(&opts.JobID, "job", "", "ID of the job that produced the model")
-	f.StringVar(&opts.Namespace,
+	f.StringVar(&p.opts.Description, "description", "", "description of the model")
+	f.StringVar(&p.opts.AllocID, "alloc", "", "ID of the allocation that produced the model")
+	f.StringVar(&p.opts.JobID, "job", "", "ID of the job that produced the model")
+	f.StringVar(&p.opts.Namespace,
 		"namespace", "", `owning namespace for a new model; also used to look up --job (default: $NOMAD_NAMESPACE, `+
 			`then "default")`)
-	f.StringArrayVar(&features, "features", nil,
+	f.StringArrayVar(&p.features, "features", nil,
 		"features that an input holds, as INPUT=VIEW:FEATURE,... in the order of training; repeat it for each input")
-	images.add(f)
-	folders.add(f)
+	p.images.add(f)
+	p.folders.add(f)
 	return cmd
+}
+
+// pushFlags holds the flags of a push.
+type pushFlags struct {
+	opts     client.PushOptions
+	images   imageFlags
+	folders  folderFlags
+	features []string
+}
+
+// push pushes what a path or an address names, and prints each new version to out.
+func (p *pushFlags) push(
+	cmd *cobra.Command, api *client.Client, name, path string, out io.Writer,
+) (*cluster.ModelVersion, error) {
+	opts := p.opts
+	opts.Namespace = namespaceOr(opts.Namespace)
+	if err := cluster.ValidModelName(name); err != nil {
+		return nil, err
+	}
+	parameters, err := p.images.parameters()
+	if err != nil {
+		return nil, err
+	}
+	if parameters, err = addFeatureOrder(parameters, p.features); err != nil {
+		return nil, err
+	}
+	switch folder, err := p.folders.find(cmd, path); {
+	case err != nil:
+		return nil, err
+	case folder != nil && cmd.Name() == "deploy":
+		return nil, fmt.Errorf("%s holds weights, but no ONNX file: export the model to ONNX, or push it with "+
+			"`rxvision model push` and run a server for it, as jobs/examples/llama.nomad.hcl does", path)
+	case folder != nil && len(parameters) > 0:
+		return nil, fmt.Errorf("%s is no ONNX model: remove the flags for images and features", path)
+	case folder != nil:
+		return pushFolder(cmd, api, name, folder, opts, out)
+	}
+
+	source, err := findModel(cmd, path)
+	if err != nil {
+		return nil, err
+	}
+	report := func(v *cluster.ModelVersion) {
+		printWarnings(cmd.ErrOrStderr(), v)
+		printVersion(out, v)
+	}
+	if source.file == "" {
+		return pushDir(cmd, api, name, source.dir, opts, parameters, report)
+	}
+	v, err := pushFile(cmd.Context(), api, name, source.file, opts, parameters, newBar(cmd.ErrOrStderr(), "push "+name).Set)
+	if err == nil {
+		report(v)
+	}
+	return v, err
 }
 
 // addFeatureOrder adds the values of --features to the parameters of a model configuration, which may be nil.
@@ -297,7 +315,7 @@ func newModelList() *cobra.Command {
 				return cli.PrintJSON(cmd.OutOrStdout(), models)
 			}
 			if len(models) == 0 {
-				_, err := fmt.Fprintln(cmd.OutOrStdout(), "no models; push one with `rxvision model push NAME PATH`")
+				_, err := fmt.Fprintln(cmd.OutOrStdout(), "no models; add one with `rxvision model deploy NAME PATH`")
 				return err
 			}
 			var rows [][]string

@@ -165,8 +165,8 @@ func (f *folderFlags) findOnHub(cmd *cobra.Command, address string) (*client.Fol
 
 // pushFolder pushes a folder of weights, and prints the version.
 func pushFolder(
-	cmd *cobra.Command, api *client.Client, name string, folder *client.Folder, opts client.PushOptions, asJSON bool,
-) error {
+	cmd *cobra.Command, api *client.Client, name string, folder *client.Folder, opts client.PushOptions, out io.Writer,
+) (*cluster.ModelVersion, error) {
 	var uploaded int64
 	bar := newBar(cmd.ErrOrStderr(), "push "+name)
 	v, err := api.PushFolder(cmd.Context(), name, opts, *folder, func(sent, size int64) {
@@ -174,16 +174,13 @@ func pushFolder(
 		bar.Set(sent, size)
 	})
 	if err != nil {
-		return err
-	}
-	if asJSON {
-		return cli.PrintJSON(cmd.OutOrStdout(), v)
+		return nil, err
 	}
 
 	fmt.Fprintf(cmd.ErrOrStderr(), "uploaded %s; stored as files, for a server other than the ONNX worker\n",
 		cli.FormatBytes(uploaded))
-	printVersion(cmd.OutOrStdout(), v)
-	return nil
+	printVersion(out, v)
+	return v, nil
 }
 
 // printFiles prints the files of a folder of weights.

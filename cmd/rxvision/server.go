@@ -26,13 +26,16 @@ func newServer() *cobra.Command {
 		Short: "Run a server, which hosts the state, scheduler, HTTP API and model registry",
 		Long: `Runs a server. A region has 1, 3 or 5 servers, which replicate its state with Raft.
 
-To create a region, give each server the number of servers (--bootstrap-expect) and the address
-of at least one other (--retry-join). Servers started later join the existing region, through
+"rxvision server init" and "rxvision server join" set up a host with everything that follows.
+
+To create a region by hand, give each server the number of servers (--bootstrap-expect) and the
+address of at least one other (--retry-join). Servers started later join the existing region, through
 --retry-join or "nomad server join". Servers require TLS; see "rxvision tls ca create".
 
 SIGHUP reloads the certificates and the log level. SIGTERM stops the server, but it remains a
 member of the region. To remove it, use "rxvision server leave" or --leave-on-terminate.`,
-		Args: cobra.NoArgs,
+		Example: "  rxvision server init\n  rxvision server --config /etc/rxvision/server",
+		Args:    cobra.NoArgs,
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if c.Logger, c.Reload, err = daemonLogger(cmd, newServer, logLevel); err != nil {
@@ -50,6 +53,7 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 	f.BoolVar(&leave.terminate, "leave-on-terminate", false, "leave the region before exiting on SIGTERM")
 	f.StringVar(&logLevel, "log-level", "info", "log level: debug, info, warn or error")
 	addConfig(cmd, func() error { return errors.Join(c.Check(), checkLogLevel(logLevel)) }, "log-level")
+	cmd.AddCommand(newServerInit(), newServerJoin(), newServerToken())
 	cmd.AddCommand(newServerRebuild(), newServerRebuildLog(), newServerRecover(), newServerLeave(), newServerAdopt())
 	return cmd
 }

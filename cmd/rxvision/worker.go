@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -249,7 +250,21 @@ func checkModel(cmd *cobra.Command, m worker.Model, loadErr error, c *worker.Con
 		}
 		return cli.ExitCode(exitInvalid)
 	}
+	if meta.Properties == nil {
+		meta.Properties = map[string]string{}
+	}
+	meta.Properties[modelconfig.MemoryProperty] = strconv.Itoa(peakMemoryMiB())
 	return json.NewEncoder(cmd.OutOrStdout()).Encode(meta)
+}
+
+// peakMemoryMiB returns this process's highest resident memory, or 0 if that is unknown. The figure of getrusage would
+// include the process that has started this one.
+func peakMemoryMiB() int {
+	status, _ := os.ReadFile("/proc/self/status")
+	_, rest, _ := strings.Cut(string(status), "VmHWM:")
+	var kib int
+	_, _ = fmt.Sscan(rest, &kib)
+	return kib >> 10
 }
 
 // modelConfig parses a model configuration given as inline JSON or as a file path. It returns nil for "".

@@ -47,6 +47,7 @@ type health struct {
 	nanos        atomic.Int64 // total latency since the last call to ejectSlow
 	latest       atomic.Int64 // latency of the last response, in nanoseconds
 	responses    atomic.Int64
+	refusedAt    atomic.Int64 // when connecting last failed, in Unix nanoseconds
 	ejections    atomic.Int64 // number of recent ejections; see forgetAfter
 }
 
@@ -85,6 +86,9 @@ func (h *health) Progressed() { h.answeredAt.Store(time.Now().UnixNano()) }
 // AnsweredSince reports whether the replica has answered any request since t, or has made progress on one.
 func (h *health) AnsweredSince(t time.Time) bool { return h.answeredAt.Load() > t.UnixNano() }
 
+// Unreached reports whether the replica has answered nothing since connecting to it failed.
+func (h *health) Unreached() bool { return h.refusedAt.Load() > h.answeredAt.Load() }
+
 // OnlySilent reports whether e has answered nothing since t, while another replica of v has.
 func (v *Version) OnlySilent(e *Replica, t time.Time) bool {
 	return !e.AnsweredSince(t) && slices.ContainsFunc(v.Ready, func(other *Replica) bool { return other.AnsweredSince(t) })
@@ -121,6 +125,7 @@ func (d *OutlierDetector) Failed(v *Version, e *Replica) {
 // limited to half of the replicas.
 func (d *OutlierDetector) Unreachable(e *Replica) {
 	e.ejectedUntil.Store(time.Now().Add(UnreachableEjection).UnixNano())
+	e.refusedAt.Store(time.Now().UnixNano())
 	d.ejected[ejectedUnreachable].Add(1)
 }
 

@@ -1,6 +1,7 @@
 package bootstrap
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -32,6 +33,25 @@ func LoopbackOnly(addrs map[string]string) error {
 func IsLoopback(address string) bool {
 	host, _, err := net.SplitHostPort(address)
 	return err == nil && (host == "localhost" || net.ParseIP(host).IsLoopback())
+}
+
+// OwnAddress returns the IP address from which this host reaches the first of some HOST:PORT addresses that is on
+// another host, or else the default route. It returns "" if there is no such route.
+func OwnAddress(ctx context.Context, peers []string) string {
+	// Connecting a UDP socket selects a route and sends nothing. Only a default route leads to the added addresses,
+	// which are reserved for documentation.
+	for _, target := range append(slices.Clone(peers), "192.0.2.1:9", "[2001:db8::1]:9") {
+		conn, err := new(net.Dialer).DialContext(ctx, "udp", target)
+		if err != nil {
+			continue
+		}
+		ip := conn.LocalAddr().(*net.UDPAddr).IP
+		_ = conn.Close() // nothing was sent
+		if !ip.IsLoopback() {
+			return ip.String()
+		}
+	}
+	return ""
 }
 
 // IsPort reports whether s is a port number.

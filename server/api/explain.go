@@ -2,6 +2,7 @@ package api
 
 import (
 	"fmt"
+	"net/netip"
 
 	"github.com/hashicorp/nomad/api"
 
@@ -45,7 +46,28 @@ func (s *Server) explainJob(r *request) (any, error) {
 		return nil, err
 	}
 	redactExplanation(r, x)
+	x.Waits = append(x.Waits, s.unreachableReplicas(snap, key)...)
 	return &response{body: x, index: x.Index, read: true}, nil
+}
+
+// unreachableReplicas names the first few replicas of a job to which a gateway has failed to connect.
+func (s *Server) unreachableReplicas(snap *state.Snapshot, key cluster.JobKey) (waits []*cluster.Wait) {
+	const maxListed = 5
+	if s.cfg.Unreachable == nil {
+		return nil
+	}
+	for _, a := range snap.AllocsByJob(nil, key) {
+		if len(waits) == maxListed || !a.ServingReady() || a.Terminal() || !s.cfg.Unreachable(a.ID) {
+			continue
+		}
+		advice := "check the firewall and the routes to that address, or set the agent's --task-addr"
+		if address, err := netip.ParseAddrPort(a.Serving.Address); err == nil && address.Addr().IsLoopback() {
+			advice = "other hosts cannot reach a loopback address: set the agent's --task-addr"
+		}
+		waits = append(waits, &cluster.Wait{Kind: cluster.WaitUnreachable, Group: a.TaskGroup, Why: fmt.Sprintf(
+			"a gateway cannot connect to allocation %.8s on node %s at %s; %s", a.ID, a.NodeName, a.Serving.Address, advice)})
+	}
+	return waits
 }
 
 // suggestJob returns a hint about the job that the caller may have meant. It considers only jobs that the caller may

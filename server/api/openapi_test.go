@@ -64,6 +64,8 @@ var operations = map[string]operation{
 	"DELETE /v1/operator/hold":          {},
 	"GET /v1/operator/blobs/owner":      {"", nil, apitype.BlobOwner{}},
 	"PUT /v1/operator/blobs/owner":      {},
+	"GET /v1/status/region":             {"", nil, apitype.Region{}},
+	"GET /v1/models/:model/deploy":      {"namespace version alias gpu replicas memory print", nil, apitype.DeployPlan{}},
 	"GET /v1/intro-tokens":              {"", nil, []apitype.IntroToken{}},
 	"PUT /v1/intro-tokens":              {"", apitype.IntroRequest{}, apitype.IntroToken{}},
 	"DELETE /v1/intro-token/:id":        {},

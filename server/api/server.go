@@ -166,6 +166,11 @@ type Config struct {
 	MLflow     *mlflow.Bridge
 	Features   FeatureRegistry
 	Console    Console
+	// Unreachable reports whether a gateway has just failed to connect to an allocation. It may be nil.
+	Unreachable func(alloc string) bool
+	// CA returns the PEM text of the region's CA. It is nil without TLS.
+	CA          func() (string, error)
+	SharedStore bool // further servers can use the store of models
 
 	ID         string // this server's ID, as reported by Servers
 	Name       string

@@ -9,6 +9,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/task"
@@ -103,9 +104,10 @@ type Version struct {
 	Digest          string
 	Bytes           int64
 	Created         cluster.Time
-	Ready           int    // replicas
-	Wanted          bool   // a job serves it, perhaps with no replica at the moment
-	Task            string // what it does with a photo: classify, detect or embed; "" if it takes only tensors
+	Ready           int     // replicas
+	Wanted          bool    // a job serves it, perhaps with no replica at the moment
+	Task            string  // what it does with a photo: classify, detect or embed; "" if it takes only tensors
+	Photos          *Photos // nil if it takes none
 	Inputs, Outputs []cluster.TensorSpec
 	From            string // the address that it was pushed from, such as hf://ORG/MODEL
 	Origin          *cluster.ModelOrigin
@@ -115,6 +117,14 @@ type Version struct {
 	Texts           []TextTask           // what it does with texts
 	Protocol        string               // of the server, unless that is our worker
 	Request         []cluster.TensorSpec // what callers send instead of Inputs, if gateways add features
+}
+
+// Photos describes the pictures that a version was made for.
+type Photos struct {
+	Width, Height int // of its input, in pixels
+	Gray          bool
+	Labels        []string // a few, spread over all
+	TotalLabels   int
 }
 
 // TextTask is something that a version does with texts.
@@ -166,8 +176,17 @@ func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
 func describeVersion(v *cluster.ModelVersion, ready int) Version {
 	out := Version{
 		Version: v.Version, Digest: v.Digest, Bytes: v.Bytes(), Created: cluster.Time(v.CreateTime), Ready: ready,
-		Task: photoTask(v), Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow,
+		Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow,
 		From: v.Properties[modelconfig.SourceProperty],
+	}
+	if record := photoRecord(v); record != nil {
+		const maxLabels = 10
+		pre, n := record.Preprocess, len(record.Labels)
+		out.Task = record.Postprocess.Task
+		out.Photos = &Photos{Width: pre.Width, Height: pre.Height, Gray: pre.Channels == 1, TotalLabels: n}
+		for i := range min(n, maxLabels) {
+			out.Photos.Labels = append(out.Photos.Labels, errtext.Clip(record.Labels[i*n/min(n, maxLabels)]))
+		}
 	}
 	for _, t := range task.OfTexts(v.Properties) {
 		out.Texts = append(out.Texts, TextTask{t.Name(), t.About().Title, v.Properties[t.About().Property]})
@@ -225,8 +244,8 @@ func serves(j *cluster.Job, model string) bool {
 	return false
 }
 
-// photoTask returns what a version does with a photo, or "" if it takes none.
-func photoTask(v *cluster.ModelVersion) string {
+// photoRecord returns a version's settings for photos, or nil if it takes none.
+func photoRecord(v *cluster.ModelVersion) *vision.Record {
 	tensors := func(specs []cluster.TensorSpec) (out []oip.TensorMetadata) {
 		for _, s := range specs {
 			out = append(out, oip.TensorMetadata{Name: s.Name, Datatype: oip.Datatype(s.Datatype), Shape: s.Shape})
@@ -236,8 +255,8 @@ func photoTask(v *cluster.ModelVersion) string {
 	record, err := vision.Parse(oip.ModelMetadata{
 		Name: v.Model, Inputs: tensors(v.Inputs), Outputs: tensors(v.Outputs), Properties: v.Properties,
 	})
-	if err != nil || record == nil {
-		return ""
+	if err != nil {
+		return nil
 	}
-	return record.Postprocess.Task
+	return record
 }

@@ -408,6 +408,7 @@ func TestInference(t *testing.T) {
 func TestStartAgain(t *testing.T) {
 	rxtest.Require(t, rxtest.Integration)
 	p := newPlatform(t, "--demo")
+	p.env = []string{"HF_ENDPOINT=http://" + freeAddr(t), "XDG_CACHE_HOME=" + t.TempDir()} // no hub
 	p.start()
 	if err := p.interrupt(); err != nil {
 		t.Fatalf("Ctrl-C: %v\n%s", err, p.printed())

@@ -69,12 +69,8 @@ func TestGuides(t *testing.T) {
 // replaces the default ports and the data directory.
 func TestReadme(t *testing.T) {
 	p := newPlatform(t)
-	worker := freeAddr(t)
-	steps, err := parseGuide(strings.NewReplacer(
-		"127.0.0.1:8080", p.addrs["gateway-addr"],
-		"127.0.0.1:8000", worker,
-		"rxvision serve ", "rxvision serve --listen "+worker+" ",
-	).Replace(readGuideFile(t, filepath.Join(root, "README.md"))))
+	steps, err := parseGuide(strings.ReplaceAll(readGuideFile(t, filepath.Join(root, "README.md")),
+		"127.0.0.1:8080", p.addrs["gateway-addr"]))
 	rxtest.Must(t, err)
 	if !slices.ContainsFunc(steps, func(s guideStep) bool { return len(s.want) > 0 }) {
 		t.Fatal("the README shows no output to compare with")
@@ -84,7 +80,8 @@ func TestReadme(t *testing.T) {
 	defer cancel()
 	shell := exec.CommandContext(ctx, "bash", "-o", "pipefail")
 	shell.Dir = root
-	shell.Env = append(guideEnv(t), "RXVISION_DATA_DIR="+p.data)
+	shell.Env = append(guideEnv(t), "RXVISION_DATA_DIR="+p.data, "NOMAD_ADDR="+p.http(),
+		"RXVISION_GATEWAY="+p.addrs["gateway-addr"], "HF_ENDPOINT=http://"+freeAddr(t)) // this tier needs no hub
 	for flag, addr := range p.addrs {
 		shell.Env = append(shell.Env, "RXVISION_"+strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))+"="+addr)
 	}

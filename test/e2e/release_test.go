@@ -33,6 +33,7 @@ func TestRelease(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, string){
 		"contents": testReleaseContents,
 		"install":  testReleaseInstall,
+		"init":     testReleaseInit,
 		"upgrade":  testReleaseUpgrade,
 		"image":    testReleaseImage,
 	} {
@@ -116,7 +117,7 @@ func testReleaseInstall(t *testing.T, version string) {
 	}
 	sh.expect("kill $(pgrep -P $!) && wait $!") // the guide's rxvision serve
 
-	sh.follow("Start the services")
+	sh.follow("Start the services by hand")
 	sh.expect(releaseAPI+"/v1/agent/self", `"Version":"`+version+`"`)
 	sh.expect(releaseAPI+`/v1/jobs/parse -d '{"JobHCL": "job \"parsed\" {}"}'`, `"ID":"parsed"`) // in a child process
 	sh.expect(`curl -s -w '%{http_code}' -d x http://127.0.0.1:8080/v1/models/fashion/classify`, "403")
@@ -152,12 +153,30 @@ func testReleaseInstall(t *testing.T, version string) {
 	sh.follow("Use the archive")
 }
 
+// testReleaseInit creates a region with two commands, under systemd and with the package's users.
+func testReleaseInit(t *testing.T, _ string) {
+	sh := bootDebian(t)
+	defer sh.explainFailure()
+	sh.expect("apt-get install -y ./rxvision_*_" + runtime.GOARCH + ".deb")
+	sh.expect("ip link add lan type veth peer name far && ip address add 10.9.0.1/24 dev lan && ip link set far up && " +
+		"ip link set lan up && ip route add default dev lan")
+	sh.follow("Create a region")
+	sh.expect("! runuser -u rxvision-server -- cat /etc/rxvision/secrets/server.json", "Permission denied")
+	sh.expect("systemctl is-active rxvision-renew.timer && systemctl start rxvision-renew.service")
+
+	// The server's sandbox admits a shared directory.
+	sh.expect("systemctl stop rxvision-server && cp -a /var/lib/rxvision/server/blobs /srv/models")
+	sh.expect("rxvision server init --blobs 'file:///srv/models?shared=true' --blobs-copied")
+	sh.await("rxvision model deploy second /usr/share/rxvision/fashion.onnx", "serves version 1")
+	sh.expect("rxvision server token", "rxj:server:")
+}
+
 // testReleaseUpgrade upgrades a host on which the previous version runs tasks.
 func testReleaseUpgrade(t *testing.T, version string) {
 	sh := bootDebian(t)
 	defer sh.explainFailure()
 	sh.expect("apt-get install -y /previous.deb && ! rxvision version | grep -F " + version)
-	sh.follow("Start the services")
+	sh.follow("Start the services by hand")
 	sh.follow("Change settings")
 	sh.expect("echo '# mine' >>/etc/rxvision/server/00-defaults.hcl")
 	tasks := sh.startTasks()

@@ -13,7 +13,7 @@ const module = "github.com/rxvision/rxvision/"
 // layers lists the top-level folders from the bottom up. A package may import from the layers below its own. Folders
 // in one layer never import each other: the layer above connects them through small interfaces.
 var layers = [][]string{
-	{"cluster"},
+	{"cluster", "examples", "jobs"},
 	{"internal", "client"},
 	{"scheduler", "raftstore", "agent", "gateway", "worker"},
 	{"server"},
@@ -42,6 +42,7 @@ var rules = []rule{
 	{"internal/interpolate", []string{"proc"}, "it evaluates expressions in a process that can be killed"},
 	{"internal/containerconfig", []string{"interpolate"}, "servers and agents must read a config block identically"},
 	{"internal/checkpoint", []string{"bufpool", "taskfs"}, "it sees the servers through an interface"},
+	{"internal/jobgen", []string{"inference/modelconfig"}, "it writes job files and submits none"},
 	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},
 	{"internal/proc", []string{"taskfs"}, "it manages processes regardless of what they run"},
 	{"internal/transport/http1", []string{
@@ -156,10 +157,11 @@ var rules = []rule{
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},
 
 	{"cmd/internal/aws", []string{"internal/firstboot"}, "it implements interfaces that are independent of any cloud"},
+	{"cmd/internal/firstboot", []string{"internal/login"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
 	{"cmd/rxvision", []string{
 		"internal/cuda", "internal/doctor",
-		"internal/aws", "internal/firstboot", "internal/importer",
+		"internal/aws", "internal/firstboot", "internal/importer", "internal/login",
 	}, "it parses flags and prints; nothing imports it"},
 
 	{"test/rxlab", []string{"sim", "swarm"}, "it simulates and measures every part; nothing imports it"},

@@ -38,6 +38,7 @@ for arch in amd64 arm64; do
 	install -m 644 -t "$tree/examples" "$tools/release/Containerfile.cuda"
 	install -m 644 examples/fashion/images/0000-9.png "$tree/examples/boot.png"
 	install -D -m 644 -t "$tree/doc/licenses/fashion-mnist" examples/fashion/images/README.md
+	install -D -m 644 -t "$tree/doc/licenses/imagenet-demo" examples/imagenet/README.md
 	git ls-files -z jobs monitoring ':!*.go' ':!*/testdata/*' |
 		pack --null --files-from - -c | tar -x -C "$tree/examples"
 	install -D -m 644 -t "$tree/doc" LICENSE CHANGELOG.md

@@ -42,25 +42,25 @@ type Document struct {
 	Role         string           `json:"role"`
 	Cluster      string           `json:"cluster"`
 	Region       string           `json:"region"`
-	Datacenter   string           `json:"datacenter"`
+	Datacenter   string           `json:"datacenter,omitempty"`
 	Servers      []string         `json:"servers"`
 	Secrets      Secrets          `json:"secrets"`
-	Names        []string         `json:"names"`
-	GatewayNames []string         `json:"gateway_names"`
-	Group        string           `json:"group"`
-	Address      string           `json:"address"`
-	DataVolume   string           `json:"data_volume"`
-	Platform     *Platform        `json:"platform"`
+	Names        []string         `json:"names,omitempty"`
+	GatewayNames []string         `json:"gateway_names,omitempty"`
+	Group        string           `json:"group,omitempty"`
+	Address      string           `json:"address,omitempty"`
+	DataVolume   string           `json:"data_volume,omitempty"`
+	Platform     *Platform        `json:"platform,omitempty"`
 	Settings     map[string]Value `json:"settings"` // Parse replaces dashes in the keys with underscores
 }
 
 // Secrets holds references to a region's secrets. Each is a file URL, or a reference that the Cloud understands.
 type Secrets struct {
 	CA       string `json:"ca"`
-	Server   string `json:"server"`
-	Agent    string `json:"agent"`
-	Gateway  string `json:"gateway"`
-	Operator string `json:"operator"`
+	Server   string `json:"server,omitempty"`
+	Agent    string `json:"agent,omitempty"`
+	Gateway  string `json:"gateway,omitempty"`
+	Operator string `json:"operator,omitempty"`
 	Platform string `json:"platform,omitempty"`
 	// Pools holds the secrets of further node pools by name. To a server, Agent is the secret of the default pool.
 	Pools map[string]string `json:"pools,omitempty"`
@@ -75,6 +75,14 @@ type Value struct {
 func one(text string) Value { return Value{Items: []string{text}} }
 
 func list(items []string) Value { return Value{Items: items, List: true} }
+
+// MarshalJSON writes a string or a list of strings.
+func (v Value) MarshalJSON() ([]byte, error) {
+	if v.List {
+		return json.Marshal(append([]string{}, v.Items...))
+	}
+	return json.Marshal(strings.Join(v.Items, ""))
+}
 
 // UnmarshalJSON accepts a string, a number, a boolean or a list of strings.
 func (v *Value) UnmarshalJSON(data []byte) error {

@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"log/slog"
 	"maps"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -16,6 +15,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -48,6 +48,8 @@ type Config struct {
 	// CheckSetting returns an error unless the role has this setting and accepts the value.
 	CheckSetting func(role, name string, v Value) error
 	Logger       *slog.Logger
+	// Patience limits how long a step is retried. Zero means no limit.
+	Patience time.Duration
 }
 
 // host is one run on one host.
@@ -67,14 +69,30 @@ type host struct {
 // Run configures this host and starts its services. It fails if the boot document is invalid. It retries and logs
 // all other failures until ctx is done.
 func Run(ctx context.Context, cfg Config) error {
-	h := &host{Config: cfg, now: time.Now, command: runCommand}
-	return h.run(ctx)
+	found := false
+	for _, role := range []string{RoleServer, RoleGateway, RoleAgent} {
+		if cfg.Has(role) {
+			found = true
+			if err := cfg.newHost().runOwn(ctx, role); err != nil {
+				return err
+			}
+		}
+	}
+	if found {
+		return nil
+	}
+	return cfg.newHost().run(ctx)
 }
 
 func (h *host) run(ctx context.Context) error {
 	if err := h.loadDocument(ctx); err != nil {
 		return err
 	}
+	return h.configure(ctx)
+}
+
+// configure carries out h.doc.
+func (h *host) configure(ctx context.Context) error {
 	if err := h.retry(ctx, "find this host's address", h.findAddress); err != nil {
 		return err
 	}
@@ -130,13 +148,17 @@ func (h *host) checkDocument() error {
 	refs := h.doc.neededSecrets()
 	for _, name := range slices.Sorted(maps.Keys(refs)) {
 		if ref := refs[name]; ref != "" && !strings.HasPrefix(ref, fileScheme+"/") {
-			if err := h.Cloud.CheckSecret(ref); err != nil {
+			if h.Cloud == nil {
+				errs = append(errs, fmt.Errorf("secrets.%s: want file:///PATH", name))
+			} else if err := h.Cloud.CheckSecret(ref); err != nil {
 				errs = append(errs, fmt.Errorf("secrets.%s: %w, or file:///PATH", name, err))
 			}
 		}
 	}
-	if _, err := h.device(); h.doc.DataVolume != "" && err != nil {
-		errs = append(errs, fmt.Errorf("data_volume: %w, or the path of a device", err))
+	if h.doc.DataVolume != "" {
+		if _, err := h.device(); err != nil {
+			errs = append(errs, fmt.Errorf("data_volume: %w, or the path of a device", err))
+		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(h.doc.Settings)) {
 		if err := h.CheckSetting(h.doc.Role, name, h.doc.Settings[name]); err != nil {
@@ -151,13 +173,8 @@ func (h *host) findAddress(ctx context.Context) error {
 	if h.address = cmp.Or(h.doc.Address, h.instance.Address); h.address != "" {
 		return nil
 	}
-	// Connecting a UDP socket selects a route and sends nothing. Only the default route leads to the first address,
-	// which is reserved for documentation.
-	for _, target := range append([]string{"192.0.2.1:9"}, h.doc.serverAddresses(rpcPort)...) {
-		if conn, err := new(net.Dialer).DialContext(ctx, "udp", target); err == nil {
-			h.address = conn.LocalAddr().(*net.UDPAddr).IP.String()
-			return conn.Close()
-		}
+	if h.address = bootstrap.OwnAddress(ctx, h.doc.serverAddresses(rpcPort)); h.address != "" {
+		return nil
 	}
 	return errors.New("there is no default route and none to a server: set address in the boot document")
 }
@@ -170,7 +187,7 @@ const (
 	logInterval = 30 * time.Second
 )
 
-// retry repeats a step until it succeeds. It returns an error only if ctx is done.
+// retry repeats a step until it succeeds. It returns an error only if ctx is done or h.Patience is used up.
 func (h *host) retry(ctx context.Context, step string, attempt func(context.Context) error) error {
 	start := time.Now()
 	var logged time.Time
@@ -186,6 +203,9 @@ func (h *host) retry(ctx context.Context, step string, attempt func(context.Cont
 			logged = time.Now()
 			h.Logger.Warn("step is not done yet; retrying until it is", "step", step,
 				"waited", time.Since(start).Round(time.Second), "reason", err)
+		}
+		if h.Patience > 0 && time.Since(start) > h.Patience {
+			return fmt.Errorf("%s: %w; see `journalctl -u 'rxvision-*'`, and then repeat this command", step, err)
 		}
 		if !sleep.For(ctx, delay) {
 			return fmt.Errorf("%s: interrupted; the last attempt failed: %w", step, err)

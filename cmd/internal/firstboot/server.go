@@ -98,7 +98,7 @@ func (h *host) runServer(ctx context.Context) error {
 
 func (h *host) serverSettings() map[string]Value {
 	s := map[string]Value{
-		"name":             one("server-" + strings.NewReplacer(".", "-", ":", "-").Replace(h.address)),
+		"name":             one("server-" + dashed(h.address)),
 		"region":           one(h.doc.Region),
 		"datacenter":       one(h.doc.Datacenter),
 		"data_dir":         one(h.dataDir()),
@@ -125,6 +125,8 @@ func (h *host) serverSettings() map[string]Value {
 	maps.Copy(s, h.doc.Settings)
 	return s
 }
+
+func dashed(address string) string { return strings.NewReplacer(".", "-", ":", "-").Replace(address) }
 
 func (h *host) serverSetting(name string) string {
 	return strings.Join(h.serverSettings()[name].Items, "")

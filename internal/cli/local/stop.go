@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -35,7 +36,8 @@ func makeDataDir(dir string) error {
 	}
 	entries, err := os.ReadDir(dir)
 	foreign := func(e os.DirEntry) bool {
-		return !slices.Contains([]string{"agent", "dev", "dev.lock", "gateway", "server"}, e.Name())
+		return !slices.Contains([]string{"agent", "dev", "dev.lock", "gateway", "server"}, e.Name()) &&
+			!strings.HasPrefix(e.Name(), "simulated-")
 	}
 	if err != nil || os.Geteuid() != 0 || slices.ContainsFunc(entries, foreign) {
 		return err
@@ -101,18 +103,15 @@ func Stop(ctx context.Context, cfg Config, out io.Writer) error {
 		return err
 	}
 	stopped := 0
-	for _, name := range stopOrder {
-		k, ok := s.records[name]
-		if !ok {
-			continue
-		}
+	for _, name := range stopOrder(maps.Keys(s.records)) {
+		k := s.records[name]
 		p, err := s.Attach(ctx, name)
 		var waitErr error
-		if errors.Is(err, proc.ErrGone) && name == "agent" {
+		if errors.Is(err, proc.ErrGone) && k.isAgent() {
 			// The old agent may have left tasks running. To stop them, start a new agent, let it adopt the tasks, and
 			// then shut it down.
 			if p, err = s.start(Child{Name: name, Args: k.Args}); err == nil {
-				waitErr = s.awaitAgent(ctx, k.Args)
+				waitErr = s.awaitAgent(ctx, k)
 			}
 		}
 		if errors.Is(err, proc.ErrGone) {
@@ -121,7 +120,7 @@ func Stop(ctx context.Context, cfg Config, out io.Writer) error {
 		if err != nil {
 			return err
 		}
-		if err := errors.Join(waitErr, s.stop(ctx, name, p)); err != nil {
+		if err := errors.Join(waitErr, s.stop(ctx, k, p)); err != nil {
 			return err
 		}
 		stopped++
@@ -151,12 +150,14 @@ func signalLockHolder(path string, signaled int) (int, error) {
 	return pid, nil
 }
 
-// awaitAgent waits until the agent responds, which means that it has recovered its tasks. The agent's address is
-// taken from its command line, args.
-func (s *supervisor) awaitAgent(ctx context.Context, args []string) error {
+// awaitAgent waits until an agent responds, which means that it has recovered its tasks. Its address is the last one on
+// its command line, because the earlier run may have used another than this one.
+func (s *supervisor) awaitAgent(ctx context.Context, k Child) error {
 	addr := s.AgentAddr
-	if i := slices.Index(args, "--http-addr"); i >= 0 && i+1 < len(args) {
-		addr = args[i+1] // the earlier run may have used a different address
+	for i, arg := range k.Args[:len(k.Args)-1] {
+		if arg == "--http-addr" {
+			addr = k.Args[i+1]
+		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
@@ -165,7 +166,7 @@ func (s *supervisor) awaitAgent(ctx context.Context, args []string) error {
 			return nil
 		}
 		if !sleep.For(ctx, 25*time.Millisecond) {
-			return fmt.Errorf("the agent is not responding on %s; see %s", addr, s.LogPath("agent"))
+			return fmt.Errorf("the agent is not responding on %s; see %s", addr, s.LogPath(k.Name))
 		}
 	}
 }

@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
+	"maps"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -29,8 +31,8 @@ type Config struct {
 
 	// MaxKillTimeout is how long the agent may need to stop its tasks.
 	MaxKillTimeout time.Duration
-	// CheckPorts returns an error if the named child could not listen on its addresses.
-	CheckPorts func(child string) error
+	// CheckPorts returns an error if the named children could not listen on their addresses.
+	CheckPorts func(children []string) error
 	// Prepare, if set, runs before any child starts, while the data directory is locked.
 	Prepare func(context.Context) error
 }
@@ -48,8 +50,14 @@ type Child struct {
 	Env     []string `json:",omitempty"` // added to the supervisor's
 }
 
-// stopOrder lists the children in the order in which they stop.
-var stopOrder = []string{"gateway", "agent", "server", "mlflow"}
+// isAgent reports whether the child is an agent. There are several if GPUs are simulated.
+func (k Child) isAgent() bool { return k.Program == "" && len(k.Args) > 0 && k.Args[0] == "agent" }
+
+// stopOrder returns the names of children in the order in which they stop. Simulated nodes come first.
+func stopOrder(names iter.Seq[string]) []string {
+	last := []string{"gateway", "agent", "server", "mlflow"}
+	return slices.SortedFunc(names, func(a, b string) int { return slices.Index(last, a) - slices.Index(last, b) })
+}
 
 // supervisor runs the children.
 type supervisor struct {
@@ -114,13 +122,13 @@ func Supervise(ctx context.Context, cfg Config, out io.Writer, ready func(contex
 
 // checkPorts checks the ports of the children that are not running yet.
 func (s *supervisor) checkPorts(running map[string]*proc.Process) error {
-	var errs []error
+	var names []string
 	for _, k := range s.Children {
 		if running[k.Name] == nil {
-			errs = append(errs, s.CheckPorts(k.Name))
+			names = append(names, k.Name)
 		}
 	}
-	return errors.Join(errs...)
+	return s.CheckPorts(names)
 }
 
 // startAll supervises each child in the background, and calls fail if it gives up on one. The children outlive ctx. The
@@ -142,10 +150,8 @@ func (s *supervisor) startAll(ctx context.Context, running map[string]*proc.Proc
 		}()
 	}
 	return func() {
-		for _, name := range stopOrder {
-			if stop := stoppers[name]; stop != nil {
-				stop()
-			}
+		for _, name := range stopOrder(maps.Keys(stoppers)) {
+			stoppers[name]()
 		}
 	}
 }
@@ -234,11 +240,8 @@ func writeSynced(path string, b []byte) error {
 // changed, adopt stops the child instead, so that it can be restarted.
 func (s *supervisor) adopt(ctx context.Context) (map[string]*proc.Process, error) {
 	running := map[string]*proc.Process{}
-	for _, name := range slices.Backward(stopOrder) {
-		k, ok := s.records[name]
-		if !ok {
-			continue
-		}
+	for _, name := range slices.Backward(stopOrder(maps.Keys(s.records))) {
+		k := s.records[name]
 		var want Child // stays empty for a child that is no longer wanted
 		if i := slices.IndexFunc(s.Children, func(c Child) bool { return c.Name == name }); i >= 0 {
 			want = s.Children[i]
@@ -258,7 +261,7 @@ func (s *supervisor) adopt(ctx context.Context) (map[string]*proc.Process, error
 		// Stop the agent with SIGKILL, because on SIGTERM it would stop its tasks. The tasks must keep running so that
 		// the new agent can adopt them.
 		sig := syscall.SIGTERM
-		if k.Name == "agent" {
+		if want.isAgent() {
 			sig = syscall.SIGKILL
 		}
 		_, err = p.Stop(ctx, sig, stopGrace)
@@ -297,7 +300,7 @@ func (s *supervisor) supervise(ctx context.Context, k Child, p *proc.Process) er
 			started := time.Now()
 			status, err := p.Wait(ctx)
 			if ctx.Err() != nil {
-				return s.stop(ctx, k.Name, p)
+				return s.stop(ctx, k, p)
 			}
 			p.Detach()
 			p = nil
@@ -325,9 +328,10 @@ func (s *supervisor) supervise(ctx context.Context, k Child, p *proc.Process) er
 
 // stop stops a child and removes its record. A second Ctrl-C does not interrupt the wait, because killing the agent
 // would orphan its tasks.
-func (s *supervisor) stop(ctx context.Context, name string, p *proc.Process) error {
+func (s *supervisor) stop(ctx context.Context, k Child, p *proc.Process) error {
+	name := k.Name
 	grace := stopGrace
-	if name == "agent" {
+	if k.isAgent() {
 		grace += s.MaxKillTimeout
 	}
 	slow := time.AfterFunc(noticeAfter, func() { fmt.Fprintf(s.out, "waiting for the %s to exit\n", name) })
@@ -356,6 +360,6 @@ func (s *supervisor) start(k Child) (*proc.Process, error) {
 		Stderr:     proc.LogFiles{Dir: s.Dir(), Name: k.Name + ".stderr", MaxFiles: 3},
 		StatusFile: s.StatusFile(k.Name),
 		// The agent's tasks outlive it; the next agent takes them over.
-		LeaveOrphans: k.Name == "agent",
+		LeaveOrphans: k.isAgent(),
 	})
 }

@@ -7,3 +7,6 @@ const (
 	MetricRequestTime = "request_time" // sum of the latencies, in milliseconds per second
 	MetricP99         = "p99"          // latency in milliseconds
 )
+
+// MetricUnreachable is 1 for an allocation to which the reporting gateway cannot connect.
+const MetricUnreachable = "unreachable"

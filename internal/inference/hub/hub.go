@@ -124,6 +124,17 @@ func (c *Client) Download(ctx context.Context, from Address) (file string, exact
 	return file, exact, nil
 }
 
+// DownloadPinned fetches one file of a commit, whose SHA-256 and size the caller knows, and returns its local path. A
+// cached copy needs no network.
+func (c *Client) DownloadPinned(ctx context.Context, from Address, digest string, size int64) (string, error) {
+	dir := c.directory(from)
+	file := filepath.Join(dir, "files", from.Path)
+	if err := c.fetch(ctx, from, entry{Path: from.Path, Size: size, LFS: &struct{ OID string }{digest}}, file); err != nil {
+		return "", fmt.Errorf("%s: %w", from.Repository, err)
+	}
+	return file, c.trim(dir)
+}
+
 // resolve returns the commit of a's revision.
 func (c *Client) resolve(ctx context.Context, a Address) (string, error) {
 	if commitForm.MatchString(a.Revision) {

@@ -54,8 +54,9 @@ const (
 
 // Properties that a worker adds to a model's metadata. It ignores values that the model file has for these keys.
 const (
-	SourceProperty   = "rxvision_source"   // see SourceSuffix
-	WarningsProperty = "rxvision_warnings" // flaws found by the check at a push, one per line
+	SourceProperty   = "rxvision_source"           // see SourceSuffix
+	WarningsProperty = "rxvision_warnings"         // flaws found by the check at a push, one per line
+	MemoryProperty   = "rxvision_check_memory_mib" // peak memory of the process that made that check
 )
 
 // MaxFiles is the maximum number of files in a model directory.

@@ -79,15 +79,28 @@ async function drop(page: Page, file: string) {
 test("a newcomer opens the printed address, drops a photo and sees the answer", async ({ page }) => {
   const region = new Region();
   try {
-    await region.startDev("--demo", `--demo-dir=${root}`);
+    await region.startDev("--demo", "--simulate-gpus=2x4");
     await page.goto(region.log("dev").match(/console +(http\S+)/)![1]);
-    await drop(page, photo);
-    await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("Ankle boot");
+    await drop(page, `${root}/examples/imagenet/photos/coffee.jpg`);
+    await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("espresso");
+    await button(page, "Try the sample: cat").click();
+    await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("cat");
+    await expect(card(page, "GPUs")).toContainText("simulated-1");
     await expect(page.getByText("Requests per second")).toBeVisible();
     await inspect(page, "newcomer");
 
     await drop(page, `${root}/LICENSE`);
     await expect(page.getByRole("alert")).toContainText(/image|JPEG/);
+
+    await card(page, "Try it").getByRole("link", { name: "resnet18" }).click();
+    for (const [action, state] of [
+      ["Undeploy", "stored"],
+      ["Deploy", "serving"],
+    ]) {
+      await button(page, action).click();
+      await page.getByRole("dialog").getByRole("button", { name: action, exact: true }).click();
+      await expect(page.getByText(state, { exact: true }).first()).toBeVisible();
+    }
 
     await page.getByRole("link", { name: "Jobs", exact: true }).click();
     await page.getByRole("link", { name: "Run a job" }).click();

@@ -131,6 +131,7 @@ const waits: Record<string, string> = {
   promotion: "The canaries wait to be promoted",
   health: "The rollout waits for healthy allocations",
   deployment: "The rollout is halted",
+  unreachable: "A replica gets no requests",
 };
 
 export function Explanation({ job }: { job: Schema["console.Job"] }) {

@@ -11,14 +11,14 @@ type ModelPage = Schema["console.Model"];
 type Version = Schema["console.Version"];
 type Move = Schema["cluster.AliasMove"];
 
-export const pushCommand = "rxvision model push NAME MODEL.onnx";
+export const pushCommand = "rxvision model deploy NAME MODEL.onnx";
 
 export const Models = () => (
   <Page title="Models">
     <List<Schema["console.ModelRow"]>
       of="models"
       topics={["models", "allocations"]}
-      empty={<Empty command={pushCommand}>There are no models yet. Push one:</Empty>}
+      empty={<Empty command={pushCommand}>There are no models yet. Deploy one:</Empty>}
       columns={[
         [
           "Model",
@@ -90,6 +90,74 @@ function RollBack({ model, alias, version }: { model: string; alias: string; ver
       run={() => moveAlias(model, alias, { Rollback: true, Expect: seen })}
     >
       <p>The alias returns to the version that it had before version {seen}. Jobs that follow it roll back too.</p>
+    </Action>
+  );
+}
+
+type Plan = Schema["apitype.DeployPlan"];
+
+const planDeploy = ({ Name, Namespace }: ModelPage, settings: Record<string, string>) =>
+  call<Plan>("GET", url`/v1/models/${Name}/deploy?` + new URLSearchParams({ ...settings, namespace: Namespace }));
+
+/** Does what `rxvision model deploy` does, without waiting for the rollout. */
+function Deploy({ model }: { model: ModelPage }) {
+  const [gpu, setGPU] = useState("");
+  const [replicas, setReplicas] = useState("");
+  async function run() {
+    const plan = await planDeploy(model, { gpu, replicas });
+    const register = async () => {
+      const Job = await call("PUT", url`/v1/jobs/parse?namespace=${plan.Namespace}`, { JobHCL: plan.HCL });
+      const { JobModifyIndex, PreserveCounts } = plan;
+      const Submission = { Source: plan.HCL, Format: "hcl2" };
+      const body = { Job, Submission, EnforceIndex: true, JobModifyIndex, PreserveCounts };
+      await call("PUT", url`/v1/jobs?namespace=${plan.Namespace}`, body);
+    };
+    const serves = plan.Running && plan.Current > 0;
+    if (serves && plan.Changed) await register();
+    if (plan.Current !== plan.Version) {
+      await moveAlias(model.Name, plan.Alias, { Version: plan.Version, Expect: plan.Current });
+    }
+    if (!serves) await register();
+  }
+  const flags = (gpu && shell` --gpu ${gpu}`) + (replicas && shell` --replicas ${replicas}`);
+  return (
+    <Action
+      label="Deploy"
+      title={`Deploy ${model.Title}`}
+      command={shell`rxvision model deploy ${model.Name}` + flags}
+      run={run}
+    >
+      <label>
+        GPUs for each replica, or a share such as 0.5
+        <input value={gpu} placeholder="unchanged, at first 0" onChange={(event) => setGPU(event.target.value)} />
+      </label>
+      <label>
+        Replicas, or a range such as 0:10
+        <input
+          value={replicas}
+          placeholder="unchanged, at first 1"
+          onChange={(event) => setReplicas(event.target.value)}
+        />
+      </label>
+      <p>This serves version {model.Latest}. If the model is deployed already, new settings keep its version.</p>
+    </Action>
+  );
+}
+
+function Undeploy({ model }: { model: ModelPage }) {
+  async function run() {
+    const plan = await planDeploy(model, { version: "current" }); // fails for a job that was written by hand
+    await call("DELETE", url`/v1/job/${model.Name}?namespace=${plan.Namespace}`);
+  }
+  return (
+    <Action
+      danger
+      label="Undeploy"
+      title={`Undeploy ${model.Title}`}
+      command={shell`rxvision model undeploy ${model.Name}`}
+      run={run}
+    >
+      <p>This stops the job {model.Name}. The model stays in the registry.</p>
     </Action>
   );
 }
@@ -322,14 +390,30 @@ export function Model({ name }: { name: string }) {
                   ]}
                 />
               </Card>
-              <Card title="Served by">
+              <Card
+                title="Served by"
+                aside={
+                  moves &&
+                  may(session, "submit-job") &&
+                  !versions[0]?.Files && (
+                    <span className="row">
+                      <Deploy model={model} />
+                      {model.Jobs?.some((j) => j.ID === name) && <Undeploy model={model} />}
+                    </span>
+                  )
+                }
+              >
                 <Table
                   rows={model.Jobs}
                   columns={jobColumns}
                   empty={
-                    <Empty command="rxvision job run JOB.nomad.hcl">
-                      No job that you may read serves this model. Run one with{" "}
-                      {versions[0]?.Files ? "rx_model in its task's meta block" : "the onnx driver"}:
+                    <Empty
+                      command={
+                        versions[0]?.Files ? "rxvision job run JOB.nomad.hcl" : shell`rxvision model deploy ${name}`
+                      }
+                    >
+                      No job that you may read serves this model.{" "}
+                      {versions[0]?.Files ? "Run one with rx_model in its task's meta block" : "Deploy it"}:
                     </Empty>
                   }
                 />

@@ -41,7 +41,10 @@ function GPUs() {
           nodes ? (
             <HeatMap nodes={nodes} />
           ) : (
-            <Empty command="rxvision doctor">No node has a GPU, so models run on CPUs. To see what a host lacks:</Empty>
+            <Empty command="rxvision dev --simulate-gpus 2x4">
+              No node has a GPU, so models run on CPUs. <code>rxvision doctor</code> shows what a host lacks. To watch
+              the scheduler on simulated GPUs:
+            </Empty>
           )
         }
       </Load>
@@ -49,16 +52,19 @@ function GPUs() {
   );
 }
 
-/** A photo goes only to a model that the user has chosen, unless the region has one user and one model. */
+/** A photo goes only to a model that the user has chosen, unless the region has one user and an obvious model. */
 function TryServing({ models }: { models: Schema["console.ModelRow"][] }) {
-  const [only] = useState(!useSession().ACL && models.length === 1 ? models[0].Name : "");
+  const obvious = models.length === 1 ? models[0] : models.find((m) => m.Name === "resnet18"); // the demo's
+  const [only, setOnly] = useState(!useSession().ACL && obvious ? obvious.Name : "");
   const [name, setName] = useParam("model", only);
   const [photo, setPhoto] = useState<File>();
   const model = useQuery({
     ...read<Schema["console.Model"]>(url`/v1/console/model/${name}`, ["models"]),
     enabled: !!name,
   });
-  const other = models.length > 1 && <button onClick={() => (setPhoto(undefined), setName(""))}>Other model</button>;
+  const other = models.length > 1 && (
+    <button onClick={() => (setPhoto(undefined), setOnly(""), setName(""))}>Other model</button>
+  );
   if (name && model.isSuccess) return <TryIt key={name} model={model.data} photo={photo} choice={other} />;
   if (name && model.isPending) return <Card title="Try it" />;
   return (
@@ -136,7 +142,7 @@ export function Overview() {
               {session.Gateway && Serving && <TryServing models={Serving} />}
               {!Models && may(session, "model:read") && (
                 <Card title="Models">
-                  <Empty command={pushCommand}>There are no models yet. Push one:</Empty>
+                  <Empty command={pushCommand}>There are no models yet. Deploy one:</Empty>
                 </Card>
               )}
               {Nodes && <GPUs />}

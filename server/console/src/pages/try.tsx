@@ -1,5 +1,11 @@
 import { useMutation } from "@tanstack/react-query";
 import { type ReactNode, useEffect, useState } from "react";
+import boot from "../../../../examples/fashion/images/0000-9.png";
+import pullover from "../../../../examples/fashion/images/0001-2.png";
+import trousers from "../../../../examples/fashion/images/0002-1.png";
+import cat from "../../../../examples/imagenet/photos/cat.jpg";
+import coffee from "../../../../examples/imagenet/photos/coffee.jpg";
+import tripod from "../../../../examples/imagenet/photos/tripod.jpg";
 import { request, type Schema, url } from "../api";
 import { count, number, operands, shell } from "../format";
 import { Card, Command, Meter, Problem, Select } from "../parts";
@@ -103,15 +109,44 @@ const describeVector = (values: number[]) =>
     .map((v, i) => (i < 8 ? number(v, 3) : "…"))
     .join(", ");
 
-function Photo({ model, version, task, photo }: Target & { task: string; photo?: File }) {
+/** Says what a model was made for, and offers a few pictures of that kind. */
+function Samples({ photos, take }: { photos: Schema["console.Photos"]; take: (file: File) => void }) {
+  const tiny = photos.Gray && photos.Width > 0 && photos.Width <= 32;
+  const samples = tiny ? { boot, pullover, trousers } : { cat, coffee, tripod };
+  const some = photos.TotalLabels > (photos.Labels?.length ?? 0);
+  async function choose(name: string, address: string) {
+    const picture = await (await fetch(address)).blob();
+    take(new File([picture], name + address.slice(-4), { type: picture.type }));
+  }
+  return (
+    <>
+      <p className="muted">
+        Made for {photos.Gray ? "gray" : "color"} pictures
+        {photos.Width > 0 && `, which it sees at ${photos.Width} × ${photos.Height} pixels`}.{" "}
+        {photos.Labels &&
+          `It knows only ${number(photos.TotalLabels)} classes${some ? ", such as" : ":"} ${photos.Labels.join(", ")}.`}
+      </p>
+      <div className="row samples">
+        {Object.entries(samples).map(([name, address]) => (
+          <button key={name} onClick={() => choose(name, address)}>
+            <img src={address} alt={`Try the sample: ${name}`} />
+          </button>
+        ))}
+      </div>
+    </>
+  );
+}
+
+function Photo({ model, version, described, photo }: Target & { described: Version; photo?: File }) {
   const [file, setFile] = useState(photo);
-  const attempt = useTry(model, version, task);
+  const attempt = useTry(model, version, described.Task);
   useEffect(() => void (file && attempt.mutate(file)), [file, version]);
   const answer: Answer | undefined = attempt.data && JSON.parse(attempt.data.text);
   const classes = answer?.classes?.slice(0, maxClasses) ?? [];
   return (
     <>
       <Drop take={setFile} small={!!file} />
+      {described.Photos && <Samples photos={described.Photos} take={setFile} />}
       {file && (
         <div className="answer">
           <Picture file={file} classes={classes} />
@@ -341,7 +376,7 @@ export function TryIt({ model, photo, choice }: { model: Schema["console.Model"]
           {photo && !inputs.includes("Photo") && " It takes no photos."}
         </p>
       )}
-      {input === "Photo" && <Photo {...target} task={described.Task} photo={photo} />}
+      {input === "Photo" && <Photo {...target} described={described} photo={photo} />}
       {input === "Chat" && <Chat {...target} />}
       {input === "Text" && <Embed {...target} />}
       {input === "Documents" && <Rerank {...target} />}

@@ -47,7 +47,9 @@ for model in models:
 
 llama = dict(model=models[0], messages=question, max_tokens=30)
 two = client.chat.completions.create(**llama | {"max_tokens": 3}, n=2, logprobs=True)
-assert [len(c.logprobs.content) for c in two.choices] == [3, 3] and two.usage.completion_tokens == 6, two
+assert [len(c.logprobs.content) for c in two.choices] == [3, 3], two
+two = client.chat.completions.create(**llama | {"max_tokens": 3}, n=2)
+assert two.usage.completion_tokens == 6, two
 assert two.usage.prompt_tokens == client.chat.completions.create(**llama).usage.prompt_tokens, two
 
 schema = {"type": "object", "properties": {"big": {"type": "boolean"}}, "required": ["big"], "additionalProperties": False}

@@ -1,0 +1,195 @@
+package firstboot
+
+import (
+	"context"
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/login"
+	"github.com/rxvision/rxvision/internal/pki"
+)
+
+// A Token lets a host join a region, and tells it which CA to trust.
+type Token struct {
+	Role   string // RoleAgent or RoleServer
+	Pin    string // see login.Pin
+	Secret string // an agent's introduction token, or the ACL token with which a server fetches its offer
+	Key    string // decrypts a server's offer; the region never sees it
+}
+
+const tokenPrefix = "rxj"
+
+// Encode returns the token as one word.
+func (t Token) Encode() string {
+	return strings.TrimSuffix(strings.Join([]string{tokenPrefix, t.Role, t.Pin, t.Secret, t.Key}, ":"), ":")
+}
+
+// ParseToken reverses Token.Encode. Its error does not quote the text.
+func ParseToken(text string) (Token, error) {
+	switch p := strings.Split(text, ":"); {
+	case len(p) == 4 && p[0] == tokenPrefix && p[1] == RoleAgent && p[3] != "":
+		return Token{Role: p[1], Pin: p[2], Secret: p[3]}, nil
+	case len(p) == 5 && p[0] == tokenPrefix && p[1] == RoleServer:
+		return Token{Role: p[1], Pin: p[2], Secret: p[3], Key: p[4]}, nil
+	}
+	return Token{}, errors.New(`this is not a whole join token, which starts with "rxj:": ` +
+		"create one with `rxvision agent token` or `rxvision server token`")
+}
+
+// PinOf returns the pin of the CA of the region that api calls.
+func PinOf(ctx context.Context, api *client.Client) (string, error) {
+	region, err := api.Region(ctx)
+	if err != nil {
+		return "", err
+	}
+	certs, err := pki.DecodeCerts("the region's CA", []byte(region.CA))
+	if err != nil {
+		return "", errors.New("this region has no TLS, so other hosts cannot join it: create one with `rxvision server init`")
+	}
+	return login.Pin(certs[0]), nil
+}
+
+// NewAgentToken creates a token with which agents can join.
+func NewAgentToken(ctx context.Context, api *client.Client, request *apitype.IntroRequest) (Token, error) {
+	pin, err := PinOf(ctx, api)
+	if err != nil {
+		return Token{}, err
+	}
+	intro, err := api.CreateIntroToken(ctx, request)
+	if err != nil {
+		return Token{}, err
+	}
+	return Token{Role: RoleAgent, Pin: pin, Secret: intro.Secret}, nil
+}
+
+// An offer holds what a joining server needs. It waits in a variable, encrypted with the key in the token, because the
+// running servers must not know the root key.
+type offer struct {
+	Keys     string // the secret "server"
+	Names    []string
+	Settings map[string]Value
+}
+
+const (
+	joinName   = "rxvision-server-join"
+	joinPolicy = `namespace "default" {
+  variables {
+    path "` + joinName + `/*" { capabilities = ["read", "write", "destroy"] }
+  }
+}`
+)
+
+type variable struct {
+	Items       map[string]string
+	ModifyIndex uint64 `json:",omitempty"`
+}
+
+func (t Token) offerPath() []string {
+	return []string{"var", joinName, fmt.Sprintf("%.8x", sha256.Sum256([]byte("path "+t.Key)))}
+}
+
+func (t Token) cipher() cipher.AEAD {
+	key := sha256.Sum256([]byte("key " + t.Key))
+	block, _ := aes.NewCipher(key[:])              // the key has a valid size
+	aead, _ := cipher.NewGCMWithRandomNonce(block) // the block is AES
+	return aead
+}
+
+// NewServerToken creates a token with which one server can join. It must run on a server's host, with a client that
+// has a management token.
+func NewServerToken(ctx context.Context, cfg Config, api *client.Client, life time.Duration) (Token, error) {
+	h := cfg.newHost()
+	if err := h.openServer(); err != nil {
+		return Token{}, err
+	}
+	keys, err := h.readSecret(ctx, h.doc.Secrets.Server)
+	if err != nil {
+		return Token{}, fmt.Errorf("run this command as root: %w", err)
+	}
+	region, err := api.Region(ctx)
+	if err != nil {
+		return Token{}, err
+	}
+	if err := h.checkSameRegion(region.CA); err != nil {
+		return Token{}, fmt.Errorf("%s is not a server of this host's region: log in to that one", api.Addr())
+	}
+	if !region.SharedStore {
+		return Token{}, ErrNoSharedStore
+	}
+
+	t := Token{Role: RoleServer, Key: rand.Text()}
+	if t.Pin, err = PinOf(ctx, api); err != nil {
+		return Token{}, err
+	}
+	plain, err := json.Marshal(offer{Keys: keys.Value, Names: h.doc.Names, Settings: h.doc.sharedSettings()})
+	if err != nil {
+		return Token{}, err
+	}
+	sealed := variable{Items: map[string]string{"offer": base64.StdEncoding.EncodeToString(t.cipher().Seal(nil, nil, plain, nil))}}
+	policy := map[string]string{"Name": joinName, "Description": "Used by rxvision server join", "Rules": joinPolicy}
+	request := map[string]any{"Name": joinName, "Type": "client", "Policies": []string{joinName}, "ExpirationTTL": life}
+	var created aclToken
+	for _, step := range []struct {
+		path    []string
+		in, out any
+	}{
+		{[]string{"acl", "policy", joinName}, policy, nil},
+		{[]string{"acl", "token"}, request, &created},
+		{t.offerPath(), sealed, nil},
+	} {
+		if err := api.Call(ctx, http.MethodPut, step.path, nil, step.in, step.out); err != nil {
+			return Token{}, err
+		}
+	}
+	t.Secret = created.SecretID
+	return t, nil
+}
+
+var errSpent = errors.New("the token has expired or has been used: create another with `rxvision server token`")
+
+// fetchOffer returns a token's offer. The function spend removes it, and succeeds for only one of all who have fetched it.
+func fetchOffer(ctx context.Context, l login.Login, t Token) (o offer, spend func() error, err error) {
+	api, err := l.Client()
+	if err != nil {
+		return o, nil, err
+	}
+	var stored variable
+	err = api.Call(ctx, http.MethodGet, t.offerPath(), nil, nil, &stored)
+	if hasCode(err, cluster.CodeForbidden) || hasCode(err, cluster.CodeNotFound) {
+		err = errSpent
+	}
+	if err != nil {
+		return o, nil, err
+	}
+	sealed, _ := base64.StdEncoding.DecodeString(stored.Items["offer"]) // Open rejects anything else
+	plain, err := t.cipher().Open(nil, nil, sealed, nil)
+	if err != nil || json.Unmarshal(plain, &o) != nil {
+		return o, nil, errSpent
+	}
+
+	return o, func() error {
+		unchanged := url.Values{"cas": {strconv.FormatUint(stored.ModifyIndex, 10)}}
+		err := api.Call(ctx, http.MethodPut, t.offerPath(), unchanged, variable{Items: map[string]string{"used": "true"}}, nil)
+		if hasCode(err, cluster.CodeConflict) {
+			return errSpent
+		}
+		if err == nil {
+			_ = api.Call(ctx, http.MethodDelete, t.offerPath(), nil, nil, nil) // what remains holds nothing
+		}
+		return err
+	}, nil
+}

@@ -1,0 +1,181 @@
+package main
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/login"
+	"github.com/rxvision/rxvision/internal/pki"
+)
+
+func newLogin() *cobra.Command {
+	var caFile, pin, gateway, tokenFile string
+	cmd := &cobra.Command{
+		Use:   "login ADDRESS",
+		Short: "Save a region's address, CA, gateway and token for later commands",
+		Long: `Checks an ACL token, and saves it with the region's address, CA and gateway. The token comes from
+--token-file, from NOMAD_TOKEN, or from a prompt.
+
+Flags and the NOMAD_* variables still win. The saved token goes only to the saved server and gateway.`,
+		Example: "  rxvision login 10.0.0.1 --ca-pin 5f1c…\n  rxvision login https://rxvision.example.com",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			var l login.Login
+			if l.Address, err = login.URL(args[0]); err != nil {
+				return err
+			}
+			if l.CA, err = findCA(cmd.Context(), l.Address, pin, cmp.Or(caFile, os.Getenv("NOMAD_CACERT"))); err != nil {
+				return err
+			}
+			api, err := l.Client()
+			if err != nil {
+				return err
+			}
+			region, err := api.Region(cmd.Context())
+			if err != nil {
+				return fmt.Errorf("%w; for a region with its own CA, add --ca-pin or --ca-cert", err)
+			}
+			if gateway = cmp.Or(gateway, region.Gateway); gateway != "" {
+				if l.Gateway, err = login.URL(gateway); err != nil {
+					return fmt.Errorf("--gateway-url: %w", err)
+				}
+			}
+
+			if region.CA != "" { // without TLS there are no tokens
+				if l.Token, err = readSecret(cmd, "ACL token", tokenFile, "NOMAD_TOKEN"); err != nil {
+					return err
+				}
+				if err := checkToken(cmd.Context(), l); err != nil {
+					return err
+				}
+			}
+			path, err := l.Save()
+			if err == nil {
+				fmt.Fprintf(cmd.OutOrStdout(), "logged in to %s, gateway %s; saved in %s\n",
+					l.Address, cmp.Or(l.Gateway, "unknown"), path)
+			}
+			return err
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&pin, "ca-pin", "", `fingerprint of the region's CA, as "rxvision server init" prints it`)
+	f.StringVar(&caFile, "ca-cert", "", "PEM file of the region's CA (default: $NOMAD_CACERT, then the system's CAs)")
+	f.StringVar(&gateway, "gateway-url", "", "URL of the inference API (default: the one that the server names)")
+	f.StringVar(&tokenFile, "token-file", "", "file with the ACL token")
+	return cmd
+}
+
+// findCA returns the PEM text of a region's CA, or "" for the system's CAs.
+func findCA(ctx context.Context, address, pin, file string) (string, error) {
+	if pin != "" {
+		region, err := login.Discover(ctx, address, pin)
+		if err != nil {
+			return "", err
+		}
+		return region.CA, nil
+	}
+	if file == "" {
+		return "", nil
+	}
+	text, err := certificatesIn(file)
+	if err != nil {
+		return "", fmt.Errorf("--ca-cert: %w", err)
+	}
+	return text, nil
+}
+
+func certificatesIn(file string) (string, error) {
+	certs, err := pki.ReadCerts(file)
+	var text strings.Builder
+	for _, cert := range certs {
+		text.Write(pki.EncodeChain([][]byte{cert.Raw}))
+	}
+	return text.String(), err
+}
+
+func checkToken(ctx context.Context, l login.Login) error {
+	api, err := l.Client()
+	if err != nil {
+		return err
+	}
+	err = api.Call(ctx, http.MethodGet, []string{"acl", "token", "self"}, nil, nil, nil)
+	if err != nil && cluster.CodeOf(err) != cluster.CodeInvalid { // invalid means that ACLs are off
+		return fmt.Errorf("the token was not accepted: %w", err)
+	}
+	return nil
+}
+
+func newLogout() *cobra.Command {
+	return &cobra.Command{
+		Use: "logout", Short: `Delete what "rxvision login" has saved`, Args: cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			path, err := login.Path()
+			if err == nil {
+				err = os.Remove(path)
+			}
+			if errors.Is(err, fs.ErrNotExist) {
+				return nil
+			}
+			return err
+		},
+	}
+}
+
+// readSecret returns a secret from a file, from a variable, or else from standard input. A terminal does not show it.
+func readSecret(cmd *cobra.Command, what, file, variable string) (secret string, err error) {
+	const maxBytes = 4096
+	var text []byte
+	switch {
+	case file != "":
+		text, err = os.ReadFile(file)
+	case os.Getenv(variable) != "":
+		text = []byte(os.Getenv(variable))
+	case isInteractive(cmd):
+		fmt.Fprintf(cmd.ErrOrStderr(), "%s: ", what)
+		text, err = prompt(cmd.Context(), func() ([]byte, error) { return term.ReadPassword(int(os.Stdin.Fd())) })
+		fmt.Fprintln(cmd.ErrOrStderr())
+	default:
+		text, _ = bufio.NewReader(io.LimitReader(cmd.InOrStdin(), maxBytes)).ReadBytes('\n') // the end is as good
+	}
+	if secret = strings.TrimSpace(string(text)); err == nil && secret == "" {
+		err = fmt.Errorf("no %s: enter it at the prompt, or use --token-file or %s", what, variable)
+	}
+	return secret, err
+}
+
+func isInteractive(cmd *cobra.Command) bool {
+	return cmd.InOrStdin() == io.Reader(os.Stdin) && term.IsTerminal(int(os.Stdin.Fd()))
+}
+
+// prompt reads from the terminal until ctx ends, as it does with Ctrl-C.
+func prompt(ctx context.Context, read func() ([]byte, error)) ([]byte, error) {
+	state, err := term.GetState(int(os.Stdin.Fd()))
+	if err != nil {
+		return nil, err
+	}
+	var text []byte
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		text, err = read()
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		return text, err
+	case <-ctx.Done():
+		return nil, errors.Join(ctx.Err(), term.Restore(int(os.Stdin.Fd()), state))
+	}
+}
