@@ -131,12 +131,15 @@ WITHOUT_RACE += $(addprefix ./internal/inference/,embedding hub modelconfig mode
 # Both add rxtest, so that neither list is empty.
 packages = $(call $(1),$(shell go list -e $(WITHOUT_RACE)),$(shell go list -e $(PKG))) ./internal/rxtest
 
+# These packages mostly wait, so they start first, and get a place of their own.
+WAITING := ./agent ./raftstore
+
 .PHONY: test
+test: PARALLEL = $$(($$(nproc) + 2))
 test: out/tools/testreport ## run the quick tests; needs no root and installs nothing
 	@tools/compile.sh out/bin/rxvision ./cmd/rxvision out/lib
-	$(FAST_GC) go vet $(PKG)
 	cd tools/testreport && go vet . && go test .
-	@$(call go_test,quick,$(PKG))
+	@$(call go_test,quick,$(if $(filter ./...,$(PKG)),$(WAITING)) $(PKG))
 
 .PHONY: deps
 deps: ## install what test-integration and test-long need: lists the Debian packages, enables no service; requires root

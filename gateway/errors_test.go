@@ -77,8 +77,7 @@ func TestRequestErrors(t *testing.T) {
 		{path: "/v2/repository/index", body: "[]", status: 400, want: `expected {"ready": true} or no body, got []`},
 		{
 			path: "/v2/repository/models/m/load", status: 403,
-			want: "this API cannot load or unload models: start a job that serves the model (rxvision job run FILE) or " +
-				"stop it (rxvision job stop JOB)",
+			want: "this API cannot load or unload models: use `rxvision model deploy` and `rxvision model undeploy`",
 		},
 		{path: classify + "?top_k=0", status: 400, want: `top_k is "0"; want a positive integer`},
 		{
@@ -259,7 +258,7 @@ func TestLimitsAreNamed(t *testing.T) {
 		{missing(routing.Version{Wakes: true}), `model "m": a replica has been requested but has not started yet`},
 		{
 			missing(routing.Version{}),
-			`model "m" is registered, but no job serves it; run one with the onnx driver or rx_model`,
+			"model \"m\" is registered, but no job serves it; run `rxvision model deploy m`",
 		},
 		{
 			second(tokens.Authorize(t.Context(), "secret", "m", acl.ModelInfer)),

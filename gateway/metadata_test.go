@@ -173,7 +173,7 @@ func TestModelQueries(t *testing.T) {
 		},
 		{"all", "POST", "/v2/repository/index", "[]", 400, `expected {\"ready\": true} or no body`},
 		{"all", "GET", "/v2/repository/index", "", 405, "expected method POST"},
-		{"all", "POST", "/v2/repository/models/m/load", "", 403, "rxvision job run"},
+		{"all", "POST", "/v2/repository/models/m/load", "", 403, "rxvision model deploy"},
 		{"all", "POST", "/v2/repository/models/m/forget", "", 404, "unknown endpoint"},
 		{"m", "POST", "/v1/models/m:predict", `{"instances":[[1,2],[3,4.5]]}`, 200, `{"predictions":[[1,2],[3,4.5]]}`},
 		{"m", "POST", "/v1/models/m/versions/production:predict", `{"instances":[{"x":[1]}]}`, 400, "shape"},

@@ -1,6 +1,6 @@
 package apitype
 
-// DeployPlan is what `rxvision model deploy` has to do. The job's ID is the model's name.
+// DeployPlan lists the steps of `rxvision model deploy`. The job's ID is the model's name.
 type DeployPlan struct {
 	Namespace, Alias string
 	Version          uint64 // that the alias is to point at
@@ -16,7 +16,7 @@ type DeployPlan struct {
 	Summary        string // of the settings, for people
 }
 
-// Region is what a host needs to know before it joins a region or logs in. Reading it needs no token.
+// Region describes a region to a host that is about to join it or log in. Reading it needs no token.
 type Region struct {
 	Name        string
 	CA          string   // PEM; "" without TLS

@@ -203,7 +203,7 @@ func TestWrongArguments(t *testing.T) {
 		"infer":   "usage: rxvision infer MODEL [IMAGE...]",
 		"job stat": `rxvision: unknown command "stat" for "rxvision job": use one of delete-history, explain, ` +
 			`logs, run, status, stop, stop-pending, what-if`,
-		"log":           `unknown command "log" for "rxvision": did you mean job or logs?`,
+		"log":           `unknown command "log" for "rxvision": did you mean job or login or logout or logs?`,
 		"node gpu off":  `unknown command "off" for "rxvision node gpu"`,
 		"serve a b":     "usage: rxvision serve [FILE.onnx|DIR|hf://ORG/MODEL]",
 		"model alias x": "usage: rxvision model alias",

@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/examples"
 	"github.com/rxvision/rxvision/internal/cli"
+	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/hub"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/jobs"
@@ -161,7 +161,7 @@ func (d *demo) classify(ctx context.Context, model, pattern, about string) error
 
 // train starts the small training job once, if the host has Python.
 func (d *demo) train(ctx context.Context) error {
-	if _, err := exec.LookPath("python3"); err != nil {
+	if local.FindProgram("python3") == "" {
 		fmt.Fprintln(d.out, "\nWith python3 on this host, the demo would also run a training.")
 		return ctx.Err()
 	}

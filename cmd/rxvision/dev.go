@@ -9,7 +9,6 @@ import (
 	"maps"
 	"net/url"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -403,8 +402,7 @@ Press Ctrl-C to stop everything.
 // shortSelf returns a short way to call this program.
 func shortSelf() string {
 	self, err := os.Executable()
-	found, _ := exec.LookPath("rxvision")
-	if found, _ = filepath.EvalSymlinks(found); err != nil || found == self {
+	if err != nil || local.FindProgram("rxvision") == self {
 		return "rxvision"
 	}
 	return shortPath(self)

@@ -45,7 +45,7 @@ var topics = []struct{ title, prefixes string }{
 	{"MLflow and Feast", "mlflow- feature"},
 }
 
-// groupFlags gives a topic to each flag of the commands that have many.
+// groupFlags assigns a topic to each flag of the commands that have many.
 func groupFlags(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		groupFlags(sub)

@@ -231,8 +231,8 @@ func Unavailable(name string, versions []*Version) (*oip.Error, Outlook) {
 	case wakes:
 		return oip.Errorf(503, "model %q: a replica has been requested but has not started yet", name), ReplicaExpected
 	}
-	return oip.Errorf(503, "model %q is registered, but no job serves it; run `rxvision model deploy %[1]s`",
-		name), NoReplicaExpected
+	return oip.Errorf(503, "model %q is registered, but no job serves it; run `rxvision model deploy %s`",
+		name, name), NoReplicaExpected
 }
 
 // Replicas iterates over all ready replicas.

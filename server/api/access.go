@@ -198,7 +198,9 @@ func (s *Server) authorize(r *request) (err error) {
 		return nil
 	case scopeRegion:
 		return r.allow("", "")
-	case scopeRequest, scopeAlloc, scopeEval, scopeDeployment, scopeNamespace:
+	case scopeRequest:
+		return r.allow(namespace, r.params["model"]) // few routes name a model
+	case scopeAlloc, scopeEval, scopeDeployment, scopeNamespace:
 		return r.allow(namespace, "")
 	case scopeVariable:
 		return r.allow(namespace, r.params["path"])

@@ -289,7 +289,7 @@ var routes = []route{
 	put("/v1/models/:model/namespaces", (*Server).shareModel, need(scopeOwner).orAll(acl.ModelPush, acl.SubmitJob)),
 	put("/v1/models/:model/alias/:alias", (*Server).setAlias, need(scopeModel, acl.ModelAlias)),
 	del("/v1/models/:model/alias/:alias", (*Server).deleteAlias, need(scopeModel, acl.ModelAlias)),
-	get("/v1/models/:model/deploy", (*Server).planDeploy, need(scopeModel, acl.ModelRead)),
+	get("/v1/models/:model/deploy", (*Server).planDeploy, need(scopeRequest).orAll(acl.ModelRead, acl.ReadJob)),
 	get("/v1/models/:model/history", (*Server).modelHistory, need(scopeModel, acl.ModelRead)),
 	put("/v1/models/:model/retention", (*Server).setModelRetention, need(scopeOwner).orAll(acl.ModelPush, acl.SubmitJob)),
 	del("/v1/models/:model", (*Server).deleteModel, need(scopeOwner).orAll(acl.ModelPush, acl.SubmitJob)),

@@ -134,7 +134,7 @@ var rules = []rule{
 	{"gateway/routing", []string{"canary"}, "it chooses replicas but never talks to them"},
 	{"gateway/fill", []string{"feast", "routing"}, "it turns keys into tensors but never sends them"},
 	{"gateway", []string{
-		"auth", "cache", "canary", "feast", "fill", "record", "routing",
+		"auth", "cache", "canary", "feast", "fill", "mirror", "record", "routing",
 	}, "inference must not depend on the leader or on worker internals"},
 	{"gateway/daemon", []string{
 		"auth", "cache", "feast", "gateway", "routing",

@@ -23,7 +23,7 @@ import (
 	"github.com/rxvision/rxvision/internal/pki"
 )
 
-// A Login is what `rxvision login` saves.
+// A Login holds the result of `rxvision login`.
 type Login struct {
 	Address string // URL of a server
 	Gateway string `json:",omitempty"` // URL

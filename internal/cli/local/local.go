@@ -4,6 +4,7 @@ package local
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
 )
 
@@ -54,6 +55,16 @@ func ORTLibrary(chosen string) string {
 func CUDADir() string {
 	self, _ := os.Executable() // fails only without /proc
 	return filepath.Join(filepath.Dir(self), "../lib/cuda")
+}
+
+// FindProgram returns the real path of a program on the PATH, or "".
+func FindProgram(name string) string {
+	path, err := exec.LookPath(name)
+	if err != nil {
+		return ""
+	}
+	path, _ = filepath.EvalSymlinks(path) // "" if it has just vanished
+	return path
 }
 
 // FileExists reports whether path is a regular file.
