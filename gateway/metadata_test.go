@@ -236,7 +236,7 @@ func TestModelQueries(t *testing.T) {
 		t.Errorf("RepositoryIndex = %v, %v", i, err)
 	}
 	_, err = client.RepositoryModelUnload(ctx, &oippb.RepositoryModelUnloadRequest{ModelName: "m"})
-	if err == nil || !strings.Contains(err.Error(), "rxvision job stop") {
+	if err == nil || !strings.Contains(err.Error(), "rxvision model undeploy") {
 		t.Errorf("RepositoryModelUnload: got %v, want errControl", err)
 	}
 }
