@@ -26,7 +26,7 @@ func (c *Client) RegisterPlan(ctx context.Context, plan *apitype.DeployPlan) (*R
 	}
 	in := nomad.JobRegisterRequest{
 		Job: job, Submission: &nomad.JobSubmission{Source: plan.HCL, Format: "hcl2"},
-		EnforceIndex: true, JobModifyIndex: plan.JobModifyIndex, PreserveCounts: plan.PreserveCounts,
+		EnforceIndex: true, JobModifyIndex: plan.JobModifyIndex,
 	}
 	out := new(Registered)
 	return out, c.call(ctx, http.MethodPut, []string{"jobs"}, in, out)

@@ -5,6 +5,7 @@ type DeployPlan struct {
 	Namespace, Alias string
 	Version          uint64 // that the alias is to point at
 	Current          uint64 // that it points at now; 0 if none
+	Latest           uint64
 
 	// HCL is the job file. Register it with JobModifyIndex enforced, unless the job is running and Changed is false.
 	// Move the alias afterward if the job is running, so that the new version finds the new resources, and else before.
@@ -12,7 +13,6 @@ type DeployPlan struct {
 	JobModifyIndex uint64 // 0 if there is no job
 	Running        bool   // the job exists and has not been stopped
 	Changed        bool
-	PreserveCounts bool   // the number of replicas has not been set anew
 	Summary        string // of the settings, for people
 }
 
@@ -21,6 +21,7 @@ type Region struct {
 	Name        string
 	CA          string   // PEM; "" without TLS
 	Servers     []string // RPC addresses
+	APIs        []string // URLs of their HTTP APIs
 	Raft        []string // Raft addresses
 	Gateway     string   // URL of the inference API; "" if unknown
 	SharedStore bool     // further servers can use this server's model store

@@ -41,7 +41,8 @@ func runDemo(ctx context.Context, cfg devConfig, api *client.Client, started tim
 		dir: cfg.demoDir(), api: api, out: out,
 		gateway: &oip.Client{BaseURL: "http://" + cfg.gatewayAddr, HTTP: http.DefaultClient},
 	}
-	if err := errors.Join(os.RemoveAll(d.dir), os.CopyFS(d.dir, examples.Files), os.CopyFS(d.dir, jobs.Files)); err != nil {
+	err := errors.Join(os.RemoveAll(d.dir), os.CopyFS(d.dir, examples.Files), os.CopyFS(d.dir, jobs.Files))
+	if err != nil {
 		return err
 	}
 
@@ -56,25 +57,26 @@ func runDemo(ctx context.Context, cfg devConfig, api *client.Client, started tim
 	if err := d.serveFashion(ctx); err != nil {
 		return err
 	}
-	if err := d.classify(ctx, "fashion", "fashion/images/*.png", "a tiny model for 28 × 28 pictures of clothes"); err != nil {
+	if err := d.classify(ctx, "fashion", "fashion/images/*.png", "a model for tiny pictures of clothes"); err != nil {
 		return err
 	}
 	fmt.Fprintf(out, "\nfirst results %.1f s after startup\n", time.Since(started).Seconds())
 
 	close(downloading)
-	err := <-photoErr
+	err = <-photoErr
 	if err == nil {
 		err = d.classify(ctx, photoModel, "imagenet/photos/*.jpg", "a pretrained model for everyday photos")
 	}
 	if err != nil && ctx.Err() == nil {
 		fmt.Fprintf(out, "\nThe demo goes on without %s, its model for everyday photos: %v\n", photoModel, err)
 	}
-	return d.train(ctx)
+	return d.train(ctx, cfg.command())
 }
 
 func (d *demo) serveFashion(ctx context.Context) error {
 	opts := client.PushOptions{Description: "Fashion-MNIST classifier: ten kinds of clothes, and no other photos"}
-	_, err := pushSingleFile(ctx, d.api, "fashion", filepath.Join(d.dir, "fashion/fashion.onnx"), opts, func(int64, int64) {})
+	file := filepath.Join(d.dir, "fashion/fashion.onnx")
+	_, err := pushSingleFile(ctx, d.api, "fashion", file, opts, func(int64, int64) {})
 	if err != nil {
 		return fmt.Errorf("push the model: %w", err)
 	}
@@ -123,7 +125,9 @@ func (d *demo) pushPhotoModel(ctx context.Context, progress func(done, total int
 	if os.Getenv("HF_HUB_DOWNLOAD_TIMEOUT") == "" {
 		c.Timeout = hubPatience
 	}
-	from := hub.Address{Repository: examples.WeightsRepository, Revision: examples.WeightsCommit, Path: examples.WeightsFile}
+	from := hub.Address{
+		Repository: examples.WeightsRepository, Revision: examples.WeightsCommit, Path: examples.WeightsFile,
+	}
 	weights, err := c.DownloadPinned(ctx, from, examples.WeightsSHA256, examples.WeightsBytes)
 	if err != nil {
 		return err
@@ -160,7 +164,7 @@ func (d *demo) classify(ctx context.Context, model, pattern, about string) error
 }
 
 // train starts the small training job once, if the host has Python.
-func (d *demo) train(ctx context.Context) error {
+func (d *demo) train(ctx context.Context, command string) error {
 	if local.FindProgram("python3") == "" {
 		fmt.Fprintln(d.out, "\nWith python3 on this host, the demo would also run a training.")
 		return ctx.Err()
@@ -168,9 +172,10 @@ func (d *demo) train(ctx context.Context) error {
 	if _, err := findJob(ctx, d.api, "resume", 0); err == nil {
 		return nil
 	}
-	if _, err := submit(ctx, d.api, filepath.Join(d.dir, "examples/resume.nomad.hcl"), jobspec.ParseOptions{}); err != nil {
+	file := filepath.Join(d.dir, "examples/resume.nomad.hcl")
+	if _, err := submit(ctx, d.api, file, jobspec.ParseOptions{}); err != nil {
 		return fmt.Errorf("submit the training: %w", err)
 	}
-	fmt.Fprintf(d.out, "\nA small training saves checkpoints for the next ten minutes: %s job logs resume\n", shortSelf())
+	fmt.Fprintf(d.out, "\nA small training saves checkpoints for the next ten minutes: %s job logs resume\n", command)
 	return nil
 }

@@ -388,15 +388,23 @@ Try:
 		fmt.Fprintf(out, "  curl --data-binary @%s http://%s/v1/models/fashion/classify\n",
 			shortPath(filepath.Join(c.demoDir(), "fashion/images/0000-9.png")), c.gatewayAddr)
 	}
-	address := ""
-	if new(clientFlags).addr() != "http://"+c.http {
-		address = "NOMAD_ADDR=http://" + c.http + " "
-	}
-	fmt.Fprintf(out, `  %s%s model deploy NAME MODEL.onnx
+	fmt.Fprintf(out, `  %s model deploy NAME MODEL.onnx
   NOMAD_ADDR=http://%s nomad job status
 
 Press Ctrl-C to stop everything.
-`, address, shortSelf(), c.http)
+`, c.command(), c.http)
+	if usual := new(clientFlags).addr(); usual != "http://"+c.http {
+		fmt.Fprintf(out, "Commands go to %s, not here, unless you run: export NOMAD_ADDR=http://%s RXVISION_GATEWAY=%s\n",
+			usual, c.http, c.gatewayAddr)
+	}
+}
+
+// command returns the start of a command line that calls this platform.
+func (c devConfig) command() string {
+	if new(clientFlags).addr() != "http://"+c.http {
+		return "NOMAD_ADDR=http://" + c.http + " " + shortSelf()
+	}
+	return shortSelf()
 }
 
 // shortSelf returns a short way to call this program.

@@ -25,7 +25,7 @@ func checkPortFree(flag, addr string) error {
 	return l.Close()
 }
 
-// freePortNear returns a free address above addr that is not in tried yet, and adds it. It returns addr if there is none.
+// freePortNear returns a free address above addr that is not in tried yet, and adds it. It falls back to addr.
 func freePortNear(addr string, tried map[string]bool) string {
 	const step = 10 // the default ports are next to each other
 	host, text, _ := net.SplitHostPort(addr)

@@ -17,8 +17,8 @@ const manyFlags = 15
 var commonFlags = map[string]string{
 	"dev":          "demo simulate-gpus data-dir http-addr gateway-addr mlflow python feature-store log-level stop",
 	"server":       "config data-dir name region http-addr rpc-addr raft-addr bootstrap-expect retry-join blobs log-level",
-	"agent":        "config data-dir server name datacenter node-pool task-addr gpus raw-exec log-level",
-	"gateway":      "config data-dir server name http-addr timeout log-level",
+	"agent":        "config data-dir server discover name datacenter node-pool task-addr gpus raw-exec log-level",
+	"gateway":      "config data-dir server discover name http-addr timeout log-level",
 	"serve":        "model repository listen provider labels",
 	"worker":       "file repository model listen provider",
 	"model push":   "description namespace files labels",
@@ -28,11 +28,11 @@ var commonFlags = map[string]string{
 // topics assigns the other flags by the beginnings of their names. The first match wins.
 var topics = []struct{ title, prefixes string }{
 	{"Connection", "address ca-cert json"},
-	{"Images", "image-size mean std scale channel-order layout resize crop-pct fill filter decode task= output activation"},
+	{"Images", "image-size mean std scale channel-order layout resize crop-pct fill filter decode task= output act"},
 	{"Addresses", "http-addr http-advertise rpc- raft- grpc- gateway- agent-http trusted-proxy allow-origin"},
 	{"TLS and access", "tls- http-tls node-ca- intro- acl jwt- token- oidc- keyring- region"},
-	{"Models and GPUs", "blobs max-model keep-deleted ort- nvml- gpu provider health-check spare- threads processors model-"},
-	{"Tasks", "allow-user allow-unisolated task-users host-path cgroup disable-remote stop-tasks reserve- pin- spot"},
+	{"Models and GPUs", "blobs max-model keep-deleted ort- nvml- gpu provider health- spare- threads processors model-"},
+	{"Tasks", "allow-user allow-unisolated task-users host-path cgroup disable-remote stop-tasks reserve- overhead- spot"},
 	{"Containers", "container- docker- podman- cdi- image-cache registry-"},
 	{"Networks", "bridge- cni- host-network allow-bridge allow-metadata allow-check allow-artifact dynamic-port"},
 	{"Storage", "host-volume allow-volume artifact- min-free cache record-"},

@@ -15,6 +15,8 @@ func addEnrollmentFlags(f *pflag.FlagSet, e *bootstrap.Enrollment) {
 	f.StringVar(&e.TokenFile, "intro-token-file", "",
 		`file containing a token from "rxvision node intro", needed to enroll on the first start (default: the token in $`+
 			bootstrap.IntroTokenEnv+")")
+	f.StringVar(&e.API, "discover", "",
+		"URL of a server's HTTP API, from which to learn the servers that join later (default: only those in --server)")
 	f.StringVar(&e.Region, "region", "global", "name of the region to join")
 	_ = f.MarkHidden("ca") // cannot fail: the flag exists
 }

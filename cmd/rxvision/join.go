@@ -113,8 +113,9 @@ run, and applies --blobs and --names.`,
 	f.StringVar(&o.Address, "advertise", "", advertiseHelp)
 	f.StringVar(&o.Region, "region", "", "name of the region (default: global)")
 	f.StringSliceVar(&o.Names, "names", nil, "further DNS names or IP addresses for the certificates; repeatable")
-	f.StringVar(&o.Blobs, "blobs", "", "store of models that several servers can share: an s3://, gs:// or azblob:// URL, "+
-		"or file:///DIR?shared=true (default: a directory of this server)")
+	f.StringVar(&o.Blobs, "blobs", "",
+		"store of models that several servers can share: an s3://, gs:// or azblob:// URL, "+
+			"or file:///DIR?shared=true (default: a directory of this server)")
 	f.BoolVar(&o.BlobsCopied, "blobs-copied", false, "confirm that the files of the previous store are in --blobs")
 	return s.command(cmd, func(ctx context.Context, cfg firstboot.Config, _ []string) error {
 		l, err := firstboot.Init(ctx, cfg, o)
@@ -178,7 +179,7 @@ func printNewRegion(ctx context.Context, out io.Writer, cfg firstboot.Config, l 
 	fmt.Fprintf(out, `
 The region is up.
   console and API   %s/ui/
-  inference API     %s
+  inference API     %s, and gRPC on port 8081
 
 Back up %[3]s now, and keep the copy secret. Without it, no backup of the region
 can be restored. Then move operator.json off this host: it holds the first token and the recovery key.
@@ -308,8 +309,9 @@ Run it as root, after installing the package. Running it again is safe, and need
 			return err
 		}
 		if cfg.Has(firstboot.RoleServer) {
-			fmt.Fprintln(cmd.ErrOrStderr(), "this host has a server already, which stays in its region")
-			_, err = firstboot.Init(ctx, cfg, o)
+			if err = cfg.CheckRegionAt(ctx, address); err == nil {
+				_, err = firstboot.Init(ctx, cfg, o)
+			}
 		} else {
 			var token firstboot.Token
 			if token, err = s.token(cmd); err == nil {
@@ -340,7 +342,7 @@ func printJoinedServer(ctx context.Context, out io.Writer, cfg firstboot.Config)
 		return err
 	}
 	fmt.Fprintf(out, "\nThe region has %d servers. This host serves the API at %s, and inference at %s.\n"+
-		"Agents and gateways learn of it within two hours, or at once with `rxvision first-boot --renew`.\n",
+		"Agents and gateways learn of it within half a minute.\n",
 		len(region.Servers), l.Address, l.Gateway)
 	if len(region.Servers)%2 == 0 {
 		fmt.Fprintln(out, "Add one more: an even number of servers tolerates no more failures than one fewer.")
@@ -378,6 +380,11 @@ Run it as root, after installing the package. Running it again is safe.`,
 		address, err := login.URL(args[0])
 		if err != nil {
 			return err
+		}
+		// Another agent on that port would pass for this one.
+		if checkPortFree("", local.DefaultAgentAddr) != nil && !cfg.Runs(ctx, firstboot.RoleAgent) {
+			return fmt.Errorf("the agent needs %s, which is in use: stop `rxvision dev`, or what else listens there",
+				local.DefaultAgentAddr)
 		}
 		token, err := s.token(cmd)
 		if err != nil {

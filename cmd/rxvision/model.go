@@ -158,7 +158,8 @@ func (p *pushFlags) push(
 	if source.file == "" {
 		return pushDir(cmd, api, name, source.dir, opts, parameters, report)
 	}
-	v, err := pushFile(cmd.Context(), api, name, source.file, opts, parameters, newBar(cmd.ErrOrStderr(), "push "+name).Set)
+	progress := newBar(cmd.ErrOrStderr(), "push "+name).Set
+	v, err := pushFile(cmd.Context(), api, name, source.file, opts, parameters, progress)
 	if err == nil {
 		report(v)
 	}

@@ -36,10 +36,10 @@ func newModelDeploy() *cobra.Command {
 		Use:   "deploy NAME [FILE|DIR|hf://ORG/MODEL]",
 		Short: "Serve a model: push it if needed, run its job and wait",
 		Long: `Pushes the model if a path is given, points an alias at the version, and runs an ordinary job that
-follows the alias. It waits until the model answers, and prints a request.
+follows the alias. It waits until the replicas have loaded the model, and prints a request.
 
-A second call is a rollout, and keeps the settings that it does not name. Without a path, it takes the
-newest version, or the one in NAME:VERSION. A call that only changes settings keeps the version.
+A second call is a rollout, and keeps the settings that it does not name. Without a path or
+NAME:VERSION, it takes the newest version. If it changes settings or follows an undeploy, it keeps the alias's.
 A job of the same name that somebody wrote or edited by hand is never changed.
 
 ` + modelSourceHelp,
@@ -86,6 +86,12 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 			if err := deploy(cmd.Context(), api, name, plan, force, out); err != nil {
 				return err
 			}
+			if plan.Latest > plan.Version {
+				fmt.Fprintf(out, "to serve the newest version instead: rxvision model deploy %s:%d\n", name, plan.Latest)
+			}
+			if plan.Current != 0 && plan.Current != plan.Version {
+				fmt.Fprintf(out, "to go back: rxvision model rollback %s %s\n", name, plan.Alias)
+			}
 			request, err := sampleRequest(cmd.Context(), api, name, plan.Version)
 			if err != nil {
 				return err
@@ -95,11 +101,12 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 	}
 	f := cmd.Flags()
 	f.String("gpu", "", "GPUs for each replica, or a share of one such as 0.5 (default: unchanged, at first 0)")
-	f.String("replicas", "", "number of replicas, or a range such as 0:10 to follow the load (default: unchanged, at first 1)")
+	f.String("replicas", "",
+		"number of replicas, or a range such as 0:10 to follow the load (default: unchanged, at first 1)")
 	f.String("memory", "", `MiB for each replica, or "auto" for what the model's check suggests (default: unchanged, `+
 		"at first auto)")
 	f.String("alias", "", "alias that the job follows (default: unchanged, at first "+jobgen.DefaultAlias+")")
-	f.BoolVar(&printOnly, "print", false, `write the job file for "nomad job run", and run nothing`)
+	f.BoolVar(&printOnly, "print", false, `write the job file for "nomad job run", and run nothing; a path is still pushed`)
 	f.StringVar(&push.opts.Namespace, "namespace", "", deployNamespaceHelp)
 	f.StringVar(&push.opts.Description, "description", "", "description of the model")
 	push.images.add(f)
@@ -159,7 +166,7 @@ func deploy(
 	ctx context.Context, api *client.Client, name string, plan *apitype.DeployPlan, force bool, out io.Writer,
 ) error {
 	api = api.InNamespace(plan.Namespace)
-	fmt.Fprintf(out, "job %s: %s\n", name, plan.Summary)
+	fmt.Fprintf(out, "job %s at %s: %s\n", name, api.Addr(), plan.Summary)
 	register := func() error {
 		if plan.Running && !plan.Changed && plan.Current != plan.Version {
 			return nil

@@ -93,6 +93,7 @@ func splitServers(servers []string) (fixed []string, services []consul.Target) {
 type Servers struct {
 	Fixed  []string
 	finder *consul.Finder // nil if there is no Consul service
+	watch  *memberWatch   // nil without Search.API
 }
 
 // Search describes which servers a process looks for.
@@ -102,10 +103,15 @@ type Search struct {
 	Region  string
 	DataDir string // keeps the last result, for a start without Consul
 	TLS     bool   // without it, only loopback addresses are accepted
+
+	API, CA string // URL of a server that lists the others, or ""; and the PEM file of its CA
 }
 
 // Find returns the servers. The caller must call Follow to keep them up to date.
 func (c Consul) Find(ctx context.Context, s Search, log *slog.Logger) (list Servers, err error) {
+	if s.API != "" {
+		list.watch = newMemberWatch(s.API, s.CA, filepath.Join(s.DataDir, membersFile), log)
+	}
 	q := consul.Query{Tag: s.Tag, Region: s.Region, File: filepath.Join(s.DataDir, serversFile)}
 	if list.Fixed, q.Services = splitServers(s.Servers); len(q.Services) == 0 {
 		return list, nil
@@ -130,18 +136,27 @@ func (l Servers) Discover() func() []string {
 	return l.finder.Addresses
 }
 
-// Addresses returns the fixed addresses and those that were last found in Consul. The caller may modify the result.
+// Addresses returns the fixed addresses and those that were last found. The caller may modify the result.
 func (l Servers) Addresses() []string {
 	all := slices.Clone(l.Fixed)
 	if l.finder != nil {
 		all = append(all, l.finder.Addresses()...)
 	}
+	if l.watch != nil {
+		all = append(all, l.watch.last.Load().Servers...)
+	}
 	slices.Sort(all)
 	return slices.Compact(all)
 }
 
-// Follow keeps the addresses up to date until ctx is canceled, and calls changed after each update.
+// Follow keeps the addresses up to date until ctx is canceled, and calls changed after each update from Consul.
 func (l Servers) Follow(ctx context.Context, g *errgroup.Group, changed func()) {
+	if l.watch != nil {
+		g.Go(func() error {
+			l.watch.run(ctx)
+			return nil
+		})
+	}
 	if l.finder != nil {
 		g.Go(func() error {
 			l.finder.Run(ctx, changed)

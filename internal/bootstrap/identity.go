@@ -24,6 +24,7 @@ type Enrollment struct {
 	CA        string // PEM file of the region's CA; "" disables TLS
 	Region    string
 	TokenFile string // holds the introduction token; "" means the token in IntroTokenEnv
+	API       string // URL of a server from which to learn the others; "" for none
 }
 
 // TLS reports whether connections use TLS.
@@ -31,6 +32,9 @@ func (e Enrollment) TLS() bool { return e.CA != "" }
 
 // Check rejects plaintext connections to servers on other machines.
 func (e Enrollment) Check(servers []string) error {
+	if e.API != "" && (!e.TLS() || !strings.HasPrefix(e.API, "https://")) {
+		return fmt.Errorf("--discover %q: want an https URL, and --tls-ca", e.API)
+	}
 	var errs []error
 	fixed, _ := splitServers(servers) // addresses from Consul are checked when they are found
 	for _, s := range fixed {
@@ -46,7 +50,7 @@ func (e Enrollment) Check(servers []string) error {
 
 // Search returns the search for the RPC ports of the given servers.
 func (e Enrollment) Search(servers []string, dataDir string) Search {
-	return Search{Servers: servers, Tag: TagRPC, Region: e.Region, DataDir: dataDir, TLS: e.TLS()}
+	return Search{Servers: servers, Tag: TagRPC, Region: e.Region, DataDir: dataDir, TLS: e.TLS(), API: e.API, CA: e.CA}
 }
 
 // token reads the current introduction token.

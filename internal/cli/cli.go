@@ -76,8 +76,8 @@ func Run(ctx context.Context, newRoot func() *cobra.Command, args []string, out,
 	root.SilenceErrors = true
 	explainArgs(root)
 	wrapped := fmt.Sprintf(".FlagUsagesWrapped %d", columns(os.Stdout))
-	root.SetUsageTemplate(strings.NewReplacer(
-		"Flags:\n{{.LocalFlags.FlagUsages", "{{flagsByTopic .LocalFlags", ".FlagUsages", wrapped).Replace(root.UsageTemplate()))
+	usage := strings.ReplaceAll(root.UsageTemplate(), "Flags:\n{{.LocalFlags.FlagUsages", "{{flagsByTopic .LocalFlags")
+	root.SetUsageTemplate(strings.ReplaceAll(usage, ".FlagUsages", wrapped))
 	args = doubleDashes(root, args)
 	root.SetArgs(args)
 	root.SetOut(out)

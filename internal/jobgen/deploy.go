@@ -3,7 +3,6 @@ package jobgen
 
 import (
 	"cmp"
-	"crypto/sha256"
 	_ "embed"
 	"errors"
 	"fmt"
@@ -157,8 +156,12 @@ func (d *Deployment) MakeRoom(v *cluster.ModelVersion) {
 //go:embed deploy.nomad.hcl.tmpl
 var deployText string
 
-// HCL returns the job file. If managed is set, the job records its settings, and the file has a checksum for Unchanged.
-func (d *Deployment) HCL(managed bool) string {
+// HCL returns the job file, with the allowed number of replicas that is nearest to count, and at least one.
+// If managed is set, the job records its settings.
+//
+// Servers recognize a job that nobody has edited by writing it again. A change to the template therefore makes them
+// leave all earlier jobs alone.
+func (d *Deployment) HCL(count int, managed bool) string {
 	meta := ""
 	if managed {
 		meta = fmt.Sprintf("%s = %q", MetaDeploy, d.Settings().Encode())
@@ -169,20 +172,6 @@ func (d *Deployment) HCL(managed bool) string {
 		*Deployment
 		Meta        string
 		Count, GPUs int
-	}{d, meta, max(1, d.Min), d.MilliGPUs / 1000})
-	if !managed {
-		return text.String()
-	}
-	return header(text.String()) + "\n" + text.String()
-}
-
-func header(body string) string {
-	return fmt.Sprintf(`# Written by "rxvision model deploy", which leaves an edited job alone. Checksum: %.6x`,
-		sha256.Sum256([]byte(body)))
-}
-
-// Unchanged reports whether a job file is as HCL has written it for a managed job.
-func Unchanged(source string) bool {
-	first, body, _ := strings.Cut(source, "\n")
-	return first == header(body)
+	}{d, meta, min(max(1, d.Min, count), d.Max), d.MilliGPUs / 1000})
+	return text.String()
 }

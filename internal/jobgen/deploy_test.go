@@ -40,7 +40,7 @@ func TestSettings(t *testing.T) {
 			}
 			version := &cluster.ModelVersion{Properties: map[string]string{modelconfig.MemoryProperty: "200"}}
 			d.MakeRoom(version)
-			if got := d.HCL(true); !strings.Contains(got, want) {
+			if got := d.HCL(0, true); !strings.Contains(got, want) {
 				t.Errorf("missing %q in:\n%s", want, got)
 			}
 
@@ -54,15 +54,11 @@ func TestSettings(t *testing.T) {
 	}
 }
 
-func TestUnchanged(t *testing.T) {
-	d := NewDeployment("default", "m")
-	if !Unchanged(d.HCL(true)) {
-		t.Error("a managed job counts as edited")
-	}
-	if Unchanged(strings.Replace(d.HCL(true), "cpu    = 200", "cpu    = 900", 1)) {
-		t.Error("an edited job counts as unchanged")
-	}
-	if printed := d.HCL(false); Unchanged(printed) || strings.Contains(printed, MetaDeploy) {
-		t.Errorf("a printed job counts as managed:\n%s", printed)
+func TestNewRangeKeepsReplicas(t *testing.T) {
+	d := Deployment{Min: 0, Max: 10}
+	for running, want := range map[int]string{0: "count = 1\n", 7: "count = 7\n", 12: "count = 10\n"} {
+		if got := d.HCL(running, false); !strings.Contains(got, want) {
+			t.Errorf("with %d replicas, %q is missing in:\n%s", running, want, got)
+		}
 	}
 }

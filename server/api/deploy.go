@@ -8,10 +8,10 @@ import (
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/jobgen"
 	"github.com/rxvision/rxvision/server/api/internal/query"
+	"github.com/rxvision/rxvision/server/jobspec"
 )
 
 // planDeploy returns the job that would serve a model. It keeps the settings of an earlier deployment.
@@ -31,18 +31,24 @@ func (s *Server) planDeploy(r *request) (any, error) {
 
 	d := jobgen.NewDeployment(r.namespace, name)
 	plan := &apitype.DeployPlan{Namespace: r.namespace}
+	count := 0
 	switch job := snap.Job(nil, cluster.JobKey{Namespace: r.namespace, ID: name}); {
-	case job != nil && readDeployment(snap, job, &d):
+	case job != nil && s.readSettings(job, &d):
+		count = int(job.TaskGroups[0].Count)
 		plan.JobModifyIndex = job.JobModifyIndex
 		plan.Running = !job.Stop
 	case job != nil && !printOnly:
 		return nil, cluster.Errorf(cluster.CodeConflict, "job %[1]q in namespace %[2]q was written or edited by hand, so "+
-			"it is left alone: change it with `rxvision job run`, or remove it with `rxvision job stop --purge %[1]s`",
-			name, r.namespace)
+			"it is left alone: use `rxvision job run` and `rxvision job stop`; `rxvision job stop --purge %[1]s` "+
+			"frees the name", name, r.namespace)
 	}
 	before := d
 	if err := d.Set(r.query); err != nil {
 		return nil, badRequest("%v", err)
+	}
+	if plan.Running && !printOnly && d.Alias != before.Alias {
+		return nil, cluster.Errorf(cluster.CodeConflict, "job %[1]q serves %[1]s@%[2]s, which another alias would end: "+
+			"run `rxvision model undeploy %[1]s` first, or write a second job with --print", name, before.Alias)
 	}
 	if d.MilliGPUs != before.MilliGPUs || d.FixedMemory != before.FixedMemory {
 		d.ResetMemory()
@@ -57,7 +63,7 @@ func (s *Server) planDeploy(r *request) (any, error) {
 	plan.Version = m.LatestVersion
 	namesSettings := r.query.Get("gpu")+r.query.Get("replicas")+r.query.Get("memory") != ""
 	switch text := r.query.Get("version"); {
-	case text == "current" || (text == "" && plan.Running && namesSettings):
+	case text == "current" || (text == "" && (!plan.Running || namesSettings)):
 		plan.Version = cmp.Or(plan.Current, plan.Version)
 	case text != "":
 		if plan.Version, err = strconv.ParseUint(text, 10, 64); err != nil {
@@ -74,45 +80,59 @@ func (s *Server) planDeploy(r *request) (any, error) {
 		d.MakeRoom(current) // it runs with the new settings until the alias moves
 	}
 	plan.Alias = d.Alias
-	plan.HCL = d.HCL(!printOnly)
-	plan.Changed = d != before
-	plan.PreserveCounts = plan.Running && d.Min == before.Min && d.Max == before.Max
+	plan.HCL = d.HCL(count, !printOnly)
+	plan.Changed = d != before || count == 0 // a rollout needs a replica to prove the version
+	plan.Latest = m.LatestVersion
 	plan.Summary = d.String()
 	return plan, nil
 }
 
 func checkDeployable(m *cluster.Model, v *cluster.ModelVersion, plan *apitype.DeployPlan) error {
 	switch {
+	case !m.Allows(plan.Namespace):
+		return cluster.Errorf(cluster.CodeConflict,
+			"model %q belongs to namespace %q: deploy it there, or allow %q with `rxvision model share`",
+			m.Name, m.Namespace, plan.Namespace)
 	case v == nil:
 		return notFound("model %q has no version %d", m.Name, plan.Version)
 	case v.Platform == cluster.PlatformFiles:
 		return badRequest("version %d of model %q holds weights for another server, and no ONNX file: run a job with "+
 			"rx_model for it, such as jobs/examples/llama.nomad.hcl", v.Version, m.Name)
-	case !m.Allows(plan.Namespace):
-		return badRequest("model %q belongs to namespace %q: deploy it there, or allow %q with `rxvision model share`",
-			m.Name, m.Namespace, plan.Namespace)
 	}
 	return nil
 }
 
-// readDeployment sets d from a job, and reports whether planDeploy wrote that job and nobody has edited it since.
-func readDeployment(snap *state.Snapshot, job *cluster.Job, d *jobgen.Deployment) bool {
-	const maxVersions = 100 // more than are kept
+// readSettings sets d from a job, and reports whether planDeploy wrote that job and nobody has edited it since.
+func (s *Server) readSettings(job *cluster.Job, d *jobgen.Deployment) bool {
 	settings, err := url.ParseQuery(job.Meta[jobgen.MetaDeploy])
 	if err != nil || len(settings) == 0 || len(job.TaskGroups) != 1 || len(job.TaskGroups[0].Tasks) != 1 {
 		return false
 	}
-	// Scaling and moving an alias make versions without a source.
-	for back := range min(job.Version+1, maxVersions) {
-		if source := snap.Submission(nil, job.Key(), job.Version-back); source != nil {
-			if !jobgen.Unchanged(source.Source) {
-				return false
-			}
-			break
-		}
+	group := job.TaskGroups[0]
+	read := *d
+	read.MemoryMiB = int(group.Tasks[0].Resources.MemoryMB)
+	if read.Set(settings) != nil {
+		return false
 	}
-	d.MemoryMiB = int(job.TaskGroups[0].Tasks[0].Resources.MemoryMB)
-	return d.Set(settings) == nil
+
+	parsed, _, err := jobspec.Parse("deploy.hcl", []byte(read.HCL(0, true)), jobspec.ParseOptions{})
+	if err != nil {
+		return false
+	}
+	s.applyNamespaceDefaults(parsed)
+	written, _, err := jobspec.FromAPI(parsed, s.jobOptions())
+	if err != nil {
+		return false
+	}
+	// Stopping, scaling and moving the alias are no edits.
+	written.Stop = job.Stop
+	written.TaskGroups[0].Count = group.Count
+	written.TaskGroups[0].Tasks[0].Model = group.Tasks[0].Model
+	if !cluster.SpecEqual(written, job) {
+		return false
+	}
+	*d = read
+	return true
 }
 
 // describeRegion needs no token, because a host learns the CA from it before it can send one safely.
@@ -133,6 +153,7 @@ func (s *Server) describeRegion(*request) (any, error) {
 	for _, p := range peers {
 		if p.Member && p.RPCAddr != "" {
 			out.Servers = append(out.Servers, p.RPCAddr)
+			out.APIs = append(out.APIs, "https://"+p.HTTPAddr)
 			out.Raft = append(out.Raft, p.Address)
 		}
 	}

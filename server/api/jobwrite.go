@@ -40,9 +40,7 @@ func jobWriteResponse(res state.Result, warnings string) *response {
 // reported together in one list.
 func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*cluster.Job, []string, error) {
 	s.applyNamespaceDefaults(in)
-	j, warnings, err := jobspec.FromAPI(in, jobspec.Options{
-		Drivers: s.cfg.Drivers, Region: s.cfg.Region, ConsulTaskIdentity: s.cfg.ConsulTaskIdentity, TLS: s.cfg.TLS,
-	})
+	j, warnings, err := jobspec.FromAPI(in, s.jobOptions())
 	var problems jobspec.Problems
 	if err != nil && !errors.As(err, &problems) {
 		return nil, nil, rejected(err)
@@ -81,6 +79,12 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 	}
 	snap := s.cfg.Store.State().Snapshot()
 	return j, slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j), r.resumeNotes(snap, j)), nil
+}
+
+func (s *Server) jobOptions() jobspec.Options {
+	return jobspec.Options{
+		Drivers: s.cfg.Drivers, Region: s.cfg.Region, ConsulTaskIdentity: s.cfg.ConsulTaskIdentity, TLS: s.cfg.TLS,
+	}
 }
 
 // applyNamespaceDefaults fills in a job's unset fields from its namespace. It sets the default node pool and caps the

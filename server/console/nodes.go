@@ -109,7 +109,10 @@ func (v *Views) indexNodes(snap *state.Snapshot, previous *nodeIndex) *nodeIndex
 		row := v.nodeRow(n, cmp.Or(x.holdings[n.ID], none))
 		x.rows = append(x.rows, &row)
 		if row.GPUs != "" {
-			x.gpus = append(x.gpus, NodeGPUs{row.ID, row.Name, row.GPUs})
+			simulated := slices.ContainsFunc(n.NodeResources.Devices, func(d *cluster.NodeDeviceResource) bool {
+				return d.Name == "Simulated GPU" // of `rxvision dev --simulate-gpus`
+			})
+			x.gpus = append(x.gpus, NodeGPUs{row.ID, row.Name, row.GPUs, simulated})
 		}
 		x.problems = append(x.problems, nodeProblems(n)...)
 		if len(n.Events) > 0 {
@@ -185,7 +188,10 @@ func (v *Views) Nodes(ctx context.Context, f Filter) (Page[NodeRow], error) {
 }
 
 // NodeGPUs is a node in the heat map.
-type NodeGPUs struct{ ID, Name, GPUs string }
+type NodeGPUs struct {
+	ID, Name, GPUs string
+	Simulated      bool `json:",omitempty"`
+}
 
 // GPUs returns all nodes that have GPUs, by name. The caller must have node:read.
 func (v *Views) GPUs(ctx context.Context) ([]NodeGPUs, error) {

@@ -1,6 +1,8 @@
 package e2e
 
 import (
+	"bytes"
+	"encoding/json"
 	"net"
 	"net/http"
 	"os"
@@ -44,7 +46,18 @@ func TestModelDeploy(t *testing.T) {
 	p.await("the gateway names the command", func() bool {
 		return strings.Contains(p.command(binary, "infer", "shop", photo).text, "rxvision model deploy shop")
 	})
-	deploy(0, "--gpu", "0").has(t, "0 GPUs", "serves version 2")
+	deploy(0, "--gpu", "0").has(t, "0 GPUs", "serves version 1", "model deploy shop:2")
+	deploy(1, "--alias", "staging").has(t, "serves shop@production")
+
+	// An edit is noticed, also if it comes without a job file.
+	var job map[string]any
+	p.get("/v1/job/shop", &job)
+	job["Priority"] = 60
+	edited, err := json.Marshal(map[string]any{"Job": job})
+	rxtest.Must(t, err)
+	_, _, err = send(http.MethodPut, p.http()+"/v1/jobs", nil, bytes.NewReader(edited))
+	rxtest.Must(t, err)
+	deploy(1, "--replicas", "2").has(t, "by hand")
 
 	// A printed job runs with Nomad's CLI, and then belongs to its user.
 	p.nomad(0, "job", "run", "-detach", write(t, "shop.hcl", deploy(0, "--print").text))

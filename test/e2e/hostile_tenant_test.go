@@ -79,7 +79,8 @@ func TestBenchHostileTenant(t *testing.T) {
 		{"many fields", chat, `{"model":"unknown",`, `"a":1,`, `"b":1}`, 5e6},
 		{
 			"decoded tensors", p.gateway() + "/v2/models/own/infer",
-			`{"parameters":{"priority":1},"inputs":[{"name":"a","datatype":"FP64","shape":[8000001],"data":[`, "0,", "0]}]}", 8e6,
+			`{"parameters":{"priority":1},"inputs":[{"name":"a","datatype":"FP64","shape":[8000001],"data":[`,
+			"0,", "0]}]}", 8e6,
 		},
 		{"texts for a photo model", p.gateway() + "/v1/embeddings", `{"model":"fashion","input":[`, `"a",`, `"a"]}`, 1e6},
 		{"MLflow", "http://" + proxy + "/api/2.0/mlflow/runs/log-batch", `{"metrics":[`, "{},", "{}]}", 10e6},

@@ -170,10 +170,26 @@ func TestRegionFromPrintedCommands(t *testing.T) {
 	laptop.run(1, joinServer, single).has(t, "has been used")
 	laptop.run(0, joinServer, server.run(0, "server token", "").find(t, joinToken)).has(t, "3 servers")
 
-	// The agent learns of the new servers, and their gateways serve.
+	// The agent learns of the new servers, and the region goes on without the first one.
+	rxtest.Await(t, "the agent to know the third server", func() bool {
+		return strings.Contains(tail(filepath.Join(node.root, "var/lib/rxvision/agent/region-servers.json"), 1000),
+			laptop.net.ip(2))
+	})
 	node.run(0, "first-boot --renew", "")
-	result{text: tail(filepath.Join(node.root, "etc/rxvision/agent/10-boot.hcl"), 1<<20)}.has(t, laptop.net.ip(2))
 	laptop.run(0, strings.Replace(logIn, server.net.ip(0), laptop.net.ip(2), 1), operator.find(t, `[0-9a-f-]{36}`))
-	laptop.run(0, "model deploy other examples/fashion/fashion.onnx", "")
+	rxtest.Await(t, "three voters", func() bool {
+		raft := exec.Command(rxtest.Nomad(t), "operator", "raft", "list-peers")
+		raft.Env = []string{
+			"NOMAD_ADDR=https://" + server.net.ip(0) + ":7646", "NOMAD_CACERT=" + server.root + "/etc/rxvision/ca.pem",
+			"NOMAD_TOKEN=" + operator.find(t, `[0-9a-f-]{36}`),
+		}
+		out, _ := raft.Output() // a failure lists no voters
+		return strings.Count(string(out), "true") == 3
+	})
+	server.stop("gateway")
+	server.stop("server")
+	rxtest.Await(t, "a deployment without the first server", func() bool {
+		return laptop.try("model deploy other examples/fashion/fashion.onnx", "").code == 0
+	})
 	laptop.run(0, "infer other "+photo, "").has(t, "Ankle boot")
 }

@@ -270,4 +270,5 @@ const (
 	rpcPort     = "7647"
 	raftPort    = "7648"
 	gatewayPort = "8080"
+	grpcPort    = "8081"
 )

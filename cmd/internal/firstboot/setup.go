@@ -174,8 +174,11 @@ func (h *host) saveServer(ctx context.Context, d *Document, o ServerOptions) err
 	}
 	return h.saveDocument(&Document{
 		Role: RoleGateway, Cluster: d.Cluster, Region: d.Region, Address: d.Address, Servers: []string{d.Address},
-		Secrets:  Secrets{CA: d.Secrets.CA, Gateway: d.Secrets.Gateway},
-		Settings: map[string]Value{"name": one("gateway-" + dashed(d.Address))},
+		Secrets: Secrets{CA: d.Secrets.CA, Gateway: d.Secrets.Gateway},
+		Settings: map[string]Value{
+			"name": one("gateway-" + dashed(d.Address)), "discover": one(h.apiURL()),
+			"grpc_addr": one(net.JoinHostPort(d.Address, grpcPort)),
+		},
 	})
 }
 
@@ -237,6 +240,23 @@ func (h *host) openServer() (err error) {
 	return nil
 }
 
+// CheckRegionAt fails unless the server at a URL is in this host's region.
+func (c Config) CheckRegionAt(ctx context.Context, address string) error {
+	certs, err := pki.ReadCerts(c.newHost().etc(secretDir, "ca.pem"))
+	if err == nil {
+		_, err = login.Discover(ctx, address, login.Pin(certs[0]))
+	}
+	if err != nil {
+		return fmt.Errorf("this host has a server already, which stays in its region: %w", err)
+	}
+	return nil
+}
+
+// Runs reports whether a role's service is running.
+func (c Config) Runs(ctx context.Context, role string) bool {
+	return c.newHost().systemctl(ctx, "is-active", "--quiet", "rxvision-"+role+".service") == nil
+}
+
 // Has reports whether a role has been set up on this host by Init, JoinServer or JoinAgent.
 func (c Config) Has(role string) bool {
 	_, err := os.Stat(c.newHost().documentFile(role))
@@ -265,7 +285,7 @@ func JoinAgent(ctx context.Context, cfg Config, address string, token Token, o A
 	d.Servers = region.Servers
 	d.Address = cmp.Or(o.Address, d.Address)
 	d.Secrets = Secrets{CA: h.secretRef("ca.pem"), Agent: h.secretRef("agent.token")}
-	for name, value := range map[string]string{"name": o.Name, "node_pool": o.NodePool} {
+	for name, value := range map[string]string{"name": o.Name, "node_pool": o.NodePool, "discover": address} {
 		if value != "" {
 			d.Settings[name] = one(value)
 		}
@@ -343,33 +363,6 @@ func (d *Document) sharedSettings() map[string]Value {
 	return settings
 }
 
-// followServers updates the servers in the document of an agent or a gateway, and reports whether they have changed.
-// It keeps the old ones while none answers.
-func (h *host) followServers(ctx context.Context) (changed bool, err error) {
-	ca, err := os.ReadFile(h.etc("ca.pem"))
-	if err != nil || h.doc.Role == RoleServer || h.doc.usesConsul() {
-		return false, nil //nolint:nilerr // a host without the CA is not set up yet
-	}
-	known := h.doc.serverAddresses(rpcPort)
-	for _, server := range known {
-		name, _, _ := net.SplitHostPort(server) // Parse has checked it
-		api, err := login.Login{Address: "https://" + net.JoinHostPort(name, httpPort), CA: string(ca)}.Client()
-		if err != nil {
-			return false, err
-		}
-		region, err := api.Region(ctx)
-		if err != nil || len(region.Servers) == 0 {
-			continue
-		}
-		if slices.Sort(region.Servers); slices.Equal(region.Servers, slices.Sorted(slices.Values(known))) {
-			return false, nil
-		}
-		h.doc.Servers = region.Servers
-		return true, h.saveDocument(h.doc)
-	}
-	return false, nil
-}
-
 // runOwn runs a role's document in documentDir.
 func (h *host) runOwn(ctx context.Context, role string) (err error) {
 	if h.doc, err = h.ownDocument(role); h.doc != nil {
@@ -377,13 +370,6 @@ func (h *host) runOwn(ctx context.Context, role string) (err error) {
 	}
 	if err != nil {
 		return fmt.Errorf("the boot document in %s is invalid:\n%w", h.documentFile(role), err)
-	}
-	changed, err := h.followServers(ctx)
-	if err != nil {
-		return err
-	}
-	if changed && h.Renew && h.systemctl(ctx, "is-active", "--quiet", "rxvision-"+role+".service") == nil {
-		h.Renew = false // the service restarts with the new list
 	}
 	if err := h.allowBlobDirectory(ctx); err != nil {
 		return err

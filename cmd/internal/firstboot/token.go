@@ -84,22 +84,37 @@ type offer struct {
 	Settings map[string]Value
 }
 
-const (
-	joinName   = "rxvision-server-join"
-	joinPolicy = `namespace "default" {
+// offerPrefix starts the name of an offer's variable, and of the policy and the ACL token that reach only that variable.
+const offerPrefix = "rxvision-server-join-"
+
+const offerPolicy = `namespace "default" {
   variables {
-    path "` + joinName + `/*" { capabilities = ["read", "write", "destroy"] }
+    path %q { capabilities = ["read", "write", "destroy"] }
   }
 }`
-)
 
 type variable struct {
 	Items       map[string]string
 	ModifyIndex uint64 `json:",omitempty"`
 }
 
-func (t Token) offerPath() []string {
-	return []string{"var", joinName, fmt.Sprintf("%.8x", sha256.Sum256([]byte("path "+t.Key)))}
+func (t Token) offerName() string {
+	return fmt.Sprintf("%s%.8x", offerPrefix, sha256.Sum256([]byte("name "+t.Key)))
+}
+
+// removeExpiredOffers deletes the offers that nobody has used in time, and the policies of all expired ones.
+func removeExpiredOffers(ctx context.Context, api *client.Client) error {
+	var policies []struct{ Name, Description string }
+	err := api.Call(ctx, http.MethodGet, []string{"acl", "policies"}, url.Values{"prefix": {offerPrefix}}, nil, &policies)
+	for _, p := range policies {
+		expiry, invalid := time.Parse(time.RFC3339, strings.TrimPrefix(p.Description, "Expires at "))
+		if invalid == nil && strings.HasPrefix(p.Name, offerPrefix) && time.Now().After(expiry) && err == nil {
+			if err = api.Call(ctx, http.MethodDelete, []string{"var", p.Name}, nil, nil, nil); err == nil {
+				err = api.Call(ctx, http.MethodDelete, []string{"acl", "policy", p.Name}, nil, nil, nil)
+			}
+		}
+	}
+	return err
 }
 
 func (t Token) cipher() cipher.AEAD {
@@ -139,17 +154,24 @@ func NewServerToken(ctx context.Context, cfg Config, api *client.Client, life ti
 	if err != nil {
 		return Token{}, err
 	}
-	sealed := variable{Items: map[string]string{"offer": base64.StdEncoding.EncodeToString(t.cipher().Seal(nil, nil, plain, nil))}}
-	policy := map[string]string{"Name": joinName, "Description": "Used by rxvision server join", "Rules": joinPolicy}
-	request := map[string]any{"Name": joinName, "Type": "client", "Policies": []string{joinName}, "ExpirationTTL": life}
+	if err := removeExpiredOffers(ctx, api); err != nil {
+		return Token{}, err
+	}
+	name := t.offerName()
+	sealed := base64.StdEncoding.EncodeToString(t.cipher().Seal(nil, nil, plain, nil))
+	policy := map[string]string{
+		"Name": name, "Rules": fmt.Sprintf(offerPolicy, name),
+		"Description": "Expires at " + time.Now().Add(life).UTC().Format(time.RFC3339),
+	}
+	request := map[string]any{"Name": name, "Type": "client", "Policies": []string{name}, "ExpirationTTL": life}
 	var created aclToken
 	for _, step := range []struct {
 		path    []string
 		in, out any
 	}{
-		{[]string{"acl", "policy", joinName}, policy, nil},
+		{[]string{"acl", "policy", name}, policy, nil},
 		{[]string{"acl", "token"}, request, &created},
-		{t.offerPath(), sealed, nil},
+		{[]string{"var", name}, variable{Items: map[string]string{"offer": sealed}}, nil},
 	} {
 		if err := api.Call(ctx, http.MethodPut, step.path, nil, step.in, step.out); err != nil {
 			return Token{}, err
@@ -161,14 +183,15 @@ func NewServerToken(ctx context.Context, cfg Config, api *client.Client, life ti
 
 var errSpent = errors.New("the token has expired or has been used: create another with `rxvision server token`")
 
-// fetchOffer returns a token's offer. The function spend removes it, and succeeds for only one of all who have fetched it.
+// fetchOffer returns a token's offer. The function spend removes it, and succeeds for only one caller.
 func fetchOffer(ctx context.Context, l login.Login, t Token) (o offer, spend func() error, err error) {
 	api, err := l.Client()
 	if err != nil {
 		return o, nil, err
 	}
+	path := []string{"var", t.offerName()}
 	var stored variable
-	err = api.Call(ctx, http.MethodGet, t.offerPath(), nil, nil, &stored)
+	err = api.Call(ctx, http.MethodGet, path, nil, nil, &stored)
 	if hasCode(err, cluster.CodeForbidden) || hasCode(err, cluster.CodeNotFound) {
 		err = errSpent
 	}
@@ -183,12 +206,12 @@ func fetchOffer(ctx context.Context, l login.Login, t Token) (o offer, spend fun
 
 	return o, func() error {
 		unchanged := url.Values{"cas": {strconv.FormatUint(stored.ModifyIndex, 10)}}
-		err := api.Call(ctx, http.MethodPut, t.offerPath(), unchanged, variable{Items: map[string]string{"used": "true"}}, nil)
+		err := api.Call(ctx, http.MethodPut, path, unchanged, variable{Items: map[string]string{"used": "true"}}, nil)
 		if hasCode(err, cluster.CodeConflict) {
 			return errSpent
 		}
 		if err == nil {
-			_ = api.Call(ctx, http.MethodDelete, t.offerPath(), nil, nil, nil) // what remains holds nothing
+			_ = api.Call(ctx, http.MethodDelete, path, nil, nil, nil) // what remains holds nothing
 		}
 		return err
 	}, nil

@@ -129,7 +129,8 @@ func (c *Client) Download(ctx context.Context, from Address) (file string, exact
 func (c *Client) DownloadPinned(ctx context.Context, from Address, digest string, size int64) (string, error) {
 	dir := c.directory(from)
 	file := filepath.Join(dir, "files", from.Path)
-	if err := c.fetch(ctx, from, entry{Path: from.Path, Size: size, LFS: &struct{ OID string }{digest}}, file); err != nil {
+	pinned := entry{Path: from.Path, Size: size, LFS: &struct{ OID string }{digest}}
+	if err := c.fetch(ctx, from, pinned, file); err != nil {
 		return "", fmt.Errorf("%s: %w", from.Repository, err)
 	}
 	return file, c.trim(dir)

@@ -85,7 +85,7 @@ test("a newcomer opens the printed address, drops a photo and sees the answer", 
     await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("espresso");
     await button(page, "Try the sample: cat").click();
     await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("cat");
-    await expect(card(page, "GPUs")).toContainText("simulated-1");
+    await expect(card(page, "GPUs")).toContainText("simulated");
     await expect(page.getByText("Requests per second")).toBeVisible();
     await inspect(page, "newcomer");
 

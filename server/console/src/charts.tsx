@@ -223,6 +223,7 @@ export function HeatMap({ nodes }: { nodes: Schema["console.NodeGPUs"][] }) {
         onMouseLeave={() => setPointed(undefined)}
         onClick={(event) => nodes[indexAt(event)] && navigate(nodePath(nodes[indexAt(event)].ID))}
       />
+      {nodes.some((n) => n.Simulated) && <p className="notice warn">These GPUs are simulated, and compute nothing.</p>}
       <p className="muted">
         {node
           ? `${node.Name}: ${describe(node.GPUs)}`

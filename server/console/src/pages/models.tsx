@@ -107,9 +107,9 @@ function Deploy({ model }: { model: ModelPage }) {
     const plan = await planDeploy(model, { gpu, replicas });
     const register = async () => {
       const Job = await call("PUT", url`/v1/jobs/parse?namespace=${plan.Namespace}`, { JobHCL: plan.HCL });
-      const { JobModifyIndex, PreserveCounts } = plan;
+      const { JobModifyIndex } = plan;
       const Submission = { Source: plan.HCL, Format: "hcl2" };
-      const body = { Job, Submission, EnforceIndex: true, JobModifyIndex, PreserveCounts };
+      const body = { Job, Submission, EnforceIndex: true, JobModifyIndex };
       await call("PUT", url`/v1/jobs?namespace=${plan.Namespace}`, body);
     };
     const serves = plan.Running && plan.Current > 0;
@@ -139,7 +139,10 @@ function Deploy({ model }: { model: ModelPage }) {
           onChange={(event) => setReplicas(event.target.value)}
         />
       </label>
-      <p>This serves version {model.Latest}. If the model is deployed already, new settings keep its version.</p>
+      <p>
+        A deployed model moves to version {model.Latest}, unless you change a setting. Otherwise the alias keeps its
+        version, or gets the newest.
+      </p>
     </Action>
   );
 }
