@@ -10,6 +10,7 @@ import (
 // TestRestartWithoutLeader checks that a restarted server has its state before there is a leader, and applies no entry
 // twice once there is one.
 func TestRestartWithoutLeader(t *testing.T) {
+	t.Parallel()
 	g := newGroup(t)
 	leader := g.grow(3)
 	mustApply(t, leader, register("before"))
