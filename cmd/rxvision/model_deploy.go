@@ -106,7 +106,7 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 	f.String("memory", "", `MiB for each replica, or "auto" for what the model's check suggests (default: unchanged, `+
 		"at first auto)")
 	f.String("alias", "", "alias that the job follows (default: unchanged, at first "+jobgen.DefaultAlias+")")
-	f.BoolVar(&printOnly, "print", false, `write the job file for "nomad job run", and run nothing; a path is still pushed`)
+	f.BoolVar(&printOnly, "print", false, `write the job file for "nomad job run", and run no job; a path is still pushed`)
 	f.StringVar(&push.opts.Namespace, "namespace", "", deployNamespaceHelp)
 	f.StringVar(&push.opts.Description, "description", "", "description of the model")
 	push.images.add(f)

@@ -37,7 +37,7 @@ func TestModelDeploy(t *testing.T) {
 
 	// The replica leaves a GPU that fails.
 	gpus := func() string { return p.rxvision(0, "node", "gpu", "list", "simulated-1").text }
-	used := result{text: gpus()}.find(t, `(?m)^simulated-1-gpu-\d .*Simulated GPU.* 1$`)
+	used := result{text: gpus()}.find(t, `(?m)^simulated-1-gpu-\d .*Simulated GPU.* [1-9]$`)
 	p.rxvision(0, "dev", "fail-gpu", "--data-dir", p.data, strings.Fields(used)[0])
 	p.await("the fault is seen", func() bool { return strings.Contains(gpus(), "simulated fault") })
 	p.await("the model answers again", func() bool { return p.command(binary, "infer", "shop", photo).code == 0 })

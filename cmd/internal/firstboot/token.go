@@ -84,7 +84,7 @@ type offer struct {
 	Settings map[string]Value
 }
 
-// offerPrefix starts the name of an offer's variable, and of the policy and the ACL token that reach only that variable.
+// offerPrefix starts the name of an offer's variable, and of the policy and the ACL token that reach only it.
 const offerPrefix = "rxvision-server-join-"
 
 const offerPolicy = `namespace "default" {
