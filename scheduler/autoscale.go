@@ -338,7 +338,7 @@ func decide(m *policyState, o observation) decision {
 	waits := ""
 	switch {
 	case want == o.count:
-	case recent(cooldown) && (o.count > 0 || o.held == 0): // a waiting request wakes a model at once
+	case recent(cooldown):
 		waits = "the cooldown ends"
 	case o.deploying:
 		waits = "the current deployment finishes"
