@@ -73,7 +73,12 @@ func (r *consulRegion) awaitOnly(service string) {
 func (r *consulRegion) modelWorker() (alloc string, pid int) {
 	r.t.Helper()
 	model := r.consul.Await(modelService, healthyModel)[0].Service
-	return model.Meta["alloc"], listenerOf(r.t, model.Port).Pid
+	var worker *os.Process
+	r.await("the worker is found", func() bool { // the kernel's table can skip a socket while others come and go
+		worker = listenerOf(r.t, model.Port)
+		return worker != nil
+	})
+	return model.Meta["alloc"], worker.Pid
 }
 
 // loseSiteAfter calls write and kills the active site. The writes reach neither the bucket nor the standby.
