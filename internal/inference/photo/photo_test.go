@@ -45,6 +45,15 @@ func gradient(tb testing.TB, width, height int) []byte {
 	return file.Bytes()
 }
 
+// blankWebP returns a lossless WebP of one color. Each of its five prefix codes has one symbol, so pixels take no bits.
+//
+// Source: RFC 9649, section 3.
+func blankWebP(width, height uint32) []byte {
+	file := []byte("RIFF\x14\x00\x00\x00WEBPVP8L\x08\x00\x00\x00\x2f")
+	file = binary.LittleEndian.AppendUint32(file, (width-1)|(height-1)<<14)
+	return append(file, 0x88, 0x88, 0x08)
+}
+
 func TestBadFiles(t *testing.T) {
 	gifHeader := func(width, height uint16) []byte {
 		file, _ := binary.Append([]byte("GIF89a"), binary.LittleEndian, []uint16{width, height, 0, 0})
@@ -133,11 +142,22 @@ func TestDecoderFailsAlone(t *testing.T) {
 	})
 	t.Run("out of memory", func(t *testing.T) {
 		d := newDecoders(t, 1)
-		rxtest.Must(t, unix.Prlimit(idleProcess(t, d).cmd.Process.Pid, unix.RLIMIT_DATA, &unix.Rlimit{Cur: 1, Max: 1}, nil))
-		if _, err := d.Decode(t.Context(), gradient(t, 3000, 2000), nil, MaxPixels, nil); oip.StatusOf(err) != 422 {
-			t.Errorf("got %v, want status 422", err)
+		pid := idleProcess(t, d).cmd.Process.Pid
+		var usual unix.Rlimit
+		rxtest.Must(t, unix.Prlimit(pid, unix.RLIMIT_DATA, nil, &usual))
+		rxtest.Must(t, unix.Prlimit(pid, unix.RLIMIT_DATA, &unix.Rlimit{Cur: 1, Max: usual.Max}, nil))
+
+		// The limit stops only new mappings. A JPEG can get by without one, but a WebP cannot. Depending on which
+		// allocation fails first, the decoder dies or reports it.
+		file := blankWebP(3000, 2000)
+		_, err := d.Decode(t.Context(), file, nil, MaxPixels, nil)
+		if oip.StatusOf(err) != 422 && !strings.Contains(fmt.Sprint(err), "out of memory") {
+			t.Errorf("got %v, want status 422 or a report of the lack of memory", err)
 		}
-		idleProcess(t, d)
+
+		_ = unix.Prlimit(pid, unix.RLIMIT_DATA, &usual, nil) // it may have died
+		_, err = d.Decode(t.Context(), file, nil, MaxPixels, nil)
+		rxtest.Must(t, err)
 	})
 	t.Run("canceled", func(t *testing.T) {
 		d := newDecoders(t, 1)
