@@ -194,7 +194,8 @@ func TestPlatformInConsul(t *testing.T) {
 	plain := freeAddr(t)
 	meshed := freeAddr(t)
 	agent := r.join("node", "Agent", "agent", "--data-dir", r.path("agent"), "--http-addr", freeAddr(t),
-		"--stop-tasks-on-exit", "--ort-library", ort, "--docker-host", "none", "--podman-host", "none")
+		"--stop-tasks-on-exit", "--ort-library", ort, "--docker-host", "none", "--podman-host", "none",
+		"--task-addr", "127.0.0.1")
 	first := r.gateway("gateway", "plain", plain)
 	second := r.gateway("gateway", "meshed", meshed, "--consul-sidecar-addr", freeAddr(t), "--consul-tag", "mesh")
 	c.Await("rxvision-agent", healthyHTTP)

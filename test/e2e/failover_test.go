@@ -73,12 +73,7 @@ func (r *consulRegion) awaitOnly(service string) {
 func (r *consulRegion) modelWorker() (alloc string, pid int) {
 	r.t.Helper()
 	model := r.consul.Await(modelService, healthyModel)[0].Service
-	var worker *os.Process
-	r.await("the worker is found", func() bool { // the kernel's table can skip a socket while others come and go
-		worker = listenerOf(r.t, model.Port)
-		return worker != nil
-	})
-	return model.Meta["alloc"], worker.Pid
+	return model.Meta["alloc"], listenerOf(r.t, model.Port).Pid
 }
 
 // loseSiteAfter calls write and kills the active site. The writes reach neither the bucket nor the standby.
@@ -140,7 +135,7 @@ func TestNodesSurviveFailOver(t *testing.T) {
 		return address
 	}
 	join(intro("node"), "agent", "--data-dir", east.path("agent"), "--http-addr", freeAddr(t), "--stop-tasks-on-exit",
-		"--ort-library", ort, "--docker-host", "none", "--podman-host", "none",
+		"--ort-library", ort, "--docker-host", "none", "--podman-host", "none", "--task-addr", "127.0.0.1",
 		"--server", "consul://rxvision", "--server", "consul://rxvision-standby?dc=dc1")
 	gateway := startGateway("early", intro("gateway"))
 	lateToken := intro("gateway")
