@@ -242,9 +242,7 @@ func TestKilledAtAnyMoment(t *testing.T) {
 	s := newFleetServer(t)
 	dir := t.TempDir()
 	stopOrphansOnCleanup(t, s, dir)
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
-	random := rand.New(rand.NewPCG(seed, 0))
+	random := rand.New(rand.NewPCG(rxtest.Seed(t), 0))
 	j, alloc := service(t, shell("t", `echo run; exec sleep 600`))
 	for round := range 6 {
 		id := fmt.Sprintf("%08d-67e5-efac-7b92-e754dc4a5431", round)

@@ -14,7 +14,6 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // withCron returns an option that makes a job periodic.
@@ -160,9 +159,7 @@ func TestOverlap(t *testing.T) {
 // TestClocksGoBack checks that a job is launched twice if its scheduled local time occurs twice. Sydney's clocks went
 // from 03:00 to 02:00 on 26 March 2000.
 func TestClocksGoBack(t *testing.T) {
-	rxtest.Require(t, rxtest.NoRace) // too slow with it
-	inWorld(t, func(w *world) {
-		time.Sleep(time.Until(time.Date(2000, 3, 24, 20, 0, 0, 0, time.UTC)))
+	inWorldAt(t, time.Date(2000, 3, 24, 20, 0, 0, 0, time.UTC), func(w *world) {
 		w.run(service("per", 1, withCron("30 2 * * *", func(p *cluster.PeriodicConfig) {
 			p.TimeZone = "Australia/Sydney"
 		})))

@@ -16,6 +16,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestJobLifecycle(t *testing.T) {
@@ -584,8 +585,7 @@ func TestDryRun(t *testing.T) {
 // TestQueueDrainsUnderFaults stresses several workers under the race detector and the invariant checks. It injects
 // node failures, store errors and leader changes. All jobs must finish once the faults stop.
 func TestQueueDrainsUnderFaults(t *testing.T) {
-	seed := uint64(time.Now().UnixNano())
-	t.Logf("seed %d", seed)
+	seed := rxtest.Seed(t)
 	const jobs, nodes = 60, 6
 	s := newMemStore(t)
 	var mu sync.Mutex

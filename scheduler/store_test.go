@@ -158,8 +158,12 @@ type world struct {
 }
 
 // inWorld runs test in a synctest bubble with an active scheduler.
-func inWorld(t *testing.T, test func(w *world)) {
+func inWorld(t *testing.T, test func(w *world)) { inWorldAt(t, time.Time{}, test) }
+
+// inWorldAt is like inWorld, but starts the scheduler only at a virtual time. Idle days cost it real seconds.
+func inWorldAt(t *testing.T, start time.Time, test func(w *world)) {
 	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(start))
 		w := &world{newMemStore(t), t}
 		stop := startScheduler(t, w.memStore, Config{})
 		defer stop()

@@ -12,6 +12,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/internal/codec"
 	"github.com/rxvision/rxvision/cluster/state/internal/engine"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // random fills v with random data. It covers nil, empty and non-empty containers, numbers near encoding boundaries,
@@ -108,7 +109,7 @@ func kinds(t testing.TB) (list []func() any) {
 
 // TestGeneratedCodec compares the generated codec with the reflection-based one.
 func TestGeneratedCodec(t *testing.T) {
-	r := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	r := rand.New(rand.NewPCG(rxtest.Seed(t), 1))
 	for _, empty := range kinds(t) {
 		for i := range 30 {
 			v := empty()
@@ -145,7 +146,7 @@ func TestGeneratedCodec(t *testing.T) {
 
 // TestCloneIsDeep checks that mutating a clone leaves the original unchanged.
 func TestCloneIsDeep(t *testing.T) {
-	r := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	r := rand.New(rand.NewPCG(rxtest.Seed(t), 1))
 	for _, empty := range kinds(t) {
 		for range 15 {
 			v := empty()
@@ -200,7 +201,7 @@ func mutate(v reflect.Value) {
 
 // TestPackedAllocations checks that packed allocations unpack, marshal and clone correctly.
 func TestPackedAllocations(t *testing.T) {
-	r := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	r := rand.New(rand.NewPCG(rxtest.Seed(t), 1))
 	for i := range 300 {
 		a := new(cluster.Allocation)
 		random(r, reflect.ValueOf(a).Elem(), i%7)
@@ -233,8 +234,8 @@ func TestPackedAllocations(t *testing.T) {
 
 // TestShortEntries checks that the short and long encodings of random commands are equivalent.
 func TestShortEntries(t *testing.T) {
-	r := rand.New(rand.NewPCG(rand.Uint64(), 1))
-	for i := range 200 {
+	r := rand.New(rand.NewPCG(rxtest.Seed(t), 1))
+	for i := range rxtest.ByTier(40, 200, 200) {
 		for _, c := range []Command{new(ApplyPlans), new(UpdateAllocs)} {
 			random(r, reflect.ValueOf(c).Elem(), i%8)
 			none := func(a *cluster.Allocation) bool { return a == nil }
@@ -283,7 +284,7 @@ func TestShortEntries(t *testing.T) {
 
 // TestFrozenRecords checks that terminal evaluations and deployments are stored encoded and read back unchanged.
 func TestFrozenRecords(t *testing.T) {
-	r := rand.New(rand.NewPCG(rand.Uint64(), 1))
+	r := rand.New(rand.NewPCG(rxtest.Seed(t), 1))
 	rows := map[*Table]*engine.Rows{}
 	for i := range 600 {
 		table := tableByName[TableEvals]

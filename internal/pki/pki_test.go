@@ -746,9 +746,11 @@ func (f *remote) Renew(_ context.Context, _ *tls.Config, csr []byte, _ [][]byte)
 	return f.sign(csr)
 }
 
-func TestHolder(t *testing.T) {
+func TestHolder(t *testing.T) { synctest.Test(t, testHolder) }
+
+func testHolder(t *testing.T) {
 	r := newRegion(t, "global")
-	f := &remote{r: r, life: 3 * time.Second, enrolled: make(chan []byte, 10), renewed: make(chan []byte, 10)}
+	f := &remote{r: r, life: time.Minute, enrolled: make(chan []byte, 10), renewed: make(chan []byte, 10)}
 	cfg := HolderConfig{Dir: r.path("identity"), CA: r.caFile, Identity: Identity{RoleNode, "global", "n1"}, Remote: f}
 	h, err := OpenHolder(cfg)
 	rxtest.Must(t, err)
@@ -793,9 +795,7 @@ func TestHolder(t *testing.T) {
 	// A restarted process reuses the key and renews the expired certificate. It would enroll only if renewal were
 	// rejected.
 	f.life = time.Hour
-	for h.Valid() {
-		time.Sleep(10 * time.Millisecond)
-	}
+	time.Sleep(2 * time.Minute)
 	again, err := OpenHolder(cfg)
 	rxtest.Must(t, err)
 	if again.Valid() {

@@ -52,10 +52,11 @@ func FreeAddr(tb testing.TB) string {
 	return "127.0.0.1:" + strconv.Itoa(FreePort(tb))
 }
 
-// Seed returns and logs the seed for a randomized test: RXVISION_TEST_SEED if it is set, and otherwise a new one.
+// Seed returns and logs the seed for a randomized test: RXVISION_TEST_SEED if it is set. Otherwise, only the long
+// tier draws a new one, so that a change does not fail for a bug that it did not cause.
 func Seed(tb testing.TB) uint64 {
 	tb.Helper()
-	return SeedOr(tb, uint64(time.Now().UnixNano()))
+	return SeedOr(tb, ByTier(1, 2, uint64(time.Now().UnixNano())))
 }
 
 // SeedOr is like Seed, but returns fallback unless RXVISION_TEST_SEED is set.

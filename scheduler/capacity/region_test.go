@@ -90,7 +90,9 @@ func newRegion(t *testing.T, groups ...*capacity.Group) *region {
 	rxtest.Must(t, err)
 	r.server = api.New(api.Config{
 		Store: r.store, Region: "global", Logger: quiet, Registry: prometheus.NewRegistry(), ACL: api.ACL{Enabled: true},
-		Keyring: identity.New(identity.Config{Store: r.store, Region: "global", KEKs: keks, Logger: quiet}),
+		Keyring: identity.New(identity.Config{
+			Store: r.store, Region: "global", KEKs: keks, Logger: quiet, NewSigner: sharedSigner,
+		}),
 		Demand: func(snap *state.Snapshot, ws state.WatchSet) (any, uint64) {
 			d := capacity.DemandOf(snap, ws, time.Now())
 			return d, d.Index
@@ -301,3 +303,5 @@ func (r *region) expectLaunches(want string) {
 		r.Errorf("launched %s, want %s", got, want)
 	}
 }
+
+var sharedSigner = sync.OnceValues(identity.GenerateSigner)

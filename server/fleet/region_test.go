@@ -97,7 +97,7 @@ func (r *region) ids() []string {
 
 func (r *region) listen() net.Listener {
 	if !r.sockets {
-		return bufconn.Listen(1 << 20)
+		return bufconn.Listen(32 << 10)
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -32,6 +32,9 @@ const DefaultRotation = 720 * time.Hour
 
 const rsaBits = 2048
 
+// GenerateSigner returns a new key for signing tokens.
+func GenerateSigner() (*rsa.PrivateKey, error) { return rsa.GenerateKey(rand.Reader, rsaBits) }
+
 // Store is the part of the replicated store that a Keyring uses.
 type Store interface {
 	Apply(ctx context.Context, cmd state.Command) (state.Result, error)
@@ -55,6 +58,8 @@ type Config struct {
 	// BeforeAdd receives each new root key, in the form that Export returns, before it enters the state. An error
 	// discards the key. It may be nil.
 	BeforeAdd func(ctx context.Context, keyID string, plain []byte) error
+	// NewSigner returns the RSA key for each new root key. By default it is generated, which takes about 0.1 s.
+	NewSigner func() (*rsa.PrivateKey, error)
 }
 
 // A Keyring signs tokens and encrypts variables with the keys in a Store. It is safe for concurrent use.
@@ -119,7 +124,11 @@ func (k *Keyring) add(ctx context.Context, cmd *state.AddRootKey) error {
 	if err := k.snapshot().Supports(cmd); err != nil { // checked first, because generating a key is slow
 		return err
 	}
-	signer, err := rsa.GenerateKey(rand.Reader, rsaBits)
+	newSigner := k.cfg.NewSigner
+	if newSigner == nil {
+		newSigner = GenerateSigner
+	}
+	signer, err := newSigner()
 	if err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -71,15 +72,17 @@ func linkResolves(t *testing.T, page, link string) bool {
 	if _, err := os.Stat(target); err != nil || anchor == "" {
 		return err == nil
 	}
-	prose := markdownFence.ReplaceAllString(readMarkdown(t, target), "")
-	for _, m := range markdownHeading.FindAllStringSubmatch(prose, -1) {
-		heading := anchorPunctuation.ReplaceAllString(strings.ToLower(m[1]), "")
-		if strings.ReplaceAll(heading, " ", "-") == anchor {
-			return true
+	if _, known := anchorsByPage[target]; !known {
+		prose := markdownFence.ReplaceAllString(readMarkdown(t, target), "")
+		for _, m := range markdownHeading.FindAllStringSubmatch(prose, -1) {
+			heading := anchorPunctuation.ReplaceAllString(strings.ToLower(m[1]), "")
+			anchorsByPage[target] = append(anchorsByPage[target], strings.ReplaceAll(heading, " ", "-"))
 		}
 	}
-	return false
+	return slices.Contains(anchorsByPage[target], anchor)
 }
+
+var anchorsByPage = map[string][]string{}
 
 func readMarkdown(t *testing.T, path string) string {
 	t.Helper()

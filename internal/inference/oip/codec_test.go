@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func raw(t *testing.T, v any) []byte {
@@ -527,7 +529,7 @@ func TestNumbersAgreeWithStrconv(t *testing.T) {
 		"1e22", "1e23", "123456789012345678901234567890e-20", "0.000000000000000000000000000001e30", "1e400", "1e-400",
 		"1e99999999999", "0e99999999999",
 	}
-	for range 200_000 {
+	for range rxtest.ByTier(20_000, 200_000, 200_000) {
 		f := math.Float64frombits(rnd.Uint64())
 		if math.IsNaN(f) || math.IsInf(f, 0) {
 			continue
