@@ -104,7 +104,7 @@ ocr: #: build out/ocr-repository, an OCR pipeline for `rxvision serve --reposito
 	@tools/ocr/repository.sh out/ocr-repository
 
 .PHONY: release
-release: out/tools/licences ## write archives, Debian packages, an image, SBOMs and release notes to out/release
+release: out/tools/licences ## write archives, Debian packages, an image, wheels, SBOMs and release notes to out/release
 	@tools/debian.sh $(RELEASE_PACKAGES)
 	@tools/release/release.sh out/release
 
@@ -164,7 +164,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
-LONG_PARTS += test-embeddings test-llm test-reference test-site
+LONG_PARTS += test-run test-embeddings test-llm test-reference test-site
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -205,6 +205,14 @@ test-embeddings: build ort python #: compare token IDs, embeddings, reranking an
 .PHONY: test-training
 test-training: build ort python out/fashion-mnist #: train, preempt, resume and promote with the real PyTorch and MLflow; downloads 7 GB
 	@$(call go_test,long/training,-run '^TestTraining' ./test/e2e)
+
+.PHONY: test-run
+test-run: build ort python workflows out/tools/licences #: run a Lightning project, Ray and JupyterLab with `rxvision run`; call Airflow's and JupyterHub's clients; downloads 8 GB
+	@$(call go_test,long/run,-run '^TestRealRun' ./test/e2e)
+
+.PHONY: workflows
+workflows:
+	@for name in ray airflow jupyterhub; do tools/python/get.sh tools/workflows/$$name.txt out/tools/$$name || exit; done
 
 .PHONY: test-llm
 test-llm: build ort llm out/tools/versitygw #: call llama-server and `transformers serve` with OpenAI's client, and update everything under 200 streams; downloads 8 GB
@@ -467,6 +475,11 @@ bench-platform: platform-programs nomad consul vault #: time an installation of 
 .PHONY: bench-training
 bench-training: build ort python #: measure checkpoints and promotions with the real PyTorch and MLflow
 	@$(call go_test,long/bench-training,-run '^TestBenchTraining' ./test/e2e)
+
+.PHONY: bench-run
+bench-run: build ort workflows out/tools/versitygw out/tools/testreport #: compare `rxvision run` with `ray job submit`, and its data with rclone
+	@tools/debian.sh rclone
+	@$(call go_test,long/bench-run,-timeout 1h -run '^TestBenchRun$$' ./test/e2e)
 
 .PHONY: bench-overload
 bench-overload: TEST_TIMEOUT := 2h

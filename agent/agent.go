@@ -17,6 +17,8 @@ import (
 
 	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/csi"
+	"github.com/rxvision/rxvision/agent/dataset"
+	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/discovery"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/egress"
@@ -55,6 +57,7 @@ type Agent struct {
 	uplink   *uplink.Client
 	tokens   *hook.Tokens
 	cache    *blob.Cache
+	dirs     *dircache.Cache
 	gpus     gpu.Source
 	devices  *node.Devices
 	volumes  *volume.Manager
@@ -142,7 +145,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if err := a.openTemplates(); err != nil {
 		return nil, err
 	}
-	collector := &nodeCollector{allocs: a.allocs, node: a.node, gpus: a.gpus, devices: a.devices}
+	collector := &nodeCollector{allocs: a.allocs, node: a.node, gpus: a.gpus, devices: a.devices, stuck: &a.hooks.Stuck}
 	if err := a.metrics.register(cfg.Metrics, collector, a.uplink.Pending); err != nil {
 		return nil, err
 	}
@@ -199,6 +202,9 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 	if err != nil {
 		return err
 	}
+	if a.dirs, err = dircache.Open(filepath.Join(cfg.DataDir, "cache"), a.owned.cacheBytes, a.log); err != nil {
+		return err
+	}
 	var spoolDir string
 	if cfg.SpoolLogs {
 		spoolDir = a.spoolRoot
@@ -215,6 +221,7 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 		Executable: cfg.Executable, WorkerEnv: cfg.WorkerEnv, ORTLibrary: cfg.ORTLibrary, CoreMHz: host.CoreMHz(),
 		Spares: cfg.SpareWorkers, SpareDir: filepath.Join(a.runRoot, "spare"),
 		CheckDir: cfg.DataDir, Cache: a.cache, Fetch: a.uplink.Fetch, ModelsChanged: func() { a.node.Refresh() },
+		CachedData: func() []string { return dataset.Keys(a.dirs) },
 		SharedHost: a.owned.partial, Budgeted: a.owned.limited(), CPUs: a.owned.pinned,
 		IdleGPU: a.idleGPU, SpoolDir: spoolDir, NodeName: cfg.Name, SimulatedGPUs: simulated,
 		Engines: cfg.Engines, NodeID: a.nodeID, DataDir: cfg.DataDir, Log: a.log,
@@ -232,6 +239,15 @@ func (a *Agent) idleGPU() (g driver.ProbeGPU, err error) {
 		err = driver.ErrNoGPU
 	}
 	return g, err
+}
+
+// gpusIdle implements hook.Services.GPUsIdle. A GPU that cannot be measured counts as busy.
+func (a *Agent) gpusIdle(uuids []string) bool {
+	stats := a.devices.Stats()
+	return !slices.ContainsFunc(uuids, func(id string) bool {
+		percent := stats[id].GPUPercent
+		return percent == nil || *percent > 0
+	})
 }
 
 // mayPull applies the rules for artifacts to an image registry. It also reports whether every namespace passes them.
@@ -321,14 +337,19 @@ func (a *Agent) openCSI() (err error) {
 func (a *Agent) createManager(host node.Host) {
 	cfg := &a.cfg
 	a.hooks = &hook.Services{
-		Region:      cfg.Region,
-		Record:      a.node.Record,
-		DeviceNodes: a.devices.Nodes,
-		VolumePath:  a.volumes.Path,
-		Drivers:     a.drivers,
-		Cores:       hook.NewCorePool(a.owned.cpus, a.numa),
-		CSI:         a.csi,
-		Checkpoints: a.uplink.Checkpoints,
+		Region:       cfg.Region,
+		Record:       a.node.Record,
+		DeviceNodes:  a.devices.Nodes,
+		VolumePath:   a.volumes.Path,
+		Drivers:      a.drivers,
+		Cores:        hook.NewCorePool(a.owned.cpus, a.numa),
+		CSI:          a.csi,
+		Checkpoints:  a.uplink.Checkpoints,
+		Cache:        a.dirs,
+		CacheChanged: a.node.Refresh,
+		HomeDir:      cmp.Or(cfg.HomeDir, filepath.Join(cfg.DataDir, "home")),
+		PythonIndex:  cfg.PythonIndex,
+		GPUsIdle:     a.gpusIdle,
 		Downloader: &artifact.Downloader{
 			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(), Policy: a.networks.MayConnect,
 			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"), Cache: artifact.NewCache(a.cache, a.log),
@@ -401,7 +422,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	wg.Go(func() { spools.run(ctx) })
 	disk := &diskWatcher{
 		dir: a.allocRoot, minFreeMB: a.cfg.MinFreeDiskMB,
-		node: a.node, allocs: a.allocs, spools: spools, cache: a.cache, store: a.store, log: a.log,
+		node: a.node, allocs: a.allocs, spools: spools, cache: a.cache, dirs: a.dirs, store: a.store, log: a.log,
 	}
 	wg.Go(func() { disk.watchSpace(ctx) })
 	wg.Go(func() { a.node.Run(ctx, a.allocs) })
@@ -472,6 +493,9 @@ func (a *Agent) close() error {
 	}
 	if a.cache != nil {
 		errs = append(errs, a.cache.Close())
+	}
+	if a.dirs != nil {
+		a.dirs.Close()
 	}
 	if a.store != nil {
 		errs = append(errs, a.store.Close())

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"math"
 	"net"
+	"net/url"
 	"os"
 	"path/filepath"
 	"time"
@@ -81,8 +82,12 @@ type Config struct {
 	WorkerEnv    []string       // extra environment variables for workers, as NAME=value
 	ORTLibrary   string         // ONNX Runtime library for workers
 	SpareWorkers int            // number of idle workers to start in advance
-	CacheBytes   int64          // size limit of the artifact cache; by default at most half of Share.DiskMB
+	CacheBytes   int64          // size limit of the artifact cache, and of that for workspaces
 	KeepAllocs   int
+	// HomeDir holds the working directories of raw_exec tasks with a workspace. It must be on the file system of DataDir.
+	// The agents of one host may share it. The default is DataDir/home.
+	HomeDir     string
+	PythonIndex *url.URL // the package index for rx_python; nil means PyPI
 	// ArtifactNetworks lists loopback, link-local or multicast networks that artifacts and images may come from.
 	ArtifactNetworks grant.List
 	ArtifactLimits   artifact.Limits

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/agent/store"
@@ -31,6 +32,7 @@ type diskWatcher struct {
 	allocs    *runner.Manager
 	spools    *spoolSweeper
 	cache     *blob.Cache
+	dirs      *dircache.Cache
 	store     *store.DB
 	log       *slog.Logger
 }
@@ -106,13 +108,14 @@ func (w *diskWatcher) shortage(wasLow bool) (text string, missing int64) {
 	return "", 0
 }
 
-// freeSpace tries to free the given number of bytes. It removes unused models, and then the files of finished
-// allocations, oldest first. It reports whether it removed anything.
+// freeSpace tries to free the given number of bytes. It removes unused models, environments and data, and then the
+// files of finished allocations, oldest first. It reports whether it removed anything.
 func (w *diskWatcher) freeSpace(ctx context.Context, bytes int64) bool {
 	freed, err := w.cache.Shrink(bytes)
 	if err != nil {
 		w.log.Warn("cannot remove unused models", "error", err)
 	}
+	freed += w.dirs.Shrink(bytes - freed)
 	if freed >= bytes {
 		return true
 	}

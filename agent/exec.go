@@ -18,6 +18,9 @@ func (h *callHandler) exec(ctx context.Context, alloc *runner.Alloc, q *pb.ExecR
 		return cluster.Errorf(cluster.CodeForbidden,
 			"remote exec is disabled on this node; restart its agent without --disable-remote-exec")
 	}
+	if q.Port != 0 {
+		return forward(ctx, alloc, q, out)
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	stdin, input := io.Pipe()
 	sizes := make(chan driver.TerminalSize, 1)
@@ -44,7 +47,7 @@ func forwardInput(ctx context.Context, call *uplink.Response, stdin io.WriteClos
 		if err != nil {
 			return
 		}
-		if in.Height > 0 && in.Width > 0 {
+		if sizes != nil && in.Height > 0 && in.Width > 0 {
 			select {
 			case <-sizes: // only the latest size matters
 			default:

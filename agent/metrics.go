@@ -3,6 +3,7 @@ package agent
 import (
 	"errors"
 	"strconv"
+	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -58,6 +59,7 @@ type nodeCollector struct {
 	node    *node.Monitor
 	gpus    gpu.Source
 	devices *node.Devices
+	stuck   *sync.Map // see hook.Services
 }
 
 func (c *nodeCollector) Describe(ch chan<- *prometheus.Desc) {
@@ -67,6 +69,7 @@ func (c *nodeCollector) Describe(ch chan<- *prometheus.Desc) {
 		metric.TritonGPUMemoryUsedBytes, metric.TritonGPUMemoryTotalBytes, metric.TritonGPUUtilization,
 		metric.TritonGPUPowerUsage, metric.TritonGPUPowerLimit, metric.TritonCPUUtilization,
 		metric.TritonCPUMemoryTotalBytes, metric.TritonCPUMemoryUsedBytes, metric.AgentInfo, metric.GPUFault,
+		metric.AgentStuckTasks,
 	} {
 		ch <- m.Desc()
 	}
@@ -88,6 +91,14 @@ func (c *nodeCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	for status, n := range counts {
 		ch <- metric.AgentAllocations.Sample(float64(n), status)
+	}
+	stuck := map[cluster.JobKey]int{}
+	for _, job := range c.stuck.Range {
+		k := job.(cluster.JobKey)
+		stuck[cluster.JobKey{Namespace: k.Namespace, ID: cluster.Printable(k.ID)}]++
+	}
+	for job, n := range stuck {
+		ch <- metric.AgentStuckTasks.Sample(float64(n), job.Namespace, job.ID)
 	}
 	record := c.node.Record()
 	ch <- metric.AgentInfo.Sample(1, record.Name, record.ID, record.NodePool)

@@ -67,7 +67,7 @@ func Rebuild(ctx context.Context, dir string) (moved string, stopped int, err er
 	}
 	allocDirs, _ := filepath.Glob(filepath.Join(dir, "alloc", "*")) // stopTasks has used the same pattern
 	for _, allocDir := range allocDirs {
-		driver.AllocDir(allocDir).UnmountSecrets()
+		driver.AllocDir(allocDir).Unmount()
 	}
 	if err := csi.Invalidate(fileNotes(dir)); err != nil {
 		return "", stopped, err

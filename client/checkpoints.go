@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"io"
 	"net/http"
@@ -33,4 +34,27 @@ func (c *Client) CheckpointObject(ctx context.Context, namespace, id, name strin
 	}
 	defer res.Body.Close()
 	return io.ReadAll(io.LimitReader(res.Body, maxCheckpointObject))
+}
+
+// UploadedFolder returns the newest version of a folder in the client's namespace, or nil if there is none.
+func (c *Client) UploadedFolder(ctx context.Context, name string) (version *apitype.Checkpoint, err error) {
+	err = c.get(ctx, []string{"folder", name}, nil, &version)
+	return version, err
+}
+
+// PutFolderObject uploads an object for the next version of a folder.
+func (c *Client) PutFolderObject(ctx context.Context, folder, name string, data []byte) error {
+	path := []string{"folder", folder, "object", name}
+	res, err := c.do(ctx, http.MethodPut, path, nil, bytes.NewReader(data), int64(len(data)))
+	if err != nil {
+		return err
+	}
+	return res.Body.Close()
+}
+
+// PutFolder adds a version to a folder, and returns its reference for rx_code and rx_data.
+func (c *Client) PutFolder(ctx context.Context, name string, version apitype.FolderVersion) (string, error) {
+	var out apitype.FolderRef
+	err := c.call(ctx, http.MethodPut, []string{"folder", name}, version, &out)
+	return out.Ref, err
 }

@@ -61,19 +61,7 @@ func (c *Client) InNamespace(namespace string) *Client {
 func (c *Client) do(
 	ctx context.Context, method string, path []string, query url.Values, body io.Reader, size int64,
 ) (*http.Response, error) {
-	target := c.addr + "/v1"
-	for _, segment := range path {
-		target += "/" + url.PathEscape(segment)
-	}
-	if c.namespace != "" && !query.Has("namespace") {
-		with := url.Values{"namespace": {c.namespace}}
-		maps.Copy(with, query)
-		query = with
-	}
-	if len(query) > 0 {
-		target += "?" + query.Encode()
-	}
-	req, err := http.NewRequestWithContext(ctx, method, target, body)
+	req, err := http.NewRequestWithContext(ctx, method, c.url(path, query), body)
 	if err != nil {
 		return nil, err
 	}
@@ -93,10 +81,31 @@ func (c *Client) do(
 	if res.StatusCode >= 200 && res.StatusCode < 300 {
 		return res, nil
 	}
+	return nil, c.errorOf(res)
+}
+
+func (c *Client) url(path []string, query url.Values) string {
+	target := c.addr + "/v1"
+	for _, segment := range path {
+		target += "/" + url.PathEscape(segment)
+	}
+	if c.namespace != "" && !query.Has("namespace") {
+		with := url.Values{"namespace": {c.namespace}}
+		maps.Copy(with, query)
+		query = with
+	}
+	if len(query) > 0 {
+		target += "?" + query.Encode()
+	}
+	return target
+}
+
+// errorOf reads and closes a response that reports a failure.
+func (c *Client) errorOf(res *http.Response) error {
 	defer res.Body.Close()
 	text, err := io.ReadAll(io.LimitReader(res.Body, maxErrorText))
 	if err != nil {
-		return nil, fmt.Errorf("server %s: status %d: %w", c.addr, res.StatusCode, err)
+		return fmt.Errorf("server %s: status %d: %w", c.addr, res.StatusCode, err)
 	}
 	code := cluster.Code(res.Header.Get(apitype.CodeHeader))
 	if code == "" {
@@ -105,7 +114,7 @@ func (c *Client) do(
 	if len(text) == 0 {
 		text = []byte(res.Status)
 	}
-	return nil, &cluster.Error{Code: code, Text: string(text)}
+	return &cluster.Error{Code: code, Text: string(text)}
 }
 
 // simplifyError strips the method and URL from a net/http error and adds a hint to dial errors.
@@ -178,4 +187,13 @@ func (c *progressReader) Read(p []byte) (int, error) {
 		c.report(c.sent, c.size)
 	}
 	return n, err
+}
+
+// Temporary reports whether a call may succeed if it is repeated, because no server has refused it for good.
+func Temporary(err error) bool {
+	e, answered := errors.AsType[*cluster.Error](err)
+	if !answered {
+		return err != nil
+	}
+	return e.Code == cluster.CodeUnavailable || e.Code == cluster.CodeNoLeader || e.Code == cluster.CodeInternal
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"net/http"
 	"net/url"
+	"strconv"
+	"time"
 
 	nomad "github.com/hashicorp/nomad/api"
 
@@ -66,6 +68,27 @@ func (c *Client) Job(ctx context.Context, id string) (*nomad.Job, error) {
 func (c *Client) JobAllocations(ctx context.Context, id string) ([]*nomad.AllocationListStub, error) {
 	var out []*nomad.AllocationListStub
 	return out, c.get(ctx, []string{"job", id, "allocations"}, nil, &out)
+}
+
+// WatchAllocations is like JobAllocations, but first waits for a change after the given index, at most for wait. It also
+// returns the index for the next call. Index 0 does not wait.
+func (c *Client) WatchAllocations(
+	ctx context.Context, id string, index uint64, wait time.Duration,
+) (allocs []*AllocationStub, next uint64, _ error) {
+	query := url.Values{"index": {strconv.FormatUint(index, 10)}, "wait": {wait.String()}}
+	res, err := c.do(ctx, http.MethodGet, []string{"job", id, "allocations"}, query, nil, 0)
+	if err != nil {
+		return nil, index, err
+	}
+	next, _ = strconv.ParseUint(res.Header.Get("X-Nomad-Index"), 10, 64) // without it, the next call does not wait
+	err = decodeResponse(res, &allocs)
+	return allocs, next, err
+}
+
+// JobItems returns the groups of a job with their values and results, and optionally their metrics from MLflow.
+func (c *Client) JobItems(ctx context.Context, id string, metrics bool) (*apitype.JobItems, error) {
+	out := new(apitype.JobItems)
+	return out, c.get(ctx, []string{"job", id, "items"}, url.Values{"metrics": {strconv.FormatBool(metrics)}}, out)
 }
 
 // JobDeployment returns a job's latest deployment, or nil if it has none.

@@ -8,7 +8,11 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"path"
 	"strconv"
+	"strings"
+
+	nomad "github.com/hashicorp/nomad/api"
 
 	"github.com/rxvision/rxvision/client/apitype"
 )
@@ -64,7 +68,46 @@ type TaskLog struct {
 
 // TaskLog reads a task's output from its node. The caller must close the reader, and must not trust its content.
 func (c *Client) TaskLog(ctx context.Context, l TaskLog) (io.ReadCloser, error) {
-	query := url.Values{"task": {l.Task}, "type": {l.Stream}, "plain": {"true"}, "follow": {strconv.FormatBool(l.Follow)}}
+	return c.openLog(ctx, l, true)
+}
+
+// A LogFrame is a piece of a task's output. A log consists of numbered files, of which the node keeps the newest.
+type LogFrame struct {
+	Data   []byte
+	File   int
+	Offset int64 // of Data in the file
+}
+
+// ReadLogFrames is like TaskLog, but passes the output to handle together with its position. It returns handle's error.
+func (c *Client) ReadLogFrames(ctx context.Context, l TaskLog, handle func(LogFrame) error) error {
+	stream, err := c.openLog(ctx, l, false)
+	if err != nil {
+		return err
+	}
+	defer stream.Close()
+	body := &io.LimitedReader{R: stream}
+	for decoder := json.NewDecoder(body); ; {
+		body.N = maxJSON // for each frame
+		var f nomad.StreamFrame
+		if err := decoder.Decode(&f); errors.Is(err, io.EOF) {
+			return nil
+		} else if err != nil {
+			return fmt.Errorf("server %s: the output was interrupted: %w", c.addr, err)
+		}
+		if len(f.Data) == 0 { // a heartbeat
+			continue
+		}
+		file, _ := strconv.Atoi(strings.TrimPrefix(path.Ext(f.File), "."))
+		if err := handle(LogFrame{Data: f.Data, File: file, Offset: f.Offset - int64(len(f.Data))}); err != nil {
+			return err
+		}
+	}
+}
+
+func (c *Client) openLog(ctx context.Context, l TaskLog, plain bool) (io.ReadCloser, error) {
+	query := url.Values{
+		"task": {l.Task}, "type": {l.Stream}, "plain": {strconv.FormatBool(plain)}, "follow": {strconv.FormatBool(l.Follow)},
+	}
 	if l.Last > 0 {
 		query.Set("origin", "end")
 		query.Set("offset", strconv.FormatInt(l.Last, 10))

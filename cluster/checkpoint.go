@@ -185,7 +185,7 @@ type StoredCheckpoint struct {
 
 	Kind     CheckpointKind `json:",omitempty"`
 	Run      uint64         `json:",omitempty"` // see CheckpointSet
-	Work     string         `json:",omitempty"` // see Job.CheckpointWork
+	Work     string         `json:",omitempty"` // see Job.CheckpointWork; for a folder, its ID
 	JobIndex uint64         `json:",omitempty"` // JobModifyIndex of the submission that stored it
 	Savers   []int          `json:",omitempty"` // the ranks that took part in the last save of tensors
 }
@@ -203,6 +203,9 @@ func (c *StoredCheckpoint) Size() (size, uploaded int64) {
 func (c *StoredCheckpoint) ID() string {
 	if c.Kind == KindEntry {
 		return c.Parts[0].Manifest
+	}
+	if c.Kind == KindFolder {
+		return c.Work
 	}
 	// The other ranks' parts may belong to earlier states too.
 	return slices.MaxFunc(c.Parts, func(a, b CheckpointPart) int { return cmp.Compare(a.Revision, b.Revision) }).Manifest

@@ -27,6 +27,7 @@ const (
 	KindLogs   CheckpointKind = "logs"   // like KindSaved, but only logs have grown since the previous state
 	KindFinal  CheckpointKind = "final"  // the tasks of a batch job had succeeded
 	KindFailed CheckpointKind = "failed" // a task had ended during a save; no run resumes from this
+	KindFolder CheckpointKind = "folder" // not a state, but a version of a folder that a user has uploaded
 )
 
 // CheckpointTree describes a part that holds a rank's whole directory.
@@ -47,8 +48,9 @@ func ValidCheckpointPath(path string) bool {
 	return fs.ValidPath(path) && path != "." && len(path) <= MaxCheckpointPath && Printable(path) == path
 }
 
-// CheckpointWork returns a digest of what a group runs. It leaves out resources, priority, placement, the rx_ keys,
-// sidecars, and the values that templates render. Checkpoints store the digest, so its inputs must never change.
+// CheckpointWork returns a digest of what a group runs. It leaves out resources, priority, placement, sidecars, the rx_
+// keys apart from those of a Workspace, and the values that templates render. Checkpoints store the digest, so its
+// inputs must never change.
 func (j *Job) CheckpointWork(g *TaskGroup) string {
 	sum := sha256.New()
 	add := func(values ...any) {
@@ -68,6 +70,9 @@ func (j *Job) CheckpointWork(g *TaskGroup) string {
 	addMap("meta", g.Meta)
 	if g.Gang != nil && g.Count > 1 {
 		add(g.Count)
+	}
+	if w := g.Workspace; w != nil {
+		add(w.Code, w.Python, w.Resume, w.Data)
 	}
 	for _, v := range g.VolumeRequests() {
 		add(v.Name, v.Source)

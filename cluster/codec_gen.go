@@ -523,6 +523,10 @@ var (
 		Searches []string
 		Options  []string
 	}{})
+	_ = DataSource(struct {
+		Name   string
+		Source string
+	}{})
 	_ = Deployment(struct {
 		ID                 string
 		Namespace          string
@@ -798,6 +802,7 @@ var (
 		Payload                  []uint8
 		VersionTag               *JobVersionTag
 		UI                       *JobUI
+		After                    []string
 		Stop                     bool
 		Status                   string
 		StatusDescription        string
@@ -1533,6 +1538,8 @@ var (
 		Services         []*Service
 		MaxRunDuration   time.Duration
 		Checkpoints      *CheckpointPolicy
+		Workspace        *Workspace
+		Watchdog         *Watchdog
 		Trial            *CanaryAnalysis
 		Volumes          map[string]*VolumeRequest
 	}{})
@@ -1682,6 +1689,11 @@ var (
 		Min time.Duration
 		Max time.Duration
 	}{})
+	_ = Watchdog(struct {
+		StuckAfter time.Duration
+		Restart    bool
+		MaxGPUIdle time.Duration
+	}{})
 	_ = WorkloadIdentity(struct {
 		Name         string
 		Audience     []string
@@ -1691,6 +1703,13 @@ var (
 		Filepath     string
 		ChangeMode   string
 		ChangeSignal string
+	}{})
+	_ = Workspace(struct {
+		Code   string
+		Python string
+		Resume string
+		Data   []DataSource
+		Tenant uint64
 	}{})
 )
 
@@ -1817,6 +1836,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendCostMonth(b, v), true
 	case *DNSConfig:
 		return appendDNSConfig(b, v), true
+	case *DataSource:
+		return appendDataSource(b, v), true
 	case *Deployment:
 		return appendDeployment(b, v), true
 	case *DeploymentState:
@@ -2091,8 +2112,12 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendVolumeRequest(b, v), true
 	case *WaitConfig:
 		return appendWaitConfig(b, v), true
+	case *Watchdog:
+		return appendWatchdog(b, v), true
 	case *WorkloadIdentity:
 		return appendWorkloadIdentity(b, v), true
+	case *Workspace:
+		return appendWorkspace(b, v), true
 	}
 	return b, false
 }
@@ -2293,6 +2318,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeCostMonth(d, v)
 	case *DNSConfig:
 		decodeDNSConfig(d, v)
+	case *DataSource:
+		decodeDataSource(d, v)
 	case *Deployment:
 		decodeDeployment(d, v)
 	case *DeploymentState:
@@ -2567,8 +2594,12 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeVolumeRequest(d, v)
 	case *WaitConfig:
 		decodeWaitConfig(d, v)
+	case *Watchdog:
+		decodeWatchdog(d, v)
 	case *WorkloadIdentity:
 		decodeWorkloadIdentity(d, v)
+	case *Workspace:
+		decodeWorkspace(d, v)
 	default:
 		return false
 	}
@@ -2694,6 +2725,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyCostMonth)
 	case *DNSConfig:
 		return codec.CopyPtr(v, copyDNSConfig)
+	case *DataSource:
+		return codec.CopyPtr(v, copyDataSource)
 	case *Deployment:
 		return codec.CopyPtr(v, copyDeployment)
 	case *DeploymentState:
@@ -2968,8 +3001,12 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyVolumeRequest)
 	case *WaitConfig:
 		return codec.CopyPtr(v, copyWaitConfig)
+	case *Watchdog:
+		return codec.CopyPtr(v, copyWatchdog)
 	case *WorkloadIdentity:
 		return codec.CopyPtr(v, copyWorkloadIdentity)
+	case *Workspace:
+		return codec.CopyPtr(v, copyWorkspace)
 	}
 	return nil
 }
@@ -6983,6 +7020,38 @@ func storeDNSConfig(b []byte, v *DNSConfig) []byte {
 	return codec.EndMap(b, at, n)
 }
 
+func appendDataSource(b []byte, v *DataSource) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xa6"+"Source"...), v.Source)
+	return b
+}
+
+var keysOfDataSource = []string{
+	"Name",
+	"Source",
+}
+
+func decodeDataSource(d *codec.Decoder, v *DataSource) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfDataSource, &next) {
+		case 0: // Name
+			v.Name = d.Str()
+		case 1: // Source
+			v.Source = d.Text()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyDataSource(v *DataSource) {
+}
+
 func appendDeployment(b []byte, v *Deployment) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -9011,6 +9080,9 @@ func appendJob(b []byte, v *Job) []byte {
 	if len(v.Affinities) > 0 {
 		n++
 	}
+	if len(v.After) > 0 {
+		n++
+	}
 	if v.DispatchIdempotencyToken != "" {
 		n++
 	}
@@ -9041,6 +9113,9 @@ func appendJob(b []byte, v *Job) []byte {
 	b = codec.AppendMapLen(b, n)
 	if len(v.Affinities) > 0 {
 		b = codec.AppendList(append(b, "\xaa"+"Affinities"...), v.Affinities, appendAffinity)
+	}
+	if len(v.After) > 0 {
+		b = codec.AppendList(append(b, "\xa5"+"After"...), v.After, codec.AppendStr)
 	}
 	b = codec.AppendBool(append(b, "\xa9"+"AllAtOnce"...), v.AllAtOnce)
 	b = codec.AppendList(append(b, "\xab"+"Constraints"...), v.Constraints, appendConstraint)
@@ -9095,6 +9170,7 @@ func appendJob(b []byte, v *Job) []byte {
 
 var keysOfJob = []string{
 	"Affinities",
+	"After",
 	"AllAtOnce",
 	"Constraints",
 	"CreateIndex",
@@ -9133,69 +9209,71 @@ func decodeJob(d *codec.Decoder, v *Job) {
 		switch d.Field(keysOfJob, &next) {
 		case 0: // Affinities
 			v.Affinities = codec.DecodeBlock(d, decodeAffinity)
-		case 1: // AllAtOnce
+		case 1: // After
+			v.After = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 2: // AllAtOnce
 			v.AllAtOnce = d.Bool()
-		case 2: // Constraints
+		case 3: // Constraints
 			v.Constraints = codec.DecodeShared(d, func(d *codec.Decoder) []*Constraint { return codec.DecodeBlock(d, decodeConstraint) })
-		case 3: // CreateIndex
+		case 4: // CreateIndex
 			v.CreateIndex = d.Uint()
-		case 4: // Datacenters
+		case 5: // Datacenters
 			v.Datacenters = codec.DecodeShared(d, func(d *codec.Decoder) []string {
 				return codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 5: // DispatchIdempotencyToken
+		case 6: // DispatchIdempotencyToken
 			v.DispatchIdempotencyToken = d.Str()
-		case 6: // Dispatched
+		case 7: // Dispatched
 			v.Dispatched = d.Bool()
-		case 7: // ID
+		case 8: // ID
 			v.ID = d.Str()
-		case 8: // JobModifyIndex
+		case 9: // JobModifyIndex
 			v.JobModifyIndex = d.Uint()
-		case 9: // Meta
+		case 10: // Meta
 			v.Meta = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 			})
-		case 10: // ModifyIndex
+		case 11: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 11: // Name
+		case 12: // Name
 			v.Name = d.Str()
-		case 12: // Namespace
+		case 13: // Namespace
 			v.Namespace = d.Str()
-		case 13: // NodePool
+		case 14: // NodePool
 			v.NodePool = d.Str()
-		case 14: // ParameterizedJob
+		case 15: // ParameterizedJob
 			v.ParameterizedJob = codec.DecodePtr(d, decodeParameterizedJobConfig)
-		case 15: // ParentID
+		case 16: // ParentID
 			v.ParentID = d.Str()
-		case 16: // Payload
+		case 17: // Payload
 			v.Payload = d.Bin()
-		case 17: // Periodic
+		case 18: // Periodic
 			v.Periodic = codec.DecodePtr(d, decodePeriodicConfig)
-		case 18: // Priority
+		case 19: // Priority
 			v.Priority = int(d.Int())
-		case 19: // Region
+		case 20: // Region
 			v.Region = d.Str()
-		case 20: // Spreads
+		case 21: // Spreads
 			v.Spreads = codec.DecodeBlock(d, decodeSpread)
-		case 21: // Stable
+		case 22: // Stable
 			v.Stable = d.Bool()
-		case 22: // Status
+		case 23: // Status
 			v.Status = d.Str()
-		case 23: // StatusDescription
+		case 24: // StatusDescription
 			v.StatusDescription = d.Str()
-		case 24: // Stop
+		case 25: // Stop
 			v.Stop = d.Bool()
-		case 25: // SubmitTime
+		case 26: // SubmitTime
 			v.SubmitTime = d.Int()
-		case 26: // TaskGroups
+		case 27: // TaskGroups
 			v.TaskGroups = codec.DecodeBlock(d, decodeTaskGroup)
-		case 27: // Type
+		case 28: // Type
 			v.Type = d.Str()
-		case 28: // UI
+		case 29: // UI
 			v.UI = codec.DecodePtr(d, decodeJobUI)
-		case 29: // Version
+		case 30: // Version
 			v.Version = d.Uint()
-		case 30: // VersionTag
+		case 31: // VersionTag
 			v.VersionTag = codec.DecodePtr(d, decodeJobVersionTag)
 		default:
 			d.Skip()
@@ -9205,6 +9283,7 @@ func decodeJob(d *codec.Decoder, v *Job) {
 
 func copyJob(v *Job) {
 	v.Affinities = codec.CopyList(v.Affinities, func(v **Affinity) { *v = codec.CopyPtr(*v, nil) })
+	v.After = codec.CopyList(v.After, nil)
 	v.Constraints = codec.CopyList(v.Constraints, func(v **Constraint) { *v = codec.CopyPtr(*v, nil) })
 	v.Datacenters = codec.CopyList(v.Datacenters, nil)
 	v.Meta = codec.CopyMap(v.Meta, nil)
@@ -14703,6 +14782,12 @@ func appendTaskGroup(b []byte, v *TaskGroup) []byte {
 	if len(v.Volumes) > 0 {
 		n++
 	}
+	if v.Watchdog != nil {
+		n++
+	}
+	if v.Workspace != nil {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	if len(v.Affinities) > 0 {
 		b = codec.AppendList(append(b, "\xaa"+"Affinities"...), v.Affinities, appendAffinity)
@@ -14747,6 +14832,12 @@ func appendTaskGroup(b []byte, v *TaskGroup) []byte {
 	if len(v.Volumes) > 0 {
 		b = codec.AppendMap(append(b, "\xa7"+"Volumes"...), v.Volumes, appendVolumeRequest)
 	}
+	if v.Watchdog != nil {
+		b = appendWatchdog(append(b, "\xa8"+"Watchdog"...), v.Watchdog)
+	}
+	if v.Workspace != nil {
+		b = appendWorkspace(append(b, "\xa9"+"Workspace"...), v.Workspace)
+	}
 	return b
 }
 
@@ -14774,6 +14865,8 @@ var keysOfTaskGroup = []string{
 	"Trial",
 	"Update",
 	"Volumes",
+	"Watchdog",
+	"Workspace",
 }
 
 func decodeTaskGroup(d *codec.Decoder, v *TaskGroup) {
@@ -14828,6 +14921,10 @@ func decodeTaskGroup(d *codec.Decoder, v *TaskGroup) {
 			v.Update = codec.DecodeShared(d, func(d *codec.Decoder) *UpdateStrategy { return codec.DecodePtr(d, decodeUpdateStrategy) })
 		case 22: // Volumes
 			v.Volumes = codec.DecodeMap(d, func(d *codec.Decoder, v **VolumeRequest) { *v = codec.DecodePtr(d, decodeVolumeRequest) })
+		case 23: // Watchdog
+			v.Watchdog = codec.DecodePtr(d, decodeWatchdog)
+		case 24: // Workspace
+			v.Workspace = codec.DecodePtr(d, decodeWorkspace)
 		default:
 			d.Skip()
 		}
@@ -14855,6 +14952,8 @@ func copyTaskGroup(v *TaskGroup) {
 	v.Trial = codec.CopyPtr(v.Trial, copyCanaryAnalysis)
 	v.Update = codec.CopyPtr(v.Update, nil)
 	v.Volumes = codec.CopyMap(v.Volumes, func(v **VolumeRequest) { *v = codec.CopyPtr(*v, copyVolumeRequest) })
+	v.Watchdog = codec.CopyPtr(v.Watchdog, nil)
+	v.Workspace = codec.CopyPtr(v.Workspace, copyWorkspace)
 }
 
 func appendTaskGroupSummary(b []byte, v *TaskGroupSummary) []byte {
@@ -15853,6 +15952,42 @@ func decodeWaitConfig(d *codec.Decoder, v *WaitConfig) {
 func copyWaitConfig(v *WaitConfig) {
 }
 
+func appendWatchdog(b []byte, v *Watchdog) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 3)
+	b = codec.AppendInt(append(b, "\xaa"+"MaxGPUIdle"...), int64(v.MaxGPUIdle))
+	b = codec.AppendBool(append(b, "\xa7"+"Restart"...), v.Restart)
+	b = codec.AppendInt(append(b, "\xaa"+"StuckAfter"...), int64(v.StuckAfter))
+	return b
+}
+
+var keysOfWatchdog = []string{
+	"MaxGPUIdle",
+	"Restart",
+	"StuckAfter",
+}
+
+func decodeWatchdog(d *codec.Decoder, v *Watchdog) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfWatchdog, &next) {
+		case 0: // MaxGPUIdle
+			v.MaxGPUIdle = time.Duration(d.Int())
+		case 1: // Restart
+			v.Restart = d.Bool()
+		case 2: // StuckAfter
+			v.StuckAfter = time.Duration(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyWatchdog(v *Watchdog) {
+}
+
 func appendWorkloadIdentity(b []byte, v *WorkloadIdentity) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -15908,4 +16043,49 @@ func decodeWorkloadIdentity(d *codec.Decoder, v *WorkloadIdentity) {
 
 func copyWorkloadIdentity(v *WorkloadIdentity) {
 	v.Audience = codec.CopyList(v.Audience, nil)
+}
+
+func appendWorkspace(b []byte, v *Workspace) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendStr(append(b, "\xa4"+"Code"...), v.Code)
+	b = codec.AppendList(append(b, "\xa4"+"Data"...), v.Data, func(b []byte, v DataSource) []byte { return appendDataSource(b, &v) })
+	b = codec.AppendStr(append(b, "\xa6"+"Python"...), v.Python)
+	b = codec.AppendStr(append(b, "\xa6"+"Resume"...), v.Resume)
+	b = codec.AppendUint(append(b, "\xa6"+"Tenant"...), v.Tenant)
+	return b
+}
+
+var keysOfWorkspace = []string{
+	"Code",
+	"Data",
+	"Python",
+	"Resume",
+	"Tenant",
+}
+
+func decodeWorkspace(d *codec.Decoder, v *Workspace) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfWorkspace, &next) {
+		case 0: // Code
+			v.Code = d.Str()
+		case 1: // Data
+			v.Data = codec.DecodeList(d, decodeDataSource)
+		case 2: // Python
+			v.Python = d.Str()
+		case 3: // Resume
+			v.Resume = d.Str()
+		case 4: // Tenant
+			v.Tenant = d.Uint()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyWorkspace(v *Workspace) {
+	v.Data = codec.CopyList(v.Data, nil)
 }

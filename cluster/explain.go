@@ -209,7 +209,8 @@ type Victim struct {
 const (
 	WaitPaused   = "scheduler-paused" // the operator has paused scheduling
 	WaitHold     = "hold"             // a FleetHold or a node's grace period has paused replacements
-	WaitChildren = "children"         // the parent's limit on parallel children is reached
+	WaitChildren = "children"         // the limit on parallel children or groups is reached
+	WaitAfter    = "after"            // a job in rx_after has not ended
 	WaitClaims   = "claims"           // other allocations must release the claimed resources
 	WaitEnds     = "ends"             // the allocation being replaced has not finished
 	WaitDelay    = "delay"            // a delay must elapse, such as a reschedule delay

@@ -64,6 +64,9 @@ var features = []struct {
 	{27, "rx_model_protocol http", func(g *TaskGroup) bool {
 		return g.anyTask(func(t *Task) bool { return t.Server != nil && t.Server.Protocol == ProtocolHTTP })
 	}},
+	{28, "rx_code, rx_data, rx_resume, rx_stuck_after or rx_max_gpu_idle", func(g *TaskGroup) bool {
+		return g.Workspace != nil || g.Watchdog != nil
+	}},
 }
 
 // String returns the name of the feature.

@@ -69,6 +69,8 @@ type Job struct {
 	VersionTag               *JobVersionTag          `json:",omitempty"` // set by TagVersion
 
 	UI *JobUI `json:",omitempty"`
+	// After lists the batch jobs of the namespace that must succeed before this one starts.
+	After []string `json:",omitempty"`
 
 	// The remaining fields are set when commands are applied.
 	Stop              bool
@@ -168,6 +170,8 @@ type TaskGroup struct {
 	Services       []*Service          `json:",omitempty"` // in addition to the tasks' services
 	MaxRunDuration time.Duration       `json:",omitempty"` // run time limit, see RunStartedAt; 0: none
 	Checkpoints    *CheckpointPolicy   `json:",omitempty"` // nil: the group has no checkpoint directory
+	Workspace      *Workspace          `json:",omitempty"`
+	Watchdog       *Watchdog           `json:",omitempty"`
 	// Trial configures canary analysis. If it is nil, canaries serve only requests that are explicitly addressed to
 	// them.
 	Trial *CanaryAnalysis `json:",omitempty"`
@@ -482,6 +486,7 @@ func sameSpec(a, b *Job) bool {
 		slices.Equal(a.Affinities, b.Affinities) &&
 		slices.Equal(a.Spreads, b.Spreads) &&
 		a.UI == b.UI &&
+		slices.Equal(a.After, b.After) &&
 		a.Periodic == b.Periodic &&
 		a.ParameterizedJob == b.ParameterizedJob &&
 		a.ParentID == b.ParentID &&

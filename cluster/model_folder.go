@@ -47,8 +47,8 @@ func ValidFolder(files []ModelFile) error {
 // MountsModel reports whether the task gets the files of its model in a directory. An onnx task has a worker instead.
 func (t *Task) MountsModel() bool { return t.Model != nil && t.Driver != "onnx" }
 
-// AttrCachedModels is the node attribute that lists the model versions whose files the node has for tasks to mount. It
-// holds the CacheKey of at most MaxCachedModels versions, sorted and separated by commas.
+// AttrCachedModels is the node attribute that lists the model versions and the data that the node has for tasks to
+// mount. It holds the CacheKey of at most MaxCachedModels of each, sorted and separated by commas.
 const AttrCachedModels = "unique.rx.cached_models"
 
 // MaxCachedModels limits AttrCachedModels to the versions that the node has used last.

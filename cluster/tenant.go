@@ -231,6 +231,9 @@ func (n *Namespace) checkLimitsAndPatterns(report func(format string, args ...an
 			report("meta.%s: %q is not a number from 1 to %d", key, text, maxStateLimit)
 		}
 	}
+	if text, found := n.Meta[MetaMaxGPUIdle]; found && n.MaxGPUIdle() <= 0 {
+		report("meta.%s: %q is not a positive duration, such as 2h", MetaMaxGPUIdle, text)
+	}
 	for _, key := range []string{MetaConsulServices, MetaCSIExternalIDs, MetaCSIOptions} {
 		for _, glob := range splitList(n.Meta[key]) {
 			if _, err := path.Match(glob, ""); err != nil {

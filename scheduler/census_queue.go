@@ -18,7 +18,7 @@ const (
 	causeConstraint = "constraint" // no ready node is suitable
 	causeGang       = "gang"       // see place.View.Stuck
 	causeQuota      = "quota"
-	causeParallel   = "parallel"   // the parent's rx_max_parallel
+	causeParallel   = "parallel"   // rx_max_parallel or rx_after
 	causeHold       = "hold"       // see cluster.FleetHold and cluster.Node.InGrace
 	causeStopping   = "stopping"   // other allocations must exit first
 	causeEvaluation = "evaluation" // the scheduler has not looked at the job yet
@@ -138,7 +138,8 @@ func causeOf(e *cluster.Evaluation, paused bool) string {
 		return causeFailed
 	case e.Status == cluster.EvalStatusPending:
 		return causeEvaluation
-	case strings.HasPrefix(e.StatusDescription, parallel):
+	case strings.HasPrefix(e.StatusDescription, parallel), strings.HasPrefix(e.StatusDescription, place.DescGroups),
+		strings.HasPrefix(e.StatusDescription, place.DescAfter):
 		return causeParallel
 	case strings.HasPrefix(e.StatusDescription, place.DescPaused):
 		return causeHold

@@ -20,6 +20,7 @@ import (
 //   - allocations whose sticky disk a replacement may still need
 //   - the newest failed allocation of each group
 //   - the job, job version, allocation and evaluation in a model's lineage
+//   - a job that a waiting one names in rx_after
 type Retention struct {
 	JobGCInterval time.Duration // time between collections; default 5 min
 
@@ -159,7 +160,7 @@ func (c *collector) job(snap *state.Snapshot, k cluster.JobKey, now cluster.Time
 	deployments := snap.EndedDeployments(k)
 	scanned = len(allocs) + len(evals) + len(deployments)
 	lineage := snap.Lineage(k)
-	if j != nil && lineage == nil && len(snap.OpenEvalsByJob(k)) == 0 {
+	if j != nil && lineage == nil && len(snap.OpenEvalsByJob(k)) == 0 && !snap.IsAwaited(k) {
 		if end, dead := finishTime(j, allocs, evals); dead && (c.old(end, c.keep.JobGCThreshold, now) || c.jobs.over(end)) {
 			r := c.next(len(k.Namespace) + len(k.ID))
 			r.Jobs = append(r.Jobs, k)

@@ -344,7 +344,7 @@ func (n nodeCaller) File(ctx context.Context, nodeID string, r api.FileRequest) 
 
 func (n nodeCaller) Exec(ctx context.Context, nodeID string, r api.ExecRequest) (api.ExecSession, error) {
 	a, err := n.fleet.Call(ctx, nodeID, &pb.Call{Request: &pb.Call_Exec{Exec: &pb.ExecRequest{
-		AllocId: r.AllocID, Task: r.Task, Args: r.Args, Terminal: r.Terminal,
+		AllocId: r.AllocID, Task: r.Task, Args: r.Args, Terminal: r.Terminal, Port: uint32(r.Port),
 	}}})
 	if err != nil {
 		return nil, err

@@ -3,6 +3,7 @@ package driver
 import (
 	"errors"
 	"io/fs"
+	"os"
 	"path/filepath"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -14,8 +15,13 @@ import (
 const MountCheckpoints = "/checkpoints"
 
 // Checkpoints returns the allocation's checkpoint directory. No task can replace it, because its parent belongs to the
-// agent.
-func (d Dir) Checkpoints() string { return filepath.Join(string(d.alloc), cluster.CheckpointDirName) }
+// agent. Its path changes with MoveHome.
+func (d Dir) Checkpoints() string {
+	if moved, err := os.Readlink(d.alloc.homeLink()); err == nil {
+		return moved
+	}
+	return filepath.Join(string(d.alloc), cluster.CheckpointDirName)
+}
 
 // CheckpointsFor returns the checkpoint directory as a task of the given driver sees it (RX_CHECKPOINT_DIR).
 func (d Dir) CheckpointsFor(driver string) string {

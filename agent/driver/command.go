@@ -35,7 +35,9 @@ func (c *Config) command(ctx context.Context) (cfg commandConfig, err error) {
 	if cfg.Command == "" {
 		return cfg, errors.New("config: command is missing")
 	}
-	if cfg.WorkDir, err = c.workDir(cfg.WorkDir); err != nil {
+	if cfg.WorkDir == "" && c.WorkDir != "" {
+		cfg.WorkDir = c.WorkDir
+	} else if cfg.WorkDir, err = c.workDir(cfg.WorkDir); err != nil {
 		return cfg, fmt.Errorf("config: work_dir: %w", err)
 	}
 	if cfg.Command, err = c.program(cfg.Command, cfg.WorkDir); err != nil {

@@ -105,8 +105,8 @@ func (b *containerBuilder) process() {
 	if cfg.Command != "" {
 		b.config.Cmd = append([]string{cfg.Command}, cfg.Args...)
 	}
-	if cfg.WorkDir != "" {
-		b.config.WorkingDir = path.Join("/", cfg.WorkDir)
+	if dir := cmp.Or(cfg.WorkDir, b.task.WorkDir); dir != "" {
+		b.config.WorkingDir = path.Join("/", dir)
 	}
 	if cfg.Healthchecks.Disable {
 		b.config.Healthcheck = &container.HealthConfig{Test: []string{"NONE"}}

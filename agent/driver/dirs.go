@@ -18,6 +18,7 @@ const (
 	localName   = "local"
 	secretsName = "secrets"
 	tmpName     = "tmp"
+	homeName    = ".home"  // see Dir.MoveHome
 	hostsName   = ".hosts" // the /etc/hosts of the containers in the group's network
 )
 
@@ -36,7 +37,7 @@ func (a AllocDir) OpenLogs() (*taskfs.Dir, error) { return taskfs.OpenBelow(stri
 
 // RemoveAllButLogs removes everything except the log directory. All tasks must have stopped.
 func (a AllocDir) RemoveAllButLogs() error {
-	a.UnmountSecrets()
+	a.Unmount()
 	return errors.Join(a.removeAllBut(string(a), sharedName), a.removeAllBut(a.Shared(), logsName))
 }
 
@@ -95,6 +96,23 @@ func (a AllocDir) Build(gid int) error {
 	return makeLogs(root)
 }
 
+// TouchLogs creates the first log files of a task, as Nomad does before the task starts. Some clients read them at once.
+func (a AllocDir) TouchLogs(task string) error {
+	logs, err := a.OpenLogs()
+	if err != nil {
+		return err
+	}
+	defer logs.Close()
+	for _, stream := range []string{"stdout", "stderr"} {
+		f, err := logs.Append(task+"."+stream+".0", 0o644)
+		if err != nil {
+			return err
+		}
+		f.Close()
+	}
+	return nil
+}
+
 // Restrict lets only the agent and the allocation's Unix group enter the directory. Pass 0 for gid if there is no
 // group.
 func (a AllocDir) Restrict(gid int) error {
@@ -139,6 +157,9 @@ type Dir struct {
 	name  string
 }
 
+// Alloc returns the allocation's directory.
+func (d Dir) Alloc() AllocDir { return d.alloc }
+
 // Root returns the task's directory, which is also its default working directory.
 func (d Dir) Root() string { return filepath.Join(string(d.alloc), d.name) }
 
@@ -160,7 +181,7 @@ func (d Dir) Logs() string { return d.alloc.Logs() }
 // CheckName rejects task names that cannot be used for a directory next to alloc/.
 func CheckName(name string) error {
 	switch {
-	case name == "", name == ".", name == "..", name == sharedName, name == hostsName:
+	case name == "", name == ".", name == "..", name == sharedName, name == hostsName, name == homeName:
 		return fmt.Errorf("task name %q is reserved", name)
 	case strings.ContainsFunc(name, func(r rune) bool { return r == '/' || r == '\\' || r < ' ' }), len(name) > 128:
 		return fmt.Errorf("task name %q cannot be a directory name: use at most 128 bytes and no slashes or control "+

@@ -131,6 +131,7 @@ type Config struct {
 	Task        *cluster.Task
 	Dir         Dir
 	Env         *Env
+	WorkDir     string            // the default working directory, as the task sees it; "" means the driver's
 	Owner       Owner             // user that the task runs as
 	Group       int               // the allocation's dedicated group; 0 if none
 	Private     string            // agent-only directory for this task; may not exist yet

@@ -48,17 +48,12 @@ func (x *isolatedExec) start(c *Config, parse func() (commandConfig, error)) (Ha
 	if err != nil {
 		return nil, err
 	}
-	if !c.Dir.Owns(cfg.WorkDir) && !within("/tmp", cfg.WorkDir) {
+	inWorkspace := c.WorkDir != "" && within(c.WorkDir, cfg.WorkDir)
+	if !c.Dir.Owns(cfg.WorkDir) && !within("/tmp", cfg.WorkDir) && !inWorkspace {
 		return nil, fmt.Errorf("config: work_dir %q is not in the directories of the task or its allocation", cfg.WorkDir)
 	}
 	spec := x.d.spec(c, cfg.Command, cfg.Args)
-	if c.Owner == nobody && c.Group > 0 {
-		// Use the allocation's Unix group as the primary group. Tasks of other allocations may also run as "nobody" and
-		// could inspect this process if a volume exposes the host's /proc. The kernel blocks such access when the two
-		// processes have different primary groups.
-		spec.User = fmt.Sprintf("%d:%d", nobody.UID, c.Group)
-		spec.Groups = []int{nobody.GID}
-	}
+	c.setIsolatedUser(&spec)
 	spec.Dir = cfg.WorkDir
 	spec.Isolation = x.d.isolation(c)
 	spec.Isolation.Tmp, spec.Isolation.Links = c.Dir.Tmp(), c.links()
@@ -68,6 +63,16 @@ func (x *isolatedExec) start(c *Config, parse func() (commandConfig, error)) (Ha
 		return nil, err
 	}
 	return handle(startProcess(proc.Start, spec, c.state(c.Task.Driver), c.Save, nil))
+}
+
+func (c *Config) setIsolatedUser(spec *proc.Spec) {
+	if c.Owner == nobody && c.Group > 0 {
+		// Use the allocation's Unix group as the primary group. Tasks of other allocations may also run as "nobody" and
+		// could inspect this process if a volume exposes the host's /proc. The kernel blocks such access when the two
+		// processes have different primary groups.
+		spec.User = fmt.Sprintf("%d:%d", nobody.UID, c.Group)
+		spec.Groups = []int{nobody.GID}
+	}
 }
 
 func (x *isolatedExec) Recover(_ context.Context, s State) (Handle, error) {

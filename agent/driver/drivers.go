@@ -64,6 +64,8 @@ type Options struct {
 	Fetch    blob.Fetch
 	// ModelsChanged is called when cluster.AttrCachedModels may have a new entry. It may be nil.
 	ModelsChanged func()
+	// CachedData returns the entries of that attribute for the data of tasks, sorted. It may be nil.
+	CachedData func() []string
 
 	SpoolDir string // parent of each allocation's proc.Spool; "" for none
 	NodeName string // labels the spools

@@ -249,6 +249,9 @@ func (d *Drivers) cachedModels() string {
 	for _, digest := range d.mounts.cached.Complete() {
 		keys = append(keys, cluster.CacheKey(digest))
 	}
+	if d.opts.CachedData != nil {
+		keys = append(keys, d.opts.CachedData()...)
+	}
 	slices.Sort(keys) // using a model again must not change the node's record
 	return strings.Join(keys, ",")
 }

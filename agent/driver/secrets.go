@@ -78,8 +78,9 @@ func sharedMount(id uint64) bool {
 	return false
 }
 
-// UnmountSecrets discards the secrets of all tasks that have them in memory.
-func (a AllocDir) UnmountSecrets() {
+// Unmount discards the secrets of all tasks that have them in memory, and calls LeaveHome.
+func (a AllocDir) Unmount() {
+	_ = a.LeaveHome()                   // removing the directory reports what is left
 	entries, _ := os.ReadDir(string(a)) // only the agent can write to the directory
 	for _, e := range entries {
 		if e.IsDir() && e.Name() != sharedName {

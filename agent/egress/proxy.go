@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"math"
 	"net"
 	"net/http"
 	"net/http/httputil"
@@ -45,6 +46,16 @@ func NewProxy(r Rules, maxBytes int64) *Proxy {
 	p := &Proxy{rules: r, upstream: http.ProxyFromEnvironment}
 	p.left.Store(maxBytes)
 	return p
+}
+
+// NewTransport returns a transport that applies the same rules as a Proxy, for requests of the agent itself. It keeps
+// up to the given number of connections open.
+func NewTransport(r Rules, connections int) *http.Transport {
+	p := NewProxy(r, math.MaxInt64)
+	return &http.Transport{
+		Proxy: p.route, DialContext: p.dial, DisableCompression: true, MaxResponseHeaderBytes: maxProxyHeader,
+		MaxIdleConnsPerHost: connections, TLSHandshakeTimeout: connectTimeout,
+	}
 }
 
 // Err returns the last error of an outgoing connection, or nil. Clients see only that the proxy failed.

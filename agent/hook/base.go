@@ -6,10 +6,13 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/url"
+	"sync"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/csi"
+	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/source"
@@ -91,6 +94,14 @@ type Services struct {
 
 	Checkpoints func(allocID string) checkpoint.Servers
 
+	// The following fields serve the tasks with a workspace or a watchdog.
+	Cache        *dircache.Cache
+	CacheChanged func()                    // the cache may have new data
+	HomeDir      string                    // see driver.Dir.MoveHome
+	PythonIndex  *url.URL                  // may be nil
+	GPUsIdle     func(uuids []string) bool // reports whether all are known to do nothing
+	Stuck        sync.Map                  // the cluster.JobKey of each task that is stuck
+
 	Tokens *Tokens
 	// IdentityToken returns a currently valid token of a task's named identity, from a cache or from the servers.
 	IdentityToken func(ctx context.Context, allocID, task, name string) (string, error)
@@ -110,11 +121,12 @@ type Services struct {
 // base is embedded in every hook. It provides access to the task and to persisted state, and a no-op default for each
 // Hook method.
 type base struct {
-	name    string
-	task    Task
-	node    *Services
-	sources *source.Set // shared by the hooks of the task
-	log     *slog.Logger
+	name     string
+	task     Task
+	node     *Services
+	sources  *source.Set // shared by the hooks of the task
+	activity *activity   // likewise
+	log      *slog.Logger
 }
 
 func (base) Open()                                                    {}

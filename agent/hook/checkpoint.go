@@ -76,6 +76,7 @@ func (h *checkpointHook) poll() {
 		err = fmt.Errorf("%s %w", checkpointFile, err)
 		h.task.Emit(driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err))
 	case c != nil:
+		h.activity.note()
 		h.task.SetCheckpoint(c)
 	}
 }

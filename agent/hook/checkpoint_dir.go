@@ -56,6 +56,7 @@ func hasCheckpointDir(spec Spec) bool {
 
 func (h *checkpointDirHook) open() (err error) {
 	if h.writer != nil {
+		h.writer.Path = h.task.Dir().Checkpoints() // workDirHook may have moved it
 		return nil
 	}
 	spec := h.task.Spec()
@@ -68,6 +69,15 @@ func (h *checkpointDirHook) open() (err error) {
 		Progress: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventCheckpoint, text)) },
 	}
 	_, c.Rank, c.Ranks = cluster.CheckpointKeyOf(spec.Alloc, spec.Group)
+	if w := spec.Group.Workspace; w != nil {
+		c.Code = w.Code
+		c.Resume = w.Resume
+		c.SeedFile = filepath.Join(h.task.PrivateDir(), "seed.json")
+		c.Links = map[string]string{}
+		for _, d := range w.Data {
+			c.Links[d.Name] = driver.DataLink(d.Name)
+		}
+	}
 	h.load(&c.State)
 	h.writer, err = checkpoint.NewWriter(c)
 	return err
@@ -86,6 +96,9 @@ func (h *checkpointDirHook) warn(text string) {
 func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	if !h.applies() {
 		return nil
+	}
+	if err := c.Dir.Alloc().LeaveHome(); err != nil { // the previous agent may have ended during a start
+		return fmt.Errorf("clean up the working directory: %w", err)
 	}
 	path := c.Dir.Checkpoints()
 	to := checkpoint.Target{Perm: 0o700, UID: c.Owner.UID, GID: c.Owner.GID}
@@ -296,6 +309,7 @@ func (h *checkpointDirHook) use(call func(*checkpoint.Writer) error) error {
 		if c := set.Head(); c != nil && c.ID() != h.stored {
 			h.stored = c.ID()
 			h.reported = ""
+			h.activity.note()
 			h.task.SetCheckpoint(&cluster.Checkpoint{Step: c.Step, Time: c.Written, Path: h.hintPath(c.Name)})
 		}
 	}

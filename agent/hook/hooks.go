@@ -20,6 +20,7 @@ var hooks = []entry{
 	{"user", newUser},
 	{"dirs", newDirs},
 	{"checkpoint_dir", newCheckpointDir},
+	{"work_dir", newWorkDir},
 	{"checkpoint", newCheckpoint},
 	{"env", newEnv},
 	{"model", newModel},
@@ -34,6 +35,9 @@ var hooks = []entry{
 	{"payload", newPayload},
 	{"artifacts", newArtifacts},
 	{"templates", newTemplates},
+	{"python", newPython},
+	{"data", newData},
+	{"hub_cache", newHubCache},
 	{"mlflow", newMLflow},
 	{"volumes", newVolumes},
 	{"csi_plugin", newCSIPlugin},
@@ -41,6 +45,7 @@ var hooks = []entry{
 	{"certificate", newCertificate},
 	{"probe", newProbe},
 	{"proxy", newProxy},
+	{"watchdog", newWatchdog},
 	{"notice", newNotice},
 }
 
@@ -102,8 +107,9 @@ type Chain []Hook
 func NewChain(t Task, node *Services, log *slog.Logger) Chain {
 	chain := make(Chain, len(hooks))
 	sources := newSources(t, node)
+	activity := new(activity)
 	for i, e := range hooks {
-		chain[i] = e.create(base{name: e.name, task: t, node: node, sources: sources, log: log})
+		chain[i] = e.create(base{name: e.name, task: t, node: node, sources: sources, activity: activity, log: log})
 	}
 	return chain
 }

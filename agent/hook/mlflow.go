@@ -91,7 +91,10 @@ func (h *mlflowHook) current() *tracking.Relay {
 		Token: func(ctx context.Context) (string, error) {
 			return h.node.IdentityToken(ctx, spec.Alloc.ID, spec.Task.Name, cluster.DefaultIdentity)
 		},
-		Admit:  func() func() { return h.node.Sources.AdmitTaskRequest(spec.Job.Namespace) },
+		Admit: func() func() {
+			h.activity.note()
+			return h.node.Sources.AdmitTaskRequest(spec.Job.Namespace)
+		},
 		Report: h.report,
 		RunID:  h.state.RunID,
 		GotRun: func(id string) {

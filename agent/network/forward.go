@@ -2,14 +2,17 @@ package network
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"strconv"
 	"sync"
 	"time"
 
 	"golang.org/x/net/netutil"
+	"golang.org/x/sys/unix"
 )
 
 const (
@@ -85,4 +88,37 @@ func ListenIn(path, address string) (l net.Listener, err error) {
 		err = inside(path, listen)
 	}
 	return l, err
+}
+
+// DialLoopback connects to a TCP port of localhost in the network namespace at a path, or in the node's if the path is
+// "". The firewall treats the connection as that of the given user, unless the IDs are -1.
+func DialLoopback(ctx context.Context, path string, uid, gid int, port uint16) (*net.TCPConn, error) {
+	var conn net.Conn
+	dial := func() (err error) {
+		if uid >= 0 {
+			// These calls change only this thread. A socket belongs to the file system IDs of its creator.
+			defer unix.Setfsuid(os.Geteuid()) //nolint:errcheck // it cannot fail
+			defer unix.Setfsgid(os.Getegid()) //nolint:errcheck // it cannot fail
+			if err := errors.Join(unix.Setfsgid(gid), unix.Setfsuid(uid)); err != nil {
+				return err
+			}
+		}
+		for _, ip := range []string{"127.0.0.1", "::1"} {
+			if conn, err = new(net.Dialer).DialContext(ctx, "tcp", net.JoinHostPort(ip, fmt.Sprint(port))); err == nil {
+				break
+			}
+		}
+		return err
+	}
+
+	var err error
+	if path == "" {
+		err = elsewhere(dial)
+	} else {
+		err = inside(path, dial)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return conn.(*net.TCPConn), nil
 }

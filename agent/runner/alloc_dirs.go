@@ -35,9 +35,25 @@ func (r *Alloc) build() error {
 	if err != nil {
 		return err
 	}
-	r.update(func() { r.local.Built = true }) // persist the user ID before it owns any files
-	if err := r.dir.Build(own); err != nil || !driver.SharesUser(g) {
+
+	// Persist the user ID before it owns any files. Report the tasks only once they have logs.
+	r.mu.Lock()
+	r.local.Built = true
+	if !built && !r.local.Gone {
+		err = r.env.Store.SaveLocal(r.id, r.local)
+	}
+	r.mu.Unlock()
+	defer r.update(func() {})
+	if err := errors.Join(err, r.dir.Build(own)); err != nil {
 		return err
+	}
+	for _, t := range g.Tasks {
+		if logged := t.LogConfig == nil || !t.LogConfig.Disabled; logged && !built {
+			_ = r.dir.TouchLogs(t.Name) // the start reports a bad name or a full disk
+		}
+	}
+	if !driver.SharesUser(g) {
+		return nil
 	}
 	return r.dir.Restrict(own)
 }
@@ -63,7 +79,7 @@ func (r *Alloc) User() int {
 
 // removeFiles removes the allocation's directory, if there is one.
 func (r *Alloc) removeFiles() error {
-	r.dir.UnmountSecrets()
+	r.dir.Unmount()
 	all, err := taskfs.Open(r.env.AllocDir)
 	if err != nil {
 		return err
@@ -75,7 +91,7 @@ func (r *Alloc) removeFiles() error {
 // detaches from keep theirs.
 func (r *Alloc) discardSecrets() {
 	if r.terminal() || r.env.suspend.Err() != nil {
-		r.dir.UnmountSecrets()
+		r.dir.Unmount()
 	}
 }
 

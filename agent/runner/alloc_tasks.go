@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"net"
 	"os"
 
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/hook"
+	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/proc"
 )
 
 // TaskEnded reports whether the named task has finished permanently, and whether it exists.
@@ -91,6 +94,38 @@ func (r *Alloc) Exec(ctx context.Context, name string, cmd driver.Command) (int,
 		}
 	}
 	return 0, cluster.Errorf(cluster.CodeNotFound, "task %q is not running; see `nomad alloc status`", name)
+}
+
+// Dial connects to a port on a task's loopback interface. It reaches only what the task itself could.
+func (r *Alloc) Dial(ctx context.Context, name string, port uint16) (*net.TCPConn, error) {
+	var h driver.Handle
+	if t := r.tasks[name]; t != nil {
+		h = t.Running()
+	}
+	if h == nil {
+		return nil, cluster.Errorf(cluster.CodeNotFound, "task %q is not running; see `rxvision job status`", name)
+	}
+	spec := r.spec(name)
+	owner, err := r.env.Drivers.Owner(spec.Alloc.Namespace, spec.Group, spec.Task, r.User())
+	if err != nil {
+		return nil, err
+	}
+	own, err := r.setUpNetwork(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if c := h.State().Container; c.ID != "" {
+		first, err := proc.FindContained(c.ID, c.PID)
+		if err != nil {
+			return nil, err
+		}
+		own.Namespace = first.NetworkNamespace()
+	}
+	conn, err := network.DialLoopback(ctx, own.Namespace, owner.UID, owner.GID, port)
+	if err != nil {
+		return nil, cluster.Errorf(cluster.CodeNotFound, "task %q does not listen on port %d of localhost", name, port)
+	}
+	return conn, nil
 }
 
 // The methods below implement taskOwner.

@@ -38,7 +38,7 @@ func (m *Manager) historyChanged(timeline string) bool {
 
 // setAside moves the directory of a finished allocation to unclaimedDir, which only the agent's user can enter.
 func (r *Alloc) setAside() error {
-	r.dir.UnmountSecrets()
+	r.dir.Unmount()
 	from := filepath.Join(r.env.AllocDir, r.id)
 	if _, err := os.Lstat(from); errors.Is(err, fs.ErrNotExist) {
 		return nil

@@ -48,6 +48,12 @@ func (c checkpoints) Get(ctx context.Context, name string) ([]byte, error) {
 	return c.call(ctx, &pb.CheckpointRequest{Get: name})
 }
 
+func (c checkpoints) Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, checkpoint.Source, error) {
+	return checkpoint.OpenInput(ctx, func(ctx context.Context, object string) ([]byte, error) {
+		return c.call(ctx, &pb.CheckpointRequest{Input: ref, Get: object})
+	})
+}
+
 func (c checkpoints) Put(ctx context.Context, name string, data []byte) error {
 	_, err := c.call(ctx, &pb.CheckpointRequest{Put: name, Data: data})
 	return err

@@ -8,3 +8,14 @@ type Checkpoint struct {
 	cluster.CheckpointKey
 	cluster.StoredCheckpoint
 }
+
+// FolderVersion is the request of PUT /v1/folder/:name. Its objects have been uploaded before.
+type FolderVersion struct {
+	Parts []cluster.CheckpointPart
+	Bases []string // the manifests of earlier versions whose data the parts share
+}
+
+// FolderRef is the response to PUT /v1/folder/:name.
+type FolderRef struct {
+	Ref string // for rx_code and rx_data
+}

@@ -25,4 +25,5 @@ type Region struct {
 	Raft        []string // Raft addresses
 	Gateway     string   // URL of the inference API; "" if unknown
 	SharedStore bool     // further servers can use this server's model store
+	SingleUser  bool     // it is `rxvision dev`
 }

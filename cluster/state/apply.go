@@ -354,6 +354,8 @@ func (t *tx) apply(cmd Command) (res Result, rejected *cluster.Error) {
 		rejected = t.reportCheckpoint(c)
 	case *DeleteCheckpoints:
 		rejected = t.deleteCheckpoints(c)
+	case *PutFolder:
+		rejected = t.putFolder(c)
 	case *UpsertHostVolume:
 		rejected = t.upsertHostVolume(c)
 	case *DeleteHostVolume:

@@ -576,6 +576,7 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 				do(&ClaimConsulName{AllocID: allocs[r.IntN(len(allocs))].ID, Name: fmt.Sprint("web-", r.IntN(3))})
 				do(&ReportCheckpoint{AllocID: allocs[0].ID, Report: cluster.CheckpointReport{Open: true}})
 				do(&DeleteCheckpoints{Key: cluster.CheckpointKey{Namespace: key.Namespace, JobID: key.ID}})
+				do(&PutFolder{Namespace: key.Namespace, Name: key.ID, Parts: folderParts(h.id()[:8])})
 			}
 		case 20:
 			v := testVolume(fmt.Sprint(r.IntN(3)), nodes[r.IntN(len(nodes))], cluster.AccessWriter)
@@ -915,6 +916,7 @@ func TestGoldenBytes(t *testing.T) {
 			Withdraw: []string{"a"}, Add: &cluster.CheckpointPart{Name: "b", Manifest: "m", Size: 1}, Checked: 2,
 		}},
 		&DeleteCheckpoints{Key: cluster.CheckpointKey{Namespace: "default", JobID: "j", Group: "g"}, IDs: []string{"m"}},
+		&PutFolder{Namespace: "default", Name: "f", Parts: folderParts("m"), Bases: []string{"b"}},
 		&DeleteModel{Model: "m", Version: 2},
 		&ExpireModelVersions{Model: "m", Retention: &cluster.ModelRetention{Versions: 3, Age: 4}},
 		&ForgetArtifacts{Artifacts: []*cluster.RetiredArtifact{{Digest: "d", Model: "m", Version: 2, Time: 5}}},

@@ -434,6 +434,11 @@ func checkpointFootprint(set *cluster.CheckpointSet) Footprint {
 			size += partBytes + len(strings.Join(p.Tree.Entries, ""))
 		}
 	}
+	for _, c := range set.Stored {
+		if c.Kind == cluster.KindFolder { // each version lists all its parts, also those that it shares
+			size += partBytes * len(c.Parts)
+		}
+	}
 	return Footprint{Namespace: set.Key.Namespace, Bytes: int64(size), CheckpointBytes: checkpointBytes(set)}
 }
 

@@ -203,6 +203,13 @@ var (
 		Groups       []string
 		EvalID       string
 	}{})
+	_ = PutFolder(struct {
+		Stamp
+		Namespace string
+		Name      string
+		Parts     []cluster.CheckpointPart
+		Bases     []string
+	}{})
 	_ = PutMLflowRun(struct {
 		Stamp
 		Run    *cluster.MLflowRun
@@ -566,6 +573,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendPlanResult(b, v), true
 	case *PromoteDeployment:
 		return appendPromoteDeployment(b, v), true
+	case *PutFolder:
+		return appendPutFolder(b, v), true
 	case *PutMLflowRun:
 		return appendPutMLflowRun(b, v), true
 	case *PutModelLink:
@@ -748,6 +757,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodePlanResult(d, v)
 	case *PromoteDeployment:
 		decodePromoteDeployment(d, v)
+	case *PutFolder:
+		decodePutFolder(d, v)
 	case *PutMLflowRun:
 		decodePutMLflowRun(d, v)
 	case *PutModelLink:
@@ -921,6 +932,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyPlanResult)
 	case *PromoteDeployment:
 		return codec.CopyPtr(v, copyPromoteDeployment)
+	case *PutFolder:
+		return codec.CopyPtr(v, copyPutFolder)
 	case *PutMLflowRun:
 		return codec.CopyPtr(v, copyPutMLflowRun)
 	case *PutModelLink:
@@ -2699,6 +2712,60 @@ func decodePromoteDeployment(d *codec.Decoder, v *PromoteDeployment) {
 
 func copyPromoteDeployment(v *PromoteDeployment) {
 	v.Groups = codec.CopyList(v.Groups, nil)
+}
+
+func appendPutFolder(b []byte, v *PutFolder) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 7)
+	b = codec.AppendList(append(b, "\xa5"+"Bases"...), v.Bases, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendList(append(b, "\xa5"+"Parts"...), v.Parts, func(b []byte, v cluster.CheckpointPart) []byte { return appendCheckpointPart(b, &v) })
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfPutFolder = []string{
+	"Bases",
+	"Name",
+	"Namespace",
+	"Parts",
+	"RequestID",
+	"Rules",
+	"Time",
+}
+
+func decodePutFolder(d *codec.Decoder, v *PutFolder) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfPutFolder, &next) {
+		case 0: // Bases
+			v.Bases = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // Name
+			v.Name = d.Str()
+		case 2: // Namespace
+			v.Namespace = d.Str()
+		case 3: // Parts
+			v.Parts = codec.DecodeList(d, decodeCheckpointPart)
+		case 4: // RequestID
+			v.RequestID = d.Text()
+		case 5: // Rules
+			v.Rules = d.Uint()
+		case 6: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyPutFolder(v *PutFolder) {
+	v.Bases = codec.CopyList(v.Bases, nil)
+	v.Parts = codec.CopyList(v.Parts, copyCheckpointPart)
 }
 
 func appendPutMLflowRun(b []byte, v *PutMLflowRun) []byte {
@@ -5117,6 +5184,10 @@ func copyCharge(v *cluster.Charge)                     { *v = *codec.Copy(v).(*c
 func appendCheckpointKey(b []byte, v *cluster.CheckpointKey) []byte  { return codec.Append(b, v) }
 func decodeCheckpointKey(d *codec.Decoder, v *cluster.CheckpointKey) { codec.Decode(d, v) }
 func copyCheckpointKey(v *cluster.CheckpointKey)                     { *v = *codec.Copy(v).(*cluster.CheckpointKey) }
+
+func appendCheckpointPart(b []byte, v *cluster.CheckpointPart) []byte  { return codec.Append(b, v) }
+func decodeCheckpointPart(d *codec.Decoder, v *cluster.CheckpointPart) { codec.Decode(d, v) }
+func copyCheckpointPart(v *cluster.CheckpointPart)                     { *v = *codec.Copy(v).(*cluster.CheckpointPart) }
 
 func appendCheckpointReport(b []byte, v *cluster.CheckpointReport) []byte  { return codec.Append(b, v) }
 func decodeCheckpointReport(d *codec.Decoder, v *cluster.CheckpointReport) { codec.Decode(d, v) }

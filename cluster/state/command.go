@@ -75,6 +75,7 @@ const (
 
 	KindReportCheckpoint  Kind = 170
 	KindDeleteCheckpoints Kind = 171
+	KindPutFolder         Kind = 172
 
 	KindUpsertHostVolume  Kind = 52
 	KindDeleteHostVolume  Kind = 53
@@ -270,6 +271,8 @@ func newCommand(k Kind) Command {
 		return new(ReportCheckpoint)
 	case KindDeleteCheckpoints:
 		return new(DeleteCheckpoints)
+	case KindPutFolder:
+		return new(PutFolder)
 	case KindUpsertHostVolume:
 		return new(UpsertHostVolume)
 	case KindDeleteHostVolume:

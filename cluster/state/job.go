@@ -382,6 +382,7 @@ func (t *tx) purgeJob(j *cluster.Job) {
 	t.abandonRollouts(j, nil)
 	t.countChild(j, j.Status, cluster.JobStatusDead)
 	t.delete(TableJobs, j)
+	t.wakeDependents(k)
 }
 
 func (t *tx) setJobStability(c *SetJobStability) *cluster.Error {
@@ -417,6 +418,7 @@ func (t *tx) putVersion(v *cluster.Job) {
 // deriveJobStatuses recomputes the status of every job that the command touched. A job's status is derived from its
 // allocations and evaluations.
 func (t *tx) deriveJobStatuses() {
+	var ended []cluster.JobKey
 	for k := range t.dirty { // order does not matter
 		j := t.Job(nil, k)
 		if j == nil {
@@ -428,7 +430,13 @@ func (t *tx) deriveJobStatuses() {
 			n.ModifyIndex = t.index
 			t.storeJob(&n)
 			t.countChild(&n, j.Status, status)
+			if status == cluster.JobStatusDead {
+				ended = append(ended, k)
+			}
 		}
+	}
+	for _, k := range ended { // after the loop, whose order must not matter
+		t.wakeDependents(k)
 	}
 }
 

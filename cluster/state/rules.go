@@ -58,12 +58,25 @@ func minRules(c Command) uint64 {
 func needsFourthRules(c Command) bool {
 	switch c := c.(type) {
 	case *RegisterJob:
-		continues := func(g *cluster.TaskGroup) bool { return g != nil && g.Checkpoints != nil && g.Checkpoints.Continue }
-		return c.Job != nil && slices.ContainsFunc(c.Job.TaskGroups, continues)
+		return c.Job != nil && jobNeedsFourthRules(c.Job)
+	case *PutFolder:
+		return true
+	case *UpsertNamespaces:
+		return slices.ContainsFunc(c.Namespaces, func(n *cluster.Namespace) bool { return n != nil && n.MaxGPUIdle() > 0 })
 	case *ReportCheckpoint:
 		return c.Report.Succeeded || c.Report.Add != nil && c.Report.Add.Tree != nil
 	}
 	return false
+}
+
+func jobNeedsFourthRules(j *cluster.Job) bool {
+	return j.After != nil || j.GroupLimit() > 0 || slices.ContainsFunc(j.TaskGroups, func(g *cluster.TaskGroup) bool {
+		if g == nil {
+			return false
+		}
+		continues := g.Checkpoints != nil && g.Checkpoints.Continue
+		return continues || g.Workspace != nil || g.Watchdog != nil
+	})
 }
 
 // needsThirdRules reports whether a server with only secondRules does not know c, or would ignore a part of it.

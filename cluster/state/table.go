@@ -125,6 +125,12 @@ var Tables = []*Table{
 				}
 				return ""
 			},
+			"awaits": func(v any) string {
+				if j := v.(*cluster.Job); len(j.After) > 0 && j.Status == cluster.JobStatusPending {
+					return j.Namespace + sep + j.ID
+				}
+				return ""
+			},
 			"pernode": func(v any) string {
 				if j := v.(*cluster.Job); j.PerNode() && !j.Stop && !j.Spawns() {
 					return j.Namespace + sep + j.ID

@@ -1,3 +1,5 @@
+//go:build !laptop
+
 package main
 
 import (
@@ -18,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/node"
+	"github.com/rxvision/rxvision/agent/pyenv"
 	"github.com/rxvision/rxvision/agent/volume"
 	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/cli"
@@ -41,6 +44,7 @@ type agentFlags struct {
 	meta, hostNetworks          []string
 	volumes, volumePaths        []string
 	users, ortLibrary, logLevel string
+	pythonIndex                 string
 	simulatedGPUs               int
 	engines                     engineFlags
 	networks                    networkFlags
@@ -194,8 +198,12 @@ func (a *agentFlags) addStorageFlags(f *pflag.FlagSet) {
 		"free space in the data directory, in MiB, below which the node accepts no new allocations (default: "+
 			"1024 or 5% of the disk, whichever is less)")
 	f.Int64Var(&c.CacheBytes, "artifact-cache-bytes", 0,
-		"maximum size of the artifact cache, in bytes (default: half of the disk, at least 32 GiB; "+
-			"with --reserve-disk, half of that, at most 32 GiB)")
+		"maximum size of the artifact cache, and also of the cache of environments and data, in bytes (default: half of "+
+			"the disk, at least 32 GiB; with --reserve-disk, half of that, at most 32 GiB)")
+	f.StringVar(&a.pythonIndex, "python-index", "",
+		"URL of the index for the Python packages of runs; give one with a password in a file or a variable (default: PyPI)")
+	f.StringVar(&c.HomeDir, "home-dir", "", `directory of the working directories of raw_exec runs, for "rxvision dev"`)
+	_ = f.MarkHidden("home-dir") // cannot fail: the flag exists
 	f.Int64Var(&c.ArtifactLimits.MaxBytes, "artifact-max-bytes", artifact.DefaultMaxBytes,
 		"maximum size of a job's artifact, both packed and unpacked, in bytes")
 	f.IntVar(&c.ArtifactLimits.MaxFiles, "artifact-max-files", artifact.DefaultMaxFiles,
@@ -238,6 +246,10 @@ func (a *agentFlags) parse() error {
 	errs = append(errs, err)
 	c.Volumes, err = volume.ParseConfig(a.volumes, a.volumePaths)
 	errs = append(errs, err)
+
+	if c.PythonIndex, err = pyenv.ParseIndex(a.pythonIndex); err != nil {
+		errs = append(errs, fmt.Errorf("--python-index: %w", err))
+	}
 
 	c.Meta = map[string]string{}
 	for _, kv := range a.meta {

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"text/tabwriter"
 	"time"
 
@@ -166,39 +167,71 @@ func newCheckpointGet() *cobra.Command {
 			if rank < 0 || rank >= max(c.Ranks, 1) {
 				return fmt.Errorf("--rank is %d, but the checkpoint has the ranks 0 to %d", rank, c.Ranks-1)
 			}
-			output = cmp.Or(output, "checkpoint-"+filepath.Base(c.ID))
-			dir, err := openEmptyDir(output)
+			paths, err := download(cmd, api, c, cmp.Or(output, "checkpoint-"+filepath.Base(c.ID)), rank)
 			if err != nil {
 				return err
 			}
-			defer dir.Close()
-
-			size, _ := c.Size()
-			fmt.Fprintf(cmd.ErrOrStderr(), "Downloading %s (%.1f MiB)\n", c.Label(), float64(size)/(1<<20))
-			if c.Kind == cluster.KindFailed {
-				fmt.Fprintln(cmd.ErrOrStderr(), "The task ended during a save, so some of these files may be half written.")
-			}
-			source := func(ctx context.Context, name string) ([]byte, error) {
-				return api.CheckpointObject(ctx, c.Namespace, c.ID, name)
-			}
-			to := checkpoint.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Rank: rank}
-			to.SkipLink = func(path, target string) {
-				fmt.Fprintf(cmd.ErrOrStderr(), "Skipped the link %q, because %q is outside the folder\n", path, target)
-			}
-			entries, err := to.Restore(cmd.Context(), source, &c.StoredCheckpoint, time.Now())
-			if err != nil {
-				return fmt.Errorf("checkpoint %s: %w", c.Label(), err)
-			}
-			for _, name := range entries {
-				fmt.Fprintln(cmd.OutOrStdout(), cluster.Printable(filepath.Join(output, name)))
-			}
-			return nil
+			return flags.printPaths(cmd, paths)
 		},
 	}
 	flags.add(cmd)
 	cmd.Flags().StringVarP(&output, "output", "o", "", "new or empty folder to write into (default: checkpoint-ID)")
 	cmd.Flags().IntVar(&rank, "rank", 0, "rank whose file to take where several ranks of a gang wrote the same path")
 	return cmd
+}
+
+// download writes a checkpoint into a new or empty folder, and returns the paths of the entries at its top.
+func download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, output string, rank int) ([]string, error) {
+	dir, err := openEmptyDir(output)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+
+	size, _ := c.Size()
+	fmt.Fprintf(cmd.ErrOrStderr(), "Downloading %s (%.1f MiB)\n", c.Label(), float64(size)/(1<<20))
+	if c.Kind == cluster.KindFailed {
+		fmt.Fprintln(cmd.ErrOrStderr(), "The task ended during a save, so some of these files may be half written.")
+	}
+	source := func(ctx context.Context, name string) ([]byte, error) {
+		return api.CheckpointObject(ctx, c.Namespace, c.ID, name)
+	}
+	to := checkpoint.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Rank: rank}
+	to.SkipLink = func(path, target string) {
+		fmt.Fprintf(cmd.ErrOrStderr(), "Skipped the link %q, because %q is outside the folder\n", path, target)
+	}
+	var (
+		mu   sync.Mutex // guards done and bar
+		done int64
+	)
+	bar := newBar(cmd.ErrOrStderr(), "downloading")
+	defer bar.Clear()
+	to.Progress = func(bytes int64) {
+		mu.Lock()
+		defer mu.Unlock()
+		done += bytes
+		bar.Set(min(done, size-1), size)
+	}
+
+	entries, err := to.Restore(cmd.Context(), source, &c.StoredCheckpoint, time.Now())
+	if err != nil {
+		return nil, fmt.Errorf("checkpoint %s: %w", c.Label(), err)
+	}
+	paths := []string{}
+	for _, name := range entries {
+		paths = append(paths, filepath.Join(output, name))
+	}
+	return paths, nil
+}
+
+func (f *checkpointFlags) printPaths(cmd *cobra.Command, paths []string) error {
+	if f.json {
+		return cli.PrintJSON(cmd.OutOrStdout(), paths)
+	}
+	for _, path := range paths {
+		fmt.Fprintln(cmd.OutOrStdout(), cluster.Printable(path))
+	}
+	return nil
 }
 
 func newCheckpointDelete() *cobra.Command {

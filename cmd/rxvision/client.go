@@ -173,3 +173,29 @@ func timeText(nanos int64) string {
 func newBar(w io.Writer, label string) *cli.Progress {
 	return cli.NewProgress(w, label, cli.FormatBytes)
 }
+
+// shortSelf returns a short way to call this program.
+func shortSelf() string {
+	self, err := os.Executable()
+	if err != nil || local.FindProgram("rxvision") == self {
+		return "rxvision"
+	}
+	return shortPath(self)
+}
+
+// shortPath returns a path relative to the working directory, if it is inside that.
+func shortPath(path string) string {
+	if wd, err := os.Getwd(); err == nil {
+		if rel, err := filepath.Rel(wd, path); err == nil && !strings.HasPrefix(rel, "..") {
+			return rel
+		}
+	}
+	return path
+}
+
+func dash(s string) string {
+	if s == "" {
+		return "-"
+	}
+	return s
+}

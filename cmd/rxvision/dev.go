@@ -1,3 +1,5 @@
+//go:build !laptop
+
 package main
 
 import (
@@ -92,6 +94,9 @@ over, or "rxvision dev --stop" to stop them.`,
 			}
 			c.agentArgs = append(c.agentArgs, args...)
 			if err := c.usePython(cmd.Context()); err != nil {
+				return err
+			}
+			if err := local.UseOwnIndex(cli.EnvName("python-index")); err != nil {
 				return err
 			}
 			if err := auditing.Check(); err != nil {
@@ -189,6 +194,7 @@ func (c devConfig) children() []local.Child {
 	node := append([]string{
 		"agent", "--data-dir", filepath.Join(c.dataDir, "agent"), "--server", c.rpc,
 		"--http-addr", c.agentHTTP, "--raw-exec", "--stop-tasks-on-exit", "--allow-unisolated",
+		"--home-dir", filepath.Join(c.dataDir, "home"),
 		// These restrictions would protect nothing: there is one user, whose raw_exec tasks can already reach every
 		// address and path.
 		"--allow-artifact-network", "*=127.0.0.0/8,*=::1/128", "--allow-check-network", "*=0.0.0.0/0,*=::/0",
@@ -405,23 +411,4 @@ func (c devConfig) command() string {
 		return "NOMAD_ADDR=http://" + c.http + " " + shortSelf()
 	}
 	return shortSelf()
-}
-
-// shortSelf returns a short way to call this program.
-func shortSelf() string {
-	self, err := os.Executable()
-	if err != nil || local.FindProgram("rxvision") == self {
-		return "rxvision"
-	}
-	return shortPath(self)
-}
-
-// shortPath returns a path relative to the working directory, if it is inside that.
-func shortPath(path string) string {
-	if wd, err := os.Getwd(); err == nil {
-		if rel, err := filepath.Rel(wd, path); err == nil && !strings.HasPrefix(rel, "..") {
-			return rel
-		}
-	}
-	return path
 }

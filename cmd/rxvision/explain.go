@@ -162,7 +162,7 @@ func (t *explainer) item(color, head, format string, args ...any) {
 		if line != "" {
 			line += " "
 		}
-		line += escapeLog(word)
+		line += cli.Escape(word)
 	}
 	label := fmt.Sprintf("%-11s", head)
 	if t.color && color != "" {

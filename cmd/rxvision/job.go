@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/local"
@@ -25,7 +26,7 @@ import (
 func newJob() *cobra.Command {
 	cmd := &cobra.Command{Use: "job", Short: "Run, watch and stop jobs"}
 	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobStopPending(), newJobExplain(), newJobWhatIf(),
-		newJobLogs(), newJobDeleteHistory())
+		newJobLogs(), newJobWait(), newJobDownload(), newJobRetry(), newJobForward(), newJobDeleteHistory())
 	return cmd
 }
 
@@ -138,7 +139,7 @@ func watchJob(ctx context.Context, api *client.Client, evalID string, failures *
 	var jobID string
 	lastLine := ""
 	report := func(format string, args ...any) {
-		if line := escapeLog(fmt.Sprintf(format, args...)); line != lastLine {
+		if line := cli.Escape(fmt.Sprintf(format, args...)); line != lastLine {
 			lastLine = line
 			fmt.Fprintln(out, line)
 		}
@@ -198,7 +199,7 @@ func watchJob(ctx context.Context, api *client.Client, evalID string, failures *
 		case "successful":
 			return nil
 		case "failed", "cancelled":
-			return errors.New(escapeLog(d.StatusDescription))
+			return errors.New(cli.Escape(d.StatusDescription))
 		}
 		if err := local.Pause(ctx); err != nil {
 			return err
@@ -287,7 +288,7 @@ func newJobStatus() *cobra.Command {
 				return cli.PrintJSON(cmd.OutOrStdout(), jobs)
 			}
 			if len(jobs) == 0 {
-				_, err := fmt.Fprintln(cmd.OutOrStdout(), "no jobs; run one with `rxvision job run FILE`")
+				_, err := fmt.Fprintln(cmd.OutOrStdout(), "no jobs; start one with `rxvision run` or `rxvision job run`")
 				return err
 			}
 			var rows [][]string
@@ -320,6 +321,12 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 	if err != nil {
 		return err
 	}
+	items := new(apitype.JobItems)
+	if *job.Type == cluster.JobTypeBatch && len(job.TaskGroups) > 1 && run == 0 {
+		if items, err = api.JobItems(ctx, id, true); err != nil {
+			items.Warning = err.Error()
+		}
+	}
 
 	if asJSON {
 		failures := newFailureLog(io.Discard)
@@ -328,6 +335,9 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 		if result.Result != "" {
 			fields["Result"] = result
 		}
+		if items.Items != nil {
+			fields["Items"] = items.Items
+		}
 		return cli.PrintJSON(out, fields)
 	}
 	fmt.Fprintf(out, "id        %s\ntype      %s\nstatus    %s\nversion   %d\n",
@@ -335,9 +345,18 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 	printResult(out, result)
 	if deployment != nil {
 		fmt.Fprintf(out, "deployment %s %s: %s\n", short(deployment.ID), deployment.Status,
-			escapeLog(deployment.StatusDescription))
+			cli.Escape(deployment.StatusDescription))
+	}
+	if commit := job.Meta[metaCommit]; commit != "" {
+		fmt.Fprintf(out, "commit    %s\n", cli.Escape(commit))
 	}
 	printHeldModels(ctx, api, id, out)
+	if items.Items != nil {
+		fmt.Fprintln(out)
+		if err := printItems(out, items); err != nil {
+			return err
+		}
+	}
 	slices.SortFunc(allocs, newestFirst)
 	var rows [][]string
 	for _, a := range allocs {

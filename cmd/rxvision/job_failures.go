@@ -13,6 +13,8 @@ import (
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/attach"
+	"github.com/rxvision/rxvision/internal/cli"
 )
 
 // Limits on what is shown of failing tasks.
@@ -25,7 +27,7 @@ const (
 	failureLineWidth = 400 // characters
 )
 
-// taskFailure is the evidence of why a task failed. Events and logs come from the task, so print them with escapeLog.
+// taskFailure is the evidence of why a task failed. Events and logs come from the task, so print them with cli.Escape.
 type taskFailure struct {
 	AllocID, Node, Group, Task string
 	Events                     []*nomad.TaskEvent
@@ -126,19 +128,19 @@ func (f *taskFailure) readLogs(ctx context.Context, api *client.Client, jobID st
 // print indents and marks what the task wrote, so that it cannot pass for the command's own output.
 func (f *taskFailure) print(w io.Writer) {
 	fmt.Fprintf(w, "\ntask %s of group %s failed in allocation %s on %s\n",
-		escapeLog(f.Task), escapeLog(f.Group), short(f.AllocID), escapeLog(f.Node))
+		cli.Escape(f.Task), cli.Escape(f.Group), short(f.AllocID), cli.Escape(f.Node))
 	for _, e := range f.Events {
-		fmt.Fprintf(w, "  %s  %s\n", timeText(e.Time), escapeLog(e.Type+": "+e.DisplayMessage))
+		fmt.Fprintf(w, "  %s  %s\n", timeText(e.Time), cli.Escape(e.Type+": "+e.DisplayMessage))
 	}
 	lines := func(stream string, lines []string) {
 		for _, line := range lines {
-			fmt.Fprintf(w, "  %s | %s\n", stream, escapeTaskLine(truncate(line, failureLineWidth)))
+			fmt.Fprintf(w, "  %s | %s\n", stream, attach.Clean(truncate(line, failureLineWidth)))
 		}
 	}
 	lines("stdout", f.Stdout)
 	lines("stderr", f.Stderr)
 	if f.LogError != "" {
-		fmt.Fprintf(w, "  its logs cannot be read: %s\n", escapeLog(f.LogError))
+		fmt.Fprintf(w, "  its logs cannot be read: %s\n", cli.Escape(f.LogError))
 	}
 }
 
@@ -165,8 +167,8 @@ func printWaits(w io.Writer, allocs []*client.AllocationStub) {
 			}
 			e := slices.MaxFunc(s.Events, func(a, b *nomad.TaskEvent) int { return cmp.Compare(a.Time, b.Time) })
 			lines = append(lines, fmt.Sprintf("\ntask %s is %s in allocation %s on %s\n  %s  %s\n",
-				escapeLog(task), doing, short(a.ID), escapeLog(a.NodeName),
-				timeText(e.Time), escapeLog(e.Type+": "+e.DisplayMessage)))
+				cli.Escape(task), doing, short(a.ID), cli.Escape(a.NodeName),
+				timeText(e.Time), cli.Escape(e.Type+": "+e.DisplayMessage)))
 		}
 	}
 	fmt.Fprint(w, strings.Join(lines[:min(len(lines), maxFailures)], ""))

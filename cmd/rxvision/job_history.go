@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/cli"
 )
 
 func newJobDeleteHistory() *cobra.Command {
@@ -76,6 +77,9 @@ func printResult(out io.Writer, r apitype.JobResult) {
 	if r.ExitCode != nil {
 		fmt.Fprintf(out, "exit code %d\n", *r.ExitCode)
 	}
+	if r.Reason != "" {
+		fmt.Fprintf(out, "reason    %s\n", cli.Escape(r.Reason))
+	}
 	line := func(label string, t cluster.Time) {
 		if t != 0 {
 			fmt.Fprintf(out, "%-9s %s UTC\n", label, timeText(int64(t)))
@@ -110,7 +114,7 @@ func listJobs(ctx context.Context, api *client.Client, warnings io.Writer) ([]li
 	}
 	results, err := api.JobResults(ctx)
 	if err != nil && cluster.CodeOf(err) != cluster.CodeNotFound { // older servers lack the route
-		fmt.Fprintln(warnings, "the results of finished jobs are missing:", escapeLog(err.Error()))
+		fmt.Fprintln(warnings, "the results of finished jobs are missing:", cli.Escape(err.Error()))
 	}
 
 	jobs := make([]listedJob, len(stubs))

@@ -11,16 +11,17 @@ import (
 	"strings"
 	"sync"
 
+	nomad "github.com/hashicorp/nomad/api"
 	"github.com/spf13/cobra"
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/attach"
+	"github.com/rxvision/rxvision/internal/cli"
 )
 
-const (
-	maxLogTasks = 8        // tasks whose logs are read at once
-	maxLogLine  = 64 << 10 // bytes; a longer line is split
-)
+// maxLogLine is the length at which a line is split, in bytes.
+const maxLogLine = 64 << 10
 
 // taskLine is the JSON form of a line in the output of `job logs`.
 type taskLine struct{ AllocID, Task, Stream, Text string }
@@ -39,7 +40,9 @@ func newJobLogs() *cobra.Command {
 other, it reads the newest. It needs no log store; to search one, use "rxvision logs".
 The output comes from the nodes. Once they have lost it, its end comes from the history of batch jobs.
 
-Colors are removed, and other control characters are shown as escape sequences.`,
+Colors are removed, and other control characters are shown as escape sequences.
+
+With --follow, it goes on across queues and replacements until the job ends, and exits with the job's code.`,
 		Example: "  rxvision job logs train --follow\n  rxvision job logs train --alloc 5f1c --task main --bytes 0",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -50,6 +53,10 @@ Colors are removed, and other control characters are shown as escape sequences.`
 			if err != nil {
 				return err
 			}
+			format := lineFormat(c.json)
+			if options.Follow && run == 0 && alloc == "" {
+				return followLogs(cmd, api, args[0], task, options.Last, c.json)
+			}
 			job, err := findJob(cmd.Context(), api, args[0], run)
 			if err != nil {
 				return err
@@ -58,12 +65,12 @@ Colors are removed, and other control characters are shown as escape sequences.`
 			if len(logs) == 0 {
 				return fmt.Errorf("job %q has no matching task that has started: see `rxvision job status`", args[0])
 			}
-			if len(logs) > maxLogTasks {
+			if len(logs) > attach.MaxTasks {
 				fmt.Fprintf(cmd.ErrOrStderr(), "showing %d of %d tasks; choose others with --alloc or --task\n",
-					maxLogTasks, len(logs))
-				logs = logs[:maxLogTasks]
+					attach.MaxTasks, len(logs))
+				logs = logs[:attach.MaxTasks]
 			}
-			return printTaskLogs(cmd, api, logs, c.json)
+			return printTaskLogs(cmd, api, logs, format)
 		},
 	}
 	c.add(cmd)
@@ -72,9 +79,47 @@ Colors are removed, and other control characters are shown as escape sequences.`
 	f := cmd.Flags()
 	f.StringVar(&alloc, "alloc", "", "ID or ID prefix of the allocation (default: the newest ones)")
 	f.StringVar(&task, "task", "", "name of the task (default: all)")
-	f.Int64Var(&options.Last, "bytes", 64<<10, "amount to print from the end of each log, in bytes; 0 means all")
-	f.BoolVarP(&options.Follow, "follow", "f", false, "keep printing new lines until the tasks end")
+	f.Int64Var(&options.Last, "bytes", earlierOutput, "amount to print from the end of each log, in bytes; 0 means all")
+	f.BoolVarP(&options.Follow, "follow", "f", false, "keep printing new lines until the job ends")
 	return cmd
+}
+
+type formatLine = func(s attach.Source, line string) (text string, toErr bool)
+
+func lineFormat(asJSON bool) formatLine {
+	return func(s attach.Source, line string) (string, bool) {
+		if asJSON {
+			text, _ := json.Marshal(taskLine{s.AllocID, s.Task, s.Stream, line}) // cannot fail for strings
+			return string(text), false
+		}
+		return fmt.Sprintf("%s[%s] %s | %s", cli.Escape(s.Task), short(s.AllocID), s.Stream, attach.Clean(line)), false
+	}
+}
+
+// followLogs prints the output of a job until it ends. The task may be "" for all.
+func followLogs(cmd *cobra.Command, api *client.Client, id, task string, last int64, asJSON bool) error {
+	p := &attach.Printer{Out: cmd.OutOrStdout(), Err: cmd.ErrOrStderr(), Format: lineFormat(asJSON), WholeLines: asJSON}
+	o, err := followOptions(cmd.Context(), api, id, p)
+	if err != nil {
+		return err
+	}
+	hasTask := func(g *nomad.TaskGroup) bool {
+		return slices.ContainsFunc(g.Tasks, func(t *nomad.Task) bool { return t.Name == task })
+	}
+	if task != "" && !slices.ContainsFunc(o.Job.TaskGroups, hasTask) {
+		return fmt.Errorf("job %q has no task %q", id, task)
+	}
+	o.Last = last
+	o.Shows = func(_ *client.AllocationStub, name string) bool { return task == "" || task == name }
+	result, err := attach.Follow(cmd.Context(), o)
+	if cmd.Context().Err() != nil { // the normal way to stop
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	p.Notice("%s %s", id, resultText(result))
+	return resultCode(result)
 }
 
 // selectLogs returns a copy of options for each task that has started and matches the filters, newest first.
@@ -99,7 +144,7 @@ func selectLogs(allocs []*client.AllocationStub, alloc, task string, options cli
 }
 
 // printTaskLogs prints both streams of each task. A node that does not answer does not hide the logs of the others.
-func printTaskLogs(cmd *cobra.Command, api *client.Client, logs []client.TaskLog, asJSON bool) error {
+func printTaskLogs(cmd *cobra.Command, api *client.Client, logs []client.TaskLog, format formatLine) error {
 	var (
 		wg   sync.WaitGroup
 		mu   sync.Mutex // guards errs and the output
@@ -110,11 +155,8 @@ func printTaskLogs(cmd *cobra.Command, api *client.Client, logs []client.TaskLog
 		err := readLines(cmd.Context(), api, log, func(line string) error {
 			mu.Lock()
 			defer mu.Unlock()
-			if asJSON {
-				return json.NewEncoder(out).Encode(taskLine{log.AllocID, log.Task, log.Stream, line})
-			}
-			_, err := fmt.Fprintf(out, "%s[%s] %s | %s\n",
-				escapeLog(log.Task), short(log.AllocID), log.Stream, escapeTaskLine(line))
+			text, _ := format(attach.Source{AllocID: log.AllocID, Task: log.Task, Stream: log.Stream}, line)
+			_, err := fmt.Fprintln(out, text)
 			return err
 		})
 		interrupted := log.Follow && cmd.Context().Err() != nil // the normal way to stop
@@ -122,7 +164,7 @@ func printTaskLogs(cmd *cobra.Command, api *client.Client, logs []client.TaskLog
 			mu.Lock()
 			defer mu.Unlock()
 			errs = append(errs, fmt.Errorf("%s of task %q in allocation %s: %s",
-				log.Stream, log.Task, short(log.AllocID), escapeLog(err.Error())))
+				log.Stream, log.Task, short(log.AllocID), cli.Escape(err.Error())))
 		}
 	}
 	for _, log := range logs {
@@ -172,6 +214,3 @@ func splitTaskLines(data []byte, atEOF bool) (advance int, line []byte, err erro
 	}
 	return 0, nil, nil
 }
-
-// escapeTaskLine makes a line of a task's output safe to print.
-func escapeTaskLine(line string) string { return escapeLog(colorSequence.ReplaceAllString(line, "")) }

@@ -17,6 +17,7 @@ import (
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/server/logsearch"
 )
 
@@ -82,7 +83,7 @@ func runLogs(cmd *cobra.Command, flags clientFlags, search client.LogSearch) err
 	found := false
 	err = api.SearchLogs(cmd.Context(), search, func(event apitype.LogEvent) error {
 		if event.Line == nil {
-			_, err := fmt.Fprintln(cmd.ErrOrStderr(), escapeLog(event.Notice))
+			_, err := fmt.Fprintln(cmd.ErrOrStderr(), cli.Escape(event.Notice))
 			return err
 		}
 		found = true
@@ -125,13 +126,13 @@ func formatLogLine(line *apitype.LogLine, withNamespace bool) string {
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s %-5s %s ", line.Time.UTC().Format("2006-01-02T15:04:05.000Z"),
-		escapeLog(strings.ToUpper(cmp.Or(fields["level"], "-"))), escapeLog(cmp.Or(source, "-")))
+		cli.Escape(strings.ToUpper(cmp.Or(fields["level"], "-"))), cli.Escape(cmp.Or(source, "-")))
 	message := strings.TrimRight(colorSequence.ReplaceAllString(line.Message, ""), "\r\n")
 	for i, part := range strings.Split(message, "\n") {
 		if i > 0 {
 			b.WriteString("\n    ")
 		}
-		b.WriteString(escapeLog(part))
+		b.WriteString(cli.Escape(part))
 	}
 	for _, name := range sortedKeys(fields) {
 		if !slices.Contains(shown, name) {
@@ -139,20 +140,6 @@ func formatLogLine(line *apitype.LogLine, withNamespace bool) string {
 		}
 	}
 	return b.String() + "\n"
-}
-
-// escapeLog escapes the characters that could control a terminal or reorder the text. It does so even if the output is
-// not a terminal, because it may reach one through a pipe.
-func escapeLog(text string) string {
-	var b strings.Builder
-	for _, r := range text {
-		if strconv.IsGraphic(r) || r == '\t' {
-			b.WriteRune(r)
-		} else {
-			b.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
-		}
-	}
-	return b.String()
 }
 
 // quoteLog quotes the name or value of a field if it would otherwise be ambiguous or unsafe.

@@ -1,5 +1,6 @@
 // Command rxvision is the whole platform in one binary. It contains the server, agent, worker and gateway, a dev mode
-// that runs them all on one machine, and the client commands.
+// that runs them all on one machine, and the client commands. With the build tag "laptop", it has only the
+// commands for jobs, models and results, and needs neither cgo nor Linux.
 package main
 
 import (
@@ -7,12 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/rxvision/rxvision/agent/artifact"
-	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/internal/cli"
-	"github.com/rxvision/rxvision/internal/interpolate"
-	"github.com/rxvision/rxvision/internal/proc"
-	"github.com/rxvision/rxvision/server/jobspec/evaluator"
 )
 
 // Exit codes that scripts may rely on, in addition to those of package cli.
@@ -22,11 +18,7 @@ const (
 )
 
 func main() {
-	proc.Main()        // never returns if this process is a task supervisor
-	artifact.Main()    // never returns if this process downloads an artifact
-	evaluator.Main()   // never returns if this process is a job file evaluator
-	interpolate.Main() // never returns if this process evaluates the expressions of a task
-	render.Main()      // never returns if this process is a template renderer
+	runAsChild()
 	os.Exit(cli.Main(newRoot, "server", "agent", "gateway", "node autoscale", "recovery database run"))
 }
 
@@ -46,26 +38,23 @@ Exit codes:
   0  success
   1  failure; the reason is printed to standard error
   2  the job was registered, but some allocations could not be placed
-  3  the checked file is not a model that can be served`,
+  3  the checked file is not a model that can be served
+"run", "job wait" and "job logs --follow" exit with the code of the job's task instead.`,
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return loadSettings(cmd) },
 	}
-	group := func(title string, commands ...*cobra.Command) {
-		root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
-		for _, c := range commands {
-			c.GroupID = title
-			root.AddCommand(c)
-		}
-	}
-	group("Get started", newDev(), newServe(), newLogin(), newLogout())
-	group("Work with jobs and models",
-		newJob(), newCheckpoint(), newModel(), newFeature(), newInfer(), newLogs(), newBench())
-	group("Run a cluster", newServer(), newAgent(), newGateway(), newWorker(), newFirstBoot(), newRuntime(), newDoctor())
-	group("Administer a cluster", newNode(), newCost(), newSnapshot(), newRecovery(), newTLS(), newKeyring(), newImport())
-	root.AddCommand(newVersion(), newModelProxy())
+	addCommands(root)
 	root.Version = versionLine()
 	root.SetVersionTemplate("{{.Version}}\n")
 	root.Flags().Bool("version", false, "print the version")
 	applyConventions(root)
 	groupFlags(root)
 	return root
+}
+
+func addGroup(root *cobra.Command, title string, commands ...*cobra.Command) {
+	root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
+	for _, c := range commands {
+		c.GroupID = title
+		root.AddCommand(c)
+	}
 }

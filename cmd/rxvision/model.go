@@ -362,7 +362,7 @@ func newModelShow() *cobra.Command {
 				return cli.PrintJSON(out, m)
 			}
 			fmt.Fprintf(out, "name         %s\ndescription  %s\naliases      %s\nserved in    %s\nkeeps        %s\n\n",
-				m.Name, escapeLog(m.Description), aliasText(m.Aliases), servedIn(&m.Model), retentionText(m.Retention))
+				m.Name, cli.Escape(m.Description), aliasText(m.Aliases), servedIn(&m.Model), retentionText(m.Retention))
 			var rows [][]string
 			for _, v := range m.Versions {
 				rows = append(rows, []string{

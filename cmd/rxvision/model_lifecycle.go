@@ -170,7 +170,7 @@ func (w *moveWatcher) follow(ctx context.Context) (*cluster.AliasMove, error) {
 			line := rolloutText(r)
 			if r.JobID != "" && r.Status == cluster.MoveRunning {
 				if d, err := api.JobDeployment(ctx, r.JobID); err == nil && d != nil && d.JobVersion >= r.JobVersion {
-					line += ": " + escapeLog(d.StatusDescription)
+					line += ": " + cli.Escape(d.StatusDescription)
 				}
 			}
 			if line != last[i] {
@@ -191,7 +191,7 @@ func (w *moveWatcher) follow(ctx context.Context) (*cluster.AliasMove, error) {
 				move.To, move.Fallback)
 		case move.Status == cluster.MoveSuperseded && next != nil:
 			return move, fmt.Errorf("the rollout of version %d was superseded: %s moved the alias to version %s",
-				move.To, escapeLog(cmp.Or(next.By, "a rollback")), versionText(next.To))
+				move.To, cli.Escape(cmp.Or(next.By, "a rollback")), versionText(next.To))
 		case move.Status != cluster.MoveRunning:
 			return move, fmt.Errorf("the rollout of version %d ended as %q; the alias was not moved back", move.To, move.Status)
 		}
@@ -214,7 +214,7 @@ func rolloutText(r *cluster.AliasRollout) string {
 	if r.Description != "" {
 		text += ": " + r.Description
 	}
-	return escapeLog(text)
+	return cli.Escape(text)
 }
 
 func versionText(version uint64) string {

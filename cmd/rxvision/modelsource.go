@@ -69,3 +69,9 @@ func downloadModel(cmd *cobra.Command, address string) (modelSource, error) {
 	fmt.Fprintln(cmd.ErrOrStderr(), "using", printable(exact.String()))
 	return modelSource{file: file, dir: filepath.Dir(file), name: path.Base(from.Repository)}, nil
 }
+
+// baseName returns a file's name without its directory and extension.
+func baseName(path string) string {
+	b := filepath.Base(path)
+	return b[:len(b)-len(filepath.Ext(b))]
+}

@@ -1,3 +1,5 @@
+//go:build !laptop
+
 package main
 
 import (
@@ -270,11 +272,4 @@ expires, which takes at most three days.`,
 	c.add(cmd)
 	cmd.Flags().StringSliceVar(&revoke, "revoke", nil, "enrollment to revoke, as node/ID or gateway/NAME; repeatable")
 	return cmd
-}
-
-func dash(s string) string {
-	if s == "" {
-		return "-"
-	}
-	return s
 }

@@ -1,3 +1,5 @@
+//go:build !laptop
+
 package main
 
 import (
@@ -102,7 +104,7 @@ func printNode(w io.Writer, n *nomad.Node, allocs []*nomad.Allocation) error {
 		events = append(events, []string{timeText(e.Timestamp.UnixNano()), e.Subsystem, e.Message})
 	}
 
-	t := &explainer{w: w, err: table(w, "id|"+escapeLog(n.ID), about)}
+	t := &explainer{w: w, err: table(w, "id|"+cli.Escape(n.ID), about)}
 	t.table("DRIVER|HEALTHY|DETAILS", drivers)
 	t.table("DEVICE|KIND|HEALTHY|DETAILS", devices)
 	t.table("ALLOCATION|NAMESPACE|JOB|GROUP|STATUS", running)

@@ -1,3 +1,5 @@
+//go:build !laptop
+
 package main
 
 import (
@@ -288,12 +290,6 @@ func modelConfig(from string) (*pb.ModelConfig, error) {
 		return nil, fmt.Errorf("--model-config %s: %w", from, err)
 	}
 	return c, nil
-}
-
-// baseName returns a file's name without its directory and extension.
-func baseName(path string) string {
-	b := filepath.Base(path)
-	return b[:len(b)-len(filepath.Ext(b))]
 }
 
 // mutualTLS returns the tlsLoader for workers started by an agent. Without a certificate, it allows only loopback

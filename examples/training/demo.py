@@ -28,7 +28,8 @@ STARTED = time.time()
 
 # Takes all the memory of the first two nodes.
 URGENT = """job "urgent" {
-  priority = 90
+  priority  = 90
+  node_pool = "training"
   constraint {
     attribute = "${node.unique.name}"
     regexp    = "^[ab]$"
@@ -87,8 +88,14 @@ def api(path):
 
 
 def rxvision(*args):
-    subprocess.run([RXVISION, *args, "--address", "http://" + ADDRESSES["http"]], cwd=HERE, check=True,
-                   stdout=subprocess.DEVNULL)
+    env = dict(os.environ, NOMAD_ADDR="http://" + ADDRESSES["http"])
+    subprocess.run([RXVISION, *args], cwd=HERE, env=env, check=True, stdout=subprocess.DEVNULL)
+
+
+def start_training(name):
+    rxvision("run", "--detach", "--name", name, "--node-pool", "training", "--priority", "20", "--nodes", "2",
+             "--memory", "3000", "--env", "OMP_NUM_THREADS=1", "--data", "fashion=" + DATA,
+             "--", "torchrun", "train.py", "fashion")
 
 
 def attempts(job):
@@ -97,7 +104,7 @@ def attempts(job):
 
 
 def printed(alloc, pattern, stream="stdout"):
-    text = call("http", f"/v1/client/fs/logs/{alloc['ID']}?task=train&type={stream}&plain=true")
+    text = call("http", f"/v1/client/fs/logs/{alloc['ID']}?task=main&type={stream}&plain=true")
     return re.findall(pattern, text)
 
 
@@ -110,11 +117,11 @@ def weights(job):
 
 
 def crash(directory):
-    """Kills a node's agent and its tasks: all processes that name its directory or work in it."""
+    """Kills a node's agent and its tasks: all processes whose arguments or variables name its directory."""
     for process in pathlib.Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             named = os.fsencode(directory) in (process / "cmdline").read_bytes().split(b"\0")
-            if named or (process / "cwd").readlink().is_relative_to(directory):
+            if named or os.fsencode(directory) + b"/" in (process / "environ").read_bytes():
                 os.kill(int(process.name), signal.SIGKILL)
 
 
@@ -131,7 +138,9 @@ def demo(tmp, start):
     def add_nodes(names):
         for name in names:
             start(name, "agent", "--name", name, "--server", ADDRESSES["rpc"], "--http-addr", free_address(),
-                  "--raw-exec", "--stop-tasks-on-exit", "--meta", "role=training", "--reserve-memory", "4096")
+                  "--raw-exec", "--stop-tasks-on-exit", "--node-pool", "training", "--reserve-memory", "4096",
+                  "--host-path", sys.prefix, "--host-path", sys.base_prefix)  # for a demo that runs as root
+        wait("the nodes are ready", lambda: set(names) <= {n["Name"] for n in api("/nodes") if n["Status"] == "ready"})
 
     start("dev", "dev", "--mlflow-program", os.path.join(sys.prefix, "bin/mlflow"),
           *(f"--{name}-addr={address}" for name, address in ADDRESSES.items()))
@@ -143,13 +152,11 @@ def demo(tmp, start):
     registry = mlflow.MlflowClient()
     say(f"the platform is up, with MLflow at {mlflow.get_tracking_uri()}")
 
-    (tmp / "train.py").write_text((HERE / "train.py").read_text())
-    job = (HERE / "train.nomad.hcl").read_text().replace("/usr/share/datasets/fashion-mnist", DATA)
-    submit("reference.hcl", job.replace('job "train"', 'job "reference"'))
+    start_training("reference")
     reference = weights("reference")
     say(f"an uninterrupted run on two nodes ends with the weights {reference[:12]}, and registers version 1")
 
-    submit("train.hcl", job)
+    start_training("train")
     wait("the training has begun", lambda: printed(attempts("train")[0], "saved step"))
     submit("urgent.hcl", URGENT)
     wait("an urgent job preempts it", lambda: attempts("train")[0]["DesiredStatus"] == "evict", 60)
@@ -165,8 +172,8 @@ def demo(tmp, start):
     say(f"a second run was preempted at step {saved}, resumed there on other nodes, and ends with the same weights")
 
     rxvision("job", "stop", "urgent")
-    submit("crash.hcl", job.replace('job "train"', 'job "crash"'))
-    stored = wait("a checkpoint is stored", lambda: api("/checkpoints?job=crash"))
+    start_training("crash")
+    stored = wait("a checkpoint is stored", lambda: [c for c in api("/checkpoints?job=crash") if c.get("Name")])
     victim = attempts("crash")[0]["NodeName"]
     crash(tmp / victim)
     wait("the gang is replaced", lambda: len(attempts("crash")) > 1, 180)

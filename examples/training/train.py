@@ -1,12 +1,14 @@
-"""Trains a Fashion-MNIST classifier on all ranks of a gang, and registers it in MLflow. Run it with torchrun.
+"""Trains a Fashion-MNIST classifier on all ranks of a gang, and registers it in MLflow.
 
+    rxvision run --nodes 2 --data fashion=/usr/share/datasets/fashion-mnist -- torchrun train.py fashion
+
+That data is from Debian's dataset-fashion-mnist. The nodes need the libraries, as after `rxvision dev --python VENV`.
 A run that is stopped saves a checkpoint, and later ends with the same weights as one that was not.
 """
 
 import gzip
 import hashlib
 import json
-import os
 import pathlib
 import signal
 import sys
@@ -55,7 +57,7 @@ def main(data):
 
     net = network()
     optimizer = torch.optim.Adam(net.parameters())
-    checkpoint, step = pathlib.Path(os.environ["RX_CHECKPOINT_DIR"], "last.pt"), 0
+    checkpoint, step = pathlib.Path("last.pt"), 0
     if checkpoint.exists():
         saved = torch.load(checkpoint)
         net.load_state_dict(saved["net"])

@@ -1,7 +1,8 @@
 // Package checkpoint takes states of a task's checkpoint directory, uploads them, and restores them.
 //
-// A [Writer] does all three for one rank. Files are cut into chunks, and new chunks are gathered into objects called
-// packs. A [Manifest] lists the chunks of each file. DESIGN.md explains the format and the protocol.
+// A [Writer] does all three for one rank. [UploadFolder] stores a user's code or data in the same format.
+// Files are cut into chunks, and new chunks are gathered into objects called packs. A [Manifest] lists the chunks of
+// each file. DESIGN.md explains the format and the protocol.
 package checkpoint
 
 import (
@@ -13,6 +14,8 @@ import (
 	"io/fs"
 	"regexp"
 	"strings"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -147,4 +150,18 @@ func (s Source) Manifest(ctx context.Context, part cluster.CheckpointPart) (*Man
 		return nil, err
 	}
 	return ParseManifest(part, data)
+}
+
+// manifests is like Manifest for several parts.
+func (s Source) manifests(ctx context.Context, parts []cluster.CheckpointPart) ([]*Manifest, error) {
+	all := make([]*Manifest, len(parts))
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(parallel)
+	for i, part := range parts {
+		g.Go(func() (err error) {
+			all[i], err = s.Manifest(ctx, part)
+			return err
+		})
+	}
+	return all, g.Wait()
 }

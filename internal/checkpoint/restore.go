@@ -31,6 +31,8 @@ type Target struct {
 	Rank     int         // whose version of a file to prefer, if several ranks wrote one
 	// SkipLink, unless it is nil, is called instead of creating a link that leads out of the directory.
 	SkipLink func(path, target string)
+	// Progress, unless it is nil, is called with the bytes of each write. The calls may overlap.
+	Progress func(bytes int64)
 }
 
 // restored is a file together with the packs that its chunks refer to.
@@ -55,13 +57,7 @@ func (t Target) Restore(
 func (t Target) create(
 	ctx context.Context, source Source, files []restored, notAfter time.Time,
 ) (entries []string, err error) {
-	files = slices.DeleteFunc(slices.Clone(files), func(f restored) bool {
-		skip := t.SkipLink != nil && f.Link != "" && !taskfs.StaysInside(f.Path, f.Link)
-		if skip {
-			t.SkipLink(f.Path, f.Link)
-		}
-		return skip
-	})
+	files = t.withoutOutsideLinks(files)
 	tops := map[string]bool{}
 	var newest int64
 	for _, f := range files {
@@ -75,23 +71,7 @@ func (t Target) create(
 		}
 	}
 
-	for batch := range slices.Chunk(files, openFiles) {
-		if err == nil {
-			err = t.write(ctx, source, batch)
-		}
-	}
-	for _, f := range files { // links come last, so that nothing is written through them
-		if err == nil && f.Link != "" {
-			err = t.Dir.Symlink(f.Link, f.Path, t.UID, t.GID)
-		}
-	}
-	shift := max(newest-notAfter.UnixNano(), 0)
-	for _, f := range files {
-		if err == nil {
-			err = t.Dir.SetModTime(f.Path, time.Unix(0, f.ModTime-shift))
-		}
-	}
-	if err != nil {
+	if err := t.fill(ctx, source, files, max(newest-notAfter.UnixNano(), 0)); err != nil {
 		for _, name := range entries {
 			err = errors.Join(err, t.Dir.RemoveAll(name))
 		}
@@ -100,17 +80,71 @@ func (t Target) create(
 	return entries, nil
 }
 
+// withoutOutsideLinks applies t.SkipLink.
+func (t Target) withoutOutsideLinks(files []restored) []restored {
+	return slices.DeleteFunc(slices.Clone(files), func(f restored) bool {
+		skip := t.SkipLink != nil && f.Link != "" && !taskfs.StaysInside(f.Path, f.Link)
+		if skip {
+			t.SkipLink(f.Path, f.Link)
+		}
+		return skip
+	})
+}
+
+// fill creates files, and sets their modification times back by shift nanoseconds. Directories may exist already.
+func (t Target) fill(ctx context.Context, source Source, files []restored, shift int64) error {
+	var small, large []restored
+	for _, f := range files {
+		switch {
+		case f.Dir:
+			if err := t.Dir.Mkdir(f.Path, t.Perm, t.UID, t.GID); err != nil {
+				return err
+			}
+		case f.small():
+			small = append(small, f)
+		case f.Link == "":
+			large = append(large, f)
+		}
+	}
+	if err := t.write(ctx, source, small); err != nil {
+		return err
+	}
+	for batch := range slices.Chunk(large, openFiles) {
+		if err := t.write(ctx, source, batch); err != nil {
+			return err
+		}
+	}
+
+	for _, f := range files { // links come last, so that nothing is written through them
+		if f.Link != "" {
+			if err := t.Dir.Symlink(f.Link, f.Path, t.UID, t.GID); err != nil {
+				return err
+			}
+		}
+	}
+	for _, f := range files {
+		if err := t.Dir.SetModTime(f.Path, time.Unix(0, f.ModTime-shift)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// small reports whether a file is a single range of one pack. It then need not stay open.
+func (f *File) small() bool { return len(f.Chunks) == 1 && f.Chunks[0].Hole == 0 }
+
 // merge returns the union of the parts' files, parents first. Of several files with one path, it prefers a new one to a
 // stale one, then that of t.Rank, and then that of the lowest rank. As on a shared disk, a stale file is gone once any
 // rank has deleted it.
 func (t Target) merge(ctx context.Context, source Source, c *cluster.StoredCheckpoint) (files []restored, _ error) {
 	index := map[string]int{}
 	holders := map[string]int{}
-	for _, part := range c.Parts {
-		m, err := source.Manifest(ctx, part)
-		if err != nil {
-			return nil, err
-		}
+	manifests, err := source.manifests(ctx, c.Parts)
+	if err != nil {
+		return nil, err
+	}
+	for i, part := range c.Parts {
+		m := manifests[i]
 		for _, f := range m.Files {
 			holders[f.Path]++
 			next := restored{f, m.Packs, part.Rank}
@@ -155,37 +189,28 @@ func (t Target) precedence(f restored) (n int) {
 	return n
 }
 
-// write creates files. It reads each of their packs once.
+// write creates regular files. It reads each of their packs once.
 func (t Target) write(ctx context.Context, source Source, files []restored) (err error) {
 	type destination struct {
-		Chunk
-		file *os.File
+		*Chunk
+		of   *File
+		file *os.File // nil for a small file
 		at   int64
 	}
 	byPack := map[string][]destination{}
 	var order []string
-	for _, f := range files {
-		if f.Link != "" {
-			continue
-		}
-		if f.Dir {
-			if err := t.Dir.Mkdir(f.Path, t.Perm, t.UID, t.GID); err != nil {
+	for i := range files {
+		f := &files[i]
+		var file *os.File
+		if !f.small() {
+			if file, err = t.createFile(&f.File); err != nil {
 				return err
 			}
-			continue
+			defer func() { err = errors.Join(err, file.Close()) }()
 		}
-		perm := t.Perm
-		if !f.Executable {
-			perm &^= 0o111
-		}
-		file, createErr := t.Dir.Create(f.Path, perm, t.UID, t.GID)
-		if createErr != nil {
-			return createErr
-		}
-		defer func() { err = errors.Join(err, file.Close()) }()
 
 		var at int64
-		for _, c := range f.Chunks {
+		for n, c := range f.Chunks {
 			if c.Hole > 0 {
 				at += c.Hole
 				if err := file.Truncate(at); err != nil {
@@ -197,7 +222,7 @@ func (t Target) write(ctx context.Context, source Source, files []restored) (err
 			if byPack[name] == nil {
 				order = append(order, name)
 			}
-			byPack[name] = append(byPack[name], destination{c, file, at})
+			byPack[name] = append(byPack[name], destination{&f.Chunks[n], &f.File, file, at})
 			at += int64(c.Size)
 		}
 	}
@@ -215,16 +240,49 @@ func (t Target) write(ctx context.Context, source Source, files []restored) (err
 			}
 			defer bufpool.Put(pack)
 			for _, d := range byPack[name] {
-				data := pack[min(d.Offset, len(pack)):min(d.Offset+d.Size, len(pack))]
-				if sum := sha256.Sum256(data); !bytes.Equal(sum[:], d.Sum) {
-					return fmt.Errorf("%w: object %s has the wrong contents for %q", ErrDamaged, name, path.Base(d.file.Name()))
+				data, err := d.in(pack, name, d.of.Path)
+				switch {
+				case err != nil:
+				case d.file == nil:
+					err = t.writeSmall(d.of, data)
+				default:
+					_, err = d.file.WriteAt(data, d.at)
 				}
-				if _, err := d.file.WriteAt(data, d.at); err != nil {
+				if err != nil {
 					return err
+				}
+				if t.Progress != nil {
+					t.Progress(int64(len(data)))
 				}
 			}
 			return nil
 		})
 	}
 	return g.Wait()
+}
+
+// in returns the verified data of a chunk. The names of its pack and its file are for the error.
+func (c *Chunk) in(pack []byte, name, file string) ([]byte, error) {
+	data := pack[min(c.Offset, len(pack)):min(c.Offset+c.Size, len(pack))]
+	if sum := sha256.Sum256(data); !bytes.Equal(sum[:], c.Sum) {
+		return nil, fmt.Errorf("%w: object %s has the wrong contents for %q", ErrDamaged, name, path.Base(file))
+	}
+	return data, nil
+}
+
+func (t Target) createFile(f *File) (*os.File, error) {
+	perm := t.Perm
+	if !f.Executable {
+		perm &^= 0o111
+	}
+	return t.Dir.Create(f.Path, perm, t.UID, t.GID)
+}
+
+func (t Target) writeSmall(f *File, data []byte) error {
+	file, err := t.createFile(f)
+	if err != nil {
+		return err
+	}
+	_, err = file.Write(data)
+	return errors.Join(err, file.Close())
 }

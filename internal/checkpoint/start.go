@@ -43,7 +43,15 @@ func (w *Writer) Start(ctx context.Context, to Target) (*Resumed, error) {
 	if err != nil {
 		return nil, err
 	}
-	t, err := scan(w.dir, w.Path, nil)
+	if c == nil && w.Resume != "" {
+		if c, err = w.restoreEarlier(ctx, to); err != nil {
+			return nil, err
+		}
+	}
+	if err := w.plant(ctx, to); err != nil {
+		return nil, err
+	}
+	t, err := scan(w.dir, w.Path, nil, w.seed)
 	if err != nil {
 		return nil, err
 	}
@@ -130,7 +138,10 @@ func (w *Writer) firstIntact(
 ) (*cluster.StoredCheckpoint, []restored, error) {
 	var damage string
 	for _, c := range candidates {
-		files, err := w.restore(ctx, to, c, notAfter)
+		files, err := w.restore(ctx, to, w.Servers.Get, c, notAfter)
+		if part := c.Part(w.Rank); part != nil && err == nil {
+			w.State.Bases = append(w.State.Bases, part.Manifest)
+		}
 		if !errors.Is(err, ErrDamaged) {
 			return c, files, err
 		}
@@ -143,13 +154,13 @@ func (w *Writer) firstIntact(
 }
 
 func (w *Writer) restore(
-	ctx context.Context, to Target, c *cluster.StoredCheckpoint, notAfter time.Time,
+	ctx context.Context, to Target, source Source, c *cluster.StoredCheckpoint, notAfter time.Time,
 ) ([]restored, error) {
 	if c.Ranks != w.Ranks {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "checkpoint %s is from a group of size %d, but the size is now %d: "+
 			"set count back, or start over with `rxvision checkpoint delete`", c.Label(), c.Ranks, w.Ranks)
 	}
-	files, err := to.merge(ctx, w.Servers.Get, c)
+	files, err := to.merge(ctx, source, c)
 	if err != nil {
 		return nil, err
 	}
@@ -165,11 +176,6 @@ func (w *Writer) restore(
 	}
 
 	w.Progress(fmt.Sprintf("Restoring checkpoint %s (%.1f MiB)", c.Label(), float64(size)/(1<<20)))
-	if _, err := to.create(ctx, w.Servers.Get, files, notAfter); err != nil {
-		return nil, err
-	}
-	if part := c.Part(w.Rank); part != nil {
-		w.State.Bases = append(w.State.Bases, part.Manifest)
-	}
-	return files, nil
+	_, err = to.create(ctx, source, files, notAfter)
+	return files, err
 }

@@ -47,7 +47,7 @@ type stat struct {
 
 func statOf(info fs.FileInfo) stat {
 	sys := info.Sys().(*syscall.Stat_t)
-	return stat{info.Mode(), sys.Ino, info.Size(), info.ModTime().UnixNano(), sys.Ctim.Nano()}
+	return stat{info.Mode(), sys.Ino, info.Size(), info.ModTime().UnixNano(), changeTime(sys)}
 }
 
 // A file is a regular file, a directory or a link, as seen at one time.
@@ -71,16 +71,21 @@ type tree struct {
 	size    int64    // bytes of data; holes do not count
 	saved   int64    // newest file.saved, or change of the top directory
 	unnamed []string // files whose names or targets cannot be stored
+	seeded  int      // number of files that were left out, because they are as their seed has them
 }
+
+// A seed holds the files that a directory got from elsewhere, with their versions by path. A directory has the version
+// "". States leave these files out for as long as they are unchanged.
+type seed map[string]string
 
 // scan reads a directory. The previous tree, which may be nil, shows which files are logs. An error with
 // cluster.CodeInvalid means that the directory cannot be stored as it is.
-func scan(dir *taskfs.Dir, top string, previous *tree) (*tree, error) {
+func scan(dir *taskfs.Dir, top string, previous *tree, given seed) (*tree, error) {
 	if previous == nil {
 		previous = new(tree)
 	}
 	t := &tree{byPath: map[string]*file{}}
-	if err := t.addDir(dir, "", previous); err != nil {
+	if err := t.addDir(dir, "", previous, given); err != nil {
 		return nil, err
 	}
 	info, err := os.Lstat(top)
@@ -102,7 +107,7 @@ func AwaitPause(ctx context.Context, top string, settle time.Duration) {
 
 	var last *tree
 	for {
-		t, err := scan(dir, top, last)
+		t, err := scan(dir, top, last, nil)
 		switch {
 		case errors.Is(err, errChanged):
 		case err != nil, time.Since(time.Unix(0, t.saved)) >= settle+clockTick:
@@ -116,8 +121,8 @@ func AwaitPause(ctx context.Context, top string, settle time.Duration) {
 	}
 }
 
-func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree) error {
-	infos, err := dir.ReadDir(maxFiles + 1 - len(t.files))
+func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree, given seed) error {
+	infos, err := dir.ReadDir(maxFiles + 1 - len(t.files) + len(given) - t.seeded)
 	if err != nil {
 		return err
 	}
@@ -131,6 +136,11 @@ func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree) error {
 		name := path.Join(prefix, info.Name())
 		if !info.IsDir() && !info.Mode().IsRegular() && info.Mode()&fs.ModeSymlink == 0 {
 			continue // sockets, pipes and devices hold no data
+		}
+		version, isGiven := given[name]
+		if isGiven && version == statOf(info).version() {
+			t.seeded++
+			continue
 		}
 		f, err := look(dir, name, info, previous.byPath[name])
 		if err != nil {
@@ -154,8 +164,13 @@ func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree) error {
 		if err != nil {
 			return changedIfGone(name, err)
 		}
-		if err := errors.Join(t.addDir(sub, name, previous), sub.Close()); err != nil {
+		if err := errors.Join(t.addDir(sub, name, previous, given), sub.Close()); err != nil {
 			return err
+		}
+		if last := len(t.files) - 1; isGiven && t.files[last] == f { // it has nothing new
+			t.files = t.files[:last]
+			delete(t.byPath, name)
+			t.seeded++
 		}
 	}
 	return nil

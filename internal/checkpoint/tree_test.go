@@ -71,7 +71,7 @@ func TestLogsAreRecognizedByTheirGrowth(t *testing.T) {
 			var tr *tree
 			for _, text := range []string{c.before, c.after} {
 				rxtest.Must(t, os.WriteFile(filepath.Join(top, "f"), []byte(text), 0o600))
-				tr, err = scan(dir, top, tr)
+				tr, err = scan(dir, top, tr, nil)
 				rxtest.Must(t, err)
 			}
 			if got := tr.byPath["f"].log; got != c.want {

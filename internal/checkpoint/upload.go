@@ -52,16 +52,30 @@ type upload struct {
 	created int
 	listed  int // number of chunks so far
 
+	progress func(bytes int64) // counts the data of each chunk that is read; may be nil
+
 	open map[string]bool // versions of the files that could change without a trace; see openForWriting
 }
 
 func newUpload(put func(context.Context, string, []byte) error) *upload {
+	u := &upload{
+		put: put, known: map[[sha256.Size]byte]location{}, open: map[string]bool{}, chunks: map[string][]Chunk{},
+		free: make(chan []byte, parallel+1),
+	}
+	u.nextManifest()
+	return u
+}
+
+// nextManifest prepares for a call of run. The manifest may share the packs of the earlier ones.
+func (u *upload) nextManifest() {
 	var id [8]byte
 	_, _ = rand.Read(id[:]) // never fails
-	return &upload{
-		id: fmt.Sprintf("%x", id), put: put, known: map[[sha256.Size]byte]location{}, used: map[*Pack]int{},
-		open: map[string]bool{}, chunks: map[string][]Chunk{}, free: make(chan []byte, parallel+1),
-	}
+	u.id = fmt.Sprintf("%x", id)
+	u.used = map[*Pack]int{}
+	u.packs = nil
+	u.pack = nil
+	u.created = 0
+	u.listed = 0
 }
 
 // reuse lets the upload refer to the chunks of a stored manifest. It skips packs that the manifest hardly uses, because
@@ -87,8 +101,21 @@ func (u *upload) reuse(name string, m *Manifest) {
 	}
 }
 
-// version returns the File.Version of f.
-func (f *file) version() string { return fmt.Sprintf("%x.%x.%x", f.inode, f.changed, f.size) }
+// version returns the File.Version of a file.
+func (s stat) version() string { return fmt.Sprintf("%x.%x.%x", s.inode, s.changed, s.size) }
+
+// fresh reports whether another write could leave the file with the same times.
+func (s stat) fresh() bool { return time.Since(time.Unix(0, s.changed)) < clockTick }
+
+// entry returns the entry of a file in a manifest, without its chunks.
+func (f *file) entry() File {
+	entry := File{Path: f.path, Dir: f.mode.IsDir(), Link: f.target, ModTime: f.modified}
+	if f.mode.IsRegular() {
+		entry.Executable = f.mode&0o100 != 0
+		entry.Version = f.version()
+	}
+	return entry
+}
 
 // run stores the chunks of t that are not known, and returns the manifest and its encoding. The function describe
 // returns a file's entry without its chunks. The error wraps errChanged if a file has changed before it could be read.
@@ -114,8 +141,8 @@ func (u *upload) run(
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(t.files[b].changed, t.files[a].changed) })
 	for _, i := range order {
 		f := t.files[i]
-		if time.Since(time.Unix(0, f.changed)) < clockTick {
-			m.Files[i].Version = "" // another write could leave the same times
+		if f.fresh() {
+			m.Files[i].Version = ""
 		}
 		if m.Files[i].Chunks, err = u.addFile(ctx, dir, f, chunk); err != nil {
 			break
@@ -175,16 +202,6 @@ func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, f *file, chunk in
 	}
 	u.chunks[f.version()] = chunks // for hard links
 	return chunks, err
-}
-
-// openForWriting reports whether a process may have a file open for writing. Through a memory map, it can then change
-// the file without changing its times. The kernel refuses a read lease on exactly those files.
-func openForWriting(r *os.File) bool {
-	_, err := unix.FcntlInt(r.Fd(), unix.F_SETLEASE, unix.F_RDLCK)
-	if err == nil {
-		_, _ = unix.FcntlInt(r.Fd(), unix.F_SETLEASE, unix.F_UNLCK) // closing the file would do that too
-	}
-	return err != nil
 }
 
 // count limits the chunks of an upload, long before a manifest with many holes or hard links could fill the memory.
@@ -263,6 +280,9 @@ func (u *upload) addChunk(ctx context.Context, r io.Reader, size int) (Chunk, er
 		return Chunk{}, err
 	}
 
+	if u.progress != nil {
+		u.progress(int64(size))
+	}
 	sum := sha256.Sum256(data)
 	if _, known := u.known[sum]; !known {
 		u.known[sum] = location{pack: u.pack, offset: start}

@@ -3,6 +3,7 @@ package checkpoint
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -35,6 +36,8 @@ type Servers interface {
 	Report(
 		ctx context.Context, known *cluster.CheckpointSet, report *cluster.CheckpointReport, manifest []byte,
 	) (*cluster.CheckpointSet, error)
+	// Input returns a stored tree that the allocation's workspace names, and the source of its objects.
+	Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, Source, error)
 }
 
 // State holds the data that a Writer needs when the agent restarts.
@@ -64,6 +67,11 @@ type Config struct {
 	Save        func(State) // stores the state durably
 	Warn        func(text string)
 	Progress    func(text string)
+
+	// The following fields make the directory a workspace; see cluster.Workspace.
+	Code, Resume string            // references for Servers.Input, or ""
+	Links        map[string]string // targets of the links to add at the top, by name
+	SeedFile     string            // where the Writer notes which files are code; the task must not be able to write it
 }
 
 // Announcement names a checkpoint that the task has declared finished.
@@ -95,6 +103,7 @@ type Writer struct {
 	boot string
 	dir  *taskfs.Dir
 	set  *cluster.CheckpointSet // as last read
+	seed seed
 	progress
 }
 
@@ -126,7 +135,11 @@ func NewWriter(c Config) (*Writer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Writer{Config: c, boot: string(boot), dir: dir}, nil
+	w := &Writer{Config: c, boot: string(boot), dir: dir}
+	if text, err := os.ReadFile(c.SeedFile); err == nil {
+		_ = json.Unmarshal(text, &w.seed) // without it, the states include the code
+	}
+	return w, nil
 }
 
 // Close releases the directory.
@@ -158,7 +171,7 @@ func (s *snapshot) declared() bool {
 
 // snapshot reads the directory.
 func (w *Writer) snapshot(announced Announcement) (*snapshot, error) {
-	t, err := scan(w.dir, w.Path, w.tree)
+	t, err := scan(w.dir, w.Path, w.tree, w.seed)
 	if err != nil {
 		return nil, err
 	}
@@ -450,17 +463,11 @@ func (w *Writer) part(s *snapshot, failed bool) *cluster.CheckpointPart {
 	return part
 }
 
-// describe returns the entry of a file in a manifest, without its chunks.
+// describe is like file.entry, and adds where the file came from.
 func (w *Writer) describe(f *file) File {
-	entry := File{
-		Path: f.path, Dir: f.mode.IsDir(), Link: f.target, ModTime: f.modified, Stale: f.changed <= w.State.Started,
-	}
-	if !f.mode.IsRegular() {
-		return entry
-	}
-	entry.Executable = f.mode&0o100 != 0
-	entry.Version = f.version()
-	if w.origins != nil { // renaming a directory leaves the times of its files as they are
+	entry := f.entry()
+	entry.Stale = f.changed <= w.State.Started
+	if w.origins != nil && f.mode.IsRegular() { // renaming a directory leaves the times of its files as they are
 		o := w.origins[f.path]
 		entry.Stale = o.version == entry.Version
 		entry.Borrowed = entry.Stale && o.borrowed

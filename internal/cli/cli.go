@@ -75,7 +75,7 @@ func Run(ctx context.Context, newRoot func() *cobra.Command, args []string, out,
 	root.SilenceUsage = true
 	root.SilenceErrors = true
 	explainArgs(root)
-	wrapped := fmt.Sprintf(".FlagUsagesWrapped %d", columns(os.Stdout))
+	wrapped := fmt.Sprintf(".FlagUsagesWrapped %d", Columns(os.Stdout))
 	usage := strings.ReplaceAll(root.UsageTemplate(), "Flags:\n{{.LocalFlags.FlagUsages", "{{flagsByTopic .LocalFlags")
 	root.SetUsageTemplate(strings.ReplaceAll(usage, ".FlagUsages", wrapped))
 	args = doubleDashes(root, args)

@@ -45,7 +45,7 @@ func flagsByTopic(all *pflag.FlagSet) string {
 		if len(sets) == 1 {
 			heading = "Flags"
 		}
-		sections = append(sections, heading+":\n"+sets[topic].FlagUsagesWrapped(columns(os.Stdout)))
+		sections = append(sections, heading+":\n"+sets[topic].FlagUsagesWrapped(Columns(os.Stdout)))
 	}
 	return strings.Join(sections, "\n")
 }

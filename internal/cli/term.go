@@ -6,6 +6,8 @@ import (
 	"io"
 	"os"
 	"regexp"
+	"strconv"
+	"strings"
 
 	"golang.org/x/term"
 )
@@ -44,6 +46,20 @@ func (s terminal) Write(text []byte) (int, error) {
 	return len(text), nil
 }
 
+// Escape escapes the characters that could control a terminal or reorder the text. It does so even if the output is
+// not a terminal, because it may reach one through a pipe.
+func Escape(text string) string {
+	var b strings.Builder
+	for _, r := range text {
+		if strconv.IsGraphic(r) || r == '\t' {
+			b.WriteRune(r)
+		} else {
+			b.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
+		}
+	}
+	return b.String()
+}
+
 // output wraps f in a sanitizing writer if f is a terminal.
 func output(f *os.File) io.Writer {
 	if IsTerminal(f) {
@@ -52,8 +68,12 @@ func output(f *os.File) io.Writer {
 	return f
 }
 
-// columns returns the terminal's width, or 0 (no wrapping) if f is not a terminal.
-func columns(f *os.File) int {
+// Columns returns the terminal's width, or 0 (no wrapping) if w is not a terminal.
+func Columns(w io.Writer) int {
+	f, ok := w.(interface{ Fd() uintptr })
+	if !ok {
+		return 0
+	}
 	width, _, err := term.GetSize(int(f.Fd()))
 	if err != nil {
 		return 0

@@ -67,15 +67,20 @@ func (d *Deployment) setAlias(text string) error {
 	return cluster.ValidAlias(text)
 }
 
-func (d *Deployment) setGPU(text string) error {
+func (d *Deployment) setGPU(text string) (err error) {
+	d.MilliGPUs, err = parseGPUs(text)
+	return err
+}
+
+// parseGPUs returns thousandths of a GPU.
+func parseGPUs(text string) (int, error) {
 	n, err := strconv.ParseFloat(text, 64)
 	isShare := n >= 0.001 && n < 1
 	isWhole := n >= 0 && n <= maxGPUs && n == math.Trunc(n)
 	if err != nil || (!isShare && !isWhole) {
-		return errors.New("use a share of one GPU such as 0.5, a whole number of GPUs, or 0")
+		return 0, errors.New("use a share of one GPU such as 0.5, a whole number of GPUs, or 0")
 	}
-	d.MilliGPUs = int(math.Round(n * 1000))
-	return nil
+	return int(math.Round(n * 1000)), nil
 }
 
 func (d *Deployment) setReplicas(text string) error {

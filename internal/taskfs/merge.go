@@ -1,3 +1,5 @@
+//go:build !laptop
+
 package taskfs
 
 import (
@@ -7,7 +9,6 @@ import (
 	"io/fs"
 	"os"
 	"path"
-	"slices"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -142,21 +143,4 @@ func (d *Dir) Readlink(name string) (target string, err error) {
 		return err
 	})
 	return target, err
-}
-
-// StaysInside reports whether a link cannot lead out of its tree. The target may contain ".." only at its start.
-// Elsewhere, ".." could follow another link, and the text would not show where it leads.
-func StaysInside(link, target string) bool {
-	if target == "" || path.IsAbs(target) {
-		return false
-	}
-	steps := strings.Split(target, "/")
-	depth := strings.Count(link, "/")
-	for len(steps) > 0 && (steps[0] == ".." || steps[0] == ".") {
-		if steps[0] == ".." {
-			depth--
-		}
-		steps = steps[1:]
-	}
-	return depth >= 0 && !slices.Contains(steps, "..")
 }

@@ -52,6 +52,16 @@ groups:
           summary: Job {{ $labels.job }} in namespace {{ $labels.namespace }} is running, but stores no checkpoints.
           runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionCheckpointOverdue.md
 
+      # The agents export this one. A task that asks to be restarted is not stuck for long enough.
+      - alert: RxvisionTaskStuck
+        expr: max by (namespace, job) (rxvision_agent_stuck_tasks) > 0
+        for: 1m
+        labels:
+          severity: ticket
+        annotations:
+          summary: Job {{ $labels.job }} in namespace {{ $labels.namespace }} is running, but shows no progress.
+          runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionTaskStuck.md
+
       - alert: RxvisionQuotaStarvation
         expr: |
           (max by (namespace, job) (max_over_time(rxvision_queue_age_seconds{cause="quota"}[30s])) > 3600)

@@ -56,6 +56,8 @@ func (p *planner) finish() {
 	trigger := cluster.TriggerQueuedAllocs
 	description := DescQueued
 	switch {
+	case p.failure != "":
+		e.StatusDescription = p.failure
 	case p.waitReason != "" && p.hasQueued():
 		description = p.waitReason
 		e.StatusDescription = description

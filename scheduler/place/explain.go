@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/scheduler/place/device"
@@ -280,7 +281,11 @@ func (p explainer) jobWaits() (out []*cluster.Wait) {
 		out = append(out, &cluster.Wait{Kind: cluster.WaitHold, Why: p.pauseReason()})
 	}
 	if p.waitReason != "" && p.hasQueued() {
-		out = append(out, &cluster.Wait{Kind: cluster.WaitChildren, Why: p.waitReason})
+		kind := cluster.WaitChildren
+		if strings.HasPrefix(p.waitReason, DescAfter) {
+			kind = cluster.WaitAfter
+		}
+		out = append(out, &cluster.Wait{Kind: kind, Why: p.waitReason})
 	}
 	if p.quota != "" {
 		out = append(out, &cluster.Wait{Kind: cluster.WaitQuota, Why: p.quota})

@@ -19,7 +19,7 @@ type demand struct {
 	mhz, cores        cluster.Overlap // CPU requested in MHz and in whole cores; see cpuOn
 	drivers           []string
 	providers         []string // execution providers that must load on the node
-	models            []string // cluster.CacheKey of the versions that tasks mount
+	models            []string // cluster.CacheKey of the model versions and the data that tasks mount
 	features          []cluster.FeatureLevel
 	constraints       []*cluster.Constraint
 	distinctHosts     bool // job-level distinct_hosts
@@ -56,6 +56,11 @@ func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
 	d.distinctInGroup = d.addConstraints(g.Constraints, g.Name)
 	d.affinities = slices.Concat(job.Affinities, g.Affinities)
 	d.numa = numaTasks(g)
+	if g.Workspace != nil {
+		for _, data := range g.Workspace.Data {
+			d.models = append(d.models, data.CacheKey(job.Namespace))
+		}
+	}
 	var memory cluster.Overlap
 	for _, t := range g.Tasks {
 		d.addConstraints(t.Constraints, g.Name)

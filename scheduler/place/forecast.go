@@ -60,8 +60,8 @@ func (v *View) forecast(in Input) Forecast {
 	p.applyReservations(in, 0)
 	p.loadDeployment()
 	groups := p.reconcile()
-	if why := p.checkParallelLimit(); why != "" {
-		return Forecast{Why: why}
+	if wait, failure := p.checkTurn(); wait+failure != "" {
+		return Forecast{Why: wait + failure}
 	}
 	f := Forecast{Why: WhyNothing}
 	f.Known = in.Job.AllAtOnce

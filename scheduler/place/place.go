@@ -50,7 +50,8 @@ type planner struct {
 	bounded    bool
 	abandoned  bool   // in.Canceled returned true
 	quota      string // name of the quota that blocked a placement, or ""
-	waitReason string // result of checkParallelLimit
+	waitReason string // why the job or the current group may not start yet; see turn.go
+	failure    string // why the job can never start
 	followups  []*cluster.Evaluation
 	result     *Result
 }
@@ -70,12 +71,9 @@ func (v *View) runPlanner(in Input) *planner {
 		groups = p.reconcile()
 	}
 	p.groups = groups
-	p.waitReason = p.checkParallelLimit()
+	p.waitReason, p.failure = p.checkTurn()
 	p.newDeployment(groups)
-	for _, g := range groups {
-		p.planGroup(g)
-		p.result.Annotations.DesiredTGUpdates[g.Name] = &g.Counts
-	}
+	p.planGroups(groups)
 	p.preemptForUnplaced()
 	if in.Job != nil && in.Job.AllAtOnce && len(p.result.Failed) > 0 {
 		p.rollBack()
@@ -161,7 +159,7 @@ func (p *planner) planGroup(g *group) {
 		return
 	}
 	if g.Spec.Gang != nil {
-		if p.full() { // a gang is never split across plans
+		if p.waitReason != "" || p.full() { // a gang is never split across plans
 			p.result.Queued[g.Name] = len(g.Wants)
 			return
 		}

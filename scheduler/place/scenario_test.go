@@ -606,6 +606,12 @@ func (w *world) version(l *line, version uint64) *cluster.Job {
 			NodePool: l.str("pool", "default"), AllAtOnce: l.has("all_at_once"), Stop: l.has("stopped"),
 			Version: uint64(l.num("version", int64(version))), CreateIndex: 1, JobModifyIndex: 5,
 		}
+		if limit := l.str("parallel", ""); limit != "" {
+			j.Meta = map[string]string{cluster.MetaMaxParallel: limit}
+		}
+		if other := l.str("after", ""); other != "" {
+			j.After = []string{other}
+		}
 		w.versions = append(w.versions, j)
 	case "group":
 		g := &cluster.TaskGroup{
@@ -1042,4 +1048,12 @@ func prefixed(prefix, s string) string {
 		return ""
 	}
 	return prefix + s
+}
+
+// Prerequisites treats each job that exists as unfinished.
+func (w *world) Prerequisites(j *cluster.Job) (waitsFor, failure string) {
+	if w.Job(nil, cluster.JobKey{Namespace: j.Namespace, ID: j.After[0]}) == nil {
+		return "", "the job is missing"
+	}
+	return j.After[0], ""
 }

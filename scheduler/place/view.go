@@ -34,6 +34,7 @@ type Reader interface {
 	Allowance(namespace string, usage func(namespace string) *state.Usage) *state.Allowance
 	Borrowed(namespace string) []state.Borrowed
 	ParallelChildren(child *cluster.Job) (limit, running int)
+	Prerequisites(j *cluster.Job) (waitsFor, failure string)
 	HostVolumesByName(namespace, name string) []*cluster.HostVolume
 	CSIVolume(ws state.WatchSet, namespace, id string) *cluster.CSIVolume
 	CSIClaims(namespace, volumeID string) []cluster.CSIClaim

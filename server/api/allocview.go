@@ -4,6 +4,8 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/hashicorp/nomad/api"
+
 	"github.com/rxvision/rxvision/cluster"
 )
 
@@ -49,24 +51,33 @@ func showAllocated(r *cluster.AllocatedResources) *allocatedView {
 
 type taskStateView struct {
 	*cluster.TaskState
-	Events     []any  // see showTaskEvent
+	Events     []*taskEventView
 	Paused     string // tasks are never paused
 	TaskHandle absent
 }
 
-// taskEventView repeats an event's details in the fields that Nomad had before Details. They are omitted if empty,
-// because they would double the size of a list of allocations.
+// taskEventView repeats an event's details in the fields that Nomad had before Details. It has all of them even if they
+// are empty, because Python clients validate that.
 type taskEventView struct {
 	*cluster.TaskEvent
-	DownloadError string        `json:",omitempty"`
-	DriverError   string        `json:",omitempty"`
-	FailedSibling string        `json:",omitempty"`
-	KillError     string        `json:",omitempty"`
-	KillReason    string        `json:",omitempty"`
-	KillTimeout   time.Duration `json:",omitempty"`
-	RestartReason string        `json:",omitempty"`
-	SetupError    string        `json:",omitempty"`
-	StartDelay    int64         `json:",omitempty"`
+	Details map[string]string // never null
+
+	DiskLimit        int64
+	DownloadError    string
+	DriverError      string
+	DriverMessage    string
+	FailedSibling    string
+	GenericSource    string
+	KillError        string
+	KillReason       string
+	KillTimeout      time.Duration
+	RestartReason    string
+	SetupError       string
+	StartDelay       int64
+	TaskSignal       string
+	TaskSignalReason string
+	ValidationError  string
+	VaultError       string
 }
 
 func showTaskStates(states map[string]*cluster.TaskState) map[string]taskStateView {
@@ -82,12 +93,17 @@ func showTaskStates(states map[string]*cluster.TaskState) map[string]taskStateVi
 	return out
 }
 
-// showTaskEvent returns a taskEventView, or e itself if it has no details. That is the common case, and encodes faster.
-func showTaskEvent(e *cluster.TaskEvent) any {
-	if e == nil || len(e.Details) == 0 {
-		return e
+func showTaskEvent(e *cluster.TaskEvent) *taskEventView {
+	if e == nil {
+		return nil
 	}
-	view := &taskEventView{TaskEvent: e}
+	view := &taskEventView{TaskEvent: e, Details: e.Details}
+	if e.Details == nil {
+		view.Details = map[string]string{}
+	}
+	if e.Type == api.TaskDriverMessage {
+		view.DriverMessage = e.Message
+	}
 	for key, value := range e.Details {
 		switch key {
 		case "download_error":
@@ -106,6 +122,10 @@ func showTaskEvent(e *cluster.TaskEvent) any {
 			view.RestartReason = value
 		case "setup_error":
 			view.SetupError = value
+		case "signal":
+			if e.Type == api.TaskSignaling {
+				view.TaskSignal = value
+			}
 		case "start_delay":
 			view.StartDelay, _ = strconv.ParseInt(value, 10, 64) // 0 if malformed
 		}

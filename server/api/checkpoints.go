@@ -13,9 +13,11 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/query"
 )
 
-// Checkpoints reads the data of checkpoints.
+// Checkpoints reads the data of checkpoints, and stores uploaded folders.
 type Checkpoints interface {
 	Get(ctx context.Context, key cluster.CheckpointKey, name string) ([]byte, error)
+	PutFolderObject(ctx context.Context, namespace, name, object string, data []byte) error
+	PutFolder(ctx context.Context, c *state.PutFolder) (id string, err error)
 }
 
 // listCheckpoints returns the stored checkpoints of a namespace or, with the parameter job, of one job.
@@ -59,7 +61,7 @@ func (r *request) resumeNotes(snap *state.Snapshot, j *cluster.Job) (notes []str
 		}
 	}
 	for _, g := range j.TaskGroups {
-		if hasCheckpoints(g) && !stored[g.Name] {
+		if hasCheckpoints(g) && g.Workspace == nil && !stored[g.Name] {
 			notes = append(notes, fmt.Sprintf("group %q starts afresh, because it has no checkpoints yet. "+
 				"To resume after a later change, set meta.%s", g.Name, cluster.MetaCheckpointContinue))
 		}
@@ -81,25 +83,25 @@ func resumeNote(set *cluster.CheckpointSet, j *cluster.Job, g *cluster.TaskGroup
 	return "resumes from its checkpoint, because the work is unfinished and the same. After a change, it would need " + key
 }
 
-// findCheckpoint returns the key of the set that holds the request's checkpoint.
-func (s *Server) findCheckpoint(r *request) (cluster.CheckpointKey, error) {
+// findCheckpoint returns the request's checkpoint, and the key of its set.
+func (s *Server) findCheckpoint(r *request) (cluster.CheckpointKey, *cluster.StoredCheckpoint, error) {
 	if err := s.catchUp(r); err != nil {
-		return cluster.CheckpointKey{}, err
+		return cluster.CheckpointKey{}, nil, err
 	}
 	id := r.params["id"]
 	for _, set := range s.cfg.Store.State().Snapshot().CheckpointSets(nil, r.namespace) {
 		for _, c := range set.Stored {
 			if c.ID() == id && set.Key.Namespace == r.namespace {
-				return set.Key, nil
+				return set.Key, c, nil
 			}
 		}
 	}
-	return cluster.CheckpointKey{}, cluster.Errorf(cluster.CodeNotFound,
+	return cluster.CheckpointKey{}, nil, cluster.Errorf(cluster.CodeNotFound,
 		"checkpoint %.40q not found in namespace %.128q", id, r.namespace)
 }
 
 func (s *Server) deleteCheckpoint(r *request) (any, error) {
-	key, err := s.findCheckpoint(r)
+	key, _, err := s.findCheckpoint(r)
 	if err != nil {
 		return nil, err
 	}
@@ -109,12 +111,12 @@ func (s *Server) deleteCheckpoint(r *request) (any, error) {
 
 // readCheckpointObject returns a manifest or a pack. The client assembles and verifies the files.
 func (s *Server) readCheckpointObject(r *request) (any, error) {
-	key, err := s.findCheckpoint(r)
+	key, _, err := s.findCheckpoint(r)
 	if err != nil {
 		return nil, err
 	}
 	if s.cfg.Checkpoints == nil {
-		return nil, cluster.Errorf(cluster.CodeUnavailable, "this server cannot read checkpoints: ask an active server")
+		return nil, errNoCheckpoints
 	}
 	if _, err := s.acquire(r, s.downloads, ""); err != nil {
 		return nil, err

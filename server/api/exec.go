@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 
@@ -23,6 +24,7 @@ type ExecRequest struct {
 	AllocID, Task string
 	Args          []string // the program and its arguments
 	Terminal      bool
+	Port          uint16 // if it is not 0, the streams lead to this TCP port on the task's loopback, and Args is nil
 }
 
 // ExecSession is a command running inside a task. Send blocks while the command is not reading its input. Close kills
@@ -104,8 +106,12 @@ func (s *Server) execInTask(r *request, a *cluster.Allocation, t *cluster.Task, 
 	if err != nil {
 		return err
 	}
-	s.logger(r).Info("exec session started", "alloc", a.ID, "task", t.Name, "client", s.requester(r).Client,
-		"program", errtext.Clip(req.Args[0])) // the arguments may contain secrets
+	log := s.logger(r).With("alloc", a.ID, "task", t.Name, "client", s.requester(r).Client)
+	if req.Port != 0 {
+		log.Info("tunnel opened", "port", req.Port)
+	} else {
+		log.Info("exec session started", "program", errtext.Clip(req.Args[0])) // the arguments may contain secrets
+	}
 	return relayExec(r.Context(), ws, session, authorize)
 }
 
@@ -117,6 +123,13 @@ func (r *request) execRequest() (req ExecRequest, err error) {
 	var problems []error
 	if req.Task == "" {
 		problems = append(problems, badRequest("must provide task name"))
+	}
+	if r.query.Has("port") {
+		port, err := strconv.ParseUint(r.query.Get("port"), 10, 16)
+		if req.Port = uint16(port); err != nil || port == 0 || r.query.Has("command") {
+			problems = append(problems, badRequest("port must be a number from 1 to 65535, and excludes command"))
+		}
+		return req, errors.Join(problems...)
 	}
 	if json.Unmarshal([]byte(r.query.Get("command")), &req.Args) != nil || len(req.Args) == 0 {
 		problems = append(problems, badRequest(`command must be a JSON array of strings, such as ["ls","-l"]`))

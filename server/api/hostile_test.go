@@ -20,6 +20,11 @@ var writeRoutes = map[string]struct{ path, body string }{
 		`{"Job":SMALL,"EnforceIndex":true,"JobModifyIndex":7,"EvalPriority":50,"Submission":{"Source":"x",` +
 			`"Format":"hcl2","Variables":"","VariableFlags":{"a":"b"}}}`,
 	},
+	"/v1/folder/:name": {
+		"/v1/folder/code", `{"Parts":[{"Manifest":"m","Digest":"d","Size":1,"Tree":{"All":"a"}}],"Bases":["m"]}`,
+	},
+	"/v1/folder/:name/object/:object": {},
+
 	"/v1/jobs/parse":    {"", `{"JobHCL":"job \"x\" {}","Variables":"","Canonicalize":true}`},
 	"/v1/jobs/what-if":  {"", `{"Job":SMALL,"Diff":true}`},
 	"/v1/validate/job":  {"", `{"Job":JOB}`},

@@ -45,6 +45,13 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 	if err != nil && !errors.As(err, &problems) {
 		return nil, nil, rejected(err)
 	}
+	if j != nil {
+		missing, err := s.pinInputs(r, j)
+		if err != nil {
+			return nil, nil, err
+		}
+		problems = append(problems, missing...)
+	}
 	if j != nil && s.cfg.Store.State().Snapshot().Supports(&state.RegisterJob{Job: j}) != nil {
 		problems = append(problems, jobspec.Problem{
 			Path: "job", Text: "uses features that older servers do not support: upgrade those servers first",

@@ -51,6 +51,7 @@ type nodeChange struct {
 var operations = map[string]operation{
 	"PUT /v1/jobs/what-if":     {"namespace", struct{ Job object }{}, apitype.WhatIf{}},
 	"GET /v1/job/*job/explain": {"namespace", nil, cluster.Explanation{}},
+	"GET /v1/job/*job/items":   {"namespace metrics", nil, apitype.JobItems{}},
 	"GET /v1/logs":             {"namespace query since until limit follow", nil, lines{apitype.LogEvent{}}},
 	"GET /v1/costs":            {"namespace month format", nil, apitype.CostReport{}},
 
@@ -75,6 +76,11 @@ var operations = map[string]operation{
 	"GET /v1/checkpoints":                   {"namespace job", nil, []apitype.Checkpoint{}},
 	"DELETE /v1/checkpoint/:id":             {"namespace", nil, nil},
 	"GET /v1/checkpoint/:id/object/:object": {"namespace", nil, binary{}},
+
+	"GET /v1/checkpoint/:id/archive":      {"namespace", nil, binary{}},
+	"GET /v1/folder/:name":                {"namespace", nil, apitype.Checkpoint{}},
+	"PUT /v1/folder/:name":                {"namespace", apitype.FolderVersion{}, apitype.FolderRef{}},
+	"PUT /v1/folder/:name/object/:object": {"namespace", binary{}, nil},
 
 	"GET /v1/history":             {"namespace", nil, []apitype.JobResult{}},
 	"GET /v1/history/job/*job":    {"namespace run", nil, apitype.JobHistory{}},

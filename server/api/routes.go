@@ -46,6 +46,8 @@ var routes = []route{
 	get("/v1/job/*job/submission", (*Server).jobSubmission, need(scopeRequest, acl.ReadJob)),
 	// rxvision extension
 	get("/v1/job/*job/explain", (*Server).explainJob, need(scopeRequest, acl.ReadJob)),
+	// rxvision extension
+	get("/v1/job/*job/items", (*Server).jobItems, need(scopeRequest, acl.ReadJob)),
 	get("/v1/job/*job/services", (*Server).jobServices, need(scopeRequest, acl.ReadJob)),
 	get("/v1/job/*job", (*Server).readJob, need(scopeRequest, acl.ReadJob)),
 	put("/v1/job/*job", (*Server).registerJob, need(scopeBody, acl.SubmitJob)),
@@ -275,6 +277,10 @@ var routes = []route{
 	get("/v1/checkpoints", (*Server).listCheckpoints, need(scopeAnywhere, acl.ReadJob)),
 	del("/v1/checkpoint/:id", (*Server).deleteCheckpoint, need(scopeRequest, acl.SubmitJob)),
 	get("/v1/checkpoint/:id/object/:object", (*Server).readCheckpointObject, need(scopeRequest, acl.ReadFS)),
+	get("/v1/checkpoint/:id/archive", (*Server).readCheckpointArchive, need(scopeRequest, acl.ReadFS)),
+	get("/v1/folder/:name", (*Server).readUploadedFolder, need(scopeRequest, acl.SubmitJob)),
+	put("/v1/folder/:name", (*Server).putUploadedFolder, need(scopeRequest, acl.SubmitJob)),
+	put("/v1/folder/:name/object/:object", (*Server).putFolderObject, need(scopeRequest, acl.SubmitJob)),
 	get("/v1/history", (*Server).listResults, need(scopeAnywhere, acl.ListJobs)),
 	get("/v1/history/job/*job", (*Server).readHistory, need(scopeRequest, acl.ReadJob)),
 	del("/v1/history/job/*job", (*Server).deleteHistory, need(scopeRequest, acl.SubmitJob)),

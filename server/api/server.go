@@ -217,6 +217,7 @@ type Server struct {
 	blocked, nodeCalls, uploads, downloads, plans, parses, queued *limit.Limiter
 
 	logSearches, logFollows, mlflowCalls, historyReads *limit.Limiter
+	folderUploads, archives                            *limit.Limiter
 
 	pendingSockets *limit.Limiter // see maxPendingSockets
 	logins         *limit.Limiter // see maxLogins
@@ -265,6 +266,8 @@ func New(cfg Config) *Server {
 	s.views = console.NewViews(s.snapshot, cfg.Console.Utilization)
 	s.tries = l.limiter("requests to try a model", maxTries)
 	s.historyCalls = l.limiter("queries for charts", maxHistoryCalls)
+	s.folderUploads = l.limiter("uploads of folders", maxFolderUploads)
+	s.archives = l.limiter("archives of checkpoints", maxArchives)
 	s.historyReads = l.limiter("requests for the history of jobs", maxHistoryReads)
 	s.routes = newRouter(routes, cfg.AuditFilters)
 	if cfg.Audit != nil {

@@ -1,5 +1,6 @@
 // Package checkpoints keeps the data of checkpoints in the region's object storage. Nodes reach that storage only
-// through a Service, which confines each allocation to the directory of its own checkpoint set.
+// through a Service, which confines each allocation to the directory of its own checkpoint set, and lets it
+// read the inputs that its job names. Users upload folders of code and data to the same storage.
 package checkpoints
 
 import (
@@ -54,9 +55,10 @@ type Service struct {
 	failures  prometheus.Counter
 
 	// Run owns the following fields.
-	timeline string                          // of the state that the others describe
-	swept    map[string]uint64               // ModifyIndex of the sets whose directories have no garbage
-	unused   map[string]map[string]time.Time // when each unneeded object was first seen, by directory and name
+	timeline  string                          // of the state that the others describe
+	swept     map[string]uint64               // ModifyIndex of the sets whose directories have no garbage
+	rechecked time.Time                       // when the directories of folders were last all swept
+	unused    map[string]map[string]time.Time // when each unneeded object was first seen, by directory and name
 }
 
 // New returns a Service. It deletes nothing until Run is called.
@@ -100,6 +102,8 @@ func (s *Service) Serve(ctx context.Context, a *cluster.Allocation, req *pb.Chec
 	}
 
 	switch {
+	case req.Input != "":
+		return s.serveInput(ctx, snap, a.Namespace, g, req)
 	case req.Get != "":
 		return s.Get(ctx, key, req.Get)
 	case req.Put != "":
@@ -226,12 +230,20 @@ func (s *Service) putPack(
 func (s *Service) putManifest(
 	ctx context.Context, key cluster.CheckpointKey, part cluster.CheckpointPart, data []byte,
 ) error {
-	m, err := checkpoint.ParseManifest(part, data)
-	if id, ok := checkpoint.UploadOf(part.Manifest); err != nil || !ok || id != part.Manifest {
-		return cluster.Errorf(cluster.CodeInvalid, "manifest %.40q is malformed", part.Manifest)
+	sizes, err := s.objectSizes(ctx, key)
+	if err != nil {
+		return err
 	}
+	if err := checkManifest(part, data, sizes); err != nil {
+		return err
+	}
+	return s.create(ctx, key, part.Manifest, data)
+}
+
+// objectSizes lists the objects of a set.
+func (s *Service) objectSizes(ctx context.Context, key cluster.CheckpointKey) (map[string]int64, error) {
 	sizes := map[string]int64{}
-	err = s.transfer(ctx, func() error {
+	err := s.transfer(ctx, func() error {
 		objects, err := s.cfg.Objects.List(ctx, key.Dir())
 		for _, o := range objects {
 			sizes[o.Name] = o.Size
@@ -239,12 +251,25 @@ func (s *Service) putManifest(
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("look for the packs: %w", err)
+		return nil, fmt.Errorf("look for the packs: %w", err)
+	}
+	return sizes, nil
+}
+
+// checkManifest checks that a manifest is that of a part, and that its packs are among the listed objects.
+func checkManifest(part cluster.CheckpointPart, data []byte, sizes map[string]int64) error {
+	m, err := checkpoint.ParseManifest(part, data)
+	if id, ok := checkpoint.UploadOf(part.Manifest); err != nil || !ok || id != part.Manifest {
+		return cluster.Errorf(cluster.CodeInvalid, "manifest %.40q is malformed", part.Manifest)
 	}
 	for _, p := range m.Packs {
 		if sizes[p.Name] != int64(p.Size) {
-			return cluster.Errorf(cluster.CodeConflict, "object %s is missing from the bucket, or has the wrong size", p.Name)
+			return missingObject(p.Name)
 		}
 	}
-	return s.create(ctx, key, part.Manifest, data)
+	return nil
+}
+
+func missingObject(name string) error {
+	return cluster.Errorf(cluster.CodeConflict, "object %.40s is missing from the bucket, or has the wrong size", name)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -21,6 +22,8 @@ const (
 	packGrace     = 15 * time.Minute
 	// unusedGrace is how long an object stays after it is first seen unneeded, for downloads that are in progress.
 	unusedGrace = 5 * time.Minute
+	// recheckInterval is how often to look for the abandoned uploads of folders, which leave no trace in the state.
+	recheckInterval = time.Hour
 )
 
 // Run deletes expired checkpoints and unused objects while this server is the leader, until ctx is done. The function
@@ -49,14 +52,19 @@ func (s *Service) Collect(ctx context.Context, now time.Time) error {
 	return errors.Join(s.expire(ctx, now), s.sweep(ctx, now))
 }
 
-// expire deletes the checkpoints that are older than their retention, unless an unfinished job would restore them.
+// expire deletes the checkpoints that are older than their retention, and the surplus versions of folders. It keeps
+// those that an unfinished job would restore.
 func (s *Service) expire(ctx context.Context, now time.Time) (first error) {
 	snap := s.cfg.Store.State().Snapshot()
+	inUse := sync.OnceValue(func() map[*cluster.StoredCheckpoint]bool { return inputsInUse(snap) })
 	for _, set := range snap.CheckpointSets(nil, cluster.AllNamespaces) {
 		unfinished := snap.Unfinished(set)
 		var ids []string
-		for _, c := range set.Stored {
-			if now.Sub(c.Stored.Std()) > set.Policy.Retention && !(unfinished && slices.Contains(set.Resumable(), c)) {
+		for i, c := range set.Stored {
+			surplus := c.Kind == cluster.KindFolder && i < len(set.Stored)-set.Policy.Keep
+			due := surplus || now.Sub(c.Stored.Std()) > set.Policy.Retention
+			resumes := due && unfinished && slices.Contains(set.Resumable(), c)
+			if due && !resumes && !inUse()[c] {
 				ids = append(ids, c.ID())
 			}
 		}
@@ -82,11 +90,18 @@ func (s *Service) sweep(ctx context.Context, now time.Time) error {
 		s.forget()
 	}
 
+	recheck := now.Sub(s.rechecked) >= recheckInterval
+	if recheck {
+		s.rechecked = now
+	}
 	swept := map[string]uint64{}
 	unused := map[string]map[string]time.Time{}
 	for _, dir := range dirs {
 		set := cmp.Or(sets[dir.Name], &cluster.CheckpointSet{})
 		index, clean := s.swept[dir.Name]
+		if recheck && set.Writers == nil {
+			clean = false
+		}
 		// A writer leaves garbage without changing its set if it discards an upload.
 		if !clean || index != set.ModifyIndex || snap.ActiveWriter(set) != nil {
 			var err error
@@ -127,7 +142,7 @@ func (s *Service) sweepDir(
 		}
 	}
 
-	abandoned := abandonTimes(objects)
+	abandoned := abandonTimes(objects, set.Writers == nil)
 	unused := map[string]time.Time{}
 	for _, o := range objects {
 		id, ours := checkpoint.UploadOf(o.Name)
@@ -146,13 +161,25 @@ func (s *Service) sweepDir(
 	return unused, err
 }
 
-// abandonTimes returns when each upload can no longer be in progress.
-func abandonTimes(objects []blob.Object) map[string]time.Time {
+// abandonTimes returns when each upload can no longer be in progress. The parts of a folder are recorded together,
+// so its uploads are in progress as long as any of them is.
+func abandonTimes(objects []blob.Object, mayBeFolder bool) map[string]time.Time {
 	times := map[string]time.Time{}
+	var last time.Time
 	for _, o := range objects {
-		if id, _ := checkpoint.UploadOf(o.Name); o.ModTime.Add(packGrace).After(times[id]) {
-			times[id] = o.ModTime.Add(packGrace)
+		end := o.ModTime.Add(packGrace)
+		if id, _ := checkpoint.UploadOf(o.Name); end.After(times[id]) {
+			times[id] = end
 		}
+		if end.After(last) {
+			last = end
+		}
+	}
+	if mayBeFolder {
+		for id := range times {
+			times[id] = last
+		}
+		return times
 	}
 	for _, o := range objects {
 		if id, _ := checkpoint.UploadOf(o.Name); id == o.Name {

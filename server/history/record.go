@@ -133,7 +133,7 @@ func lastChange(snap *state.Snapshot, j *cluster.Job) uint64 {
 
 // withLogs returns the finished allocations of a job whose logs are to be stored.
 func withLogs(snap *state.Snapshot, j *cluster.Job) []*cluster.Allocation {
-	return notable(slices.DeleteFunc(allocsOf(snap, j), func(a *cluster.Allocation) bool { return !a.ClientTerminal() }))
+	return notable(slices.DeleteFunc(snap.AllocsOf(j), func(a *cluster.Allocation) bool { return !a.ClientTerminal() }))
 }
 
 // A writer adds objects to one namespace's directory, for one round.
@@ -206,7 +206,7 @@ func (w *writer) storeRun(ctx context.Context, snap *state.Snapshot, j *cluster.
 	// The newest allocation identifies a run, so stopping a finished job does not change its result.
 	e := entry{expires: expiry(run.Finished.Std()), job: jobHash(j.ID), kind: kindRun}
 	e.id = fmt.Sprintf("%d-", j.CreateIndex)
-	if allocs := allocsOf(snap, j); len(allocs) > 0 {
+	if allocs := snap.AllocsOf(j); len(allocs) > 0 {
 		e.id += allocs[0].ID
 	} else if slices.ContainsFunc(w.stored[e.job], func(old entry) bool { return strings.HasPrefix(old.id, e.id) }) {
 		return nil // its allocations were garbage collected
@@ -214,6 +214,7 @@ func (w *writer) storeRun(ctx context.Context, snap *state.Snapshot, j *cluster.
 	if !w.lacks(e) {
 		return nil
 	}
+	run.Items = Items(snap, j)
 	run.Expires = run.Finished.Add(retention)
 	return w.put(ctx, e, run)
 }
@@ -221,9 +222,9 @@ func (w *writer) storeRun(ctx context.Context, snap *state.Snapshot, j *cluster.
 var errLater = errors.New("left to a later round")
 
 func (w *writer) storeLogs(ctx context.Context, snap *state.Snapshot, a *cluster.Allocation) error {
-	started, finished := times(a)
+	started, finished := times(a) // a failed installation of packages has logs, but no start
 	e := entry{expires: expiry(finished.Std()), job: jobHash(a.JobID), id: a.ID, kind: kindLogs}
-	if started == 0 || !w.lacks(e) {
+	if (started == 0 && a.ClientStatus != cluster.AllocClientFailed) || !w.lacks(e) {
 		return nil
 	}
 	if time.Now().After(w.until) {
@@ -253,7 +254,7 @@ func (s *Service) fetchLogs(ctx context.Context, a *cluster.Allocation) (allocLo
 	limit := min(maxStreamLog, maxAllocLogs/int64(2*len(tasks)))
 	logs := allocLogs{}
 	for task, t := range tasks {
-		if t.StartedAt == 0 {
+		if t.StartedAt == 0 && !t.Failed {
 			continue
 		}
 		for _, stream := range []string{"stdout", "stderr"} {

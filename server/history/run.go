@@ -18,17 +18,7 @@ type Run struct {
 	apitype.JobResult
 	Job    *cluster.Job
 	Allocs []*cluster.Allocation // with only the fields that describe what happened
-}
-
-// allocsOf returns a job's allocations, newest first.
-func allocsOf(snap *state.Snapshot, j *cluster.Job) []*cluster.Allocation {
-	allocs := slices.DeleteFunc(snap.AllocsByJob(nil, j.Key()), func(a *cluster.Allocation) bool {
-		return a.JobCreateIndex != j.CreateIndex // it belongs to a purged job with the same ID
-	})
-	slices.SortFunc(allocs, func(a, b *cluster.Allocation) int {
-		return cmp.Or(cmp.Compare(b.CreateIndex, a.CreateIndex), cmp.Compare(a.ID, b.ID))
-	})
-	return allocs
+	Items  []apitype.JobItem     // only in a stored run
 }
 
 // notable returns at most maxAllocs allocations. It prefers failed ones, and then keeps the order.
@@ -50,11 +40,10 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 	if !j.Finite() || j.Spawns() || j.Status != cluster.JobStatusDead {
 		return nil
 	}
-	allocs := allocsOf(snap, j)
-	stopping := slices.ContainsFunc(allocs, func(a *cluster.Allocation) bool {
-		return a.ClientStatus == cluster.AllocClientRunning || a.ClientStatus == cluster.AllocClientPending
-	})
-	if stopping || (len(allocs) == 0 && !j.Stop) {
+	allocs := snap.AllocsOf(j)
+	notRun := snap.NotRun(j)
+	forgotten := len(allocs) == 0 && !j.Stop && notRun == ""
+	if forgotten || slices.ContainsFunc(allocs, (*cluster.Allocation).Active) {
 		return nil
 	}
 
@@ -63,6 +52,9 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 		Namespace: j.Namespace, ID: j.ID, Type: j.Type, Priority: j.Priority, Submitted: cluster.Time(j.SubmitTime),
 	}
 	run.Result, run.ExitCode = outcome(j, allocs)
+	if notRun != "" {
+		run.Result, run.ExitCode, run.Reason = apitype.ResultFailed, nil, notRun
+	}
 	if len(allocs) > 0 && j.Stop { // stopping a job adds a version
 		run.Submitted = cluster.Time(cmp.Or(snap.JobVersion(nil, j.Key(), allocs[0].JobVersion), j).SubmitTime)
 	}
@@ -103,55 +95,15 @@ func times(a *cluster.Allocation) (started, finished cluster.Time) {
 // outcome returns the result of a dead job, given its allocations, newest first. Only the last attempt at each piece of
 // work counts.
 func outcome(j *cluster.Job, allocs []*cluster.Allocation) (result string, code *int) {
-	attempted := map[string]bool{}
-	succeeded := 0
-	var failed []*cluster.Allocation
-	for _, a := range allocs {
-		work := a.Name
-		if j.PerNode() {
-			work += a.NodeID
-		}
-		g := j.Group(a.TaskGroup)
-		wanted := g != nil && (j.PerNode() || cluster.IndexOf(a.Name) < g.Count)
-		if attempted[work] || !wanted {
-			continue
-		}
-		attempted[work] = true
-		complete := a.ClientStatus == cluster.AllocClientComplete
-		if complete && a.DesiredStatus == cluster.AllocDesiredRun {
-			succeeded++
-		}
-		if !complete && !interrupted(a) {
-			failed = append(failed, a)
-		}
-	}
-
-	want := len(attempted)
-	if !j.PerNode() {
-		want = 0
-		for _, g := range j.TaskGroups {
-			want += g.Count
-		}
-	}
-	// Stopping adds one version. A further one was stopped before it ran.
-	neverRan := len(allocs) == 0 || (j.Stop && allocs[0].JobVersion+1 < j.Version)
-	switch {
-	case neverRan:
+	switch t := j.Tally(allocs); {
+	case j.NeverRan(allocs):
 		return apitype.ResultStopped, nil
-	case len(failed) > 0 && (!j.Stop || succeeded+len(failed) == want):
-		return apitype.ResultFailed, exitCode(failed)
-	case succeeded == want && want > 0:
+	case len(t.Failed) > 0 && (!j.Stop || t.Succeeded+len(t.Failed) == t.Wanted):
+		return apitype.ResultFailed, exitCode(t.Failed)
+	case t.AllSucceeded():
 		return apitype.ResultSucceeded, new(0)
 	}
 	return apitype.ResultStopped, nil
-}
-
-// interrupted reports whether an allocation has failed only because it was stopped, as one that saves its work does.
-func interrupted(a *cluster.Allocation) bool {
-	taskFailed := slices.ContainsFunc(slices.Collect(maps.Values(taskStates(a))), func(t *cluster.TaskState) bool {
-		return t.Failed
-	})
-	return a.ClientStatus == cluster.AllocClientFailed && a.ServerTerminal() && !taskFailed
 }
 
 // exitCode returns the last exit code of a task that failed, or nil if none has exited.

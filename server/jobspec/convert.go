@@ -114,6 +114,7 @@ func (c *checker) job(in *api.Job) *cluster.Job {
 	out.Periodic = c.periodic(out.Type, in.Periodic)
 	out.ParameterizedJob = c.parameterized(out.Type, in.ParameterizedJob)
 	c.checkMaxParallel(out)
+	out.After = c.after(out)
 	out.Constraints = c.constraints(in.Constraints, "", levelJob)
 	out.Affinities = c.affinities(in.Affinities, "", levelJob)
 	out.Spreads = c.spreads(in.Spreads, "")
@@ -202,6 +203,9 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 	}
 	g.Checkpoints = c.checkpoints(out, g, join(path, "meta"))
 	defer c.checkCheckpointTask(g, path) // needs the tasks
+	g.Workspace = c.workspace(g, join(path, "meta"))
+	defer c.checkWorkspaceTask(g, join(path, "meta"))
+	g.Watchdog = c.watchdog(g, join(path, "meta"))
 	g.Preempt = c.preempt(g.Meta, join(path, "meta"))
 	g.MaxRunDuration = c.metaDuration(g.Meta, "rx_max_run_duration", join(path, "meta"), cluster.MaxRunLimit)
 	g.Volumes = c.volumes(out, g, in, path)

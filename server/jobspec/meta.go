@@ -50,6 +50,12 @@ var metaKeys = map[string]level{
 	"rx_checkpoint_interval":      levelGroup, // time without a checkpoint that raises an alert, default 2h
 	"rx_checkpoint_keep":          levelGroup, // number of states to keep, default 3
 	"rx_checkpoint_retention":     levelGroup, // age at which a checkpoint is deleted, default 720h
+	cluster.MetaCode:              levelGroup, // an uploaded folder for the working directory; see workspace.go
+	cluster.MetaData:              levelGroup,
+	cluster.MetaPython:            levelGroup,
+	cluster.MetaResume:            levelGroup,
+	cluster.MetaStuckAfter:        levelGroup,
+	cluster.MetaStuckRestart:      levelGroup,
 	"rx_gang":                     levelGroup, // "true": place all of the group's allocations or none; see gang.go
 	"rx_max_run_duration":         levelGroup, // time limit from the start of the main tasks; then the allocation fails
 	"rx_model":                    levelTask,  // the model that the task's own server serves; see modelserver.go
@@ -72,7 +78,9 @@ var metaKeys = map[string]level{
 	// "node, ${meta.rack}": attributes that gang members should share, narrowest first
 	"rx_topology":                levelGroup,
 	"rx_topology_required":       levelGroup,      // "true": the gang waits until rx_topology can be satisfied
-	cluster.MetaMaxParallel:      levelJob,        // maximum concurrent children of a parameterized job
+	cluster.MetaMaxParallel:      levelJob,        // maximum concurrent children, or groups of a batch job
+	cluster.MetaAfter:            levelJob,        // jobs that must succeed first
+	cluster.MetaMaxGPUIdle:       levelNamespace,  // how long a batch task may hold GPUs without using them
 	cluster.MetaCohort:           levelNamespace,  // namespaces in the same cohort lend each other unused quota
 	cluster.MetaBorrowPercent:    levelNamespace,  // percent by which the quota may be exceeded, default unlimited
 	cluster.MetaLendPercent:      levelNamespace,  // percent of the quota that may be lent, default 100
@@ -126,7 +134,7 @@ func namespaceMeta(in map[string]string) (problems []string) {
 	return problems
 }
 
-// checkMaxParallel validates the limit on a job's concurrent children.
+// checkMaxParallel validates the limit on a job's concurrent children or groups.
 func (c *checker) checkMaxParallel(j *cluster.Job) {
 	text, ok := j.Meta[cluster.MetaMaxParallel]
 	if !ok {
@@ -136,7 +144,7 @@ func (c *checker) checkMaxParallel(j *cluster.Job) {
 	if n, err := strconv.Atoi(text); err != nil || n < 1 || n > cluster.MaxParallel {
 		c.errorf(at, "%s must be a number between 1 and %d", quote(text), cluster.MaxParallel)
 	}
-	if j.ParameterizedJob == nil {
-		c.errorf(at, "requires a parameterized block: it limits how many child jobs run concurrently")
+	if j.ParameterizedJob == nil && (j.Type != cluster.JobTypeBatch || j.Periodic != nil) {
+		c.errorf(at, "limits the children of a parameterized job, or the groups of a batch job that is not periodic")
 	}
 }

@@ -393,6 +393,7 @@ type tag struct {
 const (
 	tagNamespace  = "rxvision.namespace"
 	tagJob        = "rxvision.job"
+	tagGroup      = "rxvision.group"
 	tagAlloc      = "rxvision.allocation"
 	tagCheckpoint = "rxvision.checkpoint"
 	tagVersion    = "rxvision.version"

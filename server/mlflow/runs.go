@@ -28,11 +28,15 @@ const (
 // runKey returns a value that is equal for the allocations that share a run. The job is the allocation's version.
 //
 // MLflow refuses to change a run's parameters. A job with other arguments, variables or meta keys therefore gets a new
-// run, and so does each further copy of a group that is not a gang.
+// run, and so does each further copy of a group that is not a gang, and each group with a workspace.
 func runKey(j *cluster.Job, a *cluster.Allocation) string {
 	index := 0
-	if g := j.Group(a.TaskGroup); g != nil && g.Gang == nil {
+	g := j.Group(a.TaskGroup)
+	if g != nil && g.Gang == nil {
 		index = cluster.IndexOf(a.Name)
+	}
+	if g != nil && g.Workspace != nil {
+		return fmt.Sprintf("%s-%d-%d", settingsKey(j), index, slices.Index(j.TaskGroups, g))
 	}
 	return fmt.Sprintf("%s-%d", settingsKey(j), index)
 }
@@ -87,7 +91,8 @@ func (b *Bridge) serveTask(w http.ResponseWriter, r Request, body object) (done 
 			return false, err
 		}
 		request := runRequest{job: a.JobKey(), key: key, body: body, header: r.Header.Get(cluster.MLflowRunHeader)}
-		if nested := addTags(body, tag{tagNamespace, a.Namespace}, tag{tagJob, a.JobID})[tagParent] != ""; nested {
+		had := addTags(body, tag{tagNamespace, a.Namespace}, tag{tagJob, a.JobID}, tag{tagGroup, a.TaskGroup})
+		if nested := had[tagParent] != ""; nested {
 			return false, nil
 		}
 		release, err := b.opens.admit(r.Context(), r.Namespace, 1)

@@ -57,6 +57,7 @@ func testMain(m *testing.M) int {
 		return 1
 	}
 	defer os.RemoveAll(dir)
+	_ = os.Chmod(dir, 0o755) // otherwise, the tests that run it as another user fail
 	binary = filepath.Join(dir, "rxvision")
 	lab = filepath.Join(dir, "rxlab")
 	build := exec.Command("go", "build", fmt.Sprint("-race=", rxtest.Race()), "-ldflags=-w", "-o", dir, "./cmd/rxvision")
@@ -90,7 +91,8 @@ type platform struct {
 	data  string
 	extra []string // additional flags for `rxvision dev`
 	env   []string
-	addrs map[string]string // flag → address
+	addrs map[string]string   // flag → address
+	user  *syscall.Credential // nil means that of the test
 
 	cmd *exec.Cmd
 	out *output
@@ -180,6 +182,10 @@ func (p *platform) launch() {
 	p.out = &output{}
 	p.cmd = exec.Command(binary, append([]string{"dev", "--data-dir", p.data}, p.flags()...)...)
 	p.cmd.Dir = root
+	if p.user != nil {
+		p.cmd.Dir = filepath.Dir(p.data)
+		p.cmd.SysProcAttr = &syscall.SysProcAttr{Credential: p.user}
+	}
 	p.cmd.Env = append(os.Environ(), "RXVISION_ORT_LIBRARY="+ortLibrary(p.t), raceOptions)
 	// On a busy machine, an agent can take longer to restart than the default TTL. Its replicas would get spares.
 	p.cmd.Env = append(p.cmd.Env, "RXVISION_MIN_HEARTBEAT_TTL=5m")

@@ -3,6 +3,8 @@ package repo_test
 
 import (
 	"go/ast"
+	"os"
+	"os/exec"
 	"slices"
 	"strings"
 	"testing"
@@ -118,8 +120,10 @@ var rules = []rule{
 	{"agent/files", []string{"driver"}, "it sees allocations through an interface"},
 	{"agent/node", []string{"gpu", "spot", "store"}, "it is independent of allocations"},
 	{"agent/render", []string{"source"}, "it executes one template and is independent of tasks"},
+	{"agent/dataset", []string{"dircache"}, "it fills the cache and is independent of tasks"},
+	{"agent/pyenv", []string{"dircache"}, "it sees the task's sandbox through a function"},
 	{"agent/hook", []string{
-		"artifact", "csi", "render", "source", "driver", "tracking",
+		"artifact", "csi", "dataset", "dircache", "pyenv", "render", "source", "driver", "tracking",
 	}, "a hook sees its task through an interface"},
 	{"agent/discovery", []string{"egress", "grant", "driver"}, "it sees its allocation through an interface"},
 	{"agent/runner", []string{
@@ -127,7 +131,7 @@ var rules = []rule{
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
 		"artifact", "csi", "discovery", "egress", "files", "gpu", "grant", "hook", "network", "node", "render", "runner",
-		"source", "spot", "store", "driver", "uplink", "volume",
+		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache",
 	}, "it wires its parts together and knows the servers only by their protocol"},
 	{"agent/daemon", []string{"agent", "spot"}, "it connects an agent to its surroundings"},
 
@@ -160,7 +164,7 @@ var rules = []rule{
 	{"cmd/internal/firstboot", []string{"internal/login"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
 	{"cmd/rxvision", []string{
-		"internal/cuda", "internal/doctor",
+		"internal/attach", "internal/cuda", "internal/doctor", "internal/project",
 		"internal/aws", "internal/firstboot", "internal/importer", "internal/login",
 	}, "it parses flags and prints; nothing imports it"},
 
@@ -210,13 +214,13 @@ var fences = []fence{
 	{"github.com/hashicorp/nomad", nil, "only api and jobspec2 are libraries; the rest of that module is Nomad itself"},
 	{
 		"github.com/hashicorp/nomad/api",
-		[]string{"server/jobspec", "server/api", "client", "cmd/internal/importer", "cmd/rxvision"},
+		[]string{"server/jobspec", "server/api", "client", "cmd/internal/attach", "cmd/internal/importer", "cmd/rxvision"},
 		"Nomad's types belong at the API boundary, not in the domain model",
 	},
 	{"github.com/hashicorp/nomad/jobspec2", []string{"server/jobspec"}, "one package parses job files"},
 	{
 		"github.com/hashicorp/hcl",
-		[]string{"server/jobspec", "internal/acl", "internal/interpolate", "cmd/rxvision"},
+		[]string{"server/jobspec", "internal/acl", "internal/interpolate", "internal/jobgen", "cmd/rxvision"},
 		"HCL is only for job files, policies and configuration",
 	},
 	{"github.com/containernetworking", []string{"agent/network"}, "only one package changes the host's network"},
@@ -236,10 +240,10 @@ var fences = []fence{
 	{
 		"os/exec",
 		// The download process, which proc starts, runs git. Commands, but not servers, run PostgreSQL's programs.
-		// First boot runs systemctl and formats a volume. The dev command installs MLflow with pip.
+		// First boot runs systemctl and formats a volume. The dev command installs MLflow with pip. A run asks git.
 		[]string{
 			"internal/proc", "agent/artifact", "raftstore/recovery/asset", "cmd/internal/firstboot",
-			"internal/inference/photo", "internal/cli/local",
+			"internal/inference/photo", "internal/cli/local", "cmd/internal/project",
 		},
 		"only proc starts process trees, so that each can be limited, recovered and stopped",
 	},
@@ -376,6 +380,21 @@ func TestUnlinkedPackages(t *testing.T) {
 			if by := importer[pkg]; by != "" {
 				t.Errorf("%s links %s into %s: %s", by, pkg, u.pkg, u.why)
 			}
+		}
+	}
+}
+
+// TestLaptopClientIsPortable checks the imports of the client for laptops. `make test-run` builds and runs it.
+func TestLaptopClientIsPortable(t *testing.T) {
+	list := exec.Command("go", "list", "-tags", "laptop", "-deps", module+"cmd/rxvision")
+	list.Env = append(os.Environ(), "GOOS=darwin", "CGO_ENABLED=0")
+	out, err := list.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	for _, pkg := range []string{"internal/proc", "internal/bootstrap", "agent/driver", "raftstore", "worker/ort"} {
+		if slices.Contains(strings.Fields(string(out)), module+pkg) {
+			t.Errorf("the client links %s: start the file that imports it with //go:build !laptop", pkg)
 		}
 	}
 }

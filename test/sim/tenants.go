@@ -50,8 +50,12 @@ func (u *user) consulName(snap *state.Snapshot) state.Command {
 	return claim
 }
 
-// checkpoint opens or deletes the checkpoints of an allocation. That is rejected if its group has none.
+// checkpoint uploads a folder, or opens or deletes the checkpoints of an allocation, whose group may have none.
 func (u *user) checkpoint(snap *state.Snapshot) state.Command {
+	if u.w.chance(200) {
+		part := cluster.CheckpointPart{Manifest: "a", Tree: new(cluster.CheckpointTree)}
+		return &state.PutFolder{Namespace: cluster.DefaultNamespace, Name: "code", Parts: []cluster.CheckpointPart{part}}
+	}
 	if sets := snap.CheckpointSets(nil, cluster.AllNamespaces); u.w.chance(200) {
 		if len(sets) == 0 {
 			return &state.DeleteCheckpoints{}

@@ -468,7 +468,9 @@ func (e *engine) Usage(_ state.WatchSet, namespace string) *state.Usage {
 
 func (e *engine) Allowance(string, func(string) *state.Usage) *state.Allowance { return nil }
 
-func (e *engine) Borrowed(string) []state.Borrowed                   { return nil }
+func (e *engine) Borrowed(string) []state.Borrowed                      { return nil }
+func (e *engine) Prerequisites(*cluster.Job) (waitsFor, failure string) { return "", "" }
+
 func (e *engine) ParallelChildren(*cluster.Job) (limit, running int) { return 0, 0 }
 
 func (e *engine) NodePool(state.WatchSet, string) *cluster.NodePool { return nil }

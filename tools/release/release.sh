@@ -52,6 +52,7 @@ for arch in amd64 arm64; do
 	"$tools/release/deb.sh" "$tree" "$version" $arch "$out/rxvision_${version}_$arch.deb"
 done
 
+"$tools/release/wheels.sh" "$version" "$out"
 "$tools/release/image.sh" "$version" "$cache" "$out/rxvision_${version}_oci.tar" "$out"/*.deb
 "$tools/release/notes.sh" "$version" >"$out/RELEASE_NOTES.md"
 (cd "$out" && sha256sum -- * >"$work/SHA256SUMS" && mv "$work/SHA256SUMS" .)

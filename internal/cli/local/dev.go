@@ -1,3 +1,5 @@
+//go:build !laptop
+
 package local
 
 import (
@@ -133,14 +135,6 @@ func Get(ctx context.Context, url string) ([]byte, error) {
 		err = fmt.Errorf("%s returned %s: %s", url, resp.Status, strings.TrimSpace(string(b)))
 	}
 	return b, err
-}
-
-const pollInterval = 100 * time.Millisecond
-
-// Pause waits for one polling interval, or until ctx is done.
-func Pause(ctx context.Context) error {
-	sleep.For(ctx, pollInterval)
-	return ctx.Err()
 }
 
 // LastLine returns the last line of a log, for use in an error message.

@@ -3,9 +3,13 @@
 package local
 
 import (
+	"context"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"time"
+
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // Default addresses and data directory, the same for `rxvision dev` and the individual processes.
@@ -71,4 +75,12 @@ func FindProgram(name string) string {
 func FileExists(path string) bool {
 	info, err := os.Stat(path)
 	return err == nil && info.Mode().IsRegular()
+}
+
+const pollInterval = 100 * time.Millisecond
+
+// Pause waits for one polling interval, or until ctx is done.
+func Pause(ctx context.Context) error {
+	sleep.For(ctx, pollInterval)
+	return ctx.Err()
 }

@@ -1,11 +1,13 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -39,4 +41,26 @@ print(sys.base_prefix, os.path.realpath(sys.base_prefix), os.path.dirname(sys._b
 		}
 	}
 	return paths, os.Setenv("PATH", strings.Join([]string{bin, filepath.Dir(self), os.Getenv("PATH")}, ":"))
+}
+
+// pipIndex matches the setting in pip's configuration files.
+var pipIndex = regexp.MustCompile(`(?m)^index[-_]url *[=:] *(https?://\S+)`)
+
+// UseOwnIndex sets a variable to the package index that the user has set for uv or pip, unless it has a value.
+func UseOwnIndex(variable string) error {
+	index := cmp.Or(os.Getenv(variable), os.Getenv("UV_DEFAULT_INDEX"), os.Getenv("UV_INDEX_URL"),
+		os.Getenv("PIP_INDEX_URL"))
+	config, _ := os.UserConfigDir() // without it, the file is not found
+	for _, file := range []string{
+		os.Getenv("PIP_CONFIG_FILE"), config + "/pip/pip.conf", os.Getenv("HOME") + "/.pip/pip.conf", "/etc/pip.conf",
+	} {
+		text, _ := os.ReadFile(file) // most do not exist
+		if m := pipIndex.FindSubmatch(text); m != nil {
+			index = cmp.Or(index, string(m[1]))
+		}
+	}
+	if !strings.HasPrefix(index, "http") {
+		return nil
+	}
+	return os.Setenv(variable, index)
 }

@@ -252,6 +252,7 @@ type CheckpointRequest struct {
 	Report        []byte                 `protobuf:"bytes,4,opt,name=report,proto3" json:"report,omitempty"` // cluster.CheckpointReport; data holds the manifest of a new part
 	Data          []byte                 `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"`
 	Known         uint64                 `protobuf:"varint,6,opt,name=known,proto3" json:"known,omitempty"` // the reply is empty if the set has this ModifyIndex
+	Input         string                 `protobuf:"bytes,7,opt,name=input,proto3" json:"input,omitempty"`  // a reference of the group's workspace; the reply is that tree, or its object named in get
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -326,6 +327,13 @@ func (x *CheckpointRequest) GetKnown() uint64 {
 		return x.Known
 	}
 	return 0
+}
+
+func (x *CheckpointRequest) GetInput() string {
+	if x != nil {
+		return x.Input
+	}
+	return ""
 }
 
 type CheckpointReply struct {
@@ -1993,6 +2001,7 @@ type ExecRequest struct {
 	Task          string                 `protobuf:"bytes,2,opt,name=task,proto3" json:"task,omitempty"`
 	Args          []string               `protobuf:"bytes,3,rep,name=args,proto3" json:"args,omitempty"`
 	Terminal      bool                   `protobuf:"varint,4,opt,name=terminal,proto3" json:"terminal,omitempty"`
+	Port          uint32                 `protobuf:"varint,5,opt,name=port,proto3" json:"port,omitempty"` // instead of running a command, connect the streams to this TCP port on the task's loopback
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2053,6 +2062,13 @@ func (x *ExecRequest) GetTerminal() bool {
 		return x.Terminal
 	}
 	return false
+}
+
+func (x *ExecRequest) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
 }
 
 // FileRequest reads from the allocation's directory. For stat and ls, the response is one chunk of
@@ -4012,14 +4028,15 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"0\n" +
 	"\x14ClaimConsulNameReply\x12\x18\n" +
-	"\arefusal\x18\x01 \x01(\tR\arefusal\"\x94\x01\n" +
+	"\arefusal\x18\x01 \x01(\tR\arefusal\"\xaa\x01\n" +
 	"\x11CheckpointRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x10\n" +
 	"\x03get\x18\x02 \x01(\tR\x03get\x12\x10\n" +
 	"\x03put\x18\x03 \x01(\tR\x03put\x12\x16\n" +
 	"\x06report\x18\x04 \x01(\fR\x06report\x12\x12\n" +
 	"\x04data\x18\x05 \x01(\fR\x04data\x12\x14\n" +
-	"\x05known\x18\x06 \x01(\x04R\x05known\"U\n" +
+	"\x05known\x18\x06 \x01(\x04R\x05known\x12\x14\n" +
+	"\x05input\x18\a \x01(\tR\x05input\"U\n" +
 	"\x0fCheckpointReply\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12.\n" +
 	"\x05error\x18\x02 \x01(\v2\x18.rxvision.fleet.v1.ErrorR\x05error\" \n" +
@@ -4133,12 +4150,13 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06follow\x18\x04 \x01(\bR\x06follow\x12\x16\n" +
 	"\x06origin\x18\x05 \x01(\tR\x06origin\x12\x16\n" +
 	"\x06offset\x18\x06 \x01(\x03R\x06offset\x12\x12\n" +
-	"\x04file\x18\a \x01(\tR\x04file\"l\n" +
+	"\x04file\x18\a \x01(\tR\x04file\"\x80\x01\n" +
 	"\vExecRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
 	"\x04task\x18\x02 \x01(\tR\x04task\x12\x12\n" +
 	"\x04args\x18\x03 \x03(\tR\x04args\x12\x1a\n" +
-	"\bterminal\x18\x04 \x01(\bR\bterminal\"\xaa\x01\n" +
+	"\bterminal\x18\x04 \x01(\bR\bterminal\x12\x12\n" +
+	"\x04port\x18\x05 \x01(\rR\x04port\"\xaa\x01\n" +
 	"\vFileRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x0e\n" +
 	"\x02op\x18\x02 \x01(\tR\x02op\x12\x12\n" +

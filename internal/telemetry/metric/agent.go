@@ -21,6 +21,8 @@ var (
 	AgentAllocations = gauge(Agent, "rxvision_agent_allocations", Count,
 		"Allocations on the node by client status.",
 		oneOf("status", "pending", "running", "complete", "failed", "lost", "unknown"))
+	AgentStuckTasks = gauge(Agent, "rxvision_agent_stuck_tasks", Count,
+		"Tasks that have had no output, saves or metrics for longer than their rx_stuck_after.", namespace, job)
 	AgentConnected = gauge(Agent, "rxvision_agent_connected", Boolean,
 		"1 while the agent is attached to a server.")
 	AgentModelReady = gauge(Agent, "rxvision_agent_model_ready", Boolean,

@@ -74,6 +74,23 @@ tests:
               summary: Job stuck in namespace ml is running, but stores no checkpoints.
               runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionCheckpointOverdue.md
 
+  - name: a task that is stuck, and one that was restarted
+    interval: 10s
+    input_series:
+      - series: rxvision_agent_stuck_tasks{instance="n1",namespace="ml",job="hangs"}
+        values: 1x30
+      - series: rxvision_agent_stuck_tasks{instance="n1",namespace="ml",job="restarts"}
+        values: 1 1 stale
+    alert_rule_test:
+      - {alertname: RxvisionTaskStuck, eval_time: 30s}
+      - alertname: RxvisionTaskStuck
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: ticket, namespace: ml, job: hangs}
+            exp_annotations:
+              summary: Job hangs in namespace ml is running, but shows no progress.
+              runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionTaskStuck.md
+
   - name: long waits
     interval: 10s
     input_series:

@@ -86,6 +86,20 @@ func (r *Reconciler) reconcileGang(g *Group, holding []*cluster.Allocation, stat
 	g.Kept = nil
 }
 
+// lostPeer reports whether a failed member of a gang with checkpoints has lost a peer together with its node. Members
+// notice that before the servers do, and their failure is then not their own.
+func (r *Reconciler) lostPeer(g *Group, a *cluster.Allocation) bool {
+	if g.Spec.Gang == nil || g.Spec.Checkpoints == nil {
+		return false
+	}
+	return slices.ContainsFunc(r.in.Allocs, func(peer *cluster.Allocation) bool {
+		if peer.TaskGroup != a.TaskGroup || peer.CreateIndex != a.CreateIndex {
+			return false
+		}
+		return peer.ClientStatus == cluster.AllocClientLost || (!peer.ClientTerminal() && r.gone(peer))
+	})
+}
+
 // missingMember reports whether a gang has lost a member that will never be replaced.
 func missingMember(g *Group, holding []*cluster.Allocation, states []state) bool {
 	for i, a := range holding {

@@ -346,8 +346,15 @@ func (r *Reconciler) nextTry(g *Group, a *cluster.Allocation) (cluster.Time, boo
 		return r.in.Now, true
 	case a.OverLimit():
 		return 0, false
+	case r.lostPeer(g, a), restartsStuck(g.Spec, a):
+		return r.in.Now, true
 	}
 	return nextReschedule(g.Spec.ReschedulePolicy, a)
+}
+
+// restartsStuck reports whether an allocation was stuck, and its group asks for a replacement in that case.
+func restartsStuck(g *cluster.TaskGroup, a *cluster.Allocation) bool {
+	return g.Watchdog != nil && g.Watchdog.Restart && len(events(a)) < cluster.MaxStuckRestarts && a.FailedStuck()
 }
 
 func (r *Reconciler) rescheduleEvent(a *cluster.Allocation) *cluster.RescheduleEvent {

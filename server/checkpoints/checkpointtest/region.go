@@ -44,8 +44,9 @@ type Region struct {
 	ranks []*Rank // of the latest attempt
 	size  int
 
-	mu    sync.Mutex
-	index uint64
+	mu        sync.Mutex
+	index     uint64
+	workspace *cluster.Workspace // of the latest version
 }
 
 // New returns a region whose job has the given number of ranks.
@@ -84,6 +85,7 @@ func (r *Region) Submit(change func(*cluster.TaskGroup)) {
 		}},
 	}
 	change(job.TaskGroups[0])
+	r.workspace = job.TaskGroups[0].Workspace
 	r.eval = uuid.NewString()
 	r.MustApply(&state.RegisterJob{EvalID: r.eval, Job: job})
 }
@@ -180,13 +182,17 @@ func (k *Rank) Reopen() {
 	if k.Writer != nil {
 		rxtest.Must(k.region.t, k.Writer.Close())
 	}
-	var err error
-	k.Writer, err = checkpoint.NewWriter(checkpoint.Config{
+	config := checkpoint.Config{
 		Path: k.Dir, Servers: k, Rank: k.rank, Ranks: k.region.size, MaxBytes: 1 << 31, State: k.state,
 		Settle: Settle,
 		Save:   func(s checkpoint.State) { k.state = s }, Progress: func(string) {},
 		Warn: func(text string) { k.Warnings += text + "\n" },
-	})
+	}
+	if w := k.region.workspace; w != nil {
+		config.Code, config.Resume, config.SeedFile = w.Code, w.Resume, k.Dir+".seed"
+	}
+	var err error
+	k.Writer, err = checkpoint.NewWriter(config)
 	rxtest.Must(k.region.t, err)
 }
 
@@ -197,6 +203,13 @@ func (k *Rank) call(ctx context.Context, req *pb.CheckpointRequest) ([]byte, err
 // Get implements checkpoint.Servers.
 func (k *Rank) Get(ctx context.Context, name string) ([]byte, error) {
 	return k.call(ctx, &pb.CheckpointRequest{Get: name})
+}
+
+// Input implements checkpoint.Servers.
+func (k *Rank) Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, checkpoint.Source, error) {
+	return checkpoint.OpenInput(ctx, func(ctx context.Context, object string) ([]byte, error) {
+		return k.call(ctx, &pb.CheckpointRequest{Input: ref, Get: object})
+	})
 }
 
 // Put implements checkpoint.Servers.

@@ -21,6 +21,7 @@ import {
 } from "../parts";
 import { jobPath, Link, modelPath, navigate, nodePath, useParam } from "../router";
 import { Explanation } from "./explain";
+import { Items } from "./items";
 import { Logs } from "./logs";
 
 type JobPage = Schema["console.Job"];
@@ -348,6 +349,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
             {job.Rollout && !["successful", "cancelled"].includes(job.Rollout.Status) && (
               <Rollout rollout={job.Rollout} mayChange={may(job, "submit-job")} />
             )}
+            {job.Type === "batch" && job.State !== "scheduled" && <Items job={job} />}
             <Card
               title="Allocations"
               aside={<Pager offset={+offset} size={pageSize} total={job.TotalAllocs} set={setOffset} />}

@@ -1,0 +1,244 @@
+package artifact
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/rand/v2"
+	"net/http"
+	"net/url"
+	"path"
+	"strings"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/smithy-go"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/rxvision/rxvision/agent/egress"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/errtext"
+)
+
+const (
+	parallelObjects = 16
+	objectAttempts  = 3
+	// maxAnswer limits a response other than an object, in bytes. A page of 1,000 of the longest keys is far smaller.
+	maxAnswer = 8 << 20
+	// stallTimeout is how long a response may send nothing.
+	stallTimeout = time.Minute
+)
+
+// A Bucket reads the objects below a prefix, as the data of a task. It unpacks nothing, and therefore needs no process
+// of its own. It uses only the credentials that it is given.
+type Bucket struct {
+	*object
+	client    *s3.Client
+	transport *http.Transport
+	objects   []listed
+}
+
+type listed struct {
+	checkpoint.Item
+	etag     string
+	modified time.Time
+}
+
+// OpenBucket returns the Bucket for a source such as s3://BUCKET/PREFIX. The function env returns the task's variables,
+// of which it reads those that AWS's tools read. The caller must close the Bucket.
+func (d *Downloader) OpenBucket(namespace, location string, env func(name string) string) (*Bucket, error) {
+	u, err := url.Parse(strings.TrimPrefix(location, "s3::"))
+	if err != nil {
+		return nil, errors.New("the source is not a valid URL: percent-encode special characters")
+	}
+	if u.Scheme == "s3" { // unlike in an artifact's source, the host is always the bucket
+		endpoint := cmp.Or(env("AWS_ENDPOINT_URL_S3"), env("AWS_ENDPOINT_URL"), "https://s3.amazonaws.com")
+		server, err := url.Parse(endpoint)
+		if err != nil || server.Host == "" {
+			return nil, errors.New("AWS_ENDPOINT_URL is not a URL")
+		}
+		u = &url.URL{Scheme: server.Scheme, Host: server.Host, Path: "/" + u.Host + u.Path}
+	}
+	u.RawQuery = url.Values{
+		"region": {cmp.Or(env("AWS_REGION"), env("AWS_DEFAULT_REGION"))}, "aws_access_key_id": {env("AWS_ACCESS_KEY_ID")},
+		"aws_access_key_secret": {env("AWS_SECRET_ACCESS_KEY")}, "aws_access_token": {env("AWS_SESSION_TOKEN")},
+	}.Encode()
+
+	rules := egress.Rules{Namespace: namespace, Allowed: d.Networks.Networks(namespace), Policy: d.Policy}
+	b := &Bucket{transport: egress.NewTransport(rules, parallelObjects)}
+	b.transport.ResponseHeaderTimeout = stallTimeout
+	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	getter := s3Getter{client: &http.Client{Transport: boundedTransport{b.transport}, CheckRedirect: noRedirects}}
+	if b.object, err = getter.locate(u); err != nil {
+		return nil, err
+	}
+	b.client = s3.New(b.options)
+	return b, nil
+}
+
+// Close releases the connections.
+func (b *Bucket) Close() { b.transport.CloseIdleConnections() }
+
+// Origin returns a text that identifies the server, the bucket and the prefix.
+func (b *Bucket) Origin() string {
+	return fmt.Sprintf("%s %s %s", aws.ToString(b.options.BaseEndpoint), b.bucket, b.prefix())
+}
+
+// Items lists the objects. It also reads from some, because the right to list is not the right to read, and the node
+// may already have the files. An error with cluster.CodeInvalid is permanent.
+func (b *Bucket) Items(ctx context.Context) (items []checkpoint.Item, _ error) {
+	b.objects = nil
+	input := &s3.ListObjectsV2Input{Bucket: &b.bucket, Prefix: aws.String(b.prefix())}
+	const maxPages = cluster.MaxDataFiles / 10
+	pages := s3.NewListObjectsV2Paginator(b.client, input)
+	for n := 0; pages.HasMorePages() && len(items) <= cluster.MaxDataFiles; n++ {
+		page, err := pages.NextPage(ctx)
+		if err != nil || n == maxPages {
+			return nil, bucketError("list the objects", cmp.Or(err, errors.New("the list does not end")))
+		}
+		for _, o := range page.Contents {
+			name := strings.TrimPrefix(aws.ToString(o.Key), b.prefix())
+			if name == "" || strings.HasSuffix(name, "/") { // the marker of a folder
+				continue
+			}
+			if !fs.ValidPath(name) || name == "." || len(name) > cluster.MaxCheckpointPath || aws.ToInt64(o.Size) < 0 {
+				return nil, cluster.Errorf(cluster.CodeInvalid, "key %.300q cannot be a path: rename it", aws.ToString(o.Key))
+			}
+			next := newListed(name, aws.ToString(o.ETag), min(aws.ToInt64(o.Size), 1<<43), aws.ToTime(o.LastModified))
+			b.objects = append(b.objects, next)
+			items = append(items, next.Item)
+		}
+	}
+	if len(items) == 0 {
+		return nil, cluster.Errorf(cluster.CodeInvalid, "the bucket has no objects below this prefix: name a folder in it")
+	}
+
+	for _, i := range []int{0, len(items) - 1, rand.IntN(len(items))} {
+		o := b.objects[i]
+		if _, err := b.client.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.bucket, Key: b.keyOf(o)}); err != nil {
+			return nil, bucketError(fmt.Sprintf("read %.300q", o.Path), err)
+		}
+	}
+	return items, nil
+}
+
+// newListed describes an object. Its time has only whole seconds, so the fraction is derived from its contents.
+func newListed(name, etag string, size int64, modified time.Time) listed {
+	identity := etag
+	if etag == "" {
+		identity = modified.String()
+	}
+	sum := sha256.Sum256(fmt.Appendf(nil, "%s %d", identity, size))
+	fraction := time.Duration(binary.BigEndian.Uint32(sum[:])) % time.Second
+	return listed{
+		Item: checkpoint.Item{Path: name, Size: size, Version: fmt.Sprintf("%x", sum[:12]), Regular: true},
+		etag: etag, modified: modified.Truncate(time.Second).Add(fraction),
+	}
+}
+
+func (b *Bucket) keyOf(o listed) *string { return aws.String(b.prefix() + o.Path) }
+
+// Write downloads those objects of the last list for which wanted returns true.
+func (b *Bucket) Write(ctx context.Context, to checkpoint.Target, wanted func(path string) bool) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(parallelObjects)
+	parent := "."
+	for _, o := range b.objects {
+		if !wanted(o.Path) || ctx.Err() != nil {
+			continue
+		}
+		if path.Dir(o.Path) != parent {
+			parent = path.Dir(o.Path)
+			if err := to.Dir.Mkdir(parent, to.Perm, to.UID, to.GID); err != nil {
+				return cmp.Or[error](g.Wait(), cluster.Errorf(cluster.CodeInvalid, "%.300q is a file and a folder: %v", parent, err))
+			}
+		}
+		g.Go(func() (err error) {
+			for range objectAttempts { // the SDK retries only until the body starts
+				if err = b.download(ctx, to, o); err == nil || ctx.Err() != nil || cluster.CodeOf(err) == cluster.CodeInvalid {
+					break
+				}
+			}
+			return err
+		})
+	}
+	stopped := context.Cause(ctx) // Wait cancels ctx
+	return cmp.Or(g.Wait(), stopped)
+}
+
+func (b *Bucket) download(ctx context.Context, to checkpoint.Target, o listed) error {
+	what := fmt.Sprintf("read %.300q", o.Path)
+	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.bucket, Key: b.keyOf(o)})
+	if err != nil {
+		return bucketError(what, err)
+	}
+	defer out.Body.Close()
+	if strings.Trim(aws.ToString(out.ETag), `"`) != strings.Trim(o.etag, `"`) {
+		return cluster.Errorf(cluster.CodeInvalid, "%.300q has changed while the data was fetched: run the job again", o.Path)
+	}
+
+	f, err := to.Dir.Create(o.Path, to.Perm&^0o111, to.UID, to.GID)
+	if err != nil {
+		return err
+	}
+	n, err := io.Copy(struct{ io.Writer }{f}, io.LimitReader(out.Body, o.Size+1))
+	if err = errors.Join(err, f.Close()); err != nil || n != o.Size {
+		_ = to.Dir.Remove(o.Path) // otherwise, the next attempt reports it
+		return bucketError(what, cmp.Or(err, fmt.Errorf("got %d bytes instead of %d", n, o.Size)))
+	}
+	to.Progress(n)
+	return to.Dir.SetModTime(o.Path, o.modified)
+}
+
+// bucketError returns an error with cluster.CodeInvalid if the server has refused a request.
+func bucketError(what string, err error) error {
+	var refused smithy.APIError
+	var response interface{ HTTPStatusCode() int }
+	if errors.As(err, &refused) && errors.As(err, &response) && response.HTTPStatusCode() < http.StatusTooManyRequests {
+		return cluster.Errorf(cluster.CodeInvalid, "cannot %s, because S3 answered %s: check the source, and the task's "+
+			"AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION", what, errtext.Clip(refused.ErrorCode()))
+	}
+	if sending, ok := errors.AsType[*url.Error](err); ok {
+		err = sending.Err
+	}
+	return fmt.Errorf("cannot %s: %s", what, errtext.ClipTo(err.Error(), maxMessage))
+}
+
+// boundedTransport limits the responses that the SDK reads into memory, and ends those that stall.
+type boundedTransport struct{ http.RoundTripper }
+
+func (t boundedTransport) RoundTrip(req *http.Request) (*http.Response, error) {
+	res, err := t.RoundTripper.RoundTrip(req)
+	if err != nil {
+		return nil, err
+	}
+	body := res.Body
+	if res.StatusCode != http.StatusOK || req.URL.Query().Has("list-type") {
+		body = http.MaxBytesReader(nil, body, maxAnswer)
+	}
+	original := res.Body
+	res.Body = watchedBody{body, time.AfterFunc(stallTimeout, func() { original.Close() })}
+	return res, nil
+}
+
+type watchedBody struct {
+	io.ReadCloser
+	stalled *time.Timer
+}
+
+func (b watchedBody) Read(p []byte) (int, error) {
+	b.stalled.Reset(stallTimeout)
+	return b.ReadCloser.Read(p)
+}
+
+func (b watchedBody) Close() error {
+	b.stalled.Stop()
+	return b.ReadCloser.Close()
+}

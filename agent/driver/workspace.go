@@ -1,0 +1,231 @@
+package driver
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/proc"
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// Frameworks record absolute paths in their checkpoints, and write there again after a resume. A task without mounts
+// therefore gets a home: a directory with the same path in each attempt. Its checkpoint directory is moved there while
+// it runs, and leaves a link behind. The home links back to its current owner.
+const (
+	homeWork  = "work"
+	homeOwner = "owner"
+)
+
+// ErrHomeInUse means that a task of another job has the home.
+var ErrHomeInUse = errors.New("is in use")
+
+// MoveHome moves the checkpoint directory to a home. The holder names the task and its replacements. A previous
+// attempt with the same holder must have ended, and is moved out.
+func (d Dir) MoveHome(home, holder string) error {
+	if err := os.MkdirAll(filepath.Dir(home), 0o711); err != nil {
+		return err
+	}
+	if owner, err := os.Readlink(filepath.Join(home, homeOwner)); err == nil {
+		dir, name, _ := strings.Cut(owner, "\n")
+		if _, err := os.Stat(dir); err == nil && name != holder {
+			return fmt.Errorf("%s %w by %s", home, ErrHomeInUse, name)
+		}
+		if err := vacate(home, AllocDir(dir)); err != nil {
+			return err
+		}
+	}
+
+	own := filepath.Join(string(d.alloc), cluster.CheckpointDirName)
+	if err := os.MkdirAll(home, 0o711); err != nil {
+		return err
+	}
+	if err := os.Symlink(string(d.alloc)+"\n"+holder, filepath.Join(home, homeOwner)); errors.Is(err, fs.ErrExist) {
+		return fmt.Errorf("%s %w", home, ErrHomeInUse)
+	} else if err != nil {
+		return err
+	}
+	// The link comes first, so that LeaveHome can undo any part of this.
+	if err := os.Symlink(filepath.Join(home, homeWork), d.alloc.homeLink()); err != nil {
+		return err
+	}
+	return os.Rename(own, filepath.Join(home, homeWork))
+}
+
+func (a AllocDir) homeLink() string { return filepath.Join(string(a), homeName) }
+
+// LeaveHome undoes MoveHome, if the allocation has a home. It first discards the task's views of its data.
+func (a AllocDir) LeaveHome() error {
+	work, err := os.Readlink(a.homeLink())
+	if err != nil {
+		return discardData(filepath.Join(string(a), cluster.DataDirName))
+	}
+	return vacate(filepath.Dir(work), a)
+}
+
+// vacate moves an allocation out of its home. If the allocation's directory is gone, so are its files.
+func vacate(home string, owner AllocDir) error {
+	if err := discardData(filepath.Join(home, cluster.DataDirName)); err != nil {
+		return err
+	}
+	err := os.Rename(filepath.Join(home, homeWork), filepath.Join(string(owner), cluster.CheckpointDirName))
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := os.Remove(owner.homeLink()); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return os.RemoveAll(home)
+}
+
+// Data returns the directory with the task's views of its data. Only the agent can write to it.
+func (d Dir) Data() string { return filepath.Join(filepath.Dir(d.Checkpoints()), cluster.DataDirName) }
+
+// DataLink returns the target of the link through which the working directory shows some data. It is the same with and
+// without mounts.
+func DataLink(name string) string { return filepath.Join("..", cluster.DataDirName, name) }
+
+// AddData adds a view of a directory. The task's writes stay in the view, and LeaveHome discards them. The view is an
+// overlay if the agent can mount one, and otherwise a copy.
+func (c *Config) AddData(name, source string) error {
+	view := filepath.Join(c.Dir.Data(), name)
+	private := filepath.Join(c.Dir.Data(), "."+name)
+	upper, work := filepath.Join(private, "upper"), filepath.Join(private, "work")
+	perm := fs.FileMode(0o700)
+	if c.Task.Driver == DriverRawExec && c.Owner != AgentUser {
+		perm = 0o711
+	}
+	err := errors.Join(os.MkdirAll(c.Dir.Data(), perm), os.Mkdir(view, 0o700), os.MkdirAll(upper, 0o700),
+		os.Mkdir(work, 0o700), os.Chmod(upper, 0o777), os.Chmod(view, 0o777))
+	if err != nil {
+		return err
+	}
+
+	escape := strings.NewReplacer(`\`, `\\`, ",", `\,`, ":", `\:`).Replace
+	options := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", escape(source), escape(upper), escape(work))
+	mounted := c.engineSeesMounts() && unix.Mount("overlay", view, "overlay", unix.MS_NOSUID|unix.MS_NODEV, options) == nil
+	if !mounted {
+		if err := copyTree(source, view); err != nil {
+			return fmt.Errorf("copy the data, because the node cannot mount an overlay: %w", err)
+		}
+	}
+	if c.Task.Driver != DriverRawExec {
+		c.Mounts = append(c.Mounts, Mount{Source: view, Target: "/" + cluster.DataDirName + "/" + name, SELinuxLabel: "z"})
+	}
+	return nil
+}
+
+// engineSeesMounts reports whether a task would get what the agent mounts in the allocation's directory.
+func (c *Config) engineSeesMounts() bool {
+	var stat unix.Statx_t
+	known := unix.Statx(unix.AT_FDCWD, string(c.Dir.alloc), 0, unix.STATX_MNT_ID, &stat) == nil
+	return !IsContainer(c.Task.Driver) || known && sharedMount(stat.Mnt_id)
+}
+
+// copyTree copies the contents of a directory that no task can write, with their modes and times. The file system may
+// share the data.
+func copyTree(from, to string) error {
+	return filepath.Walk(from, func(path string, info fs.FileInfo, err error) error {
+		target := filepath.Join(to, strings.TrimPrefix(path, from))
+		switch {
+		case err != nil || path == from:
+			return err
+		case info.Mode().Type() == fs.ModeSymlink:
+			link, err := os.Readlink(path)
+			return errors.Join(err, os.Symlink(link, target))
+		case info.IsDir():
+			err = os.Mkdir(target, 0o700)
+		default:
+			err = copyFile(path, target)
+		}
+		return errors.Join(err, os.Chmod(target, info.Mode().Perm()), os.Chtimes(target, info.ModTime(), info.ModTime()))
+	})
+}
+
+func copyFile(from, to string) error {
+	source, err := os.Open(from)
+	if err != nil {
+		return err
+	}
+	defer source.Close()
+	target, err := os.OpenFile(to, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(target, source)
+	return errors.Join(err, target.Close())
+}
+
+// discardData unmounts and removes the views in a directory, which need not exist.
+func discardData(dir string) error {
+	views, err := os.ReadDir(dir)
+	if err != nil {
+		return nil
+	}
+	for _, view := range views {
+		_ = unix.Unmount(filepath.Join(dir, view.Name()), unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) // fails for a copy
+	}
+	parent, err := taskfs.Open(filepath.Dir(dir))
+	if err != nil {
+		return err
+	}
+	return errors.Join(parent.RemoveAll(filepath.Base(dir)), parent.Close())
+}
+
+// A Setup is a shell script that prepares a task.
+type Setup struct {
+	Args   []string // the script and its arguments
+	Env    []string
+	Dir    string
+	Mounts []Mount // all that it sees of the node, apart from the system's programs
+}
+
+// RunSetup runs a script with the user, network, limits and isolation of a task that has not started. It gets neither
+// the task's variables nor its files. Its standard error goes to the task's.
+func (d *Drivers) RunSetup(ctx context.Context, c *Config, s Setup) error {
+	spec := d.spec(c, "/bin/sh", s.Args)
+	spec.Env = s.Env
+	spec.Dir = s.Dir
+	spec.Stdout = proc.LogFiles{}
+	spec.StatusFile += ".setup"
+	spec.AllowExec = false
+	spec.DieWithParent = true
+	if c.Task.Driver != DriverRawExec {
+		if !d.host.Isolation {
+			return errors.New("this host cannot isolate tasks: " + d.host.IsolateReason)
+		}
+		c.setIsolatedUser(&spec)
+		spec.Isolation = &proc.Isolation{Mounts: d.hostPaths()}
+		for _, m := range s.Mounts {
+			spec.Isolation.Mounts = append(spec.Isolation.Mounts, proc.Mount{Source: m.Source, Target: m.Target, Writable: true})
+		}
+		if err := c.mountResolver(spec.Isolation); err != nil {
+			return err
+		}
+	}
+
+	p, err := proc.Start(spec)
+	if err != nil {
+		return err
+	}
+	defer os.Remove(spec.StatusFile)
+	defer p.Detach()
+	status, err := p.Wait(ctx)
+	if err != nil {
+		_, stopErr := p.Stop(context.WithoutCancel(ctx), syscall.SIGKILL, 0)
+		return errors.Join(err, stopErr)
+	}
+	if !status.Success() {
+		return fmt.Errorf("it ended with %v; the task's standard error has the reason", status)
+	}
+	return nil
+}

@@ -1,0 +1,135 @@
+package hook
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/pyenv"
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// pinsNote is the file in checkpoint.NotesDir with the versions of a run's packages.
+const pinsNote = "requirements.txt"
+
+// pythonHook installs the packages of a task's workspace, and sets Python up for the working directory.
+type pythonHook struct{ cached }
+
+func newPython(b base) Hook { return &pythonHook{newCached(b)} }
+
+func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
+	spec := h.task.Spec()
+	w := workspaceOf(spec)
+	if w == nil {
+		return nil
+	}
+	c.Env.AddDefaults(map[string]string{
+		"PYTHONUNBUFFERED":        "1", // the output shows at once
+		"PYTHONDONTWRITEBYTECODE": "1", // bytecode would count as a result
+	})
+	if driver.IsContainer(c.Task.Driver) {
+		return nil
+	}
+	if w.Python == "" {
+		return aliasPython(c)
+	}
+
+	work, err := taskfs.Open(c.Dir.Checkpoints())
+	if err != nil {
+		return err
+	}
+	defer work.Close()
+	in := h.installer(spec, c)
+	if in.Project, err = pyenv.ReadProject(work, w.Python); err != nil {
+		return err
+	}
+	isGang := spec.Group.Gang != nil && spec.Group.Count > 1
+	pins, err := in.Pins(ctx, readNote(c, pinsNote), isGang)
+	if err != nil {
+		return retryable(driver.EventSetupFailure, "setup_error", err)
+	}
+	if err := writeNote(c, pinsNote, pins); err != nil {
+		return err
+	}
+	env, err := in.Environment(ctx, pins)
+	if err != nil {
+		return retryable(driver.EventSetupFailure, "setup_error", err)
+	}
+	h.keep(env)
+
+	seen := env.Dir()
+	if in.Isolated {
+		seen = pyenv.MountEnv
+		c.Mounts = append(c.Mounts, driver.Mount{Source: env.Dir(), Target: seen, ReadOnly: true})
+	}
+	path, _ := c.Env.Get("PATH")
+	c.Env.Override(map[string]string{"VIRTUAL_ENV": seen, "PATH": seen + "/bin:" + path})
+	if in.Project.IsPackage {
+		c.Env.AddDefaults(map[string]string{"PYTHONPATH": c.WorkDir + "/src:" + c.WorkDir})
+	}
+	return nil
+}
+
+func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
+	isolated := c.Task.Driver != driver.DriverRawExec
+	return &pyenv.Installer{
+		Cache: h.node.Cache, Tenant: tenantOf(spec), Index: h.node.PythonIndex, Scratch: filepath.Join(c.Private, "python"),
+		Isolated: isolated, UID: c.Owner.UID, GID: c.Owner.GID,
+		Listen: func(address string) (net.Listener, error) { return h.node.ListenIn(c.Network.Namespace, address) },
+		Notice: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventSetup, text)) },
+		Run: func(ctx context.Context, s pyenv.Step) error {
+			setup := driver.Setup{Args: s.Args, Dir: s.Dir, Env: append(installerVariables(isolated), s.Env...)}
+			for target, source := range s.Mounts {
+				setup.Mounts = append(setup.Mounts, driver.Mount{Source: source, Target: target})
+			}
+			return h.node.Drivers.RunSetup(ctx, c, setup)
+		},
+	}
+}
+
+// installerVariables returns the agent's variables that an installation needs. Without isolation, it can read them all
+// anyway, and gets the settings of the agent's user. Otherwise, it gets none that holds a password.
+func installerVariables(isolated bool) (env []string) {
+	for _, variable := range os.Environ() {
+		name, value, _ := strings.Cut(variable, "=")
+		switch strings.ToUpper(name) {
+		case "PATH", "LANG", "SSL_CERT_FILE", "SSL_CERT_DIR", "PIP_CERT", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY":
+			if !isolated || !strings.Contains(value, "@") {
+				env = append(env, variable)
+			}
+		default:
+			if !isolated && (name == "HOME" || strings.HasPrefix(name, "UV_") || strings.HasPrefix(name, "PIP_")) {
+				env = append(env, variable)
+			}
+		}
+	}
+	if isolated {
+		env = append(env, "HOME=/tmp")
+	}
+	return env
+}
+
+// aliasPython adds the command python for hosts that have only python3. It comes last on the PATH.
+func aliasPython(c *driver.Config) error {
+	const system = "/usr/bin/python3"
+	if _, err := os.Stat(system); err != nil {
+		return nil
+	}
+	bin, name, err := c.Dir.OpenParent(filepath.Join(c.Dir.Local(), ".rx-bin", "python"), c.Owner)
+	if err != nil {
+		return fmt.Errorf("add the command python: %w", err)
+	}
+	defer bin.Close()
+	if err := bin.Symlink(system, name, -1, -1); err != nil && !errors.Is(err, fs.ErrExist) {
+		return fmt.Errorf("add the command python: %w", err)
+	}
+	path, _ := c.Env.Get("PATH")
+	c.Env.Override(map[string]string{"PATH": path + ":" + filepath.Join(c.Dir.Local(), ".rx-bin")})
+	return nil
+}

@@ -1,0 +1,171 @@
+package hook
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"path"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"github.com/rxvision/rxvision/agent/dircache"
+	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// maxNote limits a file in checkpoint.NotesDir, in bytes.
+const maxNote = 64 << 20
+
+// workspaceOf returns the workspace of a task, or nil.
+func workspaceOf(spec Spec) *cluster.Workspace {
+	if spec.Task == nil || !hasCheckpointDir(spec) {
+		return nil
+	}
+	return spec.Group.Workspace
+}
+
+// tenantOf returns the name under which the node caches the files of a task's namespace.
+func tenantOf(spec Spec) string {
+	return fmt.Sprintf("%s.%d", spec.Alloc.Namespace, spec.Group.Workspace.Tenant)
+}
+
+// readNote returns a file that an earlier attempt has left with the task's files, or nil. The task may have changed it.
+func readNote(c *driver.Config, name string) []byte {
+	dir, err := taskfs.Open(c.Dir.Checkpoints())
+	if err != nil {
+		return nil
+	}
+	defer dir.Close()
+	text, _ := dir.ReadFile(path.Join(checkpoint.NotesDir, name), maxNote) // the first attempt has none
+	return text
+}
+
+// writeNote stores a file with the task's files, unless it is unchanged.
+func writeNote(c *driver.Config, name string, text []byte) error {
+	if bytes.Equal(readNote(c, name), text) {
+		return nil
+	}
+	dir, err := taskfs.Open(c.Dir.Checkpoints())
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	if err := dir.Mkdir(checkpoint.NotesDir, 0o755, c.Owner.UID, c.Owner.GID); err != nil {
+		return err
+	}
+	return dir.WriteFile(path.Join(checkpoint.NotesDir, name), text, 0o644, c.Owner.UID, c.Owner.GID)
+}
+
+// notPlain matches what the name of a home must not have.
+var notPlain = regexp.MustCompile(`[^A-Za-z0-9_.-]|^\.`)
+
+// workDirHook makes the restored checkpoint directory the task's working directory. For raw_exec, it gives the directory
+// the path that it had in earlier attempts and runs; see driver.Dir.MoveHome.
+type workDirHook struct{ base }
+
+func newWorkDir(b base) Hook { return &workDirHook{b} }
+
+func (h *workDirHook) BeforeStart(ctx context.Context, c *driver.Config) error {
+	spec := h.task.Spec()
+	if workspaceOf(spec) == nil {
+		return nil
+	}
+	if c.Task.Driver == driver.DriverRawExec {
+		if err := h.moveHome(ctx, spec, c); err != nil {
+			return fmt.Errorf("prepare the working directory: %w", err)
+		}
+	}
+	c.WorkDir = c.Dir.CheckpointsFor(c.Task.Driver)
+	return nil
+}
+
+func (h *workDirHook) moveHome(ctx context.Context, spec Spec, c *driver.Config) error {
+	const note, maxName = "home", 200
+	key, rank, _ := cluster.CheckpointKeyOf(spec.Alloc, spec.Group)
+	name := strings.TrimSpace(string(readNote(c, note)))
+	if name == "" || len(name) > maxName || notPlain.MatchString(name) {
+		name = fmt.Sprintf("%.100s.%.8s", notPlain.ReplaceAllString(key.JobID, "_"), key.Dir())
+	}
+	if err := writeNote(c, note, []byte(name+"\n")); err != nil {
+		return err
+	}
+	if rank > 0 {
+		name = fmt.Sprintf("%s.%d", name, rank)
+	}
+
+	home := filepath.Join(h.node.HomeDir, key.Namespace, name)
+	before := c.Dir.Checkpoints()
+	for reported := false; ; reported = true {
+		err := c.Dir.MoveHome(home, cluster.Printable(spec.Alloc.Name))
+		if err == nil {
+			break
+		}
+		if !errors.Is(err, driver.ErrHomeInUse) {
+			return err
+		}
+		if !reported {
+			h.task.Emit(driver.MessageEvent(driver.EventSetup, "Waiting, because the working directory "+err.Error()))
+		}
+		if !sleep.For(ctx, checkpointPoll) {
+			return ctx.Err()
+		}
+	}
+	if hint := h.task.Checkpoint(); hint != nil && hint.Path != "" {
+		moved := *hint
+		moved.Path = c.Dir.Checkpoints() + strings.TrimPrefix(hint.Path, before)
+		h.task.SetCheckpoint(&moved)
+	}
+	return nil
+}
+
+func (h *workDirHook) AfterExit() {
+	if workspaceOf(h.task.Spec()) == nil {
+		return
+	}
+	if err := h.task.Dir().Alloc().LeaveHome(); err != nil {
+		h.log.Warn("cannot clean up the working directory", "error", err)
+	}
+}
+
+// cached holds the entries of the node's cache that a hook has given to its task. It keeps them across restarts of the
+// agent, until the task exits.
+type cached struct {
+	base
+	entries []*dircache.Entry
+}
+
+func newCached(b base) cached {
+	h := cached{base: b}
+	var names []string
+	if h.load(&names); names != nil && workspaceOf(b.task.Spec()) != nil {
+		for _, name := range names {
+			h.entries = append(h.entries, b.node.Cache.Use(tenantOf(b.task.Spec()), name))
+		}
+	}
+	return h
+}
+
+func (h *cached) keep(e *dircache.Entry) {
+	h.entries = append(h.entries, e)
+	var names []string
+	for _, e := range h.entries {
+		names = append(names, e.Name())
+	}
+	h.save(names)
+}
+
+func (h *cached) release() {
+	for _, e := range h.entries {
+		e.Release()
+	}
+	h.entries = nil
+}
+
+func (h *cached) AfterExit() { h.release() }
+
+func (h *cached) Close(bool) { h.release() }

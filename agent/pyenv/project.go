@@ -1,0 +1,176 @@
+package pyenv
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"io/fs"
+	"maps"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// Limits on the files that an installation reads.
+const (
+	maxInputBytes = 256 << 20
+	maxInputFiles = 5000
+)
+
+const (
+	projectFile = "pyproject.toml"
+	lockFile    = "uv.lock"
+)
+
+// A Project holds the files that decide what is installed. The user's own code is not among them, so that editing it
+// needs no new environment.
+type Project struct {
+	file  string
+	files map[string][]byte // by path
+	args  []string          // that name the requirements for uv
+	bytes int64
+
+	// IsPackage is set if uv would also install the project itself. Its modules are imported from its folder instead.
+	IsPackage bool
+}
+
+var (
+	ownFolder = regexp.MustCompile(`(?m)^[ \t]*(?:(?:-e|--editable)[ \t=]*)?\./?(?:\[([\w., -]*)\])?[ \t\r]*(?:#.*)?$`)
+	// Each of these matches a path that a file may name.
+	requirementPath = regexp.MustCompile(
+		`(?m)^[ \t]*(?:(?:-[rcef]|--(?:requirement|constraint|editable|find-links))[ \t=]*|[\w.-]+ *@ *(?:file:)?)?` +
+			`((?:\.\.?/)?\w[^\s;#\[]*)`)
+	tomlPath = regexp.MustCompile(`\b(?:path|directory|editable) *= *"([^"]+)"`)
+	option   = regexp.MustCompile(`^[ \t]*-`)
+)
+
+// ReadProject reads a file of requirements, pyproject.toml or uv.lock from an untrusted directory, together with the
+// local files that it names.
+func ReadProject(dir *taskfs.Dir, file string) (*Project, error) {
+	p := &Project{file: file, files: map[string][]byte{}, args: []string{"-r", "./" + file}}
+	if err := p.add(dir, file); err != nil {
+		return nil, fmt.Errorf("read %s: %w", file, err)
+	}
+	for _, name := range []string{".python-version", "uv.toml", projectFile} {
+		if _, err := dir.Lstat(name); err == nil && (name != projectFile || file == lockFile || p.IsPackage) {
+			if err := p.add(dir, name); err != nil {
+				return nil, fmt.Errorf("read %s: %w", name, err)
+			}
+		}
+	}
+
+	p.IsPackage = p.IsPackage || !isRequirements(file)
+
+	own := ownFolder.FindSubmatch(p.files[file])
+	if own != nil && isRequirements(file) && strings.Contains(string(p.files[projectFile]), "[project]") {
+		p.args = append(p.args, "-r", projectFile)
+		for extra := range strings.FieldsFuncSeq(string(own[1]), func(r rune) bool { return r == ',' || r == ' ' }) {
+			p.args = append(p.args, "--extra="+extra)
+		}
+	}
+	for name, text := range p.files {
+		if isRequirements(name) {
+			p.files[name] = ownFolder.ReplaceAll(text, nil)
+		}
+	}
+	return p, nil
+}
+
+func isRequirements(name string) bool { return path.Ext(name) == ".txt" || path.Ext(name) == ".in" }
+
+// add reads a file, and the files and folders that it names.
+func (p *Project) add(dir *taskfs.Dir, name string) error {
+	if _, known := p.files[name]; known {
+		return nil
+	}
+	if err := p.read(dir, name); err != nil {
+		return err
+	}
+	text := string(p.files[name])
+	var named []string
+	if isRequirements(name) {
+		p.IsPackage = p.IsPackage || ownFolder.MatchString(text)
+		for _, m := range requirementPath.FindAllStringSubmatch(text, -1) {
+			// Without an option or a slash, it is a package, even if the project has a folder of that name.
+			if option.MatchString(m[0]) || strings.Contains(m[1], "/") || path.Ext(m[1]) == ".whl" {
+				named = append(named, path.Join(path.Dir(name), m[1]), path.Clean(m[1]))
+			}
+		}
+	} else if name == projectFile || name == lockFile {
+		for _, m := range tomlPath.FindAllStringSubmatch(text, -1) {
+			named = append(named, path.Clean(m[1]))
+		}
+	}
+
+	for _, other := range named {
+		info, err := dir.Lstat(other)
+		switch {
+		case err != nil || other == "." || !fs.ValidPath(other): // uv reports the paths that it needs
+			continue
+		case info.IsDir():
+			err = p.readFolder(dir, other)
+		case isRequirements(other):
+			err = p.add(dir, other)
+		case isRequirements(name) || path.Ext(other) == ".whl" || path.Ext(other) == ".gz":
+			err = p.read(dir, other)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *Project) read(dir *taskfs.Dir, name string) (err error) {
+	if len(p.files) == maxInputFiles {
+		return fmt.Errorf("its local packages have more than %d files: put them on an index", maxInputFiles)
+	}
+	p.files[name], err = dir.ReadFile(name, maxInputBytes-p.bytes)
+	p.bytes += int64(len(p.files[name]))
+	return err
+}
+
+func (p *Project) readFolder(dir *taskfs.Dir, name string) error {
+	sub, err := dir.Sub(name)
+	if err != nil {
+		return err
+	}
+	entries, err := sub.ReadDir(maxInputFiles)
+	sub.Close()
+	for _, e := range entries {
+		switch next := path.Join(name, e.Name()); {
+		case err != nil:
+			return err
+		case e.IsDir():
+			err = p.readFolder(dir, next)
+		default:
+			err = p.read(dir, next)
+		}
+	}
+	return err
+}
+
+// digest returns a text that changes with the files, and with the given settings.
+func (p *Project) digest(settings ...string) string {
+	sum := sha256.New()
+	fmt.Fprintf(sum, "%q %q\n", p.args, settings)
+	for _, name := range slices.Sorted(maps.Keys(p.files)) {
+		fmt.Fprintf(sum, "%q %x\n", name, sha256.Sum256(p.files[name]))
+	}
+	return fmt.Sprintf("%x", sum.Sum(nil)[:16])
+}
+
+// write copies the files into a directory.
+func (p *Project) write(dir *taskfs.Dir, uid, gid int) error {
+	for name, text := range p.files {
+		if err := dir.Mkdir(path.Dir(name), 0o755, uid, gid); err != nil {
+			return err
+		}
+		if err := dir.WriteFile(name, text, 0o644, uid, gid); err != nil {
+			return err
+		}
+	}
+	return nil
+}

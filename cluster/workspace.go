@@ -1,0 +1,156 @@
+package cluster
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"regexp"
+	"strings"
+	"time"
+)
+
+// Group meta keys that set a Workspace and a Watchdog.
+const (
+	MetaCode         = "rx_code"
+	MetaData         = "rx_data"
+	MetaPython       = "rx_python"
+	MetaResume       = "rx_resume"
+	MetaStuckAfter   = "rx_stuck_after"
+	MetaStuckRestart = "rx_stuck_restart"
+)
+
+// MetaMaxGPUIdle is the namespace meta key that sets Watchdog.MaxGPUIdle.
+const MetaMaxGPUIdle = "rx_max_gpu_idle"
+
+// Limits of a Workspace, and of the folders that users upload.
+const (
+	MaxDataSources    = 16
+	MaxDataFiles      = 500_000 // in one source
+	MaxFolderParts    = 256
+	MaxFolderVersions = 100 // the older ones are deleted, unless an unfinished job uses them
+)
+
+// DataDirName is the name of the directory with a task's data. It is next to the checkpoint directory.
+const DataDirName = "rx-data"
+
+// A Workspace turns a group's checkpoint directory into the working directory of its task, and fills it.
+//
+// Its inputs are stored trees of the job's namespace. "folder/NAME@ID" refers to a version of an uploaded folder.
+// "job/ID" and "job/ID/GROUP" refer to the newest good checkpoint of a job.
+type Workspace struct {
+	Code   string // a folder, or ""
+	Python string // path of requirements.txt, pyproject.toml or uv.lock in Code, or ""
+	Resume string // a job whose files the first attempt starts with, or ""
+	Data   []DataSource
+
+	// Tenant is the CreateIndex of the namespace. A later namespace of the same name must not get its cached files.
+	Tenant uint64
+}
+
+// A DataSource appears as a folder in the working directory.
+type DataSource struct {
+	Name   string
+	Source string // a stored tree or the URL of a bucket's prefix, optionally followed by "#LABEL"
+}
+
+// Prefixes of the references to stored trees.
+const (
+	FolderPrefix = "folder/"
+	JobPrefix    = "job/"
+)
+
+var (
+	folderName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,99}$`)
+	folderRef  = regexp.MustCompile(`^(folder/[A-Za-z0-9][A-Za-z0-9_.-]{0,99})@([0-9a-f]{16})$`)
+)
+
+// ValidFolderName reports whether name can be that of an uploaded folder or of a DataSource.
+func ValidFolderName(name string) bool { return folderName.MatchString(name) }
+
+// FolderKey returns the key of the set that holds the versions of an uploaded folder. No group has an empty name.
+func FolderKey(namespace, name string) CheckpointKey {
+	return CheckpointKey{Namespace: namespace, JobID: FolderPrefix + name}
+}
+
+// ParseFolderRef splits "folder/NAME@ID" into the JobID of the folder's set and the ID of the version.
+func ParseFolderRef(ref string) (set, id string, ok bool) {
+	m := folderRef.FindStringSubmatch(ref)
+	if m == nil {
+		return "", "", false
+	}
+	return m[1], m[2], true
+}
+
+// Location returns the source without its label.
+func (d DataSource) Location() string {
+	location, _, _ := strings.Cut(d.Source, "#")
+	return location
+}
+
+// InBucket reports whether the data is outside the region's store.
+func (d DataSource) InBucket() bool {
+	return !strings.HasPrefix(d.Source, FolderPrefix) && !strings.HasPrefix(d.Source, JobPrefix)
+}
+
+// CacheKey returns the entry in AttrCachedModels of the nodes that have some version of the data.
+func (d DataSource) CacheKey(namespace string) string {
+	location := d.Location()
+	if set, _, ok := ParseFolderRef(location); ok {
+		location = set
+	}
+	return CacheKey(fmt.Sprintf("%x", sha256.Sum256([]byte(namespace+" "+location))))
+}
+
+// Inputs returns the references to the stored trees that w needs. The receiver may be nil.
+func (w *Workspace) Inputs() (refs []string) {
+	if w == nil {
+		return nil
+	}
+	for _, ref := range []string{w.Code, w.Resume} {
+		if ref != "" {
+			refs = append(refs, ref)
+		}
+	}
+	for _, d := range w.Data {
+		if !d.InBucket() {
+			refs = append(refs, d.Location())
+		}
+	}
+	return refs
+}
+
+// A Watchdog holds the limits on how long a group's main tasks may do nothing. A zero duration sets no limit.
+type Watchdog struct {
+	StuckAfter time.Duration // without output, saves or metrics
+	Restart    bool          // a stuck allocation is replaced, up to MaxStuckRestarts times
+	MaxGPUIdle time.Duration // as the namespace had it when the job was submitted
+}
+
+// MaxStuckRestarts limits the replacements for Watchdog.Restart.
+const MaxStuckRestarts = 3
+
+// Types of the task events about a Watchdog.
+const (
+	EventStuck   = "Stuck"
+	EventIdleGPU = "Idle GPU"
+)
+
+// FailedStuck reports whether a task of the allocation was stopped because it was stuck.
+func (a *Allocation) FailedStuck() bool {
+	for _, s := range a.Unpacked().TaskStates {
+		if s == nil {
+			continue
+		}
+		for _, e := range s.Events {
+			if e != nil && e.Type == EventStuck && e.FailsTask {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// MaxGPUIdle returns the value of MetaMaxGPUIdle, or 0.
+func (n *Namespace) MaxGPUIdle() time.Duration {
+	limit, _ := time.ParseDuration(n.Meta[MetaMaxGPUIdle]) // validated when it was set
+	return limit
+}

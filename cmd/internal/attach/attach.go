@@ -1,0 +1,400 @@
+// Package attach follows a job from a terminal. It prints why the job waits, what happens to its allocations, and the
+// output of their tasks. It changes nothing in the job.
+package attach
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	nomad "github.com/hashicorp/nomad/api"
+
+	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/sleep"
+)
+
+// MaxTasks is the number of tasks whose logs are read at a time.
+const MaxTasks = 8
+
+const (
+	// While nothing runs, the wait for a change grows from minWait. The end of a job changes no allocation.
+	minWait = 20 * time.Millisecond
+	maxWait = 2 * time.Second
+	// The reason for waiting is requested after explainDelay, and then at explainInterval.
+	explainDelay    = time.Second
+	explainInterval = 10 * time.Second
+	// callTimeout ends a request whose connection has died in silence, as it does while a laptop sleeps.
+	callTimeout = 30 * time.Second
+)
+
+// Options configures Follow.
+type Options struct {
+	API     *client.Client
+	Job     *nomad.Job
+	Printer *Printer
+	// Shows selects the tasks whose output is printed.
+	Shows func(a *client.AllocationStub, task string) bool
+	// Last limits the earlier output of each log, in bytes. 0 means all.
+	Last int64
+	// Explain returns lines that describe why the job waits.
+	Explain func(context.Context) []string
+}
+
+// Follow returns when the job has ended and its output is printed, with its result. A job that is not a batch job has
+// an empty result. Follow outlasts any loss of the connection, but fails if the servers refuse it.
+func Follow(ctx context.Context, o Options) (*apitype.JobResult, error) {
+	f := &follower{Options: o, allocs: map[string]*followed{}, slots: make(chan struct{}, MaxTasks)}
+	ctx, cancel := context.WithCancel(ctx)
+	defer f.copying.Wait()
+	defer cancel()
+
+	for offline := false; ; {
+		result, err := f.poll(ctx)
+		switch {
+		case ctx.Err() != nil:
+			return nil, ctx.Err()
+		case result != nil:
+			f.copying.Wait()
+			return result, nil
+		case err != nil && !client.Temporary(err):
+			return nil, err
+		case err != nil && !offline:
+			o.Printer.Notice("%v; the job goes on, and this command keeps trying", err)
+		case err == nil && offline:
+			o.Printer.Notice("connected again")
+		}
+		if offline = err != nil; offline {
+			sleep.For(ctx, retryPause)
+		}
+		sleep.For(ctx, time.Duration(len(f.allocs))*time.Millisecond) // a long list takes time to send
+	}
+}
+
+type follower struct {
+	Options
+	allocs  map[string]*followed // by ID
+	slots   chan struct{}
+	copying sync.WaitGroup
+
+	index     uint64
+	wait      time.Duration
+	explainAt time.Time // zero while the job does not wait
+	explained []string
+	crowded   bool // the limit on tasks has been reported
+}
+
+// followed holds what has been reported of an allocation.
+type followed struct {
+	skipped, stopping bool
+	status            string
+	tasks             map[string]*followedTask
+}
+
+type followedTask struct {
+	lastEvent int64
+	ended     chan<- []string // receives the last notices; nil once that has happened
+}
+
+// poll waits for a change and reports it. It returns a result once the job has ended.
+func (f *follower) poll(parent context.Context) (*apitype.JobResult, error) {
+	ctx, cancel := context.WithTimeout(parent, callTimeout)
+	defer cancel()
+	allocs, index, err := f.API.WatchAllocations(ctx, *f.Job.ID, f.index, max(f.wait, minWait))
+	if err != nil {
+		return nil, err
+	}
+	first := f.wait == 0
+	if f.wait = min(2*f.wait, maxWait); index != f.index || first {
+		f.wait = minWait
+	}
+	f.index = index
+	f.update(parent, allocs, first)
+
+	if slices.ContainsFunc(allocs, isActive) {
+		f.wait = maxWait
+	} else if stored, err := f.ended(ctx); stored != nil || err != nil {
+		if err != nil {
+			return nil, err
+		}
+		// Allocations may have come and gone since the list, or remain only in the history.
+		if allocs, err = f.API.JobAllocations(ctx, *f.Job.ID); err != nil {
+			return nil, err
+		}
+		f.update(parent, allocs, false)
+		if len(f.allocs) == 0 {
+			f.update(parent, stored.Allocations, true)
+		}
+		f.endAll()
+		return &stored.JobResult, nil
+	}
+	f.explain(ctx, slices.ContainsFunc(allocs, func(a *client.AllocationStub) bool {
+		return isActive(a) && len(a.TaskStates) > 0
+	}))
+	return nil, nil
+}
+
+func isActive(a *client.AllocationStub) bool {
+	return a.ClientStatus == cluster.AllocClientPending || a.ClientStatus == cluster.AllocClientRunning
+}
+
+// ended returns how the job has ended, or nil if it has not.
+func (f *follower) ended(ctx context.Context) (*client.JobHistory, error) {
+	isBatch := *f.Job.Type == cluster.JobTypeBatch || *f.Job.Type == cluster.JobTypeSysBatch
+	if isBatch {
+		stored, err := f.API.JobHistory(ctx, *f.Job.ID, 0)
+		if cluster.CodeOf(err) != cluster.CodeNotFound {
+			return stored, err
+		}
+		if f.wait < maxWait { // the rest is rare, and a large job is slow to read
+			return nil, nil
+		}
+	}
+	job, err := f.API.Job(ctx, *f.Job.ID)
+	switch {
+	case cluster.CodeOf(err) == cluster.CodeNotFound:
+		return nil, cluster.Errorf(cluster.CodeNotFound, "job %q was purged", *f.Job.ID)
+	case err != nil || *job.Status != cluster.JobStatusDead:
+		return nil, err
+	case !isBatch:
+		return new(client.JobHistory), nil
+	}
+	return f.API.JobHistory(ctx, *f.Job.ID, 0)
+}
+
+func (f *follower) explain(ctx context.Context, running bool) {
+	switch {
+	case running:
+		f.explainAt = time.Time{}
+		f.explained = nil
+	case f.explainAt.IsZero():
+		f.explainAt = time.Now().Add(explainDelay)
+	case time.Now().After(f.explainAt):
+		f.explainAt = time.Now().Add(explainInterval)
+		if lines := f.Explain(ctx); !slices.Equal(lines, f.explained) {
+			f.explained = lines
+			for _, line := range lines {
+				f.Printer.Notice("%s", line)
+			}
+		}
+	}
+}
+
+// update reports the changes in a list. Of the first list, it skips the allocations that were replaced.
+func (f *follower) update(ctx context.Context, allocs []*client.AllocationStub, first bool) {
+	slices.SortFunc(allocs, func(a, b *client.AllocationStub) int {
+		return cmp.Or(cmp.Compare(a.CreateIndex, b.CreateIndex), cmp.Compare(a.Name, b.Name))
+	})
+	newest := map[string]*client.AllocationStub{}
+	listed := map[string]bool{}
+	for _, a := range allocs {
+		newest[a.Name] = a
+		listed[a.ID] = true
+	}
+	for _, a := range allocs {
+		if f.allocs[a.ID] == nil {
+			outdated := newest[a.Name] != a || (a.JobVersion < *f.Job.Version && !*f.Job.Stop)
+			f.allocs[a.ID] = &followed{skipped: first && outdated && !isActive(a), tasks: map[string]*followedTask{}}
+		}
+		if !f.allocs[a.ID].skipped {
+			f.report(ctx, a, first)
+		}
+	}
+	for id, seen := range f.allocs {
+		if !listed[id] { // garbage collected
+			seen.end()
+			delete(f.allocs, id)
+		}
+	}
+}
+
+func (f *follower) endAll() {
+	for _, seen := range f.allocs {
+		seen.end()
+	}
+}
+
+func (a *followed) end() {
+	for _, t := range a.tasks {
+		t.end(nil)
+	}
+}
+
+func (t *followedTask) end(notices []string) {
+	if t.ended != nil {
+		t.ended <- notices
+		t.ended = nil
+	}
+}
+
+func (f *follower) report(ctx context.Context, a *client.AllocationStub, first bool) {
+	seen := f.allocs[a.ID]
+	notice := func(format string, args ...any) {
+		f.Printer.Notice("%s%s", prefix(f.label(a, "")), fmt.Sprintf(format, args...))
+	}
+	if seen.status == "" {
+		notice("placed on %s", a.NodeName)
+	}
+	switch {
+	case a.ClientStatus == cluster.AllocClientLost && seen.status != a.ClientStatus:
+		notice("lost its node %s", a.NodeName)
+	case a.ClientStatus == cluster.AllocClientUnknown && seen.status != a.ClientStatus:
+		notice("its node %s is disconnected", a.NodeName)
+	case a.DesiredStatus != cluster.AllocDesiredRun && !seen.stopping:
+		notice("stopping: %s", cmp.Or(a.DesiredDescription, a.DesiredStatus))
+	}
+	seen.stopping = a.DesiredStatus != cluster.AllocDesiredRun
+	seen.status = a.ClientStatus
+
+	over := !isActive(a) && a.ClientStatus != cluster.AllocClientUnknown
+	for _, name := range slices.Sorted(maps.Keys(a.TaskStates)) {
+		state := a.TaskStates[name]
+		if state == nil {
+			continue
+		}
+		if seen.tasks[name] == nil {
+			seen.tasks[name] = &followedTask{ended: f.copyLogs(ctx, a, name, first)}
+		}
+		t := seen.tasks[name]
+		label := prefix(f.label(a, name))
+		now, last := t.notices(state.Events, label)
+		for _, text := range now {
+			f.Printer.Notice("%s", text)
+		}
+		if state.State == cluster.TaskStateDead || over {
+			t.end(last)
+		}
+	}
+}
+
+// notices returns the texts of the new events. Those about the task's failure come last, after its output.
+func (t *followedTask) notices(events []*nomad.TaskEvent, label string) (now, last []string) {
+	for i, e := range events {
+		if e == nil {
+			continue
+		}
+		text := label + e.DisplayMessage
+		isNew := e.Time > t.lastEvent
+		t.lastEvent = max(t.lastEvent, e.Time)
+		restarted := slices.ContainsFunc(events[i:], func(e *nomad.TaskEvent) bool {
+			return e != nil && e.Type == nomad.TaskRestarting
+		})
+		switch {
+		case isRoutine(e):
+			continue
+		case e.Type == nomad.TaskTerminated:
+			text = label + "ended with " + e.DisplayMessage
+			if e.Details["oom_killed"] == "true" {
+				text += "; it needs more memory"
+			}
+		case e.Type == nomad.TaskRestarting:
+			text = label + e.RestartReason + ": " + e.DisplayMessage
+		}
+		isFailure := e.Type == nomad.TaskTerminated || e.FailsTask || strings.Contains(e.Type, "Fail")
+		if isFailure && !restarted {
+			last = append(last, text)
+		} else if isNew {
+			now = append(now, text)
+		}
+	}
+	return now, last
+}
+
+func isRoutine(e *nomad.TaskEvent) bool {
+	switch e.Type {
+	case nomad.TaskReceived, nomad.TaskStarted, nomad.TaskKilled, nomad.TaskNotRestarting:
+		return true
+	case nomad.TaskKilling:
+		return !e.FailsTask
+	case nomad.TaskTerminated:
+		return e.ExitCode == 0 && e.Signal == 0
+	}
+	return e.DisplayMessage == nomad.TaskBuildingTaskDir
+}
+
+// copyLogs starts to print the output of a task. It ends after the returned channel has received the last notices.
+func (f *follower) copyLogs(ctx context.Context, a *client.AllocationStub, task string, first bool) chan<- []string {
+	last := make(chan []string, 1)
+	log := client.TaskLog{JobID: a.JobID, AllocID: a.ID, Task: task}
+	if first {
+		log.Last = f.Last
+	}
+	source := Source{AllocID: a.ID, Task: task, Label: f.label(a, task)}
+	shown := f.Shows(a, task)
+	if shown && len(f.slots) == MaxTasks && isActive(a) && !f.crowded {
+		f.crowded = true
+		f.Printer.Notice("showing %d tasks at a time; see `rxvision job logs --alloc` for others", MaxTasks)
+	}
+
+	f.copying.Go(func() {
+		ended := make(chan struct{})
+		var streams sync.WaitGroup
+		if shown {
+			streams.Go(func() { f.copyStreams(ctx, log, source, ended) })
+		}
+		var notices []string
+		select {
+		case notices = <-last:
+		case <-ctx.Done():
+		}
+		close(ended)
+		streams.Wait()
+		for _, text := range notices {
+			f.Printer.Notice("%s", text)
+		}
+	})
+	return last
+}
+
+func (f *follower) copyStreams(ctx context.Context, log client.TaskLog, source Source, ended <-chan struct{}) {
+	select {
+	case f.slots <- struct{}{}:
+		defer func() { <-f.slots }()
+	case <-ctx.Done():
+		return
+	}
+	var wg sync.WaitGroup
+	var errs [2]error
+	for i, name := range []string{"stdout", "stderr"} {
+		log.Stream = name
+		source.Stream = name
+		s := &stream{api: f.API, log: log, out: &lineWriter{Printer: f.Printer, source: source}}
+		wg.Go(func() { errs[i] = s.run(ctx, ended) })
+	}
+	wg.Wait()
+	if err := cmp.Or(errs[:]...); err != nil && ctx.Err() == nil && cluster.CodeOf(err) != cluster.CodeNotFound {
+		f.Printer.Notice("%sthe rest of the output cannot be read: %v", prefix(source.Label), err)
+	}
+}
+
+// label returns the words that tell an allocation, or one of its tasks, from the others of the job.
+func (f *follower) label(a *client.AllocationStub, task string) string {
+	g := f.Job.LookupTaskGroup(a.TaskGroup)
+	if g == nil {
+		return a.Name
+	}
+	var words []string
+	if len(f.Job.TaskGroups) > 1 {
+		words = append(words, a.TaskGroup)
+	}
+	if g.Count != nil && *g.Count > 1 {
+		words = append(words, fmt.Sprint("#", cluster.IndexOf(a.Name)))
+	}
+	if len(g.Tasks) > 1 && task != "" {
+		words = append(words, task)
+	}
+	return strings.Join(words, " ")
+}
+
+func prefix(label string) string {
+	if label == "" {
+		return ""
+	}
+	return label + ": "
+}

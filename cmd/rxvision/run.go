@@ -1,0 +1,377 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/url"
+	"os"
+	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/attach"
+	"github.com/rxvision/rxvision/cmd/internal/project"
+	"github.com/rxvision/rxvision/internal/cli"
+	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/jobgen"
+)
+
+// metaCommit is the key in a run's meta block with the Git commit of its code.
+const metaCommit = "git_commit"
+
+// A folderRun is one call of `rxvision run`.
+type folderRun struct {
+	waiter
+	job                        jobgen.Run
+	dir, gpus                  string
+	requirements, resume       string
+	data, env, sweep, portList []string
+	print, detach, queue       bool
+
+	api       *client.Client
+	out       *attach.Printer
+	code      *project.Folder
+	localData map[string]*project.Folder // by name
+}
+
+func newRun() *cobra.Command {
+	r := new(folderRun)
+	cmd := &cobra.Command{
+		Use:   "run [flags] -- COMMAND [ARG...]",
+		Short: "Run a command on the cluster, in a copy of this folder",
+		Long: `Uploads the folder, installs its Python packages, runs the command as a batch job, and prints its output.
+The exit code is the command's. What it writes in its working directory is kept, and follows it to other nodes.
+
+Files in .gitignore and ` + project.IgnoreFile + `, environments and obvious secrets are left out.
+Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait, status, download, retry and stop.`,
+		Example: `  rxvision run -- python train.py
+  rxvision run --gpus 2 --nodes 2 --spot --data photos=s3://bucket/photos -- torchrun train.py
+  rxvision run --sweep lr=0.1,0.01,0.001 --parallel 2 -- python train.py --lr {lr}
+  rxvision run --gpus 1 --port 8888 -- jupyter lab`,
+		Args: cobra.MinimumNArgs(1),
+		RunE: r.run,
+	}
+
+	f := cmd.Flags()
+	f.SetInterspersed(false)
+	f.StringVar(&r.job.Name, "name", "", "ID of the new job (default: the folder's name with a random suffix)")
+	f.StringVar(&r.dir, "dir", ".", "folder with the code")
+	f.StringVar(&r.requirements, "requirements", "",
+		`file that lists the Python packages, or "none" (default: uv.lock, requirements.txt or pyproject.toml)`)
+	f.StringVar(&r.job.Image, "image", "", "container image to run in, which must have the packages")
+	f.StringArrayVar(&r.data, "data", nil,
+		"data to appear as a folder, as [NAME=]SOURCE: a local folder, s3://BUCKET/PREFIX or job/RUN; repeatable")
+	f.StringVar(&r.resume, "resume", "", "earlier run, or RUN/ITEM of a sweep, whose files this one starts with")
+	f.StringArrayVar(&r.env, "env", nil, "environment variable, as NAME=VALUE, or NAME for its value here; repeatable")
+	f.StringArrayVar(&r.job.Secrets, "secrets", nil,
+		"path of a stored variable, such as nomad/jobs, whose items become environment variables; repeatable")
+	f.StringVar(&r.gpus, "gpus", "0", "GPUs on each node, or a share of one such as 0.5")
+	f.IntVar(&r.job.Nodes, "nodes", 1, "copies of the command that start together, with PyTorch's variables for ranks")
+	f.IntVar(&r.job.CPU, "cpu", 500, "CPU to reserve on each node, in MHz; the command may use more")
+	f.IntVar(&r.job.MemoryMiB, "memory", 4096, "memory on each node, in MiB")
+	f.BoolVar(&r.job.Spot, "spot", false, "allow spot nodes")
+	f.StringVar(&r.job.NodePool, "node-pool", "", "node pool to run in (default: the namespace's)")
+	f.IntVar(&r.job.Priority, "priority", 0, "priority, from 1 to 100 (default 50)")
+	f.BoolVar(&r.queue, "queue", false, "submit even if no existing node fits, as for a pool that grows on demand")
+	f.StringArrayVar(&r.sweep, "sweep", nil,
+		"values for {NAME} in the command, as NAME=A,B,C or NAME=1..5; repeat it for all combinations")
+	f.IntVar(&r.job.Parallel, "parallel", 0, "items of the sweep that run at a time (default: no limit)")
+	f.StringArrayVar(&r.job.After, "after", nil, "job that must succeed first; repeatable")
+	f.DurationVar(&r.job.StuckAfter, "stuck-after", time.Hour,
+		"time without output, saves or metrics that raises an event and an alert; 0 is the default with --port")
+	f.BoolVar(&r.job.RestartStuck, "restart-stuck", false, "restart the run from its last files if it is stuck")
+	f.StringArrayVar(&r.portList, "port", nil, "port of the command to reach from here, as [LOCAL:]PORT; repeatable")
+	f.BoolVar(&r.print, "print", false, "upload the folders, and print the job file instead of submitting it")
+	f.BoolVar(&r.detach, "detach", false, "print the run's name, and return as soon as it is registered")
+	f.VisitAll(func(flag *pflag.Flag) { // agents on this host may use variables of the same names
+		_ = f.SetAnnotation(flag.Name, cli.NotFromEnv, []string{}) // cannot fail: the flag exists
+	})
+	r.add(cmd)
+	addNamespace(cmd, &r.job.Namespace)
+	return cmd
+}
+
+func (r *folderRun) run(cmd *cobra.Command, command []string) (err error) {
+	ctx := cmd.Context()
+	r.out = &attach.Printer{Err: cmd.ErrOrStderr()}
+	r.job.Command = command
+	r.job.Namespace = cmp.Or(namespaceOr(r.job.Namespace), cluster.DefaultNamespace)
+	if r.portList != nil && !cmd.Flags().Changed("stuck-after") {
+		r.job.StuckAfter = 0
+	}
+	if r.api, err = r.clientIn(r.job.Namespace); err != nil {
+		return err
+	}
+
+	// Everything that can be refused comes before the upload.
+	for _, step := range []func() error{r.readFlags, r.readData, r.readCode} {
+		if err := step(); err != nil {
+			return err
+		}
+	}
+	region, err := r.api.Region(ctx)
+	if err != nil {
+		return err
+	}
+	r.job.Bridge = r.portList != nil && !region.SingleUser // which keeps the port from the node's other tenants
+	if r.ports, err = listenOnPorts(r.portList, region.SingleUser && isLoopbackURL(r.api.Addr())); err != nil {
+		return err
+	}
+	defer closePorts(r.ports)
+	if err := r.chooseName(ctx); err != nil {
+		return err
+	}
+	if err := r.chooseDriver(ctx, region.SingleUser); err != nil {
+		return err
+	}
+
+	if err := r.uploadAll(ctx); err != nil {
+		return err
+	}
+	plan := &apitype.DeployPlan{HCL: r.job.HCL()}
+	if r.print {
+		return r.clientFlags.print(cmd, map[string]string{"HCL": plan.HCL}, "%s", strings.TrimSpace(plan.HCL))
+	}
+	registered, err := r.api.RegisterPlan(ctx, plan)
+	if err != nil {
+		return err
+	}
+	if r.detach {
+		result := map[string]string{"ID": r.job.Name, "Namespace": r.job.Namespace, "EvalID": registered.EvalID}
+		return r.clientFlags.print(cmd, result, "%s", r.job.Name)
+	}
+	r.out.Notice("submitted as %s", r.job.Name)
+	return r.wait(cmd, r.api, r.job.Name)
+}
+
+func isLoopbackURL(address string) bool {
+	u, err := url.Parse(address)
+	return err == nil && (u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback())
+}
+
+var (
+	variableName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
+	secretName   = regexp.MustCompile(`(?i)SECRET|PASSWORD|TOKEN$|API_KEY`)
+)
+
+func (r *folderRun) readFlags() error {
+	if strings.TrimSpace(r.job.Command[0]) == "" {
+		return errors.New("the command is empty")
+	}
+	if err := r.job.SetGPUs(r.gpus); err != nil {
+		return fmt.Errorf("--gpus %q: %w", r.gpus, err)
+	}
+	r.job.Env = map[string]string{}
+	for _, entry := range r.env {
+		name, value, found := strings.Cut(entry, "=")
+		if !found {
+			value, found = os.LookupEnv(name)
+		}
+		if !found || !variableName.MatchString(name) {
+			return fmt.Errorf("--env %q: use NAME=VALUE, or the name of a variable that is set here", name)
+		}
+		if secretName.MatchString(name) {
+			r.out.Notice("warning: all who may read the job can read %s; --secrets keeps it out of the job", name)
+		}
+		r.job.Env[name] = value
+	}
+	if err := r.job.SetSweep(r.sweep); err != nil {
+		return fmt.Errorf("--sweep: %w", err)
+	}
+	if r.resume != "" {
+		r.job.Workspace.Resume = cluster.JobPrefix + r.resume
+	}
+	if r.job.Image != "" && cmp.Or(r.requirements, "none") != "none" {
+		return errors.New("--requirements does not apply to --image: install the packages in the image")
+	}
+	return r.job.Check()
+}
+
+// readData sets the sources of data, and lists the files of the local ones. Those get their references later.
+func (r *folderRun) readData() error {
+	r.localData = map[string]*project.Folder{}
+	for _, entry := range r.data {
+		var d cluster.DataSource
+		var named bool
+		if d.Name, d.Source, named = strings.Cut(entry, "="); !named || strings.Contains(d.Name, "/") {
+			d.Source = entry
+			d.Name = path.Base(d.Location())
+		}
+		_, statErr := os.Stat(d.Location())
+		isRemote := strings.HasPrefix(d.Source, "s3:") || (statErr != nil && !d.InBucket())
+		switch {
+		case !cluster.ValidFolderName(d.Name):
+			return fmt.Errorf("--data: %q cannot be the folder's name: write NAME=SOURCE, with a plain name", d.Name)
+		case slices.ContainsFunc(r.job.Workspace.Data, func(other cluster.DataSource) bool { return other.Name == d.Name }):
+			return fmt.Errorf("--data: two sources have the name %q: write NAME=SOURCE", d.Name)
+		case isRemote && strings.ContainsAny(d.Source, " \t\n"):
+			return fmt.Errorf("--data %s: write a space as %%20", d.Name)
+		case !isRemote && strings.Contains(d.Source, "://"):
+			return fmt.Errorf("--data %s: use a local folder, s3://BUCKET/PREFIX, s3::https://HOST/BUCKET/PREFIX or job/RUN",
+				d.Name)
+		case !isRemote:
+			folder, err := project.ScanData(d.Location())
+			if err != nil {
+				return fmt.Errorf("--data %s: %w", d.Name, err)
+			}
+			r.localData[d.Name] = folder
+		}
+		r.job.Workspace.Data = append(r.job.Workspace.Data, d)
+	}
+	return nil
+}
+
+func (r *folderRun) readCode() (err error) {
+	if r.code, err = project.ScanCode(r.dir, slices.Collect(maps.Values(r.localData))); err != nil {
+		return err
+	}
+	var dataNames []string
+	for _, d := range r.job.Workspace.Data {
+		if r.code.Has(d.Name) {
+			return fmt.Errorf("the code also has %q: give the data another name, or add /%[1]s to %s", d.Name,
+				project.IgnoreFile)
+		}
+		dataNames = append(dataNames, d.Name)
+	}
+	if err := r.code.CheckCommand(r.job.Command, dataNames); err != nil {
+		return err
+	}
+
+	switch w := &r.job.Workspace; {
+	case r.requirements == "" && r.job.Image == "":
+		w.Python = r.code.Requirements()
+	case r.requirements != "" && r.requirements != "none":
+		w.Python = filepath.Clean(r.requirements)
+		if err := r.code.Require(w.Python); err != nil {
+			return fmt.Errorf("--requirements: %w", err)
+		}
+	}
+	r.job.Meta = map[string]string{metaCommit: r.code.Commit()}
+	return nil
+}
+
+// chooseName makes sure that the run cannot replace a job, or continue the files of an earlier one.
+func (r *folderRun) chooseName(ctx context.Context) error {
+	if r.job.Name == "" {
+		r.job.Name = r.code.Name() + "-" + strings.ToLower(rand.Text()[:8])
+		return nil
+	}
+	if strings.Contains(r.job.Name, "/") {
+		return fmt.Errorf("--name %q: use a name without a slash", r.job.Name)
+	}
+	_, err := r.api.Job(ctx, r.job.Name)
+	if err != nil && cluster.CodeOf(err) != cluster.CodeNotFound {
+		return err
+	}
+	stored, storedErr := r.api.Checkpoints(ctx, r.job.Namespace, r.job.Name)
+	if !r.print && (err == nil || len(stored) > 0) {
+		return fmt.Errorf("job %q or its files exist: choose another name, and add --resume %[1]s to continue it", r.job.Name)
+	}
+	return storedErr
+}
+
+// chooseDriver selects the first driver with which the run fits on the nodes, if they were empty.
+func (r *folderRun) chooseDriver(ctx context.Context, singleUser bool) error {
+	drivers := []string{"exec"}
+	if r.job.Image != "" {
+		drivers = []string{"docker", "podman"}
+	} else if singleUser {
+		drivers = append(drivers, "raw_exec")
+	}
+
+	trial := r.job
+	trial.Workspace = cluster.Workspace{}
+	trial.After = nil
+	trial.Items = nil
+	trial.Parallel = 0
+	trial.Driver = drivers[0]
+	job, err := r.api.ParseJob(ctx, trial.HCL(), "")
+	if err != nil {
+		return err
+	}
+	var best *cluster.Explanation
+	for _, driver := range drivers {
+		job.TaskGroups[0].Tasks[0].Driver = driver
+		x, err := r.api.WhatIf(ctx, r.job.Namespace, job)
+		if err != nil && best == nil {
+			return err
+		}
+		if err == nil && (best == nil || unfitNodes(x.Explanation) < unfitNodes(best)) {
+			best = x.Explanation
+			r.job.Driver = driver
+		}
+		if unfitNodes(best) == 0 {
+			break
+		}
+	}
+
+	if unfitNodes(best) > 0 && !r.queue && !r.print {
+		return fmt.Errorf("the run cannot start on any existing node: ask for less with --gpus, --nodes, --memory or "+
+			"--cpu, or add --queue to wait for new nodes\n%s", strings.Join(whyWaiting(best, true), "\n"))
+	}
+	if r.job.Driver == "raw_exec" {
+		r.out.Notice("the run is not isolated, because `rxvision dev` lacks root: it can read and change your files")
+	}
+	return nil
+}
+
+// unfitNodes returns 0 if the only group of a job can start at some time. Otherwise, it returns a number that grows with
+// the nodes that lack its driver.
+func unfitNodes(x *cluster.Explanation) int {
+	if len(x.Groups) == 0 || x.Groups[0].Start == nil || !x.Groups[0].Start.Never {
+		return 0
+	}
+	n := 1
+	for _, f := range x.Groups[0].Filters {
+		if strings.HasPrefix(f.Reason, "missing drivers") {
+			n += f.Nodes
+		}
+	}
+	return n
+}
+
+func (r *folderRun) uploadAll(ctx context.Context) (err error) {
+	for _, line := range r.code.LeftOut() {
+		r.out.Notice("left out: %s", line)
+	}
+	w := &r.job.Workspace
+	if w.Code, err = r.upload(ctx, "code", r.code); err != nil {
+		return err
+	}
+	for i, d := range w.Data {
+		if folder := r.localData[d.Name]; folder != nil {
+			ref, err := r.upload(ctx, "data "+d.Name, folder)
+			if err != nil {
+				return err
+			}
+			w.Data[i].Source = ref + strings.TrimPrefix(d.Source, d.Location())
+		}
+	}
+	return nil
+}
+
+func (r *folderRun) upload(ctx context.Context, what string, folder *project.Folder) (string, error) {
+	bar := newBar(r.out.Err, "==> "+what)
+	ref, sent, err := folder.Upload(ctx, r.api, func(done, total int64) { bar.Set(min(done, total-1), total) })
+	bar.Clear()
+	if err != nil {
+		return "", fmt.Errorf("nothing was submitted, because the upload of the %s failed: %w", what, err)
+	}
+	r.out.Notice("%s: %s, %s; uploaded %s", what, errtext.Count(folder.Regular, "file"),
+		cli.FormatBytes(folder.Bytes), cli.FormatBytes(sent))
+	return ref, nil
+}

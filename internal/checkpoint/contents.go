@@ -1,0 +1,176 @@
+package checkpoint
+
+import (
+	"archive/tar"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// Contents lists the files of all parts of a stored tree.
+type Contents struct {
+	source Source
+	files  []restored
+}
+
+// ReadContents reads the manifests of a stored tree. Its error may wrap ErrDamaged.
+func ReadContents(ctx context.Context, source Source, c *cluster.StoredCheckpoint) (*Contents, error) {
+	files, err := Target{}.merge(ctx, source, c)
+	return &Contents{source, files}, err
+}
+
+// OpenInput implements Servers.Input, given a source that returns the encoded set with the tree for the name "".
+func OpenInput(ctx context.Context, source Source) (*cluster.StoredCheckpoint, Source, error) {
+	data, err := source(ctx, "")
+	if err != nil {
+		return nil, nil, err
+	}
+	var set cluster.CheckpointSet
+	if err := cluster.Unmarshal(data, &set); err != nil || len(set.Stored) != 1 {
+		return nil, nil, cluster.Errorf(cluster.CodeInvalid, "the servers do not provide inputs: upgrade them")
+	}
+	return set.Stored[0], source, nil
+}
+
+// ReadInput is like ReadContents for an input of a workspace. An error with cluster.CodeInvalid is permanent.
+func ReadInput(ctx context.Context, servers Servers, ref string) (contents *Contents, err error) {
+	c, source, err := servers.Input(ctx, ref)
+	if err == nil {
+		contents, err = ReadContents(ctx, source, c)
+	}
+	return contents, inputError(ref, err)
+}
+
+// An Item describes a regular file, a directory or a link.
+type Item struct {
+	Path    string
+	Size    int64  // bytes of data
+	Version string // changes with the contents, and only then
+	Regular bool
+}
+
+// Items returns the files, parents first.
+func (c *Contents) Items() []Item {
+	items := make([]Item, len(c.files))
+	for i, f := range c.files {
+		items[i] = Item{Path: f.Path, Version: f.fingerprint(), Regular: !f.Dir && f.Link == ""}
+		for _, chunk := range f.Chunks {
+			items[i].Size += int64(chunk.Size)
+		}
+	}
+	return items
+}
+
+// fingerprint returns a digest of a file's type and contents.
+func (f *File) fingerprint() string {
+	sum := sha256.New()
+	fmt.Fprintf(sum, "%t %t %q", f.Dir, f.Executable, f.Link)
+	for _, c := range f.Chunks {
+		fmt.Fprintf(sum, " %d %s", c.Hole, c.Sum)
+	}
+	return fmt.Sprintf("%x", sum.Sum(nil)[:16])
+}
+
+// Write creates the files for which wanted returns true, with their modification times. That must include their
+// directories, unless they exist. An error with cluster.CodeInvalid is permanent.
+func (c *Contents) Write(ctx context.Context, to Target, wanted func(path string) bool) error {
+	files := slices.DeleteFunc(to.withoutOutsideLinks(c.files), func(f restored) bool { return !wanted(f.Path) })
+	return inputError("the data", to.fill(ctx, c.source, files, 0))
+}
+
+// WriteTar writes the files as an archive, below the directory prefix. It leaves out the links that lead out of the
+// tree, and fills holes with zeros. If that would take more than limit bytes, it fails before it writes any.
+func (c *Contents) WriteTar(ctx context.Context, w io.Writer, prefix string, limit int64) error {
+	for _, f := range c.files {
+		for _, chunk := range f.Chunks {
+			if limit -= int64(chunk.Size) + chunk.Hole; limit < 0 {
+				return cluster.Errorf(cluster.CodeTooLarge, "the files are too large for an archive: use `rxvision job download`")
+			}
+		}
+	}
+
+	// Files of one pack follow each other, so that few packs are read twice.
+	firstPack := func(f restored) string {
+		if len(f.Chunks) == 0 || f.Chunks[0].Hole > 0 {
+			return ""
+		}
+		return f.packs[f.Chunks[0].Pack].Name
+	}
+	files := slices.SortedStableFunc(slices.Values(c.files), func(a, b restored) int {
+		return cmp.Compare(firstPack(a), firstPack(b))
+	})
+
+	archive := &archiver{Writer: tar.NewWriter(w), source: c.source}
+	for _, f := range files {
+		if f.Link == "" || taskfs.StaysInside(f.Path, f.Link) {
+			if err := archive.add(ctx, prefix, f); err != nil {
+				return err
+			}
+		}
+	}
+	return archive.Close()
+}
+
+type archiver struct {
+	*tar.Writer
+	source   Source
+	packName string // of the pack that was read last
+	pack     []byte
+}
+
+func (a *archiver) add(ctx context.Context, prefix string, f restored) (err error) {
+	h := &tar.Header{Typeflag: tar.TypeReg, Name: prefix + "/" + f.Path, Mode: 0o644, ModTime: time.Unix(0, f.ModTime)}
+	switch {
+	case f.Dir:
+		h.Typeflag = tar.TypeDir
+	case f.Link != "":
+		h.Typeflag = tar.TypeSymlink
+		h.Linkname = f.Link
+	}
+	if f.Dir || f.Executable {
+		h.Mode = 0o755
+	}
+	for _, c := range f.Chunks {
+		h.Size += int64(c.Size) + c.Hole
+	}
+	if err := a.WriteHeader(h); err != nil {
+		return err
+	}
+
+	for _, c := range f.Chunks {
+		if c.Hole > 0 {
+			if _, err := io.CopyN(a, zeros{}, c.Hole); err != nil {
+				return err
+			}
+			continue
+		}
+		if name := f.packs[c.Pack].Name; name != a.packName {
+			a.packName = name
+			if a.pack, err = a.source.get(ctx, name); err != nil {
+				return err
+			}
+		}
+		data, err := c.in(a.pack, a.packName, f.Path)
+		if err != nil {
+			return err
+		}
+		if _, err := a.Write(data); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+type zeros struct{}
+
+func (zeros) Read(p []byte) (int, error) {
+	clear(p)
+	return len(p), nil
+}

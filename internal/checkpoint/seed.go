@@ -1,0 +1,118 @@
+package checkpoint
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// NotesDir is the directory in a workspace in which the agent notes what a resumed run must get again.
+const NotesDir = ".rxvision"
+
+// inputError makes the error of an input permanent if waiting would not help.
+func inputError(ref string, err error) error {
+	switch {
+	case errors.Is(err, ErrDamaged):
+		return cluster.Errorf(cluster.CodeInvalid, "%s %v: repair the bucket, or use `rxvision checkpoint delete`", ref, err)
+	case cluster.CodeOf(err) == cluster.CodeNotFound:
+		return cluster.Errorf(cluster.CodeInvalid, "%v", err)
+	}
+	return err
+}
+
+// restoreEarlier restores the files of the job that this one continues. They become part of its first state.
+func (w *Writer) restoreEarlier(ctx context.Context, to Target) (*cluster.StoredCheckpoint, error) {
+	c, source, err := w.Servers.Input(ctx, w.Resume)
+	if err == nil {
+		_, err = w.restore(ctx, to, source, c, time.Now())
+	}
+	return c, inputError(w.Resume, err)
+}
+
+// plant adds the code and the links to the restored files, and records them as the seed.
+func (w *Writer) plant(ctx context.Context, to Target) error {
+	w.seed = nil
+	if w.SeedFile == "" {
+		return nil
+	}
+	var files []restored
+	if w.Code != "" {
+		code, err := ReadInput(ctx, w.Servers, w.Code)
+		if err != nil {
+			return err
+		}
+		if files, err = w.makeRoom(code.files); err != nil {
+			return err
+		}
+		if err := to.fill(ctx, code.source, files, 0); err != nil {
+			return inputError(w.Code, err)
+		}
+	}
+	for name, target := range w.Links {
+		err := w.dir.Symlink(target, name, to.UID, to.GID)
+		if restored, _ := w.dir.Readlink(name); errors.Is(err, fs.ErrExist) && restored != target {
+			return cluster.Errorf(cluster.CodeInvalid, "the working directory already has %q: give the data another name", name)
+		} else if err != nil && restored != target {
+			return err
+		}
+		files = append(files, restored{File: File{Path: name}})
+	}
+
+	w.seed = seed{}
+	for _, f := range files {
+		w.seed[f.Path] = ""
+		if !f.Dir {
+			info, err := w.dir.Lstat(f.Path)
+			if err != nil {
+				return err
+			}
+			w.seed[f.Path] = statOf(info).version()
+		}
+	}
+	text, _ := json.Marshal(w.seed) // cannot fail for strings
+	return errors.Join(os.MkdirAll(filepath.Dir(w.SeedFile), 0o700), os.WriteFile(w.SeedFile, text, 0o600))
+}
+
+// makeRoom returns the files of the code that belong in the directory. A restored file of the same path stays, unless
+// it is from another job, and older than the code's. It is then removed.
+func (w *Writer) makeRoom(code []restored) (wanted []restored, _ error) {
+	if names, err := w.dir.Names(1); err != nil || len(names) == 0 {
+		return code, err
+	}
+	fromEarlier := w.set.Head() == nil
+	blocked := map[string]bool{}
+	var kept []string
+	for _, f := range code {
+		if blocked[path.Dir(f.Path)] {
+			blocked[f.Path] = true
+			continue
+		}
+		switch info, err := w.dir.Lstat(f.Path); {
+		case errors.Is(err, fs.ErrNotExist), err == nil && f.Dir && info.IsDir():
+		case err != nil:
+			return nil, err
+		case fromEarlier && !info.IsDir() && info.ModTime().UnixNano() < f.ModTime:
+			if err := w.dir.RemoveAll(f.Path); err != nil {
+				return nil, err
+			}
+		default:
+			blocked[f.Path] = true
+			kept = append(kept, f.Path)
+			continue
+		}
+		wanted = append(wanted, f)
+	}
+	if fromEarlier && kept != nil {
+		w.Progress(fmt.Sprintf("%s has newer versions of %d files of the code, which replace them: %.100q",
+			w.Resume, len(kept), kept[:min(len(kept), 3)]))
+	}
+	return wanted, nil
+}

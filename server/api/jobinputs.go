@@ -1,0 +1,158 @@
+package api
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/server/history"
+	"github.com/rxvision/rxvision/server/jobspec"
+)
+
+// pinInputs adds to a job what its namespace decides. It checks that the jobs and files that the job names exist.
+func (s *Server) pinInputs(r *request, j *cluster.Job) (problems jobspec.Problems, _ error) {
+	hasWorkspace := func(g *cluster.TaskGroup) bool { return g.Workspace != nil }
+	namesOthers := j.After != nil || slices.ContainsFunc(j.TaskGroups, hasWorkspace)
+	if namesOthers {
+		if err := s.catchUp(r); err != nil {
+			return nil, err
+		}
+	}
+	snap := s.cfg.Store.State().Snapshot()
+	n := snap.Namespace(nil, j.Namespace)
+	if n == nil {
+		return nil, nil // the registration reports it
+	}
+	for _, g := range j.TaskGroups {
+		applyNamespaceLimits(n, j, g)
+	}
+	if !namesOthers || !r.may(acl.SubmitJob, j.Namespace, "") { // validation must not reveal what exists
+		return nil, nil
+	}
+
+	for _, id := range slices.Clone(j.After) {
+		problem, err := s.checkAfter(r, snap, j, id)
+		if err != nil {
+			return nil, err
+		}
+		if problem != "" {
+			problems = append(problems, jobspec.Problem{Path: "meta." + cluster.MetaAfter, Text: problem})
+		}
+	}
+	checked := map[string]bool{} // the items of a sweep share their inputs
+	for _, g := range j.TaskGroups {
+		for _, ref := range g.Workspace.Inputs() {
+			if checked[ref] {
+				continue
+			}
+			checked[ref] = true
+			if problem := checkInput(snap, j, g, ref); problem != "" {
+				problems = append(problems, jobspec.Problem{Path: "group." + g.Name + ".meta", Text: problem})
+			}
+		}
+	}
+	return problems, nil
+}
+
+func applyNamespaceLimits(n *cluster.Namespace, j *cluster.Job, g *cluster.TaskGroup) {
+	if g.Workspace != nil {
+		g.Workspace.Tenant = n.CreateIndex
+	}
+	holdsGPUs := slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool { return t.GPUs() > 0 })
+	if limit := n.MaxGPUIdle(); limit > 0 && j.Finite() && holdsGPUs {
+		if g.Watchdog == nil {
+			g.Watchdog = new(cluster.Watchdog)
+		}
+		g.Watchdog.MaxGPUIdle = limit
+	}
+}
+
+// checkAfter returns why j cannot wait for the job with the given ID, or "". It removes the ID from j.After if only the
+// history has that job, and it has succeeded.
+func (s *Server) checkAfter(r *request, snap *state.Snapshot, j *cluster.Job, id string) (string, error) {
+	key := cluster.JobKey{Namespace: j.Namespace, ID: id}
+	other := snap.Job(nil, key)
+	var ended *history.Run
+	switch {
+	case other != nil && (!other.Finite() || other.Spawns()):
+		return fmt.Sprintf("job %q never ends: name a batch job that is neither periodic nor parameterized", id), nil
+	case waitsFor(snap, key, j.ID, map[string]bool{}):
+		return fmt.Sprintf("job %q would wait for itself through job %q", j.ID, id), nil
+	case other != nil:
+		if ended = history.Describe(snap, other); ended == nil {
+			return "", nil
+		}
+	default:
+		err := s.openHistory(r)
+		if err == nil {
+			ended, err = s.cfg.History.Get(r.Context(), key, 0)
+		}
+		if errors.Is(err, history.ErrNotFound) {
+			return fmt.Sprintf("namespace %q has no job %q: submit that one first", j.Namespace, id), nil
+		}
+		if err != nil {
+			return "", err
+		}
+		if j.After = slices.DeleteFunc(j.After, func(name string) bool { return name == id }); len(j.After) == 0 {
+			j.After = nil
+		}
+	}
+	if ended.Result != apitype.ResultSucceeded {
+		return fmt.Sprintf("job %q has already ended, with the result %q: run it again first", id, ended.Result), nil
+	}
+	return "", nil
+}
+
+// waitsFor reports whether a job is the one with the given ID, or waits for it through any chain.
+func waitsFor(snap *state.Snapshot, job cluster.JobKey, id string, seen map[string]bool) bool {
+	j := snap.Job(nil, job)
+	if job.ID == id || j == nil || seen[job.ID] {
+		return job.ID == id
+	}
+	seen[job.ID] = true
+	return slices.ContainsFunc(j.After, func(next string) bool {
+		return waitsFor(snap, cluster.JobKey{Namespace: job.Namespace, ID: next}, id, seen)
+	})
+}
+
+// checkInput returns why a group cannot use a stored tree, or "".
+func checkInput(snap *state.Snapshot, j *cluster.Job, g *cluster.TaskGroup, ref string) string {
+	_, c, err := snap.Input(j.Namespace, ref)
+	comesLater := slices.ContainsFunc(j.After, func(id string) bool {
+		return strings.HasPrefix(ref+"/", cluster.JobPrefix+id+"/")
+	})
+	switch {
+	case comesLater && cluster.CodeOf(err) == cluster.CodeNotFound:
+		return ""
+	case err != nil:
+		return err.Error()
+	}
+
+	ranks := 1
+	if g.Gang != nil {
+		ranks = g.Count
+	}
+	if ref == g.Workspace.Resume && c.Ranks != ranks && g.Count > 0 {
+		return fmt.Sprintf("%s ran on %d nodes, and cannot be resumed on %d, because frameworks then skip work "+
+			"silently: keep the number, or read its files as data", ref, c.Ranks, ranks)
+	}
+	if c.Kind != cluster.KindFolder { // the ranks of a job may have stored the same files
+		return ""
+	}
+	size, _ := c.Size()
+	var largest int64
+	for _, n := range snap.Nodes(nil, "") {
+		if n.NodeResources != nil {
+			largest = max(largest, n.NodeResources.Disk.DiskMB)
+		}
+	}
+	if largest > 0 && size>>20 > largest {
+		return fmt.Sprintf("%s has %d MiB, but the largest disk of a node has %d MiB: use a volume", ref, size>>20, largest)
+	}
+	return ""
+}

@@ -1,0 +1,28 @@
+job "bad" {
+  meta { rx_after = "prepare" }
+
+  group "without-checkpoints" {
+    meta {
+      rx_code          = "folder/a@0123456789abcdef"
+      rx_stuck_restart = "true"
+    }
+    task "t" {
+      driver = "exec"
+      config { command = "true" }
+    }
+  }
+
+  group "values" {
+    meta {
+      rx_checkpoint = "true"
+      rx_code       = "./src"
+      rx_python     = "../requirements.txt"
+      rx_resume     = "earlier"
+      rx_data       = "../up=job/a a=job/a a=job/b b=gs://bucket c=s3://bucket?aws_access_key_secret=hidden"
+    }
+    task "t" {
+      driver = "docker"
+      config { image = "python" }
+    }
+  }
+}

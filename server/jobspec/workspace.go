@@ -1,0 +1,130 @@
+package jobspec
+
+import (
+	"io/fs"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// workspace parses the keys in a group's meta block that fill its working directory. It returns nil if there are none.
+func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace {
+	var used bool
+	for _, key := range []string{cluster.MetaCode, cluster.MetaData, cluster.MetaPython, cluster.MetaResume} {
+		_, has := g.Meta[key]
+		if has && g.Checkpoints == nil {
+			c.errorf(join(at, key), `needs rx_checkpoint = "true", which stores what the task writes`)
+		}
+		used = used || has
+	}
+	if !used {
+		return nil
+	}
+
+	w := &cluster.Workspace{
+		Code: g.Meta[cluster.MetaCode], Python: g.Meta[cluster.MetaPython], Resume: g.Meta[cluster.MetaResume],
+		Data: c.dataSources(g.Meta[cluster.MetaData], join(at, cluster.MetaData)),
+	}
+	if _, _, ok := cluster.ParseFolderRef(w.Code); w.Code != "" && !ok {
+		c.errorf(join(at, cluster.MetaCode), "%s is not folder/NAME@ID: `rxvision run --print` uploads a folder and "+
+			"prints that", quote(w.Code))
+	}
+	if w.Resume != "" && !isJobRef(w.Resume) {
+		c.errorf(join(at, cluster.MetaResume), "%s is neither job/ID nor job/ID/GROUP", quote(w.Resume))
+	}
+
+	projectFile := w.Python == "pyproject.toml" || w.Python == "uv.lock"
+	switch extension := path.Ext(w.Python); {
+	case w.Python == "":
+	case w.Code == "":
+		c.errorf(join(at, cluster.MetaPython), "needs %s, which has the file", cluster.MetaCode)
+	case !fs.ValidPath(w.Python) || (!projectFile && extension != ".txt" && extension != ".in"):
+		c.errorf(join(at, cluster.MetaPython), "%s is not pyproject.toml, uv.lock or a relative path such as "+
+			"requirements.txt", quote(w.Python))
+	}
+	return w
+}
+
+func isJobRef(ref string) bool {
+	id, ok := strings.CutPrefix(ref, cluster.JobPrefix)
+	return ok && id != "" && cluster.Printable(id) == id
+}
+
+// dataSources parses a list of NAME=SOURCE, separated by white space.
+func (c *checker) dataSources(list, at string) (sources []cluster.DataSource) {
+	entries := strings.Fields(list)
+	if len(entries) > cluster.MaxDataSources {
+		c.errorf(at, "has %d sources; at most %d are allowed", len(entries), cluster.MaxDataSources)
+		return nil
+	}
+	for _, entry := range entries {
+		var d cluster.DataSource
+		d.Name, d.Source, _ = strings.Cut(entry, "=")
+		location := d.Location()
+		_, _, isFolder := cluster.ParseFolderRef(location)
+		isBucket := slices.ContainsFunc([]string{"s3://", "s3::https://", "s3::http://"}, func(scheme string) bool {
+			return strings.HasPrefix(location, scheme)
+		})
+		switch {
+		case !cluster.ValidFolderName(d.Name):
+			c.errorf(at, "%s is not a name for data: use letters, digits, dots, dashes and underscores", quote(d.Name))
+		case slices.ContainsFunc(sources, func(other cluster.DataSource) bool { return other.Name == d.Name }):
+			c.errorf(at, "names %s twice", quote(d.Name))
+		case isBucket && strings.Contains(location, "?"): // not quoted, because it may hold a secret
+			c.errorf(at, "the bucket of %s has options: set AWS_REGION and the credentials in the task's environment",
+				quote(d.Name))
+		case !isFolder && !isBucket && !isJobRef(location):
+			c.errorf(at, "the source of %s is none of folder/NAME@ID, job/ID, s3://BUCKET/PREFIX and "+
+				"s3::https://HOST/BUCKET/PREFIX", quote(d.Name))
+		}
+		sources = append(sources, d)
+	}
+	return sources
+}
+
+// checkWorkspaceTask checks that the task with the checkpoint directory can use it as its working directory.
+func (c *checker) checkWorkspaceTask(g *cluster.TaskGroup, at string) {
+	t := g.CheckpointTask()
+	if g.Workspace == nil || t == nil {
+		return
+	}
+	if g.Workspace.Python != "" && isContainerDriver(t.Driver) {
+		c.errorf(join(at, cluster.MetaPython), "does not apply to containers: install the packages in the image")
+	}
+	if g.Task(cluster.DataDirName) != nil {
+		c.errorf(at, "the directory for data needs the name of task %q: rename the task", cluster.DataDirName)
+	}
+}
+
+// watchdog parses the limits on stuck work in a group's meta block. It returns nil if there are none.
+func (c *checker) watchdog(g *cluster.TaskGroup, at string) *cluster.Watchdog {
+	var w cluster.Watchdog
+	w.StuckAfter = c.metaDuration(g.Meta, cluster.MetaStuckAfter, at, 0)
+	w.Restart, _ = c.metaBool(g.Meta, cluster.MetaStuckRestart, at)
+	if _, has := g.Meta[cluster.MetaStuckAfter]; w.Restart && !has {
+		c.errorf(join(at, cluster.MetaStuckRestart), "has no effect without %s", cluster.MetaStuckAfter)
+	}
+	if w.StuckAfter == 0 {
+		return nil
+	}
+	return &w
+}
+
+// after parses the jobs that must succeed first.
+func (c *checker) after(j *cluster.Job) []string {
+	text, has := j.Meta[cluster.MetaAfter]
+	if !has {
+		return nil
+	}
+	at := join("meta", cluster.MetaAfter)
+	ids := slices.Compact(slices.Sorted(strings.FieldsSeq(text)))
+	if len(ids) == 0 || len(ids) > cluster.MaxAfter {
+		c.errorf(at, "must have the IDs of 1 to %d jobs, separated by spaces", cluster.MaxAfter)
+	}
+	if j.Type != cluster.JobTypeBatch || j.Spawns() {
+		c.errorf(at, "applies only to batch jobs that are neither periodic nor parameterized")
+	}
+	return ids
+}
