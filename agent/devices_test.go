@@ -48,7 +48,8 @@ func TestBrokenDevice(t *testing.T) {
 			device(0).Healthy
 	})
 	s.waitEvent(t, alloc.ID, "t", driver.EventDevice, "Device GPU-1 is unhealthy: XID 79")
-	text, err := testutil.CollectAndFormat(&nodeCollector{a.allocs, a.node, a.gpus, a.devices, new(sync.Map)}, expfmt.TypeTextPlain,
+	collector := &nodeCollector{a.allocs, a.node, a.gpus, a.devices, new(sync.Map)}
+	text, err := testutil.CollectAndFormat(collector, expfmt.TypeTextPlain,
 		metric.GPUErrors.Name, metric.GPUFault.Name)
 	for _, want := range []string{
 		`errors_total{device="GPU-1",kind="off-bus"} 1`, `errors_total{device="GPU-0",kind="off-bus"} 0`,

@@ -70,8 +70,8 @@ func (c *Client) JobAllocations(ctx context.Context, id string) ([]*nomad.Alloca
 	return out, c.get(ctx, []string{"job", id, "allocations"}, nil, &out)
 }
 
-// WatchAllocations is like JobAllocations, but first waits for a change after the given index, at most for wait. It also
-// returns the index for the next call. Index 0 does not wait.
+// WatchAllocations is like JobAllocations, but first waits for a change after the given index, at most for wait. It
+// also returns the index for the next call. Index 0 does not wait.
 func (c *Client) WatchAllocations(
 	ctx context.Context, id string, index uint64, wait time.Duration,
 ) (allocs []*AllocationStub, next uint64, _ error) {

@@ -29,13 +29,16 @@ const (
 	MaxFolderVersions = 100 // the older ones are deleted, unless an unfinished job uses them
 )
 
+// NotStoredText starts the message of the event with which an agent gives up a task's last files.
+const NotStoredText = "the checkpoint directory is not stored"
+
 // DataDirName is the name of the directory with a task's data. It is next to the checkpoint directory.
 const DataDirName = "rx-data"
 
 // A Workspace turns a group's checkpoint directory into the working directory of its task, and fills it.
 //
 // Its inputs are stored trees of the job's namespace. "folder/NAME@ID" refers to a version of an uploaded folder.
-// "job/ID" and "job/ID/GROUP" refer to the newest good checkpoint of a job.
+// "job/ID" and "job/ID/GROUP" refer to the newest good checkpoint of a job, and with "@ID" to any of them.
 type Workspace struct {
 	Code   string // a folder, or ""
 	Python string // path of requirements.txt, pyproject.toml or uv.lock in Code, or ""
@@ -59,8 +62,9 @@ const (
 )
 
 var (
-	folderName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,99}$`)
-	folderRef  = regexp.MustCompile(`^(folder/[A-Za-z0-9][A-Za-z0-9_.-]{0,99})@([0-9a-f]{16})$`)
+	folderName       = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,99}$`)
+	checkpointSuffix = regexp.MustCompile(`^(.+)@([0-9a-f]{16})$`)
+	folderRef        = regexp.MustCompile(`^(folder/[A-Za-z0-9][A-Za-z0-9_.-]{0,99})@([0-9a-f]{16})$`)
 )
 
 // ValidFolderName reports whether name can be that of an uploaded folder or of a DataSource.
@@ -78,6 +82,15 @@ func ParseFolderRef(ref string) (set, id string, ok bool) {
 		return "", "", false
 	}
 	return m[1], m[2], true
+}
+
+// ParseJobRef splits "job/NAME" or "job/NAME@ID". The name is a job's ID, which may be followed by a group.
+func ParseJobRef(ref string) (name, checkpoint string) {
+	name = strings.TrimPrefix(ref, JobPrefix)
+	if m := checkpointSuffix.FindStringSubmatch(name); m != nil {
+		return m[1], m[2]
+	}
+	return name, ""
 }
 
 // Location returns the source without its label.

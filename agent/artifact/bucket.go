@@ -157,7 +157,8 @@ func (b *Bucket) Write(ctx context.Context, to checkpoint.Target, wanted func(pa
 		if path.Dir(o.Path) != parent {
 			parent = path.Dir(o.Path)
 			if err := to.Dir.Mkdir(parent, to.Perm, to.UID, to.GID); err != nil {
-				return cmp.Or[error](g.Wait(), cluster.Errorf(cluster.CodeInvalid, "%.300q is a file and a folder: %v", parent, err))
+				err = cluster.Errorf(cluster.CodeInvalid, "cannot create the folder %.300q: %v", parent, err)
+				return cmp.Or(g.Wait(), err)
 			}
 		}
 		g.Go(func() (err error) {

@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
@@ -65,6 +66,9 @@ func Fetch(ctx context.Context, r Request) (_ *dircache.Entry, pin []byte, err e
 	items, err := r.Source.Items(ctx)
 	if err != nil {
 		return nil, nil, err
+	}
+	if s, ok := r.Source.(*stored); ok && s.Conflicts() != nil {
+		r.Notice("has only one rank's version of " + errtext.Clip(errtext.Names(s.Conflicts())))
 	}
 	if len(items) > cluster.MaxDataFiles {
 		return nil, nil, cluster.Errorf(cluster.CodeInvalid,
@@ -262,7 +266,6 @@ func (s *stored) Items(ctx context.Context) (items []checkpoint.Item, err error)
 	if s.Contents, err = checkpoint.ReadInput(ctx, s.servers, s.ref); err != nil {
 		return nil, err
 	}
-	return slices.DeleteFunc(s.Contents.Items(), func(item checkpoint.Item) bool {
-		return strings.HasPrefix(item.Path+"/", checkpoint.NotesDir+"/")
-	}), nil
+	isNote := func(item checkpoint.Item) bool { return checkpoint.IsNote(item.Path) }
+	return slices.DeleteFunc(s.Contents.Items(), isNote), nil
 }

@@ -96,7 +96,8 @@ func (a AllocDir) Build(gid int) error {
 	return makeLogs(root)
 }
 
-// TouchLogs creates the first log files of a task, as Nomad does before the task starts. Some clients read them at once.
+// TouchLogs creates the first log files of a task, as Nomad does before the task starts. Some clients read them at
+// once.
 func (a AllocDir) TouchLogs(task string) error {
 	logs, err := a.OpenLogs()
 	if err != nil {

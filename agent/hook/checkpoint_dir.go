@@ -290,7 +290,7 @@ func (h *checkpointDirHook) giveUp(exit checkpoint.Exit, err error) {
 	if h.writer != nil && h.writer.State.Exit.Outcome != "" {
 		exit = h.writer.State.Exit // an earlier agent may have seen the exit before the request to stop
 	}
-	err = fmt.Errorf("the checkpoint directory is not stored, and remains on the node for a week: %w", err)
+	err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.NotStoredText, err)
 	event := driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err)
 	if exit.Outcome == checkpoint.Succeeded {
 		h.task.FailExit(event)

@@ -19,13 +19,13 @@ const (
 	hubCachePoll = 5 * time.Second
 )
 
-// openToAll is a default POSIX ACL that lets every user read and write new files, whatever the creator's umask. It has a
-// version, and then a tag, permissions and an ID for the owner, the group and others; see linux/posix_acl_xattr.h.
+// openToAll is a default POSIX ACL that lets every user read and write new files, whatever the creator's umask. It has
+// a version, and then a tag, permissions and an ID for the owner, the group and others; see linux/posix_acl_xattr.h.
 const openToAll = "\x02\x00\x00\x00" + "\x01\x00\x07\x00\xff\xff\xff\xff" + "\x04\x00\x07\x00\xff\xff\xff\xff" +
 	"\x20\x00\x07\x00\xff\xff\xff\xff"
 
-// hubCacheHook shares the downloads from Hugging Face among the workspaces of a namespace on the node. Tokens are not in
-// that directory. A raw_exec task has its user's own cache instead.
+// hubCacheHook shares the downloads from Hugging Face among the workspaces of a namespace on the node. Tokens are not
+// in that directory. A raw_exec task has its user's own cache instead.
 type hubCacheHook struct{ cached }
 
 func newHubCache(b base) Hook { return &hubCacheHook{newCached(b)} }

@@ -64,8 +64,8 @@ func writeNote(c *driver.Config, name string, text []byte) error {
 // notPlain matches what the name of a home must not have.
 var notPlain = regexp.MustCompile(`[^A-Za-z0-9_.-]|^\.`)
 
-// workDirHook makes the restored checkpoint directory the task's working directory. For raw_exec, it gives the directory
-// the path that it had in earlier attempts and runs; see driver.Dir.MoveHome.
+// workDirHook makes the restored checkpoint directory the task's working directory. For raw_exec, it gives the
+// directory the path that it had in earlier attempts and runs; see driver.Dir.MoveHome.
 type workDirHook struct{ base }
 
 func newWorkDir(b base) Hook { return &workDirHook{b} }

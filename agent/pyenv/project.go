@@ -1,6 +1,8 @@
 package pyenv
 
 import (
+	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"fmt"
 	"io/fs"
@@ -32,6 +34,10 @@ type Project struct {
 	args  []string          // that name the requirements for uv
 	bytes int64
 
+	// built names the file of a project whose requirements are known only after its build tool has read its source.
+	built string
+	dir   *taskfs.Dir
+
 	// IsPackage is set if uv would also install the project itself. Its modules are imported from its folder instead.
 	IsPackage bool
 }
@@ -42,12 +48,15 @@ var (
 	requirementPath = regexp.MustCompile(
 		`(?m)^[ \t]*(?:(?:-[rcef]|--(?:requirement|constraint|editable|find-links))[ \t=]*|[\w.-]+ *@ *(?:file:)?)?` +
 			`((?:\.\.?/)?\w[^\s;#\[]*)`)
-	tomlPath = regexp.MustCompile(`\b(?:path|directory|editable) *= *"([^"]+)"`)
-	option   = regexp.MustCompile(`^[ \t]*-`)
+	tomlPath     = regexp.MustCompile(`\b(?:path|directory|editable) *= *"([^"]+)"`)
+	dynamicNeeds = regexp.MustCompile(`(?m)^dynamic *= *\[[^\]]*["']dependencies["']`)
+	members      = regexp.MustCompile(`(?m)^members *= *\[[^\]]*`)
+	member       = regexp.MustCompile(`["']([^"'*]*)[^"']*["']`)
+	option       = regexp.MustCompile(`^[ \t]*-`)
 )
 
 // ReadProject reads a file of requirements, pyproject.toml or uv.lock from an untrusted directory, together with the
-// local files that it names.
+// local files that it names. The directory must stay open while the project is installed.
 func ReadProject(dir *taskfs.Dir, file string) (*Project, error) {
 	p := &Project{file: file, files: map[string][]byte{}, args: []string{"-r", "./" + file}}
 	if err := p.add(dir, file); err != nil {
@@ -70,12 +79,54 @@ func ReadProject(dir *taskfs.Dir, file string) (*Project, error) {
 			p.args = append(p.args, "--extra="+extra)
 		}
 	}
+	if _, err := dir.Lstat("setup.py"); own != nil && err == nil && !slices.Contains(p.args, projectFile) {
+		p.built = "setup.py"
+	}
+	if text := p.files[projectFile]; file != lockFile && p.IsPackage && text != nil && !staticNeeds(text) {
+		p.built = cmp.Or(p.built, projectFile)
+	}
+	if p.built != "" {
+		p.dir = dir
+		p.args = slices.DeleteFunc(p.args[:2], func(string) bool { return file == projectFile })
+		for _, name := range []string{"setup.py", "setup.cfg", "requirements.txt"} { // they usually list the requirements
+			if _, err := dir.Lstat(name); err == nil {
+				if err := p.add(dir, name); err != nil {
+					return nil, fmt.Errorf("read %s: %w", name, err)
+				}
+			}
+		}
+	}
 	for name, text := range p.files {
 		if isRequirements(name) {
 			p.files[name] = ownFolder.ReplaceAll(text, nil)
 		}
 	}
 	return p, nil
+}
+
+// staticNeeds reports whether a pyproject.toml lists its requirements in the standard form.
+func staticNeeds(text []byte) bool {
+	return bytes.Contains(text, []byte("[project]")) && !dynamicNeeds.Match(text)
+}
+
+// forStep returns the files and arguments for a step. A project that must be built is resolved with its source,
+// and the pins then stand for its requirements.
+func (p *Project) forStep(step string) (*Project, error) {
+	if p.built == "" {
+		return p, nil
+	}
+	whole := *p
+	if step != "resolve" {
+		whole.args = append(slices.Clone(p.args), "-r", pinsName)
+		return &whole, nil
+	}
+	whole.args = append(slices.Clone(p.args), "-r", p.built)
+	whole.files = map[string][]byte{}
+	if err := whole.readFolder(p.dir, "."); err != nil {
+		return nil, fmt.Errorf("read the project for %s: %w; list its packages in a requirements file", p.built, err)
+	}
+	maps.Copy(whole.files, p.files)
+	return &whole, nil
 }
 
 func isRequirements(name string) bool { return path.Ext(name) == ".txt" || path.Ext(name) == ".in" }
@@ -100,6 +151,9 @@ func (p *Project) add(dir *taskfs.Dir, name string) error {
 		}
 	} else if name == projectFile || name == lockFile {
 		for _, m := range tomlPath.FindAllStringSubmatch(text, -1) {
+			named = append(named, path.Clean(m[1]))
+		}
+		for _, m := range member.FindAllStringSubmatch(members.FindString(text), -1) { // of a workspace
 			named = append(named, path.Clean(m[1]))
 		}
 	}
@@ -145,7 +199,7 @@ func (p *Project) readFolder(dir *taskfs.Dir, name string) error {
 			return err
 		case e.IsDir():
 			err = p.readFolder(dir, next)
-		default:
+		case e.Mode().IsRegular():
 			err = p.read(dir, next)
 		}
 	}

@@ -181,14 +181,18 @@ func (in *Installer) step(ctx context.Context, name string, pins []byte, env *di
 	if err := in.handOver(ctx, tools); err != nil {
 		return nil, err
 	}
-	work, err := in.prepare(pins)
+	project, err := in.Project.forStep(name)
+	if err != nil {
+		return nil, err
+	}
+	work, err := in.prepare(project, pins)
 	if err != nil {
 		return nil, err
 	}
 	defer dircache.RemoveTree(in.Scratch) //nolint:errcheck // it is also removed with its allocation
 	defer work.Close()
 
-	s := Step{Args: append([]string{scriptName, name}, in.Project.args...), Mounts: map[string]string{}}
+	s := Step{Args: append([]string{scriptName, name}, project.args...), Mounts: map[string]string{}}
 	seenAs := func(target, dir string) string {
 		if !in.Isolated {
 			return dir
@@ -244,7 +248,7 @@ func (in *Installer) handOver(ctx context.Context, tools *dircache.Entry) error 
 }
 
 // prepare fills the scratch directory.
-func (in *Installer) prepare(pins []byte) (*taskfs.Dir, error) {
+func (in *Installer) prepare(project *Project, pins []byte) (*taskfs.Dir, error) {
 	err := errors.Join(os.MkdirAll(in.Scratch, 0o700), dircache.RemoveTree(in.Scratch), os.Mkdir(in.Scratch, 0o700))
 	if err != nil {
 		return nil, err
@@ -253,7 +257,7 @@ func (in *Installer) prepare(pins []byte) (*taskfs.Dir, error) {
 	if err != nil {
 		return nil, err
 	}
-	err = errors.Join(in.Project.write(dir, in.UID, in.GID), dir.Mkdir(".rx-tmp", 0o700, in.UID, in.GID),
+	err = errors.Join(project.write(dir, in.UID, in.GID), dir.Mkdir(".rx-tmp", 0o700, in.UID, in.GID),
 		dir.WriteFile(scriptName, script, 0o644, in.UID, in.GID), dir.WriteFile(pinsName, pins, 0o644, in.UID, in.GID),
 		dir.Own(0o700, in.UID, in.GID))
 	if err != nil {

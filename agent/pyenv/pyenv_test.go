@@ -19,10 +19,10 @@ import (
 
 func TestReadProject(t *testing.T) {
 	for requirements, want := range map[string]string{
-		"torch\nlib":                 "[requirements.txt] [-r ./requirements.txt]",
-		"-r more/base.txt\n../up/x":  "[more/base.txt more/pins.txt requirements.txt] [-r ./requirements.txt]",
-		"-e ./lib":                   "[lib/setup.py requirements.txt] [-r ./requirements.txt]",
-		"-e .[train] # this project": "[pyproject.toml requirements.txt] [-r ./requirements.txt -r pyproject.toml --extra=train]",
+		"torch\nlib":             "[requirements.txt] [-r ./requirements.txt]",
+		"-r more/base.txt\n../x": "[more/base.txt more/pins.txt requirements.txt] [-r ./requirements.txt]",
+		"-e ./lib":               "[lib/setup.py requirements.txt] [-r ./requirements.txt]",
+		"-e .[train] # it":       "[pyproject.toml requirements.txt] [-r ./requirements.txt -r pyproject.toml --extra=train]",
 	} {
 		path := t.TempDir()
 		rxtest.Must(t, os.CopyFS(path, fstest.MapFS{

@@ -90,13 +90,25 @@ func (s *Snapshot) Input(namespace, ref string) (cluster.CheckpointKey, *cluster
 			"namespace %q has no %s: upload it again, with `rxvision run --print`", namespace, ref)
 	}
 
-	name := strings.TrimPrefix(ref, cluster.JobPrefix)
+	name, id := cluster.ParseJobRef(ref)
 	sets := s.JobCheckpointSets(cluster.JobKey{Namespace: namespace, ID: name})
 	if slash := strings.LastIndexByte(name, '/'); sets == nil && slash > 0 {
 		sets = slices.DeleteFunc(s.JobCheckpointSets(cluster.JobKey{Namespace: namespace, ID: name[:slash]}),
 			func(set *cluster.CheckpointSet) bool { return set.Key.Group != name[slash+1:] })
 	}
+	for _, set := range sets {
+		if i := slices.IndexFunc(set.Stored, func(c *cluster.StoredCheckpoint) bool { return c.ID() == id }); i >= 0 {
+			return set.Key, set.Stored[i], nil
+		}
+	}
 	switch {
+	case id != "":
+		return cluster.CheckpointKey{}, nil, cluster.Errorf(cluster.CodeNotFound,
+			"job %.200q has no checkpoint %s: see `rxvision checkpoint list`", name, id)
+	case len(sets) == 1 && sets[0].Head() == nil && len(sets[0].Stored) > 0:
+		return cluster.CheckpointKey{}, nil, cluster.Errorf(cluster.CodeNotFound,
+			"job %.200q ended right after a write, so its files may be half written: to use them anyway, name %.200[1]s@%s",
+			name, sets[0].Stored[len(sets[0].Stored)-1].ID())
 	case len(sets) > 1:
 		return cluster.CheckpointKey{}, nil, cluster.Errorf(cluster.CodeInvalid,
 			"job %.200q has several sets of files: name one group with a count of 1, such as %q",

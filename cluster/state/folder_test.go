@@ -8,7 +8,8 @@ import (
 )
 
 func folderParts(manifest string) []cluster.CheckpointPart {
-	return []cluster.CheckpointPart{{Manifest: manifest, Digest: "d", Size: 1 << 29, Tree: &cluster.CheckpointTree{All: "a"}}}
+	tree := &cluster.CheckpointTree{All: "a"}
+	return []cluster.CheckpointPart{{Manifest: manifest, Digest: "d", Size: 1 << 29, Tree: tree}}
 }
 
 func TestPutFolder(t *testing.T) {

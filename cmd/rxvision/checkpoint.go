@@ -20,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/cli"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -213,12 +214,21 @@ func download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 		bar.Set(min(done, size-1), size)
 	}
 
+	if c.Ranks > 1 && c.Kind != cluster.KindFolder {
+		contents, err := checkpoint.ReadContents(cmd.Context(), source, &c.StoredCheckpoint)
+		if err == nil && contents.Conflicts() != nil { // the restore reports an error
+			fmt.Fprintf(cmd.ErrOrStderr(), "The ranks wrote different versions of %s. For another than that of rank %d, "+
+				"use: rxvision checkpoint get --rank N %s %s\n",
+				cli.Escape(errtext.Names(contents.Conflicts())), rank, cli.Escape(c.JobID), c.ID)
+		}
+	}
+
 	entries, err := to.Restore(cmd.Context(), source, &c.StoredCheckpoint, time.Now())
 	if err != nil {
 		return nil, fmt.Errorf("checkpoint %s: %w", c.Label(), err)
 	}
 	paths := []string{}
-	for _, name := range entries {
+	for _, name := range slices.DeleteFunc(entries, checkpoint.IsNote) {
 		paths = append(paths, filepath.Join(output, name))
 	}
 	return paths, nil

@@ -11,8 +11,10 @@ import (
 	"strconv"
 	"strings"
 
+	nomad "github.com/hashicorp/nomad/api"
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/project"
@@ -79,7 +81,7 @@ The command then follows the job as "rxvision job wait" does.`,
 			}
 			ended, err := api.JobHistory(ctx, id, 0)
 			if err != nil {
-				return fmt.Errorf("job %q: %w", id, err)
+				return fmt.Errorf("job %q must be a batch job that has ended or was stopped: %w", id, err)
 			}
 			items, err := api.JobItems(ctx, id, false)
 			if err != nil {
@@ -144,7 +146,21 @@ gets a folder of its own. The token needs read-job and read-fs. For earlier stat
 			if err != nil {
 				return err
 			}
-			newest := newestByFolder(list, group)
+			job, err := findJob(cmd.Context(), api.InNamespace(flags.namespace), args[0], 0)
+			if cluster.CodeOf(err) == cluster.CodeNotFound { // its files may outlive its history
+				job, err = &client.JobHistory{Job: new(nomad.Job)}, nil
+			}
+			if err != nil {
+				return err
+			}
+			if group != "" && job.Job.ID != nil && job.Job.LookupTaskGroup(group) == nil {
+				return fmt.Errorf("job %q has no group %q: see `rxvision job status`", args[0], group)
+			}
+			newest := newestByFolder(list, group, len(job.Job.TaskGroups) > 1 && group == "")
+			unstored := checkStored(cmd.ErrOrStderr(), job.Allocations, group)
+			if len(newest) == 0 && unstored != nil {
+				return unstored
+			}
 			if len(newest) == 0 {
 				return fmt.Errorf("job %q in namespace %q has no stored files: see `rxvision job status`",
 					args[0], flags.namespace)
@@ -164,7 +180,7 @@ gets a folder of its own. The token needs read-job and read-fs. For earlier stat
 				}
 				paths = append(paths, written...)
 			}
-			return flags.printPaths(cmd, paths)
+			return cmp.Or(flags.printPaths(cmd, paths), unstored)
 		},
 	}
 	flags.add(cmd)
@@ -174,20 +190,47 @@ gets a folder of its own. The token needs read-job and read-fs. For earlier stat
 	return cmd
 }
 
+// checkStored returns an error if the last files of an allocation never reached the servers. It warns of those that
+// are still being written.
+func checkStored(warnings io.Writer, allocs []*client.AllocationStub, group string) (err error) {
+	seen := map[string]bool{}
+	running := false
+	for _, a := range slices.SortedFunc(slices.Values(allocs), newestFirst) {
+		if seen[a.Name] || (group != "" && group != a.TaskGroup) {
+			continue
+		}
+		seen[a.Name] = true
+		running = running || a.ClientStatus == cluster.AllocClientRunning || a.ClientStatus == cluster.AllocClientPending
+		for _, s := range a.TaskStates {
+			for _, e := range cmp.Or(s, new(nomad.TaskState)).Events {
+				if strings.HasPrefix(e.DisplayMessage, cluster.NotStoredText) {
+					err = fmt.Errorf("the last files are missing, because %s. See `nomad alloc fs %s %s`",
+						cli.Escape(e.DisplayMessage), short(a.ID), cluster.CheckpointDirName)
+				}
+			}
+		}
+	}
+	if running {
+		fmt.Fprintln(warnings, "The job has not ended, so these are not its last files.")
+	}
+	return err
+}
+
 // newestByFolder returns the last checkpoint of each allocation or gang, by the name of the folder that it belongs in.
-// If there is only one, that name is "".
-func newestByFolder(list []apitype.Checkpoint, group string) map[string]apitype.Checkpoint {
+// If there is only one, and the job has no other groups, that name is "".
+func newestByFolder(list []apitype.Checkpoint, group string, others bool) map[string]apitype.Checkpoint {
 	newest := map[string]apitype.Checkpoint{}
 	for _, c := range list {
 		folder := plainFolder(c.Group)
-		if slices.ContainsFunc(list, func(other apitype.Checkpoint) bool { return other.Group == c.Group && other.Index > 0 }) {
+		isSibling := func(other apitype.Checkpoint) bool { return other.Group == c.Group && other.Index > 0 }
+		if slices.ContainsFunc(list, isSibling) {
 			folder = filepath.Join(folder, strconv.Itoa(c.Index))
 		}
 		if group == "" || group == c.Group {
 			newest[folder] = c
 		}
 	}
-	if len(newest) == 1 {
+	if len(newest) == 1 && !others {
 		return map[string]apitype.Checkpoint{"": newest[sortedKeys(newest)[0]]}
 	}
 	return newest

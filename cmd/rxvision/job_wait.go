@@ -106,6 +106,7 @@ func whyWaiting(x *cluster.Explanation, whatIf bool) []string {
 // wait follows a job, and prints how it has ended.
 func (w *waiter) wait(cmd *cobra.Command, api *client.Client, id string) error {
 	p := &attach.Printer{Out: w.progress(cmd), Err: cmd.ErrOrStderr(), Format: attach.Plain}
+	p.Verbatim = !w.json && !cli.IsTerminal(p.Out)
 	o, err := followOptions(cmd.Context(), api, id, p)
 	if err != nil {
 		return err

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"net/http"
 	"net/url"
 	"os"
 	"path"
@@ -40,7 +41,7 @@ type folderRun struct {
 	dir, gpus                  string
 	requirements, resume       string
 	data, env, sweep, portList []string
-	print, detach, queue       bool
+	printJob, detach, queue    bool
 
 	api       *client.Client
 	out       *attach.Printer
@@ -95,7 +96,7 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 		"time without output, saves or metrics that raises an event and an alert; 0 is the default with --port")
 	f.BoolVar(&r.job.RestartStuck, "restart-stuck", false, "restart the run from its last files if it is stuck")
 	f.StringArrayVar(&r.portList, "port", nil, "port of the command to reach from here, as [LOCAL:]PORT; repeatable")
-	f.BoolVar(&r.print, "print", false, "upload the folders, and print the job file instead of submitting it")
+	f.BoolVar(&r.printJob, "print", false, "upload the folders, and print the job file instead of submitting it")
 	f.BoolVar(&r.detach, "detach", false, "print the run's name, and return as soon as it is registered")
 	f.VisitAll(func(flag *pflag.Flag) { // agents on this host may use variables of the same names
 		_ = f.SetAnnotation(flag.Name, cli.NotFromEnv, []string{}) // cannot fail: the flag exists
@@ -138,13 +139,16 @@ func (r *folderRun) run(cmd *cobra.Command, command []string) (err error) {
 	if err := r.chooseDriver(ctx, region.SingleUser); err != nil {
 		return err
 	}
+	if err := r.checkStored(ctx); err != nil {
+		return err
+	}
 
 	if err := r.uploadAll(ctx); err != nil {
 		return err
 	}
 	plan := &apitype.DeployPlan{HCL: r.job.HCL()}
-	if r.print {
-		return r.clientFlags.print(cmd, map[string]string{"HCL": plan.HCL}, "%s", strings.TrimSpace(plan.HCL))
+	if r.printJob {
+		return r.print(cmd, map[string]string{"HCL": plan.HCL}, "%s", strings.TrimSpace(plan.HCL))
 	}
 	registered, err := r.api.RegisterPlan(ctx, plan)
 	if err != nil {
@@ -152,7 +156,7 @@ func (r *folderRun) run(cmd *cobra.Command, command []string) (err error) {
 	}
 	if r.detach {
 		result := map[string]string{"ID": r.job.Name, "Namespace": r.job.Namespace, "EvalID": registered.EvalID}
-		return r.clientFlags.print(cmd, result, "%s", r.job.Name)
+		return r.print(cmd, result, "%s", r.job.Name)
 	}
 	r.out.Notice("submitted as %s", r.job.Name)
 	return r.wait(cmd, r.api, r.job.Name)
@@ -207,15 +211,15 @@ func (r *folderRun) readData() error {
 	for _, entry := range r.data {
 		var d cluster.DataSource
 		var named bool
-		if d.Name, d.Source, named = strings.Cut(entry, "="); !named || strings.Contains(d.Name, "/") {
+		if d.Name, d.Source, named = strings.Cut(entry, "="); !named || strings.Contains(d.Name, "://") {
 			d.Source = entry
-			d.Name = path.Base(d.Location())
+			d.Name, _, _ = strings.Cut(path.Base(d.Location()), "@")
 		}
 		_, statErr := os.Stat(d.Location())
 		isRemote := strings.HasPrefix(d.Source, "s3:") || (statErr != nil && !d.InBucket())
 		switch {
 		case !cluster.ValidFolderName(d.Name):
-			return fmt.Errorf("--data: %q cannot be the folder's name: write NAME=SOURCE, with a plain name", d.Name)
+			return fmt.Errorf("--data: %q cannot be the folder's name: write NAME=SOURCE, with a plain NAME", d.Name)
 		case slices.ContainsFunc(r.job.Workspace.Data, func(other cluster.DataSource) bool { return other.Name == d.Name }):
 			return fmt.Errorf("--data: two sources have the name %q: write NAME=SOURCE", d.Name)
 		case isRemote && strings.ContainsAny(d.Source, " \t\n"):
@@ -261,6 +265,9 @@ func (r *folderRun) readCode() (err error) {
 		}
 	}
 	r.job.Meta = map[string]string{metaCommit: r.code.Commit()}
+	if r.job.Workspace.Python == "uv.lock" {
+		return r.code.CheckLock()
+	}
 	return nil
 }
 
@@ -278,7 +285,7 @@ func (r *folderRun) chooseName(ctx context.Context) error {
 		return err
 	}
 	stored, storedErr := r.api.Checkpoints(ctx, r.job.Namespace, r.job.Name)
-	if !r.print && (err == nil || len(stored) > 0) {
+	if !r.printJob && (err == nil || len(stored) > 0) {
 		return fmt.Errorf("job %q or its files exist: choose another name, and add --resume %[1]s to continue it", r.job.Name)
 	}
 	return storedErr
@@ -319,7 +326,7 @@ func (r *folderRun) chooseDriver(ctx context.Context, singleUser bool) error {
 		}
 	}
 
-	if unfitNodes(best) > 0 && !r.queue && !r.print {
+	if unfitNodes(best) > 0 && !r.queue && !r.printJob {
 		return fmt.Errorf("the run cannot start on any existing node: ask for less with --gpus, --nodes, --memory or "+
 			"--cpu, or add --queue to wait for new nodes\n%s", strings.Join(whyWaiting(best, true), "\n"))
 	}
@@ -329,8 +336,8 @@ func (r *folderRun) chooseDriver(ctx context.Context, singleUser bool) error {
 	return nil
 }
 
-// unfitNodes returns 0 if the only group of a job can start at some time. Otherwise, it returns a number that grows with
-// the nodes that lack its driver.
+// unfitNodes returns 0 if the only group of a job can start at some time. Otherwise, it returns a number that grows
+// with the nodes that lack its driver.
 func unfitNodes(x *cluster.Explanation) int {
 	if len(x.Groups) == 0 || x.Groups[0].Start == nil || !x.Groups[0].Start.Never {
 		return 0
@@ -344,6 +351,31 @@ func unfitNodes(x *cluster.Explanation) int {
 	return n
 }
 
+// checkStored looks at the secrets and the earlier runs that the run names. The servers decide what it may read.
+func (r *folderRun) checkStored(ctx context.Context) error {
+	for _, name := range r.job.Secrets {
+		err := r.api.Call(ctx, http.MethodGet, append([]string{"var"}, strings.Split(name, "/")...), nil, nil, nil)
+		if cluster.CodeOf(err) == cluster.CodeNotFound {
+			return fmt.Errorf("--secrets: namespace %q has no variable %q: see `nomad var put`", r.job.Namespace, name)
+		}
+	}
+
+	for _, ref := range r.job.Workspace.Inputs() {
+		name, id := cluster.ParseJobRef(ref)
+		job, group, _ := strings.Cut(name, "/")
+		if id != "" || job == "" {
+			continue
+		}
+		list, _ := r.api.Checkpoints(ctx, r.job.Namespace, job)
+		list = slices.DeleteFunc(list, func(c apitype.Checkpoint) bool { return group != "" && group != c.Group })
+		if n := len(list); n > 1 && list[n-1].Kind == cluster.KindFailed {
+			r.out.Notice("warning: %s ended right after a write, so an earlier state of its files is used. "+
+				"For the last one, which may be half written, name %[1]s@%s", name, list[n-1].ID)
+		}
+	}
+	return nil
+}
+
 func (r *folderRun) uploadAll(ctx context.Context) (err error) {
 	for _, line := range r.code.LeftOut() {
 		r.out.Notice("left out: %s", line)
@@ -354,7 +386,7 @@ func (r *folderRun) uploadAll(ctx context.Context) (err error) {
 	}
 	for i, d := range w.Data {
 		if folder := r.localData[d.Name]; folder != nil {
-			ref, err := r.upload(ctx, "data "+d.Name, folder)
+			ref, err := r.upload(ctx, "data, which appears as ./"+d.Name, folder)
 			if err != nil {
 				return err
 			}
@@ -365,11 +397,11 @@ func (r *folderRun) uploadAll(ctx context.Context) (err error) {
 }
 
 func (r *folderRun) upload(ctx context.Context, what string, folder *project.Folder) (string, error) {
-	bar := newBar(r.out.Err, "==> "+what)
+	bar := newBar(r.out.Err, "==> uploading")
 	ref, sent, err := folder.Upload(ctx, r.api, func(done, total int64) { bar.Set(min(done, total-1), total) })
 	bar.Clear()
 	if err != nil {
-		return "", fmt.Errorf("nothing was submitted, because the upload of the %s failed: %w", what, err)
+		return "", fmt.Errorf("nothing was submitted, because the upload of %s failed: %w", folder.Dir, err)
 	}
 	r.out.Notice("%s: %s, %s; uploaded %s", what, errtext.Count(folder.Regular, "file"),
 		cli.FormatBytes(folder.Bytes), cli.FormatBytes(sent))

@@ -48,6 +48,16 @@ func ReadInput(ctx context.Context, servers Servers, ref string) (contents *Cont
 	return contents, inputError(ref, err)
 }
 
+// Conflicts returns the paths to which several ranks have written different contents. Only one version is listed.
+func (c *Contents) Conflicts() (paths []string) {
+	for _, f := range c.files {
+		if f.rival && !IsNote(f.Path) {
+			paths = append(paths, f.Path)
+		}
+	}
+	return paths
+}
+
 // An Item describes a regular file, a directory or a link.
 type Item struct {
 	Path    string

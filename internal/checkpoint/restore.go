@@ -39,7 +39,8 @@ type Target struct {
 type restored struct {
 	File
 	packs []Pack
-	rank  int // whose part has the file
+	rank  int  // whose part has the file
+	rival bool // another rank has written other contents to the path
 }
 
 // Restore writes the files of all parts of a checkpoint, and returns the entries that it created. No file ends up with
@@ -147,14 +148,19 @@ func (t Target) merge(ctx context.Context, source Source, c *cluster.StoredCheck
 		m := manifests[i]
 		for _, f := range m.Files {
 			holders[f.Path]++
-			next := restored{f, m.Packs, part.Rank}
+			next := restored{File: f, packs: m.Packs, rank: part.Rank}
 			i, seen := index[f.Path]
 			if !seen {
 				index[f.Path] = len(files)
 				files = append(files, next)
-			} else if t.precedence(next) > t.precedence(files[i]) {
+				continue
+			}
+			bothWrote := !next.Borrowed && !files[i].Borrowed && next.Stale == files[i].Stale
+			rival := files[i].rival || (bothWrote && next.fingerprint() != files[i].fingerprint())
+			if t.precedence(next) > t.precedence(files[i]) {
 				files[i] = next
 			}
+			files[i].rival = rival
 		}
 	}
 

@@ -9,6 +9,8 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -116,3 +118,14 @@ func (w *Writer) makeRoom(code []restored) (wanted []restored, _ error) {
 	}
 	return wanted, nil
 }
+
+// onlyPrepared reports whether the first attempt in a workspace has written nothing. Its directory then has only the
+// agent's notes and the files of an earlier job.
+func (w *Writer) onlyPrepared(s *snapshot) bool {
+	return w.SeedFile != "" && w.set.Head() == nil && !slices.ContainsFunc(s.files, func(f *file) bool {
+		return f.changed > w.State.Started && !IsNote(f.path)
+	})
+}
+
+// IsNote reports whether a path is NotesDir, or is in it.
+func IsNote(name string) bool { return strings.HasPrefix(name+"/", NotesDir+"/") }

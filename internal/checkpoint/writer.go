@@ -348,7 +348,7 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 	switch {
 	case rebooted:
 		doubt = "the node went down before they were stored"
-	case !saved, exit.Outcome == Succeeded:
+	case !saved, exit.Outcome == Succeeded, w.onlyPrepared(s):
 	case s.unfinished != "":
 		doubt = fmt.Sprintf("%.200q is half written", s.unfinished)
 	case exit.Outcome == Failed && !s.declared() && exit.At.Sub(time.Unix(0, s.saved)) < w.Settle:

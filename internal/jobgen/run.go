@@ -1,6 +1,7 @@
 package jobgen
 
 import (
+	"cmp"
 	_ "embed"
 	"errors"
 	"fmt"
@@ -105,8 +106,9 @@ func expandRanges(words []string) (values []string) {
 		}
 		first, _ := strconv.Atoi(m[1])
 		last, _ := strconv.Atoi(m[2])
-		for n := first; n <= last && len(values) <= MaxItems; n++ {
-			values = append(values, strconv.Itoa(n))
+		for i := 0; i <= max(first-last, last-first) && len(values) <= MaxItems; i++ {
+			n := first + i*cmp.Compare(last, first)
+			values = append(values, fmt.Sprintf("%0*d", min(len(m[1]), len(m[2])), n))
 		}
 	}
 	return values

@@ -14,7 +14,7 @@ func TestSetSweep(t *testing.T) {
 	for lists, want := range map[string]string{
 		"a=1,2 b=x":       "[map[a:1 b:x] map[a:2 b:x]]",
 		"a=1..3,0.5":      "[map[a:1] map[a:2] map[a:3] map[a:0.5]]",
-		"a=3..1":          "empty value",
+		"a=10..08":        "[map[a:10] map[a:09] map[a:08]]",
 		"a=1,":            "empty value",
 		"a=1 a=2":         "twice",
 		"c=1":             "{c}",

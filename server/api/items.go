@@ -39,7 +39,7 @@ func (s *Server) jobItems(r *request) (any, error) {
 		}
 		if err != nil {
 			out.Warning = "the metrics cannot be read from MLflow"
-			s.logger(r).Debug(out.Warning, "error", err)
+			s.logger(r).Debug("cannot read metrics from MLflow", "error", err)
 		}
 	}
 	for i := range out.Items {

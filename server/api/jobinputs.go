@@ -122,7 +122,7 @@ func waitsFor(snap *state.Snapshot, job cluster.JobKey, id string, seen map[stri
 
 // checkInput returns why a group cannot use a stored tree, or "".
 func checkInput(snap *state.Snapshot, j *cluster.Job, g *cluster.TaskGroup, ref string) string {
-	_, c, err := snap.Input(j.Namespace, ref)
+	key, c, err := snap.Input(j.Namespace, ref)
 	comesLater := slices.ContainsFunc(j.After, func(id string) bool {
 		return strings.HasPrefix(ref+"/", cluster.JobPrefix+id+"/")
 	})
@@ -131,6 +131,9 @@ func checkInput(snap *state.Snapshot, j *cluster.Job, g *cluster.TaskGroup, ref 
 		return ""
 	case err != nil:
 		return err.Error()
+	case !comesLater && !strings.HasSuffix(ref, "@"+c.ID()) && stillWrites(snap, key):
+		return fmt.Sprintf("job %q has not ended: wait for it with --after (%s), or name its present files as %s@%s",
+			key.JobID, cluster.MetaAfter, ref, c.ID())
 	}
 
 	ranks := 1
@@ -155,4 +158,12 @@ func checkInput(snap *state.Snapshot, j *cluster.Job, g *cluster.TaskGroup, ref 
 		return fmt.Sprintf("%s has %d MiB, but the largest disk of a node has %d MiB: use a volume", ref, size>>20, largest)
 	}
 	return ""
+}
+
+// stillWrites reports whether the group of a set of checkpoints runs, or will run again.
+func stillWrites(snap *state.Snapshot, key cluster.CheckpointKey) bool {
+	j := snap.Job(nil, cluster.JobKey{Namespace: key.Namespace, ID: key.JobID})
+	return j != nil && slices.ContainsFunc(history.Items(snap, j), func(item apitype.JobItem) bool {
+		return item.Group == key.Group && (item.Status == apitype.StatusRunning || item.Status == apitype.StatusWaiting)
+	})
 }

@@ -66,6 +66,7 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 		}
 	}
 	run.Finished = cmp.Or(run.Finished, run.Submitted)
+	run.Started = min(run.Started, run.Finished) // they may come from two clocks
 
 	for _, a := range notable(allocs) {
 		run.Allocs = append(run.Allocs, &cluster.Allocation{

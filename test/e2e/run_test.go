@@ -153,7 +153,7 @@ func TestRunUnderDev(t *testing.T) {
 	env := []string{"NOMAD_ADDR=" + p.http()}
 	for name, scenario := range map[string]func(*testing.T, *folder){
 		"results": runResults, "bad input": runBadInput, "sweep": runSweep, "after": runAfter, "data": runLocalData,
-		"stuck": runStuck, "detach": runDetached,
+		"stuck": runStuck, "doubtful files": runDoubtfulFiles, "detach": runDetached,
 	} {
 		t.Run(name, func(t *testing.T) { scenario(t, newFolder(t, env)) })
 	}
@@ -163,7 +163,7 @@ func TestRunUnderDev(t *testing.T) {
 		printed := f.run(0, small+"--print --name printed -- cat text").text
 		f.write("text", "edited")
 		p.nomad(0, "job", "run", "-detach", write(t, "run.hcl", printed[strings.Index(printed, `job "printed"`):]))
-		f.run(0, "job wait printed").has(t, "frozen\n")
+		f.run(0, "job wait printed").has(t, "frozen")
 	})
 
 	t.Run("restart of the platform", func(t *testing.T) {
@@ -211,6 +211,9 @@ sys.exit(int(sys.argv[1]))`)
 	f.run(0, "job download third -o new")
 	f.expectFile("new/runs/log", "2")
 	f.run(1, small+"--name third -- true").has(t, "--resume third")
+
+	unchanged := f.with("sh").run(0, "-c", f.program+" "+small+`-- head -c 200000 /dev/zero 2>/dev/null | wc -c`)
+	unchanged.matches(t, "^200000$")
 }
 
 func runBadInput(t *testing.T, f *folder) {
@@ -221,6 +224,7 @@ func runBadInput(t *testing.T, f *folder) {
 		"--data missing -- true":      "no such file",
 		"--data job/missing -- true":  "has no files",
 		"--resume missing -- true":    "has no files",
+		"--secrets missing -- true":   "no variable",
 		"--after missing -- true":     `no job "missing"`,
 		"--sweep lr=1,2 -- echo {l}":  "{lr}",
 		"--namespace missing -- true": `"missing"`,
@@ -286,9 +290,33 @@ func runLocalData(t *testing.T, f *folder) {
 	f.run(0, small+"--resume looks --data photos#2 -- cat photos/b").has(t, "new\n")
 }
 
+// runDoubtfulFiles checks that no file is missing or out of date in silence.
+func runDoubtfulFiles(t *testing.T, f *folder) {
+	f.run(0, small+"--name gang --nodes 2 -- sh -c", "echo $RANK >differs; echo >equal")
+	f.run(0, "job download gang").has(t, `different versions of ["differs"].`)
+	f.run(0, small+"--data job/gang -- true").has(t, "only one rank's version")
+
+	f.run(0, small+"--detach --name busy -- sh -c", "echo partial >result; exec sleep 600")
+	rxtest.Await(t, "a state is stored", func() bool {
+		return strings.Contains(f.run(0, "checkpoint list busy").text, "result")
+	})
+	f.run(1, small+"--data job/busy -- true").has(t, `"busy" has not ended`)
+	f.run(0, "job download busy").has(t, "has not ended")
+	f.run(0, "job stop busy")
+
+	f.run(1, small+"--name torn -- sh -c", `printf '\377\0\0\0\0\0\0\0{"a' >model.safetensors; exit 1`)
+	ref := f.run(1, small+"--resume torn -- true").find(t, `torn@\w+`)
+	f.run(0, small+"--resume "+ref+" -- test -e model.safetensors")
+
+	f.run(1, small+"--name typo --nodes 2 --resume gang -- false").lacks(t, "download only")
+	f.run(1, small+"--name unnamed -- sh -c", `echo >model; echo >"$(printf '\377')"`)
+	f.run(1, "job download unnamed").has(t, "the last files are missing")
+}
+
 func runStuck(t *testing.T, f *folder) {
 	script := "if [ -e saved ]; then echo resumed; else echo >saved; exec sleep 600; fi"
-	f.run(0, small+"--stuck-after 3s --restart-stuck -- sh -c", script).has(t, "no output, saves or metrics for 3s", "resumed\n")
+	f.run(0, small+"--stuck-after 3s --restart-stuck -- sh -c", script).
+		has(t, "no output, saves or metrics for 3s", "resumed\n")
 }
 
 func runDetached(t *testing.T, f *folder) {
@@ -489,12 +517,12 @@ with open(os.environ["HF_HUB_CACHE"] + "/seen", "a+") as f: f.write("x"); f.seek
 	})
 
 	t.Run("preemption", func(t *testing.T) {
-		f := newFolder(t, red, "requirements.txt", "tiny # pinned by the run", "train.py", `import os, sys, time, tiny
+		f := newFolder(t, red, "requirements.txt", "tiny # pinned by the run", "train.py", `import os, time, tiny
 name = "rank" + os.environ["RANK"]
-print("resumed" if os.path.exists(name) else "first", "with version", tiny.VERSION)
-if not os.path.exists(name):
-    open(name, "w").write("saved")
-    time.sleep(600)`)
+resumed = os.path.exists(name)
+open(name, "w").close()
+print("resumed" if resumed else "first", "with version", tiny.VERSION)
+time.sleep(0 if resumed else 600)`)
 		c := f.start(small + "--nodes 2 --gpus 1 --priority 10 -- python train.py")
 		c.await("[#0] first with version 2")
 		c.await("[#1] first with version 2")

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"regexp"
+	"strings"
 	"sync"
 	"time"
 
@@ -33,6 +34,8 @@ type Printer struct {
 	Format func(s Source, line string) (text string, toErr bool)
 	// WholeLines turns off the drawing of unfinished lines.
 	WholeLines bool
+	// Verbatim passes on the standard output of a job's only task unchanged, as for a file or a pipe.
+	Verbatim bool
 
 	mu    sync.Mutex
 	drawn io.Writer // the terminal that shows an unfinished line
@@ -49,7 +52,12 @@ func Plain(s Source, line string) (text string, toErr bool) {
 var styleSequence = regexp.MustCompile("\x1b\\[[0-9;?]*[mKhl]")
 
 // Clean makes a line of a task's output safe to print. It removes colors.
-func Clean(line string) string { return cli.Escape(styleSequence.ReplaceAllString(line, "")) }
+func Clean(line string) string {
+	if !strings.ContainsFunc(line, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return line
+	}
+	return cli.Escape(styleSequence.ReplaceAllString(line, ""))
+}
 
 // Notice prints a line of our own.
 func (p *Printer) Notice(format string, args ...any) {
@@ -87,6 +95,8 @@ type lineWriter struct {
 	*Printer
 	source   Source
 	line     []byte
+	finished []byte    // lines that are still to be written
+	to       io.Writer // where they belong
 	returned bool      // the next text replaces the line
 	redrawn  bool      // the line has been replaced before
 	up       int       // lines that the cursor has moved up, as it does for nested progress bars
@@ -98,6 +108,9 @@ var cursorUp = []byte("\x1b[A")
 func (w *lineWriter) Write(data []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	if w.Verbatim && w.source.Label == "" && w.source.Stream == "stdout" {
+		return w.Out.Write(data)
+	}
 	for _, b := range data {
 		switch {
 		case b == '\n' && w.up > 0:
@@ -111,6 +124,7 @@ func (w *lineWriter) Write(data []byte) (int, error) {
 			w.add(b)
 		}
 	}
+	w.flush()
 	w.showUnfinished()
 	return len(data), nil
 }
@@ -139,10 +153,19 @@ func (w *lineWriter) finishLine() {
 }
 
 func (w *lineWriter) print() {
-	w.erase()
-	to, text := w.format(w.source, w.line)
-	fmt.Fprintln(to, text)
-	w.since = time.Now()
+	var text string
+	w.to, text = w.format(w.source, w.line)
+	w.finished = append(append(w.finished, text...), '\n')
+}
+
+// flush writes the lines that print has collected.
+func (w *lineWriter) flush() {
+	if len(w.finished) > 0 {
+		w.erase()
+		_, _ = w.to.Write(w.finished) // the job's result still counts
+		w.finished = w.finished[:0]
+		w.since = time.Now()
+	}
 }
 
 func (w *lineWriter) showUnfinished() {
@@ -156,6 +179,7 @@ func (w *lineWriter) showUnfinished() {
 		}
 		if time.Since(w.since) > barInterval && w.redrawn {
 			w.print()
+			w.flush()
 		}
 		return
 	}
@@ -173,5 +197,6 @@ func (w *lineWriter) Close() {
 	defer w.mu.Unlock()
 	if len(bytes.TrimSpace(w.line)) > 0 {
 		w.finishLine()
+		w.flush()
 	}
 }

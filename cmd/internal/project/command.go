@@ -6,8 +6,11 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/BurntSushi/toml"
 
 	"github.com/rxvision/rxvision/internal/errtext"
 )
@@ -27,6 +30,30 @@ func (f *Folder) Requirements() string {
 		}
 	}
 	return ""
+}
+
+var (
+	packageName = regexp.MustCompile(`^[A-Za-z0-9._-]+`)
+	separators  = regexp.MustCompile(`[._-]+`)
+)
+
+// CheckLock returns an error if uv.lock lacks a package that pyproject.toml needs. Other problems are left to uv.
+func (f *Folder) CheckLock() error {
+	var settings struct {
+		Project struct{ Dependencies []string }
+	}
+	_, settingsErr := toml.DecodeFile(filepath.Join(f.Dir, "pyproject.toml"), &settings)
+	lock, err := os.ReadFile(filepath.Join(f.Dir, "uv.lock"))
+	if err != nil || settingsErr != nil {
+		return err
+	}
+	for _, requirement := range settings.Project.Dependencies {
+		name := separators.ReplaceAllString(strings.ToLower(packageName.FindString(strings.TrimSpace(requirement))), "-")
+		if !bytes.Contains(lock, fmt.Appendf(nil, "name = %q", name)) {
+			return fmt.Errorf("uv.lock lacks %s, which pyproject.toml needs: run `uv lock`", name)
+		}
+	}
+	return nil
 }
 
 // CheckCommand returns an error if a command names a script that the run would not have. The names in elsewhere are
@@ -62,8 +89,8 @@ func isScript(word string) bool {
 	return (path.Ext(word) == ".py" || path.Ext(word) == ".sh") && !strings.ContainsAny(word, "={") && word[0] != '-'
 }
 
-// runsScripts reports whether the words before a script are a known interpreter with its options. For any other program,
-// the name of a script could mean something else.
+// runsScripts reports whether the words before a script are a known interpreter with its options. For any other
+// program, the name of a script could mean something else.
 func runsScripts(words []string) bool {
 	if len(words) == 0 {
 		return true

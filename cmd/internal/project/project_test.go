@@ -44,7 +44,7 @@ func listing(f *Folder, err error) string {
 
 func TestScanCode(t *testing.T) {
 	for name, c := range map[string]struct{ files, start, want string }{
-		"defaults":    {"a.py .env .env.example x/id_rsa myenv/pyvenv.cfg env/a.py x/__pycache__/a", "", ".env.example a.py env/a.py"},
+		"defaults":    {".env .env.example x/id_rsa v/pyvenv.cfg env/a x/__pycache__/a", "", ".env.example env/a"},
 		"git":         {".gitignore=*.log a.log x/.gitignore=!b.log x/b.log x/c.log", "", "x/b.log"},
 		"repository":  {".git/HEAD .gitignore=/x/y/a x/.gitignore=b x/y/a x/y/b x/y/c", "x/y", "c"},
 		"all ignored": {".git/HEAD .gitignore=* x/a", "x", "a"},
@@ -89,7 +89,8 @@ func TestScanCodeNamesWhatIsTooLarge(t *testing.T) {
 func TestGit(t *testing.T) {
 	rxtest.Require(t, rxtest.Programs("git"))
 	dir := newDir(t, ".gitignore=data/", "data/loader.py", "data/1.jpg")
-	const script = `git init -q && git add -f .gitignore data/loader.py && git -c user.name=a -c user.email=a@a commit -qm a`
+	const script = `git init -q && git add -f .gitignore data/loader.py &&
+		git -c user.name=a -c user.email=a@a commit -qm a`
 	cmd := exec.Command("sh", "-c", script)
 	cmd.Dir = dir
 	rxtest.Must(t, cmd.Run())

@@ -32,8 +32,8 @@ func (f *Folder) Name() string {
 	return name
 }
 
-// Upload stores the files as the next version of the folder, in the client's namespace. It returns the reference to that
-// version, and the bytes that it sent. After an error, there is no new version.
+// Upload stores the files as the next version of the folder, in the client's namespace. It returns the reference to
+// that version, and the bytes that it sent. After an error, there is no new version.
 func (f *Folder) Upload(
 	ctx context.Context, api *client.Client, progress func(done, total int64),
 ) (ref string, sent int64, err error) {

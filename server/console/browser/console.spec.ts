@@ -120,6 +120,21 @@ test.describe("models of every kind", () => {
   });
   test.afterAll(() => region.stop());
 
+  test("compare the items of a sweep, and download the files of one", async ({ page }) => {
+    const dir = fs.mkdtempSync(`${region.dir}/sweep-`);
+    const script = 'echo "weights {lr}" >model; test {lr} = 0.1';
+    const run = ["run", "--detach", "--dir", dir, "--name", "rates", "--memory", "64", "--sweep", "lr=0.1,9"];
+    await region.run(rxvision, ...run, "--", "sh", "-c", script);
+    await page.goto(`${region.url}/ui/jobs/rates@default`);
+    const rows = card(page, "Results").getByRole("row");
+    await expect(rows).toContainText([/lr/, /0\.1.*succeeded.*Download/, /9.*failed \(1\)/]);
+    const saved = page.waitForEvent("download");
+    await rows.nth(1).getByRole("button").click();
+    const archive = await (await saved).path();
+    expect(await region.run("tar", "-xOf", archive, "--wildcards", "*/model")).toBe("weights 0.1\n");
+    await inspect(page, "sweep");
+  });
+
   const push = (...args: string[]) => region.run(rxvision, "model", "push", ...args);
   const send = (page: Page, answer: string | RegExp) =>
     eventually(async () => {
