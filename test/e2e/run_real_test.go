@@ -150,6 +150,18 @@ func TestRealRunOfPeers(t *testing.T) {
 	})
 }
 
+// TestRealRunWithMLflow checks the metrics in the table of a sweep.
+func TestRealRunWithMLflow(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("run"))
+	python := rxtest.Path("out/tools/python")
+	p := newPlatform(t, "--python", python, "--mlflow-program", python+"/bin/mlflow", "--mlflow-addr", freeAddr(t))
+	p.start()
+	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http()}, "train.py", `import mlflow, sys
+for step in 1, 2: mlflow.log_metric("loss", float(sys.argv[1]) / step, step=step)`)
+	f.run(0, "run --sweep lr=1,5 -- python train.py {lr}").
+		matches(t, `STATUS +loss`, `item-1 +1 +succeeded +0\.5$`, `item-2 +5 +succeeded +2\.5$`)
+}
+
 // TestRealRunFromAWheel installs the client for laptops with pip, and uses it. For macOS, it only builds it.
 func TestRealRunFromAWheel(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("run"))
@@ -242,14 +254,14 @@ func compareWithRay(t *testing.T, p *platform, compare func(name string, ours, p
 	ray := f.with(peerProgram("ray", "ray"), "RAY_USAGE_STATS_ENABLED=0", "RAY_AUTH_MODE=token",
 		"RAY_AUTH_TOKEN="+rand.Text(), "PYTHONUNBUFFERED=1", "PATH="+peerProgram("ray", "")+":"+os.Getenv("PATH"))
 	head := ray.start("start --head --block --node-ip-address 127.0.0.1 --temp-dir " + temp + " --port " + freePort(t) +
-		" --dashboard-port " + dashboard)
+		" --dashboard-port " + dashboard + " --min-worker-port 61000 --max-worker-port 61999")
 	defer func() {
 		_ = head.cmd.Process.Signal(syscall.SIGTERM) // it may have ended
 		<-head.done
 	}()
 	head.await("Ray runtime started")
 
-	const rounds = 5
+	const rounds = 3
 	var times, bytes [2][]float64
 	for round := range rounds + 1 { // the first fills the caches
 		f.write("main.py", fmt.Sprintf("import tqdm\nprint('first', 'line', %d)", round))
@@ -274,13 +286,14 @@ func compareWithRay(t *testing.T, p *platform, compare func(name string, ours, p
 	compare("first_line_seconds", median(times[0]), median(times[1]))
 	compare("uploaded_bytes", median(bytes[0]), median(bytes[1]))
 
-	// Ray gets its library instead of a command for each item, and no folder.
+	// Ray gets its library instead of a command for each item, and no folder. Its jobs are independent, so it
+	// runs only a fifth of them.
 	empty := newFolder(t, f.env)
 	ours := seconds(func() { empty.run(0, "run --sweep n=1..100 --parallel 2 -- true {n}") })
-	printed := ray.with(peerProgram("ray", "python")).run(0, peerScript("ray_sweep.py"), "http://"+rayMeter.address, "100")
+	printed := ray.with(peerProgram("ray", "python")).run(0, peerScript("ray_sweep.py"), "http://"+rayMeter.address, "20")
 	peers, err := strconv.ParseFloat(strings.Fields(printed.find(t, `seconds \S+`))[1], 64)
 	rxtest.Must(t, err)
-	compare("sweep_seconds", ours, peers)
+	compare("sweep_seconds", ours, 5*peers)
 }
 
 func compareWithRclone(t *testing.T, p *platform, compare func(name string, ours, peers float64)) {

@@ -338,6 +338,20 @@ sys.exit(10 + os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))`
 	f.run(0, "job status goes-on").has(t, "dead (stopped)")
 }
 
+func TestRunInAnImage(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	e := startExampleEngine(t)
+	p := newPlatform(t, "--docker-host", e.Host)
+	p.data = filepath.Join(e.Shared, "data")
+	p.start()
+	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http()}, "photos/a", "photo\n", "requirements.txt", "not-installed",
+		"train.sh", "mkdir runs && cat photos/a >runs/out && echo private >photos/a")
+	f.run(0, small+"--name boxed --image redis:7 --data photos -- sh train.sh")
+	f.run(0, small+"--name again --image redis:7 --data photos --resume boxed -- sh -c", "cat photos/a >>runs/out")
+	f.run(0, "job download again -o out")
+	f.expectFile("out/runs/out", "photo\nphoto\n")
+}
+
 // A packageIndex serves the package "tiny" to those who know its password.
 type packageIndex struct {
 	url      string
