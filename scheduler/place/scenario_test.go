@@ -659,6 +659,9 @@ func (w *world) version(l *line, version uint64) *cluster.Job {
 		if l.has("checkpoints") {
 			g.Checkpoints = &cluster.CheckpointPolicy{}
 		}
+		if source := l.str("data", ""); source != "" {
+			g.Workspace = &cluster.Workspace{Data: []cluster.DataSource{{Name: "d", Source: source}}}
+		}
 		g.MaxRunDuration = l.dur("limit", 0)
 		if spot, ok := l.keys["spot"]; ok {
 			g.Meta = map[string]string{cluster.MetaSpot: spot}
