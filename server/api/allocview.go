@@ -122,10 +122,6 @@ func showTaskEvent(e *cluster.TaskEvent) *taskEventView {
 			view.RestartReason = value
 		case "setup_error":
 			view.SetupError = value
-		case "signal":
-			if e.Type == api.TaskSignaling {
-				view.TaskSignal = value
-			}
 		case "start_delay":
 			view.StartDelay, _ = strconv.ParseInt(value, 10, 64) // 0 if malformed
 		}

@@ -122,8 +122,8 @@ func TestCLIExplainsFailures(t *testing.T) {
 	p.await("the task has failed", func() bool {
 		return strings.Contains(p.rxvision(0, "job", "status", "loud").text, "task t of group g failed")
 	})
-	for _, command := range []string{"status", "explain", "logs", "logs -f"} {
-		r := p.rxvision(0, append([]string{"job"}, strings.Fields(command+" loud")...)...)
+	for command, code := range map[string]int{"status": 0, "explain": 0, "logs": 0, "logs -f": 3} {
+		r := p.rxvision(code, append([]string{"job"}, strings.Fields(command+" loud")...)...)
 		r.has(t, "stdout | fine", `stderr | bad\x1b]0;title\a luck`)
 	}
 	p.rxvision(0, "job", "status", "loud", "--json").has(t, `"Failures"`, "Exit Code: 3")
