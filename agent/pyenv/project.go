@@ -87,7 +87,10 @@ func ReadProject(dir *taskfs.Dir, file string) (*Project, error) {
 	}
 	if p.built != "" {
 		p.dir = dir
-		p.args = slices.DeleteFunc(p.args[:2], func(string) bool { return file == projectFile })
+		p.args = nil // forStep adds the project itself
+		if file != projectFile {
+			p.args = []string{"-r", "./" + file}
+		}
 		for _, name := range []string{"setup.py", "setup.cfg", "requirements.txt"} { // they usually list the requirements
 			if _, err := dir.Lstat(name); err == nil {
 				if err := p.add(dir, name); err != nil {

@@ -125,3 +125,13 @@ func TestCheckCommand(t *testing.T) {
 		}
 	}
 }
+
+func TestCheckLock(t *testing.T) {
+	for requirement, want := range map[string]string{"Scikit_Learn[all]>=1": "<nil>", "idna": "uv.lock lacks idna"} {
+		settings := fmt.Sprintf("pyproject.toml=[project]\ndependencies = [%q]", requirement)
+		dir := newDir(t, `uv.lock=name = "scikit-learn"`, settings)
+		if got := fmt.Sprint((&Folder{Dir: dir}).CheckLock()); !strings.Contains(got, want) {
+			t.Errorf("%s: got %s, want %s", requirement, got, want)
+		}
+	}
+}
