@@ -44,6 +44,8 @@ TEST_PACKAGES += $(PLATFORM_PACKAGES)
 TEST_PACKAGES += systemd
 # The package test builds a .deb and checks its systemd units.
 TEST_PACKAGES += binutils
+# A test decodes HEIC.
+TEST_PACKAGES += libheif1
 # The test of first-boot formats a volume.
 TEST_PACKAGES += e2fsprogs
 # A test checks the scripts of the machine images, and another traces system calls.
@@ -193,9 +195,10 @@ test-guides: reference-programs ocr feast #: run the console blocks of all guide
 	@$(call go_test,long/guides,-run '^TestGuides$$/$(GUIDE)' ./test/e2e)
 
 .PHONY: test-models
-test-models: build ort python #: export five pretrained models and compare their answers on real photos with PyTorch's; downloads 7 GB
-	@tools/models/run.sh out/models
-	@$(call go_test,long/models,-run '^Test(PretrainedModels|.*Equal(Pillows|TheLibraries))$$' ./internal/inference/photo ./test/e2e)
+test-models: build ort python #: train and export vision models, and compare their answers with those of their libraries; downloads 9 GB
+	@tools/models/run.sh reference out/models
+	@tools/models/run.sh check out/bin/rxvision out/models
+	@$(call go_test,long/models,-run '^Test(PretrainedModels|VisionTasks|.*Equal(Pillows|TheLibraries))$$' ./internal/inference/photo ./test/e2e)
 
 .PHONY: test-embeddings
 test-embeddings: build ort python #: compare token IDs, embeddings, reranking and text classes with the real libraries; downloads 8 GB
@@ -377,8 +380,13 @@ bench-rest: lab ort #: compare a worker's REST requests/s with a plain Go server
 
 .PHONY: bench-photos
 bench-photos: lab ort python #: compare photos/s through a gateway with Triton and Pillow; BENCHFLAGS="--beside BINARY" compares memory
-	@tools/models/run.sh out/models resnet18
+	@tools/models/run.sh reference out/models resnet18
 	@out/bin/rxlab bench photos --triton "$$(tools/triton/get.sh out/triton)" --commit "$$(git rev-parse --short HEAD)" --out out/bench/photos.json $(BENCHFLAGS)
+
+.PHONY: bench-tasks
+bench-tasks: build ort python #: compare the CPU time of masks, semantic classes and zero-shot labels with their Python libraries
+	@tools/models/run.sh reference out/models yolo-segment siglip
+	@tools/models/run.sh bench out/bin/rxvision out/models out/bench/tasks.json
 
 .PHONY: bench-features
 bench-features: lab ort feast #: compare reading features through a gateway with Feast's server, using wrk
@@ -484,7 +492,7 @@ bench-run: build ort workflows out/tools/versitygw out/tools/testreport #: compa
 .PHONY: bench-overload
 bench-overload: TEST_TIMEOUT := 2h
 bench-overload: build ort llm out/tools/testreport #: send 3 and 10 times the capacity of four models, for 45 minutes; OVERLOAD_TIMEOUT=6s takes a tenth
-	@tools/models/run.sh out/models resnet18
+	@tools/models/run.sh reference out/models resnet18
 	@out/tools/python/bin/python -B tools/embeddings/reference.py models out/embeddings/models
 	@$(call go_test,long/bench-overload,-run '^TestBench(Overload|HostileTenant)$$' ./test/e2e)
 

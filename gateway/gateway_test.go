@@ -429,10 +429,10 @@ func TestImagesPassThrough(t *testing.T) {
 		body, _ := io.ReadAll(r.Body)
 		n, _ := oip.ParseHeaderLength(r.Header.Get(oip.HeaderLength))
 		request, _ := oip.DecodeRequest(body, n)
-		query, _ := vision.ParseQuery(request.Parameters)
-		label := fmt.Sprint(query.Task, " ", request.Inputs[0].Name, " ", string(request.Inputs[0].Data[4:]))
+		asked, query, _ := vision.ParseParameters(request.Parameters)
+		label := fmt.Sprint(asked, " ", request.Inputs[0].Name, " ", string(request.Inputs[0].Data[4:]))
 		result := vision.Result{Classes: []vision.Class{{Label: label, Probability: 1, Index: query.TopK}}}
-		response := oip.Response{ModelName: "m", ModelVersion: "1", Outputs: result.Tensors(vision.TaskClassify)}
+		response := oip.Response{ModelName: "m", ModelVersion: "1", Outputs: result.Tensors()}
 		text, _, _ := response.Encode(nil, &oip.Request{})
 		_, _ = w.Write(text)
 	})

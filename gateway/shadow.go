@@ -15,6 +15,7 @@ import (
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/route"
+	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
@@ -203,6 +204,9 @@ func (s *shadower) replay(ctx context.Context, r *shadowRequest) (canary.Outcome
 	want, err := decodeResponse(r.response, r.responseEncoding)
 	if err != nil {
 		return canary.ShadowDropped, "" // nothing to compare against
+	}
+	if request, err := r.request.decode(); err == nil && vision.HasImage(request) {
+		return compared(canary.DiffPhoto(want.Outputs, got.Outputs))
 	}
 	return compared(canary.Diff(want.Outputs, got.Outputs))
 }

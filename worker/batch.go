@@ -83,9 +83,14 @@ type job struct {
 type reply struct {
 	outputs []oip.Tensor
 	shared  *shared
+	memory  reservation // for outputs that the worker has computed
 }
 
 func (a *reply) release() {
+	if a.memory.held != 0 {
+		a.memory.release()
+		a.memory.held = 0
+	}
 	if a.shared != nil {
 		a.shared.drop()
 		a.shared = nil

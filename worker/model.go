@@ -135,8 +135,20 @@ func (m *model) job(r *oip.Request) (j job, err error) {
 				j.inputs[i].Name, j.rows, j.inputs[i].Shape)
 		}
 	}
+	if limit := m.maxRows(); limit > 0 && j.rows > limit {
+		return j, oip.Errorf(http.StatusBadRequest, "got %d rows, but an export with nms=True finds nothing after the first "+
+			"%d: send fewer, or export it with a larger batch", j.rows, limit)
+	}
 	j.priority, j.timeout = r.Priority(), r.Timeout()
 	return j, nil
+}
+
+// maxRows returns the number of rows per run beyond which the model's answers are wrong, or 0 if there is none.
+func (m *model) maxRows() int64 {
+	if m.record == nil {
+		return 0
+	}
+	return m.record.MaxRows
 }
 
 // allInputs returns the inputs of a run, including the sequence inputs that the server supplies.
@@ -274,7 +286,7 @@ func load(
 	m.recordSource()
 	m.recognizeTasks(ctx)
 	for _, warning := range m.tasks.Warnings {
-		log.Warn("check the model's text settings", "model", source.Name, "reason", warning)
+		log.Warn("check the model's settings", "model", source.Name, "reason", warning)
 	}
 	if m.record != nil && !filepath.IsAbs(vision.DecoderLibrary(library)) {
 		log.Warn("libvips.so.42 is not beside ONNX Runtime; images fail unless the system has it", "model", source.Name)
@@ -350,6 +362,9 @@ func (m *model) schedule(ctx context.Context, s *settings, stats *statistics, lo
 		s.unbatched = unbatchedReason(reason)
 		s.autoBatch = false
 		log.Warn("requests are not batched", "model", m.metadata.Name, "reason", reason)
+	}
+	if limit := m.maxRows(); limit > 0 {
+		s.policy.maxRows = min(s.policy.maxRows, limit)
 	}
 	var t *tuner
 	switch {

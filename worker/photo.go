@@ -48,13 +48,36 @@ func (m *model) resolveImages() (err error) {
 
 // hasImage reports whether a request holds an image file instead of the model's inputs. Features may follow it.
 func (m *model) hasImage(r *oip.Request) bool {
-	return len(r.Inputs) > 0 && r.Inputs[0].Name == vision.ImageInput && (len(r.Inputs) == 1 || m.takesFeatures())
+	return vision.HasImage(r) && (len(r.Inputs) == 1 || m.takesFeatures())
 }
 
 func (m *model) takesFeatures() bool { return m.metadata.Properties[vision.KeyFeatures] != "" }
 
-// checkTask returns a client error unless the model takes images for the given task, which may be empty.
-func (m *model) checkTask(asked string) error {
+// photoHandler returns the task that answers a request for the given one, which may be empty. It returns a client error
+// unless the model takes images for it.
+func (m *model) photoHandler(asked string) (string, task.Handler, error) {
+	if err := m.checkTakesImages(); err != nil {
+		return "", nil, err
+	}
+	own := m.record.Postprocess.Task
+	if asked == "" || slices.Contains(m.record.Postprocess.Traits().AlsoAnswers, asked) {
+		asked = own
+	}
+
+	name := m.metadata.Name
+	handler, err := m.tasks.Handler(asked)
+	switch {
+	case errors.Is(err, task.ErrUnsuited) || !slices.Contains(vision.Tasks, asked):
+		return "", nil, oip.Errorf(http.StatusUnprocessableEntity,
+			"the task of model %q is %s, not %s: use /v1/models/%[1]s/%[2]s", name, own, errtext.Clip(asked))
+	case err != nil:
+		return "", nil, oip.Errorf(http.StatusUnprocessableEntity,
+			"model %q does not answer the task %s: %v", name, asked, err)
+	}
+	return asked, handler, nil
+}
+
+func (m *model) checkTakesImages() error {
 	name := m.metadata.Name
 	in := m.metadata.Inputs
 	switch why := m.metadata.Properties[vision.KeyRefusal]; {
@@ -69,22 +92,21 @@ func (m *model) checkTask(asked string) error {
 			"model %q takes no images: push or serve it with --image-size, --mean, --std and --labels set to the values "+
 				"used in training", name)
 	}
-	own := m.record.Postprocess.Task
-	if asked == "" || asked == own || asked == m.record.Postprocess.Traits().AlsoAnswers {
-		return nil
-	}
-	return oip.Errorf(http.StatusUnprocessableEntity,
-		"the task of model %q is %s, not %s: use /v1/models/%[1]s/%[2]s", name, own, errtext.Clip(asked))
+	return nil
 }
 
 // runImage is like runModel, for a request that holds an image file; see vision.ImageInput.
 func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ reply, t timings, err error) {
 	start := time.Now()
-	query, err := vision.ParseQuery(r.Parameters)
-	if err == nil {
-		err = m.checkTask(query.Task)
-	}
+	asked, options, err := vision.ParseParameters(r.Parameters)
 	if err != nil {
+		return reply{}, t, err
+	}
+	name, handler, err := m.photoHandler(asked)
+	if err != nil {
+		return reply{}, t, err
+	}
+	if options, err = m.record.PhotoSettings().Resolve(name, options); err != nil {
 		return reply{}, t, err
 	}
 	files, err := r.Inputs[0].ByteStrings()
@@ -98,7 +120,9 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 	pre := &m.record.Preprocess
 	memory := reservation{budget: w.bodies}
 	defer memory.release()
-	reserve := func(size image.Point) error { return memory.add(int64(photo.TensorBytes(pre, size)) - memory.held) }
+	reserve := func(size image.Point) error {
+		return memory.add(int64(m.record.Rows()*photo.TensorBytes(pre, size)) - memory.held)
+	}
 	if err := reserve(image.Pt(cmp.Or(pre.Width, pre.Shorter), cmp.Or(pre.Height, pre.Shorter))); err != nil {
 		return reply{}, t, err
 	}
@@ -106,17 +130,15 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 	if err != nil {
 		return reply{}, t, err
 	}
-	in := &task.Input{Photo: m.record.Photo(photo.Tensor(pre, im), im.Original, query)}
+	in := &task.Input{Photo: m.record.Photo(photo.Tensor(pre, im), im.Original, options)}
 	in.Photo.Inputs = append(in.Photo.Inputs, r.Inputs[1:]...)
 
-	name := m.record.Postprocess.Task
-	handler, err := m.tasks.Handler(name)
-	if err != nil {
-		return reply{}, t, err
-	}
 	work, err := handler.Prepare(ctx, in)
 	if err != nil {
 		return reply{}, t, err
+	}
+	if work.Close != nil {
+		defer work.Close()
 	}
 	prepared := time.Since(start)
 	if t, err = m.perform(ctx, work, r.Parameters, func(*task.Run) {}); err != nil {
@@ -124,8 +146,31 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 	}
 	t.input = prepared
 	result := work.Answer().Photo
-	outputs, err := requestedOutputs(result.Tensors(name), r.Outputs)
-	return reply{outputs: outputs}, t, err
+	if im.Warning != "" {
+		result.Warnings = append(result.Warnings, im.Warning)
+	}
+	outputs, err := requestedOutputs(result.Tensors(), r.Outputs)
+	if err != nil {
+		return reply{}, t, err
+	}
+	a, err := memory.keepFor(outputs)
+	return a, t, err
+}
+
+// keepFor returns a reply that takes over the reservation, resized for its outputs. Masks and depths can take far more
+// memory than the photo did.
+func (r *reservation) keepFor(outputs []oip.Tensor) (reply, error) {
+	const copies = 4 // the outputs, the result that they are decoded to, and its JSON
+	size := -int(r.held)
+	for _, t := range outputs {
+		size += copies * len(t.Data)
+	}
+	if err := r.addEstimate(size); err != nil {
+		return reply{}, err
+	}
+	a := reply{outputs: outputs, memory: *r}
+	r.held = 0
+	return a, nil
 }
 
 // decodeFullSize decodes an image for a pipeline. Any later step may keep its pixels, so they count as part of a body

@@ -152,3 +152,69 @@ func TestImageRoutes(t *testing.T) {
 		}
 	})
 }
+
+// brightnessDetector starts an export of Ultralytics with nms=True. Its one object has the photo's mean as its score.
+func brightnessDetector(t *testing.T, rows int64) *testWorker {
+	return start(t, onnxtest.Model{
+		Nodes: []onnxtest.Node{
+			{Op: "GlobalAveragePool", Inputs: []string{"images"}, Outputs: []string{"mean"}},
+			{Op: "Reshape", Inputs: []string{"mean", "shape"}, Outputs: []string{"color"}},
+			{Op: "MatMul", Inputs: []string{"color", "weights"}, Outputs: []string{"output0"}},
+		},
+		Initializers: []onnxtest.Tensor{
+			{Name: "shape", Elem: onnxtest.Int64, Dims: []int64{3}, Raw: raw([]int64{-1, 1, 3})},
+			{Name: "weights", Elem: onnxtest.Float, Dims: []int64{3, 6}, Raw: raw([]float32{2: 1, 3: 4, 4: 0.5, 17: 0})},
+		},
+		Inputs:  []onnxtest.Value{{Name: "images", Elem: onnxtest.Float, Dims: []int64{rows, 3, 4, 4}}},
+		Outputs: []onnxtest.Value{{Name: "output0", Elem: onnxtest.Float, Dims: []int64{rows, 1, 6}}},
+		Metadata: [][2]string{
+			{"names", "['a']"}, {"stride", "32"}, {"task", "detect"}, {"args", "{'nms': True}"}, {"batch", "2"},
+		},
+	}.Write(t), nil)
+}
+
+func TestFixedBatchIsFilled(t *testing.T) {
+	_, _, got := send(t, brightnessDetector(t, 2).Client, "POST", "/v1/models/m/detect", magenta)
+	want := `"classes":[{"label":"a","probability":0.5,"index":0,"box":[0,0,0.25,1]}],"truncated":true`
+	if !strings.Contains(got, want) {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+func TestRowsBeyondTheExportsBatch(t *testing.T) {
+	pixels := oip.FromFloat32("images", []int64{3, 3, 4, 4}, make([]float32, 144))
+	_, err := brightnessDetector(t, -1).Infer(t.Context(), "m", "", &oip.Request{Inputs: []oip.Tensor{pixels}}, true)
+	want := "got 3 rows, but an export with nms=True finds nothing after the first 2: send fewer, or export it with a " +
+		"larger batch"
+	if err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want %s", err, want)
+	}
+}
+
+func TestTorchvisionDetector(t *testing.T) {
+	path := onnxtest.Model{
+		Nodes: []onnxtest.Node{
+			{Op: "Identity", Inputs: []string{"b"}, Outputs: []string{"boxes"}},
+			{Op: "Identity", Inputs: []string{"s"}, Outputs: []string{"labels"}}, // as RetinaNet is often exported
+			{Op: "Identity", Inputs: []string{"l"}, Outputs: []string{"scores"}},
+		},
+		Initializers: []onnxtest.Tensor{
+			{Name: "b", Elem: onnxtest.Float, Dims: []int64{1, 4}, Raw: raw([]float32{0, 0.25, 0.5, 1})},
+			{Name: "s", Elem: onnxtest.Float, Dims: []int64{1}, Raw: raw(float32(0.125))},
+			{Name: "l", Elem: onnxtest.Int64, Dims: []int64{1}, Raw: raw(int64(7))},
+		},
+		Inputs: []onnxtest.Value{{Name: "x", Elem: onnxtest.Float, Dims: []int64{3, -1, -1}}},
+		Outputs: []onnxtest.Value{
+			{Name: "boxes", Elem: onnxtest.Float, Dims: []int64{-1, 4}},
+			{Name: "labels", Elem: onnxtest.Float, Dims: []int64{-1}},
+			{Name: "scores", Elem: onnxtest.Int64, Dims: []int64{-1}},
+		},
+		Metadata: [][2]string{
+			{vision.KeyPreprocess, `{"preset":"photo"}`}, {vision.KeyPostprocess, `{"detector":"torchvision"}`},
+		},
+	}.Write(t)
+	_, _, got := send(t, start(t, path, nil).Client, "POST", "/v1/models/m/detect", magenta)
+	if want := `[{"label":"7","probability":0.125,"index":7,"box":[0,0.25,0.5,1]}]`; !strings.Contains(got, want) {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -33,24 +34,30 @@ func (m *model) recognizeTasks(ctx context.Context) {
 
 // probe returns a function that runs the model without the batcher.
 func (m *model) probe(ctx context.Context) text.Probe {
-	return func(inputs []oip.Tensor, output string) (oip.Tensor, error) {
-		inputs, err := m.runner.Bind(inputs, []string{output})
+	return func(inputs []oip.Tensor, names ...string) ([]oip.Tensor, error) {
+		inputs, err := m.runner.Bind(inputs, names)
 		if err != nil {
-			return oip.Tensor{}, err
+			return nil, err
 		}
-		result, err := m.runner.Run(ctx, inputs, []string{output})
+		result, err := m.runner.Run(ctx, inputs, names)
 		if err != nil {
-			return oip.Tensor{}, err
+			return nil, err
 		}
 		defer result.Release()
-		out := result.Outputs[0]
-		out.Data = bytes.Clone(out.Data)
-		return out, nil
+		outputs := slices.Clone(selectOutputs(result.Outputs, names))
+		for i := range outputs {
+			outputs[i].Data = bytes.Clone(outputs[i].Data)
+			outputs[i].Shape = slices.Clone(outputs[i].Shape)
+		}
+		return outputs, nil
 	}
 }
 
 // decideTextBatching enables the batching of texts, unless padding or another text changes a result.
 func (m *model) decideTextBatching(ctx context.Context, log *slog.Logger) {
+	if m.tasks.Text.NeedsPhoto() {
+		return // its tasks have their own limits
+	}
 	limit := exact.relative
 	if m.roundsCoarsely(oip.FP32) {
 		limit = coarse.relative
@@ -68,7 +75,7 @@ func (m *model) decideTextBatching(ctx context.Context, log *slog.Logger) {
 // batchingSummary explains how the model batches. Texts do not use the batch size of tensors.
 func (m *model) batchingSummary() string {
 	tensors := m.batcher.summary()
-	if m.tasks.Text == nil {
+	if m.tasks.Text == nil || m.tasks.Text.NeedsPhoto() {
 		return tensors
 	}
 	texts := "each text runs alone"
@@ -87,7 +94,7 @@ func (m *model) perform(
 	ctx context.Context, work *task.Work, parameters map[string]any, finished func(*task.Run),
 ) (total timings, err error) {
 	if len(work.Runs) == 1 {
-		if total, err = m.performRun(ctx, &work.Runs[0], work.Outputs, parameters); err == nil {
+		if total, err = m.performRun(ctx, &work.Runs[0], parameters); err == nil {
 			finished(&work.Runs[0])
 		}
 		return total, err
@@ -107,7 +114,7 @@ func (m *model) perform(
 		for ; err == nil && next < len(work.Runs) && running < cap(outcomes); next++ {
 			running++
 			go func(run *task.Run) {
-				t, err := m.performRun(ctx, run, work.Outputs, parameters)
+				t, err := m.performRun(ctx, run, parameters)
 				outcomes <- outcome{run, t.queue, err}
 			}(&work.Runs[next])
 		}
@@ -127,11 +134,9 @@ func (m *model) perform(
 	}
 }
 
-func (m *model) performRun(
-	ctx context.Context, run *task.Run, outputs []string, parameters map[string]any,
-) (timings, error) {
+func (m *model) performRun(ctx context.Context, run *task.Run, parameters map[string]any) (timings, error) {
 	r := &oip.Request{Parameters: parameters, Inputs: run.Inputs()}
-	for _, name := range outputs {
+	for _, name := range run.Outputs {
 		r.Outputs = append(r.Outputs, oip.Output{Name: name})
 	}
 	j, err := m.job(r)
@@ -144,5 +149,5 @@ func (m *model) performRun(
 		return t, err
 	}
 	defer result.release()
-	return t, run.Interpret(selectOutputs(result.outputs, outputs))
+	return t, run.Interpret(selectOutputs(result.outputs, run.Outputs))
 }

@@ -66,7 +66,10 @@ func (f wireFormat) respond(x *http1.Exchange, r *oip.Request, response *oip.Res
 		if err != nil {
 			return err
 		}
-		text, _ := json.Marshal(result) // cannot fail: all numbers are finite
+		text, err := json.Marshal(result)
+		if err != nil {
+			return err
+		}
 		x.SetHeader("Content-Type", "application/json")
 		parts = [][]byte{text}
 	case f.protobuf:

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,13 +15,47 @@ import (
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 )
 
 // imageFlags configure image processing for models that have no image metadata.
 type imageFlags struct {
 	size, mean, std, scale, order, layout, resize, cropPct, fill, filter, decode string
-	task, output, activation, labels                                             string
+	gray16, task, detector, output, boxes, activation, labels                    string
+	options                                                                      optionFlags
+}
+
+// optionFlags hold the options for photos, as a request's own or as a model's defaults.
+type optionFlags struct {
+	threshold, iou, classes, masks, template string
+	topK                                     int
+}
+
+// add adds the flags except --top-k, whose meaning differs.
+func (o *optionFlags) add(f *pflag.FlagSet) {
+	f.StringVar(&o.threshold, "threshold", "",
+		"probability that a result must exceed (default: 0.25 for YOLO, 0.5 for DETR, none for others)")
+	f.StringVar(&o.iou, "iou", "", "overlap above which YOLO keeps only the better of two objects (default: 0.7)")
+	f.StringVar(&o.classes, "classes", "", "classes to report, as labels or indexes with commas (default: all)")
+	f.StringVar(&o.masks, "masks", "", "form of the masks of objects: rle or polygons (default: rle)")
+	f.StringVar(&o.template, "template", "", `text for a zero-shot label (default: "This is a photo of {}.")`)
+}
+
+// values returns the options that are set.
+func (o *optionFlags) values() url.Values {
+	all := url.Values{}
+	for name, text := range map[string]string{
+		"threshold": o.threshold, "iou": o.iou, "classes": o.classes, "masks": o.masks, "template": o.template,
+	} {
+		if text != "" {
+			all.Set(name, text)
+		}
+	}
+	if o.topK != 0 {
+		all.Set("top_k", strconv.Itoa(o.topK))
+	}
+	return all
 }
 
 const imageFlagsHelp = `To accept images, a model needs preprocessing settings. These are read automatically from
@@ -49,7 +84,15 @@ func (i *imageFlags) add(f *pflag.FlagSet) {
 		"resize filter: "+strings.Join(vision.Filters, ", ")+" (default: bilinear; opencv for YOLO)")
 	f.StringVar(&i.decode, "decode", "",
 		"scale at which large JPEG files are decoded: full, or reduced (faster, slightly other answers) (default: full)")
-	f.StringVar(&i.task, "task", "", "vision task: classify, detect or embed (default: from the model's outputs)")
+	f.StringVar(&i.gray16, "gray16", "",
+		"conversion of 16-bit gray to 8 bits: clip, as in Pillow, or scale, as in OpenCV (default: clip; scale for YOLO)")
+	f.StringVar(&i.task, "task", "",
+		"vision task: "+strings.Join(vision.Tasks, ", ")+" (default: from the model's metadata and outputs)")
+	f.StringVar(&i.detector, "detector", "",
+		"layout of a detector's outputs: "+strings.Join(task.Layouts, ", ")+" (default: from the model's metadata)")
+	f.StringVar(&i.boxes, "boxes", "", "output with the boxes, for --detector detr (default: pred_boxes)")
+	f.IntVar(&i.options.topK, "top-k", 0, "most results in an answer (default: 5 classes, or 300 objects)")
+	i.options.add(f)
 	f.StringVar(&i.output, "output", "", "output with the scores or the embedding (default: from the names and shapes)")
 	f.StringVar(&i.activation, "activation", "",
 		"function from scores to probabilities: softmax, sigmoid (independent labels) or none (default: softmax, unless "+
@@ -119,14 +162,22 @@ func (i *imageFlags) parameters() (map[string]string, error) {
 	set(pre, "resize", i.resize)
 	set(pre, "filter", i.filter)
 	set(pre, "decode", i.decode)
+	set(pre, "gray16", i.gray16)
+	set(post, "detector", i.detector)
+	set(post, "boxes", i.boxes)
 	set(post, "task", i.task)
 	set(post, "output", i.output)
 	set(post, "activation", i.activation)
+	options, err := task.ParseOptions(i.options.values())
+	errs = append(errs, err)
+	if text, _ := json.Marshal(options); err == nil {
+		_ = json.Unmarshal(text, &post) // cannot fail: it is an object
+	}
 	write := func(key string, value any) {
 		text, _ := json.Marshal(value) // cannot fail for these types
 		all[key] = string(text)
 	}
-	if len(pre) > 0 || i.task != "" {
+	if len(pre) > 0 || i.task != "" || i.detector != "" {
 		pre["preset"] = "photo"
 		write(vision.KeyPreprocess, pre)
 	}

@@ -114,7 +114,7 @@ func TestInferWithDetector(t *testing.T) {
 	rxtest.Must(t, err)
 	drawn, err := png.Decode(bytes.NewReader(encoded))
 	rxtest.Must(t, err)
-	for at, want := range map[image.Point]color.RGBA{{10, 19}: classColors[0], {5, 19}: {255, 0, 0, 255}} {
+	for at, want := range map[image.Point]color.RGBA{{10, 19}: {0, 114, 178, 255}, {5, 19}: {255, 0, 0, 255}} {
 		if got := drawn.At(at.X, at.Y); got != want {
 			t.Errorf("got color %v at %v, want %v", got, at, want)
 		}
@@ -127,15 +127,15 @@ func TestInferWithDetector(t *testing.T) {
 func TestImageFlagsReportAllErrors(t *testing.T) {
 	code, out := runCombined(t, "serve", colorModel(t), "--mean", "1,x", "--std", "1,0,1", "--image-size", "0x5",
 		"--labels", "/none", "--resize", "fill", "--crop-pct", "2",
-		"--scale", "NaN", "--task", "find", "--layout", "CHW", "--channel-order", "RBG")
+		"--scale", "NaN", "--task", "find", "--layout", "HWC", "--channel-order", "RBG")
 	want := `rxvision: --mean: expected comma-separated numbers, got "1,x"
 --scale: expected a number, got "NaN"
 --image-size: expected WIDTHxHEIGHT or one number of pixels, got "0x5"
 --labels: open /none: no such file or directory
---task: expected classify or detect or embed, got "find"
+--task: expected classify, detect, segment, pose, obb, semantic, depth, zero-shot or embed, got "find"
 --channel-order: expected RGB or BGR, got "RBG"
---layout: expected NCHW or NHWC, got "CHW"
---resize: expected stretch or crop or squash or pad or fit, got "fill"
+--layout: expected NCHW, NHWC or CHW, got "HWC"
+--resize: expected stretch, crop, squash, pad, fit, scale or none, got "fill"
 --crop-pct: expected a number from 0.01 to 1, got 2
 --std: expected numbers above 0, got [1 0 1]
 `

@@ -13,6 +13,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -21,6 +22,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/draw"
 	"github.com/rxvision/rxvision/cmd/internal/login"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/bench"
@@ -71,8 +73,9 @@ func newInfer() *cobra.Command {
 		Long: `Sends inference requests to a model and prints the results. Specify MODEL as NAME, NAME@ALIAS
 or NAME:VERSION.
 
-If the model has image settings, the command prints the classes, the detected objects or the
-embedding of each image (JPEG, PNG, WebP, TIFF, GIF or BMP).
+If the model has image settings, the command prints the classes, objects, segments, depths or
+embedding of each image (JPEG, PNG, WebP, TIFF, AVIF, HEIC, GIF or BMP). Use --json to see masks
+and points, or --draw to see them in the image.
 
 If the model or ensemble has a single BYTES input, each file is sent unchanged. The output shows
 one row per detected object and the first values of larger tensors. Use --json to see all values.
@@ -101,6 +104,8 @@ the response.`,
 				return errors.New("--text cannot be combined with files or --tensors: repeat --text for each text")
 			case texts == nil && query != "":
 				return errors.New("--query needs the texts to rank: add --text for each")
+			case len(args) == 1 && photos != (photoOptions{optionFlags: optionFlags{topK: photos.topK}}):
+				return errors.New("options such as --threshold and --labels apply only to images")
 			case texts != nil:
 				q := task.Question{Model: args[0], Query: query, Texts: texts, Top: photos.topK}
 				return inferTexts(cmd.Context(), client, q, asJSON, cmd.OutOrStdout())
@@ -119,12 +124,20 @@ the response.`,
 			if takesFiles && photos.draw != "" {
 				return fmt.Errorf("--draw: model %s returns tensors, not labels and boxes", model)
 			}
+			if takesFiles && photos != (photoOptions{}) {
+				return fmt.Errorf("model %s returns tensors: omit the options for images, such as --threshold", model)
+			}
 			if takesFiles {
 				return inferFiles(cmd.Context(), client, meta, version, args[1:], asJSON, cmd.OutOrStdout())
 			}
 			results, err := photos.infer(cmd.Context(), client, meta, version, args[1:])
 			if asJSON {
 				return errors.Join(cli.PrintJSON(cmd.OutOrStdout(), results), err)
+			}
+			for _, r := range results {
+				for _, warning := range r.Warnings {
+					fmt.Fprintf(cmd.ErrOrStderr(), "Warning: %s: %s\n", r.Image, printable(warning))
+				}
 			}
 			return errors.Join(printClassified(cmd.OutOrStdout(), results), err)
 		},
@@ -136,9 +149,10 @@ the response.`,
 	f.StringVar(&query, "query", "", "query by which a reranker ranks the texts")
 	f.IntVar(&photos.topK, "top-k", 0,
 		"number of classes, detections or ranked texts to print (default: the best class, or all)")
-	f.StringVar(&photos.threshold, "threshold", "",
-		"probability that a result must exceed (default: 0.25 for YOLO, 0.5 for DETR, none for classifiers)")
-	f.StringVar(&photos.draw, "draw", "", "PNG file to write, showing the image with its labels and boxes")
+	photos.add(f)
+	f.StringVar(&photos.labels, "labels", "", "labels for zero-shot classification, with commas or as a JSON array")
+	f.StringVar(&photos.task, "task", "", "task to ask for, such as embed (default: the model's own)")
+	f.StringVar(&photos.draw, "draw", "", "PNG file to write, showing the image with its results")
 	f.BoolVar(&asJSON, "json", false, "print the full output as JSON")
 	return cmd
 }
@@ -179,8 +193,8 @@ type classified struct {
 
 // photoOptions holds the flags for models that take images.
 type photoOptions struct {
-	topK            int
-	threshold, draw string
+	optionFlags
+	labels, task, draw string
 }
 
 func (o *photoOptions) check(files []string) error {
@@ -210,17 +224,19 @@ func (o *photoOptions) infer(
 	if record != nil {
 		settings = record.Postprocess
 	}
-	if settings.Traits().Unlabeled && o.draw != "" {
+	settings.Task = cmp.Or(o.task, settings.Task)
+	if !slices.Contains(vision.Tasks, settings.Task) {
+		return nil, fmt.Errorf("--task %s: use one of %s", o.task, strings.Join(vision.Tasks, ", "))
+	}
+	if settings.Traits().Undrawable && o.draw != "" {
 		return nil, fmt.Errorf("--draw: model %s returns an embedding, not labels and boxes", meta.Name)
 	}
-	query := url.Values{}
-	if o.topK > 0 {
-		query.Set("top_k", strconv.Itoa(o.topK))
-	} else if settings.Task == task.Classify && o.threshold == "" {
-		query.Set("top_k", "1")
+	query := o.values()
+	if o.labels != "" {
+		query.Set("labels", o.labels)
 	}
-	if o.threshold != "" {
-		query.Set("threshold", o.threshold)
+	if settings.Task == task.Classify && len(query) == 0 && settings.TopK == 0 {
+		query.Set("top_k", "1")
 	}
 	path := bench.ModelPath("/v1", meta.Name, version, settings.Task) + "?" + query.Encode()
 
@@ -243,7 +259,7 @@ func (o *photoOptions) infer(
 		}
 		results = append(results, c)
 		if o.draw != "" {
-			if err := drawClasses(ctx, o.draw, body, c.Classes); err != nil {
+			if err := draw.File(ctx, o.draw, body, &c.Result); err != nil {
 				return results, fmt.Errorf("--draw: %w", err)
 			}
 		}
@@ -255,25 +271,30 @@ func printClassified(w io.Writer, results []classified) error {
 	var rows [][]string
 	heading := "IMAGE|LABEL|CONFIDENCE|LATENCY"
 	for _, r := range results {
-		if len(r.Embedding) > 0 {
+		name, took := r.Image, fmt.Sprintf("%.1f ms", r.LatencyMS)
+		switch {
+		case len(r.Embedding) > 0:
 			heading = "IMAGE|EMBEDDING|LATENCY"
-			rows = append(rows, []string{r.Image, task.SummarizeVector(r.Embedding), fmt.Sprintf("%.1f ms", r.LatencyMS)})
-		} else if len(r.Classes) == 0 {
-			rows = append(rows, []string{r.Image, "nothing found", "", fmt.Sprintf("%.1f ms", r.LatencyMS)})
+			rows = append(rows, []string{name, task.SummarizeVector(r.Embedding), took})
+		case r.Depth != nil:
+			heading = "IMAGE|DEPTH|LATENCY"
+			rows = append(rows, []string{name, fmt.Sprintf("%.4g to %.4g", r.Depth.Min, r.Depth.Max), took})
+		case len(r.Classes)+len(r.Segments) == 0:
+			rows = append(rows, []string{name, "nothing found", "", took})
 		}
-		for i, c := range r.Classes {
-			name := r.Image
-			took := fmt.Sprintf("%.1f ms", r.LatencyMS)
-			if i > 0 {
-				name = ""
-				took = ""
-			}
+		for _, s := range r.Segments {
+			heading = "IMAGE|LABEL|PIXELS|LATENCY"
+			rows = append(rows, []string{name, printable(s.Label), strconv.Itoa(s.Area), took})
+			name, took = "", ""
+		}
+		for _, c := range r.Classes {
 			row := []string{name, printable(c.Label), fmt.Sprintf("%.1f %%", 100*c.Probability), took}
-			if c.Box != nil {
+			if len(c.Box) == 4 {
 				heading = "IMAGE|LABEL|CONFIDENCE|LATENCY|LEFT,TOP,RIGHT,BOTTOM"
-				row = append(row, fmt.Sprintf("%d,%d,%d,%d", c.Box[0], c.Box[1], c.Box[2], c.Box[3]))
+				row = append(row, fmt.Sprintf("%.0f,%.0f,%.0f,%.0f", c.Box[0], c.Box[1], c.Box[2], c.Box[3]))
 			}
 			rows = append(rows, row)
+			name, took = "", ""
 		}
 	}
 	if rows == nil {

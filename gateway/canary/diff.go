@@ -9,6 +9,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
 // Tolerances for floating-point comparison. Different builds of a model round differently.
@@ -41,6 +42,16 @@ func Diff(incumbent, canary []oip.Tensor) string {
 		}
 	}
 	return ""
+}
+
+// DiffPhoto is like Diff, for the answers to a photo. Objects, masks and depths may differ as task.Result.Diff allows.
+func DiffPhoto(incumbent, canary []oip.Tensor) string {
+	want, ok := task.Decode(incumbent)
+	got, ok2 := task.Decode(canary)
+	if ok && ok2 && want.HasPlaces() {
+		return want.Diff(&got)
+	}
+	return Diff(incumbent, canary)
 }
 
 // diffValues compares two tensors of the same type and shape. It works in chunks because converting to float64 takes

@@ -18,7 +18,7 @@ import (
 // programs (read-only), the listed mounts, and a private /tmp, /var/tmp, /run, /dev and /proc.
 //
 // The command has no capabilities and gains no privileges from setuid programs. It does not get its user's
-// supplementary groups and cannot make the system calls in deniedCalls.
+// supplementary groups and cannot make the system calls that seccomp.DenyRisky denies.
 //
 // Isolation requires root. Probe reports whether the host supports it.
 type Isolation struct {

@@ -14,6 +14,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/rxvision/rxvision/internal/seccomp"
 )
 
 // stageConfig configures the stage process. This short-lived copy of the current binary does the setup that is needed
@@ -145,7 +147,7 @@ func (c *stageConfig) exec() error {
 		if err != nil {
 			return withVisibilityHint(err)
 		}
-		if err := filterCalls(); err != nil {
+		if err := seccomp.DenyRisky(); err != nil {
 			return err
 		}
 	}
@@ -285,4 +287,21 @@ func loopbackUp() error {
 	}
 	ifr.SetUint16(ifr.Uint16() | unix.IFF_UP)
 	return unix.IoctlIfreq(fd, unix.SIOCSIFFLAGS, ifr)
+}
+
+// dropCapabilities removes all but the given capabilities from the bounding set.
+func dropCapabilities(keep ...uintptr) error {
+	for c := uintptr(0); c <= 63; c++ {
+		if slices.Contains(keep, c) {
+			continue
+		}
+		err := unix.Prctl(unix.PR_CAPBSET_DROP, c, 0, 0, 0)
+		if errors.Is(err, unix.EINVAL) {
+			return nil // past the last capability that the kernel supports
+		}
+		if err != nil {
+			return fmt.Errorf("drop capability %d: %w", c, err)
+		}
+	}
+	return nil
 }

@@ -44,11 +44,11 @@ const (
 	maxSearchText   = 256 // bytes
 	maxHistory      = 31 * 24 * time.Hour
 	maxHistoryCalls = 8
-	maxTries        = 16        // concurrent requests to the gateway
-	maxTryRequest   = 64 << 20  // bytes
-	maxTryResponse  = 8 << 20   // bytes
-	maxTryText      = 256 << 10 // bytes
-	maxTryTokens    = 256       // of a language model's answer
+	maxTries        = 16                 // concurrent requests to the gateway
+	maxTryRequest   = 64 << 20           // bytes
+	maxTryResponse  = 2 * task.MaxAnswer // bytes
+	maxTryText      = 256 << 10          // bytes
+	maxTryTokens    = 256                // of a language model's answer
 	maxSharedPages  = 256
 	tryTimeout      = 2 * time.Minute
 )
@@ -340,7 +340,7 @@ func awaitChanges(ctx context.Context, caller *acl.ACL, watcher *console.Watcher
 }
 
 // gatewayRequest returns the request with which the console tries a version of a model. The parameter "task" is the
-// name of a task or of a route.
+// name of a task or of a route. For a photo, "labels" is passed on.
 func gatewayRequest(ctx context.Context, r *request, gateway *url.URL, version int64) (*http.Request, error) {
 	name := r.query.Get("task")
 	names := slices.Concat(task.Names(task.Photos), task.Names(task.Texts),
@@ -357,6 +357,9 @@ func gatewayRequest(ctx context.Context, r *request, gateway *url.URL, version i
 		at.Version = fmt.Sprint(version)
 	}
 	address := gateway.JoinPath(at.URLPath()).String()
+	if labels := r.query.Get("labels"); isPhoto && labels != "" {
+		address += "?labels=" + url.QueryEscape(labels)
+	}
 	if !at.Infers() {
 		return http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
 	}

@@ -122,7 +122,7 @@ var operations = map[string]operation{
 	"GET /v1/console/node/:id":         {"", nil, console.Node{}},
 	"GET /v1/console/models":           {listQuery, nil, console.Page[console.ModelRow]{}},
 	"GET /v1/console/model/:model":     {"", nil, console.Model{}},
-	"PUT /v1/console/model/:model/try": {"task version", binary{}, object{}},
+	"PUT /v1/console/model/:model/try": {"task version labels", binary{}, object{}},
 }
 
 // ownRoutes returns the routes that comments in routes.go mark as extensions: one route after "rxvision extension", and

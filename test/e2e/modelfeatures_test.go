@@ -106,8 +106,8 @@ func (c *clinic) post(t *testing.T, path, body string, status int, parts ...stri
 	return text
 }
 
-func (c *clinic) fetch(path string) result {
-	_, text, _ := send(http.MethodGet, c.gateway()+path, nil, nil)
+func (p *platform) fetch(path string) result {
+	_, text, _ := send(http.MethodGet, p.gateway()+path, nil, nil)
 	return result{text: text}
 }
 

@@ -7,8 +7,10 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -73,7 +75,11 @@ func (d *deviation) add(got, want photoAnswer) error {
 func (p *platform) servePretrained(name, folder string, flags ...string) {
 	p.t.Helper()
 	p.rxvision(0, append([]string{"model", "push", name, folder}, flags...)...)
-	p.rxvision(0, "job", "run", write(p.t, "job.hcl", fmt.Sprintf(`job %q {
+	p.rxvision(0, "job", "run", write(p.t, "job.hcl", pretrainedJob(name)))
+}
+
+func pretrainedJob(name string) string {
+	return fmt.Sprintf(`job %q {
   group "serve" {
     network {
       port "http" {}
@@ -85,14 +91,18 @@ func (p *platform) servePretrained(name, folder string, flags ...string) {
       resources { memory = 2048 }
     }
   }
-}`, name)))
+}`, name)
 }
 
 // answer sends a photo through the gateway.
 func (p *platform) answer(model, photo string, topK int) photoAnswer {
 	p.t.Helper()
 	var got []photoAnswer
-	printed := p.rxvision(0, "infer", model, "--json", "--top-k", strconv.Itoa(topK), photo)
+	args := []string{"infer", model, "--json", photo}
+	if !strings.HasPrefix(model, "dinov2") { // an embedding has no options
+		args = append(args, "--top-k", strconv.Itoa(topK))
+	}
+	printed := p.rxvision(0, args...)
 	rxtest.Must(p.t, json.Unmarshal([]byte(printed.text), &got))
 	return got[0]
 }
@@ -149,5 +159,51 @@ func measureReducedScale(t *testing.T, p *platform, dir, model string) {
 		"cosine at least %.5f", model, len(photos), others, d.probability, 1-d.cosineLoss)
 	if d == (deviation{}) {
 		t.Errorf("%s: --decode reduced changed no answer", model)
+	}
+}
+
+// TestVisionTasks sends photos through a gateway, and mirrors them to a version that rounds otherwise.
+// tools/models/check.py compares all of these models with their libraries.
+func TestVisionTasks(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("models"))
+	dir := rxtest.Path("out/models")
+	photo := filepath.Join(dir, "scenes/vga.jpg")
+	p := newPlatform(t)
+	p.start()
+	for _, tc := range []struct {
+		folder, want string
+		flags        []string
+	}{
+		{"yolo-segment-0", `"counts"`, nil},
+		{"yolo-pose-3", `"keypoints"`, nil},
+		{"yolo-obb-20", `"corners"`, nil},
+		{"segformer", `"segments"`, nil},
+		{"dpt", `"values"`, nil},
+		{"clip", `"label": "a cat"`, []string{"--labels", "a cat,a dog"}},
+	} {
+		name, folder := tc.folder, filepath.Join(dir, "tasks", tc.folder)
+		p.servePretrained(name, folder)
+		infer := append([]string{"infer", name, photo, "--json", "--draw", filepath.Join(dir, name+".png")}, tc.flags...)
+		if got := p.rxvision(0, infer...).text; !strings.Contains(got, tc.want) {
+			t.Errorf("%s: got %.200s, want %s", name, got, tc.want)
+		}
+
+		// The second version sees slightly other pixels.
+		p.rxvision(0, "model", "push", name, folder, "--scale", "0.00392157")
+		canary := strings.NewReplacer(`min_healthy_time = "1s"`, "min_healthy_time = \"1s\"\ncanary = 1",
+			"network {", "meta { rx_canary_shadow = \"100%\" }\nnetwork {").Replace(pretrainedJob(name))
+		p.rxvision(0, "job", "run", "-detach", write(t, "canary.hcl", canary))
+		compared := regexp.MustCompile(
+			`shadow_requests_total.*model="` + name + `".*outcome="(same|different|failed)".* [1-9]`)
+		var outcomes [][]string
+		rxtest.Await(t, "a copy reaches the canary", func() bool {
+			p.rxvision(0, infer...)
+			outcomes = compared.FindAllStringSubmatch(p.fetch("/metrics").text, -1)
+			return outcomes != nil
+		})
+		if len(outcomes) != 1 || outcomes[0][1] != "same" {
+			t.Errorf("%s: got the outcomes %q, want only same", name, outcomes)
+		}
+		p.rxvision(0, "job", "stop", name)
 	}
 }

@@ -46,7 +46,7 @@ var rules = []rule{
 	{"internal/checkpoint", []string{"bufpool", "taskfs"}, "it sees the servers through an interface"},
 	{"internal/jobgen", []string{"inference/modelconfig"}, "it writes job files and submits none"},
 	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},
-	{"internal/proc", []string{"taskfs"}, "it manages processes regardless of what they run"},
+	{"internal/proc", []string{"seccomp", "taskfs"}, "it manages processes regardless of what they run"},
 	{"internal/transport/http1", []string{
 		"transport/socket",
 	}, "it implements fast HTTP/1.1 and is independent of models"},
@@ -70,14 +70,14 @@ var rules = []rule{
 		"inference/oip", "inference/route",
 	}, "it translates messages and is independent of routing"},
 	{"internal/inference/vision", []string{
-		"inference/modelconfig", "inference/oip", "inference/task",
+		"inference/modelconfig", "inference/oip", "inference/task", "inference/text",
 	}, "it describes images and never parses one"},
-	{"internal/inference/tokenizer", nil, "text in, token IDs out"},
+	{"internal/inference/tokenizer", []string{"inference/onnxfile"}, "text in, token IDs out"},
 	{"internal/inference/text", []string{"inference/oip", "inference/tokenizer"}, "texts in, tensors out"},
 	{"internal/inference/task", []string{
 		"inference/oip", "inference/text", "inference/tokenizer",
 	}, "it prepares and interprets runs, and knows neither queues nor HTTP"},
-	{"internal/inference/photo", []string{"inference/oip", "inference/vision"}, "files in, tensors out"},
+	{"internal/inference/photo", []string{"inference/oip", "inference/vision", "seccomp"}, "files in, tensors out"},
 	{"internal/bootstrap", []string{
 		"blob", "consul", "fleet/dial", "fleet/pb", "pki", "transport/http1", "vault",
 	}, "it serves every role that starts a process, and parses no flags"},
@@ -164,7 +164,7 @@ var rules = []rule{
 	{"cmd/internal/firstboot", []string{"internal/login"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
 	{"cmd/rxvision", []string{
-		"internal/attach", "internal/cuda", "internal/doctor", "internal/project",
+		"internal/attach", "internal/cuda", "internal/doctor", "internal/draw", "internal/project",
 		"internal/aws", "internal/firstboot", "internal/importer", "internal/login",
 	}, "it parses flags and prints; nothing imports it"},
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+import pillow_heif
 import timm
 import torch
 import torchvision
@@ -22,7 +23,11 @@ import transformers
 from PIL import Image, ImageOps, PngImagePlugin
 from transformers.image_utils import load_image
 from ultralytics.data.augment import LetterBox, classify_transforms
-from ultralytics.utils import nms, ops
+from ultralytics.models import yolo
+from ultralytics.utils.patches import imread
+
+from answers import regions, sampled_depth
+from yolo import answer
 
 PHOTOS = ["landscape.jpg", "portrait.jpg", "strip.jpg"]
 
@@ -82,6 +87,8 @@ def sample_files(photo):
         "bits.png": encode(rgb.convert("1"), "PNG"),
         "16.png": opencv(".png", wide),
         "gray-16.png": encode(wide_gray, "PNG"),
+        "x-ray.png": encode(Image.fromarray(wide[..., 0]), "PNG"),
+        "x-ray.tiff": encode(Image.fromarray(wide[..., 0]), "TIFF"),
         "turned.png": encode(rgb, "PNG", exif=exif(5)),
         "turned-late.png": png[:-12] + late + png[-12:],
         "xmp.png": encode(rgb, "PNG", pnginfo=png_xmp),
@@ -111,6 +118,21 @@ def sample_files(photo):
     }
 
 
+def modern_files(photo):
+    """Returns AVIF and HEIC files. Their decoders differ slightly, so each comes with a PNG of what Pillow sees."""
+    pillow_heif.register_heif_opener()
+    rgb = photo.resize((64, 48))
+    files = {
+        "444.avif": encode(rgb, "AVIF", subsampling="4:4:4"),
+        "turned.avif": encode(rgb, "AVIF", exif=exif(6)),
+        "mirrored.avif": encode(rgb, "AVIF", subsampling="4:4:4", exif=exif(5)),
+        "limited-gray.avif": encode(rgb.convert("L"), "AVIF", subsampling="4:0:0", range="limited"),
+        "turned.heic": encode(rgb, "HEIF", exif=exif(6).tobytes()),
+        "mirrored.heic": encode(rgb, "HEIF", exif=exif(7).tobytes(), chroma=444),
+    }
+    return files | {name + ".png": encode(load_image(Image.open(io.BytesIO(file))), "PNG") for name, file in files.items()}
+
+
 def exact(file, settings, change):
     """Returns a case that must match byte for byte. Settings are fields of rxvision.preprocess, or None."""
     case = {"file": file.name, "settings": settings}
@@ -125,6 +147,9 @@ def pixel_cases(folder, names):
     for name in names:
         if name != "ycbcr.tiff":  # rxvision refuses it
             yield exact(folder / name, None, lambda image: image)
+    for name in "x-ray.png", "x-ray.tiff", "16.png":
+        yield exact(folder / name, {"width": 37, "height": 27, "gray16": "scale"},
+                    lambda _: Image.fromarray(imread(folder / name)[..., ::-1]))
     for name in PHOTOS + [f"turned-{n}.jpg" for n in range(1, 9)]:
         crop = {"width": 14, "height": 14, "resize": "crop", "crop_pct": 0.8, "filter": "bicubic"}
         resize = torchvision.transforms.Resize(17, torchvision.transforms.InterpolationMode.BICUBIC)
@@ -180,6 +205,12 @@ PROCESSORS = {
     "ConditionalDetr": [{"size": 200}],
     "DeformableDetr": [{"size": 200, "max_size": 250}],
     "Yolos": [{"size": {"shortest_edge": 512, "longest_edge": 1333}}],
+    "RfDetr": [{"size": square(96)}],
+    "DINOv3ViT": [{"size": square(256), "do_center_crop": True, "crop_size": square(224)}],
+    "Segformer": [{"size": 128, "do_center_crop": True, "crop_size": 100}],
+    "DPT": [{"size": 518, "keep_aspect_ratio": True, "ensure_multiple_of": 14, **IMAGENET},
+            {"size": {"height": 100, "width": 150}, "ensure_multiple_of": 32}],
+    "EfficientNet": [{"size": 224, "resample": 0, **IMAGENET}, {"rescale_offset": True, "include_top": False, "do_center_crop": True}],
     "RTDetr": [{"do_normalize": True, "size": square(320)}],
 }
 MODEL_TYPES = "vit swin swinv2 deit beit convnext resnet regnet bit dinov2 clip detr".split()
@@ -198,7 +229,8 @@ def tensor_cases(folder):
         # MobileViT's default crop is larger than its resized image, which rxvision refuses.
         for i, change in enumerate(changes if name == "MobileViT" else [{}] + changes):
             file = {"image_processor_type": name + "ImageProcessor", **change}
-            yield transformers_case(f"{name} {i}", folder, {"preprocessor_config.json": file})
+            case = transformers_case(f"{name} {i}", folder, {"preprocessor_config.json": file})
+            yield case | ({"levels": 1} if name in ("RfDetr", "DINOv3ViT") else {})  # they resize without rounding
     for kind in MODEL_TYPES:
         files = {"config.json": {"model_type": kind}, "preprocessor_config.json": {"size": 256}}
         yield transformers_case("model type " + kind, folder, files)
@@ -226,7 +258,8 @@ def tensor_cases(folder):
         return lambda image: LetterBox(stride=32, **options)(image=np.asarray(image)).transpose(2, 0, 1) / 255
 
     def metadata(side, task="detect", **more):
-        return {"names": "{0: 'a', 1: 'b', 2: 'c'}", "stride": "32", "task": task, "imgsz": f"[{side}, {side}]", **more}
+        return {"names": "{0: 'a', 1: 'b', 2: 'c'}", "stride": "32", "task": task, "imgsz": f"[{side}, {side}]",
+                "head": "Any", "end2end": "False", **more}
 
     for side in 64, 640:
         yield sampled(f"YOLO {side}", folder, letterbox(new_shape=side), properties=metadata(side), input=[1, 3, side, side])
@@ -242,34 +275,79 @@ def detections(boxes, scores, classes):
     return sorted(found, key=lambda d: -d["probability"])
 
 
-def detection_cases():
-    """Returns random outputs with the library's interpretation, for an image of 1000×601 pixels."""
+def ultralytics_answer(task, outputs, size, end2end=False):
+    """Returns what the library's predictor makes of the outputs for an input of 64×64, and a photo of the given size."""
+    kind = {"detect": yolo.detect.DetectionPredictor, "segment": yolo.segment.SegmentationPredictor,
+            "pose": yolo.pose.PosePredictor, "obb": yolo.obb.OBBPredictor, "depth": yolo.depth.DepthPredictor,
+            "semantic": yolo.semantic.SemanticSegmentationPredictor}[task]
+    predictor = kind(overrides={"task": task, "retina_masks": True, "conf": 0.25})
+    predictor.model = types.SimpleNamespace(names=dict(enumerate("abc")), kpt_shape=[2, 3], end2end=end2end)
+    predictor.batch = [["photo"]]
+    outputs = [t.clone() for t in outputs]
+    photo = np.zeros((size[1], size[0], 3), np.uint8)
+    return answer(predictor.postprocess(outputs, torch.zeros(1, 3, 64, 64), [photo])[0])
+
+
+def answer_cases():
+    """Returns random outputs with the library's interpretation."""
     random = torch.Generator().manual_seed(1)
 
     def uniform(*shape):
         return torch.rand(*shape, generator=random).round(decimals=3)
 
     def tensors(**outputs):
-        return {name: {"shape": t.shape, "values": [round(v, 4) for v in t.ravel().tolist()]} for name, t in outputs.items()}
+        return [{"name": name, "shape": t.shape, "values": [round(v, 4) for v in t.ravel().tolist()]} for name, t in outputs.items()]
+
+    def hub(name, kind, architecture, outputs, size, want):
+        config = {"architectures": [architecture], "model_type": kind, "id2label": dict(enumerate("abc"))}
+        return {"name": kind, "outputs": tensors(**outputs), "size": size, "want": want,
+                "files": {"config.json": config, "preprocessor_config.json": {"image_processor_type": name + "ImageProcessor"}}}
 
     for kind, name, scores in [("detr", "Detr", 4), ("table-transformer", "Detr", 4), ("yolos", "Yolos", 4),
                                ("conditional_detr", "ConditionalDetr", 3), ("deformable_detr", "DeformableDetr", 3),
-                               ("rt_detr", "RTDetr", 3), ("rt_detr_v2", "RTDetr", 3)]:
+                               ("rt_detr", "RTDetr", 3), ("rt_detr_v2", "RTDetr", 3), ("rf_detr", "RfDetr", 3)]:
         outputs = {"logits": uniform(1, 8, scores) * 8 - 6, "pred_boxes": uniform(1, 8, 4)}
         processor = getattr(transformers, name + "ImageProcessor")()
         found = processor.post_process_object_detection(types.SimpleNamespace(**outputs), target_sizes=[(601, 1000)])[0]
-        config = {"architectures": [name + "ForObjectDetection"], "model_type": kind, "id2label": dict(enumerate("abc"))}
-        yield {"name": kind, "outputs": tensors(**outputs), "found": detections(found["boxes"], found["scores"], found["labels"]),
-               "files": {"config.json": config, "preprocessor_config.json": {"image_processor_type": name + "ImageProcessor"}}}
+        want = {"classes": detections(found["boxes"], found["scores"], found["labels"])}
+        yield hub(name, kind, name + "ForObjectDetection", outputs, [1000, 601], want)
 
-    columns = torch.cat([uniform(1, 2, 30) * 10 + 27, uniform(1, 2, 30) * 10 + 30, uniform(1, 3, 30) / 2], 1)
-    corners = uniform(1, 8, 4) * 4 + torch.tensor([10, 10, 50, 50])
-    filtered = torch.cat([corners, uniform(1, 8, 1), (uniform(1, 8, 1) * 2).round()], 2)
-    for name, output in ("YOLO", columns), ("YOLO without NMS", filtered):
-        found = nms.non_max_suppression(output.clone(), 0.25, 0.7)[0]
-        boxes = ops.scale_boxes((64, 64), found[:, :4], (601, 1000))
-        yield {"name": name, "outputs": tensors(output0=output), "found": detections(boxes, found[:, 4], found[:, 5]),
-               "input": [1, 3, 64, 64], "properties": {"names": "['a', 'b', 'c']", "stride": "32", "task": "detect"}}
+    outputs = {"logits": uniform(1, 3, 5, 6)}
+    found = transformers.SegformerImageProcessor().post_process_semantic_segmentation(types.SimpleNamespace(**outputs), [(37, 50)])
+    yield hub("Segformer", "segformer", "SegformerForSemanticSegmentation", outputs, [50, 37], {"segments": regions(found[0].numpy())})
+    outputs = {"predicted_depth": uniform(1, 5, 6)}
+    found = transformers.DPTImageProcessor().post_process_depth_estimation(types.SimpleNamespace(**outputs), [(37, 50)])
+    yield hub("DPT", "dpt", "DPTForDepthEstimation", outputs, [50, 37], {"depth": sampled_depth(found[0]["predicted_depth"].numpy(), 32)})
+
+    def ultralytics(name, task, size, *outputs, end2end=False):
+        want = ultralytics_answer(task, outputs, size, end2end)
+        if "depth" in want:
+            want["depth"]["samples"] = want["depth"]["samples"][:32]
+        properties = {"names": "['a', 'b', 'c']", "stride": "32", "task": task, "head": "Any", "end2end": str(end2end)}
+        return {"name": f"YOLO {name}", "outputs": tensors(**{f"output{i}": t for i, t in enumerate(outputs)}), "size": size,
+                "want": json.loads(json.dumps(want), parse_float=lambda text: round(float(text), 3)), "input": [1, 3, 64, 64],
+                "properties": properties | ({"kpt_shape": "[2, 3]"} if task == "pose" else {})}
+
+    def columns(count, *extra):
+        return torch.cat([uniform(1, 2, count) * 10 + 27, uniform(1, 2, count) * 10 + 30, uniform(1, 3, count) / 2, *extra], 1)
+
+    def filtered(*extra):
+        corners = uniform(1, 8, 4) * 4 + torch.tensor([10, 10, 50, 50])
+        scores = uniform(1, 8, 1).sort(1, descending=True).values
+        return torch.cat([corners, scores, (uniform(1, 8, 1) * 2).round(), *extra], 2)
+
+    yield ultralytics("detect", "detect", [1000, 601], columns(30))
+    yield ultralytics("detect, end to end", "detect", [1000, 601], filtered(), end2end=True)
+    points = uniform(1, 6, 12) * torch.tensor([64, 64, 1] * 2)[:, None]
+    yield ultralytics("pose", "pose", [601, 1000], columns(12, points))
+    yield ultralytics("obb", "obb", [1000, 601], columns(30, uniform(1, 1, 30) * 3) * torch.tensor([1, 1, 0.5] + [1] * 5)[:, None])
+    yield ultralytics("obb, end to end", "obb", [1000, 601], filtered(uniform(1, 8, 1)), end2end=True)
+    prototypes = uniform(1, 2, 16, 16).round(decimals=1) - 0.35
+    for size in [80, 40], [80, 45], [43, 50]:  # the borders need the factors 1, 2 and 4
+        yield ultralytics(f"segment {size}", "segment", size, columns(3, uniform(1, 2, 3)), prototypes)
+    classes = (uniform(1, 4, 4) * 2).round().repeat_interleave(16, 1).repeat_interleave(16, 2)
+    yield ultralytics("semantic", "semantic", [101, 60], classes) | {"integers": True}
+    yield ultralytics("depth", "depth", [50, 37], uniform(1, 1, 4, 4))
 
 
 def write(folder, photo):
@@ -280,10 +358,10 @@ def write(folder, photo):
         "portrait.jpg": encode(photo.resize((150, 97)), "JPEG", exif=exif(6)),
         "strip.jpg": encode(photo.resize((401, 45)), "JPEG"),
     }
-    for name, content in files.items():
+    for name, content in (files | modern_files(photo)).items():
         (folder / name).write_bytes(content)
     for name, cases in {"pixels": pixel_cases(folder, files), "tensors": tensor_cases(folder),
-                        "detections": detection_cases()}.items():
+                        "answers": answer_cases()}.items():
         lines = [json.dumps(case, separators=(",", ":")) for case in cases]
         (folder / f"{name}.json").write_text("[\n" + ",\n".join(lines) + "\n]\n")
         print(f"models: {len(lines)} golden cases in {name}.json", flush=True)

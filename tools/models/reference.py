@@ -6,8 +6,10 @@ reference.py DIR [MODEL...] writes, unless they exist:
     DIR/large/          the same subjects at 12 megapixels
     DIR/MODEL/          model.onnx, with the JSON files of the model's repository
     DIR/MODEL.json      the library's answer for each photo
+    DIR/tasks/CASE/     a model of yolo.py or others.py, and the library's answers in case.json; see check.py
 
-MODEL is a key of MODELS, or "golden" for the small files that `make test` checks. The default is all of them.
+MODEL is a key of MODELS, the start of the name of a case, or "golden" for the small files that `make test` checks. The
+default is all of them.
 """
 
 import json
@@ -26,6 +28,8 @@ from PIL import Image, ImageOps
 from transformers.image_utils import load_image
 
 import golden
+import others
+import yolo
 
 SKIMAGE = Path(skimage.__file__).parent / "data"
 SKLEARN = Path(sklearn.__file__).parent / "datasets/images"
@@ -149,13 +153,28 @@ def record(out, name):
     (out / f"{name}.json").write_text(json.dumps(answers))
 
 
+def record_case(out, name, prepare):
+    folder = out / "tasks" / name
+    if (folder / "case.json").exists():
+        return
+    print(f"models: exporting {name} and recording its answers", flush=True)
+    folder.mkdir(parents=True, exist_ok=True)
+    torch.manual_seed(0)
+    (folder / "case.json").write_text(json.dumps(prepare(out, folder)))
+
+
 def main(out, *names):
-    out = Path(out)
+    out = Path(out).resolve()
     if not (out / "photos/12mp.jpg").exists():
         write_photos(out / "photos", out / "large")
-    for name in names or ["golden", *MODELS]:
+    yolo.write_scenes(out / "scenes", out / "photos")
+    for name in names or ["golden", *MODELS, ""]:
         if name == "golden":
             golden.write(Path(__file__).parents[2] / "internal/inference/photo/testdata", Image.open(SKIMAGE / "astronaut.png"))
+        elif name not in MODELS:
+            for case, prepare in (yolo.cases() | others.cases()).items():
+                if case.startswith(name):
+                    record_case(out, case, prepare)
         elif not (out / f"{name}.json").exists():
             record(out, name)
 

@@ -31,7 +31,7 @@ Priority: optional
 Installed-Size: $(find "$root" -type f -printf '%s\n' | awk '{ kib += int(($1 + 1023) / 1024) } END { print kib }')
 Depends: libc6 (>= $glibc), libgcc-s1, libstdc++6, passwd, zlib1g
 Recommends: ca-certificates
-Suggests: e2fsprogs, git, nftables, python3-pip
+Suggests: e2fsprogs, git, libheif1, libheif-plugin-libde265, nftables, python3-pip
 Description: GPU scheduler and model server that runs Nomad jobs
  This package contains the command-line client, the server, the agent, the
  gateway and ONNX Runtime for CPUs. The services stay disabled until you give

@@ -13,6 +13,8 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/cmd/internal/cuda"
+	"github.com/rxvision/rxvision/internal/inference/photo"
+	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/worker/ort"
 )
 
@@ -40,6 +42,7 @@ func (r *Report) Node(ctx context.Context, role Role, o driver.Options) (err err
 	} else {
 		r.ok("provider", "cpu loads from "+o.ORTLibrary)
 	}
+	r.images(o.ORTLibrary)
 	if probe, ok := r.driver(role.Flag("nvml-library")); ok {
 		r.providers(ctx, d, probe, filepath.Dir(o.ORTLibrary))
 	}
@@ -68,6 +71,21 @@ func (r *Report) sandbox(d *driver.Drivers, o driver.Options) {
 	}
 	r.warn("cgroups", "CPU and memory limits are not enforced: "+host.LimitsReason,
 		fix("add systemd.unified_cgroup_hierarchy=1 to GRUB_CMDLINE_LINUX in /etc/default/grub; update-grub && reboot"))
+}
+
+func (r *Report) images(ortLibrary string) {
+	decoders := photo.NewDecoders(vision.DecoderLibrary(ortLibrary), 1)
+	defer decoders.Close()
+	switch limits, err := decoders.Limits(); {
+	case err != nil:
+		r.warn("images", err.Error(), "reinstall rxvision")
+	case limits.NoSandbox != "":
+		r.warn("images", "decoders can open files and connections: "+limits.NoSandbox, "use a kernel with seccomp filters")
+	case limits.NoHEIC != "":
+		r.warn("images", "HEIC photos are refused: "+limits.NoHEIC, "apt-get install "+photo.HEICPackages)
+	default:
+		r.ok("images", "workers decode "+photo.Formats)
+	}
 }
 
 func (r *Report) engines(d *driver.Drivers, o driver.Options) {

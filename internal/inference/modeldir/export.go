@@ -29,7 +29,7 @@ const (
 // settingsFiles matches the files in which Hugging Face's libraries describe a model's inputs and outputs.
 var settingsFiles = []string{
 	"config.json", "preprocessor_config.json", "processor_config.json",
-	"tokenizer.json", "tokenizer_config.json", "chat_template.jinja",
+	"tokenizer.json", "tokenizer_config.json", "spiece.model", "chat_template.jinja",
 	"modules.json", "sentence_*_config.json", "config_sentence_transformers.json",
 	"[1-9]_Pooling/config.json", "[1-9]_Normalize/config.json",
 	"[1-9]_Dense/config.json", "[1-9]_Dense/model.safetensors",

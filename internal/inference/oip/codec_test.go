@@ -714,6 +714,10 @@ func TestFloats(t *testing.T) {
 	if _, err := bad.Floats(); err == nil || err.Error() != `tensor "n": expected floating-point numbers, got INT8` {
 		t.Error(err)
 	}
+	bad.Datatype = BYTES
+	if _, err := bad.Float32s(); err == nil || err.Error() != `tensor "n": expected numbers, got BYTES` {
+		t.Error(err)
+	}
 }
 
 // FuzzDecodeRequest checks that decoding never panics, that accepted input is valid JSON apart from non-finite

@@ -170,6 +170,12 @@ func (r *Request) SetSequence(id string, start, end bool) {
 	}
 }
 
+// IsProtocolParameter reports whether an extension of the protocol, or Triton, defines the named request parameter.
+func IsProtocolParameter(name string) bool {
+	known := []string{paramPriority, paramTimeout, paramSequence, paramSequenceStart, paramSequenceEnd, paramOutput}
+	return slices.Contains(known, name) || strings.HasPrefix(name, "triton_")
+}
+
 // asUint returns the value of parameter and reports whether it is a non-negative integer.
 func asUint(parameter any) (uint64, bool) {
 	switch n := parameter.(type) {

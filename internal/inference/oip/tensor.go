@@ -21,6 +21,7 @@ import (
 	"math"
 	"math/bits"
 	"strconv"
+	"unsafe"
 
 	"github.com/rxvision/rxvision/internal/errtext"
 )
@@ -195,6 +196,26 @@ func (t *Tensor) Floats() ([]float64, error) {
 	out := make([]float64, len(t.Data)/t.Datatype.Size())
 	for i := range out {
 		out[i] = t.number(i)
+	}
+	return out, nil
+}
+
+// Float32s returns the elements of a numeric tensor. For FP32, the result may share its memory with t.
+func (t *Tensor) Float32s() ([]float32, error) {
+	if t.Datatype == BYTES || t.Datatype == BOOL {
+		return nil, badf("tensor %q: expected numbers, got %s", t.Name, t.Datatype)
+	}
+	if err := t.Check(); err != nil {
+		return nil, err
+	}
+	n := len(t.Data) / t.Datatype.Size()
+	if first := unsafe.Pointer(unsafe.SliceData(t.Data)); t.Datatype == FP32 && uintptr(first)%4 == 0 && n > 0 {
+		return unsafe.Slice((*float32)(first), n), nil // all supported processors are little-endian
+	}
+
+	out := make([]float32, n)
+	for i := range out {
+		out[i] = float32(t.number(i))
 	}
 	return out, nil
 }

@@ -33,9 +33,9 @@ var datatypes = map[int]oip.Datatype{
 // Datatype returns the protocol's name for an ONNX element type, or "" if the protocol lacks the type.
 func Datatype(element int) oip.Datatype { return datatypes[element] }
 
-// fields calls visit for each field of a message. The value is still encoded, but has no length prefix. A number
-// therefore looks the same as a packed array of one number.
-func fields(message []byte, visit func(number protowire.Number, value []byte) error) error {
+// Fields calls visit for each field of a protobuf message. The value is still encoded, but has no length prefix. A
+// number therefore looks the same as a packed array of one number.
+func Fields(message []byte, visit func(number int, value []byte) error) error {
 	for len(message) > 0 {
 		number, wire, tagSize := protowire.ConsumeTag(message)
 		if tagSize < 0 {
@@ -51,7 +51,7 @@ func fields(message []byte, visit func(number protowire.Number, value []byte) er
 		if wire == protowire.BytesType {
 			value, _ = protowire.ConsumeBytes(value)
 		}
-		if err := visit(number, value); err != nil {
+		if err := visit(int(number), value); err != nil {
 			return err
 		}
 		message = message[size:]
@@ -60,7 +60,7 @@ func fields(message []byte, visit func(number protowire.Number, value []byte) er
 }
 
 // children lists, for each message type, the fields that can contain a tensor, with their types.
-var children = map[string]map[protowire.Number]string{
+var children = map[string]map[int]string{
 	"model":     {7: "graph", 25: "function"},
 	"graph":     {1: "node", 5: "tensor", 15: "sparse"},
 	"function":  {7: "node", 11: "attribute"},
@@ -116,7 +116,7 @@ func findLocations(message []byte, kind string, depth int, found map[string]bool
 		return err
 	}
 	inside := children[kind]
-	return fields(message, func(number protowire.Number, value []byte) error {
+	return Fields(message, func(number int, value []byte) error {
 		if child := inside[number]; child != "" {
 			return findLocations(value, child, depth+1, found)
 		}
@@ -127,11 +127,11 @@ func findLocations(message []byte, kind string, depth int, found map[string]bool
 // locationOf returns the file that holds a tensor's data, or "" if the tensor holds the data itself.
 func locationOf(tensor []byte) (location string, err error) {
 	external := false
-	err = fields(tensor, func(number protowire.Number, value []byte) error {
+	err = Fields(tensor, func(number int, value []byte) error {
 		switch number {
 		case 13: // external_data
-			entry := map[protowire.Number]string{}
-			err := fields(value, func(number protowire.Number, text []byte) error {
+			entry := map[int]string{}
+			err := Fields(value, func(number int, text []byte) error {
 				entry[number] = string(text)
 				return nil
 			})
@@ -156,7 +156,7 @@ func ParseTensor(message []byte) (oip.Tensor, error) {
 	var t oip.Tensor
 	var element uint64
 	var dims, integers []byte // varints
-	err := fields(message, func(number protowire.Number, value []byte) error {
+	err := Fields(message, func(number int, value []byte) error {
 		switch number {
 		case 1:
 			dims = append(dims, value...)

@@ -36,10 +36,25 @@ type (
 	}
 	response struct {
 		Original image.Point
+		Flaw     flaw
 		Status   int // if not 0, the request failed
 		Error    string
+		Limits   Limits // only in the first message, which answers no request
 	}
 )
+
+// Limits holds what a decoder process lacks on this host. Each field is a reason, or empty.
+type Limits struct{ NoHEIC, NoSandbox string }
+
+// Limits starts a process if there is none, and returns what it lacks.
+func (d *Decoders) Limits() (Limits, error) {
+	child, err := d.take()
+	if err != nil {
+		return Limits{}, err
+	}
+	defer d.put(child)
+	return child.limits, nil
+}
 
 // Decoders is a pool of decoder processes, which start on demand. It is safe for concurrent use.
 type Decoders struct {
@@ -56,7 +71,7 @@ func NewDecoders(library string, n int) *Decoders {
 	return &Decoders{library: library, slots: make(chan struct{}, n), waiting: make(chan struct{}, n+maxWaiting)}
 }
 
-// Decode decodes a JPEG, PNG, WebP, TIFF, GIF or BMP file of at most maxPixels pixels, and turns it upright. Of an
+// Decode decodes a file in one of the Formats, of at most maxPixels pixels, and turns it upright. Of an
 // animation or a file with several pages, it takes the first image. If p is not nil, the image is also resized to the
 // model's input. Before Decode allocates the pixels, it passes their size to reserve, which may fail or be nil.
 //
@@ -157,6 +172,7 @@ type process struct {
 	out    *bufio.Reader // reads pipe
 	exited chan struct{}
 	expiry *time.Timer
+	limits Limits
 }
 
 // start starts a decoder process and waits until it has loaded the library.
@@ -169,6 +185,7 @@ func start(library string) (*process, error) {
 	cmd.Args[0] = os.Args[0]
 	cmd.Env = []string{
 		"GOMAXPROCS=1", "VIPS_WARNING=0",
+		"VIPS_DISC_THRESHOLD=100g", // the process cannot make temporary files
 		// Reuse the memory of one file for the next, instead of returning it to the kernel.
 		"MALLOC_ARENA_MAX=1", "MALLOC_TRIM_THRESHOLD_=8388608", "MALLOC_MMAP_THRESHOLD_=2097152",
 	}
@@ -204,6 +221,7 @@ func start(library string) (*process, error) {
 		return nil, fmt.Errorf("cannot load the image decoder: %s; install libvips.so.42 beside ONNX Runtime, "+
 			"as `make ort` does", ready.Error)
 	}
+	child.limits = ready.Limits
 	return child, nil
 }
 
@@ -215,6 +233,9 @@ func (c *process) receive() (r response, err error) {
 	}
 	return r, json.Unmarshal(line, &r)
 }
+
+// refusals lists the statuses with which a decoder process may refuse a file.
+var refusals = []int{http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnsupportedMediaType}
 
 // decode has the process decode a file. If broken is not nil, the process must not be used again. A file could have
 // taken over the process, so its response is checked.
@@ -229,13 +250,13 @@ func (c *process) decode(q request, file []byte, reserve func(image.Point) error
 	switch {
 	case err != nil:
 		return im, nil, err
-	case r.Status == http.StatusBadRequest || r.Status == http.StatusRequestEntityTooLarge:
+	case slices.Contains(refusals, r.Status):
 		return im, &oip.Error{Status: r.Status, Message: r.Error}, nil
 	case r.Status != 0 || checkSize(r.Original, q.MaxPixels) != nil:
 		return im, nil, errors.New("invalid response")
 	}
 
-	im = Image{Size: r.Original, Original: r.Original}
+	im = Image{Size: r.Original, Original: r.Original, Warning: warnings[r.Flaw]}
 	if q.Settings != nil {
 		im.Size = q.Settings.Place(r.Original).Tensor
 	}

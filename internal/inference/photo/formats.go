@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"image"
 	"image/color"
 	"image/gif"
@@ -22,13 +21,17 @@ import (
 // format is an image file format. libvips has more loaders, but it is never asked to guess which one applies.
 type format struct {
 	name     string
-	magics   []string // "?" matches any byte
-	loader   string   // the libvips operation; empty if Go decodes the format
-	metadata func(file []byte) metadata
+	magics   []string                   // "?" matches any byte
+	brands   []string                   // of a file in the ISO base media format
+	loader   string                     // the libvips operation; empty if Go or libheif decodes the format
+	metadata func(file []byte) metadata // nil if the decoder turns the image upright
 
 	config func(io.Reader) (image.Config, error)
 	decode func(file []byte) (image.Image, error)
 }
+
+// Formats names the supported formats.
+const Formats = "JPEG, PNG, WebP, TIFF, AVIF, HEIC, GIF or BMP"
 
 var formats = []format{
 	{name: "JPEG", magics: []string{"\xff\xd8\xff"}, loader: "jpegload_buffer", metadata: jpegMetadata},
@@ -38,6 +41,8 @@ var formats = []format{
 		name: "TIFF", magics: []string{"II*\x00", "MM\x00*", "II+\x00", "MM\x00+"}, loader: "tiffload_buffer",
 		metadata: tiffMetadata,
 	},
+	{name: "AVIF", brands: []string{"avif", "avis"}, loader: "heifload_buffer"},
+	{name: "HEIC", brands: []string{"heic", "heix", "heim", "heis", "hevc", "hevx"}},
 	{name: "GIF", magics: []string{"GIF8?a"}, config: gif.DecodeConfig, decode: decodeGIF},
 	{name: "BMP", magics: []string{"BM"}, config: bmp.DecodeConfig, decode: func(file []byte) (image.Image, error) {
 		return bmp.Decode(bytes.NewReader(file))
@@ -49,19 +54,34 @@ func hasMagic(file []byte, magic string) bool {
 		slices.EqualFunc(file[:len(magic)], []byte(magic), func(got, want byte) bool { return got == want || want == '?' })
 }
 
-// formatOf returns the format of a file, or an error with status 415.
-func formatOf(file []byte) (*format, error) {
-	for i, f := range formats {
-		if slices.ContainsFunc(f.magics, func(magic string) bool { return hasMagic(file, magic) }) {
-			return &formats[i], nil
+// hasBrand reports whether a file in the ISO base media format declares one of the brands.
+//
+// Source: ISO/IEC 14496-12, section 4.3.
+func hasBrand(file []byte, brands []string) bool {
+	const maxBox = 256 // bytes
+	if !hasMagic(file, "????ftyp????") {
+		return false
+	}
+	end := min(int(binary.BigEndian.Uint32(file)), len(file), maxBox)
+	for brand := range slices.Chunk(file[8:max(12, end)], 4) {
+		if slices.Contains(brands, string(brand)) {
+			return true
 		}
 	}
-	got := fmt.Sprintf("data starting with %q", file[:min(len(file), 8)])
-	if hasMagic(file, "????ftyp") {
-		got = "HEIC, AVIF or a video: convert it to JPEG"
+	return false
+}
+
+func hasAnyMagic(file []byte, magics []string) bool {
+	return slices.ContainsFunc(magics, func(magic string) bool { return hasMagic(file, magic) })
+}
+
+// formatOf returns the format of a file, or an error with status 415.
+func formatOf(file []byte) (*format, error) {
+	i := slices.IndexFunc(formats, func(f format) bool { return hasAnyMagic(file, f.magics) || hasBrand(file, f.brands) })
+	if i >= 0 && (formats[i].name != "TIFF" || !posesAsTIFF(file)) {
+		return &formats[i], nil
 	}
-	return nil, oip.Errorf(http.StatusUnsupportedMediaType,
-		"expected a JPEG, PNG, WebP, TIFF, GIF or BMP file, got %s", got)
+	return nil, oip.Errorf(http.StatusUnsupportedMediaType, "expected a %s file, got %s", Formats, describeOther(file))
 }
 
 // invalid converts a decoder's error to a client error.
@@ -74,6 +94,7 @@ type header struct {
 	size   image.Point // as stored
 	shrink int         // the decoder divides the size by this, rounding down
 	turn   orientation
+	flaw   flaw // set once the pixels are read
 }
 
 func (h header) decoded() image.Point { return h.size.Div(h.shrink) }
@@ -129,24 +150,57 @@ func newSink(p *vision.Preprocess, h header) sink {
 	return newResampler(p, h)
 }
 
-// decode runs in the decoder process. It returns the RGB pixels that Decoders.Decode describes, and the size of the
-// upright image.
-func decode(file []byte, p *vision.Preprocess, maxPixels int) ([]byte, image.Point, error) {
+// decode runs in the decoder process. It returns the RGB pixels that Decoders.Decode describes.
+func decode(file []byte, p *vision.Preprocess, maxPixels int) ([]byte, header, error) {
+	h := header{shrink: 1, turn: upright}
 	f, err := formatOf(file)
 	if err != nil {
-		return nil, image.Point{}, err
+		return nil, h, err
 	}
-	h := header{shrink: 1, turn: upright}
-	var out sink
-	if f.loader == "" {
-		out, err = f.decodeInGo(file, &h, p, maxPixels)
-	} else {
-		out, err = f.decodeWithVips(file, &h, p, maxPixels)
+	method := f.decodeHEIC
+	if f.loader != "" {
+		method = f.decodeWithVips
+	} else if f.decode != nil {
+		method = f.decodeInGo
 	}
+	out, err := method(file, &h, p, maxPixels)
 	if err != nil {
-		return nil, image.Point{}, err
+		return nil, h, err
 	}
-	return out.finish(), h.upright(), nil
+	return out.finish(), h, nil
+}
+
+// errNoHEIC is why this decoder process cannot decode HEIC, or nil.
+var errNoHEIC error
+
+// HEICPackages names what a host needs for HEIC. No release has a decoder for it, because HEVC is patented.
+const HEICPackages = "libheif1, and since Debian 13 and Ubuntu 24.04 also libheif-plugin-libde265"
+
+func (f *format) decodeHEIC(file []byte, h *header, p *vision.Preprocess, maxPixels int) (out sink, err error) {
+	if errNoHEIC != nil {
+		return nil, oip.Errorf(http.StatusUnsupportedMediaType,
+			"the replica's host cannot decode HEIC: convert the file to JPEG, or have the operator install %s", HEICPackages)
+	}
+	var refusal error
+	err = readHEIC(file, func(size image.Point) error {
+		refusal = checkSize(size, maxPixels)
+		return refusal
+	}, func(size image.Point, stride int, pixels []byte) {
+		h.size = size
+		out = newSink(p, *h)
+		var strip []byte
+		for y := range size.Y {
+			strip = append(strip, pixels[y*stride:][:3*size.X]...)
+			if rows := y%stripRows + 1; rows == stripRows || y == size.Y-1 {
+				out.write(strip, rows)
+				strip = strip[:0]
+			}
+		}
+	})
+	if err != nil && refusal == nil {
+		return nil, f.invalid(err)
+	}
+	return out, refusal
 }
 
 func (f *format) decodeWithVips(file []byte, h *header, p *vision.Preprocess, maxPixels int) (sink, error) {
@@ -159,7 +213,9 @@ func (f *format) decodeWithVips(file []byte, h *header, p *vision.Preprocess, ma
 	if err := checkSize(h.size, maxPixels); err != nil {
 		return nil, err
 	}
-	h.turn = f.metadata(file).orientation()
+	if f.metadata != nil {
+		h.turn = f.metadata(file).orientation()
+	}
 	if f.name == "JPEG" && p != nil && p.Decode == "reduced" {
 		h.shrink = shrinkFactor(h.upright(), p)
 	}
@@ -176,11 +232,13 @@ func (f *format) decodeWithVips(file []byte, h *header, p *vision.Preprocess, ma
 	if err != nil {
 		return nil, f.invalid(err)
 	}
+	samples.clipped = samples.clipped && (p == nil || p.Gray16 != "scale")
 	out := newSink(p, *h)
 	rgb := make([]byte, 3*stripRows*h.decoded().X)
 	if err := v.read(func(strip []byte, rows int) { out.write(samples.toRGB(rgb, strip), rows) }); err != nil {
 		return nil, f.invalid(err)
 	}
+	h.flaw = samples.flaw()
 	return out, nil
 }
 
@@ -202,6 +260,78 @@ type samples struct {
 	gray    bool
 	cmyk    bool
 	clipped bool // Pillow reads the values as integers, which converting to RGB limits to 255 instead of scaling them
+	limited bool // gray values are from 16 to 235
+
+	// What the pixels so far have shown.
+	largest      uint16 // of wide samples, without alpha
+	first        []byte // the first pixel, if it has an alpha channel
+	colorsDiffer bool
+	alphasDiffer bool
+}
+
+// colors returns the number of bands that are not alpha.
+func (s *samples) colors() int {
+	switch {
+	case s.gray:
+		return 1
+	case s.cmyk:
+		return 4
+	}
+	return 3
+}
+
+// flaw returns how the conversion has ruined the image, or 0.
+func (s *samples) flaw() flaw {
+	const dark = 1 << 12
+	switch {
+	case s.clipped && s.largest > 255:
+		return flawClipped
+	case s.wide && !s.clipped && s.largest > 0 && s.largest < dark:
+		return flawDark
+	case s.alphasDiffer && !s.colorsDiffer:
+		return flawOnlyAlpha
+	}
+	return 0
+}
+
+// narrow converts wide samples to bytes, in place.
+func (s *samples) narrow(src []byte) []byte {
+	colors := s.colors()
+	for i := range len(src) / 2 {
+		value := binary.NativeEndian.Uint16(src[2*i:])
+		if value > s.largest && i%s.bands < colors {
+			s.largest = value
+		}
+		src[i] = byte(value >> 8)
+		if s.clipped {
+			src[i] = byte(min(value, 255))
+		}
+	}
+	return src[:len(src)/2]
+}
+
+// compareWithFirst notes how pixels with an alpha channel differ, until their colors do.
+func (s *samples) compareWithFirst(src []byte) {
+	colors := s.colors()
+	if s.first == nil {
+		s.first = slices.Clone(src[:s.bands])
+	}
+	for ; len(src) > 0 && !s.colorsDiffer; src = src[s.bands:] {
+		s.colorsDiffer = !bytes.Equal(src[:colors], s.first[:colors])
+		s.alphasDiffer = s.alphasDiffer || src[colors] != s.first[colors]
+	}
+}
+
+// isLimitedGray reports whether an AVIF file has only gray values in the limited range, which libvips does not expand.
+//
+// Source: AV1 Codec ISO Media File Format Binding, section 2.3.3, and ISO/IEC 14496-12, section 12.1.5.
+func isLimitedGray(file []byte) bool {
+	const monochromeBit, fullRangeBit = 0x10, 0x80
+	boxes, _, _ := bytes.Cut(file, []byte("mdat"))
+	_, color, _ := bytes.Cut(boxes, []byte("colrnclx"))
+	configs := bytes.Split(boxes, []byte("av1C"))[1:] // an alpha channel has its own
+	hasColor := slices.ContainsFunc(configs, func(c []byte) bool { return len(c) < 3 || c[2]&monochromeBit == 0 })
+	return len(configs) > 0 && !hasColor && len(color) > 6 && color[6]&fullRangeBit == 0
 }
 
 func samplesOf(v *vipsImage, f *format, file []byte) (samples, error) {
@@ -221,7 +351,8 @@ func samplesOf(v *vipsImage, f *format, file []byte) (samples, error) {
 	s.gray = s.bands < 3
 	s.cmyk = space == cmyk && s.bands >= 4
 	const pngColorType = 25 // offset in the file; 0 is gray without an alpha channel
-	s.clipped = s.wide && (s.bands == 1 || f.name == "PNG" && file[pngColorType] == 0)
+	s.clipped = s.wide && f.name != "AVIF" && (s.bands == 1 || (f.name == "PNG" && file[pngColorType] == 0))
+	s.limited = f.name == "AVIF" && isLimitedGray(file)
 	return s, nil
 }
 
@@ -235,15 +366,17 @@ func hasRawYCbCr(file []byte) bool {
 
 // toRGB converts pixels as Pillow's convert("RGB") does: it drops the alpha channel, and ignores color profiles. The
 // result is src itself, or the start of dst. It may overwrite src.
-func (s samples) toRGB(dst, src []byte) []byte {
+func (s *samples) toRGB(dst, src []byte) []byte {
 	if s.wide {
-		for i := range len(src) / 2 {
-			value := binary.NativeEndian.Uint16(src[2*i:])
-			if src[i] = byte(value >> 8); s.clipped {
-				src[i] = byte(min(value, 255))
-			}
+		src = s.narrow(src)
+	}
+	if s.bands > s.colors() {
+		s.compareWithFirst(src)
+	}
+	if s.limited {
+		for i, v := range src {
+			src[i] = byte(max(0, min(((int(v)-16)*255+109)/219, 255)))
 		}
-		src = src[:len(src)/2]
 	}
 	if s.bands == 3 {
 		return src

@@ -9,6 +9,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -82,7 +83,7 @@ func TestPixelsEqualPillows(t *testing.T) {
 				}
 			}
 			check("decoded", im)
-			if p == nil {
+			if p == nil || p.Gray16 == "scale" { // that happens before the resampler
 				return
 			}
 
@@ -128,6 +129,7 @@ func TestTensorsEqualTheLibraries(t *testing.T) {
 	d := newDecoders(t, 1)
 	for _, tc := range goldenCases[struct {
 		goldenModel
+		Levels  float64 // of gray by which the library's tensor may differ
 		Tensors []struct {
 			File   string
 			Shape  []int64
@@ -136,7 +138,7 @@ func TestTensorsEqualTheLibraries(t *testing.T) {
 	}](t, "tensors.json") {
 		t.Run(tc.Name, func(t *testing.T) {
 			p := &tc.record(t, oip.TensorMetadata{Name: "y", Datatype: oip.FP32}).Preprocess
-			const tolerance = 1e-4 // of the recorded values
+			tolerance := 1e-4 + tc.Levels*p.Scale/slices.Min(p.Std)
 			for _, want := range tc.Tensors {
 				im, err := d.Decode(t.Context(), testFile(t, want.File), p, MaxPixels, nil)
 				rxtest.Must(t, err)
@@ -156,49 +158,129 @@ func TestTensorsEqualTheLibraries(t *testing.T) {
 	}
 }
 
-func TestDetectionsEqualTheLibraries(t *testing.T) {
-	for _, tc := range goldenCases[struct {
-		goldenModel
-		Outputs map[string]struct {
-			Shape  []int64
-			Values []float32
-		}
-		Found []struct {
-			Index       int
-			Probability float64
-			Box         []float64
-		}
-	}](t, "detections.json") {
-		t.Run(tc.Name, func(t *testing.T) {
-			var declared []oip.TensorMetadata
-			outputs := map[string]oip.Tensor{}
-			for name, o := range tc.Outputs {
-				declared = append(declared, oip.TensorMetadata{Name: name, Datatype: oip.FP32, Shape: o.Shape})
-				outputs[name] = oip.FromFloat32(name, o.Shape, o.Values)
+// TestModernFormats allows for other rounding, and for another interpolation of subsampled colors.
+func TestModernFormats(t *testing.T) {
+	d := newDecoders(t, 1)
+	for name, tolerance := range map[string]float64{
+		"444.avif": 0.5, "turned.avif": 3, "mirrored.avif": 0.5, "limited-gray.avif": 0.5,
+		"turned.heic": 3, "mirrored.heic": 0.5,
+	} {
+		t.Run(name, func(t *testing.T) {
+			if filepath.Ext(name) == ".heic" {
+				rxtest.Require(t, rxtest.Integration) // it needs the host's libheif
 			}
-			r := tc.record(t, declared...)
-			tasks := task.Recognize(&task.Model{Metadata: oip.ModelMetadata{Outputs: declared}, Photo: r.PhotoSettings()})
-			handler, err := tasks.Handler("detect")
+			got, err := d.Decode(t.Context(), testFile(t, name), nil, MaxPixels, nil)
 			rxtest.Must(t, err)
-			photo := r.Photo(oip.Tensor{}, image.Pt(1000, 601), task.Query{})
-			work, err := handler.Prepare(t.Context(), &task.Input{Photo: photo})
+			want, err := d.Decode(t.Context(), testFile(t, name+".png"), nil, MaxPixels, nil)
 			rxtest.Must(t, err)
-			var inOrder []oip.Tensor
-			for _, name := range work.Outputs {
-				inOrder = append(inOrder, outputs[name])
+			if got.Size != want.Size {
+				t.Fatalf("got size %v, want %v", got.Size, want.Size)
 			}
-			rxtest.Must(t, work.Runs[0].Interpret(inOrder))
-			result := work.Answer().Photo
-			if len(result.Classes) != len(tc.Found) || len(tc.Found) == 0 {
-				t.Fatalf("got %v, want %v", result.Classes, tc.Found)
+			sum := 0
+			for i, v := range want.Pixels {
+				sum += int(max(v, got.Pixels[i]) - min(v, got.Pixels[i]))
 			}
-			for i, want := range tc.Found {
-				got := result.Classes[i]
-				sameBox := slices.EqualFunc(got.Box, want.Box, func(a int, b float64) bool { return math.Abs(float64(a)-b) < 0.6 })
-				if got.Index != want.Index || math.Abs(got.Probability-want.Probability) > 1e-3 || !sameBox {
-					t.Errorf("detection %d: got %v, want %v", i, got, want)
-				}
+			if mean := float64(sum) / float64(len(want.Pixels)); mean > tolerance {
+				t.Errorf("got a mean difference of %.2f levels, want at most %g", mean, tolerance)
+			}
+
+			_, err = d.Decode(t.Context(), testFile(t, name), nil, 100, nil)
+			if oip.StatusOf(err) != 413 {
+				t.Errorf("with a limit of 100 pixels: got %v, want status 413", err)
 			}
 		})
 	}
+}
+
+// goldenAnswer holds the outputs of a model for a photo, and what the model's library makes of them.
+type goldenAnswer struct {
+	goldenModel
+	Size     [2]int // of the photo
+	Integers bool   // the outputs are UINT8
+	Outputs  []struct {
+		Name   string
+		Shape  []int64
+		Values []float32
+	}
+	Want struct {
+		Classes  []task.Class
+		Segments []task.Segment
+		Depth    struct{ Samples []float32 }
+	}
+}
+
+// interpret returns the result as a client gets it.
+func (g *goldenAnswer) interpret(t *testing.T) task.Result {
+	var declared []oip.TensorMetadata
+	outputs := map[string]oip.Tensor{}
+	for _, o := range g.Outputs {
+		tensor := oip.FromFloat32(o.Name, o.Shape, o.Values)
+		if g.Integers {
+			tensor = oip.Tensor{Name: o.Name, Datatype: oip.UINT8, Shape: o.Shape}
+			for _, v := range o.Values {
+				tensor.Data = append(tensor.Data, byte(v))
+			}
+		}
+		declared = append(declared, oip.TensorMetadata{Name: o.Name, Datatype: tensor.Datatype, Shape: o.Shape})
+		outputs[o.Name] = tensor
+	}
+	r := g.record(t, declared...)
+	tasks := task.Recognize(&task.Model{Metadata: oip.ModelMetadata{Outputs: declared}, Photo: r.PhotoSettings()})
+	handler, err := tasks.Handler(r.Postprocess.Task)
+	rxtest.Must(t, err)
+	photo := r.Photo(oip.Tensor{}, image.Pt(g.Size[0], g.Size[1]), task.Options{})
+	work, err := handler.Prepare(t.Context(), &task.Input{Photo: photo})
+	rxtest.Must(t, err)
+
+	var inOrder []oip.Tensor
+	for _, name := range work.Runs[0].Outputs {
+		inOrder = append(inOrder, outputs[name])
+	}
+	rxtest.Must(t, work.Runs[0].Interpret(inOrder))
+	result := work.Answer().Photo
+	result, ok := task.Decode(result.Tensors())
+	if !ok {
+		t.Fatal("the result cannot be decoded")
+	}
+	return result
+}
+
+func TestAnswersEqualTheLibraries(t *testing.T) {
+	near := func(a, b []float32) bool {
+		return slices.EqualFunc(a, b, func(a, b float32) bool { return math.Abs(float64(a-b)) < 0.01 })
+	}
+	sameClass := func(got, want task.Class) bool {
+		return got.Index == want.Index && math.Abs(got.Probability-want.Probability) < 1e-3 && near(got.Box, want.Box) &&
+			slices.EqualFunc(got.Corners, want.Corners, near) && slices.EqualFunc(got.Keypoints, want.Keypoints, near) &&
+			reflect.DeepEqual(got.Mask, want.Mask)
+	}
+	sameSegment := func(got, want task.Segment) bool { return got.Index == want.Index && *got.Mask == *want.Mask }
+
+	for _, tc := range goldenCases[goldenAnswer](t, "answers.json") {
+		t.Run(tc.Name, func(t *testing.T) {
+			got, want := tc.interpret(t), tc.Want
+			if len(want.Classes)+len(want.Segments)+len(want.Depth.Samples) == 0 {
+				t.Fatal("the library found nothing")
+			}
+			if !slices.EqualFunc(got.Classes, want.Classes, sameClass) {
+				t.Errorf("got %s\nwant %s", asJSON(got.Classes), asJSON(want.Classes))
+			}
+			slices.SortFunc(got.Segments, func(a, b task.Segment) int { return a.Index - b.Index })
+			if !slices.EqualFunc(got.Segments, want.Segments, sameSegment) {
+				t.Errorf("got %s\nwant %s", asJSON(got.Segments), asJSON(want.Segments))
+			}
+			var samples []float32
+			for i := range want.Depth.Samples {
+				samples = append(samples, got.Depth.Floats()[i*1_000_003%(tc.Size[0]*tc.Size[1])])
+			}
+			if !near(samples, want.Depth.Samples) {
+				t.Errorf("got depths %v, want %v", samples, want.Depth.Samples)
+			}
+		})
+	}
+}
+
+func asJSON(v any) []byte {
+	text, _ := json.Marshal(v)
+	return text
 }

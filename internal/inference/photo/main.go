@@ -3,6 +3,7 @@ package photo
 import (
 	"bufio"
 	"encoding/json"
+	"errors"
 	"io"
 	"os"
 	"os/signal"
@@ -55,8 +56,20 @@ func serve(library string, in *bufio.Reader, out io.Writer) {
 		_ = send(response{Error: err.Error()}) // the process exits anyway
 		return
 	}
+	var limits Limits
+	if errNoHEIC = loadHEIC(library); errNoHEIC != nil {
+		limits.NoHEIC = errNoHEIC.Error()
+	}
+	switch err := seal(); {
+	case errors.Is(err, errors.ErrUnsupported):
+		limits.NoSandbox = err.Error()
+	case err != nil:
+		_ = send(response{Error: err.Error()}) // the process exits anyway
+		return
+	}
+
 	var file []byte
-	for err := send(response{}); err == nil; {
+	for err := send(response{Limits: limits}); err == nil; {
 		var q request
 		line, _ := in.ReadBytes('\n') // an incomplete line is no valid JSON
 		if json.Unmarshal(line, &q) != nil {
@@ -68,10 +81,10 @@ func serve(library string, in *bufio.Reader, out io.Writer) {
 		if _, err := io.ReadFull(in, file[:q.Bytes]); err != nil {
 			return
 		}
-		pixels, size, refusal := decode(file[:q.Bytes], q.Settings, q.MaxPixels)
+		pixels, h, refusal := decode(file[:q.Bytes], q.Settings, q.MaxPixels)
 		if refusal != nil {
 			err = send(response{Status: oip.StatusOf(refusal), Error: refusal.Error()})
-		} else if err = send(response{Original: size}); err == nil {
+		} else if err = send(response{Original: h.upright(), Flaw: h.flaw}); err == nil {
 			_, err = out.Write(pixels)
 		}
 		if len(pixels)+cap(file) > keptFileBytes {

@@ -50,18 +50,21 @@ func windows(all []neighbors, size int) pass {
 func (r *resampler) interpolate(out []byte, y neighbors) {
 	row := func(k int) []byte { return r.ring[int(y.at[k])*r.rowBytes%len(r.ring):][:r.rowBytes] }
 	top, bottom := row(0), row(1)
+	transposed := r.turn.transposed()
 	for i, x := range r.columns {
-		for c := range int32(3) {
-			left, right := 3*x.at[0]+c, 3*x.at[1]+c
-			p := [4]int32{int32(top[left]), int32(top[right]), int32(bottom[left]), int32(bottom[right])}
-			across, down := x.weight, y.weight
-			if r.turn.transposed() {
-				p[1], p[2] = p[2], p[1]
-				across, down = down, across
-			}
-			upper := (p[0]*across[0] + p[1]*across[1]) >> 4
-			lower := (p[2]*across[0] + p[3]*across[1]) >> 4
-			out[3*i+int(c)] = byte(((upper*down[0])>>16 + (lower*down[1])>>16 + 2) >> 2)
+		left, right := 3*x.at[0], 3*x.at[1]
+		a, b := (*[3]byte)(top[left:]), (*[3]byte)(top[right:])
+		c, d := (*[3]byte)(bottom[left:]), (*[3]byte)(bottom[right:])
+		across, down := x.weight, y.weight
+		if transposed {
+			b, c = c, b
+			across, down = down, across
+		}
+		pixel := (*[3]byte)(out[3*i:])
+		for k := range pixel {
+			upper := (int32(a[k])*across[0] + int32(b[k])*across[1]) >> 4
+			lower := (int32(c[k])*across[0] + int32(d[k])*across[1]) >> 4
+			pixel[k] = byte(((upper*down[0])>>16 + (lower*down[1])>>16 + 2) >> 2)
 		}
 	}
 }

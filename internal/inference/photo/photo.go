@@ -3,8 +3,8 @@
 //	ImageOps.exif_transpose(Image.open(file)).convert("RGB").resize(size, filter)
 //
 // Files are decoded by libvips, which is C code that faces untrusted input. It therefore runs only in decoder
-// processes: children of the worker that inherit its sandbox, but neither its memory, its environment nor its sockets.
-// Each decodes one file at a time. If it crashes or runs out of memory, only that request fails.
+// processes: children of the worker that get neither its memory, its environment nor its sockets, and can open no file
+// or connection. Each decodes one file at a time. If it crashes or runs out of memory, only that request fails.
 package photo
 
 import (
@@ -24,6 +24,25 @@ type Image struct {
 	Pixels   []byte      // RGB, in rows without padding
 	Size     image.Point // of Pixels
 	Original image.Point // before resizing
+	Warning  string      // why the pixels may not show what the file does
+}
+
+// A flaw is a way in which the conversion to RGB of 8 bits ruins an image.
+type flaw int
+
+const (
+	flawClipped flaw = iota + 1
+	flawDark
+	flawOnlyAlpha
+)
+
+var warnings = map[flaw]string{
+	flawClipped: "the image has gray values of 16 bits, and those above 255 became white, as in Pillow: " +
+		"convert it to 8 bits as for training, or give the model --gray16 scale",
+	flawDark: "the image has values of 16 bits but uses at most 12, so it became almost black, as in Pillow and OpenCV: " +
+		"convert it to 8 bits as for training",
+	flawOnlyAlpha: "the image has one color, and its transparency was dropped, as in Pillow and OpenCV: " +
+		"put it on a background",
 }
 
 // TensorBytes returns the size of the tensor for one image of the given size.
@@ -54,6 +73,10 @@ func Tensor(p *vision.Preprocess, images ...Image) oip.Tensor {
 		}
 		for i, im := range images {
 			out := t.Data[i*each+c*channelStep:]
+			if p.Channels == 3 && pixelStep == 4 { // the usual case
+				encodePlane(out[:4*size.X*size.Y], im.Pixels[source:], &encoded)
+				continue
+			}
 			for from, to := 0, 0; from < len(im.Pixels); from, to = from+3, to+pixelStep {
 				v := im.Pixels[from+source]
 				if p.Channels == 1 {
@@ -71,6 +94,13 @@ func Tensor(p *vision.Preprocess, images ...Image) oip.Tensor {
 		}
 	}
 	return t
+}
+
+// encodePlane looks up every third byte of pixels, and writes the results as words.
+func encodePlane(out, pixels []byte, encoded *[256]uint32) {
+	for i := range len(out) / 4 {
+		binary.LittleEndian.PutUint32(out[4*i:4*i+4], encoded[pixels[3*i]])
+	}
 }
 
 // encode returns the bits of v as a tensor element.

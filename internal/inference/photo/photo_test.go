@@ -8,8 +8,10 @@ import (
 	"fmt"
 	"image"
 	"image/jpeg"
+	"image/png"
 	"math"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -70,11 +72,9 @@ func TestBadFiles(t *testing.T) {
 		status int
 		want   string
 	}{
-		"text": {[]byte("hi"), 415, `expected a JPEG, PNG, WebP, TIFF, GIF or BMP file, got data starting with "hi"`},
-		"SVG":  {[]byte("<svg/>"), 415, `expected a JPEG, PNG, WebP, TIFF, GIF or BMP file, got data starting with "<svg/>"`},
-		"HEIC": {
-			[]byte("\x00\x00\x00\x18ftypheic"), 415,
-			"expected a JPEG, PNG, WebP, TIFF, GIF or BMP file, got HEIC, AVIF or a video: convert it to JPEG",
+		"text": {
+			[]byte("hi"), 415,
+			`expected a JPEG, PNG, WebP, TIFF, AVIF, HEIC, GIF or BMP file, got data starting with "hi"`,
 		},
 		"truncated": {testFile(t, "truncated.jpg"), 400, "cannot decode the JPEG image: premature end of JPEG image"},
 		"no pixels": {gifHeader(0, 5), 400, "the image has 0×5 pixels, but each side must have 1 to 65535"},
@@ -94,6 +94,96 @@ func TestBadFiles(t *testing.T) {
 			_, err := d.Decode(t.Context(), tc.file, nil, MaxPixels, nil)
 			checkError(t, err, tc.status, tc.want)
 		})
+	}
+}
+
+func TestOtherFormatsAreNamed(t *testing.T) {
+	tiffWith := func(tags ...uint16) string {
+		file := []byte("II*\x00\x08\x00\x00\x00")
+		file = binary.LittleEndian.AppendUint16(file, uint16(len(tags)))
+		for _, tag := range tags {
+			file, _ = binary.Append(file, binary.LittleEndian, []uint16{tag, 3, 1, 0, 1, 0})
+		}
+		return string(file)
+	}
+	for file, want := range map[string]string{
+		fmt.Sprintf("%-128sDICM", tiffWith(256)):       "got DICOM: convert it",
+		tiffWith(50706):                                "got a camera's raw file",
+		tiffWith(254, 271, 330):                        "got a camera's raw file",
+		"\x00\x00\x00\x14ftypqt  \x00\x00\x00\x00qt  ": "got a video: extract frames",
+		"%PDF-1.7": "got PDF",
+		"<svg/>":   "got SVG",
+	} {
+		if _, err := formatOf([]byte(file)); oip.StatusOf(err) != 415 || !strings.Contains(err.Error(), want) {
+			t.Errorf("%.20q: got %v, want status 415 and %s", file, err, want)
+		}
+	}
+}
+
+func TestHostWithoutHEIC(t *testing.T) {
+	dir := t.TempDir()
+	library := filepath.Join(dir, "libvips.so.42")
+	rxtest.Must(t, os.Symlink(newDecoders(t, 1).library, library))
+	rxtest.Must(t, os.WriteFile(filepath.Join(dir, "libheif.so.1"), nil, 0o600))
+	d := NewDecoders(library, 1)
+	defer d.Close()
+
+	_, err := d.Decode(t.Context(), testFile(t, "turned.heic"), nil, MaxPixels, nil)
+	checkError(t, err, 415, "the replica's host cannot decode HEIC: convert the file to JPEG, or have the operator "+
+		"install libheif1, and since Debian 13 and Ubuntu 24.04 also libheif-plugin-libde265")
+	if limits, err := d.Limits(); err != nil || !strings.Contains(limits.NoHEIC, "libheif.so.1") {
+		t.Errorf("got %+v, %v; want the reason", limits, err)
+	}
+}
+
+func TestRuinedImagesAreReported(t *testing.T) {
+	logo := image.NewNRGBA(image.Rect(0, 0, 2, 2))
+	logo.Pix[3] = 255
+	var blackOnNothing bytes.Buffer
+	rxtest.Must(t, png.Encode(&blackOnNothing, logo))
+
+	d := newDecoders(t, 1)
+	for name, tc := range map[string]struct {
+		file   []byte
+		gray16 string
+		want   flaw
+	}{
+		"16 bits, clipped": {testFile(t, "x-ray.png"), "clip", flawClipped},
+		"16 bits, scaled":  {testFile(t, "x-ray.tiff"), "scale", 0},
+		"9 bits, scaled":   {testFile(t, "gray-16.png"), "scale", flawDark},
+		"16 bits of color": {testFile(t, "16.png"), "clip", 0},
+		"only alpha":       {blackOnNothing.Bytes(), "clip", flawOnlyAlpha},
+		"alpha":            {testFile(t, "alpha.png"), "clip", 0},
+	} {
+		p := settings(t, `{"width":4,"height":4,"gray16":"`+tc.gray16+`"}`)
+		if im, err := d.Decode(t.Context(), tc.file, p, MaxPixels, nil); err != nil || im.Warning != warnings[tc.want] {
+			t.Errorf("%s: got %q, %v; want %q", name, im.Warning, err, warnings[tc.want])
+		}
+	}
+}
+
+// TestSeal runs in a process of its own, because a seal is final.
+func TestSeal(t *testing.T) {
+	if os.Getenv("SEALED") == "" {
+		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSeal$")
+		cmd.Env = append(os.Environ(), "SEALED=1")
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Errorf("%v: %s", err, out)
+		}
+		return
+	}
+
+	parent := os.Getppid()
+	rxtest.Must(t, seal())
+	_, openErr := os.Open(os.Args[0])
+	_, socketErr := unix.Socket(unix.AF_INET, unix.SOCK_STREAM, 0)
+	for what, err := range map[string]error{
+		"open a file": openErr, "open a socket": socketErr, "signal the worker": unix.Tgkill(parent, parent, 0),
+		"run a program": unix.Exec("/bin/true", nil, nil),
+	} {
+		if !errors.Is(err, unix.EPERM) {
+			t.Errorf("%s: got %v, want %v", what, err, unix.EPERM)
+		}
 	}
 }
 
@@ -185,6 +275,12 @@ func TestDecoderInheritsNothing(t *testing.T) {
 	}
 	if got := read("oom_score_adj"); got != "1000\n" {
 		t.Errorf("got OOM score adjustment %q, want 1000", got)
+	}
+	threads, _ := filepath.Glob(proc + "task/*")
+	for _, thread := range threads {
+		if status := read(strings.TrimPrefix(thread, proc) + "/status"); !strings.Contains(status, "Seccomp:\t2") {
+			t.Errorf("thread %s has no filter for its system calls", thread)
+		}
 	}
 	if !strings.Contains(read("maps"), "libvips") {
 		t.Error("the decoder process has not loaded libvips")

@@ -141,6 +141,9 @@ func (l *line) pass(settings *vision.Preprocess) pass {
 	}
 	p := pass{first: make([]int32, n)}
 	for i := range n {
+		if settings.Rounding == "transformers" { // PyTorch multiplies in single precision
+			nearest = float64(float32((float64(l.from+i) + 0.5) * float64(float32(step))))
+		}
 		firsts[i], windows[i] = l.window(filter, l.from+i, nearest)
 		if l.reversed {
 			firsts[i] = l.size - firsts[i] - len(windows[i])
@@ -303,5 +306,5 @@ func Resize(im Image, p *vision.Preprocess) Image {
 	for strip := range slices.Chunk(im.Pixels, stripRows*3*im.Size.X) {
 		r.write(strip, len(strip)/(3*im.Size.X))
 	}
-	return Image{Pixels: r.finish(), Size: r.at.Tensor, Original: im.Size}
+	return Image{Pixels: r.finish(), Size: r.at.Tensor, Original: im.Size, Warning: im.Warning}
 }

@@ -19,3 +19,7 @@ func (*vipsImage) field(string) int             { return 0 }
 func (*vipsImage) size() image.Point            { return image.Point{} }
 func (*vipsImage) read(func([]byte, int)) error { return errNoCgo }
 func (*vipsImage) close()                       {}
+
+func loadHEIC(string) error { return errNoCgo }
+
+func readHEIC([]byte, func(image.Point) error, func(image.Point, int, []byte)) error { return errNoCgo }

@@ -14,7 +14,7 @@ import (
 // Classify is the name of the task that returns the classes of a photo.
 const Classify = "classify"
 
-// DefaultTopK is the number of classes that a classifier returns by default. Detectors return all detections.
+// DefaultTopK is the number of classes that a classifier returns by default.
 const DefaultTopK = 5
 
 // scoreOutputs lists the conventional names of an output [N, classes], in order of preference.
@@ -24,7 +24,9 @@ type classify struct{}
 
 func (classify) Name() string { return Classify }
 
-func (classify) Traits(*Postprocess) Traits { return Traits{Ultralytics: []string{"classify"}} }
+func (classify) Traits(*Postprocess) Traits {
+	return Traits{Options: []string{optionThreshold, optionTopK, optionClasses}}
+}
 
 func (classify) fromHub(c *HubModel, labels int, _ []oip.TensorMetadata) *Postprocess {
 	switch {
@@ -54,13 +56,6 @@ func (t classify) Recognize(m *Model) (Handler, error) {
 	return c, nil
 }
 
-func (classify) encode(r *Result) []oip.Tensor { return encodeClasses(r.Classes) }
-
-func (classify) decode(outputs map[string]*oip.Tensor) (Result, bool) {
-	classes, ok := decodeClasses(outputs)
-	return Result{Classes: classes}, ok && len(outputs) == 3
-}
-
 type classifier struct{ *PhotoSettings }
 
 // isConverted reports whether the operator that computes the output already applies the activation. This is decided
@@ -88,16 +83,21 @@ func (c *classifier) checkShape(shape []int64) error {
 }
 
 func (c *classifier) Prepare(_ context.Context, in *Input) (*Work, error) {
-	return photoWork(&in.Photo, []string{c.Output}, func(outputs []rowValues) (r Result, err error) {
-		if err = c.checkShape(outputs[0].shape); err == nil {
-			r.Classes, err = c.classify(outputs[0].values, in.Photo.Query)
+	return photoWork(&in.Photo, []string{c.Output}, func(outputs []oip.Tensor) (r Result, err error) {
+		scores, err := outputs[0].Floats()
+		if err = cmp.Or(err, c.checkShape(outputs[0].Shape)); err == nil {
+			r.Classes, err = c.classify(scores, in.Photo.Options)
 		}
 		return r, err
 	}), nil
 }
 
 // classify returns the best classes. Ties keep their order, and classes with a NaN score are omitted.
-func (c *classifier) classify(scores []float64, q Query) ([]Class, error) {
+func (c *classifier) classify(scores []float64, o Options) ([]Class, error) {
+	wanted, err := c.classFilter(o.Classes)
+	if err != nil {
+		return nil, err
+	}
 	classes := make([]Class, 0, len(scores))
 	for k, v := range scores {
 		if !math.IsNaN(v) {
@@ -114,13 +114,16 @@ func (c *classifier) classify(scores []float64, q Query) ([]Class, error) {
 	}
 	c.Activation.apply(sorted)
 
-	classes = classes[:min(cmp.Or(q.TopK, DefaultTopK), len(classes))]
-	for i := range classes {
-		if q.Threshold > 0 && sorted[i] <= q.Threshold {
-			return classes[:i], nil
+	best := []Class{}
+	for i, class := range classes {
+		if len(best) == cmp.Or(o.TopK, DefaultTopK) || (o.Threshold != nil && sorted[i] <= *o.Threshold) {
+			break
 		}
-		classes[i].Label = c.label(classes[i].Index)
-		classes[i].Probability = max(-math.MaxFloat64, min(sorted[i], math.MaxFloat64)) // JSON has no infinity
+		if wanted(class.Index) {
+			class.Label = c.label(class.Index)
+			class.Probability = max(-math.MaxFloat64, min(sorted[i], math.MaxFloat64)) // JSON has no infinity
+			best = append(best, class)
+		}
 	}
-	return classes, nil
+	return best, nil
 }

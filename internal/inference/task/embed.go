@@ -12,20 +12,21 @@ import (
 const tokensOutput = "last_hidden_state"
 
 // embeddingOutputs lists the conventional names of an output [N, size], in order of preference.
-var embeddingOutputs = []string{"image_embeds", "pooler_output", "embedding", "embeddings", "features"}
+var embeddingOutputs = []string{PhotoEmbeds, "pooler_output", "embedding", "embeddings", "features"}
 
 // embed returns the embedding of a photo. Of an output with one vector per token, it takes the first.
 type embed struct{}
 
 func (embed) Name() string { return "embed" }
 
-func (embed) Traits(*Postprocess) Traits { return Traits{Unlabeled: true} }
+func (embed) Traits(*Postprocess) Traits { return Traits{Unlabeled: true, Undrawable: true} }
 
 func (t embed) fromHub(c *HubModel, _ int, outputs []oip.TensorMetadata) *Postprocess {
+	isDINO := c.HasSuffix("Dinov2Model", "Dinov2WithRegistersModel", "DINOv3ViTModel")
 	switch {
-	case c.HasSuffix("Dinov2Model", "Dinov2WithRegistersModel") && findOutput(outputs, tokensOutput) != nil:
+	case isDINO && findOutput(outputs, tokensOutput) != nil:
 		return &Postprocess{Task: t.Name(), Output: tokensOutput} // pooler_output is the first token
-	case c.headless() || c.HasSuffix("Model", "ModelWithProjection"):
+	case c.headless() || c.HasSuffix("Model", "ModelWithProjection") || c.hasSharedSpace():
 		return &Postprocess{Task: t.Name()}
 	}
 	return nil
@@ -37,25 +38,14 @@ func (embed) suggested(s *PhotoSettings, outputs []oip.TensorMetadata) bool {
 }
 
 func (t embed) Recognize(m *Model) (Handler, error) {
+	if m.takesPhotosFor(zeroShot{}) {
+		return photoEmbedder{output: PhotoEmbeds}, nil
+	}
 	if !m.takesPhotosFor(t) {
 		return nil, ErrUnsuited
 	}
 	err := m.chooseOutput(2, embeddingOutputs, checkEmbedding)
 	return photoEmbedder{output: m.Photo.Output}, err
-}
-
-// encode returns the output "embedding" FP32 [size].
-func (embed) encode(r *Result) []oip.Tensor {
-	return []oip.Tensor{oip.FromFloat32("embedding", []int64{int64(len(r.Embedding))}, r.Embedding)}
-}
-
-func (embed) decode(outputs map[string]*oip.Tensor) (Result, bool) {
-	if outputs["embedding"] == nil {
-		return Result{}, false
-	}
-	values, err := outputs["embedding"].Floats()
-	vector, finite := float32s(values)
-	return Result{Embedding: vector}, err == nil && finite
 }
 
 func checkEmbedding(shape []int64) error {
@@ -68,8 +58,12 @@ func checkEmbedding(shape []int64) error {
 type photoEmbedder struct{ output string }
 
 func (e photoEmbedder) Prepare(_ context.Context, in *Input) (*Work, error) {
-	return photoWork(&in.Photo, []string{e.output}, func(outputs []rowValues) (Result, error) {
-		shape, values := outputs[0].shape, outputs[0].values
+	return photoWork(&in.Photo, []string{e.output}, func(outputs []oip.Tensor) (Result, error) {
+		shape := outputs[0].Shape
+		values, err := outputs[0].Floats()
+		if err != nil {
+			return Result{}, err
+		}
 		if len(shape) == 3 && len(values) > 0 {
 			values = values[:shape[2]]
 		}

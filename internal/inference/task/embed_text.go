@@ -28,6 +28,16 @@ func (embedText) About() About {
 }
 
 func (t embedText) Recognize(m *Model) (Handler, error) {
+	if m.Read != nil && text.FamilyOf(m.Read) != "" {
+		h, err := m.sharedSpace()
+		if err != nil {
+			return nil, err
+		}
+		embedder := text.Unchanged(h.head.Width)
+		m.describe(t, embedder)
+		return &textEmbedder{h, embedder}, nil
+	}
+
 	h, err := m.textOutput(true, tokensOutput, "token_embeddings")
 	if err != nil {
 		return nil, err
@@ -115,7 +125,7 @@ func (e *textEmbedder) Prepare(ctx context.Context, in *Input) (*Work, error) {
 		field: "input", count: len(r.Input), maxTokens: prompt.MaxTokens, width: e.embedder.Width,
 		encode: func(i int) (tokenizer.Sequence, error) {
 			ids, err := e.encode(r.Input[i], prompt, r.PromptName != "")
-			return tokenizer.Sequence{IDs: ids}, err
+			return tokenizer.Sequence{IDs: e.Pad(ids)}, err
 		},
 		reduce: func(tokens []float64) []float64 { return e.embedder.Embed(tokens, dimensions) },
 		respond: func(vectors [][]float32, u usage) any {

@@ -32,13 +32,13 @@ func (c *HubModel) HasSuffix(suffixes ...string) bool {
 // Settings returns the settings and the labels, as the pipelines of transformers would apply them. Both are nil if the
 // file names no kind of model.
 func (c *HubModel) Settings(outputs []oip.TensorMetadata) (*Postprocess, []string, error) {
-	if !c.FromTimm && len(c.Architectures) == 0 {
+	if !c.FromTimm && len(c.Architectures) == 0 && !c.hasSharedSpace() {
 		return nil, nil, nil
 	}
 	labels, err := c.labels()
 	for _, t := range Photos {
 		post := t.fromHub(c, len(labels), outputs)
-		if post != nil && t.Traits(post).Unlabeled {
+		if post != nil && (t.Traits(post).Unlabeled || t == PhotoTask(zeroShot{})) {
 			return post, nil, nil
 		}
 		if post != nil && err == nil {
@@ -47,6 +47,11 @@ func (c *HubModel) Settings(outputs []oip.TensorMetadata) (*Postprocess, []strin
 	}
 	return nil, labels, cmp.Or(err,
 		fmt.Errorf("config.json: the outputs of %.80s are not supported", strings.Join(c.Architectures, ", ")))
+}
+
+// hasSharedSpace reports whether the model embeds both photos and texts. Not all of them name their class.
+func (c *HubModel) hasSharedSpace() bool {
+	return zeroShotActivations[c.Type] != "" && !c.HasSuffix("Classification")
 }
 
 // headless reports whether the model is one of timm without its classifier.
@@ -63,27 +68,4 @@ func (c *HubModel) labels() (labels []string, err error) {
 		labels = append(labels, strconv.Itoa(i))
 	}
 	return labels, nil
-}
-
-// FromUltralytics returns the settings for a model that Ultralytics has exported.
-func FromUltralytics(m oip.ModelMetadata) (Postprocess, error) {
-	kind := strings.ToLower(m.Properties["head"] + m.Properties["description"])
-	post := Postprocess{extras: true, fractions: strings.Contains(kind, "rtdetr") || strings.Contains(kind, "rt-detr")}
-	name := m.Properties["task"]
-	if name == "" { // YOLOv5
-		name = "classify"
-		if len(m.Outputs) > 0 && len(m.Outputs[0].Shape) == 3 {
-			name = "detect"
-		}
-	}
-
-	var supported []string
-	for _, t := range Photos {
-		supported = append(supported, t.Traits(&post).Ultralytics...)
-		if slices.Contains(supported, name) {
-			post.Task = t.Name()
-			return post, nil
-		}
-	}
-	return post, fmt.Errorf("the Ultralytics task %.40q is not supported, only %s", name, strings.Join(supported, ", "))
 }

@@ -2,10 +2,8 @@ package task
 
 import (
 	"cmp"
-	"encoding/binary"
 	"fmt"
 	"image"
-	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -23,22 +21,24 @@ type PhotoTask interface {
 	fromHub(c *HubModel, labels int, outputs []oip.TensorMetadata) *Postprocess
 	// suggested reports whether the names of the outputs point to this task. If they point to none, it is Classify.
 	suggested(s *PhotoSettings, outputs []oip.TensorMetadata) bool
-
-	// encode returns a result as the outputs in which it travels to a gateway.
-	encode(r *Result) []oip.Tensor
-	// decode reverses encode. It reports false for any other outputs.
-	decode(outputs map[string]*oip.Tensor) (Result, bool)
 }
 
 // Photos lists the tasks that take a photo.
 var Photos = ofKind[PhotoTask]()
 
+// unadvertised completes a PhotoTask that only a flag or the metadata of Ultralytics selects.
+type unadvertised struct{}
+
+func (unadvertised) fromHub(*HubModel, int, []oip.TensorMetadata) *Postprocess { return nil }
+func (unadvertised) suggested(*PhotoSettings, []oip.TensorMetadata) bool       { return false }
+
 // Traits holds the facts about a PhotoTask that code outside its file needs.
 type Traits struct {
 	Framing     Framing
 	Unlabeled   bool     // results have no labels
-	AlsoAnswers string   // a task whose result has the same form, so that its path works too
-	Ultralytics []string // the values of the property "task" in an export of Ultralytics
+	Undrawable  bool     // results cannot be shown in the photo
+	AlsoAnswers []string // tasks whose results are a part of this one's, so that their paths work too
+	Options     []string // the names of the Options that apply
 }
 
 // Framing is the way in which most models of a kind fit a photo into their input.
@@ -49,21 +49,35 @@ const (
 	Crop Framing = iota
 	Letterbox
 	Stretch
+	AsIs // the model resizes the photo itself
 )
 
 // MaxLabels limits the labels of a model.
 const MaxLabels = 100_000
 
-// Postprocess describes how to interpret the model's outputs. Empty fields are inferred from the outputs' names and
-// shapes, and a model is refused if that leaves a doubt.
+// Postprocess describes how to interpret the model's outputs. Empty fields are inferred from the outputs' names, and a
+// model is refused if that leaves a doubt.
 type Postprocess struct {
 	Activation Activation `json:"activation,omitempty"` // default Softmax, or Auto with a preset
 	Boxes      string     `json:"boxes,omitempty"`      // for the DETR family: the output with the boxes
-	Output     string     `json:"output,omitempty"`     // holds the scores or the embedding
+	Detector   Layout     `json:"detector,omitempty"`   // for the tasks that find objects
+	Output     string     `json:"output,omitempty"`     // holds the scores, the embedding or the map
 	Task       string     `json:"task,omitempty"`
+	Options               // the defaults for requests
 
-	extras    bool // a YOLO box may be followed by other values, such as keypoints
-	fractions bool // a YOLO box is a center and a size, as fractions of the input
+	export *export // nil unless Ultralytics exported the model
+}
+
+// Fields returns pointers to the settings, by their names in JSON.
+func (p *Postprocess) Fields() map[string]any {
+	fields := p.Options.fields()
+	delete(fields, optionLabels) // a model has its own
+	fields["activation"] = (*string)(&p.Activation)
+	fields["boxes"] = &p.Boxes
+	fields["detector"] = (*string)(&p.Detector)
+	fields["output"] = &p.Output
+	fields["task"] = &p.Task
+	return fields
 }
 
 // Traits returns the traits of the task, or the zero value if there is no such task.
@@ -79,32 +93,18 @@ type PhotoSettings struct {
 	Postprocess
 	Labels []string // if empty, classes are labeled by index
 	Preset bool     // missing settings follow the habits of most models
+	// Blank returns the model's inputs for a blank photo. Only a worker sets it.
+	Blank func() []oip.Tensor
 }
 
 // Photo is a decoded photo with the options of its request.
 type Photo struct {
 	Inputs  []oip.Tensor    // of the model
+	Rows    int64           // in those inputs, if blank photos fill a batch of a fixed size
 	Size    image.Point     // of the upright photo
 	Tensor  image.Point     // width and height of the model's input
 	Resized image.Rectangle // where the entire photo lies in that input
-	Query   Query
-}
-
-// Query holds the options of a request with an image.
-type Query struct {
-	Task      string  // the task that the client expects; empty accepts any
-	TopK      int     // maximum number of results; 0 means DefaultTopK classes or all detections
-	Threshold float64 // results need a higher probability; 0 means the default of the model's library
-}
-
-// Class is one classification or detection result.
-type Class struct {
-	Label       string  `json:"label"`
-	Probability float64 `json:"probability"`
-	Index       int     `json:"index"`
-	// Box is the location of a detection: left, top, right and bottom, in image pixels after applying the EXIF
-	// orientation.
-	Box []int `json:"box,omitempty"`
+	Options Options         // see PhotoSettings.Resolve
 }
 
 // Complete infers the missing settings from a model's outputs, and checks the others against them.
@@ -116,8 +116,13 @@ func (s *PhotoSettings) Complete(outputs []oip.TensorMetadata) error {
 	if t == nil {
 		return nil // the caller has reported the name
 	}
-	_, err := t.Recognize(&Model{Metadata: oip.ModelMetadata{Outputs: outputs}, Photo: s})
-	return err
+	if err := s.export.checkLabels(s.Labels); err != nil {
+		return err
+	}
+	if _, err := t.Recognize(&Model{Metadata: oip.ModelMetadata{Outputs: outputs}, Photo: s}); err != nil {
+		return err
+	}
+	return s.checkOptions(t, &s.Options)
 }
 
 func (s *PhotoSettings) inferTask(outputs []oip.TensorMetadata) string {
@@ -136,9 +141,32 @@ func (s *PhotoSettings) inferTask(outputs []oip.TensorMetadata) string {
 func (m *Model) takesPhotosFor(t Task) bool { return m.Photo != nil && m.Photo.Task == t.Name() }
 
 // chooseOutput sets m.Photo.Output, unless it is set: to the first of the conventional names that exists, or else to
-// the only output of the given rank. It then calls check with the output's shape, which may be unknown in parts or
-// empty, and sets the default activation.
+// the only output of floats with the given rank. It then calls check with the output's shape, which may be unknown in
+// parts or empty, and sets the default activation.
 func (m *Model) chooseOutput(rank int, conventional []string, check func(shape []int64) error) error {
+	out, err := m.findResult(conventional, func(o oip.TensorMetadata) bool {
+		return len(o.Shape) == rank && isFloat(o.Datatype) && o.Name != m.Photo.Boxes
+	})
+	if err != nil {
+		return err
+	}
+	if !isFloat(out.Datatype) {
+		return fmt.Errorf("output: expected floating-point numbers, got %s", out.Datatype)
+	}
+	if err := check(out.Shape); err != nil {
+		return fmt.Errorf("output %q: %w", out.Name, err)
+	}
+
+	s := m.Photo
+	if s.Preset {
+		s.Activation = cmp.Or(s.Activation, Auto)
+	}
+	s.Activation = cmp.Or(s.Activation, Softmax)
+	return nil
+}
+
+// findResult is the first step of chooseOutput, with any test for a suitable output.
+func (m *Model) findResult(conventional []string, suits func(oip.TensorMetadata) bool) (*oip.TensorMetadata, error) {
 	s := m.Photo
 	outputs := m.Metadata.Outputs
 	if s.Output != "" {
@@ -146,33 +174,26 @@ func (m *Model) chooseOutput(rank int, conventional []string, check func(shape [
 	}
 	out := findOutput(outputs, conventional...)
 	candidates := slices.DeleteFunc(slices.Clone(outputs), func(o oip.TensorMetadata) bool {
-		suitable := len(o.Shape) == rank || (len(o.Shape) == 0 && len(outputs) == 1)
-		return !suitable || !isFloat(o.Datatype) || o.Name == s.Boxes
+		onlyChoice := len(o.Shape) == 0 && len(outputs) == 1
+		return !onlyChoice && !suits(o)
 	})
 	if out == nil && s.Output == "" && len(candidates) == 1 {
 		out = &candidates[0]
 	}
 	if out == nil || (s.Boxes != "" && findOutput(outputs, s.Boxes) == nil) {
-		var all []string
-		for _, o := range outputs {
-			all = append(all, fmt.Sprintf("%q %v", o.Name, o.Shape))
-		}
-		return fmt.Errorf("cannot tell which output holds the result of task %q: the model has %s; "+
-			"set --task (%s) and --output", s.Task, strings.Join(all, ", "), strings.Join(Names(Photos), ", "))
+		return nil, fmt.Errorf("cannot tell which output holds the result of task %q: the model has %s; "+
+			"set --task (%s) and --output", s.Task, describeOutputs(outputs), strings.Join(Names(Photos), ", "))
 	}
-
 	s.Output = out.Name
-	if !isFloat(out.Datatype) {
-		return fmt.Errorf("output: expected floating-point numbers, got %s", out.Datatype)
+	return out, nil
+}
+
+func describeOutputs(outputs []oip.TensorMetadata) string {
+	var all []string
+	for _, o := range outputs {
+		all = append(all, fmt.Sprintf("%q %v", o.Name, o.Shape))
 	}
-	if err := check(out.Shape); err != nil {
-		return fmt.Errorf("output %q: %w", out.Name, err)
-	}
-	if s.Preset {
-		s.Activation = cmp.Or(s.Activation, Auto)
-	}
-	s.Activation = cmp.Or(s.Activation, Softmax)
-	return nil
+	return strings.Join(all, ", ")
 }
 
 func isFloat(d oip.Datatype) bool {
@@ -185,33 +206,41 @@ func isVector(shape []int64) bool {
 	return len(shape) == 2 || (len(shape) == 4 && isOne(shape[2]) && isOne(shape[3]))
 }
 
-// rowValues holds an output for one photo.
-type rowValues struct {
-	shape  []int64
-	values []float64
-}
-
-// photoWork returns a single run on a photo. interpret gets the named outputs in order.
-func photoWork(p *Photo, names []string, interpret func(outputs []rowValues) (Result, error)) *Work {
-	var answer Answer
-	run := Run{Inputs: func() []oip.Tensor { return p.Inputs }}
-	run.Interpret = func(outputs []oip.Tensor) (err error) {
-		rows := make([]rowValues, len(outputs))
+// photoWork returns a single run on a photo. interpret gets the photo's row of each named output, in order.
+func photoWork(p *Photo, names []string, interpret func(outputs []oip.Tensor) (Result, error)) *Work {
+	return wholeWork(p, names, func(outputs []oip.Tensor) (_ Result, err error) {
+		rows := make([]oip.Tensor, len(outputs))
 		for i, t := range outputs {
-			if len(t.Shape) < 2 || t.Shape[0] != 1 {
-				return fmt.Errorf("output %q: expected one row for one image, got shape %v", t.Name, t.Shape)
-			}
-			rows[i].shape = t.Shape
-			if rows[i].values, err = t.Floats(); err != nil {
-				return err
+			if rows[i], err = p.row(t); err != nil {
+				return Result{}, err
 			}
 		}
-		if answer.Photo, err = interpret(rows); err != nil {
+		return interpret(rows)
+	})
+}
+
+// wholeWork is like photoWork, for outputs without a batch dimension.
+func wholeWork(p *Photo, names []string, interpret func(outputs []oip.Tensor) (Result, error)) *Work {
+	var answer Answer
+	run := Run{Inputs: func() []oip.Tensor { return p.Inputs }, Outputs: names}
+	run.Interpret = func(outputs []oip.Tensor) (err error) {
+		if answer.Photo, err = interpret(outputs); err != nil {
 			return fmt.Errorf("output %q: %w", names[0], err)
 		}
 		return nil
 	}
-	return &Work{Outputs: names, Runs: []Run{run}, Rows: 1, Answer: func() Answer { return answer }}
+	return &Work{Runs: []Run{run}, Rows: 1, Answer: func() Answer { return answer }}
+}
+
+// row returns the part of an output that belongs to the photo.
+func (p *Photo) row(t oip.Tensor) (oip.Tensor, error) {
+	rows := max(1, p.Rows)
+	if len(t.Shape) < 2 || t.Shape[0] != rows {
+		return t, fmt.Errorf("expected one row for one image, got shape %v", t.Shape)
+	}
+	t.Data = t.Data[:int64(len(t.Data))/rows]
+	t.Shape = append([]int64{1}, t.Shape[1:]...)
+	return t, nil
 }
 
 // label returns the name of a class, or its index if it has no name.
@@ -222,64 +251,11 @@ func (s *PhotoSettings) label(class int) string {
 	return strconv.Itoa(class)
 }
 
-// Tensors encodes the result of the named task as the outputs of an inference.
-func (r *Result) Tensors(task string) []oip.Tensor { return Named(Photos, task).encode(r) }
-
-// Decode reverses Result.Tensors. It reports false if no task has such outputs.
-func Decode(outputs []oip.Tensor) (Result, bool) {
-	byName := map[string]*oip.Tensor{}
-	for i := range outputs {
-		byName[outputs[i].Name] = &outputs[i]
+// checkClass returns an error if the model has returned a class for which it has no label.
+func (s *PhotoSettings) checkClass(class int) error {
+	if class < 0 || (len(s.Labels) > 0 && class >= len(s.Labels)) {
+		return unprocessable("the model found class %d, but it has %d labels: give it one for each class with --labels",
+			class, len(s.Labels))
 	}
-	for _, t := range Photos {
-		if r, ok := t.decode(byName); ok {
-			return r, true
-		}
-	}
-	return Result{}, false
-}
-
-// encodeClasses returns the outputs "label" BYTES [k], "probability" FP64 [k] and "index" INT64 [k].
-func encodeClasses(classes []Class) []oip.Tensor {
-	var labels []string
-	var probabilities, indexes []byte
-	for _, c := range classes {
-		labels = append(labels, c.Label)
-		probabilities = binary.LittleEndian.AppendUint64(probabilities, math.Float64bits(c.Probability))
-		indexes = binary.LittleEndian.AppendUint64(indexes, uint64(c.Index))
-	}
-	shape := []int64{int64(len(classes))}
-	return []oip.Tensor{
-		oip.FromStrings("label", shape, labels...),
-		{Name: "probability", Datatype: oip.FP64, Shape: shape, Data: probabilities},
-		{Name: "index", Datatype: oip.INT64, Shape: shape, Data: indexes},
-	}
-}
-
-// decodeClasses reverses encodeClasses.
-func decodeClasses(outputs map[string]*oip.Tensor) ([]Class, bool) {
-	if outputs["label"] == nil {
-		return nil, false
-	}
-	labels, err := outputs["label"].ByteStrings()
-	probabilities, indexes := words(outputs["probability"]), words(outputs["index"])
-	if err != nil || len(probabilities) != len(labels) || len(indexes) != len(labels) {
-		return nil, false
-	}
-	classes := make([]Class, len(labels))
-	for i, label := range labels {
-		probability := math.Float64frombits(probabilities[i])
-		classes[i] = Class{Label: string(label), Probability: probability, Index: int(indexes[i])}
-	}
-	return classes, true
-}
-
-// words returns the elements of a tensor with 8-byte elements. t may be nil.
-func words(t *oip.Tensor) (values []uint64) {
-	if t != nil && t.Datatype.Size() == 8 && len(t.Data)%8 == 0 {
-		for word := range slices.Chunk(t.Data, 8) {
-			values = append(values, binary.LittleEndian.Uint64(word))
-		}
-	}
-	return values
+	return nil
 }

@@ -17,16 +17,16 @@ import (
 var All = []Task{
 	classify{},
 	detect{},
+	segment{},
+	pose{},
+	obb{},
+	semantic{},
+	depth{},
+	zeroShot{},
 	embed{},
 	embedText{},
 	rerank{},
 	classifyText{},
-}
-
-// Result is the answer for one photo. Each task sets one field.
-type Result struct {
-	Classes   []Class   `json:"classes,omitzero"` // best first
-	Embedding []float32 `json:"embedding,omitzero"`
 }
 
 // A Task is one thing that a model can do.
@@ -55,17 +55,19 @@ type Input struct {
 
 // Work is a request that is ready for the model.
 type Work struct {
-	Outputs []string // that each run must return
-	Runs    []Run    // in any order, and possibly at the same time
-	Rows    int      // photos or texts
+	Runs []Run // in any order, and possibly at the same time
+	Rows int   // photos or texts
 	// Answer may be called once all runs are interpreted.
 	Answer func() Answer
+	// Close, if not nil, must be called once no run is left or will be started.
+	Close func()
 }
 
 // A Run is one execution of the model, or a part of one that other requests share.
 type Run struct {
-	Inputs func() []oip.Tensor
-	// Interpret takes Work.Outputs in order, and must not keep their data.
+	Inputs  func() []oip.Tensor
+	Outputs []string
+	// Interpret takes the outputs in order, and must not keep their data.
 	Interpret func(outputs []oip.Tensor) error
 
 	Tokens  int // with padding; 0 for a photo
@@ -90,6 +92,7 @@ type Model struct {
 
 	text     *text.Model
 	textErr  error
+	shared   *textHandler // see sharedSpace
 	warnings []string
 }
 
@@ -123,11 +126,17 @@ func Recognize(m *Model) Set {
 		}
 	}
 
-	for _, t := range Texts {
-		if err := s.refusals[t.Name()]; err != nil && !errors.Is(err, ErrUnsuited) {
-			reason := strings.ReplaceAll(err.Error(), "\n", "; ")
-			s.Warnings = append(s.Warnings, "the model takes tensors, but does not "+t.About().Verb+": "+reason)
+	for _, t := range All {
+		err := s.refusals[t.Name()]
+		if err == nil || errors.Is(err, ErrUnsuited) {
+			continue
 		}
+		verb := "answer the task " + t.Name()
+		if forTexts, ok := t.(TextTask); ok {
+			verb = forTexts.About().Verb
+		}
+		reason := strings.ReplaceAll(err.Error(), "\n", "; ")
+		s.Warnings = append(s.Warnings, "the model takes tensors, but does not "+verb+": "+reason)
 	}
 	s.Warnings = append(s.Warnings, m.warnings...)
 	return s

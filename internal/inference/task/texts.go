@@ -74,7 +74,11 @@ func (m *Model) textOutput(perToken bool, names ...string) (h textHandler, err e
 	}
 
 	if m.text == nil && m.textErr == nil {
-		m.text, m.textErr = text.Load(m.Read, m.Metadata.Inputs)
+		var others []oip.Tensor
+		if m.Photo != nil && m.Photo.Output == PhotoEmbeds {
+			others = m.Photo.Blank()
+		}
+		m.text, m.textErr = text.Load(m.Read, m.Metadata.Inputs, others)
 	}
 	if errors.Is(m.textErr, fs.ErrNotExist) {
 		return h, unsuited
@@ -84,6 +88,31 @@ func (m *Model) textOutput(perToken bool, names ...string) (h textHandler, err e
 	}
 	h.Model = m.text
 	h.head, err = m.text.AddHead(m.Probe, out.Name, perToken)
+	return h, err
+}
+
+// sharedSpaceBatches limits the batches of a model that needs a blank photo in each. Few large ones are the fastest.
+var sharedSpaceBatches = text.Limits{Tokens: 2048, Rows: 32, AnyPadding: true}
+
+// sharedSpace returns a handler for the vectors that CLIP or SigLIP compares with those of photos.
+func (m *Model) sharedSpace() (h textHandler, err error) {
+	if m.shared != nil {
+		return *m.shared, nil
+	}
+	var family text.Family
+	if m.Read != nil {
+		family = text.FamilyOf(m.Read)
+	}
+	names := []string{textEmbeds}
+	switch {
+	case family == text.SigLIP && m.Photo == nil: // unlike CLIP, it has no projection after that output
+		names = append(names, "pooler_output")
+	case family == "":
+		return h, fmt.Errorf("%w: the model_type in config.json is neither clip nor siglip", ErrUnsuited)
+	}
+	if h, err = m.textOutput(false, names...); err == nil {
+		m.shared = &h
+	}
 	return h, err
 }
 
@@ -152,18 +181,15 @@ func (h *textHandler) work(ctx context.Context, in *Input, p textPlan) (*Work, e
 	keep := func(place int, values []float64) error {
 		var finite bool
 		if results[place], finite = float32s(p.reduce(values)); !finite {
-			return oip.Errorf(http.StatusUnprocessableEntity, "%s %d: the model's result is not finite", p.field, place)
+			return unprocessable("%s %d: the model's result is not finite", p.field, place)
 		}
 		return nil
 	}
-	w := &Work{Outputs: []string{h.head.Output}, Rows: p.count}
-	for _, b := range h.Plan(texts, in.Batches) {
-		w.Runs = append(w.Runs, Run{
-			Inputs:    func() []oip.Tensor { return h.Inputs(b) },
-			Interpret: func(outputs []oip.Tensor) error { return h.head.Each(outputs[0], b, keep) },
-			Tokens:    len(b.Texts) * b.Length, MaxRows: b.MaxRows,
-		})
+	limits := in.Batches
+	if h.NeedsPhoto() {
+		limits = sharedSpaceBatches
 	}
+	w := &Work{Runs: h.runs(texts, limits, keep), Rows: p.count}
 	w.Answer = func() Answer {
 		var body bytes.Buffer
 		e := json.NewEncoder(&body)
@@ -172,6 +198,22 @@ func (h *textHandler) work(ctx context.Context, in *Input, p textPlan) (*Work, e
 		return Answer{JSON: bytes.TrimSpace(body.Bytes())}
 	}
 	return w, nil
+}
+
+// runs divides texts into runs, which pass the place and the values of each text to keep.
+func (h *textHandler) runs(texts []tokenizer.Sequence, l text.Limits, keep func(int, []float64) error) (runs []Run) {
+	for _, b := range h.Plan(texts, l) {
+		runs = append(runs, Run{
+			Inputs: func() []oip.Tensor { return h.Inputs(b) }, Outputs: []string{h.head.Output},
+			Interpret: func(outputs []oip.Tensor) error { return h.head.Each(outputs[0], b, keep) },
+			Tokens:    len(b.Texts) * b.Length, MaxRows: b.MaxRows,
+		})
+	}
+	return runs
+}
+
+func unprocessable(format string, args ...any) error {
+	return oip.Errorf(http.StatusUnprocessableEntity, format, args...)
 }
 
 func invalid(format string, args ...any) error {

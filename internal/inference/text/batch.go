@@ -25,11 +25,19 @@ const paddingShare = 16
 // padTo is the multiple to which a request's last batch is padded, so that small requests can share a run.
 const padTo = 4
 
-func checkInputs(inputs []oip.TensorMetadata) error {
-	for _, in := range inputs {
-		known := in.Name == IDsInput || in.Name == maskInput || in.Name == typeInput
+// IsInput reports whether the named input of a model is one for texts.
+func IsInput(name string) bool { return name == IDsInput || name == maskInput || name == typeInput }
+
+// checkInputs checks the inputs for texts, and sets m.length if they may have a fixed length and do.
+func (m *Model) checkInputs(mayBeFixed bool) error {
+	for _, in := range m.inputs {
+		want := []int64{-1, -1}
+		if mayBeFixed && len(in.Shape) == 2 && in.Shape[1] > 0 && in.Shape[1] <= MaxTokens {
+			want[1] = in.Shape[1]
+			m.length = int(in.Shape[1])
+		}
 		integer := in.Datatype == oip.INT64 || in.Datatype == oip.INT32
-		if !known || !integer || !slices.Equal(in.Shape, []int64{-1, -1}) {
+		if !IsInput(in.Name) || !integer || !slices.Equal(in.Shape, want) {
 			return fmt.Errorf("input %q: expected %s, %s or %s, as integers with two variable dimensions",
 				errtext.Clip(in.Name), IDsInput, maskInput, typeInput)
 		}
@@ -38,7 +46,10 @@ func checkInputs(inputs []oip.TensorMetadata) error {
 }
 
 // Limits holds the size of a full batch. If Tokens is 0, each text runs alone, without padding.
-type Limits struct{ Tokens, Rows int }
+type Limits struct {
+	Tokens, Rows int
+	AnyPadding   bool // another run would cost more than any padding
+}
 
 // A Batch holds the texts of a request that share a run.
 type Batch struct {
@@ -81,7 +92,7 @@ func (m *Model) nextBatch(texts []tokenizer.Sequence, l Limits) Batch {
 	count := 1
 	for padding := 0; count < min(rows, len(texts)); count++ {
 		padding += length - len(texts[count].IDs)
-		if padding > l.Tokens/paddingShare {
+		if padding > l.Tokens/paddingShare && !l.AnyPadding {
 			break
 		}
 	}
@@ -110,11 +121,11 @@ func (m *Model) Inputs(b Batch) (inputs []oip.Tensor) {
 			Name: in.Name, Datatype: in.Datatype, Shape: []int64{int64(len(b.Texts)), int64(b.Length)}, Data: data,
 		})
 	}
-	return inputs
+	return append(inputs, m.others...)
 }
 
-// A Probe runs the model once while it loads, and returns one output.
-type Probe func(inputs []oip.Tensor, output string) (oip.Tensor, error)
+// A Probe runs the model once while it loads, and returns the named outputs in order.
+type Probe func(inputs []oip.Tensor, outputs ...string) ([]oip.Tensor, error)
 
 // A Head is an output with one vector per text, or one per token.
 type Head struct {
@@ -130,10 +141,11 @@ func (m *Model) AddHead(probe Probe, output string, perToken bool) (Head, error)
 	if err != nil {
 		return h, err
 	}
-	out, err := probe(m.Inputs(b), output)
+	outputs, err := probe(m.Inputs(b), output)
 	if err != nil {
 		return h, err
 	}
+	out := outputs[0]
 	if len(out.Shape) > 0 {
 		h.Width = int(out.Shape[len(out.Shape)-1])
 	}
@@ -181,9 +193,10 @@ func (m *Model) sample(padding int, texts ...string) (b Batch, err error) {
 		if err != nil {
 			return b, err
 		}
+		ids = m.Pad(ids)
 		b.Texts = append(b.Texts, tokenizer.Sequence{IDs: ids})
 		b.Places = append(b.Places, i)
-		b.Length = max(b.Length, min(m.MaxTokens, len(ids)+padding))
+		b.Length = max(b.Length, len(ids), min(m.MaxTokens, len(ids)+padding))
 	}
 	return b, nil
 }
@@ -224,7 +237,7 @@ func (m *Model) try(probe Probe, h Head, padding int, texts ...string) (all [][]
 	if err != nil {
 		return nil, err
 	}
-	err = h.Each(out, b, func(_ int, values []float64) error {
+	err = h.Each(out[0], b, func(_ int, values []float64) error {
 		all = append(all, values)
 		return nil
 	})

@@ -17,7 +17,7 @@ type Embedder struct {
 	Guessed bool // there is no modules.json, so the pooling is the library's default
 
 	tokenWidth int
-	pooling    string // a key of poolings
+	pooling    string // a key of poolings, or empty
 	layers     []func([]float64) []float64
 	dense      int  // Dense layers
 	normalized bool // the last layer is Normalize
@@ -52,6 +52,9 @@ var poolingKeys = map[string]string{
 	"pooling_mode_lasttoken": "lasttoken", "pooling_mode_mean_sqrt_len_tokens": "mean_sqrt_len_tokens",
 	"pooling_mode_weightedmean_tokens": "weightedmean",
 }
+
+// Unchanged returns an Embedder for a model that has pooled the tokens itself.
+func Unchanged(width int) *Embedder { return &Embedder{Width: width, tokenWidth: width} }
 
 // Embedder reads the modules that follow a transformer whose token vectors have the given width.
 func (m *Model) Embedder(width int) (*Embedder, error) {
@@ -161,7 +164,7 @@ func layerKeys() keys {
 }
 
 func (e *Embedder) readNormalize(m *Model, dir string) error {
-	e.layers = append(e.layers, normalize)
+	e.layers = append(e.layers, Normalize)
 	e.normalized = true
 	return m.read.optional(path.Join(dir, configFile), new(layerKeys()))
 }
@@ -181,18 +184,24 @@ func (e *Embedder) readDense(m *Model, dir string) error {
 // Embed returns the vector of a text. It overwrites tokens, which holds their vectors without padding. If dimensions is
 // not 0, the result has that many values, and is normalized after it is cut, as at OpenAI.
 func (e *Embedder) Embed(tokens []float64, dimensions int) []float64 {
-	vector := poolings[e.pooling](tokens, e.tokenWidth)
+	vector := tokens
+	if e.pooling != "" {
+		vector = poolings[e.pooling](tokens, e.tokenWidth)
+	}
 	for _, layer := range e.layers {
 		vector = layer(vector)
 	}
 	vector = vector[:cmp.Or(dimensions, e.Width)]
 	if dimensions > 0 && e.normalized {
-		return normalize(vector)
+		return Normalize(vector)
 	}
 	return vector
 }
 
 func (e *Embedder) String() string {
+	if e.pooling == "" {
+		return fmt.Sprintf("%d dimensions, comparable with photos", e.Width)
+	}
 	text := fmt.Sprintf("%d dimensions, %s pooling", e.Width, e.pooling)
 	if e.dense > 0 {
 		text += fmt.Sprintf(", %d Dense", e.dense)
@@ -206,7 +215,8 @@ func (e *Embedder) String() string {
 	return text
 }
 
-func normalize(vector []float64) []float64 {
+// Normalize scales a vector to length 1 in place, and returns it.
+func Normalize(vector []float64) []float64 {
 	var squares float64
 	for _, v := range vector {
 		squares += v * v

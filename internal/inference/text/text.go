@@ -23,6 +23,7 @@ import (
 const (
 	TokenizerFile = "tokenizer.json"
 
+	piecesFile   = "spiece.model" // which transformers saves for SigLIP instead
 	configFile   = "config.json"
 	modulesFile  = "modules.json"
 	sentenceFile = "config_sentence_transformers.json"
@@ -49,6 +50,9 @@ type Model struct {
 	modules   []module // nil if there is no modulesFile
 	templated bool     // without modulesFile, sentence-transformers would apply a chat template
 	inputs    []oip.TensorMetadata
+	others    []oip.Tensor // the inputs that hold no texts
+	length    int          // of every text with its padding, if that is fixed
+	padID     int32
 	heads     []Head
 }
 
@@ -66,6 +70,9 @@ type Config struct {
 	Positions     float64           `json:"max_position_embeddings"`
 	Problem       string            `json:"problem_type"`
 	Labels        map[string]string `json:"id2label"`
+	Text          struct {
+		Positions float64 `json:"max_position_embeddings"`
+	} `json:"text_config"`
 
 	OldActivation string `json:"sbert_ce_default_activation_function"`
 	CrossEncoder  struct {
@@ -139,27 +146,73 @@ func (c *choices) UnmarshalJSON(text []byte) error {
 	return nil
 }
 
-// Load reads the settings of a model with the given inputs. Without a TokenizerFile, the error is fs.ErrNotExist.
-func Load(read Reader, inputs []oip.TensorMetadata) (*Model, error) {
+// A Family is a kind of model that embeds texts in one space with photos.
+type Family string
+
+// The values of Family.
+const (
+	CLIP   Family = "clip"
+	SigLIP Family = "siglip" // it takes the vector of the last token, so the padding is part of a text
+)
+
+// familyPositions holds the default length limits, in tokens.
+var familyPositions = map[Family]float64{CLIP: 77, SigLIP: 64}
+
+// FamilyOf returns the family of the model in a folder, or "" if it belongs to none.
+func FamilyOf(read Reader) Family {
+	var c Config
+	_ = read.optional(configFile, &c) // Load reports errors
+	if f := Family(strings.TrimSuffix(c.Type, "_text_model")); familyPositions[f] > 0 {
+		return f
+	}
+	return ""
+}
+
+// readVocabulary returns the content of TokenizerFile, or its equivalent.
+func readVocabulary(read Reader, family Family) ([]byte, error) {
 	vocabulary, err := read(TokenizerFile)
+	if errors.Is(err, fs.ErrNotExist) && family == SigLIP {
+		if pieces, err := read(piecesFile); err == nil {
+			return tokenizer.FromSentencePiece(pieces)
+		}
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", TokenizerFile, err)
 	}
-	m := &Model{read: read, inputs: inputs}
+	return vocabulary, nil
+}
+
+// Load reads the settings of a model with the given inputs. Those that hold no texts get their values from others, in
+// every run. Without a TokenizerFile, the error is fs.ErrNotExist.
+func Load(read Reader, inputs []oip.TensorMetadata, others []oip.Tensor) (*Model, error) {
+	family := FamilyOf(read)
+	vocabulary, err := readVocabulary(read, family)
+	if err != nil {
+		return nil, err
+	}
+	m := &Model{read: read}
+	for _, in := range inputs {
+		i := slices.IndexFunc(others, func(t oip.Tensor) bool { return t.Name == in.Name })
+		if i >= 0 && !IsInput(in.Name) {
+			m.others = append(m.others, others[i])
+		} else {
+			m.inputs = append(m.inputs, in)
+		}
+	}
 	var tokens struct {
 		tokenizer.Config
 		MaxLength float64         `json:"model_max_length"`
 		Template  json.RawMessage `json:"chat_template"`
 	}
 	encoder, err := readEncoder(read)
-	if err := errors.Join(err, checkInputs(inputs), read.optional(configFile, &m.Config),
+	if err := errors.Join(err, m.checkInputs(family != ""), read.optional(configFile, &m.Config),
 		read.optional("tokenizer_config.json", &tokens), m.readModules(),
 	); err != nil {
 		return nil, err
 	}
 
 	unknown := math.Inf(1)
-	positions := cmp.Or(max(0, m.Config.Positions), unknown)
+	positions := cmp.Or(max(0, m.Config.Positions), max(0, m.Config.Text.Positions), familyPositions[family], unknown)
 	limit := cmp.Or(encoder.maxLength, min(cmp.Or(tokens.MaxLength, unknown), positions))
 	if limit < 1 || limit > MaxTokens {
 		return nil, fmt.Errorf("the length limit is unknown or above %d: set max_seq_length in sentence_bert_config.json",
@@ -178,8 +231,40 @@ func Load(read Reader, inputs []oip.TensorMetadata) (*Model, error) {
 	if m.Tokenizer, err = tokenizer.Parse(vocabulary, tokens.Config); err != nil {
 		return nil, fmt.Errorf("%s and tokenizer_config.json: %w", TokenizerFile, err)
 	}
-	return m, nil
+	return m, m.choosePadding(family)
 }
+
+// choosePadding sets the fixed length of texts, if the model has one.
+func (m *Model) choosePadding(family Family) error {
+	if family == SigLIP {
+		if m.length != 0 && m.length != m.MaxTokens {
+			return fmt.Errorf("the model takes %d tokens, but SigLIP needs %d: export it with that length, or a variable one",
+				m.length, m.MaxTokens)
+		}
+		m.length = m.MaxTokens
+	}
+	if m.length == 0 {
+		return nil
+	}
+
+	m.MaxTokens = min(m.MaxTokens, m.length)
+	var known bool
+	if m.padID, known = m.Tokenizer.PadID(); !known {
+		return errors.New("tokenizer_config.json names no pad_token of the vocabulary")
+	}
+	return nil
+}
+
+// Pad returns the token IDs of a text as the model takes them.
+func (m *Model) Pad(ids []int32) []int32 {
+	for len(ids) < m.length {
+		ids = append(ids, m.padID)
+	}
+	return ids
+}
+
+// NeedsPhoto reports whether each run has a blank photo beside its texts.
+func (m *Model) NeedsPhoto() bool { return m.others != nil }
 
 // encoder holds the settings of the library's Transformer module.
 type encoder struct {

@@ -84,6 +84,8 @@ type class struct {
 	bos              bool      // the keys of first and last are bos_token and eos_token, not cls_token and sep_token
 	unkID            int32     // if not 0, it replaces the ID of unk
 	types            bool      // the model gets type IDs by default
+	suffix           string    // of BPE's last piece in a word
+	byteFallback     bool
 }
 
 var (
@@ -114,13 +116,21 @@ var classes = map[string]*class{
 		model: "Unigram", rules: debertaRules, frames: bertFrames, first: "[CLS]", last: "[SEP]", unk: "[UNK]", types: true,
 	},
 	"Albert": {model: "Unigram", rules: albertRules, unkID: 1},
+	"CLIP": {
+		model: "BPE", rules: clipRules, frames: robertaFrames, first: "<|startoftext|>", last: "<|endoftext|>", bos: true,
+		unk: "<|endoftext|>", suffix: "</w>",
+	},
+	"Siglip": {
+		model: "Unigram", rules: siglipRules, frames: t5Frames, last: "</s>", bos: true, unk: "<unk>", byteFallback: true,
+	},
+	"Gemma": {model: "BPE", rules: gemmaRules, unk: "<unk>", byteFallback: true},
 }
 
 // classOfModel maps model types to the class that transformers uses if no file names one.
 var classOfModel = map[string]string{
 	"bert": "Bert", "distilbert": "Bert", "electra": "Bert", "mobilebert": "Bert", "nomic_bert": "Bert", "mpnet": "MPNet",
 	"roberta": "Roberta", "bart": "Roberta", "gpt2": "GPT2", "xlm-roberta": "XLMRoberta", "camembert": "Camembert",
-	"t5": "T5", "mt5": "T5", "deberta-v2": "DebertaV2", "albert": "Albert",
+	"t5": "T5", "mt5": "T5", "deberta-v2": "DebertaV2", "albert": "Albert", "clip": "CLIP", "siglip": "Siglip",
 }
 
 // class returns the class that transformers uses for a file with the given steps.
@@ -164,7 +174,9 @@ func (k *class) apply(c *Config, s *steps) error {
 	}
 	s.normalizers, s.splitters = k.rules(c, charsmap)
 
-	s.model = modelFile{Type: k.model, Vocab: s.model.Vocab, Merges: s.model.Merges}
+	s.model = modelFile{
+		Type: k.model, Vocab: s.model.Vocab, Merges: s.model.Merges, Suffix: k.suffix, ByteFallback: k.byteFallback,
+	}
 	if k.model == "WordPiece" {
 		s.model.Prefix = "##"
 		s.model.MaxChars = 100
@@ -278,6 +290,23 @@ func debertaRules(c *Config, charsmap []component) (normalizers, splitters []com
 		splitters = slices.Insert(splitters, 0, component{Type: "Punctuation"})
 	}
 	return normalizers, splitters
+}
+
+func clipRules(*Config, []component) (normalizers, splitters []component) {
+	return []component{{Type: "NFC"}, {Type: "Lowercase"}},
+		[]component{{Type: clipSplit}, {Type: "ByteLevel", AddPrefixSpace: new(false), UseRegex: new(false)}}
+}
+
+func siglipRules(c *Config, charsmap []component) (normalizers, splitters []component) {
+	if isOn(c.LowerCase, true) {
+		normalizers = []component{{Type: "Lowercase"}}
+	}
+	normalizers = append(normalizers, replace(pattern{Regex: asciiPunctuation}, ""))
+	return pieceRules(new(Config), append(normalizers, charsmap...))
+}
+
+func gemmaRules(*Config, []component) (normalizers, splitters []component) {
+	return []component{replace(pattern{String: " "}, "▁")}, nil
 }
 
 func replace(p pattern, content string) component {

@@ -2,6 +2,7 @@ package tokenizer
 
 import (
 	"encoding/json"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -111,4 +112,48 @@ func TestSavedLowercase(t *testing.T) {
 	if got, _ := tokenizer.Encode("A", 8); !slices.Equal(got, []int32{0, 1, 0}) {
 		t.Errorf("got %v, want [0 1 0]", got)
 	}
+}
+
+// TestClassesForPhotos checks the rules of each class. `make test-models` compares them with transformers.
+func TestClassesForPhotos(t *testing.T) {
+	var bytePieces []byte // with the IDs 4 to 259
+	for b := range 256 {
+		bytePieces = appendPiece(bytePieces, fmt.Sprintf("<0x%02X>", b))
+	}
+	var pieces []byte
+	for _, piece := range []string{"</s>", "<unk>", "▁", "▁25"} {
+		pieces = appendPiece(pieces, piece)
+	}
+	siglip, err := FromSentencePiece(append(pieces, bytePieces...))
+	rxtest.Must(t, err)
+	gemma := `{"model":{"type":"BPE","merges":["▁ a"],"vocab":{"<unk>":0,"a":1,"▁":2,"▁a":3`
+	for b := range 256 {
+		gemma += fmt.Sprintf(`,"<0x%02X>":%d`, b, 4+b)
+	}
+	clip := `{"model":{"type":"BPE","merges":["a a</w>"],"vocab":{"<|startoftext|>":0,"<|endoftext|>":1,"a":2,"a</w>":3,` +
+		`"aa</w>":4,"1</w>":5}}}`
+
+	for _, tc := range []struct {
+		class, file, text string
+		want              []int32
+	}{
+		{"SiglipTokenizer", string(siglip), " 2.5 / É", []int32{3, 2, 4 + 0xc3, 4 + 0xa9, 0}},
+		{"GemmaTokenizer", gemma + "}}}", "a aÉ", []int32{1, 3, 4 + 0xc3, 4 + 0x89}},
+		{"CLIPTokenizer", clip, "AAa  a11", []int32{0, 2, 4, 3, 5, 5, 1}},
+	} {
+		tokenizer, err := Parse([]byte(tc.file), Config{Class: tc.class})
+		rxtest.Must(t, err)
+		if got, err := tokenizer.Encode(tc.text, 16); !slices.Equal(got, tc.want) {
+			t.Errorf("%s: got %v, %v; want %v", tc.class, got, err, tc.want)
+		}
+	}
+	if _, err := FromSentencePiece([]byte("no model")); err == nil {
+		t.Error("got no error for another file than spiece.model")
+	}
+}
+
+// appendPiece appends a piece with the score 0 to a model of SentencePiece.
+func appendPiece(model []byte, piece string) []byte {
+	const firstField = 0x0a
+	return append(append(model, firstField, byte(len(piece)+2), firstField, byte(len(piece))), piece...)
 }

@@ -30,9 +30,11 @@ type modelFile struct {
 	IgnoreMerges  bool `json:"ignore_merges"`
 }
 
+// maxValues limits the values in a list of a file.
+const maxValues = 2 << 20
+
 // unmarshalList parses a list or map of a bounded number of values. Empty text is an empty list.
 func unmarshalList(text json.RawMessage, into any) error {
-	const maxValues = 2 << 20
 	if len(text) == 0 {
 		return nil
 	}
@@ -61,8 +63,6 @@ func (f *modelFile) kind() string {
 func (f *modelFile) build() (m model, vocab map[string]int32, err error) {
 	kind := f.kind()
 	switch {
-	case f.ByteFallback:
-		return nil, nil, unsupported("option", "byte_fallback")
 	case kind == "Unigram":
 		return f.unigram()
 	case kind != "WordPiece" && kind != "BPE":
@@ -84,6 +84,30 @@ func (f *modelFile) build() (m model, vocab map[string]int32, err error) {
 		m, err = f.wordPiece(vocab, unknown)
 	}
 	return m, vocab, err
+}
+
+// byteIDs returns the token of each byte, with which the model spells an unknown character. It returns nil if the model
+// does not, or if the vocabulary has no such tokens.
+func (f *modelFile) byteIDs(vocab map[string]int32) (ids []int32, err error) {
+	if !f.ByteFallback {
+		return nil, nil
+	}
+	for b := range 256 {
+		id, known := vocab[fmt.Sprintf("<0x%02X>", b)]
+		if !known {
+			id = -1
+		}
+		ids = append(ids, id)
+	}
+	if slices.Max(ids) < 0 {
+		return nil, nil
+	}
+	for b, id := range ids {
+		if _, known := vocab[string(rune(b))]; id < 0 && (b >= utf8.RuneSelf || !known) {
+			return nil, fmt.Errorf("byte_fallback: the vocabulary lacks the token of the byte %d", b)
+		}
+	}
+	return ids, nil
 }
 
 // wordPiece returns a model that repeatedly takes the longest known prefix of a word.
@@ -131,6 +155,7 @@ type unigram struct {
 	longest      int // bytes
 	unknown      int32
 	unknownScore float64
+	bytes        []int32 // see byteIDs
 }
 
 func (f *modelFile) unigram() (model, map[string]int32, error) {
@@ -156,7 +181,9 @@ func (f *modelFile) unigram() (model, map[string]int32, error) {
 		u.longest = max(u.longest, len(p.token))
 		u.unknownScore = min(u.unknownScore, p.value-unknownPenalty)
 	}
-	return u.encode, u.vocab, nil
+	var err error
+	u.bytes, err = f.byteIDs(u.vocab)
+	return u.encode, u.vocab, err
 }
 
 func (u *unigram) encode(ids []int32, word string) []int32 {
@@ -189,6 +216,12 @@ func (u *unigram) encode(ids []int32, word string) []int32 {
 	start := len(ids)
 	for end := len(word); end > 0; end -= int(best[end].size) {
 		id := best[end].id
+		if id == u.unknown && u.bytes != nil {
+			for _, b := range slices.Backward([]byte(word[end-int(best[end].size) : end])) {
+				ids = append(ids, u.bytes[b])
+			}
+			continue
+		}
 		repeatsUnknown := id == u.unknown && len(ids) > start && ids[len(ids)-1] == id
 		if !repeatsUnknown {
 			ids = append(ids, id)
@@ -237,18 +270,30 @@ type bpe struct {
 	merges     map[[2]int32]merge
 	unknown    int32 // negative if unknown characters are dropped
 	wholeWords bool  // a word in the vocabulary needs no merges
+	suffix     string
+	bytes      []int32 // see byteIDs
 }
 
 func (f *modelFile) bpe(vocab map[string]int32, unknown int32) (model, error) {
-	if f.Prefix+f.Suffix != "" || f.Dropout != 0 || f.FuseUnk {
-		return nil, errors.New("BPE with dropout, fuse_unk, a subword prefix or a word suffix is not supported")
+	fallback, err := f.byteIDs(vocab)
+	if err != nil {
+		return nil, err
+	}
+	if f.Prefix != "" || f.Dropout != 0 || (f.FuseUnk && fallback == nil) {
+		return nil, errors.New("BPE with dropout, fuse_unk or a subword prefix is not supported")
+	}
+	if f.ByteFallback && (fallback == nil || f.Suffix != "") {
+		return nil, unsupported("option", "byte_fallback")
 	}
 	var rules []mergeRule
 	if err := unmarshalList(f.Merges, &rules); err != nil {
 		return nil, fmt.Errorf("merges: %w", err)
 	}
 
-	b := &bpe{vocab: vocab, merges: map[[2]int32]merge{}, unknown: unknown, wholeWords: f.IgnoreMerges}
+	b := &bpe{
+		vocab: vocab, merges: map[[2]int32]merge{}, unknown: unknown, wholeWords: f.IgnoreMerges, suffix: f.Suffix,
+		bytes: fallback,
+	}
 	for rank, r := range rules {
 		left, hasLeft := vocab[r[0]]
 		right, hasRight := vocab[r[1]]
@@ -271,13 +316,25 @@ func (b *bpe) encode(ids []int32, word string) []int32 {
 		prev, next int // next is len(list) for the last token, and for one that was merged away
 	}
 	list := make([]link, 0, len(word))
-	for _, r := range word {
-		id, known := b.vocab[string(r)]
-		if !known {
-			id = b.unknown
-		}
+	add := func(id int32) {
 		if id >= 0 {
 			list = append(list, link{id: id, prev: len(list) - 1, next: len(list) + 1})
+		}
+	}
+	for at, r := range word {
+		piece := word[at : at+utf8.RuneLen(r)]
+		if at+len(piece) == len(word) {
+			piece += b.suffix
+		}
+		switch id, known := b.vocab[piece]; {
+		case known:
+			add(id)
+		case b.bytes == nil:
+			add(b.unknown)
+		default:
+			for _, one := range []byte(piece) {
+				add(b.bytes[one])
+			}
 		}
 	}
 

@@ -19,12 +19,14 @@ type normalizer func(string) string
 const (
 	plainSpaces = " {2,}"
 	anySpaces   = `\s{2,}|[\n\r\t]`
+
+	asciiPunctuation = "[!-/:-@\\[-`{-~]"
 )
 
 // patterns holds the translations of the supported patterns. Others may mean something else in Go.
 var patterns = map[string]*regexp.Regexp{
-	plainSpaces: regexp.MustCompile(plainSpaces),
-	anySpaces:   regexp.MustCompile(`[\s\v\x{85}\p{Z}]{2,}|[\n\r\t]`),
+	plainSpaces: regexp.MustCompile(plainSpaces), asciiPunctuation: regexp.MustCompile(asciiPunctuation),
+	anySpaces: regexp.MustCompile(`[\s\v\x{85}\p{Z}]{2,}|[\n\r\t]`),
 }
 
 func newNormalizer(c component) (normalizer, error) {

@@ -1,6 +1,7 @@
 package tokenizer
 
 import (
+	"regexp"
 	"strings"
 	"unicode"
 	"unicode/utf8"
@@ -16,6 +17,8 @@ func newSplitter(c component, last bool) (splitter, error) {
 		return splitBert, nil
 	case c.Type == "WhitespaceSplit":
 		return splitSpaces, nil
+	case c.Type == clipSplit:
+		return splitCLIP, nil
 	case c.Type == "ByteLevel" && last:
 		return c.byteLevel, nil
 	case c.Type != "Metaspace":
@@ -62,6 +65,22 @@ func splitBert(s string, yield func(string) bool) bool {
 		}
 		return true
 	})
+}
+
+// clipSplit is our name for the pre-tokenizer of CLIP's class.
+const clipSplit = "CLIP"
+
+var clipWord = regexp.MustCompile(`'(?:s|t|re|ve|m|ll|d)|\pL+|\pN|[^\s\v\x{85}\pZ\pL\pN]+`)
+
+// splitCLIP passes on contractions, runs of letters, single digits, and runs of other characters than spaces.
+func splitCLIP(s string, yield func(string) bool) bool {
+	for at := clipWord.FindStringIndex(s); at != nil; at = clipWord.FindStringIndex(s) {
+		if !yield(s[at[0]:at[1]]) {
+			return false
+		}
+		s = s[at[1]:]
+	}
+	return true
 }
 
 // metaspace replaces spaces with a marker, and starts a word at each marker.

@@ -32,6 +32,7 @@ type Tokenizer struct {
 	single, pair    *frame // pair is nil if the file's template for pairs is not understood
 	types           bool   // the model gets the type IDs of a pair
 	size            int
+	pad             *int32
 }
 
 // component holds the fields of any normalizer, pre-tokenizer or post-processor.
@@ -152,6 +153,9 @@ func Parse(text []byte, c Config) (*Tokenizer, error) {
 	if err := t.addTokens(sections.Added, c.addedTokens(class, vocab), vocab); err != nil {
 		return nil, err
 	}
+	if id, known := vocab[string(c.Pad)]; known {
+		t.pad = &id
+	}
 	if class.frames != nil {
 		return t, t.addClassFrames(class, &c, vocab)
 	}
@@ -210,6 +214,14 @@ func (t *Tokenizer) Encode(text string, limit int) ([]int32, error) {
 		return nil, err
 	}
 	return slices.Concat(t.single.before, ids, t.single.after), nil
+}
+
+// PadID returns the ID of the pad_token, and reports whether there is one.
+func (t *Tokenizer) PadID() (int32, bool) {
+	if t.pad == nil {
+		return 0, false
+	}
+	return *t.pad, true
 }
 
 // A Sequence is the input of a model for a text or a pair of texts.

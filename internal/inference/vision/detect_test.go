@@ -1,6 +1,8 @@
 package vision
 
 import (
+	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -39,8 +41,8 @@ func TestExporterMetadata(t *testing.T) {
 		t.Errorf("got %+v, want the settings of Ultralytics with another fill", p)
 	}
 	for want, m := range map[string]oip.ModelMetadata{
-		`the Ultralytics task "obb" is not supported`: ultralytics("task", "obb"),
-		"cannot read the class names":                 ultralytics("names", "{0: 'a', 2: 'b'}"),
+		`the Ultralytics task "track" is not supported`: ultralytics("task", "track"),
+		"cannot read the class names":                   ultralytics("names", "{0: 'a', 2: 'b'}"),
 		"expected a model input of FP32, FP16 or UINT8": {
 			Properties: ultralytics().Properties, Inputs: []oip.TensorMetadata{{Name: "x", Datatype: oip.INT64}},
 			Outputs: ultralytics().Outputs,
@@ -50,6 +52,52 @@ func TestExporterMetadata(t *testing.T) {
 		if got := m.Properties[KeyRefusal]; r != nil || err != nil || !strings.Contains(got, want) {
 			t.Errorf("got %+v, %v and refusal %q, want %s", r, err, got, want)
 		}
+	}
+}
+
+// TestLayoutComesFromMetadata uses models with two classes, for which several layouts have the shape [N, boxes, 6].
+func TestLayoutComesFromMetadata(t *testing.T) {
+	const nms, noNMS = "{'batch': 4, 'nms': True}", "{'data': 'rtdetr/nms', 'nms': False}"
+	rows, columns := []int64{1, 300, 6}, []int64{1, 6, 8400}
+	for name, tc := range map[string]struct {
+		properties, flags texts
+		shape             []int64
+		want              string // the layout, or a part of the error
+	}{
+		"raw":                    {texts{"head": "Detect", "end2end": "False"}, nil, columns, "yolo,"},
+		"raw, with few anchors":  {texts{"head": "Detect", "end2end": "False"}, nil, []int64{1, 6, 6}, "yolo,"},
+		"end to end":             {texts{"end2end": "True"}, nil, []int64{1, 2000, 6}, "yolo-end2end,"},
+		"with NMS":               {texts{"args": nms, "batch": "4"}, nil, rows, "yolo-end2end, 4 rows"},
+		"RT-DETR":                {texts{"head": "RTDETRDecoder", "end2end": "False"}, nil, rows, "rtdetr,"},
+		"RT-DETR of 8.4.60":      {texts{"end2end": "False", "args": noNMS}, nil, rows, "rtdetr,"},
+		"raw of 8.3":             {texts{"args": noNMS, "description": "rtdetr"}, nil, columns, "yolo,"},
+		"raw of 8.3, dynamic":    {texts{"args": noNMS}, nil, []int64{-1, 6, -1}, "yolo,"},
+		"YOLOv10 or RT-DETR":     {nil, nil, rows, "set --detector to yolo-end2end or rtdetr-scores"},
+		"the flag decides":       {nil, texts{KeyPostprocess: `{"detector":"rtdetr-scores"}`}, rows, "rtdetr-scores,"},
+		"the flag does not fit":  {nil, texts{KeyPostprocess: `{"detector":"yolov5"}`}, rows, "not fit the layout yolov5"},
+		"YOLOv5":                 {texts{"task": ""}, nil, []int64{1, 25200, 7}, "yolov5,"},
+		"a classifier of YOLOv5": {texts{"task": ""}, nil, []int64{1, 2}, "for YOLOv5, set --mean"},
+		"a label too few":        {texts{"end2end": "True"}, texts{KeyLabels: `["x"]`}, rows, "has 2 classes, got 1 labels"},
+		"an option without effect": {
+			texts{"end2end": "True"}, texts{KeyPostprocess: `{"iou":0.5}`}, rows, "option iou does not apply",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := oip.ModelMetadata{
+				Inputs: ultralytics().Inputs, Outputs: []oip.TensorMetadata{output("output0", tc.shape...)},
+				Properties: texts{"names": "['a', 'b']", "stride": "32", "task": "detect"},
+			}
+			maps.Copy(m.Properties, tc.properties)
+			maps.DeleteFunc(m.Properties, func(_, value string) bool { return value == "" })
+			r, err := Resolve(&m, nil, tc.flags)
+			got := fmt.Sprint(err, m.Properties[KeyRefusal])
+			if r != nil {
+				got = fmt.Sprintf("%s, %d rows", r.Postprocess.Detector, r.MaxRows)
+			}
+			if !strings.Contains(got, tc.want) {
+				t.Errorf("got %s, want %s", got, tc.want)
+			}
+		})
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/task"
+	"github.com/rxvision/rxvision/internal/inference/text"
 )
 
 // Files that Hugging Face's libraries save with a model. timm writes only the first.
@@ -32,10 +33,14 @@ type hubModel struct {
 // error explains which part of them is not understood, unless overrides replace that part.
 func addHubSettings(m *oip.ModelMetadata, read func(string) ([]byte, error), overrides map[string]string) error {
 	properties := m.Properties
+	takesOnlyTexts := !slices.ContainsFunc(m.Inputs, func(in oip.TensorMetadata) bool { return !text.IsInput(in.Name) })
+	if takesOnlyTexts { // one half of a model for images and texts
+		return nil
+	}
 	readJSON := func(name string, into any) error {
-		text, err := read(name)
+		content, err := read(name)
 		if err == nil {
-			err = json.Unmarshal(text, into)
+			err = json.Unmarshal(content, into)
 		}
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("%s: %w", name, err)
@@ -60,7 +65,7 @@ func addHubSettings(m *oip.ModelMetadata, read func(string) ([]byte, error), ove
 	case preErr != nil:
 	case file != nil && (file.Mean != nil || file.Size != nil || file.Class != ""):
 		pre, preErr = file.settings(model.Type)
-	case model.HasSuffix("ForImageClassification", "ForObjectDetection"):
+	case model.HasSuffix("ForImageClassification", "ForObjectDetection", "ForSemanticSegmentation", "ForDepthEstimation"):
 		preErr = errors.New(hubPreprocessor + " is missing beside the model")
 	default:
 		return nil // no image model
@@ -75,7 +80,7 @@ func addHubSettings(m *oip.ModelMetadata, read func(string) ([]byte, error), ove
 		return fmt.Errorf("%w; if you know the model's preprocessing, set --mean, --std and --resize", preErr)
 	}
 	if postErr != nil && !has(fieldsOf(overrides[KeyPostprocess]), "task") {
-		return fmt.Errorf("%w; if its output holds classes, boxes or an embedding, set --task", postErr)
+		return fmt.Errorf("%w; if one of the tasks explains its outputs, set --task", postErr)
 	}
 	if post != nil && !has(properties, KeyPostprocess) {
 		properties[KeyPostprocess] = toJSON(post)
@@ -130,6 +135,12 @@ type processorFile struct {
 	Std        numbers  `json:"image_std"`
 	Flips      toggle   `json:"do_flip_channel_order"`
 	PadSize    *hubSize `json:"pad_size"`
+
+	Pads       toggle `json:"do_pad"` // this and the next two are DPT's
+	KeepsRatio bool   `json:"keep_aspect_ratio"`
+	Multiple   int    `json:"ensure_multiple_of"`
+	Offset     bool   `json:"rescale_offset"` // this and the next are EfficientNet's
+	Top        toggle `json:"include_top"`
 }
 
 // toggle is a switch in a processorFile. For transformers, null means off, not the default of the class.
@@ -192,6 +203,10 @@ type processorClass struct {
 	multiple         int
 	rawByDefault     bool // does not normalize by default
 	bgr              bool // never normalizes, and flips the channels by default
+	neverCrops       bool
+	aliased          bool // resizes without antialiasing
+	dpt              bool // may keep the aspect ratio, and rounds the size to a multiple
+	efficientNet     bool // may subtract 1 before it normalizes, and divides by the deviation twice by default
 }
 
 var processorClasses = func() map[string]processorClass {
@@ -213,6 +228,8 @@ var processorClasses = func() map[string]processorClass {
 	rtDetr := detr
 	rtDetr.size = square(640)
 	rtDetr.rawByDefault = true
+	rfDetr := detr
+	rfDetr.aliased = true
 	return map[string]processorClass{
 		"ViT":    {filter: "bilinear", mean: half, std: half, size: square(224)},
 		"DeiT":   {filter: "bicubic", mean: half, std: half, size: square(256), crop: square(224)},
@@ -224,6 +241,14 @@ var processorClasses = func() map[string]processorClass {
 		"MobileViT": {filter: "bicubic", size: hubSize{Shortest: 224}, crop: square(256), numberIsShortest: true, bgr: true},
 		"Bit":       clip, "CLIP": clip, "MobileNetV1": mobileNet, "MobileNetV2": mobileNet,
 		"Detr": detr, "ConditionalDetr": detr, "DeformableDetr": detr, "Yolos": yolos, "RTDetr": rtDetr,
+		"RfDetr":    rfDetr,
+		"DINOv3ViT": {filter: "bilinear", mean: detr.mean, std: detr.std, size: square(224)},
+		"Segformer": {filter: "bilinear", mean: detr.mean, std: detr.std, size: square(512), neverCrops: true},
+		"DPT":       {filter: "bicubic", mean: half, std: half, size: square(384), dpt: true},
+		"EfficientNet": {
+			filter: "bicubic", mean: half, std: half, size: square(346), crop: square(289), optionalCrop: true,
+			efficientNet: true,
+		},
 	}
 }()
 
@@ -259,6 +284,12 @@ func (f *processorFile) settings(modelType string) (*Preprocess, error) {
 		}
 		pre.Filter = Filters[number]
 	}
+	if class.aliased {
+		if pre.Filter != "bilinear" {
+			return nil, fmt.Errorf("%s: %sImageProcessor is supported only with resample 2", hubPreprocessor, name)
+		}
+		pre.Filter = "opencv"
+	}
 	pre.Scale = 1
 	if f.Rescales.or(true) {
 		pre.Scale = cmp.Or(f.Factor, 1.0/255)
@@ -276,7 +307,29 @@ func (f *processorFile) settings(modelType string) (*Preprocess, error) {
 	if class.bgr && f.Flips.or(true) {
 		pre.Order = "BGR"
 	}
+	if class.efficientNet {
+		return pre, f.normalizeAsEfficientNet(pre)
+	}
 	return pre, nil
+}
+
+// normalizeAsEfficientNet adds the steps of that class to the mean and the deviation.
+func (f *processorFile) normalizeAsEfficientNet(pre *Preprocess) error {
+	if pre.Std == nil {
+		return errors.New(hubPreprocessor + ": EfficientNetImageProcessor is not supported with do_normalize off")
+	}
+	pre.Mean, pre.Std = slices.Clone(pre.Mean), slices.Clone(pre.Std)
+	for i := range pre.Mean {
+		if f.Offset && f.Rescales.or(true) {
+			pre.Mean[i]++
+		}
+	}
+	for i := range pre.Std {
+		if f.Top.or(true) {
+			pre.Std[i] *= pre.Std[i]
+		}
+	}
+	return nil
 }
 
 func orDefault[T any](value *T, byDefault T) T {
@@ -302,7 +355,7 @@ func (f *processorFile) geometry(class *processorClass) (*Preprocess, error) {
 	if crop.number > 0 {
 		crop = square(crop.number)
 	}
-	crops := !class.detector && f.Crops.or(class.crop.Width > 0 && !class.optionalCrop)
+	crops := !class.detector && !class.neverCrops && f.Crops.or(class.crop.Width > 0 && !class.optionalCrop)
 
 	switch {
 	case !f.Resizes.or(true):
@@ -311,6 +364,16 @@ func (f *processorFile) geometry(class *processorClass) (*Preprocess, error) {
 		return nil, errors.New("use_square_size")
 	case f.PadSize != nil:
 		return nil, errors.New("pad_size")
+	case class.dpt && (crops || f.Pads.or(false) || size.Width == 0):
+		return nil, errors.New("do_center_crop, do_pad, or a size without a width")
+	case class.dpt && f.KeepsRatio:
+		return &Preprocess{
+			Rounding: "transformers", Resize: "scale", Width: size.Width, Height: size.Height, Multiple: f.Multiple,
+		}, nil
+	case class.dpt:
+		step := max(1, f.Multiple)
+		round := func(side int) int { return step * int(math.RoundToEven(float64(side)/float64(step))) }
+		size = hubSize{Width: round(size.Width), Height: round(size.Height)}
 	case class.cropPct && (crops || size.Shortest == 0):
 		return nil, errors.New("do_center_crop, or a size without shortest_edge")
 	case class.cropPct && size.Shortest >= 384:

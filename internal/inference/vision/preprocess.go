@@ -1,6 +1,7 @@
 package vision
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -9,9 +10,11 @@ import (
 	"math"
 	"reflect"
 	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/task"
+	"github.com/rxvision/rxvision/internal/inference/text"
 )
 
 // MaxSide is the largest width or height of an input tensor, in pixels.
@@ -25,7 +28,7 @@ type Preprocess struct {
 	Width, Height int       // pixels; unused if Resize is "fit"
 	Channels      int       // 1 for grayscale, 3 for color
 	Order         string    // "RGB" (default) or "BGR", as in OpenCV; also the order of Mean and Std
-	Layout        string    // "NCHW" (default) or "NHWC"
+	Layout        string    // "NCHW" (default), "NHWC", or "CHW" for one image without a batch dimension
 	Scale         float64   // default 1
 	Mean, Std     []float64 // one per channel, or one for all; default 0 and 1
 
@@ -35,6 +38,8 @@ type Preprocess struct {
 	//   - "squash": stretch to Width×Height divided by CropPct, and cut out the center.
 	//   - "pad": fit the entire image into Width×Height, and add a border.
 	//   - "fit": resize the shorter side to Shorter, unless the other would exceed Longest. The tensor's size varies.
+	//   - "scale": resize by the factor nearer to 1 that makes one side Width or Height. The tensor's size varies.
+	//   - "none": keep the size of the image, unless a side exceeds MaxSide.
 	Resize  string
 	CropPct float64 // default 1
 	// Rounding is "pillow" (default) or "transformers". The first resizes as Pillow does, and rounds a crop's offset to
@@ -43,13 +48,16 @@ type Preprocess struct {
 	Rounding         string
 	Shorter, Longest int // pixels; Longest defaults to MaxSide
 	// Multiple, if set, makes both sides of the tensor a multiple of it. "pad" then adds the smallest such border, and
-	// "fit" rounds down.
+	// "fit" rounds down. "scale" rounds to the nearest.
 	Multiple int
 	Fill     int    // gray level of the border, 0 (default) to 255
 	Filter   string // one of Filters; default "bilinear"
 	// Decode is "full" (default) or "reduced". The latter decodes a large JPEG file at 1/2, 1/4 or 1/8 of its size,
 	// which is faster and changes the pixels slightly.
 	Decode string
+	// Gray16 is how gray values of 16 bits become 8 bits. "clip" (default) limits them to 255, as Pillow does. "scale"
+	// keeps the high byte, as OpenCV does.
+	Gray16 string
 	// Preset selects different defaults. The "photo" preset sets Scale to 1/255, unless Mean or Std exceeds 1. It
 	// resizes as Ultralytics does for YOLO, stretches for DETR, and crops with a CropPct of 0.875 for other models.
 	Preset string
@@ -65,7 +73,7 @@ var Filters = []string{"nearest", "lanczos", "bilinear", "bicubic", "box", "hamm
 func DefaultPreprocess() Preprocess {
 	return Preprocess{
 		Order: "RGB", Scale: 1, Resize: "stretch", CropPct: 1, Rounding: "pillow", Filter: "bilinear", Decode: "full",
-		Datatype: oip.FP32,
+		Gray16: "clip", Datatype: oip.FP32,
 	}
 }
 
@@ -78,6 +86,7 @@ func (p *Preprocess) Fields() map[string]any {
 		"layout": &p.Layout, "scale": &p.Scale, "mean": &p.Mean, "std": &p.Std, "resize": &p.Resize,
 		"crop_pct": &p.CropPct, "rounding": &p.Rounding, "shorter": &p.Shorter, "longest": &p.Longest,
 		"multiple": &p.Multiple, "fill": &p.Fill, "filter": &p.Filter, "decode": &p.Decode, "preset": &p.Preset,
+		"gray16": &p.Gray16,
 	}
 }
 
@@ -108,6 +117,8 @@ func (p *Preprocess) usePhotoPreset(framing task.Framing) {
 		p.Resize = "pad"
 		p.Fill = 114
 		p.Filter = "opencv"
+	case task.AsIs:
+		p.Resize = "none"
 	}
 }
 
@@ -157,6 +168,12 @@ func (p *Preprocess) Place(size image.Point) Placement {
 		offset = tensor.Sub(resized).Div(2)
 	case "fit":
 		resized = p.fit(size)
+		tensor = resized
+	case "scale":
+		resized = p.scaleLeast(size)
+		tensor = resized
+	case "none":
+		resized = scale(size, min(1, MaxSide/float64(max(size.X, size.Y))))
 		tensor = resized
 	}
 	return Placement{tensor, image.Rectangle{offset, offset.Add(resized)}}
@@ -213,13 +230,28 @@ func (p *Preprocess) fit(size image.Point) image.Point {
 	return image.Pt(max(1, fitted.X/step)*step, max(1, fitted.Y/step)*step)
 }
 
+// scaleLeast returns the size for Resize "scale", as the DPT processor of transformers computes it.
+func (p *Preprocess) scaleLeast(size image.Point) image.Point {
+	factor := float64(p.Height) / float64(size.Y)
+	if other := float64(p.Width) / float64(size.X); math.Abs(1-other) < math.Abs(1-factor) {
+		factor = other
+	}
+	factor = min(factor, MaxSide/float64(max(size.X, size.Y)))
+	step := max(1, p.Multiple)
+	side := func(n int) int { return max(1, int(math.RoundToEven(factor*float64(n)/float64(step)))) * step }
+	return image.Pt(side(size.X), side(size.Y))
+}
+
 // Shape returns the input shape for a batch of n images of the given size.
 func (p *Preprocess) Shape(n int64, size image.Point) []int64 {
 	c := int64(p.Channels)
 	h := int64(size.Y)
 	w := int64(size.X)
-	if p.Layout == "NHWC" {
+	switch p.Layout {
+	case "NHWC":
 		return []int64{n, h, w, c}
+	case "CHW":
+		return []int64{c, h, w}
 	}
 	return []int64{n, c, h, w}
 }
@@ -245,9 +277,10 @@ func (p *parser) checkSettings(key string, r *Preprocess) {
 	}
 	p.oneOf(key, "order", r.Order, "RGB", "BGR")
 	if r.Layout != "" {
-		p.oneOf(key, "layout", r.Layout, "NCHW", "NHWC")
+		p.oneOf(key, "layout", r.Layout, "NCHW", "NHWC", "CHW")
 	}
-	p.oneOf(key, "resize", r.Resize, "stretch", "crop", "squash", "pad", "fit")
+	p.oneOf(key, "resize", r.Resize, "stretch", "crop", "squash", "pad", "fit", "scale", "none")
+	p.oneOf(key, "gray16", r.Gray16, "clip", "scale")
 	p.oneOf(key, "rounding", r.Rounding, "pillow", "transformers")
 	p.oneOf(key, "filter", r.Filter, Filters...)
 	p.oneOf(key, "decode", r.Decode, "full", "reduced")
@@ -294,17 +327,23 @@ func (p *parser) expandChannels(key string, r *Preprocess) {
 // maskInput is the optional second input of DETR models. It marks the pixels that are not padding.
 const maskInput = "pixel_mask"
 
+// maxFixedRows limits the blank images that fill a batch.
+const maxFixedRows = 1024
+
 // preprocess infers missing settings from the model's inputs and checks that r matches them.
 func (p *parser) preprocess(r *Record, inputs []oip.TensorMetadata) {
 	const key = KeyPreprocess
 	pre := &r.Preprocess
-	mask := slices.IndexFunc(inputs, func(t oip.TensorMetadata) bool {
-		return t.Name == maskInput && t.Datatype == oip.INT64 && len(t.Shape) == 3
+	inputs = slices.DeleteFunc(slices.Clone(inputs), func(t oip.TensorMetadata) bool {
+		isInteger := t.Datatype == oip.INT64 || t.Datatype == oip.INT32
+		isMask := t.Name == maskInput && len(t.Shape) == 3
+		isText := r.Postprocess.Output == task.PhotoEmbeds && text.IsInput(t.Name) && len(t.Shape) == 2
+		if isInteger && (isMask || isText) {
+			r.others = append(r.others, t)
+			return true
+		}
+		return false
 	})
-	if mask >= 0 {
-		r.mask = inputs[mask].Shape
-		inputs = slices.Delete(slices.Clone(inputs), mask, mask+1)
-	}
 	if len(inputs) != 1 {
 		p.addError(key, "an image model must have exactly one input, but this one has %d (%s): export only the part "+
 			"that takes the image", len(inputs), names(inputs))
@@ -321,6 +360,16 @@ func (p *parser) preprocess(r *Record, inputs []oip.TensorMetadata) {
 		p.addError(key, "input: expected a model input of FP32, FP16 or UINT8, got %s", in.Datatype)
 	}
 
+	if len(in.Shape) == 4 && in.Shape[0] > 1 {
+		r.rows = in.Shape[0]
+	}
+	if r.rows > maxFixedRows {
+		p.addError(key, "input: a fixed batch may have up to %d images, got %d: export the model with a variable one",
+			maxFixedRows, r.rows)
+	}
+	if len(in.Shape) == 3 && pre.Layout == "" && r.Postprocess.Detector == task.Torchvision {
+		pre.Layout = "CHW"
+	}
 	fixed := pre.inferLayout(in.Shape)
 	if pre.Channels != 1 && pre.Channels != 3 {
 		return
@@ -335,6 +384,9 @@ func (p *parser) preprocess(r *Record, inputs []oip.TensorMetadata) {
 // inferLayout sets a missing layout and channel count from the shape of the model's input. It returns the width and
 // height of that input, with 0 for a variable side.
 func (p *Preprocess) inferLayout(shape []int64) image.Point {
+	if p.Layout == "CHW" {
+		shape = append([]int64{1}, shape...)
+	}
 	if len(shape) != 4 {
 		shape = []int64{-1, -1, -1, -1}
 	}
@@ -369,11 +421,18 @@ func (p *Preprocess) inferLayout(shape []int64) image.Point {
 func (p *parser) inferSize(r *Preprocess, fixed image.Point) image.Point {
 	const key = KeyPreprocess
 	variable := fixed == image.Point{}
+	switch {
+	case r.Resize == "none" && variable && r.Width == 0 && r.Height == 0:
+		return image.Pt(-1, -1)
+	case r.Resize == "none":
+		r.Resize = "stretch"
+	case !variable && (r.Resize == "fit" || r.Resize == "scale"):
+		p.addError(key, "resize: %q keeps each image's aspect ratio, but the model's input has a fixed size: "+
+			"export it with a variable height and width, or accept other answers with --resize stretch", r.Resize)
+		return image.Point{}
+	}
 	if r.Resize == "fit" {
 		switch {
-		case !variable:
-			p.addError(key, "resize: \"fit\" keeps each image's aspect ratio, but the model's input has a fixed size: "+
-				"export it with a variable height and width, or accept other answers with --resize stretch")
 		case r.Width != 0 || r.Height != 0:
 			p.addError(key, "resize: \"fit\" takes \"shorter\" and \"longest\" instead of a width and height: "+
 				"for a fixed size, add --resize stretch")
@@ -400,32 +459,54 @@ func (p *parser) inferSize(r *Preprocess, fixed image.Point) image.Point {
 	return image.Pt(r.Width, r.Height)
 }
 
+// Rows returns the number of images in a run. Blank ones fill a batch of a fixed size.
+func (r *Record) Rows() int { return int(max(1, r.rows)) }
+
+// placeholderTokens is the length of the text that accompanies an image. Exporters take a length of 1 as a special
+// case.
+const placeholderTokens = 2
+
 // inputs returns the model's inputs for one image, given as a tensor of the given size.
 func (r *Record) inputs(pixels oip.Tensor, size image.Point) []oip.Tensor {
-	if r.mask == nil {
-		return []oip.Tensor{pixels}
+	if r.rows > 1 {
+		pixels.Shape = r.Preprocess.Shape(r.rows, size)
+		pixels.Data = append(pixels.Data, make([]byte, (r.Rows()-1)*len(pixels.Data))...)
 	}
-	shape := []int64{1, int64(size.Y), int64(size.X)}
-	for i, d := range r.mask[1:] {
-		if d > 0 && d <= MaxSide { // some exporters fix the mask's size, which the model then rescales
-			shape[1+i] = d
+	all := []oip.Tensor{pixels}
+	for _, in := range r.others {
+		shape := []int64{1, placeholderTokens}
+		if in.Name == maskInput {
+			shape = []int64{int64(r.Rows()), int64(size.Y), int64(size.X)}
 		}
+		count := 1
+		for i, d := range in.Shape {
+			if i > 0 && d > 0 && d <= MaxSide { // some exporters fix the mask's size, which the model then rescales
+				shape[i] = d
+			}
+			count *= int(shape[i])
+		}
+		element := make([]byte, in.Datatype.Size())
+		if strings.HasSuffix(in.Name, "_mask") {
+			element[0] = 1
+		}
+		all = append(all, oip.Tensor{Name: in.Name, Datatype: in.Datatype, Shape: shape, Data: slices.Repeat(element, count)})
 	}
-	one := []byte{1, 0, 0, 0, 0, 0, 0, 0}
-	ones := slices.Repeat(one, int(shape[1]*shape[2]))
-	return []oip.Tensor{pixels, {Name: maskInput, Datatype: oip.INT64, Shape: shape, Data: ones}}
+	return all
 }
 
 // Photo returns what a task needs to know of an upright image with the given size, whose pixels are resized.
-func (r *Record) Photo(pixels oip.Tensor, size image.Point, q task.Query) task.Photo {
+func (r *Record) Photo(pixels oip.Tensor, size image.Point, o task.Options) task.Photo {
 	at := r.Preprocess.Place(size)
-	return task.Photo{Inputs: r.inputs(pixels, at.Tensor), Size: size, Tensor: at.Tensor, Resized: at.Resized, Query: q}
+	return task.Photo{
+		Inputs: r.inputs(pixels, at.Tensor), Rows: r.rows, Size: size, Tensor: at.Tensor, Resized: at.Resized, Options: o,
+	}
 }
 
 // WarmUp returns the model's inputs for one blank image.
 func (r *Record) WarmUp() []oip.Tensor {
+	const anySide = 224 // pixels
 	p := &r.Preprocess
-	size := p.Place(image.Pt(max(1, p.Width), max(1, p.Height))).Tensor
+	size := p.Place(image.Pt(cmp.Or(p.Width, anySide), cmp.Or(p.Height, anySide))).Tensor
 	return r.inputs(oip.Tensor{
 		Name: p.Input, Datatype: p.Datatype, Shape: p.Shape(1, size),
 		Data: make([]byte, p.Channels*size.X*size.Y*p.Datatype.Size()),

@@ -48,12 +48,16 @@ type Record struct {
 	Postprocess task.Postprocess
 	Labels      []string // if empty, classes are labeled by index
 
-	mask []int64 // shape of the input maskInput, if the model has it
+	// MaxRows is the number of photos per run beyond which the model's answers are wrong. 0 means no limit.
+	MaxRows int64
+
+	rows   int64                // the size of the model's batch, if that is fixed
+	others []oip.TensorMetadata // inputs that get placeholders
 }
 
 // PhotoSettings returns a copy of the settings that a task needs.
 func (r *Record) PhotoSettings() *task.PhotoSettings {
-	return &task.PhotoSettings{Postprocess: r.Postprocess, Labels: r.Labels}
+	return &task.PhotoSettings{Postprocess: r.Postprocess, Labels: r.Labels, Blank: r.WarmUp}
 }
 
 // Resolve combines all sources of a model's image settings, stores the result in m.Properties, and returns the record.
@@ -145,7 +149,9 @@ func Parse(m oip.ModelMetadata) (*Record, error) {
 		}
 		r.Postprocess = settings.Postprocess
 	}
-	if preset {
+	if exported {
+		p.frameAsUltralytics(r, m.Properties)
+	} else if preset {
 		r.Preprocess.usePhotoPreset(r.Postprocess.Traits().Framing)
 	}
 	if p.readPreprocess(&r.Preprocess, m.Properties) {
@@ -155,11 +161,24 @@ func Parse(m oip.ModelMetadata) (*Record, error) {
 		features := FeatureInputs(m.Properties)
 		isFeature := func(t oip.TensorMetadata) bool { return has(features, t.Name) }
 		p.preprocess(r, slices.DeleteFunc(slices.Clone(m.Inputs), isFeature))
+		p.checkDepthSize(r, m.Outputs)
 	}
 	if err := errors.Join(p.errs...); err != nil {
 		return nil, err
 	}
 	return r, nil
+}
+
+// checkDepthSize refuses a model whose input has a variable size, while its depths have that of the export's example.
+func (p *parser) checkDepthSize(r *Record, outputs []oip.TensorMetadata) {
+	for _, out := range outputs {
+		isFrozen := len(out.Shape) == 3 && out.Shape[1] > 0 && out.Shape[2] > 0
+		if out.Name == r.Postprocess.Output && r.Preprocess.Resize == "scale" && isFrozen {
+			p.addError(KeyPostprocess, "output %q has the shape %v for every input, so its depths are not the library's: "+
+				"before the export, set transformers.models.depth_anything.modeling_depth_anything.int = torch.sym_int",
+				out.Name, out.Shape)
+		}
+	}
 }
 
 // FeatureInputs returns the features of each input that KeyFeatures lists. The servers report an invalid value, when a
@@ -199,13 +218,18 @@ func (p *parser) readPreprocess(to *Preprocess, properties map[string]string) bo
 
 // readPostprocess is like readPreprocess, for KeyPostprocess.
 func (p *parser) readPostprocess(to *task.Postprocess, properties map[string]string) bool {
-	activation := (*string)(&to.Activation)
-	fields := map[string]any{"output": &to.Output, "activation": activation, "task": &to.Task, "boxes": &to.Boxes}
-	if text, ok := properties[KeyPostprocess]; ok && !p.object(KeyPostprocess, text, fields) {
+	if text, ok := properties[KeyPostprocess]; ok && !p.object(KeyPostprocess, text, to.Fields()) {
 		return false
 	}
 	if to.Activation != "" {
-		p.oneOf(KeyPostprocess, "activation", *activation, "softmax", "sigmoid", "none", "auto")
+		p.oneOf(KeyPostprocess, "activation", string(to.Activation), "softmax", "sigmoid", "none", "auto")
+	}
+	if to.Detector != "" {
+		p.oneOf(KeyPostprocess, "detector", string(to.Detector), task.Layouts...)
+	}
+	if err := to.Check(); err != nil {
+		p.addError(KeyPostprocess, "%v", err)
+		return false
 	}
 	if to.Task != "" {
 		p.oneOf(KeyPostprocess, "task", to.Task, Tasks...)
@@ -254,15 +278,19 @@ func kindOf(to any) string {
 		return "a string"
 	case *int:
 		return "an integer"
-	case *float64:
+	case *float64, **float64:
 		return "a number"
+	case *[]string:
+		return "an array of strings"
 	}
 	return "an array of numbers"
 }
 
 func (p *parser) oneOf(key, field, got string, choices ...string) {
 	if !slices.Contains(choices, got) {
-		p.addError(key, "%s: expected %s, got %q", field, strings.Join(choices, " or "), got)
+		last := len(choices) - 1
+		list := strings.TrimPrefix(strings.Join(choices[:last], ", ")+" or "+choices[last], " or ")
+		p.addError(key, "%s: expected %s, got %q", field, list, got)
 	}
 }
 

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"mime"
 	"mime/multipart"
 	"net/http"
@@ -21,12 +20,15 @@ import (
 )
 
 // ImageInput is the name of an input that every model with image settings accepts instead of its own: one image file,
-// as BYTES of shape [1]. The request may have the parameters "top_k", "threshold" and "task"; see task.Query. The
+// as BYTES of shape [1]. The request's parameters may be "task" and the fields of task.Options. The
 // response has the outputs of task.Result.Tensors.
 //
 // The routes POST /v1/models/NAME/TASK translate to such a request. Gateways thus treat a photo like any other
 // inference.
 const ImageInput = "rxvision.image"
+
+// HasImage reports whether a request starts with ImageInput.
+func HasImage(r *oip.Request) bool { return len(r.Inputs) > 0 && r.Inputs[0].Name == ImageInput }
 
 // Result is the part of a Response that its task sets.
 type Result = task.Result
@@ -57,28 +59,32 @@ func CutTask(path string) (rest, name string, found bool) {
 }
 
 // NewRequest converts a call of POST /v1/models/NAME/TASK to an inference request. The body is an image file, or a
-// multipart form with one file. NewRequest rewrites *body in place, and the request aliases it. Errors have status 400.
-func NewRequest(taskName, rawQuery, contentType string, body *[]byte) (*oip.Request, error) {
+// multipart form with one file. The query and the form's other fields are options, except for the given names of the
+// query. NewRequest rewrites *body in place, and the request aliases it. Errors have status 400.
+func NewRequest(taskName, rawQuery, contentType string, body *[]byte, except ...string) (*oip.Request, error) {
 	query, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return nil, oip.Errorf(http.StatusBadRequest, "invalid query string: %v", err)
 	}
-	parameters := map[string]any{"task": taskName}
+	for _, name := range except {
+		query.Del(name)
+	}
 	if media, attributes, _ := mime.ParseMediaType(contentType); media == "multipart/form-data" {
 		if *body, err = formFile(*body, attributes["boundary"], query); err != nil {
 			return nil, oip.Errorf(http.StatusBadRequest, "invalid multipart form: %v", err)
 		}
 	}
-	for _, name := range []string{"top_k", "threshold"} {
-		if value := query.Get(name); value != "" {
-			parameters[name] = value
-		}
-	}
-	if _, err := ParseQuery(parameters); err != nil {
+	options, err := task.ParseOptions(query)
+	if err != nil {
 		return nil, err
 	}
 	if len(*body) == 0 {
 		return nil, oip.Errorf(http.StatusBadRequest, "the body is empty: send an image file, such as a JPEG or PNG")
+	}
+
+	parameters := map[string]any{taskParameter: taskName}
+	for name, text := range options.Texts() {
+		parameters[name] = text
 	}
 	*body = slices.Insert(*body, 0, binary.LittleEndian.AppendUint32(nil, uint32(len(*body)))...)
 	file := oip.Tensor{Name: ImageInput, Datatype: oip.BYTES, Shape: []int64{1}, Data: *body}
@@ -86,13 +92,14 @@ func NewRequest(taskName, rawQuery, contentType string, body *[]byte) (*oip.Requ
 }
 
 // maxFormParts limits the parts of a multipart form.
-const maxFormParts = 16
+const maxFormParts = 1100
 
 // formFile moves the only file in a multipart form to the start of form, and returns it. It adds the form's options to
 // query.
 func formFile(form []byte, boundary string, query url.Values) ([]byte, error) {
 	parts := multipart.NewReader(bytes.NewReader(form), boundary)
 	var file []byte
+	room := task.MaxOption
 	for range maxFormParts {
 		part, err := parts.NextRawPart()
 		switch {
@@ -102,11 +109,13 @@ func formFile(form []byte, boundary string, query url.Values) ([]byte, error) {
 			return file, nil
 		case err != nil:
 			return nil, errors.New(errtext.Clip(err.Error()))
-		case part.FormName() == "top_k" || part.FormName() == "threshold":
-			value, _ := io.ReadAll(io.LimitReader(part, 64)) // the next part reports any error
-			query.Set(part.FormName(), string(value))
-			continue
 		case part.FileName() == "" && !slices.Contains([]string{"file", "image"}, part.FormName()):
+			value, _ := io.ReadAll(io.LimitReader(part, int64(room)+1)) // the next part reports any error
+			room -= len(value) + len(part.FormName())
+			if room < 0 {
+				return nil, fmt.Errorf("its options have more than %d bytes", task.MaxOption)
+			}
+			query.Add(part.FormName(), string(value))
 			continue
 		case file != nil:
 			return nil, errors.New("it has several files: send one image per request")
@@ -126,29 +135,27 @@ func formFile(form []byte, boundary string, query url.Values) ([]byte, error) {
 	return nil, fmt.Errorf("it has %d or more parts", maxFormParts)
 }
 
-// ParseQuery reads the parameters of a request with an image. Numbers may be given as strings. Errors have status 400.
-func ParseQuery(parameters map[string]any) (q task.Query, err error) {
-	if v, ok := parameters["top_k"]; ok {
-		if q.TopK, err = strconv.Atoi(fmt.Sprint(v)); err != nil || q.TopK < 1 {
-			return q, oip.Errorf(http.StatusBadRequest, "top_k is %q; want a positive integer", errtext.Clip(fmt.Sprint(v)))
+// taskParameter is the parameter with the task that the client expects. Without it, the model's own applies.
+const taskParameter = "task"
+
+// ParseParameters reads the parameters of a request with an image. Any value may be a string. Errors have status 400.
+func ParseParameters(parameters map[string]any) (taskName string, o task.Options, err error) {
+	texts := map[string][]string{}
+	for name, value := range parameters {
+		if name != taskParameter && !oip.IsProtocolParameter(name) {
+			texts[name] = []string{fmt.Sprint(value)}
 		}
 	}
-	if v, ok := parameters["threshold"]; ok {
-		if q.Threshold, err = strconv.ParseFloat(fmt.Sprint(v), 64); err != nil || !(q.Threshold >= 0 && q.Threshold <= 1) {
-			return q, oip.Errorf(http.StatusBadRequest,
-				"threshold is %q; want a probability from 0 to 1", errtext.Clip(fmt.Sprint(v)))
-		}
-		q.Threshold = max(q.Threshold, math.SmallestNonzeroFloat64) // 0 would select the default
-	}
-	q.Task, _ = parameters["task"].(string)
-	return q, nil
+	taskName, _ = parameters[taskParameter].(string)
+	o, err = task.ParseOptions(texts)
+	return taskName, o, err
 }
 
 // NewResponse decodes a worker's response to a request with an image. The error has status 502.
 func NewResponse(from *oip.Response) (*Response, error) {
 	result, ok := task.Decode(from.Outputs)
 	if !ok {
-		return nil, oip.Errorf(http.StatusBadGateway, "the replica's response has neither classes nor an embedding")
+		return nil, oip.Errorf(http.StatusBadGateway, "the replica's response is not the result of a task for images")
 	}
 	version, _ := strconv.ParseUint(from.ModelVersion, 10, 64) // the version is optional
 	return &Response{Model: from.ModelName, Version: version, Result: result}, nil

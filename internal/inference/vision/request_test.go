@@ -35,23 +35,24 @@ func form(t *testing.T, fields ...string) (contentType string, body []byte) {
 
 func TestNewRequest(t *testing.T) {
 	file := strings.Repeat("0123456789\r\n--", 5000)
-	formType, formBody := form(t, "note", "ignored", "a.jpg", file, "top_k", "3")
+	formType, formBody := form(t, "classes", "a", "a.jpg", file, "max_det", "3", "classes", "b, c")
 	for name, tc := range map[string]struct {
 		query, contentType string
 		body               []byte
 	}{
-		"file": {"top_k=3&threshold=0.5", "image/jpeg", []byte(file)},
-		"form": {"threshold=0.5", formType, formBody},
+		"file": {`top_k=3&threshold=0.5&classes=["a","b,+c"]&key=1`, "image/jpeg", []byte(file)},
+		"form": {"conf=0.5", formType, formBody},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r, err := NewRequest("detect", tc.query, tc.contentType, &tc.body)
+			r, err := NewRequest("detect", tc.query, tc.contentType, &tc.body, "key")
 			rxtest.Must(t, err)
 			if files, err := r.Inputs[0].ByteStrings(); err != nil || string(files[0]) != file {
 				t.Errorf("got another file than was sent, %v", err)
 			}
-			want := task.Query{Task: "detect", TopK: 3, Threshold: 0.5}
-			if got, err := ParseQuery(r.Parameters); err != nil || got != want {
-				t.Errorf("got %+v, %v", got, err)
+			want := task.Options{TopK: 3, Threshold: new(0.5), Classes: []string{"a", "b, c"}}
+			r.Parameters["priority"] = 1
+			if name, got, err := ParseParameters(r.Parameters); name != "detect" || !reflect.DeepEqual(got, want) {
+				t.Errorf("got %s, %+v, %v", name, got, err)
 			}
 		})
 	}
@@ -66,7 +67,9 @@ func TestNewRequestErrors(t *testing.T) {
 	}
 	check("%zz", "", nil, `invalid query string: invalid URL escape "%zz"`)
 	check("top_k=0", "", nil, `top_k is "0"; want a positive integer`)
-	check("threshold=NaN", "", nil, `threshold is "NaN"; want a probability from 0 to 1`)
+	check("threshold=NaN", "", nil, `threshold is "NaN"; want a number from 0 to 1`)
+	check("agnostic_nms=1", "", nil,
+		`unknown option "agnostic_nms": use classes, iou, labels, masks, template, threshold, top_k`)
 	check("", "", nil, "the body is empty: send an image file, such as a JPEG or PNG")
 	contentType, body := form(t, "note", "x")
 	check("", contentType, body, "invalid multipart form: it has no file")
@@ -76,36 +79,17 @@ func TestNewRequestErrors(t *testing.T) {
 	check("", contentType, body[:400], "invalid multipart form: unexpected EOF")
 }
 
-func TestResponseRoundTrip(t *testing.T) {
-	for _, tc := range []struct {
-		task   string
-		result Result
-		json   string
-	}{
-		{
-			TaskClassify,
-			Result{Classes: []Class{{Label: "a", Probability: 0.5, Index: 7}}},
-			`"classes":[{"label":"a","probability":0.5,"index":7}]`,
-		},
-		{
-			"detect",
-			Result{Classes: []Class{{Label: "a", Probability: 1, Box: []int{-1, 2, 3, 4}}}},
-			`"classes":[{"label":"a","probability":1,"index":0,"box":[-1,2,3,4]}]`,
-		},
-		{"detect", Result{Classes: []Class{}}, `"classes":[]`},
-		{"embed", Result{Embedding: []float32{0.1, -2}}, `"embedding":[0.1,-2]`},
-	} {
-		got, err := NewResponse(&oip.Response{ModelName: "m", ModelVersion: "2", Outputs: tc.result.Tensors(tc.task)})
-		rxtest.Must(t, err)
-		text, _ := json.Marshal(got)
-		want := `{"model":"m","version":2,` + tc.json + "}"
-		if string(text) != want || !reflect.DeepEqual(got.Result, tc.result) {
-			t.Errorf("got %s, want %s", text, want)
-		}
+func TestNewResponse(t *testing.T) {
+	outputs := (&Result{Classes: []Class{{Label: "a", Probability: 0.5, Index: 7}}}).Tensors()
+	got, err := NewResponse(&oip.Response{ModelName: "m", ModelVersion: "2", Outputs: outputs})
+	rxtest.Must(t, err)
+	want := `{"model":"m","version":2,"classes":[{"label":"a","probability":0.5,"index":7}]}`
+	if text, _ := json.Marshal(got); string(text) != want {
+		t.Errorf("got %s, want %s", text, want)
 	}
-	const want = "the replica's response has neither classes nor an embedding"
-	partial := (&Result{Classes: make([]Class, 2)}).Tensors(TaskClassify)[:2]
-	for _, outputs := range [][]oip.Tensor{nil, partial} {
+
+	want = "the replica's response is not the result of a task for images"
+	for _, outputs := range [][]oip.Tensor{nil, outputs[:2]} {
 		if _, err := NewResponse(&oip.Response{Outputs: outputs}); oip.StatusOf(err) != 502 || err.Error() != want {
 			t.Errorf("got %v, want status 502 and %s", err, want)
 		}

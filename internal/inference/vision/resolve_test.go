@@ -102,11 +102,18 @@ func TestTasks(t *testing.T) {
 		"RT-DETR by flags":   {nil, labeled, outputs{output("logits", -1, 100, 2), boxes}, "detect logits sigmoid"},
 
 		"DETR without labels": {nil, flags, outputs{output("logits", -1, 100, 3), boxes}, `means "no object"`},
-		"DETR's logits alone": {nil, detect, outputs{output("logits", -1, 100, 92)}, "matches no known detector"},
+		"DETR's logits alone": {nil, detect, outputs{output("logits", -1, 100, 92)}, "set --detector"},
 		"tokens alone":        {nil, flags, outputs{tokens}, `cannot tell which output holds the result of task "embed"`},
 		"two candidates":      {nil, flags, outputs{output("a", -1, 5), output("b", -1, 5)}, "set --task"},
 		"a mask":              {nil, flags, outputs{output("logits", -1, 2, 8, 8)}, "expected shape [N, classes]"},
 		"a single score":      {nil, flags, outputs{output("y", -1, 1)}, "set --activation to sigmoid or none"},
+		"depths of the example's size": {
+			hub("DPTForDepthEstimation", `"model_type":"dpt",`,
+				`{"image_processor_type":"DPTImageProcessor","keep_aspect_ratio":true}`),
+			nil,
+			outputs{output("predicted_depth", -1, 518, 686)},
+			"has the shape [-1 518 686] for every input",
+		},
 		"timm without its head": {
 			texts{hubConfig: `{"num_classes":1000,"pretrained_cfg":{"input_size":[3,8,8],"mean":[0],"std":[1]}}`},
 			nil,
@@ -135,7 +142,7 @@ func TestRefusals(t *testing.T) {
 		return classifier(`{"image_processor_type":"` + class + `ImageProcessor"` + keys + "}")
 	}
 	for want, files := range map[string]texts{
-		"EfficientNetImageProcessor is not supported, only":       with("EfficientNet", ""),
+		"Siglip2ImageProcessor is not supported, only":            with("Siglip2", ""),
 		`the processor of model type "" is not supported`:         classifier(`{"size":224}`),
 		"ViTImageProcessor is not supported with do_resize off":   with("ViT", `,"do_resize":false`),
 		"DetrImageProcessor is not supported with pad_size":       with("Detr", `,"pad_size":{"height":9,"width":9}`),
@@ -144,7 +151,7 @@ func TestRefusals(t *testing.T) {
 		"resample: expected 0 to 5, got 6":                        with("ViT", `,"resample":6`),
 		"preprocessor_config.json: unexpected end of JSON input":  classifier("{"),
 		"preprocessor_config.json is missing":                     {hubConfig: classifier("")[hubConfig]},
-		"the outputs of BeitForSemanticSegmentation are not":      hub("BeitForSemanticSegmentation", "", vit),
+		"the outputs of ZoeDepthForDepthEstimation are not":       hub("ZoeDepthForDepthEstimation", "", vit),
 		"the outputs of OwlViTForObjectDetection are not support": hub("OwlViTForObjectDetection", "", vit),
 		`timm's crop_mode "border" is not supported`: {
 			hubConfig: `{"pretrained_cfg":{"input_size":[3,8,8],"mean":[0],"std":[1],"crop_mode":"border"}}`,

@@ -16,34 +16,43 @@ func fromUltralytics(properties map[string]string) bool {
 	return properties["names"] != "" && properties["stride"] != ""
 }
 
-// useUltralytics applies the settings with which Ultralytics runs the model. Its metadata does not describe the
-// preprocessing, which depends only on the task and on the kind of detector.
-func (r *Record) useUltralytics(m oip.ModelMetadata) error {
+// useUltralytics applies the labels and the task of the model.
+func (r *Record) useUltralytics(m oip.ModelMetadata) (err error) {
 	var ok bool
 	if r.Labels, ok = parseNames(m.Properties["names"]); !ok && !has(m.Properties, KeyLabels) {
 		return errors.New(`cannot read the class names in the model's property "names": set --labels`)
 	}
-	var err error
-	if r.Postprocess, err = task.FromUltralytics(m); err != nil {
-		return err
-	}
+	r.Postprocess, r.MaxRows, err = task.FromUltralytics(m, len(r.Labels))
+	return err
+}
 
+// frameAsUltralytics applies the preprocessing with which Ultralytics runs the model. Its metadata does not describe
+// that. It depends only on the task and on the kind of detector.
+func (p *parser) frameAsUltralytics(r *Record, properties map[string]string) {
 	framing := r.Postprocess.Traits().Framing
 	pre := &r.Preprocess
 	pre.usePhotoPreset(framing)
 	pre.CropPct = 1
+	pre.Gray16 = "scale"
 	if framing == task.Stretch {
 		pre.Filter = "opencv"
 	}
-	pre.Multiple, _ = strconv.Atoi(m.Properties["stride"]) // without a stride, the input gets the entire border
-	var size []int                                         // height and width, for a model with a variable input size
-	if json.Unmarshal([]byte(m.Properties["imgsz"]), &size) == nil && len(size) == 2 {
+	pre.Multiple, _ = strconv.Atoi(properties["stride"]) // without a stride, the input gets the entire border
+	var size []int                                       // height and width, for a model with a variable input size
+	if json.Unmarshal([]byte(properties["imgsz"]), &size) == nil && len(size) == 2 {
 		pre.Height, pre.Width = size[0], size[1]
 	}
 	if framing == task.Crop && pre.Width != pre.Height {
 		pre.Resize = "stretch"
 	}
-	return nil
+
+	if framing == task.Crop && !has(properties, "task") {
+		pre.Filter = "opencv"
+		if set := fieldsOf(properties[KeyPreprocess]); !has(set, "mean") || !has(set, "std") {
+			p.addError(KeyPreprocess, "this classifier does not state how it was trained: for YOLOv5, set "+
+				"--mean 0.485,0.456,0.406 --std 0.229,0.224,0.225; for later models, export it with a newer version")
+		}
+	}
 }
 
 // parseNames parses class names in Python syntax: either a list of strings or a dict from index to string, in any

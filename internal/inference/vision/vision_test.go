@@ -39,7 +39,7 @@ func TestParse(t *testing.T) {
 		Preprocess: Preprocess{
 			Input: "images", Width: 28, Height: 28, Channels: 1, Order: "RGB", Layout: "NCHW", Scale: 1.0 / 255,
 			Mean: []float64{0.286}, Std: []float64{0.353}, Resize: "stretch", CropPct: 1, Rounding: "pillow",
-			Filter: "bilinear", Decode: "full", Datatype: oip.FP32,
+			Filter: "bilinear", Decode: "full", Gray16: "clip", Datatype: oip.FP32,
 		},
 		Postprocess: task.Postprocess{Task: "classify", Output: "logits", Activation: "softmax"},
 	}
@@ -79,7 +79,7 @@ func TestParseReportsEveryError(t *testing.T) {
 			`rxvision.postprocess: output "logits": the model has 3 classes, got 2 labels`,
 			"rxvision.preprocess: height: expected an integer, got 2.5",
 			"rxvision.preprocess: hue: unknown field, expected one of channels, crop_pct, decode, fill, " +
-				"filter, height, input, layout, longest, mean, multiple, order, preset, resize, rounding, scale, " +
+				"filter, gray16, height, input, layout, longest, mean, multiple, order, preset, resize, rounding, scale, " +
 				"shorter, std, width",
 			"rxvision.preprocess: input: expected a string, got 1",
 			"rxvision.preprocess: mean: expected an array of numbers, got 0.5",
@@ -87,17 +87,18 @@ func TestParseReportsEveryError(t *testing.T) {
 		}},
 		{
 			model(KeyPreprocess,
-				`{"input":"x","width":-1,"height":99999,"crop_pct":0,"fill":256,"channels":3,"layout":"CHW","scale":0,`+
+				`{"input":"x","width":-1,"height":99999,"crop_pct":0,"fill":256,"channels":3,"layout":"HWC","scale":0,`+
 					`"mean":[1],"std":[1,0],"resize":"fill","filter":"blur"}`,
 				KeyPostprocess, `{"output":"y","activation":"relu"}`), []string{
-				`rxvision.postprocess: activation: expected softmax or sigmoid or none or auto, got "relu"`,
+				`rxvision.postprocess: activation: expected softmax, sigmoid, none or auto, got "relu"`,
 				`rxvision.postprocess: cannot tell which output holds the result of task "classify": the model has ` +
-					`"logits" [-1 3]; set --task (classify, detect, embed) and --output`,
+					`"logits" [-1 3]; set --task (classify, detect, segment, pose, obb, ` +
+					`semantic, depth, zero-shot, embed) and --output`,
 				"rxvision.preprocess: width: expected 1 to 8192 pixels, got -1",
 				"rxvision.preprocess: height: expected 1 to 8192 pixels, got 99999",
-				`rxvision.preprocess: layout: expected NCHW or NHWC, got "CHW"`,
-				`rxvision.preprocess: resize: expected stretch or crop or squash or pad or fit, got "fill"`,
-				"rxvision.preprocess: filter: expected nearest or lanczos or bilinear or bicubic or box or hamming or " +
+				`rxvision.preprocess: layout: expected NCHW, NHWC or CHW, got "HWC"`,
+				`rxvision.preprocess: resize: expected stretch, crop, squash, pad, fit, scale or none, got "fill"`,
+				"rxvision.preprocess: filter: expected nearest, lanczos, bilinear, bicubic, box, hamming or " +
 					`opencv, got "blur"`,
 				"rxvision.preprocess: scale: expected a number other than 0",
 				"rxvision.preprocess: crop_pct: expected a number from 0.01 to 1, got 0",

@@ -388,6 +388,11 @@ test.describe("in a busy region", () => {
     ];
     expect(box.x + box.width / 2).toBeCloseTo(image.x + image.width / 2, -1);
     expect(box.width).toBeCloseTo(Math.max(image.width, image.height) / 2, -1);
+    const isTinted = (x: number) =>
+      page.locator(".picture canvas").evaluate((canvas: HTMLCanvasElement, x) => {
+        return canvas.getContext("2d")!.getImageData(x * canvas.width, 0.48 * canvas.height, 1, 1).data[3] > 0;
+      }, x);
+    expect([await isTinted(0.45), await isTinted(0.55)]).toEqual([true, false]);
     await inspect(page, "detector");
 
     await page.getByLabel("Input").selectOption("Tensors");

@@ -71,18 +71,22 @@ export async function startFeatures(region: Region): Promise<string> {
   );
 }
 
-/** Returns an ONNX model that always finds two objects. Its metadata is what Ultralytics writes. */
+/** Returns an ONNX model that always finds two objects with masks. Its metadata is what Ultralytics writes. */
 function detector(): Buffer {
-  const rows = new Float32Array(6 * 9); // center, size and two scores, for nine candidates
-  [4, 4, 4, 2, 0.9, 0].forEach((v, k) => (rows[k * 9] = v));
-  [6, 5, 2, 1, 0, 0.5].forEach((v, k) => (rows[k * 9 + 1] = v));
-  const metadata = { names: `{0: 'sign', 1: '${marker}'}`, stride: "32", task: "detect", imgsz: "[8, 8]" };
+  const rows = new Float32Array(7 * 9); // center, size, two scores and the mask's weight, for nine candidates
+  [4, 4, 4, 2, 0.9, 0, 1].forEach((v, k) => (rows[k * 9] = v));
+  [6, 5, 2, 1, 0, 0.5, -1].forEach((v, k) => (rows[k * 9 + 1] = v));
+  const leftHalf = Buffer.from(new Float32Array([1, -1]).buffer);
+  const metadata = { names: `{0: 'sign', 1: '${marker}'}`, stride: "32", task: "segment", imgsz: "[8, 8]" };
   return Buffer.concat([
     graph(
       nest(1, nest(1, "w"), nest(2, "output0"), nest(4, "Identity")),
-      nest(5, int(1, 1), int(1, 6), int(1, 9), int(2, 1), nest(8, "w"), nest(9, Buffer.from(rows.buffer))),
+      nest(1, nest(1, "p"), nest(2, "output1"), nest(4, "Identity")),
+      nest(5, int(1, 1), int(1, 1), int(1, 1), int(1, 2), int(2, 1), nest(8, "p"), nest(9, leftHalf)),
+      nest(5, int(1, 1), int(1, 7), int(1, 9), int(2, 1), nest(8, "w"), nest(9, Buffer.from(rows.buffer))),
       value(11, "images", [1, 3, 8, 8]),
-      value(12, "output0", [1, 6, 9]),
+      value(12, "output0", [1, 7, 9]),
+      value(12, "output1", [1, 1, 1, 2]),
     ),
     ...Object.entries(metadata).map(([key, text]) => nest(14, nest(1, key), nest(2, text))),
   ]);

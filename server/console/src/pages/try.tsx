@@ -1,5 +1,5 @@
 import { useMutation } from "@tanstack/react-query";
-import { type ReactNode, useEffect, useState } from "react";
+import { type ReactNode, useEffect, useMemo, useState } from "react";
 import boot from "../../../../examples/fashion/images/0000-9.png";
 import pullover from "../../../../examples/fashion/images/0001-2.png";
 import trousers from "../../../../examples/fashion/images/0002-1.png";
@@ -9,70 +9,27 @@ import tripod from "../../../../examples/imagenet/photos/tripod.jpg";
 import { request, type Schema, url } from "../api";
 import { count, number, operands, shell } from "../format";
 import { Card, Command, Meter, Problem, Select } from "../parts";
+import { type Answer, colorOf, Picture } from "../picture";
 import { Link, modelPath } from "../router";
 
 type Version = Schema["console.Version"];
 type Target = { model: string; version: number };
 type Tensor = { name: string; datatype: string; shape: number[] | null };
-type Class = { label: string; probability: number; box?: [left: number, top: number, right: number, bottom: number] };
-type Answer = { version: number; classes?: Class[]; embedding?: number[] };
 
 const maxShown = 20_000; // characters of a response
 const maxExample = 4096; // values in an example request
 const maxClasses = 100;
 
 /** Sends a body to a version of a model. Version 0 is the one that a client gets by default. */
-function useTry(model: string, version: number, task: string) {
+function useTry(model: string, version: number, task: string, labels = "") {
   return useMutation({
     async mutationFn(body: BodyInit) {
       const start = performance.now();
-      const response = await request(url`/v1/console/model/${model}/try?task=${task}&version=${version}`, {
-        method: "POST",
-        body,
-      });
+      const path = url`/v1/console/model/${model}/try?task=${task}&version=${version}&labels=${labels}`;
+      const response = await request(path, { method: "POST", body });
       return { text: await response.text(), ms: performance.now() - start };
     },
   });
-}
-
-function Picture({ file, classes }: { file: File; classes: Class[] }) {
-  const [source, setSource] = useState<string>();
-  const [size, setSize] = useState<[number, number]>();
-  useEffect(() => {
-    const address = URL.createObjectURL(file);
-    setSource(address);
-    setSize(undefined);
-    return () => URL.revokeObjectURL(address);
-  }, [file]);
-  const percent = (pixels: number, axis: number) => `${(100 * pixels) / size![axis]}%`;
-  return (
-    <div className="picture" hidden={!size}>
-      <img
-        src={source}
-        alt={file.name}
-        className={size && size[0] < 100 ? "tiny" : ""}
-        onLoad={({ currentTarget: image }) => setSize([image.naturalWidth, image.naturalHeight])}
-      />
-      {size &&
-        classes.map(
-          ({ label, box }, i) =>
-            box && (
-              <div
-                key={i}
-                className="box"
-                style={{
-                  left: percent(box[0], 0),
-                  top: percent(box[1], 1),
-                  width: percent(box[2] - box[0], 0),
-                  height: percent(box[3] - box[1], 1),
-                }}
-              >
-                <span>{label}</span>
-              </div>
-            ),
-        )}
-    </div>
-  );
 }
 
 export function Drop({ take: setFile, small }: { take: (file: File) => void; small?: boolean }) {
@@ -95,7 +52,11 @@ export function Drop({ take: setFile, small }: { take: (file: File) => void; sma
 
   return (
     <label className={`drop ${dragging ? "over" : ""} ${small ? "small" : ""}`}>
-      <input type="file" accept="image/*" onChange={({ target }) => target.files?.[0] && setFile(target.files[0])} />
+      <input
+        type="file"
+        accept="image/*,.heic"
+        onChange={({ target }) => target.files?.[0] && setFile(target.files[0])}
+      />
       <b>Drop a photo here</b>
       <span className="muted">or paste one, or click to choose a file</span>
     </label>
@@ -137,33 +98,70 @@ function Samples({ photos, take }: { photos: Schema["console.Photos"]; take: (fi
   );
 }
 
+/** Lists what a model has found. */
+function Findings({ answer }: { answer: Answer }) {
+  const { classes = [], segments = [], depth, embedding, warnings = [] } = answer;
+  const pixels = segments.reduce((sum, segment) => sum + segment.area, 0);
+  const rows = [
+    ...classes.map(({ label, probability }) => ({ label, share: probability, color: undefined })),
+    ...segments.map(({ label, area, index }) => ({ label, share: area / pixels, color: colorOf(index) })),
+  ];
+  return (
+    <>
+      <ol className="classes">
+        {rows.slice(0, maxClasses).map(({ label, share, color }, i) => (
+          <li key={i}>
+            <span>
+              {color && <span style={{ color }}>■ </span>}
+              {label}
+            </span>
+            <span>{number(100 * share, 1)}%</span>
+            <Meter parts={[["used", share]]} of={1} />
+          </li>
+        ))}
+      </ol>
+      {rows.length > maxClasses && <p className="muted">And {number(rows.length - maxClasses)} more.</p>}
+      {depth && <p>{`Depths from ${number(depth.min, 2)} (dark) to ${number(depth.max, 2)} (bright).`}</p>}
+      {embedding && <p>{describeVector(embedding)}</p>}
+      {!embedding && !depth && !rows.length && <p>The model found nothing.</p>}
+      {warnings.map((warning) => (
+        <p key={warning}>Warning: {warning}.</p>
+      ))}
+    </>
+  );
+}
+
 function Photo({ model, version, described, photo }: Target & { described: Version; photo?: File }) {
   const [file, setFile] = useState(photo);
-  const attempt = useTry(model, version, described.Task);
-  useEffect(() => void (file && attempt.mutate(file)), [file, version]);
-  const answer: Answer | undefined = attempt.data && JSON.parse(attempt.data.text);
-  const classes = answer?.classes?.slice(0, maxClasses) ?? [];
+  const needsLabels = described.Task === "zero-shot" && !described.Photos?.TotalLabels;
+  const [labels, setLabels] = useState(needsLabels ? "a cat, a cup of coffee, a camera" : "");
+  const attempt = useTry(model, version, described.Task, labels);
+  useEffect(() => {
+    if (file) attempt.mutate(file);
+  }, [file, version, labels]);
+  const answer: Answer | undefined = useMemo(() => attempt.data && JSON.parse(attempt.data.text), [attempt.data]);
+  const target = operands(version ? `${model}:${version}` : model, file?.name ?? "PHOTO");
   return (
     <>
       <Drop take={setFile} small={!!file} />
       {described.Photos && <Samples photos={described.Photos} take={setFile} />}
+      {described.Task === "zero-shot" && (
+        <label>
+          Labels, separated by commas
+          <input
+            defaultValue={labels}
+            onBlur={({ currentTarget }) => setLabels(currentTarget.value)}
+            onKeyDown={({ key, currentTarget }) => key === "Enter" && setLabels(currentTarget.value)}
+          />
+        </label>
+      )}
       {file && (
         <div className="answer">
-          <Picture file={file} classes={classes} />
+          <Picture file={file} answer={answer} />
           <div aria-live="polite">
             {attempt.isPending && <p className="muted">Waiting for the model…</p>}
             <Problem error={attempt.error} />
-            <ol className="classes">
-              {classes.map(({ label, probability }, i) => (
-                <li key={i}>
-                  <span>{label}</span>
-                  <span>{number(100 * probability, 1)}%</span>
-                  <Meter parts={[["used", probability]]} of={1} />
-                </li>
-              ))}
-            </ol>
-            {answer?.embedding && <p>{describeVector(answer.embedding)}</p>}
-            {answer && !answer.embedding && !classes.length && <p>The model found nothing.</p>}
+            {answer && <Findings answer={answer} />}
             {answer && (
               <p className="muted">
                 Version {answer.version}, {number(attempt.data!.ms)} ms
@@ -172,7 +170,7 @@ function Photo({ model, version, described, photo }: Target & { described: Versi
           </div>
         </div>
       )}
-      <Command>{"rxvision infer " + operands(version ? `${model}:${version}` : model, file?.name ?? "PHOTO")}</Command>
+      <Command>{"rxvision infer " + (labels && shell`--labels ${labels} `) + target}</Command>
     </>
   );
 }
