@@ -231,7 +231,7 @@ func sampleRequest(ctx context.Context, api *client.Client, name string, version
 		return infer + " --text 'Cats sleep in warm places.'", nil
 	}
 	takesFiles := len(v.Inputs) == 1 && v.Inputs[0].Datatype == "BYTES"
-	if v.Properties[vision.KeyPreprocess] != "" || takesFiles {
+	if vision.HasSettings(v.Properties) || takesFiles {
 		return infer + " photo.jpg", nil
 	}
 	if body := zeroRequest(v.Inputs); body != "" {

@@ -122,7 +122,9 @@ def modern_files(photo):
     """Returns AVIF and HEIC files. Their decoders differ slightly, so each comes with a PNG of what Pillow sees."""
     pillow_heif.register_heif_opener()
     rgb = photo.resize((64, 48))
+    faded = Image.merge("RGBA", [*rgb.split(), Image.linear_gradient("L").resize(rgb.size).point(lambda v: 128 + v // 2)])
     files = {
+        "premultiplied.avif": encode(faded, "AVIF", subsampling="4:4:4", alpha_premultiplied=True),
         "444.avif": encode(rgb, "AVIF", subsampling="4:4:4"),
         "turned.avif": encode(rgb, "AVIF", exif=exif(6)),
         "mirrored.avif": encode(rgb, "AVIF", subsampling="4:4:4", exif=exif(5)),

@@ -261,6 +261,7 @@ type samples struct {
 	cmyk    bool
 	clipped bool // Pillow reads the values as integers, which converting to RGB limits to 255 instead of scaling them
 	limited bool // gray values are from 16 to 235
+	dimmed  bool // the colors are premultiplied by alpha
 
 	// What the pixels so far have shown.
 	largest      uint16 // of wide samples, without alpha
@@ -353,6 +354,11 @@ func samplesOf(v *vipsImage, f *format, file []byte) (samples, error) {
 	const pngColorType = 25 // offset in the file; 0 is gray without an alpha channel
 	s.clipped = s.wide && f.name != "AVIF" && (s.bands == 1 || (f.name == "PNG" && file[pngColorType] == 0))
 	s.limited = f.name == "AVIF" && isLimitedGray(file)
+	if f.name == "AVIF" && s.bands > s.colors() {
+		boxes, _, _ := bytes.Cut(file, []byte("mdat"))
+		_, references, _ := bytes.Cut(boxes, []byte("iref"))
+		s.dimmed = bytes.Contains(references, []byte("\x00\x00\x00\x0eprem"))
+	}
 	return s, nil
 }
 
@@ -376,6 +382,14 @@ func (s *samples) toRGB(dst, src []byte) []byte {
 	if s.limited {
 		for i, v := range src {
 			src[i] = byte(max(0, min(((int(v)-16)*255+109)/219, 255)))
+		}
+	}
+	if s.dimmed {
+		for pixel := range slices.Chunk(src, s.bands) {
+			alpha := max(1, int(pixel[s.colors()]))
+			for c, v := range pixel[:s.colors()] {
+				pixel[c] = byte(min((int(v)*255+alpha/2)/alpha, 255))
+			}
 		}
 	}
 	if s.bands == 3 {

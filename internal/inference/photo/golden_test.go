@@ -163,7 +163,7 @@ func TestModernFormats(t *testing.T) {
 	d := newDecoders(t, 1)
 	for name, tolerance := range map[string]float64{
 		"444.avif": 0.5, "turned.avif": 3, "mirrored.avif": 0.5, "limited-gray.avif": 0.5,
-		"turned.heic": 3, "mirrored.heic": 0.5,
+		"premultiplied.avif": 1, "turned.heic": 3, "mirrored.heic": 0.5,
 	} {
 		t.Run(name, func(t *testing.T) {
 			if filepath.Ext(name) == ".heic" {

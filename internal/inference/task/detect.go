@@ -68,14 +68,14 @@ func (t detect) Recognize(m *Model) (Handler, error) {
 
 type yoloDetector struct{ *finder }
 
-func (d yoloDetector) Prepare(_ context.Context, in *Input) (*Work, error) {
+func (d yoloDetector) Prepare(ctx context.Context, in *Input) (*Work, error) {
 	p := &in.Photo
 	return photoWork(p, []string{d.Output}, func(outputs []oip.Tensor) (Result, error) {
 		table, err := d.table(outputs[0], d.extra)
 		if err != nil {
 			return Result{}, err
 		}
-		found, r, err := d.find(table, p)
+		found, r, err := d.find(ctx, table, p)
 		r.Classes = column(found, func(o object) Class { return d.report(o, p) })
 		return r, err
 	}), nil

@@ -30,14 +30,14 @@ func (t obb) Recognize(m *Model) (Handler, error) {
 
 type orientedFinder struct{ *finder }
 
-func (f orientedFinder) Prepare(_ context.Context, in *Input) (*Work, error) {
+func (f orientedFinder) Prepare(ctx context.Context, in *Input) (*Work, error) {
 	p := &in.Photo
 	return photoWork(p, []string{f.Output}, func(outputs []oip.Tensor) (Result, error) {
 		table, err := f.table(outputs[0], 1)
 		if err != nil {
 			return Result{}, err
 		}
-		found, r, err := f.find(table, p)
+		found, r, err := f.find(ctx, table, p)
 		r.fields = append(r.fields, outOriented)
 
 		scaleX, scaleY := p.scale()
@@ -101,11 +101,11 @@ func (g *gaussian) isNear(other *gaussian, limit float64) bool {
 //
 // Source: Murrugarra-Llerena and others, "Probabilistic Intersection-over-Union for Training and Evaluation of Oriented
 // Object Detectors", 2024.
-func suppressOriented(t *boxTable, sorted []object, limit int, overlap float64) (kept []object) {
+func suppressOriented(ctx context.Context, t *boxTable, sorted []object, limit int, overlap float64) (kept []object) {
 	distance := -math.Log(1 - (1-overlap)*(1-overlap))
 	byClass := map[int][]gaussian{}
 	for _, o := range sorted {
-		if len(kept) == limit {
+		if len(kept) == limit || ctx.Err() != nil {
 			break
 		}
 		g := newGaussian(o, t.at(o.row, t.width-1))

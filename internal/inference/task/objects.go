@@ -2,6 +2,7 @@ package task
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"math"
 	"slices"
@@ -233,7 +234,7 @@ func (f *finder) best(t *boxTable) (classes []int, scores []float32) {
 }
 
 // find returns the objects in a photo, best first. The result has everything but its classes.
-func (f *finder) find(t *boxTable, p *Photo) ([]object, Result, error) {
+func (f *finder) find(ctx context.Context, t *boxTable, p *Photo) ([]object, Result, error) {
 	threshold := float32(valueOr(p.Options.Threshold, yoloThreshold))
 	var found []object
 	classes, scores := f.best(t)
@@ -260,14 +261,20 @@ func (f *finder) find(t *boxTable, p *Photo) ([]object, Result, error) {
 		}
 		suppress = func(sorted []object, limit int) []object {
 			if f.oriented {
-				return suppressOriented(t, sorted, limit, overlap)
+				return suppressOriented(ctx, t, sorted, limit, overlap)
 			}
-			return suppressOverlaps(sorted, limit, overlap)
+			return suppressOverlaps(ctx, sorted, limit, overlap)
 		}
 	}
 	found, r, err := f.choose(found, p, suppress)
 	if isFull && !r.Truncated {
 		r.truncate("the model returns at most %d objects: export it with a higher max_det", t.boxes)
+	}
+	if f.export != nil && f.export.hasNMS && threshold < yoloThreshold {
+		r.Warnings = append(r.Warnings, "an export with nms=True drops the objects below its own conf, by default 0.25")
+	}
+	if ctx.Err() != nil {
+		return nil, r, ctx.Err()
 	}
 	return found, r, err
 }
@@ -329,10 +336,10 @@ func (o *object) overlap(other *object) float64 {
 }
 
 // suppressOverlaps applies non-maximum suppression (NMS) to boxes that are sorted by score: it drops those that largely
-// overlap a kept box of the same class. It returns up to limit boxes.
-func suppressOverlaps(sorted []object, limit int, overlap float64) (kept []object) {
+// overlap a kept box of the same class. It returns up to limit boxes, and stops early if ctx ends.
+func suppressOverlaps(ctx context.Context, sorted []object, limit int, overlap float64) (kept []object) {
 	byClass := map[int][]*object{}
-	for i := 0; i < len(sorted) && len(kept) < limit; i++ {
+	for i := 0; i < len(sorted) && len(kept) < limit && ctx.Err() == nil; i++ {
 		o := &sorted[i]
 		if !slices.ContainsFunc(byClass[o.class], func(better *object) bool { return better.overlap(o) > overlap }) {
 			byClass[o.class] = append(byClass[o.class], o)

@@ -1,13 +1,16 @@
 package task
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
 	"math"
 	"net/url"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -114,6 +117,8 @@ func TestResolve(t *testing.T) {
 		"conf=0":         `{"threshold":0,"top_k":7}`,
 		"classes=a,1":    `{"threshold":0.4,"top_k":7,"classes":["a","1"]}`,
 		"classes=[2]":    `classes: the model has no class "2": use a label or an index`,
+		"classes=[2.50]": `classes: the model has no class "2.50": use a label or an index`,
+		"classes=[null]": `classes is "[null]"; want a JSON array, or items that are separated by commas`,
 		"classes=[":      `classes is "["; want a JSON array, or items that are separated by commas`,
 		"classes=a,":     "classes: expected up to 1024 items, none of them empty",
 		"iou=1&iou=1":    "option iou is given twice",
@@ -134,5 +139,16 @@ func TestResolve(t *testing.T) {
 		if string(got) != want {
 			t.Errorf("%s: got %s, want %s", query, got, want)
 		}
+	}
+}
+
+func TestSearchEndsWithItsRequest(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	f := finder{PhotoSettings: detector(YOLO, "a")}
+	table, err := f.table(oip.FromFloat32("y", []int64{1, 5, 1}, []float32{30, 50, 20, 20, 0.9}), 0)
+	rxtest.Must(t, err)
+	if found, _, err := f.find(ctx, table, &Photo{}); !errors.Is(err, context.Canceled) {
+		t.Errorf("got %v, %v; want %v", found, err, context.Canceled)
 	}
 }

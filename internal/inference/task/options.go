@@ -129,17 +129,18 @@ func parseList(values []string) (items []string) {
 		return items
 	}
 
-	var array []any
+	var array []json.RawMessage
 	if json.Unmarshal([]byte(values[0]), &array) != nil {
 		return nil
 	}
 	for _, item := range array {
-		switch item.(type) {
-		case string, float64:
-			items = append(items, fmt.Sprint(item))
-		default:
+		text := string(item) // a number stays as it was written
+		if item[0] == '"' {
+			_ = json.Unmarshal(item, &text) // it is valid, as a part of the array
+		} else if _, err := strconv.ParseFloat(text, 64); err != nil {
 			return nil
 		}
+		items = append(items, text)
 	}
 	return items
 }
@@ -226,6 +227,7 @@ func (s *PhotoSettings) classFilter(names []string) (func(class int) bool, error
 	if len(names) == 0 {
 		return func(int) bool { return true }, nil
 	}
+	s = s.withBackground()
 	isLabel := map[string]bool{}
 	for _, name := range names {
 		isLabel[name] = false

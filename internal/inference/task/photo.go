@@ -52,8 +52,11 @@ const (
 	AsIs // the model resizes the photo itself
 )
 
-// MaxLabels limits the labels of a model.
-const MaxLabels = 100_000
+// Limits of the labels of a model.
+const (
+	MaxLabels     = 100_000
+	MaxLabelBytes = 512 // an answer repeats a label for each object
+)
 
 // Postprocess describes how to interpret the model's outputs. Empty fields are inferred from the outputs' names, and a
 // model is refused if that leaves a doubt.
@@ -116,7 +119,7 @@ func (s *PhotoSettings) Complete(outputs []oip.TensorMetadata) error {
 	if t == nil {
 		return nil // the caller has reported the name
 	}
-	if err := s.export.checkLabels(s.Labels); err != nil {
+	if err := s.export.check(s); err != nil {
 		return err
 	}
 	if _, err := t.Recognize(&Model{Metadata: oip.ModelMetadata{Outputs: outputs}, Photo: s}); err != nil {

@@ -37,14 +37,14 @@ type poseFinder struct {
 	perPoint int // values
 }
 
-func (f poseFinder) Prepare(_ context.Context, in *Input) (*Work, error) {
+func (f poseFinder) Prepare(ctx context.Context, in *Input) (*Work, error) {
 	p := &in.Photo
 	return photoWork(p, []string{f.Output}, func(outputs []oip.Tensor) (Result, error) {
 		table, err := f.table(outputs[0], f.extra)
 		if err != nil {
 			return Result{}, err
 		}
-		found, r, err := f.find(table, p)
+		found, r, err := f.find(ctx, table, p)
 		r.fields = append(r.fields, outKeypoints)
 
 		var size answerSize

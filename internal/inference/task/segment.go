@@ -43,7 +43,7 @@ type segmenter struct {
 	prototypes string
 }
 
-func (s segmenter) Prepare(_ context.Context, in *Input) (*Work, error) {
+func (s segmenter) Prepare(ctx context.Context, in *Input) (*Work, error) {
 	p := &in.Photo
 	return photoWork(p, []string{s.Output, s.prototypes}, func(outputs []oip.Tensor) (Result, error) {
 		prototypes, err := gridOf(outputs[1])
@@ -58,12 +58,15 @@ func (s segmenter) Prepare(_ context.Context, in *Input) (*Work, error) {
 		if err != nil {
 			return Result{}, err
 		}
-		found, r, err := s.find(table, p)
+		found, r, err := s.find(ctx, table, p)
 		asPolygons := p.Options.Masks == "polygons"
 		r.fields = append(r.fields, map[bool]string{false: outMask, true: outPolygons}[asPolygons])
 
 		var size answerSize
 		for _, o := range found {
+			if ctx.Err() != nil { // thousands of large masks take many seconds
+				return r, ctx.Err()
+			}
 			c := s.report(o, p)
 			pixels := painter.paint(table.extras(o.row), c.Box)
 			if len(pixels) == 0 {

@@ -35,7 +35,7 @@ func (t semantic) Recognize(m *Model) (Handler, error) {
 	if !m.takesPhotosFor(t) {
 		return nil, ErrUnsuited
 	}
-	s := pixelClassifier{m.Photo}
+	s := pixelClassifier{PhotoSettings: m.Photo}
 	out, err := m.findResult([]string{"logits", "output0", "out"}, func(o oip.TensorMetadata) bool {
 		return len(o.Shape) >= 3
 	})
@@ -45,10 +45,24 @@ func (t semantic) Recognize(m *Model) (Handler, error) {
 	if err := s.checkShape(out.Datatype, out.Shape); err != nil {
 		return nil, fmt.Errorf("output %q: %w", out.Name, err)
 	}
+	if s.Activation == None || (m.LastOperator != nil && m.LastOperator(out.Name) == "Sigmoid") {
+		s.boundary = 0.5
+	}
 	return s, nil
 }
 
-type pixelClassifier struct{ *PhotoSettings }
+type pixelClassifier struct {
+	*PhotoSettings
+	boundary float32 // a model with one class has it above this value: 0 for logits, and 0.5 for probabilities
+}
+
+// withBackground returns the settings with the labels of the answer, in which a semantic model with one class has two.
+func (s *PhotoSettings) withBackground() *PhotoSettings {
+	if s.Task != (semantic{}).Name() || len(s.Labels) != 1 {
+		return s
+	}
+	return &PhotoSettings{Labels: []string{"background", s.Labels[0]}}
+}
 
 func (s pixelClassifier) checkShape(d oip.Datatype, shape []int64) error {
 	switch {
@@ -76,9 +90,15 @@ func (s pixelClassifier) Prepare(_ context.Context, in *Input) (*Work, error) {
 		}
 
 		var m classMap
-		isBinary := len(s.Labels) == 1
+		var warnings []string
+		if isFloat(out.Datatype) && g.planes() == 1 {
+			if s.boundary == 0 && s.Activation == "" && slices.Min(g.values) >= 0 && slices.Max(g.values) <= 1 {
+				warnings = append(warnings, "all values are from 0 to 1, but count as logits: "+
+					"if they are probabilities, set --activation none")
+			}
+			g.values = append(slices.Repeat([]float32{s.boundary}, len(g.values)), g.values...)
+		}
 		if isFloat(out.Datatype) {
-			isBinary = g.planes() == 1
 			m, err = fromLogits(g, x, y)
 		} else {
 			m, err = fromClasses(g, x, y)
@@ -86,32 +106,26 @@ func (s pixelClassifier) Prepare(_ context.Context, in *Input) (*Work, error) {
 		if err != nil {
 			return Result{}, err
 		}
-		return s.segments(m, p, isBinary)
+		r, err := s.withBackground().segments(m, p)
+		r.Warnings = warnings
+		return r, err
 	}), nil
 }
 
-// segments returns the requested classes. In a binary map, class 1 has the model's only label.
-func (s pixelClassifier) segments(m classMap, p *Photo, isBinary bool) (Result, error) {
+// segments returns the requested classes.
+func (s *PhotoSettings) segments(m classMap, p *Photo) (Result, error) {
 	wanted, err := s.classFilter(p.Options.Classes)
 	if err != nil {
 		return Result{}, err
 	}
 	r := Result{Segments: []Segment{}}
-	for index, pixels := range m.classes {
-		class := index
-		if isBinary {
-			class--
-		}
-		label := "background"
-		if !isBinary || index != 0 {
-			if err := s.checkClass(class); err != nil {
-				return r, err
-			}
-			label = s.label(class)
+	for class, pixels := range m.classes {
+		if err := s.checkClass(class); err != nil {
+			return r, err
 		}
 		if wanted(class) {
 			mask := pixels.encode(p.Size.X, p.Size.Y)
-			r.Segments = append(r.Segments, Segment{Label: label, Index: index, Area: pixels.area(), Mask: mask})
+			r.Segments = append(r.Segments, Segment{Label: s.label(class), Index: class, Area: pixels.area(), Mask: mask})
 		}
 	}
 	slices.SortFunc(r.Segments, func(a, b Segment) int { return cmp.Or(b.Area-a.Area, a.Index-b.Index) })
@@ -174,9 +188,6 @@ func fromClasses(g grid, x, y axis) (classMap, error) {
 // few classes can be the best, so it interpolates only those.
 func fromLogits(g grid, x, y axis) (classMap, error) {
 	m := classMap{classes: map[int]*runs{}}
-	if g.planes() == 1 { // a positive logit wins against the background
-		g.values = append(make([]float32, len(g.values), 2*len(g.values)), g.values...)
-	}
 	best, finite := g.best()
 	if !finite {
 		return m, errNotFinite

@@ -19,6 +19,7 @@ import (
 //	8.4.8                      end2end
 //	8.4.100                    head
 type export struct {
+	task      string   // empty if it is not stated
 	classes   int      // 0 if the names cannot be read
 	keypoints []int    // points, and values per point
 	layouts   []Layout // those that the properties leave possible
@@ -35,9 +36,13 @@ var withNMS = regexp.MustCompile(`[{,] ?['"]nms['"]: ?True[,}]`)
 // If maxRows is not 0, the model finds nothing in further photos of a run.
 func FromUltralytics(m oip.ModelMetadata, classes int) (post Postprocess, maxRows int64, err error) {
 	p := m.Properties
-	e := &export{classes: classes}
+	e := &export{task: p["task"], classes: classes}
 	post = Postprocess{Task: p["task"], export: e}
 	_ = json.Unmarshal([]byte(tupleAsList.Replace(p["kpt_shape"])), &e.keypoints) // the task pose reports its lack
+	if slices.ContainsFunc(e.keypoints, func(n int) bool { return n < 1 || n > MaxLabels }) {
+		return post, 0, fmt.Errorf(`the model's property "kpt_shape" is %.40q: expected numbers from 1 to %d`,
+			p["kpt_shape"], MaxLabels)
+	}
 
 	switch {
 	case post.Task == "":
@@ -58,11 +63,25 @@ func FromUltralytics(m oip.ModelMetadata, classes int) (post Postprocess, maxRow
 	case p["head"] != "" && p["end2end"] != "":
 		e.layouts = []Layout{YOLO}
 	case p["end2end"] != "":
-		e.layouts = []Layout{YOLO, RTDETR}
+		e.layouts = append([]Layout{YOLO}, rtDETRLayouts(p["version"])...)
 	default:
 		e.layouts = []Layout{YOLO, YOLOFiltered, rtDETRScores}
 	}
 	return post, maxRows, nil
+}
+
+// rtDETRLayouts returns the layouts that an RT-DETR of the given version may have. With two classes, their shapes are
+// equal.
+func rtDETRLayouts(version string) []Layout {
+	const lastWithScores = 46
+	patch, err := strconv.Atoi(strings.TrimPrefix(version, "8.4."))
+	switch {
+	case err != nil:
+		return []Layout{RTDETR, rtDETRScores}
+	case patch <= lastWithScores:
+		return []Layout{rtDETRScores}
+	}
+	return []Layout{RTDETR}
 }
 
 var tupleAsList = strings.NewReplacer("(", "[", ")", "]")
@@ -78,10 +97,14 @@ func earlyTask(outputs []oip.TensorMetadata) string {
 	return "detect"
 }
 
-// checkLabels returns an error unless there is a label for each class. e may be nil.
-func (e *export) checkLabels(labels []string) error {
-	if e != nil && e.classes > 0 && len(labels) != e.classes {
-		return fmt.Errorf("the model has %d classes, got %d labels", e.classes, len(labels))
+// check returns an error if the settings contradict the export. e may be nil.
+func (e *export) check(s *PhotoSettings) error {
+	switch {
+	case e == nil:
+	case e.classes > 0 && len(s.Labels) != e.classes:
+		return fmt.Errorf("the model has %d classes, got %d labels", e.classes, len(s.Labels))
+	case e.task != "" && s.Task != e.task && s.Output == "":
+		return fmt.Errorf("the model was exported for the task %s, not %s: omit --task, or set --output too", e.task, s.Task)
 	}
 	return nil
 }

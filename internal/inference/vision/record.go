@@ -120,13 +120,18 @@ func toJSON(v any) string {
 	return string(text)
 }
 
+// HasSettings reports whether a model with these properties takes images.
+func HasSettings(properties map[string]string) bool {
+	hasKeys := slices.ContainsFunc(settingKeys, func(key string) bool { return has(properties, key) })
+	return !has(properties, KeyRefusal) && (hasKeys || fromUltralytics(properties))
+}
+
 // Parse builds a record from a model's properties and validates it against the model's inputs and outputs. It returns
 // nil if the model has no image settings. The error lists all problems found, each as "key: field: problem".
 func Parse(m oip.ModelMetadata) (*Record, error) {
 	r := &Record{Preprocess: DefaultPreprocess()}
 	exported := fromUltralytics(m.Properties)
-	hasKeys := slices.ContainsFunc(settingKeys, func(key string) bool { return has(m.Properties, key) })
-	if has(m.Properties, KeyRefusal) || !exported && !hasKeys {
+	if !HasSettings(m.Properties) {
 		return nil, nil
 	}
 	if exported {
@@ -238,10 +243,15 @@ func (p *parser) readPostprocess(to *task.Postprocess, properties map[string]str
 }
 
 func (p *parser) readLabels(r *Record, properties map[string]string) {
-	text, ok := properties[KeyLabels]
-	if !ok {
-		return
+	if text, ok := properties[KeyLabels]; ok {
+		p.decodeLabels(r, text)
 	}
+	if i := slices.IndexFunc(r.Labels, func(label string) bool { return len(label) > task.MaxLabelBytes }); i >= 0 {
+		p.addError(KeyLabels, "label %d has more than %d bytes", i, task.MaxLabelBytes)
+	}
+}
+
+func (p *parser) decodeLabels(r *Record, text string) {
 	r.Labels = nil
 	if err := json.Unmarshal([]byte(text), &r.Labels); err != nil {
 		r.Labels = nil

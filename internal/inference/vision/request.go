@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"mime"
 	"mime/multipart"
 	"net/http"
@@ -100,6 +101,7 @@ func formFile(form []byte, boundary string, query url.Values) ([]byte, error) {
 	parts := multipart.NewReader(bytes.NewReader(form), boundary)
 	var file []byte
 	room := task.MaxOption
+	inQuery := maps.Clone(query)
 	for range maxFormParts {
 		part, err := parts.NextRawPart()
 		switch {
@@ -109,6 +111,8 @@ func formFile(form []byte, boundary string, query url.Values) ([]byte, error) {
 			return file, nil
 		case err != nil:
 			return nil, errors.New(errtext.Clip(err.Error()))
+		case part.FileName() == "" && inQuery.Has(part.FormName()):
+			return nil, fmt.Errorf("its option %q is also in the query", errtext.Clip(part.FormName()))
 		case part.FileName() == "" && !slices.Contains([]string{"file", "image"}, part.FormName()):
 			value, _ := io.ReadAll(io.LimitReader(part, int64(room)+1)) // the next part reports any error
 			room -= len(value) + len(part.FormName())

@@ -73,6 +73,7 @@ func TestNewRequestErrors(t *testing.T) {
 	check("", "", nil, "the body is empty: send an image file, such as a JPEG or PNG")
 	contentType, body := form(t, "note", "x")
 	check("", contentType, body, "invalid multipart form: it has no file")
+	check("note=y", contentType, body, `invalid multipart form: its option "note" is also in the query`)
 	contentType, body = form(t, "a.jpg", "x", "b.jpg", "y")
 	check("", contentType, body, "invalid multipart form: it has several files: send one image per request")
 	contentType, body = form(t, "a.jpg", strings.Repeat("x", 500))
