@@ -67,6 +67,7 @@ var features = []struct {
 	{28, "rx_code, rx_data, rx_resume, rx_stuck_after or rx_max_gpu_idle", func(g *TaskGroup) bool {
 		return g.Workspace != nil || g.Watchdog != nil
 	}},
+	{29, "batch in config", func(g *TaskGroup) bool { return g.anyTask((*Task).RunsBatch) }},
 }
 
 // String returns the name of the feature.

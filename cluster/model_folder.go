@@ -1,6 +1,8 @@
 package cluster
 
 import (
+	"bytes"
+	"encoding/json"
 	"path"
 	"slices"
 	"strings"
@@ -60,3 +62,18 @@ func CacheKey(digest string) string {
 	digest = strings.TrimPrefix(digest, "sha256:")
 	return digest[:min(len(digest), digits)]
 }
+
+// BatchKey is the key in an onnx task's config with the inputs that it runs its model over.
+const BatchKey = "batch"
+
+// RunsBatch reports whether the task runs its model over a list of inputs, and then ends.
+func (t *Task) RunsBatch() bool {
+	if t.Driver != "onnx" || !bytes.Contains(t.Config, []byte(`"`+BatchKey+`":`)) {
+		return false
+	}
+	var config map[string]json.RawMessage
+	return json.Unmarshal(t.Config, &config) == nil && config[BatchKey] != nil
+}
+
+// Serves reports whether the task is a replica of a model.
+func (t *Task) Serves() bool { return t.Model != nil && !t.RunsBatch() }

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/proc"
 )
@@ -36,8 +37,9 @@ const (
 type onnxConfig struct {
 	port    string
 	threads int
-	maxBody int64  // request size limit in bytes; 0 means the worker's default
-	model   string // model configuration as JSON
+	maxBody int64           // request size limit in bytes; 0 means the worker's default
+	model   string          // model configuration as JSON
+	batch   json.RawMessage // nil for a replica
 }
 
 func (e *Env) onnxConfig(config json.RawMessage) (c onnxConfig, err error) {
@@ -48,7 +50,7 @@ func (e *Env) onnxConfig(config json.RawMessage) (c onnxConfig, err error) {
 	}
 	for key, to := range map[string]any{
 		"model": new(string), "port": &c.port, "threads": &c.threads, "max_body_bytes": &c.maxBody,
-		"response_cache": new(any), "features": new(any),
+		"response_cache": new(any), "features": new(any), cluster.BatchKey: &c.batch,
 	} {
 		if raw, ok := keys[key]; ok {
 			if err := json.Unmarshal(raw, to); err != nil {
@@ -99,9 +101,11 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	address, listen, err := c.address(cfg.port)
-	if err != nil {
-		return nil, err
+	var address, listen string
+	if cfg.batch == nil {
+		if address, listen, err = c.address(cfg.port); err != nil {
+			return nil, err
+		}
 	}
 	m := c.Task.Model
 	if m == nil || m.Digest == "" {
@@ -119,7 +123,12 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 			return nil, err
 		}
 	}
-	args := []string{"worker", "-model", m.Name, "-version", strconv.FormatUint(m.Version, 10), "-listen", listen}
+	args := []string{"worker", "-model", m.Name, "-version", strconv.FormatUint(m.Version, 10)}
+	if cfg.batch == nil {
+		args = append(args, "-listen", listen)
+	} else {
+		args = append(args, "-batch", string(cfg.batch), "-digest", m.Digest)
+	}
 	args = append(args, files.arguments(m, dir)...)
 	if n := c.plannedCPUs(o.d.opts.CoreMHz); n > 0 {
 		args = append(args, "-processors", strconv.Itoa(n))
@@ -157,6 +166,11 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	if spec.Env, ignored = o.d.workerEnv(c, spec.Env); ignored != nil {
 		c.notice("Ignoring job variables that are not allowed for workers: %s", strings.Join(ignored, ", "))
 	}
+	start := o.d.startWorker
+	if cfg.batch != nil {
+		start = proc.Start // a spare has neither its variables nor its directory
+		o.d.prepareBatch(c, &spec)
+	}
 	if o.d.host.Isolation {
 		spec.Isolation = o.d.workerIsolation()
 		spec.Isolation.Devices = c.Devices
@@ -176,11 +190,26 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	s.Tenant = c.Alloc.Namespace
 	s.Address = address
 	s.TLS = tls != nil
-	p, err := startProcess(o.d.startWorker, spec, s, c.Save, release)
+	p, err := startProcess(start, spec, s, c.Save, release)
 	if err != nil {
 		release()
 	}
 	return handle(p, err)
+}
+
+// prepareBatch sets the directories of a worker that runs a model over many inputs.
+func (d *Drivers) prepareBatch(c *Config, spec *proc.Spec) {
+	spec.Env = append(spec.Env, "TMPDIR="+c.Dir.Tmp())
+	if !slices.ContainsFunc(c.Mounts, func(m Mount) bool { return m.Target == MountCheckpoints }) {
+		return
+	}
+	spec.Dir = MountCheckpoints
+	if !d.host.Isolation { // it sees them where they are
+		spec.Dir = c.Dir.Checkpoints()
+		c.Mounts = slices.DeleteFunc(c.Mounts, func(m Mount) bool {
+			return m.Source == spec.Dir || within(c.Dir.Data(), m.Source)
+		})
+	}
 }
 
 // minPlannedCPUs is the lower bound of plannedCPUs for tasks without reserved cores. Smaller hosts use their own CPU
@@ -302,7 +331,7 @@ func allowedForWorker(name string) bool {
 func (d *Drivers) workerEnv(c *Config, env []string) (out, ignored []string) {
 	for _, kv := range env {
 		name, _, _ := strings.Cut(kv, "=")
-		if allowedForWorker(name) {
+		if allowedForWorker(name) || (c != nil && c.Task.RunsBatch() && slices.Contains(batch.Variables, name)) {
 			out = append(out, kv)
 		} else if c != nil && c.Task.Env[name] != "" {
 			ignored = append(ignored, name)

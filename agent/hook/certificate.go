@@ -48,7 +48,7 @@ func newCertificate(b base) Hook { return &certificateHook{base: b} }
 func (h *certificateHook) dir() string { return filepath.Join(h.task.PrivateDir(), "tls") }
 
 func (h *certificateHook) BeforeStart(_ context.Context, c *driver.Config) error {
-	if h.node.Certifier == nil || c.Task.Model == nil {
+	if h.node.Certifier == nil || !c.Task.Serves() {
 		return nil
 	}
 	owner := c.Owner

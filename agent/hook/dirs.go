@@ -37,10 +37,10 @@ func (h *dirsHook) BeforeStart(_ context.Context, c *driver.Config) error {
 	return nil
 }
 
-// mountSecrets moves the secrets directory into memory where that is possible. A model worker reads no secrets.
+// mountSecrets moves the secrets directory into memory where that is possible. A replica of a model reads no secrets.
 func (h *dirsHook) mountSecrets(c *driver.Config) {
 	sized := c.Task.Resources != nil && c.Task.Resources.SecretsMB > 0
-	if c.Task.Driver == driver.DriverONNX && !sized {
+	if c.Task.Driver == driver.DriverONNX && !c.Task.RunsBatch() && !sized {
 		return
 	}
 	switch err := c.MountSecrets(); {

@@ -122,7 +122,7 @@ func (r *Alloc) healthySince(g *cluster.TaskGroup) (since time.Time, failed, wai
 			continue
 		case l.State.State != cluster.TaskStateRunning:
 			waiting = t.Name
-		case t.Model != nil && (l.Serving == nil || !l.Serving.Ready):
+		case t.Serves() && (l.Serving == nil || !l.Serving.Ready):
 			waiting = t.Name
 		}
 		if at := max(l.State.StartedAt, l.Ready).Std(); at.After(since) {

@@ -77,7 +77,7 @@ func loadsModel(g *cluster.TaskGroup, tasks map[string]*store.Task, now time.Tim
 	return slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool {
 		local := tasks[t.Name]
 		settled := local != nil && local.Ready != 0 && now.Sub(local.Ready.Std()) >= settleTime
-		return t.Model != nil && !settled
+		return t.Serves() && !settled
 	})
 }
 

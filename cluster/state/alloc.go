@@ -307,7 +307,7 @@ func initialServing(job *cluster.Job, group string) *cluster.Serving {
 		return nil
 	}
 	for _, t := range g.Tasks {
-		if t.Model != nil {
+		if t.Serves() {
 			return &cluster.Serving{Task: t.Name, Model: t.Model.Name, Version: t.Model.Version}
 		}
 	}

@@ -24,7 +24,7 @@ func runAsChild() {
 func addCommands(root *cobra.Command) {
 	addGroup(root, "Get started", newDev(), newServe(), newLogin(), newLogout())
 	addGroup(root, "Work with jobs and models",
-		newRun(), newJob(), newCheckpoint(), newModel(), newFeature(), newInfer(), newLogs(), newBench())
+		newRun(), newJob(), newCheckpoint(), newModel(), newFeature(), newInfer(), newBatch(), newLogs(), newBench())
 	addGroup(root, "Run a cluster",
 		newServer(), newAgent(), newGateway(), newWorker(), newFirstBoot(), newRuntime(), newDoctor())
 	addGroup(root, "Administer a cluster",

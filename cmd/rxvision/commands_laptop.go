@@ -15,7 +15,7 @@ func addCommands(root *cobra.Command) {
 "rxvision login". The servers, the agents and "rxvision dev" are in the packages for Linux.`
 	addGroup(root, "Get started", newLogin(), newLogout())
 	addGroup(root, "Work with jobs and models",
-		newRun(), newJob(), newCheckpoint(), newModel(), newInfer(), newLogs(), newCost())
+		newRun(), newJob(), newCheckpoint(), newModel(), newInfer(), newBatch(), newLogs(), newCost())
 	root.AddCommand(newVersion())
 }
 

@@ -200,7 +200,7 @@ func TestCommandLineReportsAllErrors(t *testing.T) {
 func TestWrongArguments(t *testing.T) {
 	for line, want := range map[string]string{
 		"job run": "rxvision: accepts 1 arg(s), received 0; usage: rxvision job run FILE",
-		"infer":   "usage: rxvision infer MODEL [IMAGE...]",
+		"infer":   "usage: rxvision infer MODEL [IMAGE|FOLDER...]",
 		"job stat": `rxvision: unknown command "stat" for "rxvision job": use one of delete-history, download, ` +
 			`explain, forward, logs, retry, run, status, stop, stop-pending, wait, what-if`,
 		"log":           `unknown command "log" for "rxvision": did you mean job or login or logout or logs?`,

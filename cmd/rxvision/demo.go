@@ -150,16 +150,18 @@ func (d *demo) classify(ctx context.Context, model, pattern, about string) error
 	if err != nil {
 		return err
 	}
-	var files []string
+	var results []classified
 	for _, name := range names {
-		files = append(files, filepath.Join(d.dir, name))
-	}
-	results, err := new(photoOptions).infer(ctx, d.gateway, oip.ModelMetadata{Name: model}, "", files)
-	if err != nil {
-		return err
-	}
-	for i := range results {
-		results[i].Image = "examples/" + names[i]
+		file, err := fs.ReadFile(examples.Files, name)
+		if err != nil {
+			return err
+		}
+		r, err := sendImage(ctx, d.gateway, "/v1/models/"+model+"/classify?top_k=1", file)
+		if err != nil {
+			return err
+		}
+		r.Image = "examples/" + name
+		results = append(results, r)
 	}
 	fmt.Fprintf(d.out, "\n%s, %s:\n", model, about)
 	return printClassified(d.out, results)

@@ -24,9 +24,11 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/draw"
 	"github.com/rxvision/rxvision/cmd/internal/login"
+	"github.com/rxvision/rxvision/cmd/internal/sendfiles"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/bench"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/inference/vision"
@@ -60,15 +62,16 @@ func (s *modelServer) target(ctx context.Context) (bench.Target, error) {
 
 func newInfer() *cobra.Command {
 	var (
-		server  modelServer
-		tensors string
-		query   string
-		texts   []string
-		photos  photoOptions
-		asJSON  bool
+		server   modelServer
+		tensors  string
+		query    string
+		texts    []string
+		photos   photoOptions
+		asJSON   bool
+		parallel int
 	)
 	cmd := &cobra.Command{
-		Use:   "infer MODEL [IMAGE...]",
+		Use:   "infer MODEL [IMAGE|FOLDER...]",
 		Short: "Run a model on images, texts, other files or tensors",
 		Long: `Sends inference requests to a model and prints the results. Specify MODEL as NAME, NAME@ALIAS
 or NAME:VERSION.
@@ -76,6 +79,10 @@ or NAME:VERSION.
 If the model has image settings, the command prints the classes, objects, segments, depths or
 embedding of each image (JPEG, PNG, WebP, TIFF, AVIF, HEIC, GIF or BMP). Use --json to see masks
 and points, or --draw to see them in the image.
+
+A folder stands for all images below it. Several files are sent at a time, and their results are
+printed in order as they come. A bad file is named, and does not stop the others; the exit code
+is then 1.
 
 If the model or ensemble has a single BYTES input, each file is sent unchanged. The output shows
 one row per detected object and the first values of larger tensors. Use --json to see all values.
@@ -85,13 +92,16 @@ ranks the texts by their relevance to the query.
 
 With --tensors, the command sends an Open Inference Protocol request from a JSON file and prints
 the response.`,
-		Example: "  rxvision infer fashion examples/fashion/images/*.png\n  rxvision infer ocr photo.png\n  rxvision infer " +
+		Example: "  rxvision infer fashion examples/fashion/images\n  rxvision infer ocr photo.png\n  rxvision infer " +
 			"fashion --tensors request.json",
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			defer func() { err = withTokenHint(err) }()
 			if err := photos.check(args[1:]); err != nil {
 				return err
+			}
+			if parallel < 1 || parallel > bench.MaxIdleConnections {
+				return fmt.Errorf("--parallel %d: use 1 to %d", parallel, bench.MaxIdleConnections)
 			}
 			target, err := server.target(cmd.Context())
 			if err != nil {
@@ -127,19 +137,11 @@ the response.`,
 			if takesFiles && photos != (photoOptions{}) {
 				return fmt.Errorf("model %s returns tensors: omit the options for images, such as --threshold", model)
 			}
+			call := fileCall{cmd, client, meta, version, parallel, asJSON}
 			if takesFiles {
-				return inferFiles(cmd.Context(), client, meta, version, args[1:], asJSON, cmd.OutOrStdout())
+				return call.sendUnchanged(args[1:])
 			}
-			results, err := photos.infer(cmd.Context(), client, meta, version, args[1:])
-			if asJSON {
-				return errors.Join(cli.PrintJSON(cmd.OutOrStdout(), results), err)
-			}
-			for _, r := range results {
-				for _, warning := range r.Warnings {
-					fmt.Fprintf(cmd.ErrOrStderr(), "Warning: %s: %s\n", r.Image, printable(warning))
-				}
-			}
-			return errors.Join(printClassified(cmd.OutOrStdout(), results), err)
+			return call.sendImages(&photos, args[1:])
 		},
 	}
 	f := cmd.Flags()
@@ -153,6 +155,7 @@ the response.`,
 	f.StringVar(&photos.labels, "labels", "", "labels for zero-shot classification, with commas or as a JSON array")
 	f.StringVar(&photos.task, "task", "", "task to ask for, such as embed (default: the model's own)")
 	f.StringVar(&photos.draw, "draw", "", "PNG file to write, showing the image with its results")
+	f.IntVar(&parallel, "parallel", sendfiles.DefaultParallel, "files to send at a time")
 	f.BoolVar(&asJSON, "json", false, "print the full output as JSON")
 	return cmd
 }
@@ -186,9 +189,12 @@ func splitModel(ref string) (model, version string) {
 
 // classified is the result for one image.
 type classified struct {
-	Image     string
-	LatencyMS float64
-	vision.Response
+	Image            string
+	LatencyMS        float64
+	*vision.Response        // nil after an error
+	Error            string `json:",omitempty"`
+
+	file []byte // for --draw
 }
 
 // photoOptions holds the flags for models that take images.
@@ -209,27 +215,27 @@ func (o *photoOptions) check(files []string) error {
 		return fmt.Errorf("--draw %s: the file is a PNG, so end its name with .png", o.draw)
 	}
 	from, _ := os.Stat(files[0]) // a missing file is not the same as any other
+	if from != nil && from.IsDir() {
+		return fmt.Errorf("--draw: expected one image, got the folder %s", files[0])
+	}
 	if to, _ := os.Stat(o.draw); os.SameFile(from, to) {
 		return fmt.Errorf("--draw %s would overwrite the image: choose another name", o.draw)
 	}
 	return nil
 }
 
-// infer sends the images in order and stops at the first error.
-func (o *photoOptions) infer(
-	ctx context.Context, client *oip.Client, meta oip.ModelMetadata, version string, files []string,
-) (results []classified, err error) {
+// path returns the path and the query of the requests to a model. Its record is nil if it has no image settings.
+func (o *photoOptions) path(record *vision.Record, model, version string) (string, error) {
 	settings := task.Postprocess{Task: task.Classify}
-	record, _ := vision.Parse(meta) // without settings, the server explains what is missing
 	if record != nil {
 		settings = record.Postprocess
 	}
 	settings.Task = cmp.Or(o.task, settings.Task)
 	if !slices.Contains(vision.Tasks, settings.Task) {
-		return nil, fmt.Errorf("--task %s: use one of %s", o.task, strings.Join(vision.Tasks, ", "))
+		return "", fmt.Errorf("--task %s: use one of %s", o.task, strings.Join(vision.Tasks, ", "))
 	}
 	if settings.Traits().Undrawable && o.draw != "" {
-		return nil, fmt.Errorf("--draw: model %s returns an embedding, not labels and boxes", meta.Name)
+		return "", fmt.Errorf("--draw: model %s returns an embedding, not labels and boxes", model)
 	}
 	query := o.values()
 	if o.labels != "" {
@@ -238,33 +244,124 @@ func (o *photoOptions) infer(
 	if settings.Task == task.Classify && len(query) == 0 && settings.TopK == 0 {
 		query.Set("top_k", "1")
 	}
-	path := bench.ModelPath("/v1", meta.Name, version, settings.Task) + "?" + query.Encode()
+	_, err := task.ParseOptions(query)
+	return bench.ModelPath("/v1", model, version, settings.Task) + "?" + query.Encode(), err
+}
 
-	for _, file := range files {
-		body, err := cli.ReadInput(file)
-		if err != nil {
-			return results, err
-		}
-		started := time.Now()
-		response, err := post(ctx, client, path, "application/octet-stream", body)
-		c := classified{Image: file, LatencyMS: float64(time.Since(started).Microseconds()) / 1000}
-		if err == nil {
-			err = json.Unmarshal(response, &c.Response)
-		}
+// A fileCall sends files to a model and prints the results.
+type fileCall struct {
+	cmd      *cobra.Command
+	client   *oip.Client
+	meta     oip.ModelMetadata
+	version  string
+	parallel int
+	asJSON   bool
+}
+
+func sendImage(ctx context.Context, client *oip.Client, path string, file []byte) (r classified, err error) {
+	started := time.Now()
+	response, err := post(ctx, client, path, "application/octet-stream", file)
+	r.LatencyMS = float64(time.Since(started).Microseconds()) / 1000
+	if err != nil {
+		return r, err
+	}
+	r.Response = new(vision.Response)
+	return r, json.Unmarshal(response, r.Response)
+}
+
+func (c *fileCall) sendImages(o *photoOptions, paths []string) error {
+	record, _ := vision.Parse(c.meta) // without settings, the server explains what is missing
+	path, err := o.path(record, c.meta.Name, c.version)
+	if err != nil {
+		return err
+	}
+
+	p := &imagePrinter{out: c.cmd.OutOrStdout(), notices: c.cmd.ErrOrStderr(), asJSON: c.asJSON}
+	s := sendfiles.Sender[classified]{
+		Parallel: c.parallel, Extensions: batch.ImageExtensions, Notices: p.notices, Flush: p.flush,
+	}
+	s.Send = func(ctx context.Context, file []byte) (classified, error) {
+		r, err := sendImage(ctx, c.client, path, file)
 		if record == nil && oip.StatusOf(err) == http.StatusUnprocessableEntity {
 			err = fmt.Errorf("%w; to send tensors, use --tensors FILE", err)
 		}
-		if err != nil {
-			return results, fmt.Errorf("%s: %w", file, err)
-		}
-		results = append(results, c)
 		if o.draw != "" {
-			if err := draw.File(ctx, o.draw, body, &c.Result); err != nil {
-				return results, fmt.Errorf("--draw: %w", err)
-			}
+			r.file = file
 		}
+		return r, err
 	}
-	return results, nil
+	s.Done = func(file string, r classified, err error) error {
+		r.Image = file
+		if err != nil {
+			r.Error = err.Error()
+		}
+		if err := p.add(r); err != nil || o.draw == "" {
+			return err
+		}
+		if err := draw.File(c.cmd.Context(), o.draw, r.file, &r.Result); err != nil {
+			return fmt.Errorf("--draw: %w", err)
+		}
+		return nil
+	}
+	return errors.Join(s.Run(c.cmd.Context(), paths), p.close())
+}
+
+// An imagePrinter writes results as they come, as one table or one JSON array.
+type imagePrinter struct {
+	out, notices io.Writer
+	asJSON       bool
+
+	count   int
+	version uint64       // of the last result
+	pending []classified // rows of the table
+	heading string       // the last one written, without its spacing
+}
+
+func (p *imagePrinter) add(r classified) error {
+	if r.Response != nil {
+		if p.version != 0 && r.Version != p.version {
+			fmt.Fprintf(p.notices, "Warning: %q is answered by version %d, and the file before it by version %d: "+
+				"to prevent that, name the model as NAME:VERSION\n", r.Image, r.Version, p.version)
+		}
+		p.version = r.Version
+	}
+	p.count++
+	if p.asJSON {
+		text, err := json.MarshalIndent(r, "  ", "  ")
+		if err == nil {
+			_, err = fmt.Fprintf(p.out, "%s\n  %s", map[bool]string{true: "[", false: ","}[p.count == 1], text)
+		}
+		return err
+	}
+	if r.Response == nil {
+		return nil
+	}
+
+	for _, warning := range r.Warnings {
+		fmt.Fprintf(p.notices, "Warning: %s: %s\n", printable(r.Image), printable(warning))
+	}
+	p.pending = append(p.pending, r)
+	return nil
+}
+
+func (p *imagePrinter) flush() error {
+	var text strings.Builder
+	_ = printClassified(&text, p.pending) // cannot fail
+	p.pending = nil
+	first, rest, found := strings.Cut(text.String(), "\n")
+	if heading := strings.Join(strings.Fields(first), " "); found && !strings.HasPrefix(p.heading, heading) {
+		p.heading = heading
+		rest = text.String()
+	}
+	_, err := io.WriteString(p.out, rest)
+	return err
+}
+
+func (p *imagePrinter) close() (err error) {
+	if p.asJSON && p.count > 0 {
+		_, err = io.WriteString(p.out, "\n]\n")
+	}
+	return err
 }
 
 func printClassified(w io.Writer, results []classified) error {
@@ -316,32 +413,29 @@ func fetchMetadata(ctx context.Context, client *oip.Client, model, version strin
 	return m, nil
 }
 
-// inferFiles sends the files in order and prints the responses.
-func inferFiles(
-	ctx context.Context, client *oip.Client, meta oip.ModelMetadata, version string, files []string,
-	asJSON bool, out io.Writer,
-) error {
+// sendUnchanged sends each file as the model's only input.
+func (c *fileCall) sendUnchanged(paths []string) error {
+	out := c.cmd.OutOrStdout()
 	var printer outputPrinter
-	send := func(file string) error {
-		body, err := cli.ReadInput(file)
-		if err != nil {
-			return err
-		}
-		response, err := client.Infer(ctx, meta.Name, version, bench.FileRequest(meta.Inputs[0], body), true)
-		if err != nil {
-			return err
-		}
-		if asJSON {
+	s := sendfiles.Sender[*oip.Response]{Parallel: c.parallel, Notices: c.cmd.ErrOrStderr()}
+	s.Send = func(ctx context.Context, file []byte) (*oip.Response, error) {
+		return c.client.Infer(ctx, c.meta.Name, c.version, bench.FileRequest(c.meta.Inputs[0], file), true)
+	}
+	s.Done = func(file string, response *oip.Response, err error) error {
+		switch {
+		case err != nil:
+			return nil
+		case c.asJSON:
+			response.ID = file // the lines must say which files have succeeded
 			return writeResponse(out, response)
 		}
 		return printer.add(file, response.Outputs)
 	}
-	for _, file := range files {
-		if err := send(file); err != nil {
-			return errors.Join(printer.write(out), fmt.Errorf("%s: %w", file, err))
-		}
+	s.Flush = func() error {
+		defer func() { printer = outputPrinter{} }()
+		return printer.write(out)
 	}
-	return printer.write(out)
+	return s.Run(c.cmd.Context(), paths)
 }
 
 // writeResponse writes a response as one line of JSON.

@@ -77,25 +77,32 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 	f.StringArrayVar(&r.data, "data", nil,
 		"data to appear as a folder, as [NAME=]SOURCE: a local folder, s3://BUCKET/PREFIX or job/RUN; repeatable")
 	f.StringVar(&r.resume, "resume", "", "earlier run, or RUN/ITEM of a sweep, whose files this one starts with")
-	f.StringArrayVar(&r.env, "env", nil, "environment variable, as NAME=VALUE, or NAME for its value here; repeatable")
-	f.StringArrayVar(&r.job.Secrets, "secrets", nil,
-		"path of a stored variable, such as nomad/jobs, whose items become environment variables; repeatable")
 	f.StringVar(&r.gpus, "gpus", "0", "GPUs on each node, or a share of one such as 0.5")
 	f.IntVar(&r.job.Nodes, "nodes", 1, "copies of the command that start together, with PyTorch's variables for ranks")
 	f.IntVar(&r.job.CPU, "cpu", 500, "CPU to reserve on each node, in MHz; the command may use more")
 	f.IntVar(&r.job.MemoryMiB, "memory", 4096, "memory on each node, in MiB")
-	f.BoolVar(&r.job.Spot, "spot", false, "allow spot nodes")
-	f.StringVar(&r.job.NodePool, "node-pool", "", "node pool to run in (default: the namespace's)")
 	f.IntVar(&r.job.Priority, "priority", 0, "priority, from 1 to 100 (default 50)")
-	f.BoolVar(&r.queue, "queue", false, "submit even if no existing node fits, as for a pool that grows on demand")
 	f.StringArrayVar(&r.sweep, "sweep", nil,
 		"values for {NAME} in the command, as NAME=A,B,C or NAME=1..5; repeat it for all combinations")
 	f.IntVar(&r.job.Parallel, "parallel", 0, "items of the sweep that run at a time (default: no limit)")
-	f.StringArrayVar(&r.job.After, "after", nil, "job that must succeed first; repeatable")
 	f.DurationVar(&r.job.StuckAfter, "stuck-after", time.Hour,
 		"time without output, saves or metrics that raises an event and an alert; 0 is the default with --port")
 	f.BoolVar(&r.job.RestartStuck, "restart-stuck", false, "restart the run from its last files if it is stuck")
 	f.StringArrayVar(&r.portList, "port", nil, "port of the command to reach from here, as [LOCAL:]PORT; repeatable")
+	r.addJobFlags(cmd)
+	return cmd
+}
+
+// addJobFlags adds the flags that `rxvision batch` has too. It must be called after all others are added.
+func (r *folderRun) addJobFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.StringArrayVar(&r.env, "env", nil, "environment variable, as NAME=VALUE, or NAME for its value here; repeatable")
+	f.StringArrayVar(&r.job.Secrets, "secrets", nil,
+		"path of a stored variable, such as nomad/jobs, whose items become environment variables; repeatable")
+	f.BoolVar(&r.job.Spot, "spot", false, "allow spot nodes")
+	f.StringVar(&r.job.NodePool, "node-pool", "", "node pool to run in (default: the namespace's)")
+	f.BoolVar(&r.queue, "queue", false, "submit even if no existing node fits, as for a pool that grows on demand")
+	f.StringArrayVar(&r.job.After, "after", nil, "job that must succeed first; repeatable")
 	f.BoolVar(&r.printJob, "print", false, "upload the folders, and print the job file instead of submitting it")
 	f.BoolVar(&r.detach, "detach", false, "print the run's name, and return as soon as it is registered")
 	f.VisitAll(func(flag *pflag.Flag) { // agents on this host may use variables of the same names
@@ -103,18 +110,22 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 	})
 	r.add(cmd)
 	addNamespace(cmd, &r.job.Namespace)
-	return cmd
+}
+
+func (r *folderRun) connect(cmd *cobra.Command) (err error) {
+	r.out = &attach.Printer{Err: cmd.ErrOrStderr()}
+	r.job.Namespace = cmp.Or(namespaceOr(r.job.Namespace), cluster.DefaultNamespace)
+	r.api, err = r.clientIn(r.job.Namespace)
+	return err
 }
 
 func (r *folderRun) run(cmd *cobra.Command, command []string) (err error) {
 	ctx := cmd.Context()
-	r.out = &attach.Printer{Err: cmd.ErrOrStderr()}
 	r.job.Command = command
-	r.job.Namespace = cmp.Or(namespaceOr(r.job.Namespace), cluster.DefaultNamespace)
 	if r.portList != nil && !cmd.Flags().Changed("stuck-after") {
 		r.job.StuckAfter = 0
 	}
-	if r.api, err = r.clientIn(r.job.Namespace); err != nil {
+	if err := r.connect(cmd); err != nil {
 		return err
 	}
 
@@ -133,10 +144,10 @@ func (r *folderRun) run(cmd *cobra.Command, command []string) (err error) {
 		return err
 	}
 	defer closePorts(r.ports)
-	if err := r.chooseName(ctx); err != nil {
+	if err := r.chooseName(ctx, r.code.Name()); err != nil {
 		return err
 	}
-	if err := r.chooseDriver(ctx, region.SingleUser); err != nil {
+	if err := r.chooseDriver(ctx, r.drivers(region.SingleUser)); err != nil {
 		return err
 	}
 	if err := r.checkStored(ctx); err != nil {
@@ -146,11 +157,16 @@ func (r *folderRun) run(cmd *cobra.Command, command []string) (err error) {
 	if err := r.uploadAll(ctx); err != nil {
 		return err
 	}
+	return r.submit(cmd)
+}
+
+// submit registers the job and follows it, or does what the flags ask for instead.
+func (r *folderRun) submit(cmd *cobra.Command) error {
 	plan := &apitype.DeployPlan{HCL: r.job.HCL()}
 	if r.printJob {
 		return r.print(cmd, map[string]string{"HCL": plan.HCL}, "%s", strings.TrimSpace(plan.HCL))
 	}
-	registered, err := r.api.RegisterPlan(ctx, plan)
+	registered, err := r.api.RegisterPlan(cmd.Context(), plan)
 	if err != nil {
 		return err
 	}
@@ -172,10 +188,7 @@ var (
 	secretName   = regexp.MustCompile(`(?i)SECRET|PASSWORD|TOKEN$|API_KEY`)
 )
 
-func (r *folderRun) readFlags() error {
-	if strings.TrimSpace(r.job.Command[0]) == "" {
-		return errors.New("the command is empty")
-	}
+func (r *folderRun) readJobFlags() error {
 	if err := r.job.SetGPUs(r.gpus); err != nil {
 		return fmt.Errorf("--gpus %q: %w", r.gpus, err)
 	}
@@ -192,6 +205,16 @@ func (r *folderRun) readFlags() error {
 			r.out.Notice("warning: all who may read the job can read %s; --secrets keeps it out of the job", name)
 		}
 		r.job.Env[name] = value
+	}
+	return nil
+}
+
+func (r *folderRun) readFlags() error {
+	if strings.TrimSpace(r.job.Command[0]) == "" {
+		return errors.New("the command is empty")
+	}
+	if err := r.readJobFlags(); err != nil {
+		return err
 	}
 	if err := r.job.SetSweep(r.sweep); err != nil {
 		return fmt.Errorf("--sweep: %w", err)
@@ -272,9 +295,9 @@ func (r *folderRun) readCode() (err error) {
 }
 
 // chooseName makes sure that the run cannot replace a job, or continue the files of an earlier one.
-func (r *folderRun) chooseName(ctx context.Context) error {
+func (r *folderRun) chooseName(ctx context.Context, prefix string) error {
 	if r.job.Name == "" {
-		r.job.Name = r.code.Name() + "-" + strings.ToLower(rand.Text()[:8])
+		r.job.Name = prefix + "-" + strings.ToLower(rand.Text()[:8])
 		return nil
 	}
 	if strings.Contains(r.job.Name, "/") {
@@ -291,15 +314,18 @@ func (r *folderRun) chooseName(ctx context.Context) error {
 	return storedErr
 }
 
-// chooseDriver selects the first driver with which the run fits on the nodes, if they were empty.
-func (r *folderRun) chooseDriver(ctx context.Context, singleUser bool) error {
-	drivers := []string{"exec"}
-	if r.job.Image != "" {
-		drivers = []string{"docker", "podman"}
-	} else if singleUser {
-		drivers = append(drivers, "raw_exec")
+func (r *folderRun) drivers(singleUser bool) []string {
+	switch {
+	case r.job.Image != "":
+		return []string{"docker", "podman"}
+	case singleUser:
+		return []string{"exec", "raw_exec"}
 	}
+	return []string{"exec"}
+}
 
+// chooseDriver selects the first driver with which the run fits on the nodes, if they were empty.
+func (r *folderRun) chooseDriver(ctx context.Context, drivers []string) error {
 	trial := r.job
 	trial.Workspace = cluster.Workspace{}
 	trial.After = nil
@@ -384,6 +410,11 @@ func (r *folderRun) uploadAll(ctx context.Context) (err error) {
 	if w.Code, err = r.upload(ctx, "code", r.code); err != nil {
 		return err
 	}
+	return r.uploadData(ctx)
+}
+
+func (r *folderRun) uploadData(ctx context.Context) error {
+	w := &r.job.Workspace
 	for i, d := range w.Data {
 		if folder := r.localData[d.Name]; folder != nil {
 			ref, err := r.upload(ctx, "data, which appears as ./"+d.Name, folder)

@@ -22,6 +22,7 @@ import (
 	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
@@ -30,6 +31,7 @@ import (
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 	"github.com/rxvision/rxvision/worker"
+	"github.com/rxvision/rxvision/worker/offline"
 	"github.com/rxvision/rxvision/worker/ort"
 )
 
@@ -40,6 +42,7 @@ func newWorker() *cobra.Command {
 		identity worker.Identity
 		config   string
 		probe    string
+		work     batchFlags
 		check    bool
 		spare    bool
 	)
@@ -77,6 +80,9 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 			return err
 		}
 		c.Models = []worker.Model{m}
+		if work.block != "" {
+			return work.run(cmd, &c)
+		}
 		return run(cmd, mutualTLS(identity))
 	}
 	f := cmd.Flags()
@@ -88,10 +94,47 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 	f.StringVar(&config, "model-config", "",
 		"Triton model configuration, as a config.pbtxt path or inline JSON (default: tuned automatically)")
 	identityFlags(cmd, &identity)
+	f.StringVar(&work.block, "batch", "", "inputs to run the model over instead of serving it, as JSON (used by agents)")
+	f.StringVar(&work.digest, "digest", "", "digest of the model's version, for --batch (used by agents)")
 	f.BoolVar(&check, "check", false, "load the model, print its metadata and exit")
 	f.StringVar(&probe, "probe", "", "execution provider to test instead of serving a model (used by agents)")
 	f.BoolVar(&spare, "spare", false, "load ONNX Runtime and wait for the agent to assign a model (used by agents)")
 	return cmd
+}
+
+// batchFlags hold the work of a task with the block "batch".
+type batchFlags struct{ block, digest string }
+
+func (b *batchFlags) run(cmd *cobra.Command, c *worker.Config) error {
+	var block map[string]string
+	if err := json.Unmarshal([]byte(b.block), &block); err != nil {
+		return fmt.Errorf("--batch: %w", err)
+	}
+	spec, err := batch.Parse(block)
+	if err != nil {
+		return fmt.Errorf("--batch: %w", err)
+	}
+	log, err := cli.NewLogger(cmd.ErrOrStderr(), "error") // a bad input has its row instead of a warning
+	if err != nil {
+		return err
+	}
+	completeWorker(cmd, c)
+	work := offline.Config{Spec: *spec, Digest: b.digest, Progress: cmd.OutOrStdout()}
+	if err := offline.RunWithWorker(cmd.Context(), work, *c, log); err != nil {
+		fmt.Fprintln(cmd.ErrOrStderr(), err)
+		return cli.ExitCode(cli.ExitError) // even after a signal, or the job would count as finished
+	}
+	return nil
+}
+
+// completeWorker sets the fields that follow from the flags of workerFlags.
+func completeWorker(cmd *cobra.Command, c *worker.Config) {
+	c.Library = local.ORTLibrary(c.Library)
+	c.Release = cli.Version
+	providers, _ := cmd.Flags().GetStringSlice("provider") // cannot fail: the flag exists
+	for _, name := range providers {
+		c.Providers = append(c.Providers, ort.Provider{Name: name})
+	}
 }
 
 // identityFlags adds the flags with which an agent passes a certificate.
@@ -150,17 +193,14 @@ type tlsLoader func(
 
 // workerFlags adds the flags shared by serve and worker, and returns a function that runs the worker with them.
 func workerFlags(cmd *cobra.Command, c *worker.Config) func(cmd *cobra.Command, open tlsLoader) error {
-	var (
-		logLevel  string
-		providers []string
-	)
+	var logLevel string
 	f := cmd.Flags()
 	f.StringVar(&c.Listen, "listen", local.DefaultWorkerAddr,
 		"listen address for REST and gRPC, as host:port; port 0 picks a free port")
 	f.StringSliceVar(&c.Origins, "allow-origin", []string{http1.Local}, allowOriginHelp)
 	f.StringVar(&c.Library, "ort-library", "",
 		"path of the ONNX Runtime library (default: the one in ../lib, relative to this program)")
-	f.StringSliceVar(&providers, "provider", nil,
+	f.StringSlice("provider", nil,
 		`execution providers in order of preference: cpu, cuda, tensorrt, webgpu (default: cpu; `+
 			`"rxvision serve" uses cuda,cpu if ONNX Runtime includes CUDA)`)
 	f.IntVar(&c.GPUs, "gpus", 0, "number of GPUs to use, starting with the first visible CUDA device (default: 1)")
@@ -181,11 +221,7 @@ func workerFlags(cmd *cobra.Command, c *worker.Config) func(cmd *cobra.Command, 
 		"how long to keep accepting requests after a shutdown signal (default: no delay)")
 	f.StringVar(&logLevel, "log-level", "info", "log level: debug, info, warn or error")
 	return func(cmd *cobra.Command, open tlsLoader) error {
-		c.Library = local.ORTLibrary(c.Library)
-		c.Release = cli.Version
-		for _, name := range providers {
-			c.Providers = append(c.Providers, ort.Provider{Name: name})
-		}
+		completeWorker(cmd, c)
 		log, err := cli.NewLogger(cmd.ErrOrStderr(), logLevel)
 		if err != nil {
 			return err

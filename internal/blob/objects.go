@@ -38,6 +38,7 @@ type Object struct {
 	Dir     bool      // a directory, which has no size or time
 	Size    int64     // bytes
 	ModTime time.Time // by the bucket's clock; may be truncated to seconds
+	ETag    string    // only from Page
 }
 
 // backend implements Objects for one URL scheme. Keys are valid and include the prefix.
@@ -161,6 +162,22 @@ func (o *Objects) GetStart(ctx context.Context, key string, n int64) (data []byt
 	return data, err
 }
 
+// Download is like Get, but streams an object of any size to w.
+func (o *Objects) Download(ctx context.Context, key string, w io.Writer) error {
+	return o.do(ctx, "get", key, func(key string) error {
+		body, size, err := o.backend.open(ctx, key)
+		if err != nil {
+			return err
+		}
+		defer body.Close()
+		n, err := io.Copy(w, body)
+		if err == nil && n < size {
+			err = fmt.Errorf("after %d of %d bytes: %w", n, size, io.ErrUnexpectedEOF)
+		}
+		return err
+	})
+}
+
 // readObject reads body to its end. A negative size means that the size is unknown.
 func readObject(body io.Reader, size int64, buffer []byte) ([]byte, error) {
 	if size > maxGetSize {
@@ -247,6 +264,19 @@ func (o *Objects) List(ctx context.Context, dir string) ([]Object, error) {
 	slices.SortFunc(objects, func(a, b Object) int { return strings.Compare(a.Name, b.Name) })
 	// A directory can appear on two pages of a listing.
 	return slices.Compact(objects), nil
+}
+
+// Page returns some of the objects at any depth whose keys follow after, in order, and reports whether there are more.
+// Their names are entire keys. Only S3 supports it.
+func (o *Objects) Page(ctx context.Context, after string) (objects []Object, more bool, err error) {
+	err = errors.ErrUnsupported
+	if b, ok := o.backend.(*s3Backend); ok {
+		objects, more, err = b.page(ctx, o.prefix, after)
+	}
+	if err != nil {
+		return nil, false, fmt.Errorf("list /%s in %s: %w", o.prefix, o.name, redact(err))
+	}
+	return objects, more, nil
 }
 
 // childName returns the name that a listing of dir shows for a key or a common prefix.

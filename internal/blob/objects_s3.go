@@ -127,4 +127,26 @@ func (b *s3Backend) list(ctx context.Context, dir string) ([]Object, error) {
 	return objects, nil
 }
 
+func (b *s3Backend) page(ctx context.Context, prefix, after string) (objects []Object, more bool, _ error) {
+	in := &s3.ListObjectsV2Input{Bucket: b.name, Prefix: &prefix}
+	if after != "" {
+		in.StartAfter = aws.String(prefix + after)
+	}
+	for pages := s3.NewListObjectsV2Paginator(b.client, in); ; {
+		page, err := pages.NextPage(ctx)
+		if err != nil {
+			return nil, false, err
+		}
+		for _, o := range page.Contents {
+			objects = append(objects, Object{
+				Name: strings.TrimPrefix(aws.ToString(o.Key), prefix), Size: aws.ToInt64(o.Size),
+				ModTime: aws.ToTime(o.LastModified), ETag: aws.ToString(o.ETag),
+			})
+		}
+		if objects != nil || !pages.HasMorePages() { // S3 may send an empty page before the end
+			return objects, pages.HasMorePages(), nil
+		}
+	}
+}
+
 func (b *s3Backend) close() error { return b.uploads.Close() }

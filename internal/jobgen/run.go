@@ -18,6 +18,7 @@ import (
 	"github.com/zclconf/go-cty/cty"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/batch"
 )
 
 // MaxItems limits the items of a sweep.
@@ -47,6 +48,25 @@ type Run struct {
 
 	Items    []map[string]string // the values of each item of a sweep; nil for a single run
 	Parallel int
+
+	Model string      // NAME:VERSION, if workers run it instead of a command
+	Batch *batch.Spec // the work for that model
+}
+
+// BatchPriority is the default priority of a model's run over many inputs. It is below that of other jobs.
+const BatchPriority = 20
+
+// Predict makes the job run a version of a model over many inputs, with one group for each shard.
+func (r *Run) Predict(v *cluster.ModelVersion, spec batch.Spec) {
+	r.Model, r.Batch = fmt.Sprintf("%s:%d", v.Model, v.Version), &spec
+	r.Driver = "onnx"
+	r.Nodes = 1
+	if r.MemoryMiB == 0 {
+		const rowsMiB = 256 // for the inputs that are being read, and the rows that are being written
+		d := Deployment{MilliGPUs: r.MilliGPUs}
+		d.MakeRoom(v)
+		r.MemoryMiB = d.MemoryMiB + rowsMiB
+	}
 }
 
 // SetGPUs parses a number of GPUs, or a share of one.
@@ -132,6 +152,7 @@ type runGroup struct {
 	Name      string
 	Meta, Env map[string]string
 	Command   []string
+	Batch     map[string]string
 }
 
 func (r *Run) group(name string, values map[string]string) runGroup {
@@ -158,7 +179,8 @@ func (r *Run) group(name string, values map[string]string) runGroup {
 	g.Meta[cluster.MetaPython] = r.Workspace.Python
 	g.Meta[cluster.MetaResume] = r.Workspace.Resume
 	g.Meta[cluster.MetaData] = strings.Join(data, " ")
-	if r.Nodes > 1 || path.Base(r.Command[0]) == "torchrun" { // which also needs a free port on one node
+	isTorchrun := r.Batch == nil && path.Base(r.Command[0]) == "torchrun" // it also needs a free port on one node
+	if r.Nodes > 1 || isTorchrun {
 		g.Meta["rx_gang"] = "true"
 	}
 	if r.StuckAfter > 0 {
@@ -168,6 +190,17 @@ func (r *Run) group(name string, values map[string]string) runGroup {
 		g.Meta[cluster.MetaStuckRestart] = "true"
 	}
 	maps.DeleteFunc(g.Meta, func(_, value string) bool { return value == "" })
+	return g
+}
+
+func (r *Run) shard(i int) runGroup {
+	g := r.group(fmt.Sprintf("worker-%0*d", len(strconv.Itoa(r.Batch.Shards)), i+1), nil)
+	if !r.Batch.NeedsWorkDir() {
+		delete(g.Meta, "rx_checkpoint")
+	}
+	spec := *r.Batch
+	spec.Shard = i
+	g.Batch = spec.Block()
 	return g
 }
 
@@ -189,6 +222,9 @@ func (r *Run) HCL() string {
 	var groups []runGroup
 	for i, values := range r.Items {
 		groups = append(groups, r.group(fmt.Sprintf("item-%0*d", len(strconv.Itoa(len(r.Items))), i+1), values))
+	}
+	for i := 0; r.Batch != nil && i < r.Batch.Shards; i++ {
+		groups = append(groups, r.shard(i))
 	}
 	if groups == nil {
 		groups = append(groups, r.group("run", nil))

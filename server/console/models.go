@@ -202,7 +202,7 @@ func describeVersion(v *cluster.ModelVersion, ready int) Version {
 func (m *Model) addTasks(snap *state.Snapshot, j *cluster.Job, listed bool) {
 	for _, g := range j.TaskGroups {
 		for _, t := range g.Tasks {
-			if t.Model == nil || t.Model.Name != m.Name {
+			if !t.Serves() || t.Model.Name != m.Name {
 				continue
 			}
 			var protocol string

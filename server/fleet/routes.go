@@ -432,7 +432,7 @@ func (b *routeBuilder) addFeatures(k versionKey, namespace string, f *cluster.Ta
 func (b *routeBuilder) addGroup(j *cluster.Job, g *cluster.TaskGroup) {
 	scaled := g.Scaling != nil && g.Scaling.Enabled && len(g.Scaling.Checks) > 0
 	for _, t := range g.Tasks {
-		if t.Model == nil || !b.owners.allow(t.Model.Name, j.Namespace) {
+		if !t.Serves() || !b.owners.allow(t.Model.Name, j.Namespace) {
 			continue
 		}
 		k := versionKey{t.Model.Name, t.Model.Version}

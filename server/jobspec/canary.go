@@ -118,7 +118,7 @@ func speaks(protocol string) func(*cluster.Task) bool {
 
 // servesModel reports whether any task in the group serves a model.
 func servesModel(g *cluster.TaskGroup) bool {
-	return slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool { return t.Model != nil })
+	return slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool { return t.Serves() })
 }
 
 // canarySteps parses a comma-separated list of traffic shares and durations.

@@ -53,7 +53,7 @@ func (c *checker) checkCheckpointTask(g *cluster.TaskGroup, path string) {
 	switch t := g.CheckpointTask(); {
 	case t == nil:
 		c.errorf(at, "only one task gets the checkpoint directory: set leader = true in the task that saves")
-	case t.Model != nil:
+	case t.Serves():
 		c.errorf(at, "task %s serves a model, and saves no checkpoints", quote(t.Name))
 	case g.Task(cluster.CheckpointDirName) != nil:
 		c.errorf(at, "the checkpoint directory needs the name of task %q: rename the task", cluster.CheckpointDirName)

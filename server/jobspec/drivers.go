@@ -49,6 +49,7 @@ const (
 	kindMemory            // a number of bytes, or a size such as "2g"
 	kindPrivate           // the mode of a namespace, which must be "private"
 	kindCapabilities      // a list of capabilities to add
+	kindBatch             // a block; see batch.Spec
 	kindFeatures          // the features block
 	kindUnsupported       // a Nomad key that rxvision does not support
 )
@@ -61,11 +62,12 @@ type configKey struct {
 // configKeys is the schema of each process driver's config block.
 var configKeys = map[string]map[string]configKey{
 	DriverONNX: {
-		"model":     {kindString, true},  // NAME, NAME@ALIAS or NAME:VERSION
-		"port":      {kindString, false}, // label of the port to serve on, default http
-		"threads":   {kindCount, false},  // threads per inference; chosen by the worker if 0 or unset
-		maxBodyKey:  {kindSize, false},   // size limit per request, default 64 MiB
-		featuresKey: {kindFeatures, false},
+		"model":          {kindString, true},  // NAME, NAME@ALIAS or NAME:VERSION
+		"port":           {kindString, false}, // label of the port to serve on, default http
+		"threads":        {kindCount, false},  // threads per inference; chosen by the worker if 0 or unset
+		maxBodyKey:       {kindSize, false},   // size limit per request, default 64 MiB
+		featuresKey:      {kindFeatures, false},
+		cluster.BatchKey: {kindBatch, false},
 	},
 	DriverRawExec: {
 		"command": {kindString, true}, "args": {kindList, false}, "work_dir": {kindString, false},
@@ -108,6 +110,7 @@ func (c *checker) driver(g *cluster.TaskGroup, t *cluster.Task, config map[strin
 			c.config(t, config, join(path, "config"))
 		}
 		c.checkInterpolation(t, join(path, "config"))
+		c.checkBatch(g, t, join(path, "config"))
 	case isTypo(t.Driver, c.options.Drivers) && !slices.Contains(otherDrivers, t.Driver),
 		!pluginName.MatchString(t.Driver):
 		c.errorf(at, "unknown driver %s%s%s",
@@ -333,6 +336,8 @@ func (k kind) convert(v any) (any, error) {
 			return nil, fmt.Errorf(`%s %s: use "private", or the raw_exec driver`, describe(v), notSupported)
 		}
 		return v, nil
+	case kindBatch:
+		return batchBlock(v)
 	case kindCapabilities:
 		list, err := kindList.convert(v)
 		names, _ := list.([]string)
@@ -438,7 +443,7 @@ func ServingPort(t *cluster.Task) string {
 func (c *checker) servingPorts(g *cluster.TaskGroup, path string) {
 	user := map[string]string{}
 	for _, t := range g.Tasks {
-		if t.Server == nil && (t.Driver != DriverONNX || t.Config == nil) {
+		if t.Server == nil && (t.Driver != DriverONNX || t.Config == nil || t.RunsBatch()) {
 			continue
 		}
 		label := ServingPort(t)

@@ -44,7 +44,7 @@ var rules = []rule{
 	{"internal/interpolate", []string{"proc"}, "it evaluates expressions in a process that can be killed"},
 	{"internal/containerconfig", []string{"interpolate"}, "servers and agents must read a config block identically"},
 	{"internal/checkpoint", []string{"bufpool", "taskfs"}, "it sees the servers through an interface"},
-	{"internal/jobgen", []string{"inference/modelconfig"}, "it writes job files and submits none"},
+	{"internal/jobgen", []string{"inference/batch", "inference/modelconfig"}, "it writes job files and submits none"},
 	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},
 	{"internal/proc", []string{"seccomp", "taskfs"}, "it manages processes regardless of what they run"},
 	{"internal/transport/http1", []string{
@@ -145,6 +145,7 @@ var rules = []rule{
 	}, "it connects a gateway to its surroundings"},
 
 	{"worker", []string{"builtin", "ort"}, "a worker must run without a cluster"},
+	{"worker/offline", []string{"worker"}, "it calls a worker as any client does"},
 
 	{"server/jobspec/evaluator", []string{"jobspec"}, "it runs jobspec in a process that can be killed"},
 	{"server/api/internal/auth", []string{"identity"}, "it identifies callers and is independent of routes"},
@@ -165,7 +166,7 @@ var rules = []rule{
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
 	{"cmd/rxvision", []string{
 		"internal/attach", "internal/cuda", "internal/doctor", "internal/draw", "internal/project",
-		"internal/aws", "internal/firstboot", "internal/importer", "internal/login",
+		"internal/aws", "internal/firstboot", "internal/importer", "internal/login", "internal/sendfiles",
 	}, "it parses flags and prints; nothing imports it"},
 
 	{"test/rxlab", []string{"sim", "swarm"}, "it simulates and measures every part; nothing imports it"},
@@ -229,6 +230,7 @@ var fences = []fence{
 	{"github.com/hashicorp/vault", []string{"internal/vault"}, "the platform runs without Vault"},
 	{"github.com/hashicorp/consul-template", []string{"agent/render"}, "templates run only in a limited process"},
 	{"github.com/aws", []string{"cmd/internal/aws", "internal/blob", "agent/artifact"}, "the platform runs without AWS"},
+	{"github.com/parquet-go", []string{"worker/offline"}, "only a worker's sandbox parses a tenant's tables"},
 	{"github.com/jackc", []string{"gateway/feast"}, "the platform keeps its own state in Raft"},
 	{"go.opentelemetry.io", []string{"internal/telemetry/tracing"}, "only one package exports traces"},
 	{

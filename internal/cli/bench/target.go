@@ -39,9 +39,15 @@ type Target struct {
 
 // Client returns a client for individual requests to the target's server.
 func (t Target) Client() *oip.Client {
-	transport := &http.Transport{TLSClientConfig: t.TLS, Proxy: http.ProxyFromEnvironment, DisableCompression: true}
+	transport := &http.Transport{
+		TLSClientConfig: t.TLS, Proxy: http.ProxyFromEnvironment, DisableCompression: true,
+		MaxIdleConnsPerHost: MaxIdleConnections,
+	}
 	return &oip.Client{BaseURL: t.Base.String(), HTTP: &http.Client{Transport: withHeader{t.Header, transport}}}
 }
+
+// MaxIdleConnections is the number of connections that a Client keeps open.
+const MaxIdleConnections = 256
 
 // withHeader adds headers to each request.
 type withHeader struct {

@@ -1,0 +1,58 @@
+package project
+
+import (
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+)
+
+// FolderWith returns a temporary folder that holds only a file, or a copy of it. The caller must call remove, even
+// after an error.
+func FolderWith(file string) (dir string, remove func(), err error) {
+	temp, err := os.MkdirTemp("", "rxvision-table-")
+	if err != nil {
+		return "", func() {}, err
+	}
+	remove = func() { _ = os.RemoveAll(temp) } // it holds only a link or a copy
+	dir = filepath.Join(temp, "table")
+	to := filepath.Join(dir, filepath.Base(file))
+	if file, err = filepath.EvalSymlinks(file); err == nil {
+		err = os.Mkdir(dir, 0o700)
+	}
+	if err != nil || os.Link(file, to) == nil {
+		return dir, remove, err
+	}
+
+	original, err := os.Open(file)
+	if err != nil {
+		return dir, remove, err
+	}
+	defer original.Close()
+	duplicate, err := os.Create(to)
+	if err != nil {
+		return dir, remove, err
+	}
+	_, err = io.Copy(duplicate, original)
+	return dir, remove, errors.Join(err, duplicate.Close())
+}
+
+// MoveFiles moves the regular files below a folder to the same places below another, in the order of their names. It
+// leaves hidden ones, and does nothing if the first folder is missing.
+func MoveFiles(from, to string) error {
+	if info, err := os.Lstat(from); err != nil || !info.IsDir() {
+		return nil //nolint:nilerr // there is nothing to move
+	}
+	return fs.WalkDir(os.DirFS(from), ".", func(name string, e fs.DirEntry, err error) error {
+		if err != nil || !e.Type().IsRegular() || strings.Contains("/"+name, "/.") {
+			return err
+		}
+		target := filepath.Join(to, name)
+		if err := os.MkdirAll(filepath.Dir(target), 0o777); err != nil {
+			return err
+		}
+		return os.Rename(filepath.Join(from, name), target)
+	})
+}

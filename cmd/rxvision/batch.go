@@ -1,0 +1,247 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/project"
+	"github.com/rxvision/rxvision/internal/cli"
+	"github.com/rxvision/rxvision/internal/inference/batch"
+	"github.com/rxvision/rxvision/internal/inference/task"
+	"github.com/rxvision/rxvision/internal/jobgen"
+)
+
+// Names of a local input and output in the working directory of a task.
+const (
+	batchInput    = "input"
+	batchOutput   = "output"
+	batchPrevious = "previous"
+)
+
+// A batchRun is one call of `rxvision batch`.
+type batchRun struct {
+	folderRun
+	spec    batch.Spec
+	options photoOptions
+}
+
+func newBatch() *cobra.Command {
+	r := new(batchRun)
+	cmd := &cobra.Command{
+		Use:   "batch MODEL INPUT OUTPUT",
+		Short: "Run a model over a folder or a bucket on the cluster",
+		Long: `Runs a model over many inputs as a batch job, apart from its serving replicas, and writes one row for
+each input: its result or its error. INPUT and OUTPUT are local folders or s3://BUCKET/PREFIX.
+
+INPUT holds photos, or tables in Parquet or JSON Lines; it may also be one table. A text model reads
+the column "text". Any other model reads a column for each of its inputs, with that name.
+
+A second run with the same OUTPUT does only the new, changed and failed inputs. It must have the same
+version and settings. The job reaches buckets with its own AWS_* variables; see --secrets and --env.`,
+		Example: `  rxvision batch resnet photos predictions
+  rxvision batch yolo@production s3://bucket/photos s3://bucket/boxes --workers 8 --gpus 1 --spot --secrets aws
+  rxvision batch minilm reviews.parquet vectors --columns review --id review_id`,
+		Args: cobra.ExactArgs(3),
+		RunE: r.run,
+	}
+
+	f := cmd.Flags()
+	f.StringVar(&r.job.Name, "name", "", "ID of the new job (default: the model's name with a random suffix)")
+	f.IntVar(&r.spec.Shards, "workers", 1, "tasks that share the inputs")
+	f.StringVar(&r.spec.Format, "output-format", batch.Parquet, "format of the output: parquet or jsonl")
+	f.StringVar(&r.spec.Columns, "columns", "",
+		"column with the texts, or columns with the values of the model's only input, separated by commas")
+	f.StringVar(&r.spec.ID, "id", "", `column of a table to copy to the output's column "id"`)
+	f.IntVar(&r.spec.MaxErrors, "max-errors", batch.DefaultMaxErrors,
+		"percent of the inputs that may fail before the job does; the first 20 always may")
+	f.StringVar(&r.spec.Task, "task", "", "task to ask for, such as embed (default: the model's own)")
+	f.IntVar(&r.options.topK, "top-k", 0, "most results for a photo (default: 5 classes, or 300 objects)")
+	f.StringVar(&r.options.labels, "labels", "", "labels for zero-shot classification, with commas or as a JSON array")
+	r.options.add(f)
+
+	f.StringVar(&r.gpus, "gpus", "0", "GPUs for each worker, or a share of one such as 0.5")
+	f.IntVar(&r.job.CPU, "cpu", 500, "CPU to reserve for each worker, in MHz; it may use more")
+	f.IntVar(&r.job.MemoryMiB, "memory", 0, "memory for each worker, in MiB (default: from the model)")
+	f.IntVar(&r.job.Priority, "priority", jobgen.BatchPriority, "priority, from 1 to 100")
+	r.addJobFlags(cmd)
+	f.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
+		return pflag.NormalizedName(cmp.Or(map[string]string{"gpu": "gpus"}[name], name)) // as in `model deploy`
+	})
+	return cmd
+}
+
+func (r *batchRun) run(cmd *cobra.Command, args []string) error {
+	ctx := cmd.Context()
+	if err := r.connect(cmd); err != nil {
+		return err
+	}
+	if err := r.readSettings(); err != nil {
+		return err
+	}
+	cleanUp, err := r.readLocations(args[1], args[2])
+	defer cleanUp()
+	if err != nil {
+		return err
+	}
+	if err := r.spec.Check(); err != nil {
+		return err
+	}
+	v, err := r.resolve(ctx, args[0])
+	if err != nil {
+		return err
+	}
+	r.job.Predict(v, r.spec)
+
+	if err := r.chooseName(ctx, "batch-"+strings.ReplaceAll(v.Model, "/", "-")); err != nil {
+		return err
+	}
+	if err := r.chooseDriver(ctx, []string{"onnx"}); err != nil {
+		return err
+	}
+	if err := r.checkStored(ctx); err != nil {
+		return err
+	}
+	r.out.Notice("model %s, version %d", v.Model, v.Version)
+	if err := r.uploadData(ctx); err != nil {
+		return err
+	}
+
+	err = r.submit(cmd)
+	_, hasEnded := errors.AsType[cli.ExitCode](err)
+	switch {
+	case batch.InBucket(args[2]) || r.printJob || (err != nil && !hasEnded):
+		return err
+	case ctx.Err() != nil:
+		r.out.Notice("the rows will stay on the cluster: get them with `rxvision job download %s`", r.job.Name)
+		return err
+	}
+	if err = cmp.Or(r.fetch(cmd, args[2]), err); err == nil { // a failed job's rows need not be computed again
+		r.out.Notice("the rows are in %s", args[2])
+	}
+	return err
+}
+
+func (r *batchRun) readSettings() error {
+	if r.spec.Shards < 1 || r.spec.Shards > batch.MaxShards {
+		return fmt.Errorf("--workers %d: use 1 to %d", r.spec.Shards, batch.MaxShards)
+	}
+	query := r.options.values()
+	if r.options.labels != "" {
+		query.Set("labels", r.options.labels)
+	}
+	r.spec.Options = query.Encode()
+	_, err := task.ParseOptions(query)
+	return cmp.Or(err, r.readJobFlags())
+}
+
+// readLocations sets the input and the output, and lists the local files that the job needs.
+func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error) {
+	cleanUp = func() {}
+	r.spec.Input, r.spec.Output = input, output
+	r.localData = map[string]*project.Folder{}
+	add := func(name, dir string) (err error) {
+		r.localData[name], err = project.ScanData(dir)
+		r.job.Workspace.Data = append(r.job.Workspace.Data, cluster.DataSource{Name: name})
+		return err
+	}
+
+	if !batch.InBucket(output) {
+		r.spec.Output = batchOutput
+		entries, err := os.ReadDir(output)
+		_, stateErr := os.Stat(filepath.Join(output, batch.StateDir))
+		switch {
+		case r.detach:
+			return cleanUp, errors.New("--detach needs an OUTPUT in a bucket, because this command fills a local one")
+		case err != nil && !errors.Is(err, fs.ErrNotExist):
+			return cleanUp, err
+		case len(entries) > 0 && stateErr != nil:
+			return cleanUp, fmt.Errorf("%s has other files: choose a new or empty folder", output)
+		case len(entries) > 0:
+			r.spec.Previous = batchPrevious
+			if err := add(batchPrevious, output); err != nil {
+				return cleanUp, err
+			}
+		}
+	}
+	if batch.InBucket(input) {
+		return cleanUp, nil
+	}
+
+	r.spec.Input = batchInput
+	info, err := os.Stat(input)
+	if err != nil || info.IsDir() {
+		return cleanUp, cmp.Or(err, add(batchInput, input))
+	}
+	if batch.TableFormat(input) == "" {
+		return cleanUp, fmt.Errorf("%s is neither a folder nor a table: use a .parquet or .jsonl file", input)
+	}
+	r.spec.Input = path.Join(batchInput, filepath.Base(input))
+	dir, cleanUp, err := project.FolderWith(input)
+	if err != nil {
+		return cleanUp, err
+	}
+	return cleanUp, add(batchInput, dir)
+}
+
+// resolve returns the version that NAME, NAME@ALIAS or NAME:VERSION stands for now.
+func (r *batchRun) resolve(ctx context.Context, ref string) (*cluster.ModelVersion, error) {
+	name, which := splitModel(ref)
+	m, err := r.api.Model(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	var found *cluster.ModelVersion
+	for _, v := range m.Versions {
+		isNewest := which == "" && (found == nil || v.Version > found.Version)
+		if isNewest || fmt.Sprint(v.Version) == which || m.Aliases[which] == v.Version {
+			found = v
+		}
+	}
+	if found == nil {
+		return nil, fmt.Errorf("model %s has no version or alias %q: see `rxvision model list`", name, which)
+	}
+	return found, nil
+}
+
+// fetch moves what the job has written to a local folder.
+func (r *batchRun) fetch(cmd *cobra.Command, output string) error {
+	list, err := r.api.Checkpoints(cmd.Context(), r.job.Namespace, r.job.Name)
+	if err != nil {
+		return err
+	}
+	job, err := findJob(cmd.Context(), r.api, r.job.Name, 0)
+	if err != nil {
+		return err
+	}
+	state := filepath.Join(output, batch.StateDir)
+	if err := os.MkdirAll(state, 0o777); err != nil {
+		return err
+	}
+	temp, err := os.MkdirTemp(state, ".download-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(temp)
+
+	for folder, c := range newestByFolder(list, "", true) {
+		dir := filepath.Join(temp, folder)
+		if _, err := download(cmd, r.api, c, dir, 0); err != nil {
+			return err
+		}
+		if err := project.MoveFiles(filepath.Join(dir, batchOutput), output); err != nil {
+			return err
+		}
+	}
+	return checkStored(cmd.ErrOrStderr(), job.Allocations, "")
+}

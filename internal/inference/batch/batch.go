@@ -1,0 +1,170 @@
+// Package batch holds the settings of a task that runs a model over many inputs. They are the block "batch" in the
+// config of the onnx driver. Package offline does the work.
+package batch
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"path"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/rxvision/rxvision/internal/errtext"
+)
+
+// Formats of tables.
+const (
+	Parquet   = "parquet"
+	JSONLines = "jsonl"
+)
+
+// StateDir is the folder in an output that holds everything but its rows. pandas and Spark skip it because of its name.
+const StateDir = "_rxvision"
+
+// MaxShards limits the tasks that share an input.
+const MaxShards = 256
+
+// DefaultMaxErrors is the default of Spec.MaxErrors.
+const DefaultMaxErrors = 10
+
+// A Spec describes the work of one task. A location is s3://BUCKET/PREFIX, s3::https://HOST/BUCKET/PREFIX, or a path in
+// the task's working directory.
+type Spec struct {
+	Input    string // a folder of photos or of tables, or one table
+	Output   string
+	Previous string // a copy of the output of an earlier run, if Output does not have it
+	Format   string // of the output
+
+	Task    string // for photos or texts; by default the model's own
+	Options string // for photos, as a query string
+	Columns string // of a table, separated by commas: the text, or the values of the model's only input
+	ID      string // column of a table that is copied to the output
+
+	Shard, Shards int // the task takes the inputs whose key hashes to Shard
+	MaxErrors     int // percent of the inputs
+}
+
+func (s *Spec) fields() map[string]any {
+	return map[string]any{
+		"input": &s.Input, "output": &s.Output, "previous": &s.Previous, "format": &s.Format, "task": &s.Task,
+		"options": &s.Options, "columns": &s.Columns, "id": &s.ID, "shard": &s.Shard, "shards": &s.Shards,
+		"max_errors": &s.MaxErrors,
+	}
+}
+
+// Parse reads and checks the keys of a block.
+func Parse(block map[string]string) (*Spec, error) {
+	s := &Spec{Format: Parquet, Shards: 1, MaxErrors: DefaultMaxErrors}
+	fields := s.fields()
+	for _, name := range slices.Sorted(maps.Keys(block)) {
+		switch to := fields[name].(type) {
+		case *string:
+			*to = block[name]
+		case *int:
+			n, err := strconv.Atoi(block[name])
+			if err != nil {
+				return nil, fmt.Errorf("%s: expected a whole number, got %q", name, errtext.Clip(block[name]))
+			}
+			*to = n
+		default:
+			return nil, fmt.Errorf("unknown key %q: use %s",
+				errtext.Clip(name), strings.Join(slices.Sorted(maps.Keys(fields)), ", "))
+		}
+	}
+	return s, s.Check()
+}
+
+// Block returns the keys that Parse reads.
+func (s *Spec) Block() map[string]string {
+	block := map[string]string{}
+	for name, field := range s.fields() {
+		switch v := field.(type) {
+		case *int:
+			block[name] = strconv.Itoa(*v)
+		case *string:
+			block[name] = *v
+		}
+	}
+	maps.DeleteFunc(block, func(_, value string) bool { return value == "" })
+	return block
+}
+
+// Check returns an error for an invalid setting.
+func (s *Spec) Check() error {
+	_, queryErr := url.ParseQuery(s.Options)
+	switch {
+	case s.Format != Parquet && s.Format != JSONLines:
+		return fmt.Errorf("format: expected %s or %s, got %q", Parquet, JSONLines, errtext.Clip(s.Format))
+	case s.Shards < 1 || s.Shards > MaxShards || s.Shard < 0 || s.Shard >= s.Shards:
+		return fmt.Errorf("shard %d of %d: expected 1 to %d shards, numbered from 0", s.Shard, s.Shards, MaxShards)
+	case s.MaxErrors < 0 || s.MaxErrors > 100:
+		return fmt.Errorf("max_errors: expected 0 to 100 percent, got %d", s.MaxErrors)
+	case queryErr != nil:
+		return errors.New("options: expected a query string, such as top_k=3&threshold=0.5")
+	}
+	for _, l := range [][2]string{{"input", s.Input}, {"output", s.Output}, {"previous", s.Previous}} {
+		if _, err := Locate(l[1]); err != nil && (l[0] != "previous" || l[1] != "") {
+			return fmt.Errorf("%s: %w", l[0], err)
+		}
+	}
+	return nil
+}
+
+// NeedsWorkDir reports whether a location is a path.
+func (s *Spec) NeedsWorkDir() bool { return !InBucket(s.Input) || !InBucket(s.Output) }
+
+// InBucket reports whether a location is meant to be in a bucket.
+func InBucket(location string) bool { return strings.Contains(location, "://") }
+
+// A Location is a place in a bucket, or else a relative path.
+type Location struct {
+	Endpoint string // empty for the one in the environment
+	Bucket   string
+	Path     string // without slashes at its ends
+}
+
+// Locate parses a location.
+func Locate(text string) (l Location, err error) {
+	if !InBucket(text) {
+		if !filepath.IsLocal(text) {
+			return l, fmt.Errorf("expected s3://BUCKET/PREFIX or a path in the working directory, got %q", errtext.Clip(text))
+		}
+		return Location{Path: path.Clean(text)}, nil
+	}
+
+	rest, plain := strings.CutPrefix(text, "s3://")
+	if !plain {
+		scheme, after, _ := strings.Cut(text, "://")
+		var host string
+		host, rest, _ = strings.Cut(after, "/")
+		if (scheme != "s3::http" && scheme != "s3::https") || strings.Contains(host, "@") {
+			rest = ""
+		}
+		l.Endpoint = strings.TrimPrefix(scheme, "s3::") + "://" + host
+	}
+	l.Bucket, l.Path, _ = strings.Cut(rest, "/")
+	l.Path = strings.Trim(l.Path, "/")
+	if l.Bucket == "" || strings.ContainsAny(l.Bucket, "@:?#") || strings.Contains(l.Path, "?") {
+		return l, errors.New("expected s3://BUCKET/PREFIX or s3::https://HOST/BUCKET/PREFIX, without credentials")
+	}
+	return l, nil
+}
+
+// TableFormat returns the format that a file's extension stands for, or "" if it is no table.
+func TableFormat(name string) string {
+	formats := map[string]string{".parquet": Parquet, ".jsonl": JSONLines, ".ndjson": JSONLines}
+	return formats[strings.ToLower(path.Ext(name))]
+}
+
+// ImageExtensions lists the files of a folder that are taken for photos.
+var ImageExtensions = strings.Fields(".jpg .jpeg .jfif .png .webp .tif .tiff .avif .heic .heif .gif .bmp")
+
+// Variables lists the environment variables with which a task reaches its buckets.
+var Variables = []string{
+	"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION",
+	"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3",
+}

@@ -1,0 +1,169 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"math"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/rxvision/rxvision/internal/blob/s3test"
+	"github.com/rxvision/rxvision/internal/rxtest"
+)
+
+type batchRow struct {
+	Key, Label, Error string
+	Version           int
+	Probability       float64
+}
+
+// readBatchRows reads JSON Lines, in which each key must appear once.
+func readBatchRows(t *testing.T, text string) map[string]batchRow {
+	rows := map[string]batchRow{}
+	for line := range strings.Lines(text) {
+		var row batchRow
+		rxtest.Must(t, json.Unmarshal([]byte(line), &row))
+		if _, repeated := rows[row.Key]; repeated {
+			t.Errorf("%s has two rows", row.Key)
+		}
+		rows[row.Key] = row
+	}
+	return rows
+}
+
+func readFashion(t *testing.T, name string) string {
+	content, err := os.ReadFile(rxtest.Path("examples/fashion/" + name))
+	rxtest.Must(t, err)
+	return string(content)
+}
+
+// TestBatchUnderDev compares the rows for a local folder with the online answers, without root.
+func TestBatchUnderDev(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	p := newRootlessPlatform(t)
+	p.start()
+	boot, trouser := readFashion(t, "images/0000-9.png"), readFashion(t, "images/0002-1.png")
+	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http(), "RXVISION_GATEWAY=" + p.gateway()},
+		"m.onnx", readFashion(t, "fashion.onnx"), "photos/a.png", boot, "photos/more/b.png", trouser, "photos/c.png", "bad")
+	rows := func() map[string]batchRow {
+		parts, _ := filepath.Glob(filepath.Join(f.dir, "out/*.jsonl"))
+		all := ""
+		for _, part := range parts {
+			content, err := os.ReadFile(part)
+			rxtest.Must(t, err)
+			all += string(content)
+		}
+		return readBatchRows(t, all)
+	}
+
+	const command = "batch --output-format jsonl --workers 2 --cpu 20 "
+	f.run(0, "model deploy m m.onnx")
+	f.run(0, command+"m@production photos out").has(t, `"c.png" has failed`)
+	first := rows()
+	if len(first) != 3 || first["c.png"].Error == "" || first["more/b.png"].Label != "Trouser" {
+		t.Fatalf("got %+v", first)
+	}
+	online := f.run(0, "infer m photos/a.png --json").find(t, `"[pP]robability": ?[0-9.e-]+`)
+	var want struct{ Probability float64 }
+	rxtest.Must(t, json.Unmarshal([]byte("{"+online+"}"), &want))
+	if got := first["a.png"]; math.Abs(got.Probability-want.Probability) > 1e-6 || got.Version != 1 {
+		t.Errorf("got %+v, want probability %g", got, want.Probability)
+	}
+	f.run(1, "infer m photos").has(t, "Ankle boot", "Trouser", "c.png")
+
+	f.write("photos/c.png", trouser)
+	f.run(0, command+"m photos out").has(t, " 1 computed")
+	if got := rows(); len(got) != 3 || got["c.png"].Label != "Trouser" || got["a.png"] != first["a.png"] {
+		t.Errorf("after the second run: got %+v", got)
+	}
+
+	f.run(0, "model push m m.onnx --top-k 2")
+	f.run(1, command+"m photos out").has(t, `written with version "1", and this run has "2"`)
+	f.run(1, command+"m photos photos").has(t, "photos has other files")
+}
+
+// TestBatchInARegion runs an isolated worker on a bucket, and preempts it.
+func TestBatchInARegion(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration, rxtest.Root)
+	t.Parallel()
+	r := newRunRegion(t, "--min-heartbeat-ttl", "1m")
+	r.addNode(t, "a")
+	env := r.addTenant("red", "")
+	r.nomad(0, 0, "acl", "policy", "apply", "red",
+		write(t, "policy.hcl", "namespace \"red\" { policy = \"write\" }\nmodel \"m\" { policy = \"write\" }"))
+	var nodes []struct {
+		NodeResources struct{ Memory struct{ MemoryMB int } }
+	}
+	r.await("the node's memory", func() bool { return r.get(0, "/v1/nodes?resources=true", &nodes) })
+	mostMemory := fmt.Sprint(nodes[0].NodeResources.Memory.MemoryMB * 6 / 10)
+
+	const photos = 300
+	var calls atomic.Int64
+	halfway, resume := make(chan struct{}), make(chan struct{})
+	release := sync.OnceFunc(func() { close(resume) })
+	_, endpoint, _ := strings.Cut(s3test.StartWith(t, s3BucketName, func(id, _ string) bool {
+		if id != "job" {
+			return id == "test"
+		}
+		n := calls.Add(1)
+		if n == photos/2 {
+			close(halfway)
+		}
+		if n >= photos/2 {
+			<-resume
+		}
+		return true
+	}), "endpoint=")
+	t.Cleanup(release)
+	bucket := func(method, path, body string) string {
+		signed := map[string]string{"Authorization": "AWS4-HMAC-SHA256 Credential=test/"}
+		status, text, err := send(method, endpoint+"/"+s3BucketName+path, signed, strings.NewReader(body))
+		if status != http.StatusOK {
+			t.Fatalf("%s %s: status %d, %v: %s", method, path, status, err, text)
+		}
+		return string(text)
+	}
+	files := []string{readFashion(t, "images/0000-9.png"), readFashion(t, "images/0002-1.png")}
+	for i := range photos {
+		bucket("PUT", fmt.Sprintf("/photos/%d.png", i), files[i%2])
+	}
+	r.nomad(0, 0, "var", "put", "-namespace", "red", "nomad/jobs",
+		"AWS_ACCESS_KEY_ID=job", "AWS_SECRET_ACCESS_KEY="+s3test.Secret)
+
+	f := newFolder(t, env, "m.onnx", readFashion(t, "fashion.onnx"), "local/a.png", files[0])
+	f.run(0, "model push m m.onnx")
+	f.run(0, "batch m local out").has(t, "1 computed")
+	line := fmt.Sprintf("batch m s3://%s/photos s3://%[1]s/rows --output-format jsonl --env AWS_ENDPOINT_URL=%s",
+		s3BucketName, endpoint)
+	f.run(1, line).has(t, "check the task's AWS_ACCESS_KEY_ID")
+
+	c := f.start(line+" --secrets nomad/jobs --memory", mostMemory)
+	select {
+	case <-halfway:
+	case <-c.done:
+		t.Fatalf("the job has ended early:\n%s", c.out)
+	}
+	urgent := f.start("run --cpu 20 --priority 80 --memory " + mostMemory + " -- true")
+	c.await("Preempted")
+	release()
+	urgent.end(0)
+	c.end(0).lacks(t, s3test.Secret)
+
+	all := ""
+	for _, key := range regexp.MustCompile(`rows/part-[^<]+`).FindAllString(bucket("GET", "?prefix=rows/", ""), -1) {
+		all += bucket("GET", "/"+key, "")
+	}
+	rows := readBatchRows(t, all)
+	for i := range photos {
+		if got := rows[fmt.Sprint(i, ".png")]; got.Label != []string{"Ankle boot", "Trouser"}[i%2] {
+			t.Fatalf("photo %d: got %+v", i, got)
+		}
+	}
+}

@@ -1,0 +1,425 @@
+// Package offline runs a model over the photos in a folder or a bucket, or over the rows of tables. It writes one row
+// for each input, whatever interrupts it. It calls a worker as any client does, so its rows equal the online answers.
+//
+// Each task takes the inputs whose key hashes to its shard, and writes only its own files. It reads them in the order
+// of their keys, and divides that order into ranges. Each range has one file, its part, which is written whole or not
+// at all. A range's first key is stored before its part. The next run therefore finds the part for each input, and
+// computes only what is new, changed or failed.
+package offline
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"iter"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/rxvision/rxvision/internal/inference/batch"
+	"github.com/rxvision/rxvision/internal/inference/oip"
+)
+
+const (
+	saveEvery     = 30 * time.Second // the finished rows of an unfinished part
+	lastSaveTime  = 4 * time.Second  // after an interruption; tasks are killed after five by default
+	progressEvery = 5 * time.Second
+	maxHeldBytes  = 128 << 20 // of the inputs that are being sent
+	minFailures   = 20        // before their share counts
+	shownFailures = 10
+)
+
+// Config configures Run.
+type Config struct {
+	batch.Spec
+	Model, Version string
+	Digest         string      // of the version; its number could be used again
+	Worker         *oip.Client // serves the model
+	Parallel       int         // requests at a time
+	Progress       io.Writer
+
+	partRows int // for tests; 0 lets the task decide
+}
+
+type runner struct {
+	Config
+	model  *model
+	output *output
+	start  time.Time
+
+	total, computed, reused, failed atomic.Int64 // inputs; total is 0 until they are counted
+	printing                        sync.Mutex
+}
+
+// Run does the work of one shard. It returns nil only if every input of the shard has its row.
+func Run(ctx context.Context, c Config) (err error) {
+	r := &runner{Config: c, start: time.Now()}
+	if r.model, err = describe(ctx, &c); err != nil {
+		return err
+	}
+	r.partRows = cmp.Or(r.partRows, r.model.partRows)
+	source, err := openSource(ctx, c.Input, r.model, r.waiting)
+	if err != nil {
+		return err
+	}
+	defer source.close()
+	if r.output, err = openOutput(ctx, &r.Config, r.model.task, r.waiting); err != nil {
+		return err
+	}
+	defer r.output.close()
+
+	if err := r.work(ctx, source); err != nil {
+		return err
+	}
+	done := r.computed.Load() + r.reused.Load()
+	r.printf("finished %d inputs in %s: %d computed, %d kept from an earlier run, %d failed",
+		done, time.Since(r.start).Round(time.Second), r.computed.Load()-r.failed.Load(), r.reused.Load(), r.failed.Load())
+	if n := source.skipped.Load(); n > 0 && c.Shard == 0 {
+		r.printf("left out %d files whose extension is none of %s", n, strings.Join(r.model.extensions, " "))
+	}
+	if failed := r.failed.Load(); failed == done && (failed > 2 || (failed > 0 && c.Shards == 1)) && c.MaxErrors < 100 {
+		return errors.New("every input has failed: see the column \"error\" of the output")
+	}
+	return nil
+}
+
+func (r *runner) printf(format string, args ...any) {
+	r.printing.Lock()
+	defer r.printing.Unlock()
+	fmt.Fprintf(r.Progress, format+"\n", args...)
+}
+
+func (r *runner) waiting(err error) { r.printf("waiting for the bucket: %v", err) }
+
+// work connects three stages: planning the parts, computing their rows, and writing them.
+func (r *runner) work(ctx context.Context, source *source) error {
+	g, ctx := errgroup.WithContext(ctx)
+	var background sync.WaitGroup
+	defer background.Wait() // g.Wait cancels ctx
+	background.Go(func() { r.count(ctx, source) })
+	background.Go(func() { r.report(ctx) })
+
+	parts, requests := make(chan *part, 1), make(chan request)
+	g.Go(func() error {
+		defer close(parts)
+		defer close(requests)
+		p := &planner{runner: r, parts: parts, requests: requests}
+		return p.plan(ctx, r.own(source.inputs(ctx, true)))
+	})
+	memory := semaphore.NewWeighted(maxHeldBytes)
+	for range r.Parallel {
+		g.Go(func() error {
+			for q := range requests {
+				if err := r.compute(ctx, q, memory); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	g.Go(func() error {
+		for p := range parts {
+			if err := r.write(ctx, p); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return g.Wait()
+}
+
+// own yields the inputs of this shard.
+func (r *runner) own(all iter.Seq2[*input, error]) iter.Seq2[*input, error] {
+	return func(yield func(*input, error) bool) {
+		for in, err := range all {
+			isOwn := err != nil || int(crc32.ChecksumIEEE([]byte(in.key))%uint32(r.Shards)) == r.Shard
+			if isOwn && !yield(in, err) {
+				return
+			}
+		}
+	}
+}
+
+// count sets r.total. It lists the inputs a second time, so that the work need not wait or hold them.
+func (r *runner) count(ctx context.Context, source *source) {
+	n := int64(0)
+	for _, err := range r.own(source.inputs(ctx, false)) {
+		if err != nil {
+			return // the work reports it
+		}
+		n++
+	}
+	r.total.Store(n)
+}
+
+func (r *runner) report(ctx context.Context) {
+	ticker := time.NewTicker(progressEvery)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		}
+		computed, total := r.computed.Load(), r.total.Load()
+		done, rate := computed+r.reused.Load(), float64(computed)/time.Since(r.start).Seconds()
+		if total < max(1, done) || computed == 0 {
+			r.printf("%d inputs, %d failed, %.1f/s", done, r.failed.Load(), rate)
+			continue
+		}
+		left := time.Duration(float64(total-done)/rate) * time.Second
+		r.printf("%d of %d inputs, %d failed, %.1f/s, %s left", done, total, r.failed.Load(), rate, left)
+	}
+}
+
+// A part holds the rows of one range while they are computed.
+type part struct {
+	from string // the lowest key of the range
+
+	mu      sync.Mutex
+	rows    []*Row // by key; nil for those that are being computed
+	changed bool   // the stored part has other rows
+	pending int    // requests, and 1 while the planner adds rows
+	done    chan struct{}
+}
+
+// update changes a part, and adds to the number of things that it waits for.
+func (p *part) update(pending int, change func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	change()
+	p.pending += pending
+	if p.pending == 0 {
+		close(p.done)
+	}
+}
+
+// A request holds inputs that go to the model together, with the places of their rows.
+type request struct {
+	part   *part
+	inputs []*input
+	places []int
+}
+
+// A planner merges the inputs with the rows of earlier runs.
+type planner struct {
+	*runner
+	parts    chan<- *part
+	requests chan<- request
+
+	old     []*Row // by key, and not yet passed
+	current *part
+	next    request
+}
+
+func (p *planner) plan(ctx context.Context, inputs iter.Seq2[*input, error]) error {
+	pull, stop := iter.Pull2(inputs)
+	defer stop()
+	in, err, _ := pull()
+	for i, from := range p.output.ranges {
+		isLast := i == len(p.output.ranges)-1
+		inRange := func(key string) bool { return isLast || key < p.output.ranges[i+1] }
+		limit := p.partRows
+		if !isLast {
+			limit *= 2 // or else each new input would split a full part
+		}
+		if err = cmp.Or(err, p.begin(ctx, from, inRange)); err != nil {
+			return err
+		}
+
+		for err == nil {
+			hasInput, hasOld := in != nil && inRange(in.key), len(p.old) > 0 && inRange(p.old[0].Key)
+			if hasOld && (!hasInput || p.old[0].Key < in.key) {
+				err = p.add(ctx, p.old[0].Key, nil, limit)
+				continue
+			}
+			if !hasInput {
+				break
+			}
+			if err = p.add(ctx, in.key, in, limit); err == nil {
+				in, err, _ = pull()
+			}
+		}
+		if err = cmp.Or(err, context.Cause(ctx)); err != nil {
+			return err
+		}
+		if err := p.end(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// begin reads the stored rows of a range, and starts its part. If a run ended while it split a part, that part still
+// has rows of the next range. They move there.
+func (p *planner) begin(ctx context.Context, from string, inRange func(string) bool) error {
+	rows, isFinal, err := p.output.read(ctx, from)
+	if err != nil {
+		return err
+	}
+	changed := !isFinal || len(p.old) > 0 || slices.ContainsFunc(rows, func(r *Row) bool { return !inRange(r.Key) })
+	p.old = append(rows, p.old...)
+	slices.SortStableFunc(p.old, func(a, b *Row) int { return strings.Compare(a.Key, b.Key) })
+	return p.open(ctx, from, changed)
+}
+
+func (p *planner) open(ctx context.Context, from string, changed bool) error {
+	p.current = &part{from: from, changed: changed, pending: 1, done: make(chan struct{})}
+	return send(ctx, p.parts, p.current)
+}
+
+func (p *planner) end(ctx context.Context) error {
+	err := p.flush(ctx)
+	if err == nil {
+		p.current.update(-1, func() {})
+	}
+	return err
+}
+
+// add adds the row for a key. The row of an input that is gone is kept; in is then nil.
+func (p *planner) add(ctx context.Context, key string, in *input, limit int) error {
+	if len(p.current.rows) >= limit {
+		if err := p.split(ctx, key); err != nil {
+			return err
+		}
+	}
+
+	var row *Row
+	for ; len(p.old) > 0 && p.old[0].Key == key; p.old = p.old[1:] {
+		old := p.old[0]
+		if row == nil && (in == nil || (old.Error == nil && old.Fingerprint == in.fingerprint)) {
+			row = old
+		}
+	}
+	place := len(p.current.rows)
+	p.current.update(0, func() { p.current.rows = append(p.current.rows, row) })
+	if row != nil {
+		if in != nil {
+			p.reused.Add(1)
+		}
+		return nil
+	}
+
+	p.next.inputs = append(p.next.inputs, in)
+	p.next.places = append(p.next.places, place)
+	if len(p.next.inputs) < p.model.together {
+		return nil
+	}
+	return p.flush(ctx)
+}
+
+// split ends the current part, and starts a range at key. It depends only on the keys, so a task that was given up for
+// lost, and still runs, writes the same parts as its replacement.
+func (p *planner) split(ctx context.Context, key string) error {
+	if err := p.output.addRange(ctx, key); err != nil {
+		return err
+	}
+	p.current.update(0, func() { p.current.changed = true })
+	if err := p.end(ctx); err != nil {
+		return err
+	}
+	return p.open(ctx, key, true)
+}
+
+func (p *planner) flush(ctx context.Context) error {
+	q := p.next
+	if q.inputs == nil {
+		return nil
+	}
+	p.next = request{}
+	q.part = p.current
+	q.part.update(1, func() { q.part.changed = true })
+	return send(ctx, p.requests, q)
+}
+
+func send[T any](ctx context.Context, to chan<- T, value T) error {
+	select {
+	case to <- value:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// compute sets the rows of a request. An error is one that is not the fault of an input.
+func (r *runner) compute(ctx context.Context, q request, memory *semaphore.Weighted) error {
+	size := int64(0)
+	for _, in := range q.inputs {
+		size = min(size+in.size, maxHeldBytes)
+	}
+	if err := memory.Acquire(ctx, size); err != nil {
+		return context.Cause(ctx)
+	}
+	rows, err := r.model.predict(ctx, q.inputs)
+	memory.Release(size)
+	if err = cmp.Or(context.Cause(ctx), err); err != nil {
+		return err
+	}
+
+	for i, row := range rows {
+		in := q.inputs[i]
+		row.Key, row.ID, row.Fingerprint = in.key, in.id, in.fingerprint
+		r.computed.Add(1)
+		if row.Error != nil && r.failed.Add(1) <= shownFailures {
+			r.printf("%q has failed: %s", row.Key, *row.Error)
+		}
+	}
+	q.part.update(-1, func() {
+		for i, row := range rows {
+			q.part.rows[q.places[i]] = row
+		}
+	})
+
+	// A second run tries mostly the inputs that have failed before, so they count against all.
+	failed, done := r.failed.Load(), r.computed.Load()+r.reused.Load()
+	if failed >= minFailures && 100*failed > int64(r.MaxErrors)*done {
+		return fmt.Errorf("%d of the first %d inputs have failed, which is more than %d %%: "+
+			"fix them, or raise --max-errors", failed, done, r.MaxErrors)
+	}
+	return nil
+}
+
+// write writes a part once it is complete. Until then, it saves the finished rows for the next run.
+func (r *runner) write(ctx context.Context, p *part) error {
+	saved := 0
+	save := func(ctx context.Context) error {
+		p.mu.Lock()
+		rows := slices.DeleteFunc(slices.Clone(p.rows), func(row *Row) bool { return row == nil })
+		changed := p.changed
+		p.mu.Unlock()
+		if !changed || len(rows) == saved {
+			return nil
+		}
+		saved = len(rows)
+		return r.output.writeUnfinished(ctx, p.from, rows)
+	}
+
+	ticker := time.NewTicker(saveEvery)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-p.done:
+			if !p.changed || (len(p.rows) == 0 && !r.output.has(p.from)) {
+				return nil
+			}
+			return r.output.write(ctx, p.from, p.rows)
+		case <-ticker.C:
+			if err := save(ctx); err != nil {
+				return err
+			}
+		case <-ctx.Done():
+			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastSaveTime)
+			_ = save(last) // otherwise, the next run computes them again
+			cancel()
+			return context.Cause(ctx)
+		}
+	}
+}

@@ -1,0 +1,337 @@
+package offline
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"path"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/parquet-go/parquet-go"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/inference/batch"
+)
+
+// Row is the result for one input. From Classes on, its fields are those of the online answer. Pointers keep a zero
+// from being stored as null.
+type Row struct {
+	Key         string  `json:"key" parquet:"key"` // the path of a photo, or FILE#ROW
+	ID          *string `json:"id,omitempty" parquet:"id"`
+	Fingerprint string  `json:"fingerprint" parquet:"fingerprint"` // changes with the input
+	Model       string  `json:"model" parquet:"model"`
+	Version     int64   `json:"version" parquet:"version"`
+	Error       *string `json:"error" parquet:"error"`
+
+	// The best class.
+	Label       *string  `json:"label,omitempty" parquet:"label"`
+	Probability *float64 `json:"probability,omitempty" parquet:"probability"`
+	Index       *int64   `json:"index,omitempty" parquet:"index"`
+
+	Classes   []class   `json:"classes,omitzero" parquet:"classes,list,optional"`
+	Segments  []segment `json:"segments,omitzero" parquet:"segments,list,optional"`
+	Depth     *depth    `json:"depth,omitempty" parquet:"depth"`
+	Embedding []float32 `json:"embedding,omitzero" parquet:"embedding,list,optional"`
+	Truncated bool      `json:"truncated,omitzero" parquet:"truncated"`
+	Warnings  []string  `json:"warnings,omitzero" parquet:"warnings,list,optional"`
+	// Prediction is the output of a model that takes columns, as in KServe's V1 protocol.
+	Prediction *jsonText `json:"prediction,omitempty" parquet:"prediction"`
+}
+
+type class struct {
+	Label       string      `json:"label" parquet:"label"`
+	Probability float64     `json:"probability" parquet:"probability"`
+	Index       int64       `json:"index" parquet:"index"`
+	Box         []float32   `json:"box,omitempty" parquet:"box,list"`
+	Oriented    []float32   `json:"obb,omitempty" parquet:"obb,list"`
+	Corners     [][]float32 `json:"corners,omitempty" parquet:"corners,list" parquet-element:",list"`
+	Keypoints   [][]float32 `json:"keypoints,omitempty" parquet:"keypoints,list" parquet-element:",list"`
+	Mask        *mask       `json:"mask,omitempty" parquet:"mask"`
+	Polygons    [][]int32   `json:"polygons,omitempty" parquet:"polygons,list" parquet-element:",list"`
+}
+
+type mask struct {
+	Size   []int32 `json:"size" parquet:"size,list"`
+	Counts string  `json:"counts" parquet:"counts"`
+}
+
+type segment struct {
+	Label string `json:"label" parquet:"label"`
+	Index int64  `json:"index" parquet:"index"`
+	Area  int64  `json:"area" parquet:"area"`
+	Mask  mask   `json:"mask" parquet:"mask"`
+}
+
+type depth struct {
+	Width  int32   `json:"width" parquet:"width"`
+	Height int32   `json:"height" parquet:"height"`
+	Min    float32 `json:"min" parquet:"min"`
+	Max    float32 `json:"max" parquet:"max"`
+	Values []byte  `json:"values" parquet:"values"`
+}
+
+// jsonText is a JSON value. Parquet holds its text.
+type jsonText string
+
+func (t jsonText) MarshalJSON() ([]byte, error) { return []byte(t), nil }
+
+func (t *jsonText) UnmarshalJSON(text []byte) error {
+	*t = jsonText(text)
+	return nil
+}
+
+func encodeRows(format string, rows []*Row) ([]byte, error) {
+	var file bytes.Buffer
+	if format == batch.Parquet {
+		values := make([]Row, len(rows))
+		for i, row := range rows {
+			values[i] = *row
+		}
+		err := parquet.Write(&file, values, parquet.Compression(&parquet.Snappy))
+		return file.Bytes(), err
+	}
+
+	e := json.NewEncoder(&file)
+	e.SetEscapeHTML(false)
+	for _, row := range rows {
+		if err := e.Encode(row); err != nil {
+			return nil, err
+		}
+	}
+	return file.Bytes(), nil
+}
+
+func decodeRows(format string, file []byte) (rows []*Row, err error) {
+	if format == batch.Parquet {
+		defer catchPanic(&err)
+		values, err := parquet.Read[Row](bytes.NewReader(file), int64(len(file)))
+		for i := range values {
+			rows = append(rows, &values[i])
+		}
+		return rows, err
+	}
+
+	for d := json.NewDecoder(bytes.NewReader(file)); ; {
+		row := new(Row)
+		if err := d.Decode(row); errors.Is(err, io.EOF) {
+			return rows, nil
+		} else if err != nil {
+			return nil, err
+		}
+		rows = append(rows, row)
+	}
+}
+
+// catchPanic turns a panic into an error. The library for Parquet reports some files and schemas in that way.
+func catchPanic(err *error) {
+	if p := recover(); p != nil {
+		*err = fmt.Errorf("%v", p)
+	}
+}
+
+// Paths in an output, apart from its parts.
+const (
+	settingsFile  = batch.StateDir + "/settings.json"
+	rangesDir     = batch.StateDir + "/ranges"     // the first key of each range, under the name of its part
+	unfinishedDir = batch.StateDir + "/unfinished" // rows for the next run; never written over a part, which has more
+)
+
+// An output holds the files of one shard.
+type output struct {
+	*Config
+	to     *bucket
+	all    []*bucket          // to, and then the previous output if there is one
+	stored map[string]*bucket // where each part and unfinished part was when the run began
+	ranges []string           // their first keys at that time, ascending; the first is ""
+}
+
+func openOutput(ctx context.Context, c *Config, task string, waiting func(error)) (*output, error) {
+	o := &output{Config: c, stored: map[string]*bucket{}, ranges: []string{""}}
+	for _, location := range []string{c.Output, c.Previous} {
+		if location == "" {
+			continue
+		}
+		l, _ := batch.Locate(location) // the spec is checked
+		b, err := openBucket(ctx, l, waiting)
+		if err != nil {
+			o.close()
+			return nil, err
+		}
+		o.all = append(o.all, b)
+	}
+	o.to = o.all[0]
+
+	for _, b := range slices.Backward(o.all) {
+		err := o.claim(ctx, b, task)
+		if err == nil {
+			err = o.scan(ctx, b)
+		}
+		if err != nil {
+			o.close()
+			return nil, err
+		}
+	}
+	slices.Sort(o.ranges)
+	o.ranges = slices.Compact(o.ranges)
+	return o, nil
+}
+
+func (o *output) close() {
+	for _, b := range o.all {
+		_ = b.Close() // every write is already durable
+	}
+}
+
+// claim makes sure that all rows in a bucket come from the same version, input and settings.
+func (o *output) claim(ctx context.Context, b *bucket, task string) error {
+	want := map[string]string{
+		"model": o.Model, "version": o.Version, "digest": o.Digest, "input": strings.TrimRight(o.Input, "/"),
+		"format": o.Format, "task": task, "options": o.Options, "columns": o.Columns, "id": o.ID,
+		"workers": strconv.Itoa(o.Shards),
+	}
+	text, _ := json.MarshalIndent(want, "", "  ") // cannot fail
+
+	// Another shard writes its settings before anything else, so the list must be the older of the two.
+	files, err := b.list(ctx, "")
+	if err != nil {
+		return err
+	}
+	stored, err := b.get(ctx, settingsFile)
+	if errors.Is(err, blob.ErrNotFound) {
+		if i := slices.IndexFunc(files, func(f blob.Object) bool { return f.Name != batch.StateDir }); i >= 0 {
+			return fmt.Errorf("the output has other files, such as %q: choose a new one", files[i].Name)
+		}
+		err = b.retry(ctx, func(ctx context.Context) error { return b.Create(ctx, settingsFile, text) })
+		if err != nil && !errors.Is(err, blob.ErrExists) {
+			return err
+		}
+		stored, err = b.get(ctx, settingsFile)
+	}
+
+	var got map[string]string
+	if err == nil {
+		err = json.Unmarshal(stored, &got)
+	}
+	if err != nil {
+		return fmt.Errorf("read the settings of the output: %w", err)
+	}
+	for _, name := range slices.Backward(slices.Sorted(maps.Keys(want))) { // the version explains more than its digest
+		if got[name] != want[name] {
+			return fmt.Errorf("the output was written with %s %q, and this run has %q: use the same, or choose a new output",
+				name, got[name], want[name])
+		}
+	}
+	return nil
+}
+
+// scan finds the files and the ranges of the shard in a bucket.
+func (o *output) scan(ctx context.Context, b *bucket) error {
+	var rangeFiles []string
+	for _, dir := range []string{"", unfinishedDir, rangesDir} {
+		files, err := b.list(ctx, dir)
+		if err != nil {
+			return err
+		}
+		for _, f := range files {
+			if key := path.Join(dir, f.Name); !strings.HasPrefix(f.Name, o.prefix()) {
+				continue
+			} else if dir == rangesDir {
+				rangeFiles = append(rangeFiles, key)
+			} else {
+				o.stored[key] = b
+			}
+		}
+	}
+
+	const parallel = 16
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(parallel)
+	keys := make([]string, len(rangeFiles))
+	for i, file := range rangeFiles {
+		g.Go(func() error {
+			key, err := b.get(ctx, file)
+			keys[i] = string(key)
+			return err
+		})
+	}
+	err := g.Wait()
+	o.ranges = append(o.ranges, keys...)
+	return err
+}
+
+func (o *output) prefix() string { return fmt.Sprintf("part-%03d-", o.Shard) }
+
+// name returns the name of the files of the range that starts at a key, without an extension.
+func (o *output) name(from string) string {
+	sum := sha256.Sum256([]byte(from))
+	return fmt.Sprintf("%s%x", o.prefix(), sum[:10])
+}
+
+func (o *output) partFile(from string) string       { return o.name(from) + "." + o.Format }
+func (o *output) unfinishedFile(from string) string { return path.Join(unfinishedDir, o.name(from)) }
+
+// has reports whether a range had a part when the run began.
+func (o *output) has(from string) bool { return o.stored[o.partFile(from)] != nil }
+
+// read returns the stored rows of a range, of which several may have one key. It reports whether they are exactly
+// those of its part.
+func (o *output) read(ctx context.Context, from string) (rows []*Row, isFinal bool, _ error) {
+	for _, file := range []string{o.partFile(from), o.unfinishedFile(from)} {
+		b := o.stored[file]
+		if b == nil {
+			continue
+		}
+		var content bytes.Buffer
+		err := b.retry(ctx, func(ctx context.Context) error {
+			content.Reset()
+			return b.Download(ctx, file, &content)
+		})
+		if errors.Is(err, blob.ErrNotFound) { // an earlier task that still runs has finished the part
+			return rows, false, nil
+		}
+		if err != nil {
+			return nil, false, err
+		}
+		more, err := decodeRows(o.Format, content.Bytes())
+		if err != nil {
+			return nil, false, fmt.Errorf("the output's file %s is damaged (%w): delete it to compute its rows again", file, err)
+		}
+		rows = append(rows, more...)
+	}
+	return rows, o.has(from) && o.stored[o.unfinishedFile(from)] == nil, nil
+}
+
+func (o *output) addRange(ctx context.Context, from string) error {
+	return o.to.put(ctx, path.Join(rangesDir, o.name(from)), []byte(from))
+}
+
+func (o *output) put(ctx context.Context, file string, rows []*Row) error {
+	content, err := encodeRows(o.Format, rows)
+	if err != nil {
+		return err
+	}
+	return o.to.put(ctx, file, content)
+}
+
+func (o *output) writeUnfinished(ctx context.Context, from string, rows []*Row) error {
+	return o.put(ctx, o.unfinishedFile(from), rows)
+}
+
+func (o *output) write(ctx context.Context, from string, rows []*Row) error {
+	if err := o.put(ctx, o.partFile(from), rows); err != nil {
+		return err
+	}
+	err := o.to.retry(ctx, func(ctx context.Context) error { return o.to.Delete(ctx, o.unfinishedFile(from)) })
+	if blob.CauseOf(err) == blob.CauseDenied {
+		return nil // without the right to delete, the file only takes space
+	}
+	return err
+}

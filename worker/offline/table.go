@@ -1,0 +1,255 @@
+package offline
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/parquet-go/parquet-go"
+
+	"github.com/rxvision/rxvision/internal/inference/batch"
+)
+
+// A record holds the values of a row as JSON, by column.
+type record map[string]json.RawMessage
+
+// rows emits an input for each row of a table. Rows are numbered from 0, as in pandas.
+func (s *source) rows(ctx context.Context, f file, withContent bool, emit func(*input) error) error {
+	table, err := s.open(ctx, f.name)
+	if err != nil {
+		return err
+	}
+	defer table.Close()
+
+	number := 0
+	visit := func(read func() (record, error)) error {
+		in := &input{key: fmt.Sprintf("%s#%010d", f.name, number)}
+		number++
+		if withContent {
+			s.model.fill(in, read)
+		}
+		return emit(in)
+	}
+	if batch.TableFormat(f.name) == batch.Parquet {
+		err = readParquet(table, s.model.neededColumns(), visit)
+	} else {
+		err = readLines(table, visit)
+	}
+	if err != nil {
+		return fmt.Errorf("%s: %w", f.name, err)
+	}
+	return nil
+}
+
+// fill sets the content of an input from its row.
+func (m *model) fill(in *input, read func() (record, error)) {
+	r, err := read()
+	var content []byte
+	if err == nil {
+		content, err = m.request(r)
+	}
+	if value := r[m.ID]; m.ID != "" && value != nil && string(value) != "null" {
+		in.id = new(string(value))
+		_ = json.Unmarshal(value, in.id) // a number stays as it is written
+	}
+	sum := sha256.Sum256(slices.Concat(content, []byte{0}, r[m.ID]))
+	in.fingerprint, in.size = fmt.Sprintf("%x", sum[:12]), int64(len(content))
+	in.load = func(context.Context) ([]byte, error) {
+		if err != nil {
+			return nil, badInput{err}
+		}
+		return content, nil
+	}
+}
+
+// readLines visits each line of a file in JSON Lines, except for empty ones.
+func readLines(f io.Reader, visit func(read func() (record, error)) error) error {
+	lines := bufio.NewScanner(f)
+	lines.Buffer(nil, maxInput)
+	for lines.Scan() {
+		line := bytes.TrimSpace(bytes.TrimPrefix(lines.Bytes(), []byte("\uFEFF")))
+		if len(line) == 0 {
+			continue
+		}
+		err := visit(func() (r record, _ error) {
+			if !utf8.Valid(line) || json.Unmarshal(line, &r) != nil {
+				return nil, errors.New("the line is no JSON object in UTF-8")
+			}
+			return r, nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return lines.Err()
+}
+
+// A parquetColumn is a column of values, or of lists of values.
+type parquetColumn struct {
+	name     string
+	leaf     parquet.LeafColumn
+	isList   bool
+	unsigned bool
+	// listLevel is the definition level of a list that is empty, and not null.
+	listLevel int
+}
+
+// findColumn returns a column, or refuses it unless JSON holds its values exactly.
+func findColumn(schema *parquet.Schema, name string) (c parquetColumn, err error) {
+	var paths [][]string
+	var names []string
+	for _, path := range schema.Columns() {
+		names = append(names, path[0])
+		if path[0] == name {
+			paths = append(paths, path)
+		}
+	}
+	if paths == nil {
+		return c, fmt.Errorf("it has no column %q, only %.400q: name the right ones with --columns",
+			name, slices.Compact(names))
+	}
+
+	c.name = name
+	c.leaf, _ = schema.Lookup(paths[0]...)
+	const listDepth = 3 // the list, its repeated group and the element
+	c.isList = c.leaf.MaxRepetitionLevel == 1 && len(paths[0]) == listDepth
+	for _, field := range schema.Fields() {
+		if field.Name() == name && field.Optional() {
+			c.listLevel = 1
+		}
+	}
+
+	kind, logical := c.leaf.Node.Type().Kind(), ""
+	if l := c.leaf.Node.Type().LogicalType(); l != nil {
+		logical = l.String()
+	}
+	isInteger := strings.HasPrefix(logical, "INT(")
+	c.unsigned = isInteger && strings.HasSuffix(logical, "false)")
+	isNumber := kind <= parquet.Double && kind != parquet.Int96 && (logical == "" || isInteger)
+	isText := kind == parquet.ByteArray && logical == "STRING"
+	isFlat := len(paths) == 1 && (c.isList || (len(paths[0]) == 1 && c.leaf.MaxRepetitionLevel == 0))
+	if !isFlat || (!isNumber && !isText) {
+		return c, fmt.Errorf("column %q has values of type %s, or is nested: convert it to booleans, integers, float32, "+
+			"float64 or strings, or to lists of those", name, c.leaf.Node.Type())
+	}
+	return c, nil
+}
+
+// json returns the column's value in a row.
+func (c *parquetColumn) json(row parquet.Row) (json.RawMessage, error) {
+	values := []any{}
+	for _, v := range row {
+		switch {
+		case v.Column() != c.leaf.ColumnIndex:
+			continue
+		case c.isList && v.DefinitionLevel() < c.listLevel:
+			return json.RawMessage("null"), nil
+		case c.isList && v.DefinitionLevel() == c.listLevel:
+			return json.RawMessage("[]"), nil
+		case v.Kind() == parquet.ByteArray && !utf8.Valid(v.ByteArray()):
+			return nil, fmt.Errorf("column %q is not UTF-8", c.name)
+		}
+		values = append(values, c.value(v))
+	}
+
+	var all any = values
+	if !c.isList && len(values) == 1 {
+		all = values[0]
+	}
+	text, err := json.Marshal(all)
+	if err != nil {
+		return nil, fmt.Errorf("column %q is not a finite number", c.name)
+	}
+	return text, nil
+}
+
+func (c *parquetColumn) value(v parquet.Value) any {
+	switch kind := v.Kind(); {
+	case v.IsNull():
+		return nil
+	case kind == parquet.Boolean:
+		return v.Boolean()
+	case kind == parquet.Int32 && c.unsigned:
+		return v.Uint32()
+	case kind == parquet.Int32:
+		return v.Int32()
+	case kind == parquet.Int64 && c.unsigned:
+		return v.Uint64()
+	case kind == parquet.Int64:
+		return v.Int64()
+	case kind == parquet.Float:
+		return float64(v.Float()) // with all its digits, in case the model takes float64
+	case kind == parquet.Double:
+		return v.Double()
+	}
+	return string(v.ByteArray())
+}
+
+// readParquet visits each row of a Parquet file, with the named columns.
+func readParquet(f *os.File, names []string, visit func(read func() (record, error)) error) error {
+	info, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	var reader *parquet.Reader
+	var columns []parquetColumn
+	err = func() (err error) {
+		defer catchPanic(&err)
+		table, err := parquet.OpenFile(f, info.Size(), parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true))
+		if err != nil {
+			return err
+		}
+		for _, name := range names {
+			c, err := findColumn(table.Schema(), name)
+			if err != nil {
+				return err
+			}
+			columns = append(columns, c)
+		}
+		reader = parquet.NewReader(table)
+		return nil
+	}()
+	if err != nil {
+		return err
+	}
+	defer reader.Close()
+
+	rows := make([]parquet.Row, 64)
+	next := func() (n int, err error) {
+		defer catchPanic(&err)
+		return reader.ReadRows(rows)
+	}
+	for {
+		n, readErr := next()
+		for _, row := range rows[:n] {
+			if err := visit(func() (record, error) { return recordOf(columns, row) }); err != nil {
+				return err
+			}
+		}
+		if errors.Is(readErr, io.EOF) {
+			return nil
+		}
+		if readErr != nil {
+			return readErr
+		}
+	}
+}
+
+func recordOf(columns []parquetColumn, row parquet.Row) (r record, problems error) {
+	r = record{}
+	for _, c := range columns {
+		value, err := c.json(row)
+		r[c.name] = value
+		problems = errors.Join(problems, err)
+	}
+	return r, problems
+}
