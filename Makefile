@@ -166,7 +166,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
-LONG_PARTS += test-run test-embeddings test-llm test-reference test-site
+LONG_PARTS += test-batch test-run test-embeddings test-llm test-reference test-site
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -212,6 +212,10 @@ test-training: build ort python out/fashion-mnist #: train, preempt, resume and 
 .PHONY: test-run
 test-run: build ort python workflows out/tools/licences #: run a Lightning project, Ray and JupyterLab with `rxvision run`; call Airflow's and JupyterHub's clients; downloads 8 GB
 	@$(call go_test,long/run,-run '^TestRealRun' ./test/e2e)
+
+.PHONY: test-batch
+test-batch: build ort out/tools/versitygw out/tools/testreport #: run `rxvision batch` over 20,000 photos while a node, the leader and the bucket fail; requires root
+	@$(call go_test,long/batch,-run '^TestBatchThroughFaults$$' ./test/e2e)
 
 .PHONY: workflows
 workflows:

@@ -1,7 +1,9 @@
 package e2e
 
 import (
+	"crypto/rand"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 	"net/http"
@@ -12,6 +14,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -164,6 +167,98 @@ func TestBatchInARegion(t *testing.T) {
 	for i := range photos {
 		if got := rows[fmt.Sprint(i, ".png")]; got.Label != []string{"Ankle boot", "Trouser"}[i%2] {
 			t.Fatalf("photo %d: got %+v", i, got)
+		}
+	}
+}
+
+// TestBatchThroughFaults uses a real S3 server. The killed agent leaves its workers running beside their replacements.
+func TestBatchThroughFaults(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("batch"), rxtest.Root)
+	const photos, badEvery = 20_000, 97
+	samples, err := filepath.Glob(rxtest.Path("examples/fashion/images/*.png"))
+	rxtest.Must(t, err)
+	address, secret := freeAddr(t), rand.Text()
+	store := newFolder(t, nil).with(rxtest.Path("out/tools/versitygw"), "ROOT_ACCESS_KEY=test", "ROOT_SECRET_KEY="+secret)
+	key := func(i int) string { return fmt.Sprintf("%d/%d.png", i%7, i) }
+	for i := range photos {
+		content := readFashion(t, "images/"+filepath.Base(samples[i%len(samples)]))
+		if i%badEvery == 0 {
+			content = content[:40]
+		}
+		store.write("data/photos/"+key(i), content)
+	}
+	startStore := func() *call { return store.start("--quiet --port " + address + " posix " + store.dir) }
+	s3 := startStore()
+
+	r := &runRegion{region: newRegion(t, 3, 3, "--blobs", "file://"+t.TempDir()+"?shared=true")}
+	r.start()
+	r.bootstrapACL()
+	r.nomad(0, 0, "operator", "scheduler", "set-config", "-preempt-batch-scheduler=true")
+	r.agentFlags = []string{"--reserve-memory", "4096"}
+	doomed := r.addNode(t, "a")
+	r.addNode(t, "b")
+	r.nomad(0, 0, "var", "put", "nomad/jobs", "AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY="+secret)
+	f := newFolder(t, r.clientEnv(0), "m.onnx", readFashion(t, "fashion.onnx"))
+	f.run(0, "model push m m.onnx")
+
+	parts := func() []string {
+		found, _ := filepath.Glob(filepath.Join(store.dir, "data/rows/*.jsonl"))
+		return found
+	}
+	bucket := "s3::http://" + address + "/data/"
+	c := f.start("batch m " + bucket + "photos " + bucket + "rows --output-format jsonl --secrets nomad/jobs " +
+		"--workers 2 --memory 2500")
+	awaitParts := func(n int) {
+		for len(parts()) < n {
+			select {
+			case <-c.done:
+				t.Fatalf("the job has ended before part %d:\n%s", n, c.out)
+			case <-time.After(20 * time.Millisecond):
+			}
+		}
+	}
+	awaitParts(2)
+	f.run(0, "run --memory 2500 --cpu 20 --priority 80 -- true")
+	awaitParts(5)
+	leader := r.leader()
+	r.servers[leader].kill()
+	r.leader()
+	r.start(leader)
+	awaitParts(8)
+	rxtest.Must(t, s3.cmd.Process.Kill())
+	<-s3.done
+	c.await("waiting for the bucket")
+	rxtest.Must(t, doomed.Kill())
+	r.addNode(t, "c")
+	r.await("the workers of the lost node are replaced", func() bool { return strings.Contains(c.out.String(), "on c") })
+	startStore()
+	c.end(0).has(t, "Preempted")
+
+	all := ""
+	for _, part := range parts() {
+		content, err := os.ReadFile(part)
+		rxtest.Must(t, err)
+		all += string(content)
+	}
+	rows := readBatchRows(t, all)
+	if len(rows) != photos {
+		t.Errorf("got %d rows, want %d", len(rows), photos)
+	}
+
+	p := newPlatform(t)
+	p.start()
+	p.rxvision(0, "model", "deploy", "m", filepath.Join(f.dir, "m.onnx"))
+	for first, sample := range samples {
+		photo := strings.NewReader(readFashion(t, "images/"+filepath.Base(sample)))
+		_, text, err := send("POST", p.gateway()+"/v1/models/m/classify", nil, photo)
+		var online struct{ Classes []batchRow }
+		rxtest.Must(t, errors.Join(err, json.Unmarshal([]byte(text), &online)))
+		for i := first; i < photos; i += len(samples) {
+			got, want := rows[key(i)], online.Classes[0]
+			isEqual := got.Label == want.Label && math.Abs(got.Probability-want.Probability) < 1e-5
+			if isBad := i%badEvery == 0; isBad != (got.Error != "") || isBad == isEqual {
+				t.Fatalf("%s: got %+v, want %+v", key(i), got, want)
+			}
 		}
 	}
 }

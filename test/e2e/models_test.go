@@ -190,7 +190,7 @@ func TestVisionTasks(t *testing.T) {
 
 		// The second version sees slightly other pixels.
 		p.rxvision(0, "model", "push", name, folder, "--scale", "0.00392157")
-		canary := strings.NewReplacer(`min_healthy_time = "1s"`, "min_healthy_time = \"1s\"\ncanary = 1",
+		canary := strings.NewReplacer(`min_healthy_time = "1s"`, "\nmin_healthy_time = \"1s\"\ncanary = 1\n",
 			"network {", "meta { rx_canary_shadow = \"100%\" }\nnetwork {").Replace(pretrainedJob(name))
 		p.rxvision(0, "job", "run", "-detach", write(t, "canary.hcl", canary))
 		compared := regexp.MustCompile(

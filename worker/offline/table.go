@@ -200,7 +200,7 @@ func readParquet(f *os.File, names []string, visit func(read func() (record, err
 	if err != nil {
 		return err
 	}
-	var reader *parquet.Reader
+	var reader *parquet.GenericReader[any]
 	var columns []parquetColumn
 	err = func() (err error) {
 		defer catchPanic(&err)
@@ -215,7 +215,7 @@ func readParquet(f *os.File, names []string, visit func(read func() (record, err
 			}
 			columns = append(columns, c)
 		}
-		reader = parquet.NewReader(table)
+		reader = parquet.NewGenericReader[any](table)
 		return nil
 	}()
 	if err != nil {
