@@ -232,8 +232,8 @@ func TestTryModel(t *testing.T) {
 	g.expect("a negative version", g.request("POST", path+"task=detect&version=-1", "photo", token), 400,
 		"invalid version -1: use a version's number, or 0 for the default")
 	g.expect("another task", g.request("POST", path+"task=stats", "", token), 400,
-		`unknown task "stats": use one of classify, detect, embed, embeddings, rerank, classify_text, infer, chat, `+
-			"metadata")
+		`unknown task "stats": use one of classify, detect, segment, pose, obb, semantic, depth, zero-shot, embed, `+
+			"embeddings, rerank, classify_text, infer, chat, metadata")
 	g.expect("a text", g.request("POST", path+"task=embeddings&version=2", `"hi"`, token), 200,
 		"/v1/embeddings Bearer "+token+` {"model":"fashion:2","input":["\"hi\""]}`)
 	g.expect("a query", g.request("POST", path+"task=rerank", "q\na\n\nb\n", token), 200,
