@@ -430,7 +430,7 @@ func badImages(t *testing.T, p *platform) {
 		{"no data", png(28, 28, 0), "", 400, "cannot decode the PNG image"},
 		{"truncated", good[:len(good)/2], "", 400, "cannot decode the PNG image"},
 		{"one byte changed", flipped, "", 400, "cannot decode the PNG image"},
-		{"text", []byte("hello"), "", 415, `a JPEG, PNG, WebP, TIFF, GIF or BMP file, got data starting with "hello"`},
+		{"text", []byte("hello"), "", 415, `AVIF, HEIC, GIF or BMP file, got data starting with "hello"`},
 		{"empty", nil, "", 400, "the body is empty"},
 		{"no classes", good, "?top_k=0", 400, `top_k is "0"; want a positive integer`},
 		{"classes", good, "?top_k=-3", 400, "top_k"},
@@ -447,7 +447,7 @@ func badImages(t *testing.T, p *platform) {
 	if r.code != 1 {
 		t.Errorf("got exit code %d, want 1", r.code)
 	}
-	checkMessage(t, "no image", r.text, "go.mod: expected a JPEG, PNG, WebP, TIFF, GIF or BMP file")
+	checkMessage(t, "no image", r.text, "go.mod: expected a JPEG, PNG, WebP, TIFF, AVIF, HEIC, GIF or BMP file")
 }
 
 // png returns a PNG file whose header declares the given width and height. Its data has the given number of black rows.

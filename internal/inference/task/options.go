@@ -97,10 +97,11 @@ func parseOption(field any, values []string) (want string) {
 		}
 		*to = &v
 	case *int:
-		*to, _ = strconv.Atoi(text)
-		if *to < 1 {
+		n, err := strconv.Atoi(text)
+		if err != nil || n < 1 {
 			return "a positive integer"
 		}
+		*to = n
 	case *string:
 		*to = text
 		if text == "" {
