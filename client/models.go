@@ -6,6 +6,8 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"strconv"
+	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -115,6 +117,57 @@ func (c *Client) MoveAlias(
 ) (*apitype.AliasResponse, error) {
 	out := new(apitype.AliasResponse)
 	return out, c.call(ctx, http.MethodPut, []string{"models", name, "alias", alias}, req, out)
+}
+
+// MoveAliasWhenEvaluated is like MoveAlias, but waits for the evaluations that the alias requires. It calls waiting
+// with each new reason to wait. If ctx ends first, the evaluations go on, and the alias stays.
+func (c *Client) MoveAliasWhenEvaluated(
+	ctx context.Context, name, alias string, req apitype.AliasRequest, waiting func(reason string),
+) (*apitype.AliasResponse, error) {
+	const maxPause = 10 * time.Second // each attempt is an entry in the servers' log
+	req.Retry = true
+	reason := ""
+	for pause := time.Second; ; pause = min(pause*5/4, maxPause) {
+		res, err := c.MoveAlias(ctx, name, alias, req)
+		switch {
+		case cluster.CodeOf(err) == cluster.CodePending:
+			if err.Error() != reason {
+				reason = err.Error()
+				waiting(reason)
+			}
+		case reason == "" || !Temporary(err):
+			return res, err
+		}
+		req.Retry = false
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+}
+
+// Evaluate starts the evaluation of a version, or returns a job for the caller to run; see apitype.EvaluationRequest.
+// The result appears in the version's Evaluations.
+func (c *Client) Evaluate(
+	ctx context.Context, name string, version uint64, req apitype.EvaluationRequest,
+) (*apitype.EvaluationJob, error) {
+	out := new(apitype.EvaluationJob)
+	path := []string{"models", name, "versions", strconv.FormatUint(version, 10), "evaluations"}
+	return out, c.call(ctx, http.MethodPut, path, req, out)
+}
+
+// Require makes every promotion of an alias wait for an evaluation.
+func (c *Client) Require(
+	ctx context.Context, name, alias string, req apitype.RequirementRequest,
+) (*cluster.AliasRequirement, error) {
+	out := new(cluster.AliasRequirement)
+	return out, c.call(ctx, http.MethodPut, []string{"models", name, "alias", alias, "requirement"}, req, out)
+}
+
+// RemoveRequirement undoes Require.
+func (c *Client) RemoveRequirement(ctx context.Context, name, alias string) error {
+	return c.call(ctx, http.MethodDelete, []string{"models", name, "alias", alias, "requirement"}, nil, nil)
 }
 
 // ModelHistory returns the moves of a model's aliases, newest first.

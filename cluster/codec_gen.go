@@ -68,6 +68,13 @@ var (
 		Rollouts    []*AliasRollout
 		ModifyIndex uint64
 	}{})
+	_ = AliasRequirement(struct {
+		Spec       EvaluationSpec
+		DataDigest string
+		Metric     string
+		Min        *Score
+		MaxDrop    *Score
+	}{})
 	_ = AliasRollout(struct {
 		Namespace   string
 		JobID       string
@@ -669,6 +676,29 @@ var (
 		ModifyTime        int64
 		QuotaLimitReached string
 	}{})
+	_ = EvaluationResult(struct {
+		DataDigest string
+		Inputs     int64
+		Failed     int64
+		Main       string
+		Metrics    map[string]Score
+		Files      string
+	}{})
+	_ = EvaluationSettings(struct {
+		Annotations string
+		Split       string
+		LabelColumn string
+		Columns     string
+		ClassNames  string
+		MemoryMiB   int
+	}{})
+	_ = EvaluationSpec(struct {
+		Data     string
+		Secrets  []string
+		NodePool string
+		Spot     bool
+		Settings EvaluationSettings
+	}{})
 	_ = ExposeConfig(struct{ Paths []*ExposePath }{})
 	_ = ExposePath(struct {
 		Path          string
@@ -917,6 +947,17 @@ var (
 		AllowedNamespaces []string
 		Retention         *ModelRetention
 		HighestDeleted    uint64
+		Requirements      map[string]*AliasRequirement
+	}{})
+	_ = ModelEvaluation(struct {
+		Spec       EvaluationSpec
+		Namespace  string
+		JobID      string
+		JobIndex   uint64
+		Status     string
+		Problem    string
+		CreateTime int64
+		Result     *EvaluationResult
 	}{})
 	_ = ModelFile(struct {
 		Path   string
@@ -979,6 +1020,7 @@ var (
 		Origin      *ModelOrigin
 		Manifest    *ModelManifest
 		MLflow      []*MLflowImport
+		Evaluations []*ModelEvaluation
 		CreateTime  int64
 		CreateIndex uint64
 		ModifyIndex uint64
@@ -1732,6 +1774,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendAffinity(b, v), true
 	case *AliasMove:
 		return appendAliasMove(b, v), true
+	case *AliasRequirement:
+		return appendAliasRequirement(b, v), true
 	case *AliasRollout:
 		return appendAliasRollout(b, v), true
 	case *AllocDeploymentStatus:
@@ -1870,6 +1914,12 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendError(b, v), true
 	case *Evaluation:
 		return appendEvaluation(b, v), true
+	case *EvaluationResult:
+		return appendEvaluationResult(b, v), true
+	case *EvaluationSettings:
+		return appendEvaluationSettings(b, v), true
+	case *EvaluationSpec:
+		return appendEvaluationSpec(b, v), true
 	case *ExposeConfig:
 		return appendExposeConfig(b, v), true
 	case *ExposePath:
@@ -1938,6 +1988,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendMigrateStrategy(b, v), true
 	case *Model:
 		return appendModel(b, v), true
+	case *ModelEvaluation:
+		return appendModelEvaluation(b, v), true
 	case *ModelFile:
 		return appendModelFile(b, v), true
 	case *ModelLink:
@@ -2214,6 +2266,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeAffinity(d, v)
 	case *AliasMove:
 		decodeAliasMove(d, v)
+	case *AliasRequirement:
+		decodeAliasRequirement(d, v)
 	case *AliasRollout:
 		decodeAliasRollout(d, v)
 	case *AllocDeploymentStatus:
@@ -2352,6 +2406,12 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeError(d, v)
 	case *Evaluation:
 		decodeEvaluation(d, v)
+	case *EvaluationResult:
+		decodeEvaluationResult(d, v)
+	case *EvaluationSettings:
+		decodeEvaluationSettings(d, v)
+	case *EvaluationSpec:
+		decodeEvaluationSpec(d, v)
 	case *ExposeConfig:
 		decodeExposeConfig(d, v)
 	case *ExposePath:
@@ -2420,6 +2480,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeMigrateStrategy(d, v)
 	case *Model:
 		decodeModel(d, v)
+	case *ModelEvaluation:
+		decodeModelEvaluation(d, v)
 	case *ModelFile:
 		decodeModelFile(d, v)
 	case *ModelLink:
@@ -2621,6 +2683,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyAffinity)
 	case *AliasMove:
 		return codec.CopyPtr(v, copyAliasMove)
+	case *AliasRequirement:
+		return codec.CopyPtr(v, copyAliasRequirement)
 	case *AliasRollout:
 		return codec.CopyPtr(v, copyAliasRollout)
 	case *AllocDeploymentStatus:
@@ -2759,6 +2823,12 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyError)
 	case *Evaluation:
 		return codec.CopyPtr(v, copyEvaluation)
+	case *EvaluationResult:
+		return codec.CopyPtr(v, copyEvaluationResult)
+	case *EvaluationSettings:
+		return codec.CopyPtr(v, copyEvaluationSettings)
+	case *EvaluationSpec:
+		return codec.CopyPtr(v, copyEvaluationSpec)
 	case *ExposeConfig:
 		return codec.CopyPtr(v, copyExposeConfig)
 	case *ExposePath:
@@ -2827,6 +2897,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyMigrateStrategy)
 	case *Model:
 		return codec.CopyPtr(v, copyModel)
+	case *ModelEvaluation:
+		return codec.CopyPtr(v, copyModelEvaluation)
 	case *ModelFile:
 		return codec.CopyPtr(v, copyModelFile)
 	case *ModelLink:
@@ -3356,6 +3428,64 @@ func decodeAliasMove(d *codec.Decoder, v *AliasMove) {
 
 func copyAliasMove(v *AliasMove) {
 	v.Rollouts = codec.CopyList(v.Rollouts, func(v **AliasRollout) { *v = codec.CopyPtr(*v, nil) })
+}
+
+func appendAliasRequirement(b []byte, v *AliasRequirement) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 3
+	if v.MaxDrop != nil {
+		n++
+	}
+	if v.Min != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	b = codec.AppendStr(append(b, "\xaa"+"DataDigest"...), v.DataDigest)
+	if v.MaxDrop != nil {
+		b = codec.AppendPtr(append(b, "\xa7"+"MaxDrop"...), v.MaxDrop, func(b []byte, v Score) []byte { return codec.AppendInt(b, int64(v)) })
+	}
+	b = codec.AppendStr(append(b, "\xa6"+"Metric"...), v.Metric)
+	if v.Min != nil {
+		b = codec.AppendPtr(append(b, "\xa3"+"Min"...), v.Min, func(b []byte, v Score) []byte { return codec.AppendInt(b, int64(v)) })
+	}
+	b = appendEvaluationSpec(append(b, "\xa4"+"Spec"...), &v.Spec)
+	return b
+}
+
+var keysOfAliasRequirement = []string{
+	"DataDigest",
+	"MaxDrop",
+	"Metric",
+	"Min",
+	"Spec",
+}
+
+func decodeAliasRequirement(d *codec.Decoder, v *AliasRequirement) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfAliasRequirement, &next) {
+		case 0: // DataDigest
+			v.DataDigest = d.Str()
+		case 1: // MaxDrop
+			v.MaxDrop = codec.DecodePtr(d, func(d *codec.Decoder, v *Score) { *v = Score(d.Int()) })
+		case 2: // Metric
+			v.Metric = d.Str()
+		case 3: // Min
+			v.Min = codec.DecodePtr(d, func(d *codec.Decoder, v *Score) { *v = Score(d.Int()) })
+		case 4: // Spec
+			decodeEvaluationSpec(d, &v.Spec)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyAliasRequirement(v *AliasRequirement) {
+	v.MaxDrop = codec.CopyPtr(v.MaxDrop, nil)
+	v.Min = codec.CopyPtr(v.Min, nil)
+	copyEvaluationSpec(&v.Spec)
 }
 
 func appendAliasRollout(b []byte, v *AliasRollout) []byte {
@@ -8265,6 +8395,195 @@ func storeEvaluation(b []byte, v *Evaluation) []byte {
 	return codec.EndMap(b, at, n)
 }
 
+func appendEvaluationResult(b []byte, v *EvaluationResult) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 6)
+	b = codec.AppendStr(append(b, "\xaa"+"DataDigest"...), v.DataDigest)
+	b = codec.AppendInt(append(b, "\xa6"+"Failed"...), v.Failed)
+	b = codec.AppendStr(append(b, "\xa5"+"Files"...), v.Files)
+	b = codec.AppendInt(append(b, "\xa6"+"Inputs"...), v.Inputs)
+	b = codec.AppendStr(append(b, "\xa4"+"Main"...), v.Main)
+	b = codec.AppendMap(append(b, "\xa7"+"Metrics"...), v.Metrics, func(b []byte, v Score) []byte { return codec.AppendInt(b, int64(v)) })
+	return b
+}
+
+var keysOfEvaluationResult = []string{
+	"DataDigest",
+	"Failed",
+	"Files",
+	"Inputs",
+	"Main",
+	"Metrics",
+}
+
+func decodeEvaluationResult(d *codec.Decoder, v *EvaluationResult) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfEvaluationResult, &next) {
+		case 0: // DataDigest
+			v.DataDigest = d.Str()
+		case 1: // Failed
+			v.Failed = d.Int()
+		case 2: // Files
+			v.Files = d.Str()
+		case 3: // Inputs
+			v.Inputs = d.Int()
+		case 4: // Main
+			v.Main = d.Str()
+		case 5: // Metrics
+			v.Metrics = codec.DecodeMap(d, func(d *codec.Decoder, v *Score) { *v = Score(d.Int()) })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyEvaluationResult(v *EvaluationResult) {
+	v.Metrics = codec.CopyMap(v.Metrics, nil)
+}
+
+func appendEvaluationSettings(b []byte, v *EvaluationSettings) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 0
+	if v.Annotations != "" {
+		n++
+	}
+	if v.ClassNames != "" {
+		n++
+	}
+	if v.Columns != "" {
+		n++
+	}
+	if v.LabelColumn != "" {
+		n++
+	}
+	if v.MemoryMiB != 0 {
+		n++
+	}
+	if v.Split != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.Annotations != "" {
+		b = codec.AppendStr(append(b, "\xab"+"Annotations"...), v.Annotations)
+	}
+	if v.ClassNames != "" {
+		b = codec.AppendStr(append(b, "\xaa"+"ClassNames"...), v.ClassNames)
+	}
+	if v.Columns != "" {
+		b = codec.AppendStr(append(b, "\xa7"+"Columns"...), v.Columns)
+	}
+	if v.LabelColumn != "" {
+		b = codec.AppendStr(append(b, "\xab"+"LabelColumn"...), v.LabelColumn)
+	}
+	if v.MemoryMiB != 0 {
+		b = codec.AppendInt(append(b, "\xa9"+"MemoryMiB"...), int64(v.MemoryMiB))
+	}
+	if v.Split != "" {
+		b = codec.AppendStr(append(b, "\xa5"+"Split"...), v.Split)
+	}
+	return b
+}
+
+var keysOfEvaluationSettings = []string{
+	"Annotations",
+	"ClassNames",
+	"Columns",
+	"LabelColumn",
+	"MemoryMiB",
+	"Split",
+}
+
+func decodeEvaluationSettings(d *codec.Decoder, v *EvaluationSettings) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfEvaluationSettings, &next) {
+		case 0: // Annotations
+			v.Annotations = d.Str()
+		case 1: // ClassNames
+			v.ClassNames = d.Str()
+		case 2: // Columns
+			v.Columns = d.Str()
+		case 3: // LabelColumn
+			v.LabelColumn = d.Str()
+		case 4: // MemoryMiB
+			v.MemoryMiB = int(d.Int())
+		case 5: // Split
+			v.Split = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyEvaluationSettings(v *EvaluationSettings) {
+}
+
+func appendEvaluationSpec(b []byte, v *EvaluationSpec) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 2
+	if v.NodePool != "" {
+		n++
+	}
+	if len(v.Secrets) > 0 {
+		n++
+	}
+	if v.Spot {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	b = codec.AppendStr(append(b, "\xa4"+"Data"...), v.Data)
+	if v.NodePool != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"NodePool"...), v.NodePool)
+	}
+	if len(v.Secrets) > 0 {
+		b = codec.AppendList(append(b, "\xa7"+"Secrets"...), v.Secrets, codec.AppendStr)
+	}
+	b = appendEvaluationSettings(append(b, "\xa8"+"Settings"...), &v.Settings)
+	if v.Spot {
+		b = codec.AppendBool(append(b, "\xa4"+"Spot"...), v.Spot)
+	}
+	return b
+}
+
+var keysOfEvaluationSpec = []string{
+	"Data",
+	"NodePool",
+	"Secrets",
+	"Settings",
+	"Spot",
+}
+
+func decodeEvaluationSpec(d *codec.Decoder, v *EvaluationSpec) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfEvaluationSpec, &next) {
+		case 0: // Data
+			v.Data = d.Str()
+		case 1: // NodePool
+			v.NodePool = d.Str()
+		case 2: // Secrets
+			v.Secrets = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 3: // Settings
+			decodeEvaluationSettings(d, &v.Settings)
+		case 4: // Spot
+			v.Spot = d.Bool()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyEvaluationSpec(v *EvaluationSpec) {
+	v.Secrets = codec.CopyList(v.Secrets, nil)
+}
+
 func appendExposeConfig(b []byte, v *ExposeConfig) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -9948,6 +10267,9 @@ func appendModel(b []byte, v *Model) []byte {
 	if v.Namespace != "" {
 		n++
 	}
+	if len(v.Requirements) > 0 {
+		n++
+	}
 	if v.Retention != nil {
 		n++
 	}
@@ -9968,6 +10290,9 @@ func appendModel(b []byte, v *Model) []byte {
 	if v.Namespace != "" {
 		b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
 	}
+	if len(v.Requirements) > 0 {
+		b = codec.AppendMap(append(b, "\xac"+"Requirements"...), v.Requirements, appendAliasRequirement)
+	}
 	if v.Retention != nil {
 		b = appendModelRetention(append(b, "\xa9"+"Retention"...), v.Retention)
 	}
@@ -9985,6 +10310,7 @@ var keysOfModel = []string{
 	"ModifyIndex",
 	"Name",
 	"Namespace",
+	"Requirements",
 	"Retention",
 }
 
@@ -10012,7 +10338,9 @@ func decodeModel(d *codec.Decoder, v *Model) {
 			v.Name = d.Str()
 		case 9: // Namespace
 			v.Namespace = d.Str()
-		case 10: // Retention
+		case 10: // Requirements
+			v.Requirements = codec.DecodeMap(d, func(d *codec.Decoder, v **AliasRequirement) { *v = codec.DecodePtr(d, decodeAliasRequirement) })
+		case 11: // Retention
 			v.Retention = codec.DecodePtr(d, decodeModelRetention)
 		default:
 			d.Skip()
@@ -10023,7 +10351,77 @@ func decodeModel(d *codec.Decoder, v *Model) {
 func copyModel(v *Model) {
 	v.Aliases = codec.CopyMap(v.Aliases, nil)
 	v.AllowedNamespaces = codec.CopyList(v.AllowedNamespaces, nil)
+	v.Requirements = codec.CopyMap(v.Requirements, func(v **AliasRequirement) { *v = codec.CopyPtr(*v, copyAliasRequirement) })
 	v.Retention = codec.CopyPtr(v.Retention, nil)
+}
+
+func appendModelEvaluation(b []byte, v *ModelEvaluation) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 6
+	if v.Problem != "" {
+		n++
+	}
+	if v.Result != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
+	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
+	b = codec.AppendUint(append(b, "\xa8"+"JobIndex"...), v.JobIndex)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	if v.Problem != "" {
+		b = codec.AppendStr(append(b, "\xa7"+"Problem"...), v.Problem)
+	}
+	if v.Result != nil {
+		b = appendEvaluationResult(append(b, "\xa6"+"Result"...), v.Result)
+	}
+	b = appendEvaluationSpec(append(b, "\xa4"+"Spec"...), &v.Spec)
+	b = codec.AppendStr(append(b, "\xa6"+"Status"...), v.Status)
+	return b
+}
+
+var keysOfModelEvaluation = []string{
+	"CreateTime",
+	"JobID",
+	"JobIndex",
+	"Namespace",
+	"Problem",
+	"Result",
+	"Spec",
+	"Status",
+}
+
+func decodeModelEvaluation(d *codec.Decoder, v *ModelEvaluation) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfModelEvaluation, &next) {
+		case 0: // CreateTime
+			v.CreateTime = d.Int()
+		case 1: // JobID
+			v.JobID = d.Str()
+		case 2: // JobIndex
+			v.JobIndex = d.Uint()
+		case 3: // Namespace
+			v.Namespace = d.Str()
+		case 4: // Problem
+			v.Problem = d.Str()
+		case 5: // Result
+			v.Result = codec.DecodePtr(d, decodeEvaluationResult)
+		case 6: // Spec
+			decodeEvaluationSpec(d, &v.Spec)
+		case 7: // Status
+			v.Status = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyModelEvaluation(v *ModelEvaluation) {
+	v.Result = codec.CopyPtr(v.Result, copyEvaluationResult)
+	copyEvaluationSpec(&v.Spec)
 }
 
 func appendModelFile(b []byte, v *ModelFile) []byte {
@@ -10359,6 +10757,9 @@ func appendModelVersion(b []byte, v *ModelVersion) []byte {
 		return append(b, 0xc0)
 	}
 	n := 12
+	if len(v.Evaluations) > 0 {
+		n++
+	}
 	if len(v.MLflow) > 0 {
 		n++
 	}
@@ -10369,6 +10770,9 @@ func appendModelVersion(b []byte, v *ModelVersion) []byte {
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
 	b = codec.AppendStr(append(b, "\xa6"+"Digest"...), v.Digest)
+	if len(v.Evaluations) > 0 {
+		b = codec.AppendList(append(b, "\xab"+"Evaluations"...), v.Evaluations, appendModelEvaluation)
+	}
 	b = codec.AppendList(append(b, "\xa6"+"Inputs"...), v.Inputs, func(b []byte, v TensorSpec) []byte { return appendTensorSpec(b, &v) })
 	if len(v.MLflow) > 0 {
 		b = codec.AppendList(append(b, "\xa6"+"MLflow"...), v.MLflow, appendMLflowImport)
@@ -10391,6 +10795,7 @@ var keysOfModelVersion = []string{
 	"CreateIndex",
 	"CreateTime",
 	"Digest",
+	"Evaluations",
 	"Inputs",
 	"MLflow",
 	"Manifest",
@@ -10414,27 +10819,29 @@ func decodeModelVersion(d *codec.Decoder, v *ModelVersion) {
 			v.CreateTime = d.Int()
 		case 2: // Digest
 			v.Digest = d.Str()
-		case 3: // Inputs
+		case 3: // Evaluations
+			v.Evaluations = codec.DecodeBlock(d, decodeModelEvaluation)
+		case 4: // Inputs
 			v.Inputs = codec.DecodeList(d, decodeTensorSpec)
-		case 4: // MLflow
+		case 5: // MLflow
 			v.MLflow = codec.DecodeBlock(d, decodeMLflowImport)
-		case 5: // Manifest
+		case 6: // Manifest
 			v.Manifest = codec.DecodePtr(d, decodeModelManifest)
-		case 6: // Model
+		case 7: // Model
 			v.Model = d.Str()
-		case 7: // ModifyIndex
+		case 8: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 8: // Origin
+		case 9: // Origin
 			v.Origin = codec.DecodePtr(d, decodeModelOrigin)
-		case 9: // Outputs
+		case 10: // Outputs
 			v.Outputs = codec.DecodeList(d, decodeTensorSpec)
-		case 10: // Platform
+		case 11: // Platform
 			v.Platform = d.Str()
-		case 11: // Properties
+		case 12: // Properties
 			v.Properties = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 12: // Size
+		case 13: // Size
 			v.Size = d.Int()
-		case 13: // Version
+		case 14: // Version
 			v.Version = d.Uint()
 		default:
 			d.Skip()
@@ -10443,6 +10850,7 @@ func decodeModelVersion(d *codec.Decoder, v *ModelVersion) {
 }
 
 func copyModelVersion(v *ModelVersion) {
+	v.Evaluations = codec.CopyList(v.Evaluations, func(v **ModelEvaluation) { *v = codec.CopyPtr(*v, copyModelEvaluation) })
 	v.Inputs = codec.CopyList(v.Inputs, copyTensorSpec)
 	v.MLflow = codec.CopyList(v.MLflow, func(v **MLflowImport) { *v = codec.CopyPtr(*v, nil) })
 	v.Manifest = codec.CopyPtr(v.Manifest, copyModelManifest)

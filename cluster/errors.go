@@ -17,6 +17,7 @@ const (
 	CodeUnknownModel Code = "unknown-model" // a job names a model that is not registered
 	CodeNoLeader     Code = "no-leader"     // no server can accept writes
 	CodeUnavailable  Code = "unavailable"   // a required component is temporarily unavailable
+	CodePending      Code = "pending"       // the request waits for work that has been started, and can be repeated
 	CodeTooLarge     Code = "too-large"     // over a limit
 	CodeForbidden    Code = "forbidden"
 	CodeUnsupported  Code = "unsupported" // the feature is not implemented

@@ -68,6 +68,7 @@ var features = []struct {
 		return g.Workspace != nil || g.Watchdog != nil
 	}},
 	{29, "batch in config", func(g *TaskGroup) bool { return g.anyTask((*Task).RunsBatch) }},
+	{30, "rx_worker", func(g *TaskGroup) bool { return g.anyTask((*Task).StartsWorkers) }},
 }
 
 // String returns the name of the feature.

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"regexp"
 	"slices"
 	"strings"
@@ -29,7 +30,13 @@ type Model struct {
 	Retention *ModelRetention `json:",omitempty"`
 	// HighestDeleted is the highest version that has been deleted. A model never uses a number twice.
 	HighestDeleted uint64 `json:",omitempty"`
+
+	// Requirements holds, by alias, the evaluation that a version must pass before the alias moves to it.
+	Requirements map[string]*AliasRequirement `json:",omitempty"`
 }
+
+// Owner returns the model's namespace, or the default one for a model that predates ownership.
+func (m *Model) Owner() string { return cmp.Or(m.Namespace, DefaultNamespace) }
 
 // LastNumber returns the highest version number that the model has used.
 func (m *Model) LastNumber() uint64 { return max(m.LatestVersion, m.HighestDeleted) }
@@ -76,10 +83,11 @@ type ModelVersion struct {
 	Platform    string // onnxruntime_onnx, ensemble or PlatformFiles
 	Inputs      []TensorSpec
 	Outputs     []TensorSpec
-	Properties  map[string]string // custom metadata of the ONNX file
-	Origin      *ModelOrigin      // the job that produced it; nil if unknown
-	Manifest    *ModelManifest    `json:",omitempty"` // nil: the artifact is an ONNX file
-	MLflow      []*MLflowImport   `json:",omitempty"` // oldest first; the only field that changes
+	Properties  map[string]string  // custom metadata of the ONNX file
+	Origin      *ModelOrigin       // the job that produced it; nil if unknown
+	Manifest    *ModelManifest     `json:",omitempty"` // nil: the artifact is an ONNX file
+	MLflow      []*MLflowImport    `json:",omitempty"` // oldest first; changes, like Evaluations
+	Evaluations []*ModelEvaluation `json:",omitempty"` // oldest first
 	CreateTime  int64
 	CreateIndex uint64
 	ModifyIndex uint64

@@ -207,7 +207,7 @@ func (a *autoscaler) gather(
 	heldKnown := false
 	serves := false
 	for _, t := range g.Tasks {
-		if t.Model != nil {
+		if t.Serves() {
 			held, known := a.measured.Latest(t.Model.Name, cluster.MetricHeld, heldAge)
 			o.held += held
 			heldKnown = heldKnown || known

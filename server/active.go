@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/server/api"
 	"github.com/rxvision/rxvision/server/checkpoints"
 	"github.com/rxvision/rxvision/server/cost"
+	"github.com/rxvision/rxvision/server/evaluations"
 	"github.com/rxvision/rxvision/server/fleet"
 	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/identity"
@@ -47,16 +48,17 @@ type active struct {
 	historyData    *blob.Objects // of finished jobs; nil if there is no artifact store
 
 	// assemble sets the following fields.
-	owner   *ownership.Guard // nil if there is no artifact store
-	keyring *identity.Keyring
-	keeper  *asset.Keeper // nil if the server keeps no backup
-	saves   *checkpoints.Service
-	nodes   *fleet.Server
-	sched   *scheduler.Scheduler
-	meter   *cost.Meter
-	mlflow  *mlflow.Bridge     // nil if the region has no MLflow
-	history *history.Service   // nil if there is no artifact store
-	models  *registry.Registry // nil if there is no artifact store
+	owner       *ownership.Guard // nil if there is no artifact store
+	keyring     *identity.Keyring
+	keeper      *asset.Keeper // nil if the server keeps no backup
+	saves       *checkpoints.Service
+	evaluations *evaluations.Service
+	nodes       *fleet.Server
+	sched       *scheduler.Scheduler
+	meter       *cost.Meter
+	mlflow      *mlflow.Bridge     // nil if the region has no MLflow
+	history     *history.Service   // nil if there is no artifact store
+	models      *registry.Registry // nil if there is no artifact store
 }
 
 // serveActive runs a server on an open store, and closes the store. It creates the parts first and the listeners last,
@@ -119,6 +121,9 @@ func (a *active) assemble() (err error) {
 	}
 
 	a.saves = a.newCheckpoints()
+	a.evaluations = &evaluations.Service{
+		Store: a.store, Trees: a.saves, SingleUser: c.SingleUser, Logger: a.log.With("part", "evaluation"),
+	}
 
 	// The fleet server serves artifacts from the registry, and the registry uses the fleet server to check models.
 	// Create the fleet server first, with a placeholder for the registry.
@@ -148,6 +153,7 @@ func (a *active) serve(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	server := a.newAPI(a.apiConfig(stop))
+	a.evaluations.Parse = server.ParseOwnJob
 	handler := a.guard(server)
 	rpcServer := a.newRPCServer()
 
@@ -200,6 +206,7 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	g.Go(func() error { return scheduler.ExpireLocks(ctx, a.store, a.log.With("part", "scheduler")) })
 	g.Go(func() error { return a.meter.Run(ctx) })
 	g.Go(func() error { return a.saves.Run(ctx, a.mayDelete) })
+	g.Go(func() error { return a.evaluations.Run(ctx) })
 	g.Go(func() error { return a.keyring.Run(ctx) })
 	g.Go(func() error { return api.KeepEvents(ctx, a.store) })
 	if a.blobs != nil {
@@ -333,6 +340,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		Autoscaler:  plans,
 		Collector:   a.sched,
 		Checkpoints: a.saves,
+		Evaluations: a.evaluations,
 		Workers:     a.sched,
 		Demand:      demandOf,
 		Console:     a.consoleConfig(),

@@ -133,6 +133,11 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 	in := &task.Input{Photo: m.record.Photo(photo.Tensor(pre, im), im.Original, options)}
 	in.Photo.Inputs = append(in.Photo.Inputs, r.Inputs[1:]...)
 
+	if len(r.Outputs) == 1 && r.Outputs[0].Name == vision.TensorsOutput {
+		a, err := memory.keepFor(in.Photo.Inputs)
+		return a, t, err
+	}
+
 	work, err := handler.Prepare(ctx, in)
 	if err != nil {
 		return reply{}, t, err

@@ -351,21 +351,43 @@ func (d *Drivers) workerEnv(c *Config, env []string) (out, ignored []string) {
 
 // workerIsolation returns isolation settings that mount the worker binary, ONNX Runtime and the image decoder.
 func (d *Drivers) workerIsolation() *proc.Isolation {
-	i := &proc.Isolation{Mounts: d.hostPaths()}
+	return &proc.Isolation{Mounts: append(d.hostPaths(), d.workerMounts()...)}
+}
+
+// MountWorker lets a command start workers as the node does, with the program in RXVISION_WORKER.
+func (d *Drivers) MountWorker(c *Config) error {
+	switch {
+	case d.opts.ORTLibrary == "":
+		return errors.New("this node has no ONNX Runtime library")
+	case d.executable() == selfProgram:
+		return errors.New("the node's program has been replaced: restart its agent")
+	}
+	c.Env.Override(map[string]string{
+		"RXVISION_WORKER": d.executable(), "RXVISION_ORT_LIBRARY": d.opts.ORTLibrary, "ORT_DISABLE_TELEMETRY": "1",
+	})
+	if c.Task.Driver != DriverRawExec {
+		for _, m := range d.workerMounts() {
+			c.Mounts = append(c.Mounts, Mount{Source: m.Source, Target: m.Target, ReadOnly: true})
+		}
+	}
+	return nil
+}
+
+func (d *Drivers) workerMounts() (mounts []proc.Mount) {
 	if exe := d.executable(); exe != selfProgram {
-		i.Mounts = append(i.Mounts, hostMount(exe))
+		mounts = append(mounts, hostMount(exe))
 	}
 	if library := d.opts.ORTLibrary; filepath.IsAbs(library) {
-		i.Mounts = append(i.Mounts, hostMount(filepath.Dir(library)))
+		mounts = append(mounts, hostMount(filepath.Dir(library)))
 		if real, err := filepath.EvalSymlinks(library); err == nil && filepath.Dir(real) != filepath.Dir(library) {
-			i.Mounts = append(i.Mounts, hostMount(filepath.Dir(real)))
+			mounts = append(mounts, hostMount(filepath.Dir(real)))
 		}
 	}
 	decoder := vision.DecoderLibrary(d.opts.ORTLibrary)
 	if filepath.IsAbs(decoder) && filepath.Dir(decoder) != filepath.Dir(d.opts.ORTLibrary) {
-		i.Mounts = append(i.Mounts, hostMount(decoder))
+		mounts = append(mounts, hostMount(decoder))
 	}
-	return i
+	return mounts
 }
 
 // checkSpec returns the settings of a short-lived worker that has no task and no network, except for its isolation.

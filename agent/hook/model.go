@@ -7,7 +7,8 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 )
 
-// modelHook mounts the model of a task that brings its own server. The files stay until the task has finished.
+// modelHook mounts the model of a task that brings its own server, or starts workers.
+// The files stay until the task has finished.
 type modelHook struct{ base }
 
 func newModel(b base) Hook { return &modelHook{base: b} }
@@ -20,6 +21,9 @@ func (h *modelHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	if err := h.node.Drivers.MountModel(ctx, c, progress); err != nil {
 		return retryable(driver.EventDownloadFailed, "download_error",
 			fmt.Errorf("model %s version %d: %w", c.Task.Model.Name, c.Task.Model.Version, err))
+	}
+	if c.Task.StartsWorkers() {
+		return h.node.Drivers.MountWorker(c)
 	}
 	return nil
 }

@@ -3,6 +3,7 @@
 package apitype
 
 import (
+	"strconv"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -23,19 +24,92 @@ type ModelNamespaces struct {
 	Allowed   []string // replaces the current list; "*" allows every namespace
 }
 
+// Find returns the version that has a number or an alias, or the newest one for "".
+func (m *ModelInfo) Find(which string) (*cluster.ModelVersion, error) {
+	for _, v := range m.Versions {
+		isNewest := which == "" && v.Version == m.LatestVersion
+		if isNewest || strconv.FormatUint(v.Version, 10) == which || m.Aliases[which] == v.Version {
+			return v, nil
+		}
+	}
+	return nil, cluster.Errorf(cluster.CodeNotFound,
+		"model %s has no version or alias %q: see `rxvision model list`", m.Name, which)
+}
+
 // AliasRequest moves an alias. Either Version or Rollback must be set.
 type AliasRequest struct {
 	Version  uint64
 	Rollback bool    `json:",omitempty"` // return to the version before the current one was promoted
 	Force    bool    `json:",omitempty"` // accept a version that would break the alias's clients
 	Expect   *uint64 `json:",omitempty"` // fail unless the alias points at this version now
+	// Retry starts a required evaluation again if its last run has failed. Omit it when you repeat a request that had
+	// the status 425, or a failure will never be reported.
+	Retry bool `json:",omitempty"`
+}
+
+// EvaluationRequest asks for a job that scores or optimizes a model version.
+type EvaluationRequest struct {
+	cluster.EvaluationSpec
+	Print    bool          `json:",omitempty"` // return the job, and do not run it
+	Optimize *Optimization `json:",omitempty"` // implies Print: the caller runs the job, and pushes its result
+}
+
+// Optimization holds the settings of a search for a faster version.
+type Optimization struct {
+	Recipes   []string `json:",omitempty"` // default: those that suit the model
+	Tolerance float64  // how much of the main metric may be lost, if the data has labels
+	Agreement float64  // the share of the answers that must stay the same otherwise
+}
+
+// EvaluationJob is the response to an EvaluationRequest.
+type EvaluationJob struct {
+	Namespace, JobID string
+	HCL              string `json:",omitempty"` // if the job has not been registered
+}
+
+// EvaluationDetails holds what an evaluation has found beyond its metrics. An object that was missed or invented, and
+// the answer for an input that failed, have the class "".
+type EvaluationDetails struct {
+	Classes   []ClassMetrics
+	Confusion []Confusion
+	Mistakes  []Mistake // sorted by key; the first 10,000
+	Complete  bool      // there are no further mistakes
+}
+
+// ClassMetrics holds the metrics for one class of the data.
+type ClassMetrics struct {
+	Name    string
+	Count   int
+	Metrics map[string]float64
+}
+
+// Confusion counts the inputs or objects of one class that got one answer.
+type Confusion struct {
+	Truth, Answer string
+	Count         int
+}
+
+// A Mistake is an input with a wrong answer.
+type Mistake struct {
+	Key, Truth, Answer string
+	Text               string `json:",omitempty"` // the start of a text
+	Photo              []byte `json:",omitempty"` // a small JPEG file, for the first 1,000
+}
+
+// RequirementRequest makes an alias require the data and the settings of an evaluation that has succeeded.
+type RequirementRequest struct {
+	Version      uint64
+	JobID        string   // of the evaluation
+	Metric       string   `json:",omitempty"` // default: the main one
+	Min, MaxDrop *float64 `json:",omitempty"` // from 0 to 1; at least one must be set
 }
 
 // AliasResponse is a model after a request to move one of its aliases.
 type AliasResponse struct {
 	cluster.Model
-	Move    uint64 // the Index of the alias's latest move in the model's history; 0 if there is none
-	Changed bool   // the request made that move
+	Move     uint64   // the Index of the alias's latest move in the model's history; 0 if there is none
+	Changed  bool     // the request made that move
+	Warnings []string `json:",omitempty"`
 }
 
 // WhatIf predicts how a job would be scheduled.

@@ -24,6 +24,7 @@ var statuses = map[cluster.Code]int{
 	cluster.CodeUnknownModel: http.StatusUnprocessableEntity,
 	cluster.CodeNoLeader:     http.StatusInternalServerError,
 	cluster.CodeUnavailable:  http.StatusServiceUnavailable,
+	cluster.CodePending:      http.StatusTooEarly,
 	cluster.CodeTooLarge:     http.StatusRequestEntityTooLarge,
 	cluster.CodeForbidden:    http.StatusForbidden,
 	cluster.CodeUnsupported:  http.StatusNotImplemented,

@@ -246,6 +246,12 @@ func (t *tx) apply(cmd Command) (res Result, rejected *cluster.Error) {
 		res, rejected = t.createModelVersion(c)
 	case *SetAlias:
 		res, rejected = t.setAlias(c)
+	case *StartModelEvaluation:
+		rejected = t.startModelEvaluation(c)
+	case *FinishModelEvaluation:
+		rejected = t.finishModelEvaluation(c)
+	case *SetAliasRequirement:
+		rejected = t.setAliasRequirement(c)
 	case *DeleteModel:
 		rejected = t.deleteModel(c)
 	case *ExpireModelVersions:

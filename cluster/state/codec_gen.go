@@ -159,6 +159,14 @@ var (
 		Model     string
 		Retention *cluster.ModelRetention
 	}{})
+	_ = FinishModelEvaluation(struct {
+		Stamp
+		Model   string
+		Version uint64
+		JobID   string
+		Result  *cluster.EvaluationResult
+		Problem string
+	}{})
 	_ = ForgetArtifacts(struct {
 		Stamp
 		Artifacts []*cluster.RetiredArtifact
@@ -326,6 +334,12 @@ var (
 		Rollback bool
 		Expect   *uint64
 	}{})
+	_ = SetAliasRequirement(struct {
+		Stamp
+		Model       string
+		Alias       string
+		Requirement *cluster.AliasRequirement
+	}{})
 	_ = SetAutopilotConfig(struct {
 		Stamp
 		Config     *cluster.AutopilotConfig
@@ -363,6 +377,14 @@ var (
 		Stamp
 		Epoch     uint64
 		ClusterID string
+	}{})
+	_ = StartModelEvaluation(struct {
+		Stamp
+		Model   string
+		Version uint64
+		Spec    cluster.EvaluationSpec
+		Job     *cluster.Job
+		EvalID  string
 	}{})
 	_ = TagVersion(struct {
 		Stamp
@@ -557,6 +579,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendDispatchJob(b, v), true
 	case *ExpireModelVersions:
 		return appendExpireModelVersions(b, v), true
+	case *FinishModelEvaluation:
+		return appendFinishModelEvaluation(b, v), true
 	case *ForgetArtifacts:
 		return appendForgetArtifacts(b, v), true
 	case *IndexEntry:
@@ -607,6 +631,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendScaleJob(b, v), true
 	case *SetAlias:
 		return appendSetAlias(b, v), true
+	case *SetAliasRequirement:
+		return appendSetAliasRequirement(b, v), true
 	case *SetAutopilotConfig:
 		return appendSetAutopilotConfig(b, v), true
 	case *SetClusterMeta:
@@ -621,6 +647,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendSetSchedulerConfig(b, v), true
 	case *StartEpoch:
 		return appendStartEpoch(b, v), true
+	case *StartModelEvaluation:
+		return appendStartModelEvaluation(b, v), true
 	case *TagVersion:
 		return appendTagVersion(b, v), true
 	case *UpdateAllocs:
@@ -741,6 +769,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeDispatchJob(d, v)
 	case *ExpireModelVersions:
 		decodeExpireModelVersions(d, v)
+	case *FinishModelEvaluation:
+		decodeFinishModelEvaluation(d, v)
 	case *ForgetArtifacts:
 		decodeForgetArtifacts(d, v)
 	case *IndexEntry:
@@ -791,6 +821,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeScaleJob(d, v)
 	case *SetAlias:
 		decodeSetAlias(d, v)
+	case *SetAliasRequirement:
+		decodeSetAliasRequirement(d, v)
 	case *SetAutopilotConfig:
 		decodeSetAutopilotConfig(d, v)
 	case *SetClusterMeta:
@@ -805,6 +837,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeSetSchedulerConfig(d, v)
 	case *StartEpoch:
 		decodeStartEpoch(d, v)
+	case *StartModelEvaluation:
+		decodeStartModelEvaluation(d, v)
 	case *TagVersion:
 		decodeTagVersion(d, v)
 	case *UpdateAllocs:
@@ -916,6 +950,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyDispatchJob)
 	case *ExpireModelVersions:
 		return codec.CopyPtr(v, copyExpireModelVersions)
+	case *FinishModelEvaluation:
+		return codec.CopyPtr(v, copyFinishModelEvaluation)
 	case *ForgetArtifacts:
 		return codec.CopyPtr(v, copyForgetArtifacts)
 	case *IndexEntry:
@@ -966,6 +1002,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyScaleJob)
 	case *SetAlias:
 		return codec.CopyPtr(v, copySetAlias)
+	case *SetAliasRequirement:
+		return codec.CopyPtr(v, copySetAliasRequirement)
 	case *SetAutopilotConfig:
 		return codec.CopyPtr(v, copySetAutopilotConfig)
 	case *SetClusterMeta:
@@ -980,6 +1018,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copySetSchedulerConfig)
 	case *StartEpoch:
 		return codec.CopyPtr(v, copyStartEpoch)
+	case *StartModelEvaluation:
+		return codec.CopyPtr(v, copyStartModelEvaluation)
 	case *TagVersion:
 		return codec.CopyPtr(v, copyTagVersion)
 	case *UpdateAllocs:
@@ -2368,6 +2408,63 @@ func copyExpireModelVersions(v *ExpireModelVersions) {
 	v.Retention = codec.CopyPtr(v.Retention, nil)
 }
 
+func appendFinishModelEvaluation(b []byte, v *FinishModelEvaluation) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 8)
+	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
+	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
+	b = codec.AppendStr(append(b, "\xa7"+"Problem"...), v.Problem)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = appendEvaluationResult(append(b, "\xa6"+"Result"...), v.Result)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendUint(append(b, "\xa7"+"Version"...), v.Version)
+	return b
+}
+
+var keysOfFinishModelEvaluation = []string{
+	"JobID",
+	"Model",
+	"Problem",
+	"RequestID",
+	"Result",
+	"Rules",
+	"Time",
+	"Version",
+}
+
+func decodeFinishModelEvaluation(d *codec.Decoder, v *FinishModelEvaluation) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfFinishModelEvaluation, &next) {
+		case 0: // JobID
+			v.JobID = d.Str()
+		case 1: // Model
+			v.Model = d.Str()
+		case 2: // Problem
+			v.Problem = d.Str()
+		case 3: // RequestID
+			v.RequestID = d.Text()
+		case 4: // Result
+			v.Result = codec.DecodePtr(d, decodeEvaluationResult)
+		case 5: // Rules
+			v.Rules = d.Uint()
+		case 6: // Time
+			v.Time = d.Int()
+		case 7: // Version
+			v.Version = d.Uint()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyFinishModelEvaluation(v *FinishModelEvaluation) {
+	v.Result = codec.CopyPtr(v.Result, copyEvaluationResult)
+}
+
 func appendForgetArtifacts(b []byte, v *ForgetArtifacts) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -3687,6 +3784,55 @@ func copySetAlias(v *SetAlias) {
 	v.Expect = codec.CopyPtr(v.Expect, nil)
 }
 
+func appendSetAliasRequirement(b []byte, v *SetAliasRequirement) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 6)
+	b = codec.AppendStr(append(b, "\xa5"+"Alias"...), v.Alias)
+	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = appendAliasRequirement(append(b, "\xab"+"Requirement"...), v.Requirement)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	return b
+}
+
+var keysOfSetAliasRequirement = []string{
+	"Alias",
+	"Model",
+	"RequestID",
+	"Requirement",
+	"Rules",
+	"Time",
+}
+
+func decodeSetAliasRequirement(d *codec.Decoder, v *SetAliasRequirement) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfSetAliasRequirement, &next) {
+		case 0: // Alias
+			v.Alias = d.Str()
+		case 1: // Model
+			v.Model = d.Str()
+		case 2: // RequestID
+			v.RequestID = d.Text()
+		case 3: // Requirement
+			v.Requirement = codec.DecodePtr(d, decodeAliasRequirement)
+		case 4: // Rules
+			v.Rules = d.Uint()
+		case 5: // Time
+			v.Time = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copySetAliasRequirement(v *SetAliasRequirement) {
+	v.Requirement = codec.CopyPtr(v.Requirement, copyAliasRequirement)
+}
+
 func appendSetAutopilotConfig(b []byte, v *SetAutopilotConfig) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -4009,6 +4155,64 @@ func decodeStartEpoch(d *codec.Decoder, v *StartEpoch) {
 }
 
 func copyStartEpoch(v *StartEpoch) {
+}
+
+func appendStartModelEvaluation(b []byte, v *StartModelEvaluation) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 8)
+	b = codec.AppendStr(append(b, "\xa6"+"EvalID"...), v.EvalID)
+	b = appendJob(append(b, "\xa3"+"Job"...), v.Job)
+	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = appendEvaluationSpec(append(b, "\xa4"+"Spec"...), &v.Spec)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendUint(append(b, "\xa7"+"Version"...), v.Version)
+	return b
+}
+
+var keysOfStartModelEvaluation = []string{
+	"EvalID",
+	"Job",
+	"Model",
+	"RequestID",
+	"Rules",
+	"Spec",
+	"Time",
+	"Version",
+}
+
+func decodeStartModelEvaluation(d *codec.Decoder, v *StartModelEvaluation) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfStartModelEvaluation, &next) {
+		case 0: // EvalID
+			v.EvalID = d.Str()
+		case 1: // Job
+			v.Job = codec.DecodePtr(d, decodeJob)
+		case 2: // Model
+			v.Model = d.Str()
+		case 3: // RequestID
+			v.RequestID = d.Text()
+		case 4: // Rules
+			v.Rules = d.Uint()
+		case 5: // Spec
+			decodeEvaluationSpec(d, &v.Spec)
+		case 6: // Time
+			v.Time = d.Int()
+		case 7: // Version
+			v.Version = d.Uint()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyStartModelEvaluation(v *StartModelEvaluation) {
+	v.Job = codec.CopyPtr(v.Job, copyJob)
+	copyEvaluationSpec(&v.Spec)
 }
 
 func appendTagVersion(b []byte, v *TagVersion) []byte {
@@ -5142,6 +5346,12 @@ func appendACLToken(b []byte, v *cluster.ACLToken) []byte  { return codec.Append
 func decodeACLToken(d *codec.Decoder, v *cluster.ACLToken) { codec.Decode(d, v) }
 func copyACLToken(v *cluster.ACLToken)                     { *v = *codec.Copy(v).(*cluster.ACLToken) }
 
+func appendAliasRequirement(b []byte, v *cluster.AliasRequirement) []byte  { return codec.Append(b, v) }
+func decodeAliasRequirement(d *codec.Decoder, v *cluster.AliasRequirement) { codec.Decode(d, v) }
+func copyAliasRequirement(v *cluster.AliasRequirement) {
+	*v = *codec.Copy(v).(*cluster.AliasRequirement)
+}
+
 func appendAllocation(b []byte, v *cluster.Allocation) []byte  { return codec.Append(b, v) }
 func decodeAllocation(d *codec.Decoder, v *cluster.Allocation) { codec.Decode(d, v) }
 func copyAllocation(v *cluster.Allocation)                     { *v = *codec.Copy(v).(*cluster.Allocation) }
@@ -5237,6 +5447,16 @@ func appendEvaluation(b []byte, v *cluster.Evaluation) []byte  { return codec.Ap
 func decodeEvaluation(d *codec.Decoder, v *cluster.Evaluation) { codec.Decode(d, v) }
 func copyEvaluation(v *cluster.Evaluation)                     { *v = *codec.Copy(v).(*cluster.Evaluation) }
 func storeEvaluation(b []byte, v *cluster.Evaluation) []byte   { return codec.Store(b, v) }
+
+func appendEvaluationResult(b []byte, v *cluster.EvaluationResult) []byte  { return codec.Append(b, v) }
+func decodeEvaluationResult(d *codec.Decoder, v *cluster.EvaluationResult) { codec.Decode(d, v) }
+func copyEvaluationResult(v *cluster.EvaluationResult) {
+	*v = *codec.Copy(v).(*cluster.EvaluationResult)
+}
+
+func appendEvaluationSpec(b []byte, v *cluster.EvaluationSpec) []byte  { return codec.Append(b, v) }
+func decodeEvaluationSpec(d *codec.Decoder, v *cluster.EvaluationSpec) { codec.Decode(d, v) }
+func copyEvaluationSpec(v *cluster.EvaluationSpec)                     { *v = *codec.Copy(v).(*cluster.EvaluationSpec) }
 
 func appendFleetHold(b []byte, v *cluster.FleetHold) []byte  { return codec.Append(b, v) }
 func decodeFleetHold(d *codec.Decoder, v *cluster.FleetHold) { codec.Decode(d, v) }

@@ -73,6 +73,10 @@ const (
 	KindExpireModelVersions Kind = 56
 	KindForgetArtifacts     Kind = 57
 
+	KindStartModelEvaluation  Kind = 190
+	KindFinishModelEvaluation Kind = 191
+	KindSetAliasRequirement   Kind = 192
+
 	KindReportCheckpoint  Kind = 170
 	KindDeleteCheckpoints Kind = 171
 	KindPutFolder         Kind = 172
@@ -159,6 +163,12 @@ func newCommand(k Kind) Command {
 		return new(CreateModelVersion)
 	case KindSetAlias:
 		return new(SetAlias)
+	case KindStartModelEvaluation:
+		return new(StartModelEvaluation)
+	case KindFinishModelEvaluation:
+		return new(FinishModelEvaluation)
+	case KindSetAliasRequirement:
+		return new(SetAliasRequirement)
 	case KindDeleteModel:
 		return new(DeleteModel)
 	case KindExpireModelVersions:

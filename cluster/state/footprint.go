@@ -71,6 +71,9 @@ func (s *Snapshot) footprintOf(table string, record any) Footprint {
 	case *cluster.Model:
 		namespace = r.Namespace
 		size = len(r.Name) + len(r.Description) + keysSize(r.Aliases) + len(strings.Join(r.AllowedNamespaces, ""))
+		for alias, required := range r.Requirements { // order does not matter
+			size += len(alias) + len(cluster.Marshal(required))
+		}
 	case *cluster.ModelLink:
 		namespace, size = r.Namespace, len(cluster.Marshal(r))
 	case *cluster.ModelVersion:

@@ -99,6 +99,7 @@ func (t *tx) createModelVersion(c *CreateModelVersion) (Result, *cluster.Error) 
 		return Result{Version: v.Version}, nil
 	}
 	v := cluster.Clone(c.Version)
+	v.Evaluations = nil // a node reports most of a version, but only a job of ours can measure it
 	if v.Origin != nil {
 		if err := t.resolveOrigin(v.Origin); err != nil {
 			return Result{}, err

@@ -1,7 +1,6 @@
 package state
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -21,7 +20,8 @@ var aliasMoveTable = &Table{
 // SetAlias points an alias at a version, or removes it when Version is 0 and Rollback is not set. The same log entry
 // gives every job that follows the alias a new version, and adds a cluster.AliasMove to the history.
 //
-// It is rejected with CodeConflict if Expect does not match, and with CodeInvalid if the version would break clients.
+// It is rejected with CodeConflict if Expect does not match, and with CodeInvalid if the version would break clients
+// or misses the alias's requirement. It is rejected with CodePending while an evaluation for that is missing.
 // If neither the alias nor a job changes, nothing is recorded. Result.Version is the Index of the alias's latest move,
 // or 0 if it has none.
 type SetAlias struct {
@@ -73,6 +73,9 @@ func (t *tx) setAlias(c *SetAlias) (Result, *cluster.Error) {
 		return Result{}, cluster.Errorf(cluster.CodeInvalid, "%s", err)
 	}
 	move, rejected := t.requestedMove(m, c)
+	if rejected == nil {
+		rejected = t.checkRequirement(m, move)
+	}
 	if rejected != nil {
 		return Result{}, rejected
 	}
@@ -110,11 +113,9 @@ func describeJob(j *cluster.Job, m *cluster.Model) string {
 func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *cluster.Error) {
 	current := m.Aliases[c.Alias]
 	move := &cluster.AliasMove{
-		Model: m.Name, Alias: c.Alias, Kind: cluster.MovePromote, From: current, To: c.Version, Fallback: current,
-		By: strings.ToValidUTF8(c.By[:min(len(c.By), cluster.MaxAliasActor)], ""),
-	}
-	if last := t.LatestAliasMove(nil, m.Name, c.Alias); last != nil && last.Status == cluster.MoveRunning {
-		move.Fallback = last.Fallback
+		Model: m.Name, Alias: c.Alias, Kind: cluster.MovePromote, From: current, To: c.Version,
+		Fallback: t.stableVersion(m, c.Alias),
+		By:       strings.ToValidUTF8(c.By[:min(len(c.By), cluster.MaxAliasActor)], ""),
 	}
 
 	switch {
@@ -305,7 +306,7 @@ func (t *tx) startMove(m *cluster.Model, move *cluster.AliasMove, followers []*c
 		}
 		r := &cluster.AliasRollout{
 			Namespace: j.Namespace, JobID: j.ID, JobVersion: j.Version, Status: cluster.MoveUpdated,
-			Owner: j.Namespace == cmp.Or(m.Namespace, cluster.DefaultNamespace),
+			Owner: j.Namespace == m.Owner(),
 			From:  followedVersion(old, m.Name, move.Alias).Version,
 		}
 		if unfinished := previous.Running(j.Key()); unfinished != nil {
@@ -477,7 +478,7 @@ func (t *tx) failDeployment(d *cluster.Deployment, why string) (reverted *uint64
 // deployment's description. An automatic rollback is never undone, so two jobs cannot push an alias back and forth.
 func (t *tx) undoMove(move *cluster.AliasMove, failed *cluster.AliasRollout) string {
 	m := t.Model(nil, move.Model)
-	owner := failed.Namespace == cmp.Or(m.Namespace, cluster.DefaultNamespace)
+	owner := failed.Namespace == m.Owner()
 	if !owner || move.Fallback == move.To || t.ModelVersion(nil, m.Name, move.Fallback) == nil {
 		return fmt.Sprintf(" - the job keeps version %d of model %q until alias %q moves again; "+
 			"the alias stays at version %d", failed.From, m.Name, move.Alias, move.To)

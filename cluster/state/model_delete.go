@@ -157,6 +157,10 @@ func (t *tx) deleteModel(c *DeleteModel) *cluster.Error {
 	if m == nil {
 		return cluster.Errorf(cluster.CodeNotFound, "model %q is not registered", c.Model)
 	}
+	if c.Version == 0 && len(m.Requirements) > 0 { // or whoever may push could start again without it
+		return cluster.Errorf(cluster.CodeInvalid, "alias %q of model %q requires an evaluation: first remove that, "+
+			"with `rxvision model require %[2]s %[1]s --remove`", sorted.Keys(m.Requirements)[0], m.Name)
+	}
 	versions := t.ModelVersions(nil, m.Name)
 	users := t.modelUsers(m)
 	if c.Version != 0 {

@@ -59,7 +59,7 @@ func needsFourthRules(c Command) bool {
 	switch c := c.(type) {
 	case *RegisterJob:
 		return c.Job != nil && jobNeedsFourthRules(c.Job)
-	case *PutFolder:
+	case *PutFolder, *StartModelEvaluation, *FinishModelEvaluation, *SetAliasRequirement:
 		return true
 	case *UpsertNamespaces:
 		return slices.ContainsFunc(c.Namespaces, func(n *cluster.Namespace) bool { return n != nil && n.MaxGPUIdle() > 0 })
@@ -75,7 +75,8 @@ func jobNeedsFourthRules(j *cluster.Job) bool {
 			return false
 		}
 		continues := g.Checkpoints != nil && g.Checkpoints.Continue
-		return continues || g.Workspace != nil || g.Watchdog != nil
+		startsWorkers := slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool { return t != nil && t.StartsWorkers() })
+		return continues || startsWorkers || g.Workspace != nil || g.Watchdog != nil
 	})
 }
 

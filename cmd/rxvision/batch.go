@@ -2,7 +2,6 @@ package main
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -97,7 +96,7 @@ func (r *batchRun) run(cmd *cobra.Command, args []string) error {
 	if err := r.spec.Check(); err != nil {
 		return err
 	}
-	v, err := r.resolve(ctx, args[0])
+	_, v, err := resolveModel(ctx, r.api, args[0])
 	if err != nil {
 		return err
 	}
@@ -192,26 +191,6 @@ func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error)
 		return cleanUp, err
 	}
 	return cleanUp, add(batchInput, dir)
-}
-
-// resolve returns the version that NAME, NAME@ALIAS or NAME:VERSION stands for now.
-func (r *batchRun) resolve(ctx context.Context, ref string) (*cluster.ModelVersion, error) {
-	name, which := splitModel(ref)
-	m, err := r.api.Model(ctx, name)
-	if err != nil {
-		return nil, err
-	}
-	var found *cluster.ModelVersion
-	for _, v := range m.Versions {
-		isNewest := which == "" && (found == nil || v.Version > found.Version)
-		if isNewest || fmt.Sprint(v.Version) == which || m.Aliases[which] == v.Version {
-			found = v
-		}
-	}
-	if found == nil {
-		return nil, fmt.Errorf("model %s has no version or alias %q: see `rxvision model list`", name, which)
-	}
-	return found, nil
 }
 
 // fetch moves what the job has written to a local folder.

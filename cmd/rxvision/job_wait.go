@@ -52,9 +52,10 @@ Ctrl-C asks whether to stop the job or to detach. A job that was stopped has the
 // A waiter holds the settings of the commands that follow a job to its end.
 type waiter struct {
 	clientFlags
-	quiet bool
-	last  int64  // see attach.Options
-	ports []port // to forward meanwhile
+	quiet     bool
+	ownResult bool   // the caller reports the job's result and fetches its files
+	last      int64  // see attach.Options
+	ports     []port // to forward meanwhile
 }
 
 func (w *waiter) add(cmd *cobra.Command) {
@@ -128,6 +129,9 @@ func (w *waiter) wait(cmd *cobra.Command, api *client.Client, id string) error {
 	}
 	if err != nil {
 		return err
+	}
+	if w.ownResult && result.Result == apitype.ResultSucceeded {
+		return nil
 	}
 	if err := w.printEnd(ctx, cmd, o, result); err != nil {
 		return err

@@ -31,7 +31,7 @@ func newModel() *cobra.Command {
 	cmd.AddCommand(newModelPush(), newModelList(), newModelShow(), newModelAlias(), newModelShare())
 	cmd.AddCommand(newModelURL())
 	cmd.AddCommand(newModelPromote(), newModelRollback(), newModelHistory(), newModelDelete(), newModelRetain())
-	cmd.AddCommand(newModelLink(), newModelUnlink(), newModelUndeploy())
+	cmd.AddCommand(newModelLink(), newModelUnlink(), newModelUndeploy(), newModelRequire())
 	for _, sub := range cmd.Commands() {
 		run := sub.RunE
 		sub.RunE = func(cmd *cobra.Command, args []string) error {
@@ -41,7 +41,7 @@ func newModel() *cobra.Command {
 			return run(cmd, args)
 		}
 	}
-	cmd.AddCommand(newModelDeploy()) // its first argument may include a version
+	cmd.AddCommand(newModelDeploy(), newModelEvaluate(), newModelOptimize()) // their first argument may include a version
 	return cmd
 }
 
@@ -376,6 +376,9 @@ func newModelShow() *cobra.Command {
 			if err := printImports(out, m.Versions); err != nil {
 				return err
 			}
+			if err := printEvaluations(out, m); err != nil {
+				return err
+			}
 			newest := m.Versions[0]
 			if newest.Platform == cluster.PlatformFiles {
 				return printFiles(out, newest)
@@ -490,7 +493,7 @@ func newModelAlias() *cobra.Command {
 			if req.Version, err = parseVersion(args[2]); err != nil {
 				return err
 			}
-			_, err = api.MoveAlias(cmd.Context(), args[0], args[1], req)
+			_, err = moveAlias(cmd.Context(), api, cmd.ErrOrStderr(), args[0], args[1], req)
 			return err
 		},
 	}

@@ -175,13 +175,16 @@ func deploy(
 		if err != nil {
 			return err
 		}
+		if r.Warnings != "" {
+			fmt.Fprintln(out, r.Warnings)
+		}
 		return watchJob(ctx, api, r.EvalID, newFailureLog(out))
 	}
 	move := func() error {
 		if plan.Current == plan.Version {
 			return nil
 		}
-		res, err := api.MoveAlias(ctx, name, plan.Alias,
+		res, err := moveAlias(ctx, api, out, name, plan.Alias,
 			apitype.AliasRequest{Version: plan.Version, Expect: &plan.Current, Force: force})
 		if err != nil {
 			return err

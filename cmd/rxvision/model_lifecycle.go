@@ -81,7 +81,7 @@ func newAliasMove(
 		if err := prepare(&m.Model, args, &req); err != nil {
 			return err
 		}
-		res, err := api.MoveAlias(cmd.Context(), m.Name, args[1], req)
+		res, err := moveAlias(cmd.Context(), api, cmd.ErrOrStderr(), m.Name, args[1], req)
 		if err != nil {
 			return err
 		}

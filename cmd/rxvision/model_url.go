@@ -32,15 +32,12 @@ or the version is deleted.`,
 			if _, err := client.New(cmp.Or(cdn, api.Addr()), "", nil); err != nil {
 				return fmt.Errorf("--cdn: %w", err)
 			}
-			version := fmt.Sprint(m.LatestVersion)
-			if len(args) == 2 {
-				version = args[1]
-			}
-			if aliased, ok := m.Aliases[version]; ok {
-				version = fmt.Sprint(aliased)
+			v, err := m.Find(strings.Join(args[1:], ""))
+			if err != nil {
+				return err
 			}
 			var files []apitype.SignedFile
-			path := []string{"models", m.Name, "versions", version, "urls"}
+			path := []string{"models", m.Name, "versions", fmt.Sprint(v.Version), "urls"}
 			if err := api.Call(cmd.Context(), http.MethodPut, path, nil, req, &files); err != nil {
 				return err
 			}
@@ -57,7 +54,7 @@ or the version is deleted.`,
 			if c.json {
 				return cli.PrintJSON(cmd.OutOrStdout(), files)
 			}
-			_, err := fmt.Fprintln(cmd.OutOrStdout(), strings.Join(lines, "\n"))
+			_, err = fmt.Fprintln(cmd.OutOrStdout(), strings.Join(lines, "\n"))
 			return err
 		}),
 	}

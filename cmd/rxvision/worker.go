@@ -26,6 +26,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/inference/onnxfile"
 	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
@@ -292,6 +293,9 @@ func checkModel(cmd *cobra.Command, m worker.Model, loadErr error, c *worker.Con
 		meta.Properties = map[string]string{}
 	}
 	meta.Properties[modelconfig.MemoryProperty] = strconv.Itoa(peakMemoryMiB())
+	if quantized, _ := onnxfile.IsQuantized(m.Path); quantized { // an ensemble has no file
+		meta.Properties[modelconfig.QuantizedProperty] = "int8"
+	}
 	return json.NewEncoder(cmd.OutOrStdout()).Encode(meta)
 }
 

@@ -60,6 +60,8 @@ const (
 	ModelInfer Capability = "model:infer" // send inference requests
 	ModelPush  Capability = "model:push"  // add versions
 	ModelAlias Capability = "model:alias" // move and remove aliases
+	// ModelRequire sets what an alias requires of its versions. No policy shorthand grants it.
+	ModelRequire Capability = "model:require"
 
 	FeatureRead Capability = "feature_view:read" // read the online values of a feature view; see FeatureView
 
@@ -151,7 +153,7 @@ var (
 	}
 	modelKind = &kind{
 		block: "model", name: regexp.MustCompile(`^[a-zA-Z0-9_.*-]{1,128}$`),
-		caps:     []string{"read", "infer", "push", "alias", "serve"},
+		caps:     []string{"read", "infer", "push", "alias", "serve", "require"},
 		policies: map[string][]string{"read": {"read"}, "write": {"read", "infer", "push", "alias", "serve"}, deny: {deny}},
 	}
 	featureViewKind = &kind{

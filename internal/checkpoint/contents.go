@@ -2,6 +2,7 @@ package checkpoint
 
 import (
 	"archive/tar"
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -117,7 +118,7 @@ func (c *Contents) WriteTar(ctx context.Context, w io.Writer, prefix string, lim
 		return cmp.Compare(firstPack(a), firstPack(b))
 	})
 
-	archive := &archiver{Writer: tar.NewWriter(w), source: c.source}
+	archive := &archiver{Writer: tar.NewWriter(w), packReader: packReader{source: c.source}}
 	for _, f := range files {
 		if f.Link == "" || taskfs.StaysInside(f.Path, f.Link) {
 			if err := archive.add(ctx, prefix, f); err != nil {
@@ -128,14 +129,36 @@ func (c *Contents) WriteTar(ctx context.Context, w io.Writer, prefix string, lim
 	return archive.Close()
 }
 
+// ReadFile returns a regular file. The error has cluster.CodeNotFound if there is none, and cluster.CodeTooLarge if it
+// has more than limit bytes.
+func (c *Contents) ReadFile(ctx context.Context, path string, limit int64) ([]byte, error) {
+	i := slices.IndexFunc(c.files, func(f restored) bool { return f.Path == path && !f.Dir && f.Link == "" })
+	if i < 0 {
+		return nil, cluster.Errorf(cluster.CodeNotFound, "there is no file %.200q", path)
+	}
+	var size int64
+	for _, chunk := range c.files[i].Chunks {
+		if size += int64(chunk.Size) + chunk.Hole; size > limit {
+			return nil, cluster.Errorf(cluster.CodeTooLarge, "%s has more than %d bytes", path, limit)
+		}
+	}
+	data := bytes.NewBuffer(make([]byte, 0, size))
+	err := (&packReader{source: c.source}).copy(ctx, data, c.files[i])
+	return data.Bytes(), err
+}
+
 type archiver struct {
 	*tar.Writer
+	packReader
+}
+
+type packReader struct {
 	source   Source
 	packName string // of the pack that was read last
 	pack     []byte
 }
 
-func (a *archiver) add(ctx context.Context, prefix string, f restored) (err error) {
+func (a *archiver) add(ctx context.Context, prefix string, f restored) error {
 	h := &tar.Header{Typeflag: tar.TypeReg, Name: prefix + "/" + f.Path, Mode: 0o644, ModTime: time.Unix(0, f.ModTime)}
 	switch {
 	case f.Dir:
@@ -153,25 +176,29 @@ func (a *archiver) add(ctx context.Context, prefix string, f restored) (err erro
 	if err := a.WriteHeader(h); err != nil {
 		return err
 	}
+	return a.copy(ctx, a.Writer, f)
+}
 
+// copy writes the contents of a file.
+func (r *packReader) copy(ctx context.Context, w io.Writer, f restored) (err error) {
 	for _, c := range f.Chunks {
 		if c.Hole > 0 {
-			if _, err := io.CopyN(a, zeros{}, c.Hole); err != nil {
+			if _, err := io.CopyN(w, zeros{}, c.Hole); err != nil {
 				return err
 			}
 			continue
 		}
-		if name := f.packs[c.Pack].Name; name != a.packName {
-			a.packName = name
-			if a.pack, err = a.source.get(ctx, name); err != nil {
+		if name := f.packs[c.Pack].Name; name != r.packName {
+			r.packName = name
+			if r.pack, err = r.source.get(ctx, name); err != nil {
 				return err
 			}
 		}
-		data, err := c.in(a.pack, a.packName, f.Path)
+		data, err := c.in(r.pack, r.packName, f.Path)
 		if err != nil {
 			return err
 		}
-		if _, err := a.Write(data); err != nil {
+		if _, err := w.Write(data); err != nil {
 			return err
 		}
 	}

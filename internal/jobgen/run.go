@@ -38,7 +38,9 @@ type Run struct {
 	Command       []string
 	Env           map[string]string
 	Secrets       []string // paths of variables
+	SecretNames   []string // of the items to take from those; nil for all
 	Workspace     cluster.Workspace
+	Worker        string // NAME:VERSION of the model for which the command starts workers, if it does
 
 	Nodes, MilliGPUs int
 	CPU, MemoryMiB   int // CPU in MHz
@@ -231,7 +233,8 @@ func (r *Run) HCL() string {
 	}
 
 	quote := func(text string) string { return string(hclwrite.TokensForValue(cty.StringVal(text)).Bytes()) }
-	t := template.Must(template.New("").Funcs(template.FuncMap{"quote": quote, "loadSecrets": loadSecrets}).Parse(runText))
+	funcs := template.FuncMap{"quote": quote, "loadSecrets": r.loadSecrets}
+	t := template.Must(template.New("").Funcs(funcs).Parse(runText))
 	var text strings.Builder
 	_ = t.Execute(&text, struct { // the template and its data are fixed
 		*Run
@@ -243,6 +246,10 @@ func (r *Run) HCL() string {
 }
 
 // loadSecrets returns a template for a file with the items of a variable as environment variables.
-func loadSecrets(path string) string {
-	return fmt.Sprintf("{{ with nomadVar %q }}{{ range .Tuples }}{{ .K }}={{ .V | toJSON }}\n{{ end }}{{ end }}", path)
+func (r *Run) loadSecrets(path string) string {
+	line := "{{ .K }}={{ .V | toJSON }}\n"
+	if r.SecretNames != nil {
+		line = fmt.Sprintf(`{{ if eq .K "%s" }}%s{{ end }}`, strings.Join(r.SecretNames, `" "`), line)
+	}
+	return fmt.Sprintf("{{ with nomadVar %q }}{{ range .Tuples }}%s{{ end }}{{ end }}", path, line)
 }

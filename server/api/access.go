@@ -338,7 +338,7 @@ func (r *request) checkServe(snap *state.Snapshot, j *cluster.Job) error {
 						"Permission denied: task %s of group %s serves model %q, which needs %s",
 						t.Name, g.Name, t.Model.Name, acl.ModelServe))
 			}
-			if t.Server != nil && !r.mayReadModel(t.Model.Name) { // unlike a worker, the task runs the job's own code
+			if t.MountsModel() && !r.mayReadModel(t.Model.Name) { // unlike a worker, the task runs the job's own code
 				problems = append(problems,
 					cluster.Errorf(cluster.CodeForbidden,
 						"Permission denied: task %s of group %s gets the files of model %q, which needs %s",

@@ -101,9 +101,13 @@ func (s *Server) findCheckpoint(r *request) (cluster.CheckpointKey, *cluster.Sto
 }
 
 func (s *Server) deleteCheckpoint(r *request) (any, error) {
-	key, _, err := s.findCheckpoint(r)
+	key, c, err := s.findCheckpoint(r)
 	if err != nil {
 		return nil, err
+	}
+	if model := s.snapshot().RequiredData(c); model != "" {
+		return nil, cluster.Errorf(cluster.CodeConflict,
+			"an alias of model %q requires an evaluation on these files: see `rxvision model require`", model)
 	}
 	_, err = s.cfg.Store.Apply(r.Context(), &state.DeleteCheckpoints{Key: key, IDs: []string{r.params["id"]}})
 	return nil, err

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -95,7 +96,7 @@ func (s *Server) taskOf(a *cluster.Allocation, name string) (*cluster.Task, erro
 // execInTask authorizes a command, starts it and relays its streams until it ends.
 func (s *Server) execInTask(r *request, a *cluster.Allocation, t *cluster.Task, req ExecRequest) error {
 	authorize := func() error { return s.authorizeExec(r, a.Namespace, t.Driver) }
-	if err := authorize(); err != nil {
+	if err := cmp.Or(authorize(), checkNotEvaluating(s.snapshot(), a, t)); err != nil {
 		return err
 	}
 	ws, err := r.upgrade()

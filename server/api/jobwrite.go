@@ -85,6 +85,7 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 		return nil, nil, rejected(err)
 	}
 	snap := s.cfg.Store.State().Snapshot()
+	warnings = append(warnings, quantizedWarnings(snap, j)...)
 	return j, slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j), r.resumeNotes(snap, j)), nil
 }
 

@@ -47,14 +47,27 @@ func (s *Server) moveAlias(r *request, req apitype.AliasRequest) (any, error) {
 		Model: name, Alias: alias, Version: req.Version, Rollback: req.Rollback, Force: req.Force, Expect: req.Expect,
 		By: r.actor(),
 	})
+	if cluster.CodeOf(err) == cluster.CodePending && s.cfg.Evaluations != nil {
+		if err = s.catchUp(r); err == nil {
+			err = s.cfg.Evaluations.Await(r.Context(), name, alias, req.Version, req.Retry)
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
-	m := s.cfg.Store.State().Snapshot().Model(nil, name)
+	snap := s.cfg.Store.State().Snapshot()
+	m := snap.Model(nil, name)
 	if m == nil {
 		return nil, notFound("model %q is not registered", name)
 	}
 	body := &apitype.AliasResponse{Model: *m, Move: res.Version, Changed: res.Version == res.Index}
+	if move := snap.LatestAliasMove(nil, name, alias); move != nil && body.Changed {
+		for _, rollout := range move.Rollouts {
+			if j := snap.Job(nil, rollout.JobKey()); j != nil && r.may(acl.ReadJob, j.Namespace, "") {
+				body.Warnings = append(body.Warnings, quantizedWarnings(snap, j)...)
+			}
+		}
+	}
 	return &response{body: body, index: m.ModifyIndex}, nil
 }
 

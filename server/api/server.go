@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/audit"
 	"github.com/rxvision/rxvision/server/console"
+	"github.com/rxvision/rxvision/server/evaluations"
 	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/logsearch"
@@ -147,6 +148,7 @@ type Config struct {
 	Archives    Archives
 	Models      Models
 	Checkpoints Checkpoints
+	Evaluations *evaluations.Service // nil unless the server is active
 	JobParser   JobParser
 	Servers     Servers
 	// Collector runs garbage collection at an operator's request.

@@ -2,12 +2,15 @@ package checkpoints
 
 import (
 	"context"
+	"io/fs"
+	"os"
 	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
 // checkFolder returns the key of a folder that a user may upload to.
@@ -98,18 +101,83 @@ func (s *Service) serveInput(
 	return cluster.Marshal(&cluster.CheckpointSet{Key: key, Stored: []*cluster.StoredCheckpoint{c}}), nil
 }
 
-// inputsInUse returns the trees that unfinished jobs name.
+// StoreFolder stores files as a new version of a folder, and returns its reference. It shares nothing with earlier
+// versions, which users may have written.
+func (s *Service) StoreFolder(ctx context.Context, namespace, name string, files fs.FS) (ref string, _ error) {
+	temp, err := os.MkdirTemp("", "rxvision-folder-")
+	if err != nil {
+		return "", err
+	}
+	defer os.RemoveAll(temp)
+	if err := os.CopyFS(temp, files); err != nil {
+		return "", err
+	}
+
+	u := checkpoint.FolderUpload{Put: func(ctx context.Context, object string, data []byte) error {
+		return s.PutFolderObject(ctx, namespace, name, object, data)
+	}}
+	err = fs.WalkDir(os.DirFS(temp), ".", func(path string, e fs.DirEntry, err error) error {
+		if err != nil || path == "." {
+			return err
+		}
+		info, err := e.Info()
+		u.Files = append(u.Files, checkpoint.LocalFile{Path: path, Info: info})
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	if u.Dir, err = taskfs.Open(temp); err != nil {
+		return "", err
+	}
+	defer u.Dir.Close()
+
+	done, err := checkpoint.UploadFolder(ctx, u)
+	if err != nil {
+		return "", err
+	}
+	id, err := s.PutFolder(ctx, &state.PutFolder{Namespace: namespace, Name: name, Parts: done.Parts})
+	return cluster.FolderPrefix + name + "@" + id, err
+}
+
+// ReadFile returns a regular file of a stored tree, if it has at most limit bytes.
+func (s *Service) ReadFile(
+	ctx context.Context, key cluster.CheckpointKey, c *cluster.StoredCheckpoint, path string, limit int64,
+) ([]byte, error) {
+	source := func(ctx context.Context, name string) ([]byte, error) { return s.Get(ctx, key, name) }
+	contents, err := checkpoint.ReadContents(ctx, source, c)
+	if err != nil {
+		return nil, err
+	}
+	return contents.ReadFile(ctx, path, limit)
+}
+
+// inputsInUse returns the trees that unfinished jobs, the requirements of aliases and the evaluations of models name.
 func inputsInUse(snap *state.Snapshot) map[*cluster.StoredCheckpoint]bool {
 	used := map[*cluster.StoredCheckpoint]bool{}
-	for _, j := range snap.Jobs(nil, cluster.AllNamespaces, "") {
-		if j.Status == cluster.JobStatusDead {
-			continue
+	use := func(namespace string, refs ...string) {
+		for _, ref := range refs {
+			if _, c, err := snap.Input(namespace, ref); err == nil {
+				used[c] = true
+			}
 		}
+	}
+	for _, j := range snap.Jobs(nil, cluster.AllNamespaces, "") {
 		for _, g := range j.TaskGroups {
-			for _, ref := range g.Workspace.Inputs() {
-				if _, c, err := snap.Input(j.Namespace, ref); err == nil {
-					used[c] = true
-				}
+			if j.Status != cluster.JobStatusDead {
+				use(j.Namespace, g.Workspace.Inputs()...)
+			}
+		}
+	}
+	for _, m := range snap.Models(nil) {
+		for _, r := range m.Requirements {
+			use(m.Owner(), r.Spec.Data)
+		}
+	}
+	for _, v := range snap.AllModelVersions(nil) {
+		for _, e := range v.Evaluations {
+			if e.Result != nil {
+				use(e.Namespace, e.Result.Files)
 			}
 		}
 	}

@@ -211,7 +211,7 @@ func (c *checker) config(t *cluster.Task, config map[string]any, path string) {
 // serves an existing model from the registry.
 func Graph(t *cluster.Task) []byte {
 	var config map[string]json.RawMessage
-	if t.Model == nil || t.Server != nil || json.Unmarshal(t.Config, &config) != nil ||
+	if t.Model == nil || t.MountsModel() || json.Unmarshal(t.Config, &config) != nil ||
 		config["ensemble_scheduling"] == nil {
 		return nil
 	}

@@ -69,6 +69,7 @@ var metaKeys = map[string]level{
 	"rx_model_protocol":           levelTask,
 	"rx_model_slots":              levelTask,
 	"rx_model_source":             levelTask,
+	"rx_worker":                   levelTask,  // the model for a command that starts its own workers
 	"rx_movable":                  levelGroup, // whether an allocation may be moved to another node to free capacity
 	"rx_min_runtime":              levelGroup, // how long a newly started allocation is protected from preemption
 	"rx_preempt_grace":            levelGroup, // time between the preemption notice and the kill, default 30s

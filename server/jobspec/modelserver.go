@@ -42,6 +42,10 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 			c.errorf(join(path, key), "cannot refer to a node's variables: servers and gateways read it too")
 		}
 	}
+	if _, startsWorkers := t.Meta[cluster.MetaWorker]; startsWorkers {
+		c.workerModel(t, join(path, cluster.MetaWorker))
+		return
+	}
 	if !serves {
 		return
 	}
@@ -88,6 +92,23 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 	}
 	t.Model = model
 	t.Server = s
+}
+
+// workerModel sets the Model of a task with the key rx_worker.
+func (c *checker) workerModel(t *cluster.Task, path string) {
+	model, err := ParseModelRef(t.Meta[cluster.MetaWorker])
+	switch {
+	case err != nil:
+		c.errorf(path, "%v", err)
+	case t.Meta[MetaModel] != "":
+		c.errorf(path, "cannot be combined with %s: a task has one model", MetaModel)
+	case t.Driver != DriverExec && t.Driver != DriverRawExec:
+		c.errorf(path, "needs the driver exec or raw_exec, which can run the node's worker program")
+	case model.Version == 0:
+		c.errorf(path, "needs a version, as in NAME:3")
+	default:
+		t.Model = model
+	}
 }
 
 // checkRelayKeys checks the keys that only some protocols have.

@@ -258,6 +258,9 @@ func (b *Bridge) reconcileAliases(ctx context.Context, model string) error {
 			errs = append(errs, fmt.Errorf("alias %q: %w", alias, err))
 		}
 	}
+	if err := b.publishEvaluations(ctx, l); err != nil {
+		errs = append(errs, fmt.Errorf("log the evaluations: %w", err))
+	}
 	return errors.Join(errs...)
 }
 
@@ -301,6 +304,9 @@ func (b *Bridge) reconcileAlias(
 		return err
 	case s.local != last.Version:
 		return s.writeBack(ctx, undone(snap, s.link.Model, alias, last.Version))
+	case strings.HasSuffix(last.Problem, waitsText): // the request was withdrawn
+		last.Problem = ""
+		return s.save(ctx, new(state.PutModelLink), last)
 	}
 	return nil
 }
@@ -431,6 +437,9 @@ func (s *aliasSync) request(ctx context.Context, registered registeredModel, las
 		cmd.Move = move
 	}
 	err := s.save(ctx, cmd, cluster.LinkedAlias{Version: move.Version, MLflow: s.remote.id()})
+	if cluster.CodeOf(err) == cluster.CodePending {
+		return s.await(ctx, move.Version, last)
+	}
 	if s.remote == nil && cluster.CodeOf(err) == cluster.CodeConflict { // a job follows the alias
 		return refusal{err}
 	}
@@ -439,6 +448,22 @@ func (s *aliasSync) request(ctx context.Context, registered registeredModel, las
 		s.tag(ctx, s.remote.Version, tagResult, "accepted as @"+s.alias)
 	}
 	return refusalOf(err)
+}
+
+// waitsText ends the problem of an alias whose request waits.
+const waitsText = " waits for an evaluation"
+
+// await starts the evaluations that a request waits for. Their end changes the model, so the request is then repeated.
+// The link records the wait, so that a failed evaluation is repeated only for a new request.
+func (s *aliasSync) await(ctx context.Context, version uint64, last cluster.LinkedAlias) error {
+	waits := "MLflow's version " + s.remote.Version + waitsText
+	err := s.cfg.Await(ctx, s.link.Model, s.alias, version, last.Problem != waits)
+	if cluster.CodeOf(err) != cluster.CodePending {
+		return refusalOf(err)
+	}
+	s.tag(ctx, s.remote.Version, tagResult, "waiting: "+err.Error())
+	last.Problem = waits
+	return s.save(ctx, new(state.PutModelLink), last)
 }
 
 // save applies cmd with the alias's new state. It is rejected if the link has changed since it was read.

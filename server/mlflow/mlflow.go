@@ -114,8 +114,10 @@ type Config struct {
 	Upstream Upstream // must have passed Check
 	Store    Store
 	Registry Registry // nil if the server stores no models
-	MaxFile  int64    // size limit of an uploaded artifact, in bytes
-	Logger   *slog.Logger
+	// Await starts the evaluations that an alias requires; see evaluations.Service.
+	Await   func(ctx context.Context, model, alias string, version uint64, retry bool) error
+	MaxFile int64 // size limit of an uploaded artifact, in bytes
+	Logger  *slog.Logger
 }
 
 // Bridge is a server's connection to MLflow. It is safe for concurrent use.

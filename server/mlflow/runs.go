@@ -172,18 +172,22 @@ func (b *Bridge) experiment(ctx context.Context, j *cluster.Job, requested any) 
 	if requested != nil && requested != "0" {
 		return requested, nil
 	}
-	name := cmp.Or(j.ParentID, j.ID)
+	return b.namedExperiment(ctx, j.Namespace, cmp.Or(j.ParentID, j.ID))
+}
+
+// namedExperiment returns the ID of an experiment, which it creates if necessary.
+func (b *Bridge) namedExperiment(ctx context.Context, namespace, name string) (string, error) {
 	var found struct {
 		Experiment struct {
 			ID string `json:"experiment_id"`
 		}
 	}
 	find := func() error {
-		return b.call(ctx, j.Namespace, http.MethodGet, "experiments/get-by-name", object{"experiment_name": name}, &found)
+		return b.call(ctx, namespace, http.MethodGet, "experiments/get-by-name", object{"experiment_name": name}, &found)
 	}
 	err := find()
 	if hasCode(err, codeMissing) {
-		err = b.call(ctx, j.Namespace, http.MethodPost, "experiments/create", object{"name": name}, nil)
+		err = b.call(ctx, namespace, http.MethodPost, "experiments/create", object{"name": name}, nil)
 		if err == nil || hasCode(err, codeExists) {
 			err = find()
 		}

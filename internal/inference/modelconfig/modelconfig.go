@@ -54,9 +54,10 @@ const (
 
 // Properties that a worker adds to a model's metadata. It ignores values that the model file has for these keys.
 const (
-	SourceProperty   = "rxvision_source"           // see SourceSuffix
-	WarningsProperty = "rxvision_warnings"         // flaws found by the check at a push, one per line
-	MemoryProperty   = "rxvision_check_memory_mib" // peak memory of the process that made that check
+	SourceProperty    = "rxvision_source"           // see SourceSuffix
+	WarningsProperty  = "rxvision_warnings"         // flaws found by the check at a push, one per line
+	MemoryProperty    = "rxvision_check_memory_mib" // peak memory of the process that made that check
+	QuantizedProperty = "rxvision_quantized"        // "int8" if that check found such operators, which suit CPUs
 )
 
 // MaxFiles is the maximum number of files in a model directory.

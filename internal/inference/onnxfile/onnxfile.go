@@ -73,23 +73,15 @@ var children = map[string]map[int]string{
 // functions and attributes. The names are relative to the model's directory. It is an error if one leads out of that
 // directory. A file that is not a model has no weights files; loading it explains what it is.
 func WeightFiles(file string) ([]string, error) {
-	f, err := os.Open(file)
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	info, err := f.Stat()
-	if err != nil || info.Size() == 0 {
-		return nil, err
-	}
-	// Map the file, so that the weights inside it are never read.
-	model, err := unix.Mmap(int(f.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_PRIVATE)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", file, err)
-	}
 	found := map[string]bool{}
-	malformed := findLocations(model, "model", 0, found) != nil
-	if err := unix.Munmap(model); err != nil || malformed {
+	isModel, err := walkFile(file, "tensor", func(tensor []byte) error {
+		location, err := locationOf(tensor)
+		if location != "" {
+			found[path.Clean(location)] = true
+		}
+		return err
+	})
+	if !isModel {
 		return nil, err
 	}
 
@@ -103,22 +95,61 @@ func WeightFiles(file string) ([]string, error) {
 	return names, nil
 }
 
-// findLocations adds the location of each external tensor in a message of the given type to found.
-func findLocations(message []byte, kind string, depth int, found map[string]bool) error {
+// integerOperators lists the operators that quantization to 8 bits adds.
+var integerOperators = []string{
+	"QuantizeLinear", "DynamicQuantizeLinear", "DynamicQuantizeMatMul", "MatMulInteger", "ConvInteger", "QLinearConv",
+	"QLinearMatMul",
+}
+
+// IsQuantized reports whether a model computes with integers of 8 bits.
+func IsQuantized(file string) (quantized bool, err error) {
+	_, err = walkFile(file, "node", func(node []byte) error {
+		return Fields(node, func(number int, value []byte) error {
+			const opType = 4
+			quantized = quantized || (number == opType && slices.Contains(integerOperators, string(value)))
+			return nil
+		})
+	})
+	return quantized, err
+}
+
+// walkFile calls visit for each message of the wanted type in a model. It reports false if the file is not a model.
+func walkFile(file, wanted string, visit func(message []byte) error) (isModel bool, _ error) {
+	f, err := os.Open(file)
+	if err != nil {
+		return false, err
+	}
+	defer f.Close()
+	info, err := f.Stat()
+	if err != nil || info.Size() == 0 {
+		return false, err
+	}
+	// Map the file, so that the weights inside it are never read.
+	model, err := unix.Mmap(int(f.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_PRIVATE)
+	if err != nil {
+		return false, fmt.Errorf("read %s: %w", file, err)
+	}
+	malformed := walk(model, "model", wanted, 0, visit) != nil
+	err = unix.Munmap(model)
+	return err == nil && !malformed, err
+}
+
+func walk(message []byte, kind, wanted string, depth int, visit func([]byte) error) error {
 	if depth > maxNesting {
 		return errMalformed
 	}
-	if kind == "tensor" {
-		location, err := locationOf(message)
-		if location != "" {
-			found[path.Clean(location)] = true
+	if kind == wanted {
+		if err := visit(message); err != nil {
+			return err
 		}
-		return err
 	}
 	inside := children[kind]
+	if inside == nil {
+		return nil
+	}
 	return Fields(message, func(number int, value []byte) error {
 		if child := inside[number]; child != "" {
-			return findLocations(value, child, depth+1, found)
+			return walk(value, child, wanted, depth+1, visit)
 		}
 		return nil
 	})

@@ -28,6 +28,10 @@ import (
 // inference.
 const ImageInput = "rxvision.image"
 
+// TensorsOutput can be the only output that a request with ImageInput asks for. The response then holds the inputs that
+// the model would get for the photo, and the model does not run.
+const TensorsOutput = "rxvision.tensors"
+
 // HasImage reports whether a request starts with ImageInput.
 func HasImage(r *oip.Request) bool { return len(r.Inputs) > 0 && r.Inputs[0].Name == ImageInput }
 

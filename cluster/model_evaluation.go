@@ -1,0 +1,136 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+)
+
+// Limits of the evaluations of a model.
+const (
+	MaxModelEvaluations  = 16 // of one version; the oldest are dropped
+	MaxEvaluationMetrics = 16
+	MaxEvaluationText    = 1000 // bytes in a setting or a problem
+)
+
+// Statuses of a ModelEvaluation.
+const (
+	EvaluationRunning   = "running"
+	EvaluationSucceeded = "succeeded"
+	EvaluationFailed    = "failed"
+)
+
+// A Score is the value of a metric, in millionths. Higher is better.
+type Score int64
+
+// PerfectScore is the score 1.
+const PerfectScore Score = 1_000_000
+
+// ScoreOf rounds a number to a Score.
+func ScoreOf(value float64) Score { return Score(value*float64(PerfectScore) + 0.5) }
+
+// Float returns the score as a number from 0 to 1.
+func (s Score) Float() float64 { return float64(s) / float64(PerfectScore) }
+
+// String returns the score with the digits that it needs, such as 0.9125.
+func (s Score) String() string { return strconv.FormatFloat(s.Float(), 'f', -1, 64) }
+
+// An EvaluationSpec describes the data of an evaluation, and the job that scores a model on it.
+type EvaluationSpec struct {
+	Data     string   // the Source of a DataSource in the model's namespace
+	Secrets  []string `json:",omitempty"` // paths of the variables whose AWS_* items open a bucket
+	NodePool string   `json:",omitempty"`
+	Spot     bool     `json:",omitempty"`
+	Settings EvaluationSettings
+}
+
+// EvaluationSettings holds everything but the data and the model that can change a result. Paths are in the data.
+type EvaluationSettings struct {
+	Annotations string `json:",omitempty"` // a file of COCO, the YAML file of YOLO, or a table
+	Split       string `json:",omitempty"` // of YOLO's data
+	LabelColumn string `json:",omitempty"`
+	Columns     string `json:",omitempty"` // of a table, separated by commas: what the model reads
+	ClassNames  string `json:",omitempty"` // a JSON file that maps the data's names to the model's
+	MemoryMiB   int    `json:",omitempty"` // a lack of it can make inputs fail; 0: derived from the model
+}
+
+// A ModelEvaluation is the measurement of a model version's quality on labeled data. The servers write its job.
+type ModelEvaluation struct {
+	Spec      EvaluationSpec
+	Namespace string // of the job
+	JobID     string // also identifies the evaluation
+	JobIndex  uint64 // the job's JobModifyIndex; a job that anybody has changed records no result
+
+	Status     string
+	Problem    string `json:",omitempty"` // why it has failed
+	CreateTime int64
+	Result     *EvaluationResult `json:",omitempty"` // nil unless it has succeeded
+}
+
+// JobKey returns the key of the evaluation's job.
+func (e *ModelEvaluation) JobKey() JobKey { return JobKey{Namespace: e.Namespace, ID: e.JobID} }
+
+// Runs reports whether the evaluation has the data and the settings of spec.
+func (e *ModelEvaluation) Runs(spec *EvaluationSpec) bool {
+	return e.Spec.Data == spec.Data && e.Spec.Settings == spec.Settings
+}
+
+// Measures reports whether the evaluation has a result for the data with that digest, and for the settings.
+func (e *ModelEvaluation) Measures(dataDigest string, settings EvaluationSettings) bool {
+	return e.Result != nil && e.Result.DataDigest == dataDigest && e.Spec.Settings == settings
+}
+
+// EvaluationResult summarizes an evaluation.
+type EvaluationResult struct {
+	DataDigest     string // sha256:<hex> of the paths and contents of the data's files
+	Inputs, Failed int64  // failed inputs count as wrong
+	Main           string // the usual metric for the task
+	Metrics        map[string]Score
+	Files          string // the stored tree with the details, as a Workspace names it
+}
+
+// Evaluation returns the version's evaluation with the given job, or nil. The receiver may be nil.
+func (v *ModelVersion) Evaluation(jobID string) *ModelEvaluation {
+	return v.LastEvaluation(func(e *ModelEvaluation) bool { return e.JobID == jobID })
+}
+
+// LastEvaluation returns the version's newest evaluation that matches, or nil. The receiver may be nil.
+func (v *ModelVersion) LastEvaluation(match func(*ModelEvaluation) bool) *ModelEvaluation {
+	if v == nil {
+		return nil
+	}
+	for _, e := range slices.Backward(v.Evaluations) {
+		if match(e) {
+			return e
+		}
+	}
+	return nil
+}
+
+// An AliasRequirement is the evaluation that a version must pass before an alias moves to it.
+type AliasRequirement struct {
+	Spec       EvaluationSpec
+	DataDigest string
+	Metric     string
+	Min        *Score `json:",omitempty"`
+	MaxDrop    *Score `json:",omitempty"` // below the alias's current version
+}
+
+// ResultOf returns the version's result for the requirement's data and settings, or nil.
+func (r *AliasRequirement) ResultOf(v *ModelVersion) *EvaluationResult {
+	if e := v.LastEvaluation(func(e *ModelEvaluation) bool { return e.Measures(r.DataDigest, r.Spec.Settings) }); e != nil {
+		return e.Result
+	}
+	return nil
+}
+
+// String describes the requirement, such as "accuracy of at least 0.9".
+func (r *AliasRequirement) String() string {
+	switch {
+	case r.Min != nil && r.MaxDrop != nil:
+		return fmt.Sprintf("%s of at least %s, and at most %s below its current version", r.Metric, r.Min, r.MaxDrop)
+	case r.Min != nil:
+		return fmt.Sprintf("%s of at least %s", r.Metric, r.Min)
+	}
+	return fmt.Sprintf("%s at most %s below its current version", r.Metric, r.MaxDrop)
+}

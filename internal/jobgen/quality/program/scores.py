@@ -1,0 +1,243 @@
+"""Scores answers against labels, with scikit-learn and pycocotools, and against the answers of another model."""
+
+import base64
+import collections
+import contextlib
+import copy
+import dataclasses
+import io
+
+import numpy as np
+from PIL import ImageOps
+from pycocotools import mask as masks
+from pycocotools.coco import COCO
+from pycocotools.cocoeval import COCOeval
+from sklearn import metrics
+
+from dataset import class_names, some
+from serving import OBJECT_TASKS, Failure, Refusal
+
+# For the confusion matrix and for agreement, an object counts above this probability, and matches at this overlap.
+THRESHOLD, IOU = 0.25, 0.5
+NEIGHBORS = 10
+MAX_MISTAKES, MAX_PHOTOS, MAX_TEXT = 10_000, 1000, 200
+NOTHING = ""  # the class of a missed or invented object, and the answer for an input that has failed
+
+
+@dataclasses.dataclass
+class Score:
+    main: str  # the name of the usual metric
+    metrics: dict
+    classes: list  # in the form of details.json
+
+    @property
+    def value(self):
+        return self.metrics[self.main]
+
+
+def check_answers(worker, items, answers):
+    """Prints the inputs that have failed. Raises Refusal if a score would only hide a mistake in the data."""
+    failed = [(item.key, answer) for item, answer in zip(items, answers) if isinstance(answer, Failure)]
+    if len(failed) == len(items):
+        raise Refusal(f"all inputs have failed, such as {failed[0][0]}: {failed[0][1]}")
+    for key, why in failed[:10]:
+        print(f"{key}: {why}")
+    if failed:
+        print(f"{len(failed)} of {len(items)} inputs have failed, and count as wrong")
+
+    answered = [(item, answer) for item, answer in zip(items, answers) if not isinstance(answer, Failure)]
+    if worker.task in OBJECT_TASKS:
+        if unsized := [item.key for item, _ in answered if item.truth and not item.size]:
+            raise Refusal(f"Pillow cannot read the size of {some(unsized, 3)}: convert such photos to JPEG")
+    elif not worker.labels and items[0].truth is not None:
+        given = sorted({answer[0] for _, answer in answered if answer})
+        if not set(given) & set(class_names(items)):
+            raise Refusal(f"the model answers {some(given)}, but the data has {some(class_names(items))}: "
+                          "push the model with --labels, or map the names with --class-names")
+
+
+def score(task, items, answers):
+    answers = [[] if isinstance(answer, Failure) else answer for answer in answers]
+    return score_objects(items, answers, task == "segment") if task in OBJECT_TASKS else score_classes(items, answers)
+
+
+def best_class(answer):
+    return answer[0] if answer and not isinstance(answer, Failure) else NOTHING
+
+
+def score_classes(items, answers):
+    truth, best, names = [item.truth for item in items], [best_class(a) for a in answers], class_names(items)
+    precision, recall, f1, counts = metrics.precision_recall_fscore_support(truth, best, labels=names, zero_division=0)
+    found = {"accuracy": metrics.accuracy_score(truth, best), "balanced_accuracy": recall.mean(), "macro_f1": f1.mean()}
+    if any(len(answer) == 5 for answer in answers):
+        found["top5_accuracy"] = np.mean([t in answer for t, answer in zip(truth, answers)])
+    classes = [{"Name": name, "Count": int(counts[i]), "Metrics": {"precision": precision[i], "recall": recall[i], "f1": f1[i]}}
+               for i, name in enumerate(names)]
+    return Score("accuracy", found, classes)
+
+
+def coco_box(found):
+    left, top, right, bottom = found["box"]
+    return [left, top, right - left, bottom - top]
+
+
+def score_objects(items, answers, answers_have_masks):
+    """Returns COCO's mAP. pycocotools silently miscounts with large, repeated or zero IDs, so all are numbered from 1."""
+    ids = {name: i for i, name in enumerate(class_names(items), 1)}
+    images, annotations, found = [], [], []
+    for image, (item, answer) in enumerate(zip(items, answers), 1):
+        width, height = item.size or (1, 1)
+        images.append({"id": image, "width": width, "height": height})
+        for a in item.truth:
+            annotations.append({**a, "id": len(annotations) + 1, "image_id": image, "category_id": ids[a["name"]],
+                                "area": a["bbox"][2] * a["bbox"][3]})
+        found += [({"image_id": image, "category_id": ids[o["label"]], "score": o["probability"]}, o)
+                  for o in answer if o["label"] in ids]
+    truth = {"info": {}, "images": images, "annotations": annotations, "categories": [{"id": i} for i in ids.values()]}
+
+    precisions = {"map": coco_precision(truth, [{**ids, "bbox": coco_box(o)} for ids, o in found], "bbox")}
+    with_mask = sum(a["segmentation"] is not None for a in annotations)
+    if answers_have_masks and with_mask:
+        if with_mask < len(annotations):
+            raise Refusal(f"only {with_mask} of {len(annotations)} labeled objects have a mask: give one to all or to none")
+        results = [{**ids, "segmentation": dict(o["mask"])} for ids, o in found]
+        precisions["mask_map"] = coco_precision(truth, results, "segm")
+
+    def mean(values):
+        return float(values[values >= 0].mean()) if (values >= 0).any() else 0.0
+
+    def summary(select):
+        return {name + suffix: mean(select(p[overlaps])) for name, p in precisions.items()
+                for suffix, overlaps in (("", slice(None)), ("50", slice(0, 1)), ("75", slice(5, 6)))}
+
+    counts = collections.Counter(a["name"] for a in annotations)
+    classes = [{"Name": name, "Count": counts[name], "Metrics": summary(lambda p, i=i: p[:, :, i - 1])}
+               for name, i in ids.items()]
+    return Score(list(precisions)[-1], summary(lambda p: p), classes)
+
+
+def coco_precision(truth, results, kind):
+    """Returns the precision by overlap, recall and class, for objects of all sizes. -1 stands for none."""
+    if not results:  # pycocotools raises an error
+        return np.zeros((10, 101, len(truth["categories"])))
+    with contextlib.redirect_stdout(io.StringIO()):
+        labels = COCO()
+        labels.dataset = copy.deepcopy(truth)
+        labels.createIndex()
+        evaluation = COCOeval(labels, labels.loadRes(results), kind)
+        evaluation.params.areaRng, evaluation.params.maxDets = evaluation.params.areaRng[:1], [100]
+        evaluation.evaluate()
+        evaluation.accumulate()
+    return evaluation.eval["precision"][:, :, :, 0, 0]
+
+
+def confident(answer, threshold=THRESHOLD):
+    return [] if isinstance(answer, Failure) else [o for o in answer if o["probability"] > threshold]
+
+
+def pair_objects(truth, answer):
+    """Returns the true and the answered class of each object in a photo. What is found in a crowd does not count."""
+    found, pairs = confident(answer), []
+    left = {i for i, a in enumerate(truth) if not a["iscrowd"]}
+    overlaps = masks.iou([coco_box(o) for o in found], [a["bbox"] for a in truth], [a["iscrowd"] for a in truth])
+    for row, o in enumerate(found):
+        near = [i for i in range(len(truth)) if overlaps[row][i] >= IOU]
+        if free := left.intersection(near):
+            i = max(free, key=lambda i: (truth[i]["name"] == o["label"], overlaps[row][i]))
+            left.remove(i)
+            pairs.append((truth[i]["name"], o["label"]))
+        elif not any(truth[i]["iscrowd"] for i in near):
+            pairs.append((NOTHING, o["label"]))
+    return pairs + [(truth[i]["name"], NOTHING) for i in left]
+
+
+def counted(texts):
+    return ", ".join(f"{n} {text}" for text, n in sorted(collections.Counter(texts).items())) or "nothing"
+
+
+def details(worker, items, answers, result):
+    """Returns the contents of details.json."""
+    confusion, mistakes = collections.Counter(), []
+    for item, answer in zip(items, answers):
+        if worker.task in OBJECT_TASKS:
+            pairs = pair_objects(item.truth, answer)
+            truth = counted(a["name"] for a in item.truth)
+            text = counted(f"{t} missed" if a == NOTHING else f"{a} invented" if t == NOTHING else f"{t} as {a}"
+                           for t, a in pairs if t != a)
+        else:
+            truth, text = item.truth, best_class(answer)
+            pairs = [(truth, text)]
+        confusion.update(pairs)
+        if isinstance(answer, Failure):
+            mistakes.append((item, truth, f"failed: {answer}"))
+        elif any(t != a for t, a in pairs):
+            mistakes.append((item, truth, text))
+
+    listed = []
+    for item, truth, text in sorted(mistakes, key=lambda m: m[0].key)[:MAX_MISTAKES]:
+        listed.append({"Key": item.key[-MAX_TEXT:], "Truth": truth[:MAX_TEXT], "Answer": text[:MAX_TEXT]})
+        if worker.takes != "photos":
+            listed[-1]["Text"] = str(item.content)[:MAX_TEXT]
+        elif len(listed) <= MAX_PHOTOS and (small := thumbnail(item)):
+            listed[-1]["Photo"] = small
+    return {
+        "Classes": result.classes, "Mistakes": listed, "Complete": len(listed) == len(mistakes),
+        "Confusion": [{"Truth": t, "Answer": a, "Count": n} for (t, a), n in confusion.most_common(MAX_MISTAKES)],
+    }
+
+
+def thumbnail(item):
+    """Returns a small JPEG file of a photo in Base64, or None if it cannot be read."""
+    photo, file = item.open(), io.BytesIO()
+    if photo is None:
+        return None
+    try:
+        with photo:
+            photo.thumbnail((160, 160))
+            ImageOps.exif_transpose(photo).convert("RGB").save(file, "JPEG", quality=70, icc_profile=None, comment=b"")
+    except (OSError, ValueError, SyntaxError):
+        return None
+    return base64.b64encode(file.getvalue()).decode()
+
+
+def agreement(task, original, other):
+    """Returns for each input how much of the original's answer the other model keeps, from 0 to 1.
+
+    The original must have answered all inputs. Photos in which neither model finds an object are left out.
+    """
+    if task == "embed":
+        return neighbor_agreement(original, other)
+    if task not in OBJECT_TASKS:
+        return np.array([best_class(a) == best_class(b) for a, b in zip(original, other)], float)
+
+    shares = []
+    for a, b in zip(original, other):
+        kept = has_twin(a, b) + has_twin(b, a) if not isinstance(b, Failure) else [False]
+        if kept:
+            shares.append(np.mean(kept))
+    return np.array(shares)
+
+
+def has_twin(answer, other):
+    """Reports for each confident object whether the other answer has it too, even if it is just below the threshold."""
+    def overlap(a, b):
+        return masks.iou(*([o["mask"] if "mask" in o else coco_box(o)] for o in (a, b)), [0])[0][0]
+
+    others = confident(other, THRESHOLD / 2)
+    return [any(a["label"] == b["label"] and overlap(a, b) >= IOU for b in others) for a in confident(answer)]
+
+
+def neighbor_agreement(original, other):
+    """Returns the share of each input's nearest neighbors that stay the same. Ties with the last of them count too."""
+    def unit(vectors):
+        rows = np.array([np.zeros_like(original[0]) if isinstance(v, Failure) else v for v in vectors])
+        return rows / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), 1e-12)
+
+    a, b, shares = unit(original), unit(other), []
+    k = min(NEIGHBORS, len(a) - 1)
+    for i in range(len(a)):
+        before, after = a @ a[i], b @ b[i]
+        before[i] = after[i] = -np.inf
+        nearest = np.argpartition(-after, k - 1)[:k]
+        shares.append(np.mean(before[nearest] >= np.partition(before, -k)[-k] - 1e-6))
+    return np.array(shares)

@@ -1,0 +1,284 @@
+// Package evaluations runs the jobs that score model versions, and records their results.
+//
+// A result can open an alias to a version, so no user may influence it. The servers write the job and store its code.
+// The state machine discards the result of a job that anybody has changed, and the API refuses to exec into it. The job
+// cannot report either: the leader reads the result from the files that the job has left.
+package evaluations
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/google/uuid"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/jobgen/quality"
+	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/server/history"
+)
+
+const (
+	pollInterval = 500 * time.Millisecond
+	codeFolder   = "rxvision-quality"
+	maxResult    = 16 << 10 // bytes
+	maxDetails   = 32 << 20
+)
+
+// Store is the part of the replicated store that this package uses.
+type Store interface {
+	Apply(ctx context.Context, cmd state.Command) (state.Result, error)
+	State() *state.State
+	IsLeader() bool
+}
+
+// Trees stores and reads trees of files.
+type Trees interface {
+	StoreFolder(ctx context.Context, namespace, name string, files fs.FS) (ref string, err error)
+	ReadFile(
+		ctx context.Context, key cluster.CheckpointKey, c *cluster.StoredCheckpoint, path string, limit int64,
+	) ([]byte, error)
+}
+
+// A Service runs evaluations. It is safe for concurrent use.
+type Service struct {
+	Store      Store
+	Trees      Trees
+	Parse      func(hcl string) (*cluster.Job, error) // also adds what the job's namespace decides
+	SingleUser bool                                   // jobs may run without isolation
+	Logger     *slog.Logger
+}
+
+// Plan stores the program, and returns the job that evaluates a version or, if o is not nil, optimizes it.
+func (s *Service) Plan(
+	ctx context.Context, v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *apitype.Optimization,
+) (*apitype.EvaluationJob, error) {
+	snap := s.Store.State().Snapshot()
+	m := snap.Model(nil, v.Model)
+	if m == nil || v.Platform == cluster.PlatformFiles {
+		return nil, cluster.Errorf(cluster.CodeInvalid,
+			"version %d of model %q is no ONNX model, so a worker cannot run it", v.Version, v.Model)
+	}
+	if err := quality.Check(spec, o); err != nil {
+		return nil, cluster.Errorf(cluster.CodeInvalid, "%v", err)
+	}
+	if data := (cluster.DataSource{Source: spec.Data}); !data.InBucket() {
+		if _, _, err := snap.Input(m.Owner(), spec.Data); err != nil {
+			return nil, cluster.Errorf(cluster.CodeInvalid, "the data is not stored: %v", err)
+		}
+	}
+
+	job := quality.Job(v, spec, o)
+	verb := "evaluate"
+	if o != nil {
+		verb = "optimize"
+	}
+	job.Name = fmt.Sprintf("%s-%.60s-%d-%s", verb, v.Model, v.Version, strings.ToLower(rand.Text()[:10]))
+	job.Namespace = m.Owner()
+	job.Driver = "exec"
+	isolates := func(n *cluster.Node) bool { return n.Drivers["exec"] != nil && n.Drivers["exec"].Healthy }
+	if s.SingleUser && !slices.ContainsFunc(snap.Nodes(nil, ""), isolates) {
+		job.Driver = "raw_exec"
+	}
+	var err error
+	if job.Workspace.Code, err = s.Trees.StoreFolder(ctx, job.Namespace, codeFolder, quality.Program()); err != nil {
+		return nil, fmt.Errorf("store the job's program: %w", err)
+	}
+	return &apitype.EvaluationJob{Namespace: job.Namespace, JobID: job.Name, HCL: job.HCL()}, nil
+}
+
+// Start evaluates a version, unless a job already does so with the same data and settings. It returns that job. The
+// function allow may reject it.
+func (s *Service) Start(
+	ctx context.Context, v *cluster.ModelVersion, spec *cluster.EvaluationSpec, allow func(*cluster.Job) error,
+) (*apitype.EvaluationJob, error) {
+	if e := s.running(v, spec); e != nil {
+		return e, nil
+	}
+	plan, err := s.Plan(ctx, v, spec, nil)
+	if err != nil {
+		return nil, err
+	}
+	job, err := s.Parse(plan.HCL)
+	if err != nil {
+		return nil, cluster.Errorf(cluster.CodeInvalid, "the evaluation's job is invalid: %v", err)
+	}
+	if err := allow(job); err != nil {
+		return nil, err
+	}
+
+	_, err = s.Store.Apply(ctx, &state.StartModelEvaluation{
+		Model: v.Model, Version: v.Version, Spec: *spec, Job: job, EvalID: uuid.NewString(),
+	})
+	if e := s.running(v, spec); e != nil && cluster.CodeOf(err) == cluster.CodeConflict {
+		return e, nil
+	}
+	return &apitype.EvaluationJob{Namespace: job.Namespace, JobID: job.ID}, err
+}
+
+func (s *Service) running(v *cluster.ModelVersion, spec *cluster.EvaluationSpec) *apitype.EvaluationJob {
+	now := s.Store.State().Snapshot().ModelVersion(nil, v.Model, v.Version)
+	e := now.LastEvaluation(func(e *cluster.ModelEvaluation) bool {
+		return e.Status == cluster.EvaluationRunning && e.Runs(spec)
+	})
+	if e == nil {
+		return nil
+	}
+	return &apitype.EvaluationJob{Namespace: e.Namespace, JobID: e.JobID}
+}
+
+// Await starts the evaluations that a move of an alias waits for, on the authority of whoever has set its requirement.
+// It returns an error with cluster.CodePending that names their jobs. If one has ended without a usable result, the
+// error has cluster.CodeInvalid instead, unless retry is set.
+func (s *Service) Await(ctx context.Context, model, alias string, version uint64, retry bool) error {
+	snap := s.Store.State().Snapshot()
+	m := snap.Model(nil, model)
+	if m == nil {
+		return cluster.Errorf(cluster.CodeNotFound, "model %q is not registered", model)
+	}
+	required := m.Requirements[alias]
+	var jobs []string
+	for _, v := range snap.Unevaluated(m, alias, version) {
+		last := v.LastEvaluation(func(e *cluster.ModelEvaluation) bool { return e.Runs(&required.Spec) })
+		if last != nil && !retry && s.running(v, &required.Spec) == nil {
+			why := last.Problem
+			if last.Result != nil {
+				why = "its data has changed since it was pinned: restore it, or set the requirement again"
+			}
+			return cluster.Errorf(cluster.CodeInvalid, "alias %q of model %q requires an evaluation of version %d, but %s",
+				alias, model, v.Version, why)
+		}
+		job, err := s.Start(ctx, v, &required.Spec, func(*cluster.Job) error { return nil })
+		if err != nil {
+			return fmt.Errorf("alias %q of model %q requires an evaluation, which cannot start: %w", alias, model, err)
+		}
+		jobs = append(jobs, fmt.Sprintf("version %d in job %s", v.Version, job.JobID))
+	}
+	if jobs == nil { // it has just ended
+		jobs = []string{fmt.Sprint("version ", version)}
+	}
+	return cluster.Errorf(cluster.CodePending, "alias %q of model %q waits for the evaluation of %s",
+		alias, model, strings.Join(jobs, ", and of "))
+}
+
+// Details returns the apitype.EvaluationDetails of an evaluation that has succeeded, as its job wrote them.
+func (s *Service) Details(ctx context.Context, e *cluster.ModelEvaluation) ([]byte, error) {
+	key, c, err := s.Store.State().Snapshot().Input(e.Namespace, e.Result.Files)
+	if err != nil {
+		return nil, cluster.Errorf(cluster.CodeNotFound, "the files of job %q have been deleted: evaluate again", e.JobID)
+	}
+	return s.Trees.ReadFile(ctx, key, c, quality.DetailsFile, maxDetails)
+}
+
+// Run records the results of evaluations while this server is the leader, until ctx is done.
+func (s *Service) Run(ctx context.Context) error {
+	var idleAt uint64 // the index of the versions when none had a running evaluation
+	for sleep.For(ctx, pollInterval) {
+		index := s.Store.State().Snapshot().Index(nil, state.TableModelVersions)
+		if s.Store.IsLeader() && index != idleAt && s.Collect(ctx) == 0 {
+			idleAt = index
+		}
+	}
+	return nil
+}
+
+// Collect is one round of Run. It returns the number of evaluations that were running.
+func (s *Service) Collect(ctx context.Context) (running int) {
+	snap := s.Store.State().Snapshot()
+	for _, v := range snap.AllModelVersions(nil) {
+		for _, e := range v.Evaluations {
+			if e.Status != cluster.EvaluationRunning {
+				continue
+			}
+			running++
+			if err := s.finish(ctx, snap, v, e); err != nil && ctx.Err() == nil {
+				s.Logger.Debug("cannot record an evaluation; retrying", "job", e.JobID, "error", err)
+			}
+		}
+	}
+	return running
+}
+
+// finish records an evaluation if its job has ended.
+func (s *Service) finish(
+	ctx context.Context, snap *state.Snapshot, v *cluster.ModelVersion, e *cluster.ModelEvaluation,
+) (err error) {
+	cmd := &state.FinishModelEvaluation{Model: v.Model, Version: v.Version, JobID: e.JobID}
+	if snap.RunsUnchanged(e) {
+		job := snap.Job(nil, e.JobKey())
+		run := history.Describe(snap, job)
+		if run == nil && (job.Status != cluster.JobStatusDead || len(snap.AllocsOf(job)) > 0) {
+			return nil
+		}
+
+		cmd.Problem = fmt.Sprintf("its job has failed: see `rxvision job logs --namespace %s %s`", e.Namespace, e.JobID)
+		if run != nil && run.Result == apitype.ResultSucceeded {
+			cmd.Result, err = s.readResult(ctx, snap, e)
+		}
+		if code := cluster.CodeOf(err); code == cluster.CodeUnavailable && !errors.Is(err, checkpoint.ErrDamaged) {
+			return err
+		}
+		if err != nil {
+			cmd.Problem = fmt.Sprintf("the result of its job cannot be read: %.500s", err)
+		}
+	}
+	_, err = s.Store.Apply(ctx, cmd)
+	return err
+}
+
+var (
+	digestPattern = regexp.MustCompile(`^sha256:[0-9a-f]{64}$`)
+	metricPattern = regexp.MustCompile(`^[a-z][a-z0-9_]{0,31}$`)
+)
+
+func (s *Service) readResult(
+	ctx context.Context, snap *state.Snapshot, e *cluster.ModelEvaluation,
+) (*cluster.EvaluationResult, error) {
+	ref := cluster.JobPrefix + e.JobID
+	key, c, err := snap.Input(e.Namespace, ref)
+	if err != nil || c.Kind != cluster.KindFinal || c.JobIndex != e.JobIndex {
+		return nil, errors.New("its last files are not stored")
+	}
+	text, err := s.Trees.ReadFile(ctx, key, c, quality.ResultFile, maxResult)
+	if err != nil {
+		return nil, err
+	}
+	result, err := parseResult(text)
+	if err != nil {
+		return nil, err
+	}
+	result.Files = ref + "@" + c.ID()
+	return result, nil
+}
+
+func parseResult(text []byte) (*cluster.EvaluationResult, error) {
+	var r quality.Result
+	if err := json.Unmarshal(text, &r); err != nil {
+		return nil, err
+	}
+	_, hasMain := r.Metrics[r.Main]
+	if !hasMain || len(r.Metrics) > cluster.MaxEvaluationMetrics || !digestPattern.MatchString(r.DataDigest) {
+		return nil, errors.New("it lacks its main metric or the digest of the data")
+	}
+	out := &cluster.EvaluationResult{
+		DataDigest: r.DataDigest, Inputs: r.Inputs, Failed: r.Failed, Main: r.Main, Metrics: map[string]cluster.Score{},
+	}
+	for name, value := range r.Metrics {
+		if !metricPattern.MatchString(name) || value < 0 || value > 1 {
+			return nil, fmt.Errorf("metric %.40q is %g, not a number from 0 to 1", name, value)
+		}
+		out.Metrics[name] = cluster.ScoreOf(value)
+	}
+	return out, nil
+}
