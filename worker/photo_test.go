@@ -1,6 +1,7 @@
 package worker
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -49,6 +50,23 @@ func TestDecodedImagesCount(t *testing.T) {
 		_, err := r.decodeFullSize(t.Context(), file, 1e6)
 		return err == nil
 	})
+}
+
+func TestTensorsOfAPhoto(t *testing.T) {
+	w := meanColor(t, "logits", map[string]string{
+		"config.json": `{"pretrained_cfg": {"input_size": [3, 1, 1], "mean": [0, 0, 0.5], "std": [1, 1, 1]}}`,
+	}, nil)
+	got, err := w.Client.Infer(t.Context(), "m", "", &oip.Request{
+		Inputs:  []oip.Tensor{oip.FromStrings(vision.ImageInput, []int64{1}, magenta)},
+		Outputs: []oip.Output{{Name: vision.TensorsOutput}},
+	}, true)
+	rxtest.Must(t, err)
+	if values, _ := got.Outputs[0].Float32s(); got.Outputs[0].Name != "x" || fmt.Sprintf("%.2f", values) != "[1.00 0.00 0.50]" {
+		t.Errorf("got %s %v, want the normalized pixel in x", got.Outputs[0].Name, values)
+	}
+	if _, _, body := send(t, w.Client, "GET", "/v2/models/m", ""); !strings.Contains(body, `_photo_task":"classify"`) {
+		t.Errorf("the metadata lacks the task: %s", body)
+	}
 }
 
 // TestProbabilitiesAreConvertedOnce uses the logits 0.2, 0.8 and 0, which look like probabilities.

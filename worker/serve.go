@@ -440,6 +440,9 @@ func (w *worker) describe(name, version string) (oip.ModelMetadata, error) {
 		run.Batching = chosen
 		d.Execution = &run
 	}
+	if m.record != nil {
+		d.Properties = m.record.Describe(d.Properties)
+	}
 	if version == "" {
 		d.Versions = w.repository.versions(name)
 	}

@@ -577,6 +577,11 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 				do(&ReportCheckpoint{AllocID: allocs[0].ID, Report: cluster.CheckpointReport{Open: true}})
 				do(&DeleteCheckpoints{Key: cluster.CheckpointKey{Namespace: key.Namespace, JobID: key.ID}})
 				do(&PutFolder{Namespace: key.Namespace, Name: key.ID, Parts: folderParts(h.id()[:8])})
+				job := testJob("evaluate-"+key.ID, 1)
+				do(&StartModelEvaluation{Model: "m", Version: 1, Spec: testSpec, Job: job})
+				do(&FinishModelEvaluation{Model: "m", Version: 1, JobID: job.ID, Problem: "failed"})
+				required := &cluster.AliasRequirement{Min: new(cluster.PerfectScore)}
+				do(&SetAliasRequirement{Model: "m", Alias: "guarded", Requirement: required})
 			}
 		case 20:
 			v := testVolume(fmt.Sprint(r.IntN(3)), nodes[r.IntN(len(nodes))], cluster.AccessWriter)
@@ -917,6 +922,13 @@ func TestGoldenBytes(t *testing.T) {
 		}},
 		&DeleteCheckpoints{Key: cluster.CheckpointKey{Namespace: "default", JobID: "j", Group: "g"}, IDs: []string{"m"}},
 		&PutFolder{Namespace: "default", Name: "f", Parts: folderParts("m"), Bases: []string{"b"}},
+		&StartModelEvaluation{Model: "m", Version: 2, Spec: testSpec, Job: job, EvalID: "e"},
+		&FinishModelEvaluation{Model: "m", Version: 2, JobID: "a", Result: &cluster.EvaluationResult{
+			DataDigest: "d", Inputs: 2, Failed: 1, Main: "map", Metrics: map[string]cluster.Score{"map": 5}, Files: "f",
+		}},
+		&SetAliasRequirement{Model: "m", Alias: "a", Requirement: &cluster.AliasRequirement{
+			Spec: testSpec, DataDigest: "d", Metric: "map", MaxDrop: new(cluster.Score(0)),
+		}},
 		&DeleteModel{Model: "m", Version: 2},
 		&ExpireModelVersions{Model: "m", Retention: &cluster.ModelRetention{Versions: 3, Age: 4}},
 		&ForgetArtifacts{Artifacts: []*cluster.RetiredArtifact{{Digest: "d", Model: "m", Version: 2, Time: 5}}},

@@ -107,7 +107,14 @@ var operations = map[string]operation{
 	"GET /v1/artifacts/:digest":                  {"", nil, binary{}},
 
 	"PUT /v1/models/:model/versions/:version/urls": {"", apitype.SignRequest{}, []apitype.SignedFile{}},
-	"GET /v1/files/:digest":                        {"model version expires key signature", nil, binary{}},
+
+	"PUT /v1/models/:model/versions/:version/evaluations":     {"", apitype.EvaluationRequest{}, apitype.EvaluationJob{}},
+	"GET /v1/models/:model/versions/:version/evaluations/:id": {"", nil, apitype.EvaluationDetails{}},
+
+	"PUT /v1/models/:model/alias/:alias/requirement":    {"", apitype.RequirementRequest{}, cluster.AliasRequirement{}},
+	"DELETE /v1/models/:model/alias/:alias/requirement": {},
+
+	"GET /v1/files/:digest": {"model version expires key signature", nil, binary{}},
 
 	"GET /v1/console/session":          {"", nil, api.Session{}},
 	"GET /v1/console/stream":           {"", nil, lines{console.Changes{}}},

@@ -85,9 +85,10 @@ type Model struct {
 	ModelRow
 	Versions      []Version // the newest MaxPage, and older ones that have an alias or a replica; newest first
 	TotalVersions int
-	Jobs          []JobRow   // that serve the model, and that the caller may read
-	Rollouts      []*Rollout // the active deployments of Jobs
-	Features      []Features // that Jobs give the model
+	Jobs          []JobRow          // that serve the model, and that the caller may read
+	Rollouts      []*Rollout        // the active deployments of Jobs
+	Features      []Features        // that Jobs give the model
+	Requirements  map[string]string // of its aliases, in words
 	May           []acl.Capability
 }
 
@@ -112,6 +113,7 @@ type Version struct {
 	From            string // the address that it was pushed from, such as hf://ORG/MODEL
 	Origin          *cluster.ModelOrigin
 	MLflow          []*cluster.MLflowImport
+	Evaluations     []*cluster.ModelEvaluation
 	Files           []cluster.ModelFile  // of a folder of weights; only for the newest version
 	Source          string               // where the weights come from, if the server brings its own
 	Texts           []TextTask           // what it does with texts
@@ -135,7 +137,10 @@ func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
 	versions := snap.ModelVersions(nil, m.Name)
 	out := &Model{
 		ModelRow: modelRow(snap, m), TotalVersions: len(versions),
-		May: held(caller, "", m.Name, acl.ModelAlias, acl.ModelInfer),
+		May: held(caller, m.Owner(), m.Name, acl.ModelAlias, acl.ModelInfer, acl.ReadFS), Requirements: map[string]string{},
+	}
+	for alias, r := range m.Requirements {
+		out.Requirements[alias] = r.String()
 	}
 	ready := readyReplicas(snap, m.Name)
 	aliased := map[uint64]bool{}
@@ -177,7 +182,7 @@ func describeVersion(v *cluster.ModelVersion, ready int) Version {
 	out := Version{
 		Version: v.Version, Digest: v.Digest, Bytes: v.Bytes(), Created: cluster.Time(v.CreateTime), Ready: ready,
 		Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow,
-		From: v.Properties[modelconfig.SourceProperty],
+		From: v.Properties[modelconfig.SourceProperty], Evaluations: v.Evaluations,
 	}
 	if record := photoRecord(v); record != nil {
 		const maxLabels = 10

@@ -194,9 +194,8 @@ const mlflowServeJob = `job "serve" {
   }
 }`
 
-// TestTrainingMLflow follows a model from its training to its rollbacks, with the MLflow that dev installs.
-func TestTrainingMLflow(t *testing.T) {
-	rxtest.Require(t, rxtest.Part("training"))
+// startMLflowPlatform starts dev with the MLflow that it installs.
+func startMLflowPlatform(t *testing.T) *mlflowPlatform {
 	p := &mlflowPlatform{platform: newPlatform(t, "--mlflow")}
 	p.addrs["mlflow-addr"] = freeAddr(t)
 	p.launch()
@@ -206,7 +205,13 @@ func TestTrainingMLflow(t *testing.T) {
 		time.Sleep(time.Second) // the installation may take longer than p.await waits
 	}
 	p.await("dev is up", func() bool { return strings.Contains(p.printed(), "Press Ctrl-C") })
+	return p
+}
 
+// TestTrainingMLflow follows a model from its training to its rollbacks.
+func TestTrainingMLflow(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("training"))
+	p := startMLflowPlatform(t)
 	for _, step := range []struct {
 		name string
 		run  func()

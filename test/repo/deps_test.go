@@ -45,6 +45,7 @@ var rules = []rule{
 	{"internal/containerconfig", []string{"interpolate"}, "servers and agents must read a config block identically"},
 	{"internal/checkpoint", []string{"bufpool", "taskfs"}, "it sees the servers through an interface"},
 	{"internal/jobgen", []string{"inference/batch", "inference/modelconfig"}, "it writes job files and submits none"},
+	{"internal/jobgen/quality", []string{"inference/batch", "jobgen"}, "it writes job files and submits none"},
 	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},
 	{"internal/proc", []string{"seccomp", "taskfs"}, "it manages processes regardless of what they run"},
 	{"internal/transport/http1", []string{
@@ -151,11 +152,14 @@ var rules = []rule{
 	{"server/api/internal/auth", []string{"identity"}, "it identifies callers and is independent of routes"},
 	{"server/api/internal/login", []string{"identity"}, "it verifies users and is independent of routes"},
 	{"server/console", []string{"history"}, "it builds pages from records and is independent of routes"},
+	{"server/evaluations", []string{"history"}, "it records results and is independent of routes"},
 	{"server/api", []string{
+		"evaluations",
 		"api/internal/auth", "api/internal/limit", "api/internal/login", "api/internal/query", "audit", "identity",
 		"console", "history", "jobspec", "logsearch", "mlflow", "registry",
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
+		"evaluations",
 		"api", "audit", "checkpoints", "cost", "fleet", "history", "identity", "jobspec", "jobspec/evaluator",
 		"logsearch", "mlflow", "ownership", "registry",
 	}, "it wires its parts together"},

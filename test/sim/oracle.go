@@ -191,6 +191,10 @@ func (t *oracle) checkResult(s *server, c state.Command, res state.Result) {
 				t.readJobs(s) // the failure may have reverted the job
 			}
 		}
+	case *state.StartModelEvaluation:
+		if res.Err == nil {
+			t.jobs[c.Job.Key()] = res.Index
+		}
 	case *state.DispatchJob:
 		t.spawned(c.Namespace, res)
 	case *state.LaunchJob:

@@ -54,6 +54,7 @@ var actions = []action{
 	{4, (*user).pushModel},
 	{4, (*user).alias},
 	{3, (*user).deleteModel},
+	{2, (*user).evaluateModel},
 	{1, (*user).schedulerConfig},
 	{1, (*user).nodePool},
 	{4, (*user).deleteEval},
@@ -359,6 +360,23 @@ func (u *user) alias(snap *state.Snapshot) state.Command {
 	if m := snap.Model(nil, cmd.Model); m != nil && !w.chance(100) {
 		cmd.Version = 1 + uint64(w.rnd.IntN(int(m.LatestVersion)))
 		cmd.Rollback = w.chance(200)
+	}
+	return cmd
+}
+
+// evaluateModel starts or ends an evaluation, or changes what an alias requires.
+func (u *user) evaluateModel(snap *state.Snapshot) state.Command {
+	name := u.modelName()
+	v := snap.ModelVersion(nil, name, 1)
+	if e := v.LastEvaluation(func(e *cluster.ModelEvaluation) bool { return e.Status == cluster.EvaluationRunning }); e != nil {
+		return &state.FinishModelEvaluation{Model: name, Version: 1, JobID: e.JobID, Problem: "simulated"}
+	}
+	if u.w.chance(500) {
+		return &state.StartModelEvaluation{Model: name, Version: 1, Job: u.job(u.jobID(), snap), EvalID: u.w.newID()}
+	}
+	cmd := &state.SetAliasRequirement{Model: name, Alias: "guarded"}
+	if u.w.chance(300) {
+		cmd.Requirement = &cluster.AliasRequirement{Min: new(cluster.PerfectScore)}
 	}
 	return cmd
 }

@@ -120,6 +120,17 @@ func toJSON(v any) string {
 	return string(text)
 }
 
+// Describe returns a copy of a model's properties that states what clients would otherwise have to derive: the task in
+// rxvision_photo_task, and the labels in rxvision_photo_labels unless KeyLabels has them.
+func (r *Record) Describe(properties map[string]string) map[string]string {
+	all := maps.Clone(properties)
+	all["rxvision_photo_task"] = r.Postprocess.Task
+	if !has(all, KeyLabels) && len(r.Labels) > 0 {
+		all["rxvision_photo_labels"] = toJSON(r.Labels)
+	}
+	return all
+}
+
 // HasSettings reports whether a model with these properties takes images.
 func HasSettings(properties map[string]string) bool {
 	hasKeys := slices.ContainsFunc(settingKeys, func(key string) bool { return has(properties, key) })

@@ -15,6 +15,18 @@ job "servers" {
       }
     }
   }
+  group "workers" {
+    task "alias" {
+      driver = "exec"
+      config { command = "score" }
+      meta { rx_worker = "chat@stable" }
+    }
+    task "container" {
+      driver = "docker"
+      config { image = "score" }
+      meta { rx_worker = "chat:1" }
+    }
+  }
   group "container" {
     network { mode = "host" }
     task "t" {

@@ -18,7 +18,7 @@ import numpy as np
 PROCESSORS = min(4, len(os.sched_getaffinity(0)))  # each costs memory
 CLIENTS = 4 * PROCESSORS
 BUSY_SECONDS = 600  # after which a worker that has no room for a request is given up
-PROGRESS_SECONDS = 5
+PROGRESS_SECONDS = 10
 OBJECT_TASKS = ("detect", "segment", "pose")
 DATATYPES = {"FP16": "<f2", "FP32": "<f4", "FP64": "<f8", "UINT8": "u1", "INT32": "<i4", "INT64": "<i8", "BOOL": "?"}
 
@@ -74,16 +74,15 @@ class Worker:
         metadata = json.loads(self._call("GET", f"/v2/models/{self.name}")[0])
         properties = metadata.get("properties") or {}
         self.inputs = metadata["inputs"]
-        self.labels = json.loads(properties.get("rxvision.labels", "null"))
+        self.labels = json.loads(properties.get("rxvision.labels") or properties.get("rxvision_photo_labels") or "null")
         self.takes, self.task = "columns", "classify"
         if properties.get("rxvision.features"):
             raise Refusal("the model takes features, which only a gateway reads")
         if properties.get("rxvision.refusal"):
             raise Refusal("the model takes no photos: " + properties["rxvision.refusal"])
 
-        if properties.get("rxvision.preprocess"):
-            self.takes = "photos"
-            self.task = json.loads(properties.get("rxvision.postprocess", "{}")).get("task", "classify")
+        if properties.get("rxvision_photo_task"):
+            self.takes, self.task = "photos", properties["rxvision_photo_task"]
         elif properties.get("rxvision_text_rerank"):
             self.takes, self.task = "texts", "rerank"
         elif properties.get("rxvision_text_classes"):

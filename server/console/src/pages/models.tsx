@@ -1,9 +1,10 @@
 import { useState } from "react";
-import { call, may, type Schema, url, useRead, useSession } from "../api";
+import { APIError, call, may, pause, type Schema, url, useRead, useSession } from "../api";
 import { Traffic } from "../charts";
 import { bytes, count, number, shell, short } from "../format";
 import { Action, Ago, Badge, Card, Empty, Facts, List, Load, Page, Table } from "../parts";
 import { jobPath, Link, modelPath } from "../router";
+import { Evaluations } from "./evaluations";
 import { jobColumns, Rollout } from "./jobs";
 import { TryIt } from "./try";
 
@@ -47,11 +48,33 @@ export const Models = () => (
   </Page>
 );
 
-const moveAlias = (model: string, alias: string, request: Partial<Schema["apitype.AliasRequest"]>) =>
-  call("PUT", url`/v1/models/${model}/alias/${alias}`, request);
+const tooEarly = 425;
+
+/** Moves an alias. While the evaluations that it requires run, it waits and reports why. */
+async function moveAlias(
+  model: string,
+  alias: string,
+  request: Partial<Schema["apitype.AliasRequest"]>,
+  report?: (reason: string) => void,
+) {
+  try {
+    for (let Retry = true; ; Retry = false) {
+      try {
+        return await call("PUT", url`/v1/models/${model}/alias/${alias}`, { ...request, Retry });
+      } catch (error) {
+        if (!(error instanceof APIError) || error.status !== tooEarly) throw error;
+        report?.(`The ${error.message}. It moves afterward, if this tab is still open.`);
+        await pause(3000);
+      }
+    }
+  } finally {
+    report?.("");
+  }
+}
 
 function Promote({ model, version }: { model: ModelPage; version: number }) {
   const [alias, setAlias] = useState("");
+  const [waiting, setWaiting] = useState("");
   const [seen, setSeen] = useState(new Map<string, number>()); // the move fails if someone else moves the alias first
   function open() {
     const aliases = Object.entries(model.Aliases ?? {});
@@ -64,7 +87,7 @@ function Promote({ model, version }: { model: ModelPage; version: number }) {
       title={`Promote version ${version} of ${model.Name}`}
       onOpen={open}
       command={shell`rxvision model promote ${model.Name} ${alias} ${version}`}
-      run={() => moveAlias(model.Name, alias, { Version: version, Expect: seen.get(alias) ?? 0 })}
+      run={() => moveAlias(model.Name, alias, { Version: version, Expect: seen.get(alias) ?? 0 }, setWaiting)}
     >
       <label>
         Alias
@@ -74,6 +97,7 @@ function Promote({ model, version }: { model: ModelPage; version: number }) {
         {seen.has(alias) ? `The alias points at version ${seen.get(alias)} now.` : "This creates the alias."} Jobs that
         follow it will roll out version {version}.
       </p>
+      {waiting && <p role="status">{waiting}</p>}
     </Action>
   );
 }
@@ -102,6 +126,7 @@ const planDeploy = ({ Name, Namespace }: ModelPage, settings: Record<string, str
 /** Does what `rxvision model deploy` does, without waiting for the rollout. */
 function Deploy({ model }: { model: ModelPage }) {
   const [gpu, setGPU] = useState("");
+  const [waiting, setWaiting] = useState("");
   const [replicas, setReplicas] = useState("");
   async function run() {
     const plan = await planDeploy(model, { gpu, replicas });
@@ -115,7 +140,7 @@ function Deploy({ model }: { model: ModelPage }) {
     const serves = plan.Running && plan.Current > 0;
     if (serves && plan.Changed) await register();
     if (plan.Current !== plan.Version) {
-      await moveAlias(model.Name, plan.Alias, { Version: plan.Version, Expect: plan.Current });
+      await moveAlias(model.Name, plan.Alias, { Version: plan.Version, Expect: plan.Current }, setWaiting);
     }
     if (!serves) await register();
   }
@@ -143,6 +168,7 @@ function Deploy({ model }: { model: ModelPage }) {
         A deployed model moves to version {model.Latest}, unless you change a setting. Otherwise the alias keeps its
         version, or gets the newest.
       </p>
+      {waiting && <p role="status">{waiting}</p>}
     </Action>
   );
 }
@@ -393,6 +419,7 @@ export function Model({ name }: { name: string }) {
                   ]}
                 />
               </Card>
+              {!versions[0]?.Files && <Evaluations model={model} />}
               <Card
                 title="Served by"
                 aside={

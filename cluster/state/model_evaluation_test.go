@@ -1,0 +1,126 @@
+package state
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+var testSpec = cluster.EvaluationSpec{Data: "s3://bucket/data"}
+
+// startEvaluation returns the command that ends the evaluation with an accuracy, on the data digestOf(1).
+func (r registry) startEvaluation(version uint64, spec cluster.EvaluationSpec, accuracy float64) *FinishModelEvaluation {
+	r.Helper()
+	j := testJob("evaluate-"+r.id(), 1)
+	j.Namespace = "own"
+	r.must(&StartModelEvaluation{Model: "m", Version: version, Spec: spec, Job: j})
+	return &FinishModelEvaluation{Model: "m", Version: version, JobID: j.ID, Result: &cluster.EvaluationResult{
+		DataDigest: digestOf(1), Inputs: 100, Main: "accuracy",
+		Metrics: map[string]cluster.Score{"accuracy": cluster.ScoreOf(accuracy)},
+	}}
+}
+
+func (r registry) evaluate(version uint64, accuracy float64) {
+	r.Helper()
+	r.must(r.startEvaluation(version, testSpec, accuracy))
+}
+
+// newGuardedRegistry returns a registry whose alias requires an accuracy of 0.8, and a drop of at most 0.01.
+func newGuardedRegistry(t *testing.T) registry {
+	r := newRegistry(t)
+	r.must(&SetAliasRequirement{Model: "m", Alias: "prod", Requirement: &cluster.AliasRequirement{
+		Spec: testSpec, DataDigest: digestOf(1), Metric: "accuracy",
+		Min: new(cluster.ScoreOf(0.8)), MaxDrop: new(cluster.ScoreOf(0.01)),
+	}})
+	return r
+}
+
+func moveTo(version uint64) *SetAlias {
+	return &SetAlias{Model: "m", Alias: "prod", Version: version, Force: true}
+}
+
+const waits = "waits for an evaluation"
+
+func TestRequirementDecidesPromotions(t *testing.T) {
+	r := newGuardedRegistry(t)
+	r.rejected(moveTo(2), waits)
+	r.evaluate(2, 0.89)
+	r.rejected(moveTo(2), waits) // for the current version
+	r.evaluate(1, 0.9)
+	r.evaluate(3, 0.889999)
+	r.evaluate(4, 0.79)
+
+	r.rejected(moveTo(3), "version 3 has 0.889999 against 0.9 of version 1 (100 inputs, 0 failed)")
+	r.rejected(moveTo(4), "requires accuracy of at least 0.8, and at most 0.01 below its current version, but version 4")
+	r.rejected(&PutModelLink{Link: &cluster.ModelLink{Model: "m", Namespace: "own"}, Move: moveTo(4)}, "has 0.79")
+	r.must(moveTo(2))
+	r.must(&SetAlias{Model: "m", Alias: "other", Version: 4})
+}
+
+func TestRequirementCannotBeAvoided(t *testing.T) {
+	r := newGuardedRegistry(t)
+	r.evaluate(1, 0.9)
+	r.rejected(moveTo(0), "first remove that")
+	r.rejected(&DeleteModel{Model: "m"}, "first remove that")
+
+	t.Run("other data", func(*testing.T) {
+		finish := r.startEvaluation(2, testSpec, 1)
+		finish.Result.DataDigest = digestOf(2)
+		r.must(finish)
+		r.rejected(moveTo(2), waits)
+	})
+	t.Run("other settings", func(*testing.T) {
+		spec := testSpec
+		spec.Settings.Annotations = "easy.csv"
+		r.must(r.startEvaluation(2, spec, 1))
+		r.rejected(moveTo(2), waits)
+	})
+	t.Run("a changed job", func(*testing.T) {
+		finish := r.startEvaluation(2, testSpec, 1)
+		j := testJob(finish.JobID, 2)
+		j.Namespace = "own"
+		r.must(&RegisterJob{Job: j})
+		r.must(finish)
+		r.rejected(moveTo(2), waits)
+		r.rejected(finish, "is no running evaluation")
+	})
+	t.Run("a pushed result", func(*testing.T) {
+		passed := r.Snapshot().ModelVersion(nil, "m", 1).Evaluations
+		r.rejected(moveTo(r.push(&cluster.ModelVersion{Model: "m", Digest: digestOf(5), Evaluations: passed})), waits)
+	})
+
+	r.must(&SetAliasRequirement{Model: "m", Alias: "prod"})
+	r.must(moveTo(2))
+}
+
+func TestRollbacksNeverWait(t *testing.T) {
+	r := newRegistry(t)
+	r.promote(2)
+	r.promote(3)
+	r.must(&SetAliasRequirement{Model: "m", Alias: "prod", Requirement: &cluster.AliasRequirement{
+		Spec: testSpec, DataDigest: digestOf(1), Metric: "accuracy", Min: new(cluster.PerfectScore),
+	}})
+	r.must(&SetAlias{Model: "m", Alias: "prod", Rollback: true})
+	r.must(moveTo(1)) // as MLflow asks for one
+	r.rejected(moveTo(3), waits)
+	r.rejected(moveTo(2), waits)
+}
+
+func TestEvaluationsAreBounded(t *testing.T) {
+	r := newRegistry(t)
+	stored := func() int { return len(r.Snapshot().ModelVersion(nil, "m", 1).Evaluations) }
+	r.evaluate(1, 0.5)
+	r.evaluate(1, 0.6)
+	if got := stored(); got != 1 {
+		t.Errorf("got %d results for the same data, want 1", got)
+	}
+
+	for i := range cluster.MaxModelEvaluations {
+		r.startEvaluation(1, cluster.EvaluationSpec{Data: fmt.Sprint(i)}, 0)
+	}
+	start := &StartModelEvaluation{Model: "m", Version: 1, Spec: cluster.EvaluationSpec{Data: "0"}, Job: testJob("j", 1)}
+	r.rejected(start, "already evaluates")
+	start.Spec = testSpec
+	r.rejected(start, "16 running evaluations")
+}
