@@ -20,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/convert"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/modeldir"
@@ -59,6 +60,8 @@ Pushing identical content again returns the existing version.
 
 ` + modelSourceHelp + `
 
+` + convertHelp + `
+
 ` + folderHelp + `
 A NAME such as Org/Name is stored as Org--Name.
 
@@ -89,7 +92,7 @@ They keep the job, job version, allocation and evaluation as long as the model v
 			if c.json {
 				out = io.Discard
 			}
-			v, err := p.push(cmd, api, args[0], args[1], out)
+			v, err := p.push(cmd, &c, api, args[0], args[1], out)
 			if err == nil && c.json {
 				return cli.PrintJSON(cmd.OutOrStdout(), v)
 			}
@@ -121,7 +124,7 @@ type pushFlags struct {
 
 // push pushes what a path or an address names, and prints each new version to out.
 func (p *pushFlags) push(
-	cmd *cobra.Command, api *client.Client, name, path string, out io.Writer,
+	cmd *cobra.Command, c *clientFlags, api *client.Client, name, path string, out io.Writer,
 ) (*cluster.ModelVersion, error) {
 	opts := p.opts
 	opts.Namespace = namespaceOr(opts.Namespace)
@@ -135,12 +138,40 @@ func (p *pushFlags) push(
 	if parameters, err = addFeatureOrder(parameters, p.features); err != nil {
 		return nil, err
 	}
+	report := func(v *cluster.ModelVersion) {
+		printWarnings(cmd.ErrOrStderr(), v)
+		printVersion(out, v)
+	}
+	pushONNX := func(file string) (*cluster.ModelVersion, error) {
+		progress := newBar(cmd.ErrOrStderr(), "push "+name).Set
+		v, err := pushFile(cmd.Context(), api, name, file, opts, parameters, progress)
+		if err == nil {
+			report(v)
+		}
+		return v, err
+	}
+
+	if !p.folders.requested() {
+		model, err := findConvertible(cmd, path)
+		switch unsupported, isUnsupported := errors.AsType[convert.Unsupported](err); {
+		case model != nil:
+			run := conversion{folderRun: folderRun{waiter: waiter{clientFlags: *c}}, model: model, path: path}
+			return run.push(cmd, name, opts.Namespace, pushONNX)
+		case isUnsupported && cmd.Name() == "deploy":
+			return nil, fmt.Errorf("%s has no ONNX file, and cannot be converted, because %s: %s",
+				path, unsupported, weightsAdvice)
+		case isUnsupported:
+			fmt.Fprintln(cmd.ErrOrStderr(), "not converting the model to ONNX, because", unsupported)
+		case err != nil:
+			return nil, err
+		}
+	}
+
 	switch folder, err := p.folders.find(cmd, path); {
 	case err != nil:
 		return nil, err
 	case folder != nil && cmd.Name() == "deploy":
-		return nil, fmt.Errorf("%s holds weights, but no ONNX file: export the model to ONNX, or push it with "+
-			"`rxvision model push` and run a server for it, as jobs/examples/llama.nomad.hcl does", path)
+		return nil, fmt.Errorf("%s holds weights, but no ONNX file: %s", path, weightsAdvice)
 	case folder != nil && len(parameters) > 0:
 		return nil, fmt.Errorf("%s is no ONNX model: remove the flags for images and features", path)
 	case folder != nil:
@@ -151,20 +182,14 @@ func (p *pushFlags) push(
 	if err != nil {
 		return nil, err
 	}
-	report := func(v *cluster.ModelVersion) {
-		printWarnings(cmd.ErrOrStderr(), v)
-		printVersion(out, v)
-	}
 	if source.file == "" {
 		return pushDir(cmd, api, name, source.dir, opts, parameters, report)
 	}
-	progress := newBar(cmd.ErrOrStderr(), "push "+name).Set
-	v, err := pushFile(cmd.Context(), api, name, source.file, opts, parameters, progress)
-	if err == nil {
-		report(v)
-	}
-	return v, err
+	return pushONNX(source.file)
 }
+
+const weightsAdvice = "export the model to ONNX, or push it with `rxvision model push` and run a server for it, " +
+	"as jobs/examples/llama.nomad.hcl does"
 
 // addFeatureOrder adds the values of --features to the parameters of a model configuration, which may be nil.
 func addFeatureOrder(parameters map[string]string, flags []string) (map[string]string, error) {

@@ -42,8 +42,9 @@ A second call is a rollout, and keeps the settings that it does not name. Withou
 NAME:VERSION, it takes the newest version. If it changes settings or follows an undeploy, it keeps the alias's.
 A job of the same name that somebody wrote or edited by hand is never changed.
 
-` + modelSourceHelp,
+` + modelSourceHelp + "\n\n" + convertHelp,
 		Example: `  rxvision model deploy shop model.onnx
+  rxvision model deploy r50 hf://microsoft/resnet-50
   rxvision model deploy minilm hf://Xenova/all-MiniLM-L6-v2 --gpu 0.5 --replicas 0:10
   rxvision model deploy shop --print > shop.nomad.hcl`,
 		Args: cobra.RangeArgs(1, 2),
@@ -70,7 +71,7 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 				if _, err := api.PlanDeploy(cmd.Context(), name, settings); cluster.CodeOf(err) == cluster.CodeConflict {
 					return err
 				}
-				v, err := push.push(cmd, api, name, args[1], out)
+				v, err := push.push(cmd, &c, api, name, args[1], out)
 				if err != nil {
 					return err
 				}

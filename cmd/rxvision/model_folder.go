@@ -23,8 +23,9 @@ import (
 )
 
 const folderHelp = `With --files, the file or folder is stored as it is, for a server such as llama.cpp or vLLM. That
-is the default for GGUF and safetensors if there is no ONNX file. Only the files that the model
-lacks are uploaded, so an interrupted push continues. Files from hf:// need no local disk space.`
+is the default for GGUF and safetensors that have no ONNX file and cannot be converted. Only the
+files that the model lacks are uploaded, so an interrupted push continues. Files from hf:// need
+no local disk space.`
 
 // folderFlags are the flags of `model push` for a folder of weights.
 type folderFlags struct {

@@ -54,12 +54,9 @@ func downloadModel(cmd *cobra.Command, address string) (modelSource, error) {
 	if err != nil {
 		return modelSource{}, err
 	}
-	client, err := hub.FromEnvironment()
+	client, err := newHub(cmd)
 	if err != nil {
 		return modelSource{}, err
-	}
-	client.Progress = func(name string) func(done, total int64) {
-		return newBar(cmd.ErrOrStderr(), "download "+printable(name)).Set
 	}
 
 	file, exact, err := client.Download(cmd.Context(), from)
@@ -68,6 +65,18 @@ func downloadModel(cmd *cobra.Command, address string) (modelSource, error) {
 	}
 	fmt.Fprintln(cmd.ErrOrStderr(), "using", printable(exact.String()))
 	return modelSource{file: file, dir: filepath.Dir(file), name: path.Base(from.Repository)}, nil
+}
+
+// newHub returns a client for the Hugging Face Hub that shows the progress of its downloads.
+func newHub(cmd *cobra.Command) (*hub.Client, error) {
+	client, err := hub.FromEnvironment()
+	if err != nil {
+		return nil, err
+	}
+	client.Progress = func(name string) func(done, total int64) {
+		return newBar(cmd.ErrOrStderr(), "download "+printable(name)).Set
+	}
+	return client, nil
 }
 
 // baseName returns a file's name without its directory and extension.

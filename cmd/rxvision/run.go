@@ -353,13 +353,20 @@ func (r *folderRun) chooseDriver(ctx context.Context, drivers []string) error {
 	}
 
 	if unfitNodes(best) > 0 && !r.queue && !r.printJob {
-		return fmt.Errorf("the run cannot start on any existing node: ask for less with --gpus, --nodes, --memory or "+
-			"--cpu, or add --queue to wait for new nodes\n%s", strings.Join(whyWaiting(best, true), "\n"))
+		return unfitError(strings.Join(whyWaiting(best, true), "\n"))
 	}
 	if r.job.Driver == "raw_exec" {
 		r.out.Notice("the run is not isolated, because `rxvision dev` lacks root: it can read and change your files")
 	}
 	return nil
+}
+
+// An unfitError holds the reasons why a run fits on no node.
+type unfitError string
+
+func (why unfitError) Error() string {
+	return "the run cannot start on any existing node: ask for less with --gpus, --nodes, --memory or --cpu, " +
+		"or add --queue to wait for new nodes\n" + string(why)
 }
 
 // unfitNodes returns 0 if the only group of a job can start at some time. Otherwise, it returns a number that grows

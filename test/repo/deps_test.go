@@ -164,7 +164,9 @@ var rules = []rule{
 	{"cmd/internal/aws", []string{"internal/firstboot"}, "it implements interfaces that are independent of any cloud"},
 	{"cmd/internal/firstboot", []string{"internal/login"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
+	{"cmd/internal/convert", []string{"internal/project"}, "it prepares and keeps the files of a job, and submits none"},
 	{"cmd/rxvision", []string{
+		"internal/convert",
 		"internal/attach", "internal/cuda", "internal/doctor", "internal/draw", "internal/project",
 		"internal/aws", "internal/firstboot", "internal/importer", "internal/login", "internal/sendfiles",
 	}, "it parses flags and prints; nothing imports it"},

@@ -18,25 +18,29 @@ func FolderWith(file string) (dir string, remove func(), err error) {
 	}
 	remove = func() { _ = os.RemoveAll(temp) } // it holds only a link or a copy
 	dir = filepath.Join(temp, "table")
-	to := filepath.Join(dir, filepath.Base(file))
+	return dir, remove, LinkOrCopy(file, filepath.Join(dir, filepath.Base(file)))
+}
+
+// LinkOrCopy makes a file's content appear at a new path, as a hard link if possible. It creates the path's folder.
+func LinkOrCopy(file, to string) (err error) {
 	if file, err = filepath.EvalSymlinks(file); err == nil {
-		err = os.Mkdir(dir, 0o700)
+		err = os.MkdirAll(filepath.Dir(to), 0o700)
 	}
 	if err != nil || os.Link(file, to) == nil {
-		return dir, remove, err
+		return err
 	}
 
 	original, err := os.Open(file)
 	if err != nil {
-		return dir, remove, err
+		return err
 	}
 	defer original.Close()
 	duplicate, err := os.Create(to)
 	if err != nil {
-		return dir, remove, err
+		return err
 	}
 	_, err = io.Copy(duplicate, original)
-	return dir, remove, errors.Join(err, duplicate.Close())
+	return errors.Join(err, duplicate.Close())
 }
 
 // MoveFiles moves the regular files below a folder to the same places below another, in the order of their names. It

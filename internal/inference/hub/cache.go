@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 )
 
 // writeFile creates or replaces a file in the cache. The file appears only if write succeeds, so concurrent downloads
@@ -34,6 +35,14 @@ func writeText(file, text string) error {
 		_, err := io.WriteString(w, text)
 		return err
 	})
+}
+
+// Keep marks a directory at the top of the cache as just used, and removes others if the cache is over its limit.
+func (c *Client) Keep(dir string) error {
+	if err := os.Chtimes(dir, time.Now(), time.Now()); err != nil {
+		return err
+	}
+	return c.trim(dir)
 }
 
 // trim removes the least recently used commits until the cache fits its limit. It keeps the directory in use.

@@ -69,6 +69,19 @@ func (f *Folder) Read(ctx context.Context, name string, read func(io.Reader) err
 	})
 }
 
+// Size returns the size of a file, in bytes.
+func (f *Folder) Size(name string) int64 { return f.entries[name].Size }
+
+// Download fetches a file into the cache, unless it is there, and returns its local path. It verifies the content.
+func (f *Folder) Download(ctx context.Context, name string) (string, error) {
+	dir := f.client.directory(f.Address)
+	file := filepath.Join(dir, "files", f.entries[name].Path)
+	if err := f.client.fetch(ctx, f.Address, f.entries[name], file); err != nil {
+		return "", fmt.Errorf("%s: %w", f.Address, err)
+	}
+	return file, f.client.Keep(dir)
+}
+
 // route returns the path of the URL that downloads a file of a's commit.
 func (a Address) route(e entry) string {
 	return (&url.URL{Path: "/" + a.Repository + "/resolve/" + a.Revision + "/" + e.Path}).EscapedPath()
