@@ -166,7 +166,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
-LONG_PARTS += test-batch test-run test-embeddings test-llm test-reference test-site
+LONG_PARTS += test-batch test-convert test-run test-embeddings test-llm test-reference test-site
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -216,6 +216,11 @@ test-run: build ort python workflows out/tools/licences #: run a Lightning proje
 .PHONY: test-batch
 test-batch: build ort out/tools/versitygw out/tools/testreport #: run `rxvision batch` over 20,000 photos while a node, the leader and the bucket fail; requires root
 	@$(call go_test,long/batch,-run '^TestBatchThroughFaults$$' ./test/e2e)
+
+.PHONY: test-convert
+test-convert: build ort python out/tools/testreport #: deploy models of transformers, timm and sentence-transformers without an ONNX file, and refuse a wrong export; downloads 10 GB
+	@out/tools/python/bin/python -B internal/jobgen/convert/test_convert.py
+	@$(call go_test,long/convert,-run '^TestConvert$$' ./test/e2e)
 
 .PHONY: workflows
 workflows:

@@ -164,7 +164,10 @@ func recognize(ctx context.Context, files folder) (*Model, error) {
 		return nil, Unsupported(fmt.Sprintf("its weights have %s, and the limit is %s",
 			cli.FormatBytes(m.WeightBytes), cli.FormatBytes(maxWeights)))
 	}
-	return m, m.checkModules(modules)
+	if err := m.checkModules(modules); err != nil {
+		return nil, err
+	}
+	return m, nil
 }
 
 func matching(names, patterns []string) []string {

@@ -36,4 +36,7 @@ func TestFolder(t *testing.T) {
 	if _, _, err := f.Stat(t.Context(), "config.json"); err == nil {
 		t.Error("a changed file was accepted")
 	}
+	if _, err := f.Download(t.Context(), "config.json"); err == nil {
+		t.Error("a changed file was downloaded")
+	}
 }

@@ -1,0 +1,152 @@
+package convert
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/rxvision/rxvision/internal/inference/hub"
+	"github.com/rxvision/rxvision/internal/jobgen"
+	"github.com/rxvision/rxvision/internal/rxtest"
+)
+
+const classifier = `{"architectures": ["ResNetForImageClassification"]}`
+
+// write writes files to a folder, and returns it. The arguments alternate between paths and contents.
+func write(t *testing.T, dir string, files ...string) string {
+	for file := range slices.Chunk(files, 2) {
+		path := filepath.Join(dir, file[0])
+		rxtest.Must(t, os.MkdirAll(filepath.Dir(path), 0o755))
+		rxtest.Must(t, os.WriteFile(path, []byte(file[1]), 0o644))
+	}
+	return dir
+}
+
+func list(t *testing.T, dir string) string {
+	var names []string
+	rxtest.Must(t, fs.WalkDir(os.DirFS(dir), ".", func(name string, e fs.DirEntry, err error) error {
+		if err == nil && !e.IsDir() {
+			names = append(names, name)
+		}
+		return err
+	}))
+	return strings.Join(names, " ")
+}
+
+func TestInFolder(t *testing.T) {
+	class := func(name, modelType string) string {
+		return fmt.Sprintf(`{"architectures": [%q], "model_type": %q}`, name, modelType)
+	}
+	modules := func(last string) []string {
+		return []string{modulesFile, `[{"type": "sentence_transformers.models.Transformer"}, ` +
+			`{"type": "sentence_transformers.models.Pooling"}, {"path": "2_Dense", "type": "` + last + `"}]`}
+	}
+	program, err := fs.ReadFile(jobgen.Converter(), "convert.py")
+	rxtest.Must(t, err)
+
+	for _, c := range []struct {
+		name, config  string
+		files         []string
+		kind, refusal string
+	}{
+		{name: "classifier", config: classifier, kind: "classify"},
+		{name: "timm", config: `{"architecture": "resnet18", "pretrained_cfg": {}}`, kind: "timm"},
+		{name: "detector", config: class("DetrForObjectDetection", "detr"), kind: "detect"},
+		{name: "semantic", config: class("SegformerForSemanticSegmentation", "segformer"), kind: "semantic"},
+		{name: "depth", config: class("DPTForDepthEstimation", "dpt"), kind: "depth"},
+		{name: "image embeddings", config: class("Dinov2Model", "dinov2"), kind: "embed"},
+		{name: "SigLIP without a class", config: `{"model_type": "siglip"}`, kind: "zero-shot"},
+		{name: "reranker", config: class("BertForSequenceClassification", "bert"), kind: "text-scores"},
+		{
+			name: "sentences", config: class("MPNetForMaskedLM", "mpnet"),
+			files: modules("sentence_transformers.models.Normalize"), kind: "text-embeddings",
+		},
+		{name: "with an export", config: classifier, files: []string{"onnx/model.onnx", ""}},
+		{name: "language model", config: class("LlamaForCausalLM", "llama"), refusal: "LlamaForCausalLM"},
+		{name: "bare encoder", config: class("BertModel", "bert"), refusal: "BertModel"},
+		{name: "unserved detector", config: class("OwlViTForObjectDetection", "owlvit"), refusal: "OwlViT"},
+		{name: "empty", config: `{}`, refusal: "no architecture"},
+		{name: "broken", config: `{`, refusal: "cannot be read"},
+		{name: "own code", config: `{"auto_map": {},` + classifier[1:], refusal: "code from its own repository"},
+		{name: "quantized", config: `{"quantization_config": {},` + classifier[1:], refusal: "quantized"},
+		{name: "own module", config: `{}`, files: modules("own.Normalize"), refusal: "own.Normalize"},
+		{name: "pickled layer", config: `{}`, files: modules("sentence_transformers.models.Dense"), refusal: "2_Dense"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			dir := write(t, t.TempDir(), append(c.files, configFile, c.config, "model.safetensors", "weights")...)
+			m, err := InFolder(t.Context(), dir)
+			refusal, _ := err.(Unsupported) //nolint:errorlint // it is not wrapped
+			if (err == nil) != (c.refusal == "") || !strings.Contains(string(refusal), c.refusal) {
+				t.Fatalf("got error %v, want refusal %q", err, c.refusal)
+			}
+			if (m == nil) != (c.kind == "") {
+				t.Fatalf("got model %+v, want kind %q", m, c.kind)
+			}
+			if m != nil && (m.Kind != c.kind || !strings.Contains(string(program), `"`+m.Kind+`": `)) {
+				t.Errorf("got kind %q, want %q, which convert.py must know", m.Kind, c.kind)
+			}
+		})
+	}
+}
+
+func TestLargeWeightsAreNotConverted(t *testing.T) {
+	dir := write(t, t.TempDir(), configFile, classifier, "model.safetensors", "")
+	rxtest.Must(t, os.Truncate(filepath.Join(dir, "model.safetensors"), maxWeights+1))
+	if _, err := InFolder(t.Context(), dir); !strings.Contains(fmt.Sprint(err), "the limit is") {
+		t.Errorf("got error %v, want one about the size", err)
+	}
+}
+
+func TestLinkOutOfTheFolderIsRefused(t *testing.T) {
+	secret := filepath.Join(write(t, t.TempDir(), "secret", "x"), "secret")
+	dir := write(t, t.TempDir(), configFile, classifier, "model.safetensors", "")
+	rxtest.Must(t, os.Symlink(secret, filepath.Join(dir, "vocab.txt")))
+	if _, err := InFolder(t.Context(), dir); !strings.Contains(fmt.Sprint(err), "outside") {
+		t.Errorf("got error %v, want one about the link", err)
+	}
+}
+
+func TestWork(t *testing.T) {
+	cache := &hub.Client{Cache: t.TempDir(), CacheBytes: 1 << 30}
+	dir := write(t, t.TempDir(), configFile, classifier, "model.safetensors", "weights", "pytorch_model.bin", "",
+		"modeling.py", "", "credentials.json", "", "checkpoint-5/config.json", "", "1_Pooling/config.json", "")
+	prepare := func(scope string) *Work {
+		m, err := InFolder(t.Context(), dir)
+		rxtest.Must(t, err)
+		w, err := m.Prepare(t.Context(), cache, scope)
+		rxtest.Must(t, err)
+		t.Cleanup(w.Close)
+		return w
+	}
+
+	w := prepare("a")
+	if got, want := list(t, w.Data), "1_Pooling/config.json config.json model.safetensors"; got != want {
+		t.Errorf("the job gets %s, want %s", got, want)
+	}
+	results := write(t, filepath.Join(w.Results, jobgen.ConvertOutput), exportFile, "")
+	if w.Finish() == nil || w.IsDone() {
+		t.Fatal("an export without samples was accepted")
+	}
+
+	write(t, results, exportFile, "", exportFile+".source", "hf://made/up", "test_data_set_0/x", "", "test_data_set_1/x", "")
+	rxtest.Must(t, os.Symlink(filepath.Join(dir, "credentials.json"), filepath.Join(results, configFile)))
+	rxtest.Must(t, w.Finish())
+	if got, want := list(t, filepath.Dir(w.Export)), "model.onnx test_data_set_0/x test_data_set_1/x"; got != want {
+		t.Errorf("the export has %s, want %s", got, want)
+	}
+
+	if !prepare("a").IsDone() {
+		t.Error("the export is not reused")
+	}
+	if prepare("b").IsDone() {
+		t.Error("the export is reused in another scope")
+	}
+	write(t, dir, "model.safetensors", "changed")
+	if prepare("a").IsDone() {
+		t.Error("the export is reused for other weights")
+	}
+}
