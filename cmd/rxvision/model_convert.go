@@ -155,6 +155,7 @@ func (r *conversion) export(cmd *cobra.Command, work *convert.Work) (err error) 
 		return err
 	}
 	if files, found := newestByFolder(list, "", false)[""]; found {
+		files.Name = "the export" // for messages; otherwise they name the folder of a sample
 		if _, err := download(cmd, r.api, files, work.Results, 0); err != nil {
 			return err
 		}
