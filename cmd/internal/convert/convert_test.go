@@ -132,7 +132,8 @@ func TestWork(t *testing.T) {
 		t.Fatal("an export without samples was accepted")
 	}
 
-	write(t, results, exportFile, "", exportFile+".source", "hf://made/up", "test_data_set_0/x", "", "test_data_set_1/x", "")
+	write(t, results, exportFile, "", exportFile+".source", "hf://made/up",
+		"test_data_set_0/x", "", "test_data_set_1/x", "")
 	rxtest.Must(t, os.Symlink(filepath.Join(dir, "credentials.json"), filepath.Join(results, configFile)))
 	rxtest.Must(t, w.Finish())
 	if got, want := list(t, filepath.Dir(w.Export)), "model.onnx test_data_set_0/x test_data_set_1/x"; got != want {

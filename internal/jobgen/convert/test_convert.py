@@ -30,6 +30,10 @@ def save(folder, *parts):
         part.save_pretrained(folder)
 
 
+def read_tensors(files):
+    return {tensor.name: onnx.numpy_helper.to_array(tensor) for tensor in map(onnx.load_tensor, files)}
+
+
 def bert(model_class, **options):
     tokenizer = hf.BertTokenizer(vocab={word: i for i, word in enumerate(WORDS)})
     return model_class(hf.BertConfig(**TINY, vocab_size=len(WORDS), max_position_embeddings=64), **options), tokenizer
@@ -61,7 +65,7 @@ def clip():
 
 
 def wrongly_exported():
-    """Returns a model for any size whose export keeps the example's pooling; see findings/torch-export-adaptive-pool."""
+    """Returns a model whose export is right only at one size; see findings/torch-export-adaptive-pool."""
     torch.manual_seed(0)
     backbone = hf.ResNetConfig(embedding_size=8, hidden_sizes=[8, 8], depths=[1, 1], out_indices=[1, 2])
     config = hf.UperNetConfig(backbone_config=backbone, hidden_size=8, pool_scales=[2], use_auxiliary_head=False,
@@ -97,8 +101,7 @@ class ConvertTest(unittest.TestCase):
         session = onnxruntime.InferenceSession(self.out / "model.onnx")
         rows = []
         for sample in sorted(self.out.glob("test_data_set_*")):
-            inputs, outputs = ({t.name: onnx.numpy_helper.to_array(t) for t in map(onnx.load_tensor, sample.glob(files))}
-                               for files in ("input_*", "output_*"))
+            inputs, outputs = read_tensors(sample.glob("input_*")), read_tensors(sample.glob("output_*"))
             rows.append(len(inputs["pixel_values" if "pixel_values" in inputs else "input_ids"]))
             for got, want in zip(session.run(list(outputs), inputs), outputs.values()):
                 np.testing.assert_allclose(got, want, rtol=0, atol=1e-3 * np.abs(want).max())
@@ -166,7 +169,8 @@ class ConvertTest(unittest.TestCase):
     def test_no_kernel_is_loaded(self):
         save(self.model, *vit())
         self.edit("config.json", _attn_implementation="org/kernel", _attn_implementation_internal="org/kernel")
-        self.assertEqual(convert.load(self.model, "AutoModelForImageClassification").config._attn_implementation, "eager")
+        model = convert.load(self.model, "AutoModelForImageClassification")
+        self.assertEqual(model.config._attn_implementation, "eager")
 
     def test_pickles_run_no_code(self):
         save(self.temp / "classify", *vit())
