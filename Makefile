@@ -166,7 +166,7 @@ integration-without-race: out/tools/testreport
 
 LONG_PARTS := test-guides test-platform test-night-shift test-recovery test-soak test-race test-long-variants
 LONG_PARTS += test-simulator test-planted-bug test-buckets test-cuda test-terraform test-aws test-release test-image
-LONG_PARTS += test-quality test-batch test-run test-embeddings test-llm test-reference test-site
+LONG_PARTS += test-batch test-convert test-quality test-run test-embeddings test-llm test-reference test-site
 LONG_PARTS += test-models test-training test-features test-console test-perf-analyzer test-triton nomad-api-suite-extra
 
 .PHONY: test-long
@@ -225,6 +225,11 @@ quality-data: python
 .PHONY: test-quality
 test-quality: build ort quality-data out/tools/nomad-1.6.2 out/tools/testreport #: compare `model evaluate` with Python, guard aliases, and optimize ResNet-50; requires root
 	@$(call go_test,long/quality,-run '^TestQuality' ./test/e2e)
+
+.PHONY: test-convert
+test-convert: build ort python out/tools/testreport #: deploy models of transformers, timm and sentence-transformers without an ONNX file, and refuse a wrong export; downloads 10 GB
+	@out/tools/python/bin/python -B internal/jobgen/convert/test_convert.py
+	@$(call go_test,long/convert,-run '^TestConvert$$' ./test/e2e)
 
 .PHONY: workflows
 workflows:
