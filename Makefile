@@ -493,6 +493,12 @@ bench-run: build ort workflows out/tools/versitygw out/tools/testreport #: compa
 	@tools/debian.sh rclone
 	@$(call go_test,long/bench-run,-timeout 1h -run '^TestBenchRun$$' ./test/e2e)
 
+.PHONY: bench-batch
+bench-batch: build ort out/tools/testreport #: compare `rxvision batch` with a saturated worker and with Ray Data, and measure its memory; PART=photos or memory runs one
+	@tools/models/run.sh reference out/models resnet18
+	@tools/python/get.sh tools/workflows/ray-data.txt out/tools/ray-data
+	@$(call go_test,long/bench-batch,-timeout 1h -run '^TestBenchBatch$$/$(PART)' ./test/e2e)
+
 .PHONY: bench-overload
 bench-overload: TEST_TIMEOUT := 2h
 bench-overload: build ort llm out/tools/testreport #: send 3 and 10 times the capacity of four models, for 45 minutes; OVERLOAD_TIMEOUT=6s takes a tenth

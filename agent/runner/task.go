@@ -175,6 +175,9 @@ func (t *taskRunner) run(ctx context.Context) {
 			if !exit.Success() || cause == unhealthy {
 				result = retryable
 			}
+			if cause == exited && isFinalFailure(t.Spec().Task, exit) {
+				result = unrecoverable
+			}
 			if exit.Lost && recovered && cause == exited {
 				cause = lost
 			}

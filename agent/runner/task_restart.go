@@ -4,8 +4,10 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/batch"
 )
 
 // modeDelay is the restart mode that waits for the next interval, instead of failing, once the attempts are used up.
@@ -41,8 +43,14 @@ type outcome int
 const (
 	succeeded     outcome = iota // exit code 0
 	retryable                    // the run or its setup failed, and a retry may help
-	unrecoverable                // the task could not start, and a retry will not help
+	unrecoverable                // the task could not start or has given up, and a retry will not help
 )
+
+// isFinalFailure reports whether a worker has refused its batch, as opposed to being killed or crashing.
+func isFinalFailure(t *cluster.Task, exit driver.Exit) bool {
+	endedItself := exit.Signal == 0 && !exit.Lost && !exit.OOMKilled
+	return endedItself && exit.Code == batch.ExitFinal && t.RunsBatch()
+}
 
 // decide applies a restart policy to the outcome of a run and counts the restart in t. A batch task is done when it
 // succeeds, but a service is restarted. The random argument sets the jitter and must be in [0,1).

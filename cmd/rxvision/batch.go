@@ -1,14 +1,17 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -48,7 +51,9 @@ INPUT holds photos, or tables in Parquet or JSON Lines; it may also be one table
 the column "text". Any other model reads a column for each of its inputs, with that name.
 
 A second run with the same OUTPUT does only the new, changed and failed inputs. It must have the same
-version and settings. The job reaches buckets with its own AWS_* variables; see --secrets and --env.`,
+INPUT, version and settings. The rows of inputs that are gone move to OUTPUT/` + batch.GoneDir + `.
+
+The job reaches buckets with its own AWS_* variables; see --secrets and --env.`,
 		Example: `  rxvision batch resnet photos predictions
   rxvision batch yolo@production s3://bucket/photos s3://bucket/boxes --workers 8 --gpus 1 --spot --secrets aws
   rxvision batch minilm reviews.parquet vectors --columns review --id review_id`,
@@ -58,7 +63,7 @@ version and settings. The job reaches buckets with its own AWS_* variables; see 
 
 	f := cmd.Flags()
 	f.StringVar(&r.job.Name, "name", "", "ID of the new job (default: the model's name with a random suffix)")
-	f.IntVar(&r.spec.Shards, "workers", 1, "tasks that share the inputs")
+	f.IntVar(&r.spec.Shards, "workers", 0, "tasks that share the inputs (default: those of a local OUTPUT, or 1)")
 	f.StringVar(&r.spec.Format, "output-format", batch.Parquet, "format of the output: parquet or jsonl")
 	f.StringVar(&r.spec.Columns, "columns", "",
 		"column with the texts, or columns with the values of the model's only input, separated by commas")
@@ -85,6 +90,9 @@ func (r *batchRun) run(cmd *cobra.Command, args []string) error {
 	ctx := cmd.Context()
 	if err := r.connect(cmd); err != nil {
 		return err
+	}
+	if !cmd.Flags().Changed("workers") {
+		r.spec.Shards = workersOf(args[2])
 	}
 	if err := r.readSettings(); err != nil {
 		return err
@@ -117,6 +125,7 @@ func (r *batchRun) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 
+	r.ownsFiles = true
 	err = r.submit(cmd)
 	_, hasEnded := errors.AsType[cli.ExitCode](err)
 	switch {
@@ -126,10 +135,25 @@ func (r *batchRun) run(cmd *cobra.Command, args []string) error {
 		r.out.Notice("the rows will stay on the cluster: get them with `rxvision job download %s`", r.job.Name)
 		return err
 	}
-	if err = cmp.Or(r.fetch(cmd, args[2]), err); err == nil { // a failed job's rows need not be computed again
-		r.out.Notice("the rows are in %s", args[2])
+	if fetchErr := r.fetch(cmd, args[2]); fetchErr != nil { // a failed job's rows need not be computed again
+		return fmt.Errorf("%w; to get the rows: rxvision job download %s", fetchErr, r.job.Name)
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	r.out.Notice("the rows are in %s", args[2])
+	return os.RemoveAll(filepath.Join(args[2], batch.UnfinishedDir)) // the job could delete only its own copy
+}
+
+// workersOf returns the number of workers that have written a local output, or else 1.
+func workersOf(output string) int {
+	settings := struct {
+		Workers int `json:",string"`
+	}{Workers: 1}
+	if text, err := os.ReadFile(filepath.Join(output, batch.SettingsFile)); err == nil {
+		_ = json.Unmarshal(text, &settings) // the job reports a damaged file
+	}
+	return settings.Workers
 }
 
 func (r *batchRun) readSettings() error {
@@ -151,7 +175,7 @@ func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error)
 	r.spec.Input, r.spec.Output = input, output
 	r.localData = map[string]*project.Folder{}
 	add := func(name, dir string) (err error) {
-		r.localData[name], err = project.ScanData(dir)
+		r.localData[name], err = project.ScanInput(dir, output)
 		r.job.Workspace.Data = append(r.job.Workspace.Data, cluster.DataSource{Name: name})
 		return err
 	}
@@ -159,6 +183,7 @@ func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error)
 	if !batch.InBucket(output) {
 		r.spec.Output = batchOutput
 		entries, err := os.ReadDir(output)
+		entries = slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), ".") })
 		_, stateErr := os.Stat(filepath.Join(output, batch.StateDir))
 		switch {
 		case r.detach:
@@ -180,8 +205,14 @@ func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error)
 
 	r.spec.Input = batchInput
 	info, err := os.Stat(input)
-	if err != nil || info.IsDir() {
-		return cleanUp, cmp.Or(err, add(batchInput, input))
+	if err == nil {
+		r.spec.Source, err = sourceOf(input, output)
+	}
+	if err != nil {
+		return cleanUp, err
+	}
+	if info.IsDir() {
+		return cleanUp, add(batchInput, input)
 	}
 	if batch.TableFormat(input) == "" {
 		return cleanUp, fmt.Errorf("%s is neither a folder nor a table: use a .parquet or .jsonl file", input)
@@ -192,6 +223,36 @@ func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error)
 		return cleanUp, err
 	}
 	return cleanUp, add(batchInput, dir)
+}
+
+// sourceOf returns the name by which an output knows its local input. For a local output it is relative to that, so
+// that the two can move together.
+func sourceOf(input, output string) (string, error) {
+	input, err := realPath(input)
+	if err != nil || batch.InBucket(output) {
+		return input, err
+	}
+	if output, err = realPath(output); err != nil {
+		return "", err
+	}
+	if input == output {
+		return "", errors.New("INPUT and OUTPUT are the same folder: choose another OUTPUT")
+	}
+	return filepath.Rel(output, input)
+}
+
+// realPath returns an absolute path without links. The file need not exist.
+func realPath(name string) (string, error) {
+	name, err := filepath.Abs(name)
+	if err != nil {
+		return "", err
+	}
+	resolved, err := filepath.EvalSymlinks(name)
+	if !errors.Is(err, fs.ErrNotExist) {
+		return resolved, err
+	}
+	parent, err := realPath(filepath.Dir(name))
+	return filepath.Join(parent, filepath.Base(name)), err
 }
 
 // resolve returns the version that NAME, NAME@ALIAS or NAME:VERSION stands for now.
@@ -224,11 +285,10 @@ func (r *batchRun) fetch(cmd *cobra.Command, output string) error {
 	if err != nil {
 		return err
 	}
-	state := filepath.Join(output, batch.StateDir)
-	if err := os.MkdirAll(state, 0o777); err != nil {
+	if err := os.MkdirAll(output, 0o777); err != nil {
 		return err
 	}
-	temp, err := os.MkdirTemp(state, ".download-")
+	temp, err := os.MkdirTemp(output, ".download-")
 	if err != nil {
 		return err
 	}
@@ -236,12 +296,23 @@ func (r *batchRun) fetch(cmd *cobra.Command, output string) error {
 
 	for folder, c := range newestByFolder(list, "", true) {
 		dir := filepath.Join(temp, folder)
+		c.Kind = "" // a worker writes whole files, so the warning for a failed task does not apply
 		if _, err := download(cmd, r.api, c, dir, 0); err != nil {
 			return err
 		}
-		if err := project.MoveFiles(filepath.Join(dir, batchOutput), output); err != nil {
+		if err := mergeRows(filepath.Join(dir, batchOutput), output); err != nil {
 			return err
 		}
 	}
 	return checkStored(cmd.ErrOrStderr(), job.Allocations, "")
+}
+
+// mergeRows moves the files of one output into another, unless the two have different settings.
+func mergeRows(from, to string) error {
+	ours, ourErr := os.ReadFile(filepath.Join(from, batch.SettingsFile))
+	theirs, theirErr := os.ReadFile(filepath.Join(to, batch.SettingsFile))
+	if ourErr == nil && theirErr == nil && !bytes.Equal(ours, theirs) {
+		return fmt.Errorf("a run with other settings has written to %s meanwhile", to)
+	}
+	return project.MoveFiles(from, to)
 }

@@ -55,6 +55,8 @@ type waiter struct {
 	quiet bool
 	last  int64  // see attach.Options
 	ports []port // to forward meanwhile
+
+	ownsFiles bool // the command fetches the job's files, and is the way to run it again
 }
 
 func (w *waiter) add(cmd *cobra.Command) {
@@ -209,10 +211,10 @@ func (w *waiter) printEnd(ctx context.Context, cmd *cobra.Command, o attach.Opti
 		}
 	}
 	o.Printer.Notice("%s %s", *o.Job.ID, resultText(r))
-	if slices.ContainsFunc(items.Items, hasFiles) {
+	if !w.ownsFiles && slices.ContainsFunc(items.Items, hasFiles) {
 		o.Printer.Notice("to get its files: rxvision job download %s", jobArguments(o.Job))
 	}
-	if len(items.Items) > 1 && r.Result == apitype.ResultFailed {
+	if !w.ownsFiles && len(items.Items) > 1 && r.Result == apitype.ResultFailed {
 		o.Printer.Notice("to run the failed items again: rxvision job retry %s", jobArguments(o.Job))
 	}
 	if !w.json {

@@ -122,7 +122,10 @@ func (b *batchFlags) run(cmd *cobra.Command, c *worker.Config) error {
 	work := offline.Config{Spec: *spec, Digest: b.digest, Progress: cmd.OutOrStdout()}
 	if err := offline.RunWithWorker(cmd.Context(), work, *c, log); err != nil {
 		fmt.Fprintln(cmd.ErrOrStderr(), err)
-		return cli.ExitCode(cli.ExitError) // even after a signal, or the job would count as finished
+		if errors.Is(err, offline.ErrInterrupted) {
+			return cli.ExitCode(batch.ExitInterrupted) // with 0, the job would count as finished
+		}
+		return cli.ExitCode(batch.ExitFinal)
 	}
 	return nil
 }

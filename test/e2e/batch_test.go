@@ -10,14 +10,17 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
 
 type batchRow struct {
@@ -40,6 +43,17 @@ func readBatchRows(t *testing.T, text string) map[string]batchRow {
 	return rows
 }
 
+func readBatchFolder(t *testing.T, dir string) map[string]batchRow {
+	parts, _ := filepath.Glob(filepath.Join(dir, "*.jsonl"))
+	var all []byte
+	for _, part := range parts {
+		content, err := os.ReadFile(part)
+		rxtest.Must(t, err)
+		all = append(all, content...)
+	}
+	return readBatchRows(t, string(all))
+}
+
 func readFashion(t *testing.T, name string) string {
 	content, err := os.ReadFile(rxtest.Path("examples/fashion/" + name))
 	rxtest.Must(t, err)
@@ -55,20 +69,12 @@ func TestBatchUnderDev(t *testing.T) {
 	boot, trouser := readFashion(t, "images/0000-9.png"), readFashion(t, "images/0002-1.png")
 	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http(), "RXVISION_GATEWAY=" + p.gateway()},
 		"m.onnx", readFashion(t, "fashion.onnx"), "photos/a.png", boot, "photos/more/b.png", trouser, "photos/c.png", "bad")
-	rows := func() map[string]batchRow {
-		parts, _ := filepath.Glob(filepath.Join(f.dir, "out/*.jsonl"))
-		all := ""
-		for _, part := range parts {
-			content, err := os.ReadFile(part)
-			rxtest.Must(t, err)
-			all += string(content)
-		}
-		return readBatchRows(t, all)
-	}
+	rows := func() map[string]batchRow { return readBatchFolder(t, filepath.Join(f.dir, "out")) }
 
-	const command = "batch --output-format jsonl --workers 2 --cpu 20 "
+	const command = "batch --output-format jsonl --cpu 20 "
 	f.run(0, "model deploy m m.onnx")
-	f.run(0, command+"m@production photos out").has(t, `"c.png" has failed`)
+	f.run(1, command+"--task embed m photos out").lacks(t, "Restarting", "job download")
+	f.run(0, command+"--workers 2 m@production photos out").has(t, `"c.png" has failed`)
 	first := rows()
 	if len(first) != 3 || first["c.png"].Error == "" || first["more/b.png"].Label != "Trouser" {
 		t.Fatalf("got %+v", first)
@@ -87,9 +93,67 @@ func TestBatchUnderDev(t *testing.T) {
 		t.Errorf("after the second run: got %+v", got)
 	}
 
+	rxtest.Must(t, os.Rename(filepath.Join(f.dir, "photos/a.png"), filepath.Join(f.dir, "photos/d.png")))
+	f.run(0, command+"m ./photos/ out").has(t, "moved 1 row")
+	if got := rows(); len(got) != 3 || got["d.png"].Label != "Ankle boot" {
+		t.Errorf("after a photo was renamed: got %+v", got)
+	}
+	f.write("others/d.png", trouser)
+	f.run(1, command+"m others out").has(t, `written with input "../photos", and this run has "../others"`)
+
 	f.run(0, "model push m m.onnx --top-k 2")
 	f.run(1, command+"m photos out").has(t, `written with version "1", and this run has "2"`)
 	f.run(1, command+"m photos photos").has(t, "photos has other files")
+}
+
+// isBatchWorker reports whether a process runs a model over a batch.
+func isBatchWorker(pid int) bool {
+	line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // it may have ended
+	args := strings.Split(string(line), "\x00")
+	return len(args) > 1 && args[1] == "worker" && slices.Contains(args, "-batch")
+}
+
+// TestBatchRestartsAKilledWorker uses a table whose folder also holds the output.
+func TestBatchRestartsAKilledWorker(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration)
+	t.Parallel()
+	p := newPlatform(t, "--simulate-gpus", "1x2")
+	p.start()
+	const rows = 10_000
+	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http()},
+		"t.jsonl", strings.Repeat(`{"x": [1, 2]}`+"\n", rows), ".env", "SECRET=1")
+	f.run(0, "model push m", onnxtest.Identity(onnxtest.Float, []int64{-1, 2}).Write(t))
+	const command = "batch m . out --output-format jsonl --cpu 20 --gpus 0.5 --spot"
+	signalled := map[int]bool{}
+	kill := func(signal syscall.Signal) {
+		p.await("a new worker runs", func() bool {
+			for _, pid := range processTree(p.pids()...) {
+				if isBatchWorker(pid) && !signalled[pid] {
+					signalled[pid] = true
+					return syscall.Kill(pid, signal) == nil
+				}
+			}
+			return false
+		})
+	}
+
+	c := f.start(command)
+	for range 4 {
+		kill(syscall.SIGKILL)
+	}
+	<-c.done
+	if c.cmd.ProcessState.Success() {
+		t.Fatalf("the job has outlived four kills:\n%s", c.out)
+	}
+
+	c = f.start(command)
+	kill(syscall.SIGTERM)
+	kill(syscall.SIGKILL)
+	c.end(0).has(t, "./input: 1 file")
+	f.run(0, command).has(t, fmt.Sprint("0 computed, ", rows, " kept"))
+	if got := len(readBatchFolder(t, filepath.Join(f.dir, "out"))); got != rows {
+		t.Errorf("got %d rows, want %d", got, rows)
+	}
 }
 
 // TestBatchInARegion runs an isolated worker on a bucket, and preempts it.
@@ -234,13 +298,7 @@ func TestBatchThroughFaults(t *testing.T) {
 	startStore()
 	c.end(0).has(t, "Preempted")
 
-	all := ""
-	for _, part := range parts() {
-		content, err := os.ReadFile(part)
-		rxtest.Must(t, err)
-		all += string(content)
-	}
-	rows := readBatchRows(t, all)
+	rows := readBatchFolder(t, filepath.Join(store.dir, "data/rows"))
 	if len(rows) != photos {
 		t.Errorf("got %d rows, want %d", len(rows), photos)
 	}

@@ -133,8 +133,8 @@ func processStatus(pid int, field string) (n int) {
 	return n
 }
 
-// processTree returns a process and its descendants.
-func processTree(pid int) []int {
+// processTree returns some processes and their descendants, each once.
+func processTree(pids ...int) []int {
 	children := map[int][]int{}
 	entries, _ := os.ReadDir("/proc")
 	for _, entry := range entries {
@@ -144,9 +144,13 @@ func processTree(pid int) []int {
 		}
 	}
 
-	tree := []int{pid}
+	tree := slices.Clone(pids)
 	for i := 0; i < len(tree); i++ {
-		tree = append(tree, children[tree[i]]...)
+		for _, child := range children[tree[i]] {
+			if !slices.Contains(pids, child) {
+				tree = append(tree, child)
+			}
+		}
 	}
 	return tree
 }

@@ -248,11 +248,14 @@ func (m *model) predictTogether(ctx context.Context, inputs []*input) (rows []*R
 		}
 	}
 	answer, err := m.call(ctx, http.MethodPost, m.path, m.body(contents))
+	if oip.StatusOf(err) == http.StatusUnprocessableEntity { // as when a decoder was killed for another photo's memory
+		answer, err = m.call(ctx, http.MethodPost, m.path, m.body(contents))
+	}
 	if status := oip.StatusOf(err); status != 0 && status != http.StatusServiceUnavailable {
 		return nil, badInput{err}
 	}
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w: %w", ErrInterrupted, err)
 	}
 	if rows, err = m.rows(answer); err != nil || len(rows) != len(inputs) {
 		return nil, badInput{fmt.Errorf("expected %d results in JSON, got %.100q", len(inputs), answer)}

@@ -4,7 +4,7 @@
 // Each task takes the inputs whose key hashes to its shard, and writes only its own files. It reads them in the order
 // of their keys, and divides that order into ranges. Each range has one file, its part, which is written whole or not
 // at all. A range's first key is stored before its part. The next run therefore finds the part for each input, and
-// computes only what is new, changed or failed.
+// computes only what is new, changed or failed. It moves the rows of inputs that are gone out of the parts.
 package offline
 
 import (
@@ -24,6 +24,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 )
@@ -55,8 +56,9 @@ type runner struct {
 	output *output
 	start  time.Time
 
-	total, computed, reused, failed atomic.Int64 // inputs; total is 0 until they are counted
-	printing                        sync.Mutex
+	total, succeeded, failed, reused atomic.Int64 // inputs; total is 0 until they are counted
+	gone                             atomic.Int64 // rows without an input
+	printing                         sync.Mutex
 }
 
 // Run does the work of one shard. It returns nil only if every input of the shard has its row.
@@ -79,17 +81,20 @@ func Run(ctx context.Context, c Config) (err error) {
 	if err := r.work(ctx, source); err != nil {
 		return err
 	}
-	done := r.computed.Load() + r.reused.Load()
+	took := time.Since(r.start).Round(100 * time.Millisecond)
 	r.printf("finished %d inputs in %s: %d computed, %d kept from an earlier run, %d failed",
-		done, time.Since(r.start).Round(time.Second), r.computed.Load()-r.failed.Load(), r.reused.Load(), r.failed.Load())
+		r.done(), took, r.succeeded.Load(), r.reused.Load(), r.failed.Load())
 	if n := source.skipped.Load(); n > 0 && c.Shard == 0 {
 		r.printf("left out %d files whose extension is none of %s", n, strings.Join(r.model.extensions, " "))
 	}
-	if failed := r.failed.Load(); failed == done && (failed > 2 || (failed > 0 && c.Shards == 1)) && c.MaxErrors < 100 {
-		return errors.New("every input has failed: see the column \"error\" of the output")
+	if n := r.gone.Load(); n > 0 {
+		r.printf("moved %s to %s: no longer in the input", errtext.Count(int(n), "row"), batch.GoneDir)
 	}
 	return nil
 }
+
+// done returns the number of inputs that have a row.
+func (r *runner) done() int64 { return r.succeeded.Load() + r.failed.Load() + r.reused.Load() }
 
 func (r *runner) printf(format string, args ...any) {
 	r.printing.Lock()
@@ -125,14 +130,7 @@ func (r *runner) work(ctx context.Context, source *source) error {
 			return nil
 		})
 	}
-	g.Go(func() error {
-		for p := range parts {
-			if err := r.write(ctx, p); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+	g.Go(func() error { return r.writeAll(ctx, parts) })
 	return g.Wait()
 }
 
@@ -160,6 +158,7 @@ func (r *runner) count(ctx context.Context, source *source) {
 	r.total.Store(n)
 }
 
+// report prints the progress. The console reads these lines and the one that starts with "finished".
 func (r *runner) report(ctx context.Context) {
 	ticker := time.NewTicker(progressEvery)
 	defer ticker.Stop()
@@ -169,7 +168,7 @@ func (r *runner) report(ctx context.Context) {
 			return
 		case <-ticker.C:
 		}
-		computed, total := r.computed.Load(), r.total.Load()
+		computed, total := r.succeeded.Load()+r.failed.Load(), r.total.Load()
 		done, rate := computed+r.reused.Load(), float64(computed)/time.Since(r.start).Seconds()
 		if total < max(1, done) || computed == 0 {
 			r.printf("%d inputs, %d failed, %.1f/s", done, r.failed.Load(), rate)
@@ -182,10 +181,13 @@ func (r *runner) report(ctx context.Context) {
 
 // A part holds the rows of one range while they are computed.
 type part struct {
-	from string // the lowest key of the range
+	from      string // the lowest key of the range
+	inherited []*Row // stored rows from that key on, if the range was split off another in this run
 
 	mu      sync.Mutex
 	rows    []*Row // by key; nil for those that are being computed
+	gone    []*Row // stored rows whose inputs no longer exist
+	rest    *part  // the range that was split off this one
 	changed bool   // the stored part has other rows
 	pending int    // requests, and 1 while the planner adds rows
 	done    chan struct{}
@@ -238,13 +240,13 @@ func (p *planner) plan(ctx context.Context, inputs iter.Seq2[*input, error]) err
 		for err == nil {
 			hasInput, hasOld := in != nil && inRange(in.key), len(p.old) > 0 && inRange(p.old[0].Key)
 			if hasOld && (!hasInput || p.old[0].Key < in.key) {
-				err = p.add(ctx, p.old[0].Key, nil, limit)
+				p.remove()
 				continue
 			}
 			if !hasInput {
 				break
 			}
-			if err = p.add(ctx, in.key, in, limit); err == nil {
+			if err = p.add(ctx, in, limit); err == nil {
 				in, err, _ = pull()
 			}
 		}
@@ -268,12 +270,14 @@ func (p *planner) begin(ctx context.Context, from string, inRange func(string) b
 	changed := !isFinal || len(p.old) > 0 || slices.ContainsFunc(rows, func(r *Row) bool { return !inRange(r.Key) })
 	p.old = append(rows, p.old...)
 	slices.SortStableFunc(p.old, func(a, b *Row) int { return strings.Compare(a.Key, b.Key) })
-	return p.open(ctx, from, changed)
+	return p.open(ctx, &part{from: from, changed: changed})
 }
 
-func (p *planner) open(ctx context.Context, from string, changed bool) error {
-	p.current = &part{from: from, changed: changed, pending: 1, done: make(chan struct{})}
-	return send(ctx, p.parts, p.current)
+func (p *planner) open(ctx context.Context, next *part) error {
+	next.pending = 1
+	next.done = make(chan struct{})
+	p.current = next
+	return send(ctx, p.parts, next)
 }
 
 func (p *planner) end(ctx context.Context) error {
@@ -284,27 +288,46 @@ func (p *planner) end(ctx context.Context) error {
 	return err
 }
 
-// add adds the row for a key. The row of an input that is gone is kept; in is then nil.
-func (p *planner) add(ctx context.Context, key string, in *input, limit int) error {
+// takeOld removes and returns the next stored rows, if they have a key.
+func (p *planner) takeOld(key string) []*Row {
+	n := 0
+	for n < len(p.old) && p.old[n].Key == key {
+		n++
+	}
+	rows := p.old[:n]
+	p.old = p.old[n:]
+	return rows
+}
+
+// remove takes the next stored row out of its part, because its input is gone.
+func (p *planner) remove() {
+	row := p.takeOld(p.old[0].Key)[0]
+	p.gone.Add(1)
+	p.current.update(0, func() {
+		p.current.gone = append(p.current.gone, row)
+		p.current.changed = true
+	})
+}
+
+// add adds the row for an input.
+func (p *planner) add(ctx context.Context, in *input, limit int) error {
 	if len(p.current.rows) >= limit {
-		if err := p.split(ctx, key); err != nil {
+		if err := p.split(ctx, in.key); err != nil {
 			return err
 		}
 	}
 
 	var row *Row
-	for ; len(p.old) > 0 && p.old[0].Key == key; p.old = p.old[1:] {
-		old := p.old[0]
-		if row == nil && (in == nil || (old.Error == nil && old.Fingerprint == in.fingerprint)) {
+	for _, old := range p.takeOld(in.key) {
+		if old.Error == nil && old.Fingerprint == in.fingerprint {
 			row = old
+			break
 		}
 	}
 	place := len(p.current.rows)
 	p.current.update(0, func() { p.current.rows = append(p.current.rows, row) })
 	if row != nil {
-		if in != nil {
-			p.reused.Add(1)
-		}
+		p.reused.Add(1)
 		return nil
 	}
 
@@ -319,14 +342,15 @@ func (p *planner) add(ctx context.Context, key string, in *input, limit int) err
 // split ends the current part, and starts a range at key. It depends only on the keys, so a task that was given up for
 // lost, and still runs, writes the same parts as its replacement.
 func (p *planner) split(ctx context.Context, key string) error {
-	if err := p.output.addRange(ctx, key); err != nil {
-		return err
-	}
-	p.current.update(0, func() { p.current.changed = true })
+	rest := &part{from: key, inherited: p.old, changed: true}
+	p.current.update(0, func() {
+		p.current.rest = rest
+		p.current.changed = true
+	})
 	if err := p.end(ctx); err != nil {
 		return err
 	}
-	return p.open(ctx, key, true)
+	return p.open(ctx, rest)
 }
 
 func (p *planner) flush(ctx context.Context) error {
@@ -367,8 +391,9 @@ func (r *runner) compute(ctx context.Context, q request, memory *semaphore.Weigh
 	for i, row := range rows {
 		in := q.inputs[i]
 		row.Key, row.ID, row.Fingerprint = in.key, in.id, in.fingerprint
-		r.computed.Add(1)
-		if row.Error != nil && r.failed.Add(1) <= shownFailures {
+		if row.Error == nil {
+			r.succeeded.Add(1)
+		} else if r.failed.Add(1) <= shownFailures {
 			r.printf("%q has failed: %s", row.Key, *row.Error)
 		}
 	}
@@ -379,7 +404,7 @@ func (r *runner) compute(ctx context.Context, q request, memory *semaphore.Weigh
 	})
 
 	// A second run tries mostly the inputs that have failed before, so they count against all.
-	failed, done := r.failed.Load(), r.computed.Load()+r.reused.Load()
+	failed, done := r.failed.Load(), r.done()
 	if failed >= minFailures && 100*failed > int64(r.MaxErrors)*done {
 		return fmt.Errorf("%d of the first %d inputs have failed, which is more than %d %%: "+
 			"fix them, or raise --max-errors", failed, done, r.MaxErrors)
@@ -387,19 +412,76 @@ func (r *runner) compute(ctx context.Context, q request, memory *semaphore.Weigh
 	return nil
 }
 
-// write writes a part once it is complete. Until then, it saves the finished rows for the next run.
+// writeAll writes the parts. It holds them back while every input so far has failed, as with a wrong column: the
+// output then stays free for a run with other settings. The limit on errors keeps those parts few.
+func (r *runner) writeAll(ctx context.Context, parts <-chan *part) error {
+	var held []*part
+	flush := func() error {
+		for ; len(held) > 0; held = held[1:] {
+			if err := r.write(ctx, held[0]); err != nil {
+				return err
+			}
+		}
+		held = nil
+		return nil
+	}
+	for p := range parts {
+		if err := r.await(ctx, p, len(held) == 0); err != nil {
+			return err
+		}
+		held = append(held, p)
+		if r.allFailed() {
+			continue
+		}
+		if err := flush(); err != nil {
+			return err
+		}
+	}
+
+	const badLuck = 2 // bad inputs that may be all that a shard gets
+	if r.allFailed() && (r.Shards == 1 || r.failed.Load() > badLuck) {
+		return errors.New("every input has failed: fix them or the settings, or get their rows with --max-errors 100")
+	}
+	return flush()
+}
+
+// allFailed reports whether the run has errors that count, and no result.
+func (r *runner) allFailed() bool {
+	return r.MaxErrors < 100 && r.failed.Load() > 0 && r.succeeded.Load()+r.reused.Load() == 0
+}
+
+// write writes a complete part. The rows that leave it are stored first, since those of inputs that are gone cannot be
+// computed again.
 func (r *runner) write(ctx context.Context, p *part) error {
+	if p.rest != nil && len(p.rest.inherited) > 0 {
+		if err := r.output.writeUnfinished(ctx, p.rest.from, p.rest.inherited); err != nil {
+			return err
+		}
+	}
+	if len(p.gone) > 0 {
+		if err := r.output.writeGone(ctx, p.from, p.gone); err != nil {
+			return err
+		}
+	}
+	if !p.changed || (len(p.rows) == 0 && !r.output.has(p.from)) {
+		return nil
+	}
+	return r.output.write(ctx, p.from, p.rows)
+}
+
+// await waits until a part is complete. If all before it are written, it meanwhile saves the results for the next run.
+func (r *runner) await(ctx context.Context, p *part, isNext bool) error {
 	saved := 0
 	save := func(ctx context.Context) error {
 		p.mu.Lock()
-		rows := slices.DeleteFunc(slices.Clone(p.rows), func(row *Row) bool { return row == nil })
+		rows := slices.DeleteFunc(slices.Clone(p.rows), func(row *Row) bool { return row == nil || row.Error != nil })
 		changed := p.changed
 		p.mu.Unlock()
-		if !changed || len(rows) == saved {
+		if !isNext || !changed || len(rows) == saved {
 			return nil
 		}
 		saved = len(rows)
-		return r.output.writeUnfinished(ctx, p.from, rows)
+		return r.output.writeUnfinished(ctx, p.from, append(rows, p.inherited...))
 	}
 
 	ticker := time.NewTicker(saveEvery)
@@ -407,10 +489,7 @@ func (r *runner) write(ctx context.Context, p *part) error {
 	for {
 		select {
 		case <-p.done:
-			if !p.changed || (len(p.rows) == 0 && !r.output.has(p.from)) {
-				return nil
-			}
-			return r.output.write(ctx, p.from, p.rows)
+			return nil
 		case <-ticker.C:
 			if err := save(ctx); err != nil {
 				return err

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"math"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -84,16 +85,18 @@ func (j *job) expect(want string) {
 }
 
 // rows returns the rows of all parts, as a reader of the output sees them, sorted by key.
-func (j *job) rows() (rows []*Row) {
+func (j *job) rows() []*Row { return j.rowsIn("") }
+
+func (j *job) rowsIn(dir string) (rows []*Row) {
 	l, _ := batch.Locate(j.Output)
 	b, err := openBucket(j.t.Context(), l, nil)
 	rxtest.Must(j.t, err)
 	defer b.Close()
-	files, err := b.list(j.t.Context(), "")
+	files, err := b.list(j.t.Context(), dir)
 	rxtest.Must(j.t, err)
 	for _, f := range files {
 		if strings.HasSuffix(f.Name, "."+j.Format) {
-			content, err := b.get(j.t.Context(), f.Name)
+			content, err := b.get(j.t.Context(), path.Join(dir, f.Name))
 			rxtest.Must(j.t, err)
 			more, err := decodeRows(j.Format, content)
 			rxtest.Must(j.t, err)
@@ -119,6 +122,68 @@ func (j *job) expectRows(want ...string) {
 	}
 	if !slices.Equal(got, want) {
 		j.t.Fatalf("got rows\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+	}
+}
+
+// expectGone checks the keys of the rows that were moved out of the parts.
+func (j *job) expectGone(want ...string) {
+	j.t.Helper()
+	var got []string
+	for _, row := range j.rowsIn(batch.GoneDir) {
+		got = append(got, row.Key)
+	}
+	if got = slices.Compact(got); !slices.Equal(got, want) {
+		j.t.Fatalf("got the rows %q in %s, want %q", got, batch.GoneDir, want)
+	}
+}
+
+func TestRowsOfInputsThatAreGoneLeaveTheOutput(t *testing.T) {
+	j := newJob(t)
+	j.partRows = 1
+	j.writeTable("a.jsonl", 2, 0)
+	j.writeTable("b.jsonl", 2, 0)
+	j.expect("4 computed")
+
+	rxtest.Must(t, os.Remove("in/a.jsonl"))
+	want := slices.Concat(j.writeTable("b.jsonl", 1, 0), j.writeTable("renamed.jsonl", 2, 0))
+	j.expect("moved 3 rows")
+	j.expectRows(want...)
+	j.expectGone("a.jsonl#0000000000", "a.jsonl#0000000001", "b.jsonl#0000000001")
+
+	rxtest.Must(t, errors.Join(os.RemoveAll("in"), os.Mkdir("in", 0o755)))
+	j.expect("error: the input has no rows")
+	j.expectRows(want...)
+}
+
+func TestRunWithoutResultsLeavesTheOutputFree(t *testing.T) {
+	for name, rows := range map[string]int{"every input fails": 10, "too many fail": 1000} {
+		t.Run(name, func(t *testing.T) {
+			j := newJob(t)
+			want := j.writeTable("a.jsonl", rows, 0)
+			j.Columns = "wrong"
+			j.expect("error: ")
+			j.Columns = ""
+			j.expect("0 failed")
+			j.expectRows(want...)
+		})
+	}
+}
+
+// TestFirstWriterClaimsTheOutput opens one output for two versions before either has written.
+func TestFirstWriterClaimsTheOutput(t *testing.T) {
+	j := newJob(t)
+	open := func(version string) *output {
+		c := j.Config
+		c.Version = version
+		o, err := openOutput(t.Context(), &c, "predict", nil)
+		rxtest.Must(t, err)
+		t.Cleanup(o.close)
+		return o
+	}
+	first, sibling, other := open("1"), open("1"), open("2")
+	rxtest.Must(t, errors.Join(first.write(t.Context(), "", nil), sibling.write(t.Context(), "a", nil)))
+	if err := other.write(t.Context(), "b", nil); err == nil || !strings.Contains(err.Error(), `with version "1"`) {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }
 
@@ -150,7 +215,7 @@ func TestShardsShareTheInputs(t *testing.T) {
 }
 
 // TestEveryInputHasOneRowAfterACrash cuts a run off from its bucket after each possible number of calls. That run adds
-// inputs between the rows of an earlier one, so it splits parts.
+// inputs between the rows of an earlier one, so it splits parts. One input is gone by then.
 func TestEveryInputHasOneRowAfterACrash(t *testing.T) {
 	var left atomic.Int64
 	url := s3test.StartWith(t, "bucket", func(_, _ string) bool { return left.Add(-1) >= 0 })
@@ -165,8 +230,10 @@ func TestEveryInputHasOneRowAfterACrash(t *testing.T) {
 		j.Output = fmt.Sprint("s3://bucket/out-", calls)
 		rxtest.Must(t, os.RemoveAll("in"))
 		first, last := j.writeTable("a.jsonl", 1, 0), j.writeTable("c.jsonl", 4, 0)
+		j.writeTable("bb.jsonl", 1, 0)
 		left.Store(math.MaxInt64)
-		j.expect("5 computed")
+		j.expect("6 computed")
+		rxtest.Must(t, os.Remove("in/bb.jsonl"))
 
 		want := slices.Concat(first, j.writeTable("b.jsonl", 6, 0), last)
 		left.Store(calls)
@@ -178,6 +245,7 @@ func TestEveryInputHasOneRowAfterACrash(t *testing.T) {
 		left.Store(math.MaxInt64)
 		j.expect("finished 11 inputs")
 		j.expectRows(want...)
+		j.expectGone("bb.jsonl#0000000000")
 	}
 }
 
@@ -192,7 +260,7 @@ func TestInterruptedRunKeepsItsRows(t *testing.T) {
 			parts, _ = filepath.Glob("out/*.parquet")
 		}
 	}()
-	if _, err := j.run(ctx); err != nil && !errors.Is(err, errInterrupted) {
+	if _, err := j.run(ctx); err != nil && !errors.Is(err, ErrInterrupted) {
 		t.Fatal(err)
 	}
 	text, err := j.run(t.Context())
@@ -212,6 +280,8 @@ func TestOutputsAreNotMixed(t *testing.T) {
 	j.expect(`error: the output was written with version "3", and this run has "4"`)
 	j.worker.Models[0].Version, j.Digest = "3", "other"
 	j.expect(`error: the output was written with digest ""`)
+	j.Digest, j.Source = "", "../other"
+	j.expect(`error: the output was written with input "in", and this run has "../other"`)
 	j.expectRows(want...)
 
 	rxtest.Must(t, os.RemoveAll("out/"+batch.StateDir))
@@ -271,6 +341,7 @@ func TestPhotos(t *testing.T) {
 	} {
 		j.write(name, content)
 	}
+	rxtest.Must(t, os.Symlink("../a", "in/.cache/link"))
 	j.expect("left out 1 files")
 
 	rows := j.rows()

@@ -2,6 +2,7 @@ package offline
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -137,24 +138,24 @@ func catchPanic(err *error) {
 	}
 }
 
-// Paths in an output, apart from its parts.
-const (
-	settingsFile  = batch.StateDir + "/settings.json"
-	rangesDir     = batch.StateDir + "/ranges"     // the first key of each range, under the name of its part
-	unfinishedDir = batch.StateDir + "/unfinished" // rows for the next run; never written over a part, which has more
-)
-
-// An output holds the files of one shard.
+// An output holds the files of one shard. Only one goroutine may write to it.
 type output struct {
 	*Config
-	to     *bucket
-	all    []*bucket          // to, and then the previous output if there is one
-	stored map[string]*bucket // where each part and unfinished part was when the run began
-	ranges []string           // their first keys at that time, ascending; the first is ""
+	settings map[string]string // that all rows have in common
+	to       *bucket
+	all      []*bucket          // to, and then the previous output if there is one
+	stored   map[string]*bucket // where each part and unfinished part was when the run began
+	ranges   []string           // their first keys at that time, ascending; the first is ""
+	claimed  bool               // to has the settings
 }
 
 func openOutput(ctx context.Context, c *Config, task string, waiting func(error)) (*output, error) {
 	o := &output{Config: c, stored: map[string]*bucket{}, ranges: []string{""}}
+	o.settings = map[string]string{
+		"model": o.Model, "version": o.Version, "digest": o.Digest, "format": o.Format, "task": task,
+		"input": strings.TrimRight(cmp.Or(o.Source, o.Input), "/"), "options": o.Options, "columns": o.Columns,
+		"id": o.ID, "workers": strconv.Itoa(o.Shards),
+	}
 	for _, location := range []string{c.Output, c.Previous} {
 		if location == "" {
 			continue
@@ -169,10 +170,11 @@ func openOutput(ctx context.Context, c *Config, task string, waiting func(error)
 	}
 	o.to = o.all[0]
 
+	// Another task writes its settings before anything else, so they must be read last.
 	for _, b := range slices.Backward(o.all) {
-		err := o.claim(ctx, b, task)
+		err := o.scan(ctx, b)
 		if err == nil {
-			err = o.scan(ctx, b)
+			err = o.check(ctx, b)
 		}
 		if err != nil {
 			o.close()
@@ -190,52 +192,64 @@ func (o *output) close() {
 	}
 }
 
-// claim makes sure that all rows in a bucket come from the same version, input and settings.
-func (o *output) claim(ctx context.Context, b *bucket, task string) error {
-	want := map[string]string{
-		"model": o.Model, "version": o.Version, "digest": o.Digest, "input": strings.TrimRight(o.Input, "/"),
-		"format": o.Format, "task": task, "options": o.Options, "columns": o.Columns, "id": o.ID,
-		"workers": strconv.Itoa(o.Shards),
-	}
-	text, _ := json.MarshalIndent(want, "", "  ") // cannot fail
-
-	// Another shard writes its settings before anything else, so the list must be the older of the two.
+// check returns an error unless a bucket is empty, or its rows come from the same version, input and settings.
+func (o *output) check(ctx context.Context, b *bucket) error {
 	files, err := b.list(ctx, "")
 	if err != nil {
 		return err
 	}
-	stored, err := b.get(ctx, settingsFile)
-	if errors.Is(err, blob.ErrNotFound) {
-		if i := slices.IndexFunc(files, func(f blob.Object) bool { return f.Name != batch.StateDir }); i >= 0 {
-			return fmt.Errorf("the output has other files, such as %q: choose a new one", files[i].Name)
-		}
-		err = b.retry(ctx, func(ctx context.Context) error { return b.Create(ctx, settingsFile, text) })
-		if err != nil && !errors.Is(err, blob.ErrExists) {
-			return err
-		}
-		stored, err = b.get(ctx, settingsFile)
+	err = o.compareSettings(ctx, b)
+	if !errors.Is(err, blob.ErrNotFound) {
+		return err
 	}
+	isOther := func(f blob.Object) bool { return f.Name != batch.StateDir && !strings.HasPrefix(f.Name, ".") }
+	if i := slices.IndexFunc(files, isOther); i >= 0 {
+		return fmt.Errorf("the output has other files, such as %q: choose a new one", files[i].Name)
+	}
+	if slices.Contains(slices.Collect(maps.Values(o.stored)), b) {
+		return fmt.Errorf("the output has lost %s: delete its folder %s too", batch.SettingsFile, batch.StateDir)
+	}
+	return nil
+}
 
+func (o *output) compareSettings(ctx context.Context, b *bucket) error {
 	var got map[string]string
+	stored, err := b.get(ctx, batch.SettingsFile)
 	if err == nil {
 		err = json.Unmarshal(stored, &got)
 	}
 	if err != nil {
 		return fmt.Errorf("read the settings of the output: %w", err)
 	}
-	for _, name := range slices.Backward(slices.Sorted(maps.Keys(want))) { // the version explains more than its digest
-		if got[name] != want[name] {
+	// Backward, because the version explains more than its digest.
+	for _, name := range slices.Backward(slices.Sorted(maps.Keys(o.settings))) {
+		if got[name] != o.settings[name] {
 			return fmt.Errorf("the output was written with %s %q, and this run has %q: use the same, or choose a new output",
-				name, got[name], want[name])
+				name, got[name], o.settings[name])
 		}
 	}
 	return nil
 }
 
+// claim stores the settings, unless another task has stored the same. It waits for the first write, so that a run that
+// fails without rows leaves the output free for other settings.
+func (o *output) claim(ctx context.Context) error {
+	if o.claimed {
+		return nil
+	}
+	text, _ := json.MarshalIndent(o.settings, "", "  ") // cannot fail
+	err := o.to.retry(ctx, func(ctx context.Context) error { return o.to.Create(ctx, batch.SettingsFile, text) })
+	if errors.Is(err, blob.ErrExists) {
+		err = o.compareSettings(ctx, o.to)
+	}
+	o.claimed = err == nil
+	return err
+}
+
 // scan finds the files and the ranges of the shard in a bucket.
 func (o *output) scan(ctx context.Context, b *bucket) error {
 	var rangeFiles []string
-	for _, dir := range []string{"", unfinishedDir, rangesDir} {
+	for _, dir := range []string{"", batch.UnfinishedDir, batch.RangesDir} {
 		files, err := b.list(ctx, dir)
 		if err != nil {
 			return err
@@ -243,7 +257,7 @@ func (o *output) scan(ctx context.Context, b *bucket) error {
 		for _, f := range files {
 			if key := path.Join(dir, f.Name); !strings.HasPrefix(f.Name, o.prefix()) {
 				continue
-			} else if dir == rangesDir {
+			} else if dir == batch.RangesDir {
 				rangeFiles = append(rangeFiles, key)
 			} else {
 				o.stored[key] = b
@@ -275,8 +289,10 @@ func (o *output) name(from string) string {
 	return fmt.Sprintf("%s%x", o.prefix(), sum[:10])
 }
 
-func (o *output) partFile(from string) string       { return o.name(from) + "." + o.Format }
-func (o *output) unfinishedFile(from string) string { return path.Join(unfinishedDir, o.name(from)) }
+func (o *output) partFile(from string) string { return o.name(from) + "." + o.Format }
+func (o *output) unfinishedFile(from string) string {
+	return path.Join(batch.UnfinishedDir, o.name(from))
+}
 
 // has reports whether a range had a part when the run began.
 func (o *output) has(from string) bool { return o.stored[o.partFile(from)] != nil }
@@ -309,24 +325,38 @@ func (o *output) read(ctx context.Context, from string) (rows []*Row, isFinal bo
 	return rows, o.has(from) && o.stored[o.unfinishedFile(from)] == nil, nil
 }
 
-func (o *output) addRange(ctx context.Context, from string) error {
-	return o.to.put(ctx, path.Join(rangesDir, o.name(from)), []byte(from))
-}
-
-func (o *output) put(ctx context.Context, file string, rows []*Row) error {
+// put writes a file of a range. It first stores the settings and the range's key.
+func (o *output) put(ctx context.Context, from, file string, rows []*Row) error {
 	content, err := encodeRows(o.Format, rows)
 	if err != nil {
 		return err
+	}
+	if err := o.claim(ctx); err != nil {
+		return err
+	}
+	if _, isStored := slices.BinarySearch(o.ranges, from); !isStored {
+		if err := o.to.put(ctx, path.Join(batch.RangesDir, o.name(from)), []byte(from)); err != nil {
+			return err
+		}
 	}
 	return o.to.put(ctx, file, content)
 }
 
 func (o *output) writeUnfinished(ctx context.Context, from string, rows []*Row) error {
-	return o.put(ctx, o.unfinishedFile(from), rows)
+	return o.put(ctx, from, o.unfinishedFile(from), rows)
+}
+
+// writeGone keeps rows that are about to leave a part. The file's name depends on them, so it replaces no others.
+func (o *output) writeGone(ctx context.Context, from string, rows []*Row) error {
+	sum := sha256.New()
+	for _, row := range rows {
+		fmt.Fprintf(sum, "%q %q\n", row.Key, row.Fingerprint)
+	}
+	return o.put(ctx, from, fmt.Sprintf("%s/%.10x.%s", batch.GoneDir, sum.Sum(nil), o.Format), rows)
 }
 
 func (o *output) write(ctx context.Context, from string, rows []*Row) error {
-	if err := o.put(ctx, o.partFile(from), rows); err != nil {
+	if err := o.put(ctx, from, o.partFile(from), rows); err != nil {
 		return err
 	}
 	err := o.to.retry(ctx, func(ctx context.Context) error { return o.to.Delete(ctx, o.unfinishedFile(from)) })

@@ -160,6 +160,7 @@ func (s *source) walk(dir string, visit func(file) error) error {
 		}
 		return e.Name()
 	}
+	entries = slices.DeleteFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), ".") })
 	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(asKey(a), asKey(b)) })
 
 	for _, e := range entries {

@@ -21,7 +21,8 @@ const (
 	gpuParallel    = 128
 )
 
-var errInterrupted = errors.New("interrupted before every input had its row")
+// ErrInterrupted marks the error of a run that was canceled, or whose worker has failed. Another run can continue.
+var ErrInterrupted = errors.New("interrupted before every input had its row")
 
 // RunWithWorker is like Run. It starts a worker for one model, which only this process can call.
 func RunWithWorker(ctx context.Context, c Config, w worker.Config, log *slog.Logger) error {
@@ -49,13 +50,13 @@ func RunWithWorker(ctx context.Context, c Config, w worker.Config, log *slog.Log
 			c.Worker = &oip.Client{BaseURL: "http://" + address, HTTP: &http.Client{Transport: withToken{token, transport}}}
 			return Run(working, c)
 		case <-working.Done():
-			return errInterrupted
+			return ErrInterrupted
 		}
 	})
 
 	err := g.Wait()
 	if err != nil && ctx.Err() != nil {
-		return errInterrupted
+		return ErrInterrupted
 	}
 	return err
 }

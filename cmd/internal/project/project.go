@@ -42,6 +42,8 @@ const (
 	reasonTool        = "kept by a tool"
 	reasonData        = "passed as data"
 	reasonSpecial     = "not a file"
+	reasonHidden      = "hidden"
+	reasonOutput      = "the output"
 )
 
 // defaults lists the patterns that are left out unless IgnoreFile says otherwise.
@@ -65,12 +67,33 @@ type Folder struct {
 
 // ScanData lists all files of a directory.
 func ScanData(dir string) (*Folder, error) {
+	return scanData(dir, func(string, fs.DirEntry) string { return "" })
+}
+
+// ScanInput is like ScanData, but leaves out hidden files, and another directory that may be inside this one.
+func ScanInput(dir, other string) (*Folder, error) {
+	otherInfo, _ := os.Stat(other) // it need not exist
+	return scanData(dir, func(_ string, e fs.DirEntry) string {
+		if strings.HasPrefix(e.Name(), ".") {
+			return reasonHidden
+		}
+		if !e.IsDir() {
+			return ""
+		}
+		if info, err := e.Info(); err == nil && os.SameFile(info, otherInfo) {
+			return reasonOutput
+		}
+		return ""
+	})
+}
+
+func scanData(dir string, leaveOut func(name string, e fs.DirEntry) string) (*Folder, error) {
 	f, err := newFolder(dir)
 	if err != nil {
 		return nil, err
 	}
 	advice := "put what it leads to in its place, or pass that as data of its own"
-	if err := f.walk(cluster.MaxDataFiles, advice, func(string, fs.DirEntry) string { return "" }); err != nil {
+	if err := f.walk(cluster.MaxDataFiles, advice, leaveOut); err != nil {
 		return nil, err
 	}
 	if len(f.Files) > cluster.MaxDataFiles {

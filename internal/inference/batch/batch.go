@@ -25,6 +25,22 @@ const (
 // StateDir is the folder in an output that holds everything but its rows. pandas and Spark skip it because of its name.
 const StateDir = "_rxvision"
 
+// Paths in an output, apart from its parts.
+const (
+	SettingsFile  = StateDir + "/settings.json"
+	RangesDir     = StateDir + "/ranges"     // the first key of each range, under the name of its part
+	UnfinishedDir = StateDir + "/unfinished" // rows for the next run; never written over a part, which has more
+	GoneDir       = StateDir + "/gone"       // rows of inputs that no longer exist; never read
+)
+
+// Exit codes of a task that has not finished its work.
+const (
+	// ExitFinal means that another attempt would fail too. The agent does not restart the task, whatever its policy.
+	ExitFinal = 1
+	// ExitInterrupted means that another attempt can continue. Shells use this code for SIGTERM.
+	ExitInterrupted = 143
+)
+
 // MaxShards limits the tasks that share an input.
 const MaxShards = 256
 
@@ -35,6 +51,7 @@ const DefaultMaxErrors = 10
 // the task's working directory.
 type Spec struct {
 	Input    string // a folder of photos or of tables, or one table
+	Source   string // where the user has the input, if Input is a copy; an output takes rows from only one
 	Output   string
 	Previous string // a copy of the output of an earlier run, if Output does not have it
 	Format   string // of the output
@@ -52,7 +69,7 @@ func (s *Spec) fields() map[string]any {
 	return map[string]any{
 		"input": &s.Input, "output": &s.Output, "previous": &s.Previous, "format": &s.Format, "task": &s.Task,
 		"options": &s.Options, "columns": &s.Columns, "id": &s.ID, "shard": &s.Shard, "shards": &s.Shards,
-		"max_errors": &s.MaxErrors,
+		"max_errors": &s.MaxErrors, "source": &s.Source,
 	}
 }
 
