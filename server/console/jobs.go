@@ -202,7 +202,8 @@ type Job struct {
 type Group struct {
 	Name   string
 	Count  int
-	Models []string // that its tasks serve
+	Models []string // that its tasks serve, or run over a batch
+	Batch  bool     // a task runs its model over many inputs, and logs its progress
 }
 
 // Alloc is an allocation on a job's timeline.
@@ -240,6 +241,7 @@ func JobPage(snap *state.Snapshot, caller *acl.ACL, j *cluster.Job, f Filter) *J
 			if t.Model != nil {
 				group.Models = append(group.Models, t.Model.Name)
 			}
+			group.Batch = group.Batch || t.RunsBatch()
 		}
 		out.Groups = append(out.Groups, group)
 	}

@@ -136,6 +136,20 @@ test.describe("models of every kind", () => {
   });
 
   const push = (...args: string[]) => region.run(rxvision, "model", "push", ...args);
+
+  test("follow the progress of a batch", async ({ page }) => {
+    const dir = fs.mkdtempSync(`${region.dir}/batch-`);
+    fs.mkdirSync(`${dir}/photos`);
+    for (const name of ["a", "b"])
+      fs.copyFileSync(`${root}/examples/fashion/images/0000-9.png`, `${dir}/photos/${name}.png`);
+    fs.writeFileSync(`${dir}/photos/c.png`, "no photo");
+    await push("sorter", `${root}/examples/fashion/fashion.onnx`);
+    await region.run(rxvision, "batch", "--name", "sort", "--workers", "2", "sorter", `${dir}/photos`, `${dir}/rows`);
+    await page.goto(`${region.url}/ui/jobs/sort@default`);
+    await expect(card(page, "Progress")).toContainText(/Inputs3 of 3Failed1$/);
+    await inspect(page, "batch");
+  });
+
   const send = (page: Page, answer: string | RegExp) =>
     eventually(async () => {
       await button(page, "Send").click();

@@ -23,6 +23,7 @@ import { jobPath, Link, modelPath, navigate, nodePath, useParam } from "../route
 import { Explanation } from "./explain";
 import { Items } from "./items";
 import { Logs } from "./logs";
+import { Progress } from "./progress";
 
 type JobPage = Schema["console.Job"];
 
@@ -333,7 +334,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
       </span>
       {[...new Set(shown.Groups?.flatMap((g) => g.Models ?? []))].map((name) => (
         <span key={name}>
-          serves <Link to={modelPath(name)}>{name}</Link>
+          {shown.Groups?.some((g) => g.Batch) ? "runs" : "serves"} <Link to={modelPath(name)}>{name}</Link>
         </span>
       ))}
     </>
@@ -349,6 +350,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
             {job.Rollout && !["successful", "cancelled"].includes(job.Rollout.Status) && (
               <Rollout rollout={job.Rollout} mayChange={may(job, "submit-job")} />
             )}
+            {job.Groups?.some((g) => g.Batch) && <Progress job={job} />}
             {job.Type === "batch" && job.State !== "scheduled" && <Items job={job} />}
             <Card
               title="Allocations"

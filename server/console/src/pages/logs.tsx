@@ -63,7 +63,7 @@ export function Logs({ job }: { job: Schema["console.Job"] }) {
   const allocs = job.Allocs!.filter((a) => a.Tasks?.length);
   const [id, setID] = useParam("alloc");
   const [name, setName] = useParam("task");
-  const [stream, setStream] = useParam("log", job.Groups?.some((g) => g.Models) ? "stderr" : "stdout");
+  const [stream, setStream] = useParam("log", job.Groups?.some((g) => g.Models && !g.Batch) ? "stderr" : "stdout");
   const alloc = allocs.find((a) => a.ID === id) ?? allocs.find((a) => a.Started) ?? allocs[0];
   const mayRead = may(job, "read-logs", "read-fs");
   if (!alloc || !(mayRead || may(job, "alloc-exec"))) return null;
