@@ -496,7 +496,7 @@ bench-run: build ort workflows out/tools/versitygw out/tools/testreport #: compa
 .PHONY: bench-batch
 bench-batch: build ort out/tools/testreport #: compare `rxvision batch` with a saturated worker and with Ray Data, and measure its memory; PART=photos or memory runs one
 	@tools/models/run.sh reference out/models resnet18
-	@tools/python/get.sh tools/workflows/ray-data.txt out/tools/ray-data
+	@UV_COMPILE_BYTECODE=1 tools/python/get.sh tools/workflows/ray-data.txt out/tools/ray-data
 	@$(call go_test,long/bench-batch,-timeout 1h -run '^TestBenchBatch$$/$(PART)' ./test/e2e)
 
 .PHONY: bench-overload

@@ -79,6 +79,7 @@ func benchPhotos(t *testing.T, figures map[string]float64) {
 	figures["photos"] = float64(photos)
 	figures["worker_rate_rxvision"], figures["worker_rate_peer"] = rate(ours.JobSeconds), worker
 	figures["worker_rate_ratio"] = rate(ours.JobSeconds) / worker
+	t.Logf("rxvision: %+v", ours)
 	if ours.Rows != photos {
 		t.Fatalf("got %d results, want %d", ours.Rows, photos)
 	}
@@ -182,8 +183,10 @@ func runRayData(t *testing.T, f *folder, layout, model, photos string) batchResu
 	temp, err := os.MkdirTemp("/tmp", "ray-") // short, for its sockets
 	rxtest.Must(t, err)
 	defer os.RemoveAll(temp)
+	// Ray starts many interpreters, which must be able to cache their bytecode. Its workers get the priority of ours.
 	python := f.with(peerProgram("ray-data", "python"), "RAY_USAGE_STATS_ENABLED=0", "RAY_AUTH_MODE=token",
-		"RAY_AUTH_TOKEN="+rand.Text())
+		"RAY_AUTH_TOKEN="+rand.Text(), "PYTHONDONTWRITEBYTECODE=", "RAY_worker_niceness=0")
+	python.t = t
 
 	start := time.Now()
 	c := python.start("", rxtest.Path("test/e2e/testdata/batch/with_ray_data.py"), layout, model, photos,
