@@ -107,7 +107,9 @@ func (c *classifier) classify(scores []float64, o Options) ([]Class, error) {
 	if len(classes) == 0 {
 		return nil, fmt.Errorf("expected scores, got %d values that are all NaN", len(scores))
 	}
-	slices.SortStableFunc(classes, func(a, b Class) int { return cmp.Compare(b.Probability, a.Probability) })
+	slices.SortFunc(classes, func(a, b Class) int { // a stable sort moves these large values far more often
+		return cmp.Or(cmp.Compare(b.Probability, a.Probability), cmp.Compare(a.Index, b.Index))
+	})
 	sorted := make([]float64, len(classes))
 	for i := range classes {
 		sorted[i] = classes[i].Probability
