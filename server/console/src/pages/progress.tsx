@@ -58,8 +58,8 @@ export function Progress({ job }: { job: Job }) {
       {total > 0 && (
         <Meter
           parts={[
-            ["good", done - failed],
-            ["bad", failed],
+            ["used", done - failed],
+            ["broken", failed],
           ]}
           of={total}
         />
