@@ -120,6 +120,11 @@ func (r *batchRun) run(cmd *cobra.Command, args []string) error {
 	if err := r.checkStored(ctx); err != nil {
 		return err
 	}
+	if !batch.InBucket(args[2]) && !r.printJob {
+		if err := checkWritable(args[2]); err != nil {
+			return err
+		}
+	}
 	r.out.Notice("model %s, version %d", v.Model, v.Version)
 	if err := r.uploadData(ctx); err != nil {
 		return err
@@ -180,6 +185,10 @@ func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error)
 		return err
 	}
 
+	if named := batch.TableFormat(output); named != "" && named != r.spec.Format {
+		return cleanUp, fmt.Errorf("%s would be a folder of %s files: add --output-format %s, or choose another name",
+			output, r.spec.Format, named)
+	}
 	if !batch.InBucket(output) {
 		r.spec.Output = batchOutput
 		entries, err := os.ReadDir(output)
@@ -223,6 +232,18 @@ func (r *batchRun) readLocations(input, output string) (cleanUp func(), _ error)
 		return cleanUp, err
 	}
 	return cleanUp, add(batchInput, dir)
+}
+
+// checkWritable creates a local output, so that a job does not compute rows that have no place to go.
+func checkWritable(output string) error {
+	if err := os.MkdirAll(output, 0o777); err != nil {
+		return err
+	}
+	temp, err := os.MkdirTemp(output, ".download-")
+	if err != nil {
+		return err
+	}
+	return os.Remove(temp)
 }
 
 // sourceOf returns the name by which an output knows its local input. For a local output it is relative to that, so
@@ -283,9 +304,6 @@ func (r *batchRun) fetch(cmd *cobra.Command, output string) error {
 	}
 	job, err := findJob(cmd.Context(), r.api, r.job.Name, 0)
 	if err != nil {
-		return err
-	}
-	if err := os.MkdirAll(output, 0o777); err != nil {
 		return err
 	}
 	temp, err := os.MkdirTemp(output, ".download-")

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path"
 	"path/filepath"
@@ -19,6 +21,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/inference/batch"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
@@ -304,6 +307,35 @@ func TestTooManyErrorsEndTheRun(t *testing.T) {
 	j.expect("1000 failed")
 }
 
+func TestFailuresOfTheWorker(t *testing.T) {
+	answers := make(chan int, 2)
+	answer := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(<-answers) }
+	server := httptest.NewServer(http.HandlerFunc(answer))
+	defer server.Close()
+	m := &model{
+		Config: &Config{Worker: &oip.Client{BaseURL: server.URL, HTTP: server.Client()}},
+		body:   func([][]byte) []byte { return nil },
+		rows:   func([]byte) ([]*Row, error) { return []*Row{{}}, nil },
+	}
+	inputs := []*input{{load: func(context.Context) ([]byte, error) { return nil, nil }}}
+
+	t.Run("a killed decoder gets the photo again", func(t *testing.T) {
+		answers <- http.StatusUnprocessableEntity
+		answers <- http.StatusOK
+		rows, err := m.predict(t.Context(), inputs)
+		rxtest.Must(t, err)
+		if rows[0].Error != nil {
+			t.Errorf("got the error %q, want a result", *rows[0].Error)
+		}
+	})
+	t.Run("an unavailable worker is restarted", func(t *testing.T) {
+		answers <- http.StatusServiceUnavailable
+		if _, err := m.predict(t.Context(), inputs); !errors.Is(err, ErrInterrupted) {
+			t.Errorf("got %v, want ErrInterrupted", err)
+		}
+	})
+}
+
 func TestParquetColumns(t *testing.T) {
 	type row struct {
 		A    *float64  `parquet:"a"`
@@ -321,6 +353,16 @@ func TestParquetColumns(t *testing.T) {
 		`t.parquet#0000000002 column "a" is not a finite number`)
 	if id := j.rows()[0].ID; id == nil || *id != "18446744073709551615" {
 		t.Errorf("got the ID %v", id)
+	}
+
+	table, err := openSource(t.Context(), j.Input, &model{Config: &j.Config, extensions: []string{".parquet"},
+		columns: []string{"a"}}, nil)
+	rxtest.Must(t, err)
+	defer table.close()
+	counter := &runner{Config: j.Config}
+	counter.count(t.Context(), table)
+	if got := counter.total.Load(); got != 3 {
+		t.Errorf("counted %d rows, want 3", got)
 	}
 
 	for columns, want := range map[string]string{"a,when": `column "when" has values`, "c": `it has no column "c"`} {

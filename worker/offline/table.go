@@ -40,7 +40,7 @@ func (s *source) rows(ctx context.Context, f file, withContent bool, emit func(*
 		return emit(in)
 	}
 	if batch.TableFormat(f.name) == batch.Parquet {
-		err = readParquet(table, s.model.neededColumns(), visit)
+		err = readParquet(table, s.model.neededColumns(), withContent, visit)
 	} else {
 		err = readLines(table, visit)
 	}
@@ -194,8 +194,9 @@ func (c *parquetColumn) value(v parquet.Value) any {
 	return string(v.ByteArray())
 }
 
-// readParquet visits each row of a Parquet file, with the named columns.
-func readParquet(f *os.File, names []string, visit func(read func() (record, error)) error) error {
+// readParquet visits each row of a Parquet file, with the named columns. Unless withContent is set, it reads only the
+// file's metadata, and passes nil for each row.
+func readParquet(f *os.File, names []string, withContent bool, visit func(read func() (record, error)) error) error {
 	info, err := f.Stat()
 	if err != nil {
 		return err
@@ -222,6 +223,15 @@ func readParquet(f *os.File, names []string, visit func(read func() (record, err
 		return err
 	}
 	defer reader.Close()
+
+	if !withContent {
+		for range reader.NumRows() {
+			if err := visit(nil); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
 
 	rows := make([]parquet.Row, 64)
 	next := func() (n int, err error) {

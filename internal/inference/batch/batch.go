@@ -135,7 +135,9 @@ func (s *Spec) Check() error {
 func (s *Spec) NeedsWorkDir() bool { return !InBucket(s.Input) || !InBucket(s.Output) }
 
 // InBucket reports whether a location is meant to be in a bucket.
-func InBucket(location string) bool { return strings.Contains(location, "://") }
+func InBucket(location string) bool {
+	return strings.Contains(location, "://") || strings.HasPrefix(location, "s3:")
+}
 
 // A Location is a place in a bucket, or else a relative path.
 type Location struct {
