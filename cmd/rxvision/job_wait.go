@@ -52,10 +52,11 @@ Ctrl-C asks whether to stop the job or to detach. A job that was stopped has the
 // A waiter holds the settings of the commands that follow a job to its end.
 type waiter struct {
 	clientFlags
-	quiet     bool
-	ownResult bool   // the caller reports the job's result and fetches its files
-	last      int64  // see attach.Options
-	ports     []port // to forward meanwhile
+	quiet bool
+	last  int64  // see attach.Options
+	ports []port // to forward meanwhile
+
+	ownsFiles bool // the command fetches the job's files, and is the way to run it again
 }
 
 func (w *waiter) add(cmd *cobra.Command) {
@@ -129,9 +130,6 @@ func (w *waiter) wait(cmd *cobra.Command, api *client.Client, id string) error {
 	}
 	if err != nil {
 		return err
-	}
-	if w.ownResult && result.Result == apitype.ResultSucceeded {
-		return nil
 	}
 	if err := w.printEnd(ctx, cmd, o, result); err != nil {
 		return err
@@ -213,10 +211,10 @@ func (w *waiter) printEnd(ctx context.Context, cmd *cobra.Command, o attach.Opti
 		}
 	}
 	o.Printer.Notice("%s %s", *o.Job.ID, resultText(r))
-	if slices.ContainsFunc(items.Items, hasFiles) {
+	if !w.ownsFiles && slices.ContainsFunc(items.Items, hasFiles) {
 		o.Printer.Notice("to get its files: rxvision job download %s", jobArguments(o.Job))
 	}
-	if len(items.Items) > 1 && r.Result == apitype.ResultFailed {
+	if !w.ownsFiles && len(items.Items) > 1 && r.Result == apitype.ResultFailed {
 		o.Printer.Notice("to run the failed items again: rxvision job retry %s", jobArguments(o.Job))
 	}
 	if !w.json {

@@ -108,7 +108,7 @@ func (r *qualityRun) start(cmd *cobra.Command, v *cluster.ModelVersion) (*apityp
 func (r *qualityRun) follow(cmd *cobra.Command, job string) error {
 	r.out.Notice("submitted as %s", job)
 	w := r.waiter
-	w.ownResult = true
+	w.ownsFiles = true
 	if r.json {
 		w.json = false
 		defer cmd.SetOut(cmd.OutOrStdout())

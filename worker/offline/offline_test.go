@@ -6,7 +6,10 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"net/http"
+	"net/http/httptest"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -18,6 +21,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/inference/batch"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
@@ -84,16 +88,18 @@ func (j *job) expect(want string) {
 }
 
 // rows returns the rows of all parts, as a reader of the output sees them, sorted by key.
-func (j *job) rows() (rows []*Row) {
+func (j *job) rows() []*Row { return j.rowsIn("") }
+
+func (j *job) rowsIn(dir string) (rows []*Row) {
 	l, _ := batch.Locate(j.Output)
 	b, err := openBucket(j.t.Context(), l, nil)
 	rxtest.Must(j.t, err)
 	defer b.Close()
-	files, err := b.list(j.t.Context(), "")
+	files, err := b.list(j.t.Context(), dir)
 	rxtest.Must(j.t, err)
 	for _, f := range files {
 		if strings.HasSuffix(f.Name, "."+j.Format) {
-			content, err := b.get(j.t.Context(), f.Name)
+			content, err := b.get(j.t.Context(), path.Join(dir, f.Name))
 			rxtest.Must(j.t, err)
 			more, err := decodeRows(j.Format, content)
 			rxtest.Must(j.t, err)
@@ -119,6 +125,68 @@ func (j *job) expectRows(want ...string) {
 	}
 	if !slices.Equal(got, want) {
 		j.t.Fatalf("got rows\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+	}
+}
+
+// expectGone checks the keys of the rows that were moved out of the parts.
+func (j *job) expectGone(want ...string) {
+	j.t.Helper()
+	var got []string
+	for _, row := range j.rowsIn(batch.GoneDir) {
+		got = append(got, row.Key)
+	}
+	if got = slices.Compact(got); !slices.Equal(got, want) {
+		j.t.Fatalf("got the rows %q in %s, want %q", got, batch.GoneDir, want)
+	}
+}
+
+func TestRowsOfInputsThatAreGoneLeaveTheOutput(t *testing.T) {
+	j := newJob(t)
+	j.partRows = 1
+	j.writeTable("a.jsonl", 2, 0)
+	j.writeTable("b.jsonl", 2, 0)
+	j.expect("4 computed")
+
+	rxtest.Must(t, os.Remove("in/a.jsonl"))
+	want := slices.Concat(j.writeTable("b.jsonl", 1, 0), j.writeTable("renamed.jsonl", 2, 0))
+	j.expect("moved 3 rows")
+	j.expectRows(want...)
+	j.expectGone("a.jsonl#0000000000", "a.jsonl#0000000001", "b.jsonl#0000000001")
+
+	rxtest.Must(t, errors.Join(os.RemoveAll("in"), os.Mkdir("in", 0o755)))
+	j.expect("error: the input has no rows")
+	j.expectRows(want...)
+}
+
+func TestRunWithoutResultsLeavesTheOutputFree(t *testing.T) {
+	for name, rows := range map[string]int{"every input fails": 10, "too many fail": 1000} {
+		t.Run(name, func(t *testing.T) {
+			j := newJob(t)
+			want := j.writeTable("a.jsonl", rows, 0)
+			j.Columns = "wrong"
+			j.expect("error: ")
+			j.Columns = ""
+			j.expect("0 failed")
+			j.expectRows(want...)
+		})
+	}
+}
+
+// TestFirstWriterClaimsTheOutput opens one output for two versions before either has written.
+func TestFirstWriterClaimsTheOutput(t *testing.T) {
+	j := newJob(t)
+	open := func(version string) *output {
+		c := j.Config
+		c.Version = version
+		o, err := openOutput(t.Context(), &c, "predict", nil)
+		rxtest.Must(t, err)
+		t.Cleanup(o.close)
+		return o
+	}
+	first, sibling, other := open("1"), open("1"), open("2")
+	rxtest.Must(t, errors.Join(first.write(t.Context(), "", nil), sibling.write(t.Context(), "a", nil)))
+	if err := other.write(t.Context(), "b", nil); err == nil || !strings.Contains(err.Error(), `with version "1"`) {
+		t.Errorf("got %v, want a refusal", err)
 	}
 }
 
@@ -150,7 +218,7 @@ func TestShardsShareTheInputs(t *testing.T) {
 }
 
 // TestEveryInputHasOneRowAfterACrash cuts a run off from its bucket after each possible number of calls. That run adds
-// inputs between the rows of an earlier one, so it splits parts.
+// inputs between the rows of an earlier one, so it splits parts. One input is gone by then.
 func TestEveryInputHasOneRowAfterACrash(t *testing.T) {
 	var left atomic.Int64
 	url := s3test.StartWith(t, "bucket", func(_, _ string) bool { return left.Add(-1) >= 0 })
@@ -165,8 +233,10 @@ func TestEveryInputHasOneRowAfterACrash(t *testing.T) {
 		j.Output = fmt.Sprint("s3://bucket/out-", calls)
 		rxtest.Must(t, os.RemoveAll("in"))
 		first, last := j.writeTable("a.jsonl", 1, 0), j.writeTable("c.jsonl", 4, 0)
+		j.writeTable("bb.jsonl", 1, 0)
 		left.Store(math.MaxInt64)
-		j.expect("5 computed")
+		j.expect("6 computed")
+		rxtest.Must(t, os.Remove("in/bb.jsonl"))
 
 		want := slices.Concat(first, j.writeTable("b.jsonl", 6, 0), last)
 		left.Store(calls)
@@ -178,6 +248,7 @@ func TestEveryInputHasOneRowAfterACrash(t *testing.T) {
 		left.Store(math.MaxInt64)
 		j.expect("finished 11 inputs")
 		j.expectRows(want...)
+		j.expectGone("bb.jsonl#0000000000")
 	}
 }
 
@@ -192,7 +263,7 @@ func TestInterruptedRunKeepsItsRows(t *testing.T) {
 			parts, _ = filepath.Glob("out/*.parquet")
 		}
 	}()
-	if _, err := j.run(ctx); err != nil && !errors.Is(err, errInterrupted) {
+	if _, err := j.run(ctx); err != nil && !errors.Is(err, ErrInterrupted) {
 		t.Fatal(err)
 	}
 	text, err := j.run(t.Context())
@@ -212,6 +283,8 @@ func TestOutputsAreNotMixed(t *testing.T) {
 	j.expect(`error: the output was written with version "3", and this run has "4"`)
 	j.worker.Models[0].Version, j.Digest = "3", "other"
 	j.expect(`error: the output was written with digest ""`)
+	j.Digest, j.Source = "", "../other"
+	j.expect(`error: the output was written with input "in", and this run has "../other"`)
 	j.expectRows(want...)
 
 	rxtest.Must(t, os.RemoveAll("out/"+batch.StateDir))
@@ -234,6 +307,35 @@ func TestTooManyErrorsEndTheRun(t *testing.T) {
 	j.expect("1000 failed")
 }
 
+func TestFailuresOfTheWorker(t *testing.T) {
+	answers := make(chan int, 2)
+	answer := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(<-answers) }
+	server := httptest.NewServer(http.HandlerFunc(answer))
+	defer server.Close()
+	m := &model{
+		Config: &Config{Worker: &oip.Client{BaseURL: server.URL, HTTP: server.Client()}},
+		body:   func([][]byte) []byte { return nil },
+		rows:   func([]byte) ([]*Row, error) { return []*Row{{}}, nil },
+	}
+	inputs := []*input{{load: func(context.Context) ([]byte, error) { return nil, nil }}}
+
+	t.Run("a killed decoder gets the photo again", func(t *testing.T) {
+		answers <- http.StatusUnprocessableEntity
+		answers <- http.StatusOK
+		rows, err := m.predict(t.Context(), inputs)
+		rxtest.Must(t, err)
+		if rows[0].Error != nil {
+			t.Errorf("got the error %q, want a result", *rows[0].Error)
+		}
+	})
+	t.Run("an unavailable worker is restarted", func(t *testing.T) {
+		answers <- http.StatusServiceUnavailable
+		if _, err := m.predict(t.Context(), inputs); !errors.Is(err, ErrInterrupted) {
+			t.Errorf("got %v, want ErrInterrupted", err)
+		}
+	})
+}
+
 func TestParquetColumns(t *testing.T) {
 	type row struct {
 		A    *float64  `parquet:"a"`
@@ -251,6 +353,16 @@ func TestParquetColumns(t *testing.T) {
 		`t.parquet#0000000002 column "a" is not a finite number`)
 	if id := j.rows()[0].ID; id == nil || *id != "18446744073709551615" {
 		t.Errorf("got the ID %v", id)
+	}
+
+	table, err := openSource(t.Context(), j.Input, &model{Config: &j.Config, extensions: []string{".parquet"},
+		columns: []string{"a"}}, nil)
+	rxtest.Must(t, err)
+	defer table.close()
+	counter := &runner{Config: j.Config}
+	counter.count(t.Context(), table)
+	if got := counter.total.Load(); got != 3 {
+		t.Errorf("counted %d rows, want 3", got)
 	}
 
 	for columns, want := range map[string]string{"a,when": `column "when" has values`, "c": `it has no column "c"`} {
@@ -271,6 +383,7 @@ func TestPhotos(t *testing.T) {
 	} {
 		j.write(name, content)
 	}
+	rxtest.Must(t, os.Symlink("../a", "in/.cache/link"))
 	j.expect("left out 1 files")
 
 	rows := j.rows()
