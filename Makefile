@@ -508,7 +508,9 @@ bench-run: build ort workflows out/tools/versitygw out/tools/testreport #: compa
 	@$(call go_test,long/bench-run,-timeout 1h -run '^TestBenchRun$$' ./test/e2e)
 
 .PHONY: bench-batch
-bench-batch: build ort out/tools/testreport #: compare `rxvision batch` with a saturated worker and with Ray Data, and measure its memory; PART=photos or memory runs one
+bench-batch: build ort quality-data out/tools/testreport #: compare `rxvision batch` with a saturated worker and with Ray Data, and measure its memory and `model optimize`; PART=photos, memory or optimize runs one
+	@tools/triton/get.sh out/triton >/dev/null
+	@test -d out/embeddings/models/all-MiniLM-L6-v2 || out/tools/python/bin/python -B tools/embeddings/reference.py models out/embeddings/models
 	@tools/models/run.sh reference out/models resnet18
 	@UV_COMPILE_BYTECODE=1 tools/python/get.sh tools/workflows/ray-data.txt out/tools/ray-data
 	@$(call go_test,long/bench-batch,-timeout 1h -run '^TestBenchBatch$$/$(PART)' ./test/e2e)

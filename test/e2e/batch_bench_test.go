@@ -34,6 +34,7 @@ func TestBenchBatch(t *testing.T) {
 	}
 	t.Run("photos", func(t *testing.T) { benchPhotos(t, figures) })
 	t.Run("memory", func(t *testing.T) { benchBatchMemory(t, figures) })
+	t.Run("optimize", func(t *testing.T) { benchOptimize(t, figures) })
 	writeFigures(t, "batch", figures)
 	for _, name := range slices.Sorted(maps.Keys(figures)) {
 		t.Logf("%-45s %.2f", name, figures[name])

@@ -49,6 +49,16 @@ func TestWeightFiles(t *testing.T) {
 }
 
 // TestParseTensor reads the two encodings that the onnx package writes for each type.
+func TestIsQuantized(t *testing.T) {
+	for op, want := range map[string]bool{"MatMulInteger": true, "MatMul": false} {
+		branch := onnxtest.Model{Nodes: []onnxtest.Node{{Op: op, Outputs: []string{"QuantizeLinear"}}}}
+		model := onnxtest.Model{Nodes: []onnxtest.Node{{Op: "If", Bodies: map[string]onnxtest.Model{"then_branch": branch}}}}
+		if got, err := IsQuantized(model.Write(t)); got != want || err != nil {
+			t.Errorf("%s: got %t (%v), want %t", op, got, err, want)
+		}
+	}
+}
+
 func TestParseTensor(t *testing.T) {
 	text, err := os.ReadFile("testdata/tensors.txt")
 	rxtest.Must(t, err)
