@@ -54,6 +54,13 @@ type EvaluationSettings struct {
 	MemoryMiB   int    `json:",omitempty"` // a lack of it can make inputs fail; 0: derived from the model
 }
 
+// Optimization holds the settings of a search for a faster version.
+type Optimization struct {
+	Recipes   []string `json:",omitempty"` // default: those that suit the model
+	Tolerance float64  // how much of the main metric may be lost, if the data has labels
+	Agreement float64  // the share of the answers that must stay the same otherwise
+}
+
 // A ModelEvaluation is the measurement of a model version's quality on labeled data. The servers write its job.
 type ModelEvaluation struct {
 	Spec      EvaluationSpec

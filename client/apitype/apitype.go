@@ -50,15 +50,8 @@ type AliasRequest struct {
 // EvaluationRequest asks for a job that scores or optimizes a model version.
 type EvaluationRequest struct {
 	cluster.EvaluationSpec
-	Print    bool          `json:",omitempty"` // return the job, and do not run it
-	Optimize *Optimization `json:",omitempty"` // implies Print: the caller runs the job, and pushes its result
-}
-
-// Optimization holds the settings of a search for a faster version.
-type Optimization struct {
-	Recipes   []string `json:",omitempty"` // default: those that suit the model
-	Tolerance float64  // how much of the main metric may be lost, if the data has labels
-	Agreement float64  // the share of the answers that must stay the same otherwise
+	Print    bool                  `json:",omitempty"` // return the job, and do not run it
+	Optimize *cluster.Optimization `json:",omitempty"` // implies Print: the caller runs the job, and pushes its result
 }
 
 // EvaluationJob is the response to an EvaluationRequest.

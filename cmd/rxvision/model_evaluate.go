@@ -306,7 +306,7 @@ func moveAlias(
 
 func newModelOptimize() *cobra.Command {
 	r := new(qualityRun)
-	o := new(apitype.Optimization)
+	o := new(cluster.Optimization)
 	r.request.Optimize = o
 	cmd := &cobra.Command{
 		Use:   "optimize MODEL --data DATA",

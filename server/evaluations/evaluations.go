@@ -62,7 +62,7 @@ type Service struct {
 
 // Plan stores the program, and returns the job that evaluates a version or, if o is not nil, optimizes it.
 func (s *Service) Plan(
-	ctx context.Context, v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *apitype.Optimization,
+	ctx context.Context, v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *cluster.Optimization,
 ) (*apitype.EvaluationJob, error) {
 	snap := s.Store.State().Snapshot()
 	m := snap.Model(nil, v.Model)

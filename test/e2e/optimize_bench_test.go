@@ -49,7 +49,7 @@ func benchOptimize(t *testing.T, figures map[string]float64) {
 		f.run(0, "model deploy", name+"-float")
 		f.run(0, "model deploy", name)
 
-		f.run(0, "job download", printed.find(t, `optimize-`+name+`-1-\w+`), name)
+		f.run(0, "job download --output", name, printed.find(t, `optimize-`+name+`-1-\w+`))
 		files, _ := filepath.Glob(filepath.Join(f.dir, name, "optimized/1/*.onnx"))
 		return startTritonPeer(t, f, peer, files[0], instances)
 	}

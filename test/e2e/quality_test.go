@@ -9,7 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
@@ -63,11 +62,15 @@ func TestQualityOfRealModels(t *testing.T) {
 
 	for _, run := range [][2]string{{"resnet50", "crops"}, {"detect", "coco"}, {"segment", "coco"}, {"segment", "yolo"}} {
 		f.run(0, "model evaluate", run[0], qualityData(run[1]))
-		var v cluster.ModelVersion
+		var v struct {
+			Evaluations []struct {
+				Result struct{ Metrics map[string]float64 }
+			}
+		}
 		p.get("/v1/models/"+run[0]+"/versions/1", &v)
 		result := v.Evaluations[len(v.Evaluations)-1].Result
 		for metric, value := range want[run[0]] {
-			got := result.Metrics[metric].Float()
+			got := result.Metrics[metric] / 1e6
 			t.Logf("%s on %s: %s is %.4f, and %.4f in Python", run[0], run[1], metric, got, value)
 			if math.Abs(got-value) > 0.002 {
 				t.Error("they differ")

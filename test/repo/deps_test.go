@@ -154,13 +154,11 @@ var rules = []rule{
 	{"server/console", []string{"history"}, "it builds pages from records and is independent of routes"},
 	{"server/evaluations", []string{"history"}, "it records results and is independent of routes"},
 	{"server/api", []string{
-		"evaluations",
 		"api/internal/auth", "api/internal/limit", "api/internal/login", "api/internal/query", "audit", "identity",
-		"console", "history", "jobspec", "logsearch", "mlflow", "registry",
+		"console", "evaluations", "history", "jobspec", "logsearch", "mlflow", "registry",
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
-		"evaluations",
-		"api", "audit", "checkpoints", "cost", "fleet", "history", "identity", "jobspec", "jobspec/evaluator",
+		"api", "audit", "checkpoints", "cost", "evaluations", "fleet", "history", "identity", "jobspec", "jobspec/evaluator",
 		"logsearch", "mlflow", "ownership", "registry",
 	}, "it wires its parts together"},
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},

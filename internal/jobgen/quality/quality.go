@@ -15,7 +15,6 @@ import (
 	"time"
 	"unicode"
 
-	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/jobgen"
@@ -34,11 +33,11 @@ func Program() fs.FS {
 const (
 	DataDir      = "data"
 	ResultFile   = "result.json"  // a Result, or an Optimized
-	DetailsFile  = "details.json" // an apitype.EvaluationDetails
+	DetailsFile  = "details.json" // the classes and the mistakes, as the API returns them
 	OptimizedDir = "optimized"    // the faster model, in Triton's layout
 )
 
-// Defaults of an apitype.Optimization.
+// Defaults of a cluster.Optimization.
 const (
 	DefaultTolerance = 0.01
 	DefaultAgreement = 0.9
@@ -62,7 +61,7 @@ type Optimized struct {
 }
 
 // Check returns an error for an invalid setting. The optimization may be nil.
-func Check(spec *cluster.EvaluationSpec, o *apitype.Optimization) error {
+func Check(spec *cluster.EvaluationSpec, o *cluster.Optimization) error {
 	const maxSecrets = 4
 	s := &spec.Settings
 	texts := []string{spec.Data, spec.NodePool, s.Annotations, s.Split, s.LabelColumn, s.Columns, s.ClassNames}
@@ -98,7 +97,7 @@ func Check(spec *cluster.EvaluationSpec, o *apitype.Optimization) error {
 
 // Job returns the job that evaluates a version or, if o is not nil, optimizes it. The caller sets its name, namespace,
 // driver and code. The job runs no code that a user can choose, so of the secrets it takes only those for a bucket.
-func Job(v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *apitype.Optimization) *jobgen.Run {
+func Job(v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *cluster.Optimization) *jobgen.Run {
 	const pythonMiB = 1536 // for the libraries, and the answers to some thousand photos
 	var worker jobgen.Deployment
 	worker.MakeRoom(v)

@@ -6,14 +6,13 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 )
 
 func TestJobRunsOnlyOurProgram(t *testing.T) {
 	spec := &cluster.EvaluationSpec{Data: "s3://b/p", Secrets: []string{"nomad/jobs"}}
 	spec.Settings.Columns = "-c"
-	for script, o := range map[string]*apitype.Optimization{"evaluate": nil, "optimize": {Tolerance: 0.01}} {
+	for script, o := range map[string]*cluster.Optimization{"evaluate": nil, "optimize": {Tolerance: 0.01}} {
 		job := Job(&cluster.ModelVersion{Model: "m", Version: 3}, spec, o)
 		for _, file := range []string{job.Command[1], job.Workspace.Python} {
 			if _, err := fs.Stat(Program(), file); err != nil {
@@ -31,15 +30,15 @@ func TestJobRunsOnlyOurProgram(t *testing.T) {
 }
 
 func TestCheck(t *testing.T) {
-	for want, change := range map[string]func(*cluster.EvaluationSpec, *apitype.Optimization){
-		"not one folder":  func(s *cluster.EvaluationSpec, _ *apitype.Optimization) { s.Data += " numpy=job/mine" },
-		"not in the data": func(s *cluster.EvaluationSpec, _ *apitype.Optimization) { s.Settings.ClassNames = "../x" },
-		"not one line":    func(s *cluster.EvaluationSpec, _ *apitype.Optimization) { s.Settings.Split = "a\nb" },
-		"between 0 and 1": func(_ *cluster.EvaluationSpec, o *apitype.Optimization) { o.Tolerance = math.NaN() },
-		"unknown recipe":  func(_ *cluster.EvaluationSpec, o *apitype.Optimization) { o.Recipes = []string{"int4"} },
+	for want, change := range map[string]func(*cluster.EvaluationSpec, *cluster.Optimization){
+		"not one folder":  func(s *cluster.EvaluationSpec, _ *cluster.Optimization) { s.Data += " numpy=job/mine" },
+		"not in the data": func(s *cluster.EvaluationSpec, _ *cluster.Optimization) { s.Settings.ClassNames = "../x" },
+		"not one line":    func(s *cluster.EvaluationSpec, _ *cluster.Optimization) { s.Settings.Split = "a\nb" },
+		"between 0 and 1": func(_ *cluster.EvaluationSpec, o *cluster.Optimization) { o.Tolerance = math.NaN() },
+		"unknown recipe":  func(_ *cluster.EvaluationSpec, o *cluster.Optimization) { o.Recipes = []string{"int4"} },
 	} {
 		spec := &cluster.EvaluationSpec{Data: "s3://b/p"}
-		o := &apitype.Optimization{Tolerance: DefaultTolerance, Agreement: DefaultAgreement, Recipes: Recipes}
+		o := &cluster.Optimization{Tolerance: DefaultTolerance, Agreement: DefaultAgreement, Recipes: Recipes}
 		if err := Check(spec, o); err != nil {
 			t.Fatal(err)
 		}
