@@ -46,6 +46,7 @@ type Workspace struct {
 	Data   []DataSource
 
 	// Tenant is the CreateIndex of the namespace. A later namespace of the same name must not get its cached files.
+	// The jobs that evaluate models have another number, and thus a cache of their own.
 	Tenant uint64
 }
 

@@ -20,7 +20,11 @@ import (
 
 var errNoEvaluations = cluster.Errorf(cluster.CodeUnavailable, "this server runs no evaluations: ask an active server")
 
-// ParseOwnJob converts a job file that a server has written to its stored form.
+// ownTenants sets the servers' jobs apart in the caches of nodes. A user's job could otherwise change the cached
+// packages that they install.
+const ownTenants = 1 << 52
+
+// ParseOwnJob converts a job file that a server has written to its stored form. Each group must have a workspace.
 func (s *Server) ParseOwnJob(hcl string) (*cluster.Job, error) {
 	parsed, _, err := jobspec.Parse("job.hcl", []byte(hcl), jobspec.ParseOptions{})
 	if err != nil {
@@ -34,6 +38,7 @@ func (s *Server) ParseOwnJob(hcl string) (*cluster.Job, error) {
 	if n := s.snapshot().Namespace(nil, j.Namespace); n != nil { // otherwise, the registration reports it
 		for _, g := range j.TaskGroups {
 			applyNamespaceLimits(n, j, g)
+			g.Workspace.Tenant += ownTenants
 		}
 	}
 	return j, nil

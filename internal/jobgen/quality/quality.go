@@ -76,8 +76,8 @@ func Check(spec *cluster.EvaluationSpec, o *cluster.Optimization) error {
 		}
 	}
 	switch {
-	case spec.Data == "" || strings.ContainsFunc(spec.Data, unicode.IsSpace):
-		return fmt.Errorf("the data %q is not one folder or bucket: write a space as %%20", spec.Data)
+	case spec.Data == "" || strings.ContainsFunc(spec.Data, unicode.IsSpace) || strings.Contains(spec.Data, "#"):
+		return fmt.Errorf("the data %q is not one folder or bucket: write a space as %%20, and # as %%23", spec.Data)
 	case len(spec.Secrets) > maxSecrets:
 		return fmt.Errorf("there are more than %d secrets", maxSecrets)
 	case s.MemoryMiB < 0:
@@ -98,7 +98,7 @@ func Check(spec *cluster.EvaluationSpec, o *cluster.Optimization) error {
 // Job returns the job that evaluates a version or, if o is not nil, optimizes it. The caller sets its name, namespace,
 // driver and code. The job runs no code that a user can choose, so of the secrets it takes only those for a bucket.
 func Job(v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *cluster.Optimization) *jobgen.Run {
-	const pythonMiB = 1536 // for the libraries, and the answers to some thousand photos
+	const pythonMiB = 3072 // for the libraries, and the objects in some thousand photos
 	var worker jobgen.Deployment
 	worker.MakeRoom(v)
 
