@@ -49,7 +49,7 @@ func (c *Client) PushFolder(
 				counter.body = body
 				body = counter
 			}
-			return c.upload(ctx, model, file, body)
+			return c.upload(ctx, model, opts, file, body)
 		})
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w; the next push skips the files that have arrived", file.Path, err)
@@ -63,11 +63,13 @@ func (c *Client) PushFolder(
 	return v, nil
 }
 
-func (c *Client) upload(ctx context.Context, model string, f cluster.ModelFile, body io.Reader) error {
+func (c *Client) upload(
+	ctx context.Context, model string, opts PushOptions, f cluster.ModelFile, body io.Reader,
+) error {
 	if body = io.LimitReader(body, f.Size); f.Size == 0 {
 		body = nil // net/http would send a body of unknown length
 	}
-	res, err := c.do(ctx, http.MethodPut, []string{"models", model, "uploads", f.Digest}, nil, body, f.Size)
+	res, err := c.do(ctx, http.MethodPut, []string{"models", model, "uploads", f.Digest}, opts.query(), body, f.Size)
 	if err != nil {
 		return err
 	}
