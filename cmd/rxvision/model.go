@@ -158,7 +158,7 @@ func (p *pushFlags) push(
 			run := conversion{folderRun: folderRun{waiter: waiter{clientFlags: *c}}, model: model, path: path}
 			return run.push(cmd, name, opts.Namespace, pushONNX)
 		case isUnsupported && cmd.Name() == "deploy":
-			return nil, fmt.Errorf("%s has no ONNX file, and cannot be converted, because %s: %s",
+			return nil, fmt.Errorf("%s has no ONNX file, and cannot be converted, because %w: %s",
 				path, unsupported, weightsAdvice)
 		case isUnsupported:
 			fmt.Fprintln(cmd.ErrOrStderr(), "not converting the model to ONNX, because", unsupported)
