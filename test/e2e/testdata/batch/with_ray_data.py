@@ -17,6 +17,7 @@ import ray
 from PIL import Image
 
 BATCH_SIZE = 8
+BLOCK_SIZE = 32
 TOP_K = 5
 
 
@@ -68,7 +69,9 @@ def classify_in_task(batch, model, config):
 
 
 def build(layout, photos, model, config, cpus):
-    data = ray.data.read_binary_files(photos, include_paths=True)
+    # By default, a block has only a few photos, and each costs a task and an output file.
+    blocks = max(2 * cpus, len(os.listdir(photos)) // BLOCK_SIZE)
+    data = ray.data.read_binary_files(photos, include_paths=True, override_num_blocks=blocks)
 
     def in_actors(data, count, threads):
         # Actors that reserve all CPUs would leave none for reading and writing.
