@@ -355,8 +355,8 @@ func TestParquetColumns(t *testing.T) {
 		t.Errorf("got the ID %v", id)
 	}
 
-	table, err := openSource(t.Context(), j.Input, &model{Config: &j.Config, extensions: []string{".parquet"},
-		columns: []string{"a"}}, nil)
+	m := &model{Config: &j.Config, extensions: []string{".parquet"}, columns: []string{"a"}}
+	table, err := openSource(t.Context(), j.Input, m, nil)
 	rxtest.Must(t, err)
 	defer table.close()
 	counter := &runner{Config: j.Config}
