@@ -58,7 +58,7 @@ type EvaluationSettings struct {
 type Optimization struct {
 	Recipes   []string `json:",omitempty"` // default: those that suit the model
 	Tolerance float64  // how much of the main metric may be lost, if the data has labels
-	Agreement float64  // the share of the answers that must stay the same otherwise
+	Agreement float64  // the share of the answers that must stay the same otherwise; 0: the task's default
 }
 
 // A ModelEvaluation is the measurement of a model version's quality on labeled data. The servers write its job.

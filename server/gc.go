@@ -19,6 +19,12 @@ const (
 	gcSlack = 3
 	// gcPollInterval is how often the heap is checked.
 	gcPollInterval = 100 * time.Millisecond
+
+	// A small heap returns its headroom to the system once the load has ended, as after an upload. That is when it has
+	// idleWaste bytes to return, and has allocated less than idleBytes in each of the last idlePolls polls.
+	idleWaste = 32 << 20
+	idleBytes = 1 << 20
+	idlePolls = 10
 )
 
 // startGC calls runGC in the background. The returned function stops it and waits for it.
@@ -48,6 +54,11 @@ func runGC(ctx context.Context) {
 			runtime.GC() // concurrent; only its caller waits
 			h.poll()
 		}
+		if h.wasteful() {
+			runtime.GC() // the pools are empty only after the second collection
+			debug.FreeOSMemory()
+			h.idle = 0
+		}
 		select {
 		case <-ctx.Done():
 			return
@@ -63,14 +74,22 @@ type heap struct {
 	since     uint64 // total bytes allocated when poll first noticed the last collection
 	allocated uint64 // total bytes allocated
 	percent   int    // GOGC
+	free      uint64 // bytes without objects that the system does not have back
+	idle      int    // polls in a row that found little allocated
 }
 
 // poll reads the runtime's metrics and adjusts GOGC after each collection.
 func (h *heap) poll() {
-	m := [3]metrics.Sample{
+	m := [4]metrics.Sample{
 		{Name: "/gc/cycles/total:gc-cycles"}, {Name: "/gc/heap/live:bytes"}, {Name: "/gc/heap/allocs:bytes"},
+		{Name: "/memory/classes/heap/free:bytes"},
 	}
 	metrics.Read(m[:])
+	h.free = m[3].Value.Uint64()
+	h.idle++
+	if m[2].Value.Uint64()-h.allocated >= idleBytes {
+		h.idle = 0
+	}
 	h.allocated = m[2].Value.Uint64()
 	if cycles := m[0].Value.Uint64(); cycles != h.cycles || h.percent == 0 {
 		h.cycles = cycles
@@ -85,6 +104,11 @@ func (h *heap) poll() {
 
 // full reports whether the heap has used up its headroom.
 func (h *heap) full() bool { return h.allocated-h.since >= headroom(h.live) }
+
+// wasteful reports whether an idle heap holds much memory that it does not need, and is quick to collect.
+func (h *heap) wasteful() bool {
+	return h.idle >= idlePolls && h.live < minHeadroom && h.free+h.allocated-h.since >= max(idleWaste, h.live)
+}
 
 // headroom returns how many bytes a heap with the given live size may grow between collections.
 func headroom(live uint64) uint64 { return max(minHeadroom, live/4*3) }

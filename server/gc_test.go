@@ -37,4 +37,21 @@ func TestGCTriggersBeforePacer(t *testing.T) {
 	}
 }
 
+func TestOnlyAnIdleHeapIsReturned(t *testing.T) {
+	for name, tc := range map[string]struct {
+		heap heap
+		want bool
+	}{
+		"garbage":     {heap{idle: idlePolls, allocated: idleWaste}, true},
+		"free":        {heap{idle: idlePolls, free: idleWaste}, true},
+		"busy":        {heap{idle: idlePolls - 1, free: minHeadroom}, false},
+		"mostly live": {heap{idle: idlePolls, free: idleWaste, live: 2 * idleWaste}, false},
+		"large":       {heap{idle: idlePolls, free: 2 * minHeadroom, live: minHeadroom}, false},
+	} {
+		if got := tc.heap.wasteful(); got != tc.want {
+			t.Errorf("%s: got %t, want %t", name, got, tc.want)
+		}
+	}
+}
+
 var sink []byte

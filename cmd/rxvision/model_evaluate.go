@@ -350,8 +350,8 @@ becomes the next version. No alias moves. If none qualifies, the exit code is 1.
 	f.StringVar(&r.source, "data", "", "inputs like those that the model will get, with or without labels")
 	_ = cmd.MarkFlagRequired("data") // cannot fail: the flag exists
 	f.Float64Var(&o.Tolerance, "tolerance", quality.DefaultTolerance, "accuracy or mAP that may be lost, with labels")
-	f.Float64Var(&o.Agreement, "agreement", quality.DefaultAgreement,
-		"share of the classes, objects or 10 nearest neighbors that must stay the same, without labels")
+	f.Float64Var(&o.Agreement, "agreement", 0,
+		"share that must stay the same, without labels (default: 0.9 of classes or objects, 0.85 of 10 nearest neighbors)")
 	f.StringSliceVar(&o.Recipes, "recipes", nil,
 		"recipes to try, of "+strings.Join(quality.Recipes, ", ")+" (default: the first two, where they apply)")
 	f.BoolVar(&r.printJob, "print", false, "upload the data, and print the job file instead of submitting it")

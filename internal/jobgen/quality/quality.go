@@ -37,11 +37,8 @@ const (
 	OptimizedDir = "optimized"    // the faster model, in Triton's layout
 )
 
-// Defaults of a cluster.Optimization.
-const (
-	DefaultTolerance = 0.01
-	DefaultAgreement = 0.9
-)
+// DefaultTolerance is one point of accuracy or mAP.
+const DefaultTolerance = 0.01
 
 // Recipes lists the ways to quantize a model. Those with the library's defaults are tried only on request.
 var Recipes = []string{"static", "dynamic", "static-defaults", "dynamic-defaults"}
@@ -84,7 +81,7 @@ func Check(spec *cluster.EvaluationSpec, o *cluster.Optimization) error {
 		return errors.New("the memory is negative")
 	case o == nil:
 		return nil
-	case !(o.Tolerance > 0 && o.Tolerance < 1) || !(o.Agreement > 0 && o.Agreement < 1):
+	case !(o.Tolerance > 0 && o.Tolerance < 1) || !(o.Agreement >= 0 && o.Agreement < 1):
 		return errors.New("the tolerance and the agreement must be between 0 and 1: one point of accuracy is 0.01")
 	}
 	for _, name := range o.Recipes {

@@ -38,7 +38,7 @@ func TestCheck(t *testing.T) {
 		"unknown recipe":  func(_ *cluster.EvaluationSpec, o *cluster.Optimization) { o.Recipes = []string{"int4"} },
 	} {
 		spec := &cluster.EvaluationSpec{Data: "s3://b/p"}
-		o := &cluster.Optimization{Tolerance: DefaultTolerance, Agreement: DefaultAgreement, Recipes: Recipes}
+		o := &cluster.Optimization{Tolerance: DefaultTolerance, Recipes: Recipes}
 		if err := Check(spec, o); err != nil {
 			t.Fatal(err)
 		}

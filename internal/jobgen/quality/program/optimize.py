@@ -25,7 +25,9 @@ from serving import CLIENTS, OBJECT_TASKS, Failure, Refusal, Worker
 COMPARED_TASKS = ("classify", "zero-shot", "detect", "segment", "embed")
 MAX_CALIBRATION, MAX_COMPARED, MIN_INPUTS = 64, 10_000, 8
 MIN_SPEEDUP = 1.1
-ROUNDS, ROUND_SECONDS = 4, 0.75
+# Of ten neighbors, the last is often nearly tied with the next. A good MiniLM keeps 0.89, and one with the defaults 0.8.
+AGREEMENT = {"class": 0.9, "objects": 0.9, "neighbors": 0.85}
+ROUNDS, ROUND_SECONDS = 4, 1.0
 FOLDS = 10
 Z_95, T_95 = 1.645, 1.833  # for a one-sided bound with 95 % confidence: of many inputs, and of 10 folds
 
@@ -57,7 +59,7 @@ class Comparison:
             kept = [i for i, answer in enumerate(self.answers) if not isinstance(answer, Failure)]
             self.items, self.answers = [items[i] for i in kept], [self.answers[i] for i in kept]
             what = "neighbors" if self.task == "embed" else "objects" if self.task in OBJECT_TASKS else "class"
-            self.metric, self.value, self.allowed = f"same {what}", 1.0, 1 - settings.agreement
+            self.metric, self.value, self.allowed = f"same {what}", 1.0, 1 - (settings.agreement or AGREEMENT[what])
             self.count = len(scores.agreement(self.task, self.answers, self.answers)) if len(kept) > 1 else 0
         self.floor = self.value - self.allowed - 1e-9
 
