@@ -77,14 +77,18 @@ type ModelEvaluation struct {
 // JobKey returns the key of the evaluation's job.
 func (e *ModelEvaluation) JobKey() JobKey { return JobKey{Namespace: e.Namespace, ID: e.JobID} }
 
-// Runs reports whether the evaluation has the data and the settings of spec.
+// Runs reports whether the evaluation has that spec.
 func (e *ModelEvaluation) Runs(spec *EvaluationSpec) bool {
-	return e.Spec.Data == spec.Data && e.Spec.Settings == spec.Settings
+	sameData := e.Spec.Data == spec.Data && slices.Equal(e.Spec.Secrets, spec.Secrets)
+	sameNodes := e.Spec.NodePool == spec.NodePool && e.Spec.Spot == spec.Spot
+	return sameData && sameNodes && e.Spec.Settings == spec.Settings
 }
 
-// Measures reports whether the evaluation has a result for the data with that digest, and for the settings.
-func (e *ModelEvaluation) Measures(dataDigest string, settings EvaluationSettings) bool {
-	return e.Result != nil && e.Result.DataDigest == dataDigest && e.Spec.Settings == settings
+// Measures reports whether the evaluation has a result for the data with that digest, wherever it is stored. The
+// settings must be those of spec, and so must the pool, because its nodes are trusted with the result.
+func (e *ModelEvaluation) Measures(dataDigest string, spec *EvaluationSpec) bool {
+	sameJob := e.Spec.Settings == spec.Settings && e.Spec.NodePool == spec.NodePool
+	return sameJob && e.Result != nil && e.Result.DataDigest == dataDigest
 }
 
 // EvaluationResult summarizes an evaluation.
@@ -125,7 +129,7 @@ type AliasRequirement struct {
 
 // ResultOf returns the version's result for the requirement's data and settings, or nil.
 func (r *AliasRequirement) ResultOf(v *ModelVersion) *EvaluationResult {
-	if e := v.LastEvaluation(func(e *ModelEvaluation) bool { return e.Measures(r.DataDigest, r.Spec.Settings) }); e != nil {
+	if e := v.LastEvaluation(func(e *ModelEvaluation) bool { return e.Measures(r.DataDigest, &r.Spec) }); e != nil {
 		return e.Result
 	}
 	return nil

@@ -109,7 +109,7 @@ func (t *tx) finishModelEvaluation(c *FinishModelEvaluation) *cluster.Error {
 	}
 
 	replaced := func(other *cluster.ModelEvaluation) bool {
-		sameResult := e.Result != nil && other.Measures(e.Result.DataDigest, e.Spec.Settings)
+		sameResult := e.Result != nil && other.Measures(e.Result.DataDigest, &e.Spec)
 		earlierFailure := other.Status == cluster.EvaluationFailed && other.Runs(&e.Spec)
 		return other == old || sameResult || earlierFailure
 	}

@@ -76,6 +76,12 @@ func TestRequirementCannotBeAvoided(t *testing.T) {
 		r.must(r.startEvaluation(2, spec, 1))
 		r.rejected(moveTo(2), waits)
 	})
+	t.Run("another pool", func(*testing.T) {
+		spec := testSpec
+		spec.NodePool = "mine"
+		r.must(r.startEvaluation(2, spec, 1))
+		r.rejected(moveTo(2), waits)
+	})
 	t.Run("a changed job", func(*testing.T) {
 		finish := r.startEvaluation(2, testSpec, 1)
 		j := testJob(finish.JobID, 2)

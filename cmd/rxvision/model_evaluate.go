@@ -275,6 +275,12 @@ This command requires model:require, which no policy shorthand includes, and sub
 			if err != nil {
 				return err
 			}
+			if required.Min == nil && m.Aliases[alias] == 0 {
+				r.out.Notice("warning: the alias has no version to compare with, so it will accept any first one")
+			}
+			if required.Min != nil && e.Result.Metrics[required.Metric] < *required.Min {
+				r.out.Notice("warning: version %d itself is below the minimum", v.Version)
+			}
 			return r.print(cmd, required, "%s:%d: %s\n%[1]s@%[4]s requires %[5]s",
 				m.Name, v.Version, evaluationText(e), alias, required)
 		}),

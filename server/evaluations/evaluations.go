@@ -73,6 +73,9 @@ func (s *Service) Plan(
 	if err := quality.Check(spec, o); err != nil {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "%v", err)
 	}
+	if spec.NodePool != "" && snap.NodePool(nil, spec.NodePool) == nil {
+		return nil, cluster.Errorf(cluster.CodeInvalid, "there is no node pool %q: see `nomad node pool list`", spec.NodePool)
+	}
 	if data := (cluster.DataSource{Source: spec.Data}); !data.InBucket() {
 		if _, _, err := snap.Input(m.Owner(), spec.Data); err != nil {
 			return nil, cluster.Errorf(cluster.CodeInvalid, "the data is not stored: %v", err)

@@ -464,8 +464,37 @@ func (b *routeBuilder) aliases(m *cluster.Model) map[string]uint64 {
 		if standIn := b.standIns[[2]string{m.Name, alias}]; standIn != 0 && !ready {
 			aliases[alias] = standIn
 		}
+		if !b.admits(m, alias, aliases[alias]) {
+			aliases[alias] = m.Aliases[alias]
+		}
 	}
 	return aliases
+}
+
+// admits reports whether a version may answer for an alias. A job can have served any version before it follows an
+// alias. One with a requirement therefore admits only its own version, and those that its last move has left.
+func (b *routeBuilder) admits(m *cluster.Model, alias string, version uint64) bool {
+	if m.Requirements[alias] == nil || version == m.Aliases[alias] {
+		return true
+	}
+	move := b.snap.LatestAliasMove(nil, m.Name, alias)
+	return move != nil && (version == move.From || version == move.Fallback)
+}
+
+// guard keeps the versions that an alias with a requirement does not admit from its requests, which a canary analysis
+// would share out. It also makes the requests without a version prefer that alias's.
+func (b *routeBuilder) guard(m *cluster.Model, r *modelRoute) {
+	rank := map[uint64]int{}
+	for alias, version := range r.message.Aliases {
+		if m.Requirements[alias] == nil {
+			continue
+		}
+		rank[version] = -1
+		r.message.Trials = slices.DeleteFunc(slices.Clone(r.message.Trials), func(t *pb.Trial) bool {
+			return t.Incumbent == version && !b.admits(m, alias, t.Version)
+		})
+	}
+	slices.SortStableFunc(r.versions, func(a, b *cluster.ModelVersion) int { return rank[a.Version] - rank[b.Version] })
 }
 
 // modelRoute returns the route of a model. It reuses the old route if nothing has changed.
@@ -475,6 +504,9 @@ func (b *routeBuilder) modelRoute(m *cluster.Model, old *modelRoute) *modelRoute
 		message:  &pb.ModelRoute{Name: m.Name, Aliases: b.aliases(m), Trials: b.canaries.analyses[m.Name]},
 	}
 	b.canaries.sortLast(m.Name, r.versions)
+	if m.Requirements != nil {
+		b.guard(m, r)
+	}
 	for _, v := range r.versions {
 		r.message.Versions = append(r.message.Versions, b.versionRoute(m.Name, v, old.version(v)))
 	}

@@ -50,6 +50,38 @@ func TestRoutesOfCanaries(t *testing.T) {
 	check("after the promotion", 2, 2)
 }
 
+// TestRoutesOfGuardedAlias has jobs that try to answer for an alias with a version that it has never had.
+func TestRoutesOfGuardedAlias(t *testing.T) {
+	routeWith := func(t *testing.T, stable, canary uint64) *pb.ModelRoute {
+		f := start(t, Config{})
+		f.attach(nodeA)
+		f.push("fashion", 1)
+		f.push("fashion", 2)
+		f.must(&state.SetAlias{Model: "fashion", Alias: "production", Version: 1})
+		f.must(&state.SetAliasRequirement{
+			Model: "fashion", Alias: "production", Requirement: &cluster.AliasRequirement{Min: new(cluster.PerfectScore)},
+		})
+		f.place("web", nodeA, f.serving(stable))
+		f.canary("canary", canary, &cluster.CanaryAnalysis{Steps: []*cluster.CanaryAnalysisStep{{Share: 500}}})
+		return derive(f.store.State().Snapshot(), nil).models["fashion"].message
+	}
+
+	t.Run("as the stable version", func(t *testing.T) {
+		r := routeWith(t, 2, 1)
+		if got := r.Aliases["production"]; got != 1 {
+			t.Errorf("the alias is answered by version %d, want 1", got)
+		}
+		if got := r.Versions[0].Version; got != 1 {
+			t.Errorf("requests without a version prefer %d, want 1", got)
+		}
+	})
+	t.Run("as a canary", func(t *testing.T) {
+		if trials := routeWith(t, 1, 2).Trials; len(trials) > 0 {
+			t.Errorf("got the analyses %v, want none", trials)
+		}
+	})
+}
+
 // TestRoutesRespectModelOwners checks that replicas and scaled-to-zero jobs count only in namespaces that the model's
 // owner allows.
 func TestRoutesRespectModelOwners(t *testing.T) {

@@ -77,6 +77,8 @@ func TestQualityOfRealModels(t *testing.T) {
 			}
 		}
 	}
+	f.run(0, "model push detect --threshold 0.999", qualityData("detect.onnx"))
+	f.run(0, "model evaluate detect", qualityData("yolo")).has(t, "own settings limit", "map 0.0000")
 	f.run(1, "model evaluate resnet50", rxtest.Path("examples/fashion/images")).has(t, "has no class 'Ankle boot'")
 
 	optimize := "model optimize resnet50:1 --data " + qualityData("crops")
@@ -107,7 +109,8 @@ func TestQualityGuardsAnAlias(t *testing.T) {
 	owner := withPolicy("owner", `policy = "write"`, `capabilities = ["read", "serve", "require"]`)
 	promoter := withPolicy("promoter", `policy = "read"`, `capabilities = ["read", "alias"]`)
 
-	_, endpoint, _ := strings.Cut(s3test.Start(t, s3BucketName), "endpoint=")
+	isKnown := func(id, _ string) bool { return id == "test" }
+	_, endpoint, _ := strings.Cut(s3test.StartWith(t, s3BucketName, isKnown), "endpoint=")
 	put := func(path, body string) {
 		signed := map[string]string{"Authorization": "AWS4-HMAC-SHA256 Credential=test/"}
 		status, _, err := send("PUT", endpoint+"/"+s3BucketName+"/data/"+path, signed, strings.NewReader(body))

@@ -34,6 +34,7 @@ const (
 	flushEvery   = time.Second
 	firstPause   = 50 * time.Millisecond
 	maxPause     = 2 * time.Second
+	quietTime    = 2 * time.Second // without a result, after which the reason is printed
 	retryTime    = 2 * time.Minute // per file, while the model is overloaded or unreachable
 )
 
@@ -51,6 +52,8 @@ type Sender[T any] struct {
 	Done func(file string, result T, err error) error
 	// Flush writes what Done has collected. It is called about once a second, and at the end.
 	Flush func() error
+
+	lastRetry atomic.Pointer[error] // why a file is being sent again; nil after an answer
 }
 
 type outcome[T any] struct {
@@ -78,6 +81,7 @@ func (s *Sender[T]) Run(ctx context.Context, paths []string) error {
 	}()
 
 	var done, failed int64
+	var explained time.Time
 	start, flushed := time.Now(), time.Now()
 	bar := cli.NewProgress(s.Notices, "==> sending", func(total int64) string {
 		rate := float64(done) / time.Since(start).Seconds()
@@ -91,7 +95,17 @@ func (s *Sender[T]) Run(ctx context.Context, paths []string) error {
 	}
 
 	for next := range s.start(ctx, s.files(ctx, paths, &skipped)) {
-		o := <-next
+		var o outcome[T]
+		select {
+		case o = <-next:
+		case <-time.After(quietTime):
+			if why := s.lastRetry.Load(); why != nil && time.Since(explained) > retryTime {
+				explained = time.Now()
+				bar.Clear()
+				fmt.Fprintf(s.Notices, "==> retrying for up to %s: %v\n", retryTime, *why)
+			}
+			o = <-next
+		}
 		if o.err != nil && (ctx.Err() != nil || affectsAll(o.err) || (failed == done && failed+1 >= maxFirstBad)) {
 			err := fmt.Errorf("stopped after %s, at %s: %w", errtext.Count(int(done), "file"), o.file, o.err)
 			return errors.Join(flush(), err)
@@ -196,6 +210,10 @@ func (s *Sender[T]) sendPatiently(ctx context.Context, file string, reached *ato
 			reached.Store(true)
 		}
 		passes := isBusy(status) || (err != nil && status == 0 && reached.Load())
+		s.lastRetry.Store(nil)
+		if passes {
+			s.lastRetry.Store(new(err))
+		}
 		if !passes || time.Now().After(deadline) || !sleep.For(ctx, pause) {
 			return result, err
 		}

@@ -71,6 +71,18 @@ class ProgramTest(unittest.TestCase):
         with self.assertRaisesRegex(Refusal, "choose one with --annotations"):
             self.read({"train.csv": "text,label", "test.csv": "text,label"}, model(takes="texts"))
 
+    def test_stray_table(self):
+        files = {"cat/a.jpg": "", "dog/b.jpg": "", "cat/notes.csv": "file,label\na.jpg,cat"}
+        with self.assertRaisesRegex(Refusal, "but not 'dog/b.jpg'"):
+            self.read(files, model())
+        self.assertEqual(len(self.read(files, model(), "--annotations=cat/notes.csv")), 1)
+
+    def test_shifted_numbers(self):
+        worker = model(takes="texts", labels=[])
+        items = self.read({"t.csv": "text,label\na,1\nb,2"}, worker)
+        with self.assertRaisesRegex(Refusal, "answers '0', but never '2'"):
+            scores.check_answers(worker, items, [["0"], ["1"]])
+
     def test_class_labels_of_hugging_face(self):
         features = {"info": {"features": {"label": {"_type": "ClassLabel", "names": ["dog", "cat"]}}}}
         table, file = pyarrow.table({"text": ["a", "b"], "label": [0, 1]}), io.BytesIO()

@@ -156,6 +156,12 @@ class Data:
             if isinstance(value, str):
                 key, value = value, self.photo(value, table)
             items.append(Item(key, value or Failure(f"column {column!r} is empty"), label))
+
+        listed = {item.content for item in items if isinstance(item.content, Path)}
+        left_out = [key for key in self.named(PHOTOS) if self.files[key] not in listed]
+        if left_out and not self.settings.annotations:
+            raise Refusal(f"{table} lists photos, but not {some(left_out, 3)}: to take only its photos, name it with "
+                          "--annotations; to take the folders as classes, remove it")
         return items
 
     def _rows(self, worker):
@@ -179,6 +185,7 @@ class Data:
     def _table(self, table):
         """Returns the key, the values and the class of each row, and the names of the columns."""
         self._refuse_unused("split")
+        print("reading", table)
         rows, columns = read_table(self.files[table])
         column = self.settings.label_column or "label"
         if self.settings.label_column and column not in columns:
@@ -204,6 +211,7 @@ class Data:
             return [Item(key, self.files[key]) for key in self.named(PHOTOS)]
         if key not in documents:
             raise Refusal(f"{key} has neither COCO's images, annotations and categories, nor YOLO's names")
+        print("reading", key)
         read, document = documents[key]
         try:
             return read(key, document)

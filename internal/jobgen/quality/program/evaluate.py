@@ -33,6 +33,8 @@ def main():
         items = data.items(worker)
         dataset.rename_classes(data, items, worker)
         print(f"evaluating {len(items)} inputs of {len(dataset.class_names(items))} classes")
+        if worker.task in OBJECT_TASKS and worker.limits:
+            print("the version's own settings limit the objects that count:", json.dumps(worker.limits))
         answers = worker.answers(items, "predicting")
 
     scores.check_answers(worker, items, answers)

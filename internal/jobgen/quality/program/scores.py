@@ -50,9 +50,9 @@ def check_answers(worker, items, answers):
         if unsized := [item.key for item, _ in answered if item.truth and not item.size]:
             raise Refusal(f"Pillow cannot read the size of {some(unsized, 3)}: convert such photos to JPEG")
     elif not worker.labels and items[0].truth is not None:
-        given = sorted({answer[0] for _, answer in answered if answer})
-        if not set(given) & set(class_names(items)):
-            raise Refusal(f"the model answers {some(given)}, but the data has {some(class_names(items))}: "
+        given, wanted = {answer[0] for _, answer in answered if answer}, set(class_names(items))
+        if given - wanted and wanted - given:  # the model does not state its classes, so only its answers show them
+            raise Refusal(f"the model answers {some(sorted(given - wanted))}, but never {some(sorted(wanted - given))}: "
                           "push the model with --labels, or map the names with --class-names")
 
 

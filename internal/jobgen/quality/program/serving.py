@@ -83,6 +83,9 @@ class Worker:
 
         if properties.get("rxvision_photo_task"):
             self.takes, self.task = "photos", properties["rxvision_photo_task"]
+            settings = json.loads(properties.get("rxvision.postprocess", "{}"))
+            self.limits = {name.lower(): value for name, value in settings.items()
+                           if name.lower() in ("threshold", "top_k") and value}
         elif properties.get("rxvision_text_rerank"):
             self.takes, self.task = "texts", "rerank"
         elif properties.get("rxvision_text_classes"):
@@ -138,7 +141,8 @@ class Worker:
     def _answer_photos(self, photo):
         query = {}
         if self.task in OBJECT_TASKS:
-            query = {"threshold": 0.001, "top_k": 300}  # precision is averaged over all thresholds
+            # Precision is averaged over all thresholds. But clients never get what the version's own limits cut off.
+            query = {"threshold": 0.001, "top_k": 300, **self.limits}
         elif self.task != "embed":
             query = {"top_k": 5}
         if self.task == "segment":
