@@ -248,7 +248,7 @@ var allCapabilities = map[string][]string{
 		"host-volume-read", "host-volume-create", "host-volume-register", "host-volume-delete", "host-volume-write",
 	},
 	"variables": {"list", "read", "write", "destroy"}, "node_pool": {"read", "write", "delete"},
-	"model":       {"read", "infer", "push", "alias", "serve"},
+	"model":       {"read", "infer", "push", "alias", "serve", "require"},
 	"host_volume": {"mount-readonly", "mount-readwrite"},
 	"node":        {"read", "write"}, "agent": {"read", "write"}, "operator": {"read", "write"},
 	"quota": {"read", "write"}, "plugin": {"list", "read"},

@@ -178,6 +178,13 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/models/:model/alias/:alias": {"/v1/models/fashion/alias/good", `{"Version":1}`},
 	"/v1/job/*job/periodic/force":    {"", ""},
 
+	"/v1/models/:model/versions/:version/evaluations": {
+		"/v1/models/fashion/versions/1/evaluations", `{"Data":"s3://b/p","Settings":{"Split":"val"},"Optimize":{"Recipes":[]}}`,
+	},
+	"/v1/models/:model/alias/:alias/requirement": {
+		"/v1/models/fashion/alias/good/requirement", `{"Version":1,"JobID":"j","Min":0.5}`,
+	},
+
 	"/v1/models/:model/versions/:version/urls": {"/v1/models/fashion/versions/1/urls", `{"TTL":60000000000}`},
 	"/v1/models/:model/uploads":                {"/v1/models/folder/uploads", folderBody},
 	"/v1/models/:model/uploads/:digest":        {"", ""},

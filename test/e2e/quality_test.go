@@ -132,7 +132,7 @@ func TestQualityGuardsAnAlias(t *testing.T) {
 	engineer.run(1, "model require m production --remove").has(t, "Permission denied")
 	engineer.run(1, "model alias m production").has(t, "first remove that")
 
-	engineer.run(1, "model deploy --force --mean 5 --std 0.01 m", model).
+	engineer.run(1, "model deploy --force --mean 0.99 --std 0.01 m", model).
 		has(t, "waits for the evaluation of version 2", "against 1 of version 1 (2 inputs, 0 failed)")
 
 	// A promotion needs no right to submit jobs. Nobody may enter its evaluation, and a stop gives no result.
