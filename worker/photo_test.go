@@ -61,7 +61,8 @@ func TestTensorsOfAPhoto(t *testing.T) {
 		Outputs: []oip.Output{{Name: vision.TensorsOutput}},
 	}, true)
 	rxtest.Must(t, err)
-	if values, _ := got.Outputs[0].Float32s(); got.Outputs[0].Name != "x" || fmt.Sprintf("%.2f", values) != "[1.00 0.00 0.50]" {
+	values, _ := got.Outputs[0].Float32s()
+	if got.Outputs[0].Name != "x" || fmt.Sprintf("%.2f", values) != "[1.00 0.00 0.50]" {
 		t.Errorf("got %s %v, want the normalized pixel in x", got.Outputs[0].Name, values)
 	}
 	if _, _, body := send(t, w.Client, "GET", "/v2/models/m", ""); !strings.Contains(body, `_photo_task":"classify"`) {

@@ -10,14 +10,14 @@ import (
 var testSpec = cluster.EvaluationSpec{Data: "s3://bucket/data"}
 
 // startEvaluation returns the command that ends the evaluation with an accuracy, on the data digestOf(1).
-func (r registry) startEvaluation(version uint64, spec cluster.EvaluationSpec, accuracy float64) *FinishModelEvaluation {
+func (r registry) startEvaluation(version uint64, spec cluster.EvaluationSpec, score float64) *FinishModelEvaluation {
 	r.Helper()
 	j := testJob("evaluate-"+r.id(), 1)
 	j.Namespace = "own"
 	r.must(&StartModelEvaluation{Model: "m", Version: version, Spec: spec, Job: j})
 	return &FinishModelEvaluation{Model: "m", Version: version, JobID: j.ID, Result: &cluster.EvaluationResult{
 		DataDigest: digestOf(1), Inputs: 100, Main: "accuracy",
-		Metrics: map[string]cluster.Score{"accuracy": cluster.ScoreOf(accuracy)},
+		Metrics: map[string]cluster.Score{"accuracy": cluster.ScoreOf(score)},
 	}}
 }
 

@@ -179,7 +179,8 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/job/*job/periodic/force":    {"", ""},
 
 	"/v1/models/:model/versions/:version/evaluations": {
-		"/v1/models/fashion/versions/1/evaluations", `{"Data":"s3://b/p","Settings":{"Split":"val"},"Optimize":{"Recipes":[]}}`,
+		"/v1/models/fashion/versions/1/evaluations",
+		`{"Data":"s3://b/p","Settings":{"Split":"val"},"Optimize":{"Recipes":[]}}`,
 	},
 	"/v1/models/:model/alias/:alias/requirement": {
 		"/v1/models/fashion/alias/good/requirement", `{"Version":1,"JobID":"j","Min":0.5}`,

@@ -54,7 +54,8 @@ func TestPromotionStartsOneEvaluation(t *testing.T) {
 	if err != nil || !strings.Contains(string(program), "def main") {
 		t.Errorf("the job's program is %.50q (%v)", program, err)
 	}
-	if _, err := r.Service.ReadFile(t.Context(), key, code, "evaluate.py", 10); cluster.CodeOf(err) != cluster.CodeTooLarge {
+	_, err = r.Service.ReadFile(t.Context(), key, code, "evaluate.py", 10)
+	if cluster.CodeOf(err) != cluster.CodeTooLarge {
 		t.Errorf("reading beyond a limit: got %v", err)
 	}
 

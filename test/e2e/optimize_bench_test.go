@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -56,7 +57,7 @@ func benchOptimize(t *testing.T, figures map[string]float64) {
 	post := func(path, body string) error {
 		status, text, err := send("POST", p.gateway()+path, nil, strings.NewReader(body))
 		if status != http.StatusOK {
-			return fmt.Errorf("status %d (%v): %s", status, err, text)
+			return errors.Join(err, fmt.Errorf("status %d: %s", status, text))
 		}
 		return nil
 	}
@@ -92,8 +93,8 @@ func benchOptimize(t *testing.T, figures map[string]float64) {
 			return post("/v1/embeddings", string(body))
 		}, func(i int) error {
 			tokens := 2 + len(strings.Fields(strings.Join(texts(i), " ")))*13/10/count
-			ids := make([]byte, 8*count*tokens)
-			return triton(oip.Tensor{Name: "input_ids", Datatype: oip.INT64, Shape: []int64{int64(count), int64(tokens)}, Data: ids})
+			shape, ids := []int64{int64(count), int64(tokens)}, make([]byte, 8*count*tokens)
+			return triton(oip.Tensor{Name: "input_ids", Datatype: oip.INT64, Shape: shape, Data: ids})
 		})
 	}
 }
@@ -141,7 +142,8 @@ func startTritonPeer(t *testing.T, f *folder, peer, file, moreConfig string) fun
 	c := f.with(rxtest.Path("out/triton/tritonserver")).start("--allow-grpc=false --allow-metrics=false",
 		"--http-address", host, "--http-port", port, "--model-repository", filepath.Dir(dir))
 	c.await("Started HTTPService")
-	client := &oip.Client{BaseURL: "http://" + address, HTTP: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 8}}}
+	transport := &http.Transport{MaxIdleConnsPerHost: 8}
+	client := &oip.Client{BaseURL: "http://" + address, HTTP: &http.Client{Transport: transport}}
 	return func(input oip.Tensor) error {
 		_, err := client.Infer(t.Context(), "m", "", &oip.Request{Inputs: []oip.Tensor{input}}, true)
 		return err

@@ -368,7 +368,8 @@ func (u *user) alias(snap *state.Snapshot) state.Command {
 func (u *user) evaluateModel(snap *state.Snapshot) state.Command {
 	name := u.modelName()
 	v := snap.ModelVersion(nil, name, 1)
-	if e := v.LastEvaluation(func(e *cluster.ModelEvaluation) bool { return e.Status == cluster.EvaluationRunning }); e != nil {
+	isRunning := func(e *cluster.ModelEvaluation) bool { return e.Status == cluster.EvaluationRunning }
+	if e := v.LastEvaluation(isRunning); e != nil {
 		return &state.FinishModelEvaluation{Model: name, Version: 1, JobID: e.JobID, Problem: "simulated"}
 	}
 	if u.w.chance(500) {

@@ -102,7 +102,10 @@ func Job(v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *cluster.Optim
 	s := &spec.Settings
 	script, memory := "evaluate", pythonMiB+worker.MemoryMiB
 	flags := [][2]string{
-		{"annotations", s.Annotations}, {"split", s.Split}, {"label-column", s.LabelColumn}, {"columns", s.Columns},
+		{"annotations", s.Annotations},
+		{"split", s.Split},
+		{"label-column", s.LabelColumn},
+		{"columns", s.Columns},
 		{"class-names", s.ClassNames},
 	}
 	if o != nil {
