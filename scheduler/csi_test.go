@@ -97,6 +97,22 @@ func TestCSIAccessModes(t *testing.T) {
 	}
 }
 
+// TestCSIGroupStaysTogether checks that the first allocation does not take a single-node volume to a node where the
+// others do not fit, although that node has the best score.
+func TestCSIGroupStaysTogether(t *testing.T) {
+	for _, allAtOnce := range []bool{false, true} {
+		inWorld(t, func(w *world) {
+			w.csiNode("small", "", 0)
+			w.changeNode("small", func(n *cluster.Node) { n.NodeResources.Memory.MemoryMB = 1500 })
+			w.csiNode("large", "", 0)
+			w.registerCSI("data", cluster.AccessMultiWriter)
+			w.run(service("db", 2, withCSI(cluster.AccessMultiWriter, cluster.VolumeRequest{}),
+				func(j *cluster.Job) { j.AllAtOnce = allAtOnce }))
+			w.wantLive(w.agents(), "db", 2)
+		})
+	}
+}
+
 func TestCSIWriterIsReplaced(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.csiNode("a", "", 0)

@@ -64,6 +64,14 @@ func claimsRestrictively(g *cluster.TaskGroup) bool {
 	})
 }
 
+// choosesVolumeNode reports whether the allocation would be the first to claim a single-node volume that its group
+// shares. The group's other allocations must then run on the same node.
+func (d *demand) choosesVolumeNode() bool {
+	return slices.ContainsFunc(d.volumes, func(x *volumeNeed) bool {
+		return x.csi != nil && !x.request.PerAlloc && x.request.Capability().OneNode() && len(x.rivals) == 0
+	})
+}
+
 // busyCSIVolume returns the reason why one more allocation cannot claim its CSI volumes on n, or "".
 func (d *demand) busyCSIVolume(n *cluster.Node, use *cluster.NodeUsage) string {
 	for _, need := range d.volumes {

@@ -160,6 +160,7 @@ type search struct {
 	within  *domain // topology domain to search, or nil for all nodes
 	without *host   // host to exclude, or nil
 	only    *host   // the only host to consider, or nil
+	roomFor int     // if not 0, only hosts that fit this many allocations are considered
 }
 
 // groupSearch returns the search for the first allocation that g needs.
@@ -276,7 +277,7 @@ func (s *search) best(avoid []string, job, group tallies) (*host, *cluster.Alloc
 				continue
 			}
 		}
-		if k.exhausted != "" {
+		if k.exhausted != "" || s.roomFor > 0 && s.countFits(k.host, s.roomFor) < s.roomFor {
 			continue
 		}
 		x := choice{candidate: k, group: group.on(host)}

@@ -62,6 +62,9 @@ func (c *checker) checkCSIVolume(g *cluster.TaskGroup, r *cluster.VolumeRequest,
 	if severalWriters && mode.OneWriter() && !mode.ReadOnly() {
 		c.errorf(join(path, "access_mode"), "%s allows one writer, but the count is %d: set per_alloc = true, or use %q",
 			quote(r.AccessMode), g.Count, cluster.AccessMultiNodeMultiWriter)
+	} else if g.Gang != nil && g.Count > 1 && mode.OneNode() {
+		c.errorf(join(path, "access_mode"), "%s allows one node, but a gang may span several: use a multi-node mode",
+			quote(r.AccessMode))
 	}
 }
 

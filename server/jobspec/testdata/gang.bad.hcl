@@ -57,4 +57,18 @@ job "gang" {
       config { command = "/bin/true" }
     }
   }
+  group "volume" {
+    count = 2
+    meta { rx_gang = "true" }
+    volume "data" {
+      type            = "csi"
+      source          = "data"
+      access_mode     = "single-node-multi-writer"
+      attachment_mode = "file-system"
+    }
+    task "t" {
+      driver = "raw_exec"
+      config { command = "/bin/true" }
+    }
+  }
 }
