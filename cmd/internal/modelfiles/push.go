@@ -115,7 +115,7 @@ func PushDir(
 		}
 		v, err := api.PushDir(cmd.Context(), as, stepOpts, m.Files, show.Bar(cmd.ErrOrStderr(), "push "+as).Set)
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%s: %w", filepath.Join(filepath.Dir(dir), m.Name), err))
+			errs = append(errs, fmt.Errorf("%s: %w", filepath.Join(dir, "..", m.Name), err))
 			missing[m.Name] = true
 			continue
 		}
