@@ -243,8 +243,8 @@ test("empty pages show the command that fills them, and long lists load in pages
   try {
     await region.startPlain();
     const commands = {
-      "": "model push",
-      models: "model push",
+      "": "model deploy",
+      models: "model deploy",
       jobs: "job run",
       nodes: "node intro",
       tenants: "namespace apply",
