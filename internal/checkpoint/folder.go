@@ -169,7 +169,7 @@ func splitFolder(files []LocalFile) (trees []*tree, _ error) {
 	listBytes := 0
 	for _, local := range files {
 		if len(local.Path) > maxPathBytes || !utf8.ValidString(local.Path+local.Link) {
-			return nil, errors.New(unnamedText([]string{local.Path}))
+			return nil, errors.New(badNameText(local.Path))
 		}
 		f := &file{stat: statOf(local.Info), path: local.Path, target: local.Link}
 		const entryBytes, chunkEntryBytes = 200, 100

@@ -70,7 +70,7 @@ type tree struct {
 	byPath  map[string]*file
 	size    int64    // bytes of data; holes do not count
 	saved   int64    // newest file.saved, or change of the top directory
-	unnamed []string // files whose names or targets cannot be stored
+	skipped []string // files that cannot be stored, each with the reason
 	seeded  int      // number of files that were left out, because they are as their seed has them
 }
 
@@ -85,7 +85,9 @@ func scan(dir *taskfs.Dir, top string, previous *tree, given seed) (*tree, error
 		previous = new(tree)
 	}
 	t := &tree{byPath: map[string]*file{}}
-	if err := t.addDir(dir, "", previous, given); err != nil {
+	if err := t.addDir(dir, "", previous, given); errors.Is(err, fs.ErrPermission) {
+		return nil, cluster.Errorf(cluster.CodeInvalid, "it is not readable: %v", err)
+	} else if err != nil {
 		return nil, err
 	}
 	info, err := os.Lstat(top)
@@ -129,7 +131,7 @@ func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree, given seed
 	slices.SortFunc(infos, func(a, b fs.FileInfo) int { return strings.Compare(a.Name(), b.Name()) })
 
 	for _, info := range infos {
-		if len(t.files)+len(t.unnamed) >= maxFiles {
+		if len(t.files)+len(t.skipped) >= maxFiles {
 			return cluster.Errorf(cluster.CodeInvalid,
 				"it has more than %d files: delete old checkpoints, and keep data sets elsewhere", maxFiles)
 		}
@@ -143,11 +145,13 @@ func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree, given seed
 			continue
 		}
 		f, err := look(dir, name, info, previous.byPath[name])
-		if err != nil {
+		if t.skipUnreadable(name, err) {
+			continue
+		} else if err != nil {
 			return err
 		}
 		if len(name) > maxPathBytes || !utf8.ValidString(name) || !utf8.ValidString(f.target) {
-			t.unnamed = append(t.unnamed, name)
+			t.skipped = append(t.skipped, badNameText(name))
 			continue
 		}
 
@@ -161,10 +165,10 @@ func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree, given seed
 			continue
 		}
 		sub, err := dir.Sub(info.Name())
-		if err != nil {
-			return changedIfGone(name, err)
+		if err = changedIfGone(name, err); err == nil {
+			err = errors.Join(t.addDir(sub, name, previous, given), sub.Close())
 		}
-		if err := errors.Join(t.addDir(sub, name, previous, given), sub.Close()); err != nil {
+		if err != nil && !t.skipUnreadable(name, err) {
 			return err
 		}
 		if last := len(t.files) - 1; isGiven && t.files[last] == f { // it has nothing new
@@ -174,6 +178,23 @@ func (t *tree) addDir(dir *taskfs.Dir, prefix string, previous *tree, given seed
 		}
 	}
 	return nil
+}
+
+// skipUnreadable reports whether err denies access to the named file, and then lists it as skipped. That happens only
+// to an agent without root.
+func (t *tree) skipUnreadable(name string, err error) bool {
+	denied := errors.Is(err, fs.ErrPermission)
+	if denied {
+		t.skipped = append(t.skipped, fmt.Sprintf("%.100q is not readable: change its permissions", name))
+	}
+	return denied
+}
+
+// skippedText explains the first of the skipped files.
+func (t *tree) skippedText() string { return strings.Join(t.skipped[:min(len(t.skipped), 3)], "; ") }
+
+func badNameText(name string) string {
+	return fmt.Sprintf("%.100q has a name or target that is not UTF-8 or exceeds %d bytes: rename it", name, maxPathBytes)
 }
 
 func changedIfGone(name string, err error) error {

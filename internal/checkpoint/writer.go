@@ -355,7 +355,7 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 		doubt = "the task ended right after a write"
 	}
 
-	complete := exit.Outcome == Succeeded && !rebooted && s.unnamed == nil
+	complete := exit.Outcome == Succeeded && !rebooted && s.skipped == nil
 	report := cluster.CheckpointReport{Ended: true, Succeeded: complete}
 	needed := w.Ranks > 1 && w.set.Writers[w.Rank].Tree == nil // the others may yet save
 	if needed || s.versions.All != w.State.Uploaded.All {
@@ -371,7 +371,7 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 		w.Warn("The last files are stored for download only, because " + doubt)
 	}
 	if exit.Outcome == Succeeded && !complete {
-		return cluster.Errorf(cluster.CodeInvalid, "%s", cmp.Or(doubt, unnamedText(s.unnamed)))
+		return cluster.Errorf(cluster.CodeInvalid, "%s", cmp.Or(doubt, s.skippedText()))
 	}
 	return nil
 }
@@ -397,15 +397,10 @@ func (w *Writer) touchOpenFiles(s *snapshot) error {
 	return nil
 }
 
-func unnamedText(names []string) string {
-	return fmt.Sprintf("%.100q have names or targets that are not UTF-8 or exceed %d bytes: rename them",
-		names[:min(len(names), 3)], maxPathBytes)
-}
-
 // upload sends a snapshot, and adds it to a report.
 func (w *Writer) upload(ctx context.Context, s *snapshot, failed bool, report cluster.CheckpointReport) error {
-	if s.unnamed != nil {
-		w.Warn("Not stored: " + unnamedText(s.unnamed))
+	if s.skipped != nil {
+		w.Warn("Not stored: " + s.skippedText())
 	}
 	u := newUpload(w.Servers.Put)
 	if err := w.loadBases(ctx, u); err != nil {
