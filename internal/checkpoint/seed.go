@@ -91,7 +91,7 @@ func (w *Writer) makeRoom(code []restored) (wanted []restored, _ error) {
 	}
 	fromEarlier := w.set.Head() == nil
 	blocked := map[string]bool{}
-	var kept []string
+	var kept, replaced []string
 	for _, f := range code {
 		if blocked[path.Dir(f.Path)] {
 			blocked[f.Path] = true
@@ -105,6 +105,7 @@ func (w *Writer) makeRoom(code []restored) (wanted []restored, _ error) {
 			if err := w.dir.RemoveAll(f.Path); err != nil {
 				return nil, err
 			}
+			replaced = append(replaced, f.Path)
 		default:
 			blocked[f.Path] = true
 			kept = append(kept, f.Path)
@@ -115,6 +116,10 @@ func (w *Writer) makeRoom(code []restored) (wanted []restored, _ error) {
 	if fromEarlier && kept != nil {
 		w.Progress(fmt.Sprintf("%s has newer versions of %d files of the code, which replace them: %.100q",
 			w.Resume, len(kept), kept[:min(len(kept), 3)]))
+	}
+	if replaced != nil {
+		w.Warn(fmt.Sprintf("Your folder has newer versions of %d files that %s wrote, and they replace those: %.100q",
+			len(replaced), w.Resume, replaced[:min(len(replaced), 3)]))
 	}
 	return wanted, nil
 }

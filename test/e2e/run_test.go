@@ -212,6 +212,11 @@ sys.exit(int(sys.argv[1]))`)
 	f.expectFile("new/runs/log", "2")
 	f.run(1, small+"--name third -- true").has(t, "--resume third")
 
+	f.write("runs/log", "local")
+	f.run(0, small+"--name fourth --resume third -- cat runs/log").has(t, "local", "newer versions of 1 files that")
+	f.run(0, "job download fourth").has(t, "has stored no files")
+	rxtest.Must(t, os.RemoveAll(filepath.Join(f.dir, "runs")))
+
 	unchanged := f.with("sh").run(0, "-c", f.program+" "+small+`-- head -c 200000 /dev/zero 2>/dev/null | wc -c`)
 	unchanged.matches(t, "^200000$")
 }

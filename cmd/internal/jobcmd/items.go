@@ -182,6 +182,9 @@ gets a folder of its own. The token needs read-job and read-fs. For earlier stat
 				}
 				paths = append(paths, written...)
 			}
+			if len(paths) == 0 {
+				fmt.Fprintln(cmd.ErrOrStderr(), "The job has stored no files. What it writes into a --data folder is not kept.")
+			}
 			return cmp.Or(flags.printPaths(cmd, paths), unstored)
 		},
 	}
