@@ -283,7 +283,7 @@ func (t *followedTask) notices(events []*nomad.TaskEvent, label string) (now, la
 		isNew := e.Time > t.lastEvent
 		t.lastEvent = max(t.lastEvent, e.Time)
 		restarted := slices.ContainsFunc(events[i:], func(e *nomad.TaskEvent) bool {
-			return e != nil && e.Type == nomad.TaskRestarting
+			return e != nil && (e.Type == nomad.TaskRestarting || e.Type == nomad.TaskStarted)
 		})
 		switch {
 		case isRoutine(e):

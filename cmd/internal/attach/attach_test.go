@@ -40,6 +40,18 @@ func TestLines(t *testing.T) {
 }
 
 // TestStreamResumes breaks the first connection. The next one starts too late, and the third repeats the start.
+// A task that stops together with its agent starts again without the event of a restart.
+func TestExitBeforeAStartIsNotLast(t *testing.T) {
+	exit := &nomad.TaskEvent{Type: nomad.TaskTerminated, Time: 1, ExitCode: 143, DisplayMessage: "Exit Code: 143"}
+	if now, last := new(followedTask).notices([]*nomad.TaskEvent{exit}, ""); now != nil || len(last) != 1 {
+		t.Errorf("got %q now and %q last, want the exit last", now, last)
+	}
+	events := []*nomad.TaskEvent{exit, {Type: nomad.TaskStarted, Time: 2}}
+	if now, last := new(followedTask).notices(events, ""); len(now) != 1 || last != nil {
+		t.Errorf("got %q now and %q last, want the exit now", now, last)
+	}
+}
+
 func TestStreamResumes(t *testing.T) {
 	frame := func(file string, end int64, data string) nomad.StreamFrame {
 		return nomad.StreamFrame{File: "alloc/logs/t.stdout." + file, Offset: end, Data: []byte(data)}
