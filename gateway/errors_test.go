@@ -215,7 +215,11 @@ func TestLimitsAreNamed(t *testing.T) {
 	}
 	conn.Close()
 	tokens := auth.NewTokenCache(auth.FleetTokens(conn), prometheus.NewRegistry())
-	missing := func(v routing.Version) error { err, _ := routing.Unavailable("m", []*routing.Version{&v}); return err }
+	missing := func(v routing.Version) error {
+		err, _ := routing.Unavailable("m", "", []*routing.Version{&v})
+		return err
+	}
+	unserved, _ := routing.Unavailable("m", "3", []*routing.Version{{Number: 3}})
 	for _, tc := range []struct {
 		err  error
 		want string
@@ -249,6 +253,7 @@ func TestLimitsAreNamed(t *testing.T) {
 			missing(routing.Version{}),
 			"model \"m\" is registered, but no job serves it; run `rxvision model deploy m`",
 		},
+		{unserved, "model \"m\": no job serves version 3; run `rxvision model deploy m:3`"},
 		{
 			second(tokens.Authorize(t.Context(), "secret", "m", acl.ModelInfer)),
 			"the token cannot be checked: no server is reachable; retry later",

@@ -116,7 +116,7 @@ func (g *Gateway) askAnyReplica(c *call, suffix string) (text json.RawMessage, e
 		if len(hosts) == 0 {
 			versions, _ := t.Models[c.model].Resolve(c.ref)
 			var why *oip.Error
-			why, outlook = routing.Unavailable(c.model, versions)
+			why, outlook = routing.Unavailable(c.model, c.ref, versions)
 			if outlook == routing.NoReplicaExpected && len(steps) == 0 {
 				return nil, why
 			}
@@ -164,7 +164,7 @@ func (g *Gateway) statistics(c *call, header func(name string) string) (s oip.St
 		}
 		if hosts = append(own, steps...); len(hosts) == 0 {
 			versions, _ := t.Models[c.model].Resolve(c.ref)
-			why, _ := routing.Unavailable(c.model, versions)
+			why, _ := routing.Unavailable(c.model, c.ref, versions)
 			return s, why
 		}
 	} else {
@@ -246,7 +246,7 @@ func index(models []*routing.Model, onlyReady bool) []oip.ModelIndex {
 			same := slices.DeleteFunc(slices.Clone(m.All), func(o *routing.Version) bool { return o.Number != v.Number })
 			entry := oip.ModelIndex{Name: m.Name, Version: strconv.FormatUint(v.Number, 10), State: "READY"}
 			if s := routing.Preferred(same); len(s.Ready) == 0 {
-				why, _ := routing.Unavailable(m.Name, same)
+				why, _ := routing.Unavailable(m.Name, entry.Version, same)
 				entry.State = "UNAVAILABLE"
 				entry.Reason = why.Message
 				if s.Starting > 0 {
@@ -350,7 +350,7 @@ func (g *Gateway) modelReady(c *call) error {
 	}
 	v, _ := routing.Pick(versions, nil, time.Now())
 	if v == nil {
-		why, _ := routing.Unavailable(c.model, versions)
+		why, _ := routing.Unavailable(c.model, c.ref, versions)
 		return why
 	}
 	c.version = v.Number

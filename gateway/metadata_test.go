@@ -169,7 +169,7 @@ func TestModelQueries(t *testing.T) {
 		},
 		{
 			"all", "POST", "/v2/repository/index", "{}", 200,
-			`{"name":"step","version":"3","state":"UNAVAILABLE","reason":"model \"step\" is registered, but no job serves it`,
+			`{"name":"step","version":"3","state":"UNAVAILABLE","reason":"model \"step\": no job serves version 3; run `,
 		},
 		{"all", "POST", "/v2/repository/index", "[]", 400, `expected {\"ready\": true} or no body`},
 		{"all", "GET", "/v2/repository/index", "", 405, "expected method POST"},

@@ -72,7 +72,7 @@ func (q *replicaQueue) awaitReplica(c *call, s *retryState, table *routing.Table
 	case s.unknown != nil:
 		return s.unknown
 	}
-	why, outlook := routing.Unavailable(c.model, versions)
+	why, outlook := routing.Unavailable(c.model, c.ref, versions)
 	s.skip = nil
 	return q.held.wait(c, &s.ticket, table, why, outlook)
 }

@@ -207,8 +207,9 @@ const (
 	ReplicaExpected           // one is starting or has been requested
 )
 
-// Unavailable explains why none of the versions has a usable replica, and whether waiting may help.
-func Unavailable(name string, versions []*Version) (*oip.Error, Outlook) {
+// Unavailable explains why none of the versions has a usable replica, and whether waiting may help. The ref is the
+// version or alias that the caller has named, or "".
+func Unavailable(name, ref string, versions []*Version) (*oip.Error, Outlook) {
 	ready := 0
 	starting := 0
 	wakes := false
@@ -230,6 +231,9 @@ func Unavailable(name string, versions []*Version) (*oip.Error, Outlook) {
 		return oip.Errorf(503, "model %q: %s", name, obstacle), NoReplicaExpected
 	case wakes:
 		return oip.Errorf(503, "model %q: a replica has been requested but has not started yet", name), ReplicaExpected
+	case ref != "" && len(versions) > 0:
+		return oip.Errorf(503, "model %q: no job serves version %d; run `rxvision model deploy %[1]s:%[2]d`",
+			name, versions[0].Number), NoReplicaExpected
 	}
 	return oip.Errorf(503, "model %q is registered, but no job serves it; run `rxvision model deploy %s`",
 		name, name), NoReplicaExpected
