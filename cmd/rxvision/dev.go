@@ -390,6 +390,8 @@ func (c devConfig) printAddresses(out io.Writer) {
   inference API               http://%s
   agent metrics               http://%s/metrics
 
+There is no access control: every user of this machine can run jobs as you.
+
 Try:
 `, c.http, c.gatewayAddr, c.agentHTTP)
 	if c.demo {
