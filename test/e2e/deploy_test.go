@@ -49,6 +49,10 @@ func TestModelDeploy(t *testing.T) {
 	deploy(0, "--gpu", "0").has(t, "0 GPUs", "serves version 1", "model deploy shop:2")
 	deploy(1, "--alias", "staging").has(t, "serves shop@production")
 
+	// The flags for images belong to one version, and are not dropped by accident.
+	deploy(0, model, "--threshold", "0.01").has(t, "serves version 3")
+	deploy(1, model).has(t, "stays at version 3", "lacks its image settings threshold: repeat")
+
 	// An edit is noticed, also if it comes without a job file.
 	var job map[string]any
 	p.get("/v1/job/shop", &job)

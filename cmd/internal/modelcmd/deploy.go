@@ -44,8 +44,9 @@ func newModelDeploy() *cobra.Command {
 		Long: `Pushes the model if a path is given, points an alias at the version, and runs an ordinary job that
 follows the alias. It waits until the replicas have loaded the model, and prints a request.
 
-A second call is a rollout, and keeps the settings that it does not name. Without a path or
+A second call is a rollout, and keeps the job's settings that it does not name. Without a path or
 NAME:VERSION, it takes the newest version. If it changes settings or follows an undeploy, it keeps the alias's.
+The flags for images belong to one version. With a path, repeat them, or the rollout is refused.
 A job of the same name that somebody wrote or edited by hand is never changed.
 
 ` + modelfiles.SourceHelp + "\n\n" + runcmd.ConvertHelp,
@@ -89,6 +90,11 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 			}
 			if printOnly {
 				return printPlan(cmd, name, plan, c.JSON)
+			}
+			if len(args) == 2 && !force {
+				if err := checkImageSettings(cmd.Context(), api, name, plan); err != nil {
+					return err
+				}
 			}
 			if err := Deploy(cmd.Context(), api, name, plan, force, out); err != nil {
 				return err
@@ -142,6 +148,25 @@ func deploySettings(cmd *cobra.Command, args []string) (name string, settings ur
 		settings.Set(flag, cmd.Flag(flag).Value.String())
 	}
 	return name, settings, errors.Join(cluster.ValidModelName(name), new(jobgen.Deployment).Set(settings))
+}
+
+// checkImageSettings refuses a new version that lacks image settings of the version that it would replace. Their flags
+// were probably forgotten, and the defaults would change the answers.
+func checkImageSettings(ctx context.Context, api *client.Client, name string, plan *apitype.DeployPlan) error {
+	if plan.Current == 0 || plan.Current == plan.Version {
+		return nil
+	}
+	old, oldErr := api.ModelVersion(ctx, name, plan.Current)
+	v, err := api.ModelVersion(ctx, name, plan.Version)
+	if err := cmp.Or(oldErr, err); err != nil {
+		return err
+	}
+	if dropped := vision.DroppedSettings(old.Properties, v.Properties); len(dropped) > 0 {
+		return fmt.Errorf("%s@%s stays at version %d, because version %d lacks its image settings %s: repeat their "+
+			"flags, or run `rxvision model deploy %[1]s:%[4]d` to do without them",
+			name, plan.Alias, plan.Current, plan.Version, strings.Join(dropped, ", "))
+	}
+	return nil
 }
 
 func printPlan(cmd *cobra.Command, name string, plan *apitype.DeployPlan, asJSON bool) error {

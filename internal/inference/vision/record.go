@@ -137,6 +137,27 @@ func HasSettings(properties map[string]string) bool {
 	return !has(properties, KeyRefusal) && (hasKeys || fromUltralytics(properties))
 }
 
+// DroppedSettings returns the names of the image settings that the properties old state, and those of its successor
+// leave to the defaults. It returns nil if the successor takes no images.
+func DroppedSettings(old, successor map[string]string) (names []string) {
+	if !HasSettings(successor) {
+		return nil
+	}
+	if has(old, KeyLabels) && !has(successor, KeyLabels) {
+		names = append(names, "labels")
+	}
+	for _, key := range []string{KeyPreprocess, KeyPostprocess} {
+		kept := fieldsOf(successor[key])
+		for name := range fieldsOf(old[key]) {
+			if name != "preset" && !has(kept, name) {
+				names = append(names, name)
+			}
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
 // Parse builds a record from a model's properties and validates it against the model's inputs and outputs. It returns
 // nil if the model has no image settings. The error lists all problems found, each as "key: field: problem".
 func Parse(m oip.ModelMetadata) (*Record, error) {

@@ -210,3 +210,15 @@ func TestPixelMask(t *testing.T) {
 		}
 	}
 }
+
+func TestDroppedSettings(t *testing.T) {
+	old := map[string]string{KeyLabels: `["a"]`, KeyPreprocess: `{"preset":"photo","resize":"stretch","mean":[0]}`}
+	for want, successor := range map[string]map[string]string{
+		"labels resize": {KeyPreprocess: `{"mean":[1],"std":[1]}`},
+		"":              {KeyLabels: `["b"]`, KeyPreprocess: `{"resize":"crop","mean":[1]}`},
+	} {
+		if got := strings.Join(DroppedSettings(old, successor), " "); got != want {
+			t.Errorf("got %q for %v, want %q", got, successor, want)
+		}
+	}
+}
