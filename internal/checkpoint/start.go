@@ -43,6 +43,10 @@ func (w *Writer) Start(ctx context.Context, to Target) (*Resumed, error) {
 	if err != nil {
 		return nil, err
 	}
+	if n := len(w.set.Stored); n > 0 && w.set.Stored[n-1].Kind == cluster.KindFailed {
+		w.Warn(fmt.Sprintf("Starting without the last files of the previous attempt, which may be half written. "+
+			"To get them: rxvision checkpoint get %s %s", w.set.Key.JobID, w.set.Stored[n-1].ID()))
+	}
 	if c == nil && w.Resume != "" {
 		if c, err = w.restoreEarlier(ctx, to); err != nil {
 			return nil, err

@@ -312,6 +312,7 @@ func runDoubtfulFiles(t *testing.T, f *folder) {
 	f.run(1, small+"--name torn -- sh -c", `printf '\377\0\0\0\0\0\0\0{"a' >model.safetensors; exit 1`)
 	ref := f.run(1, small+"--resume torn -- true").find(t, `torn@\w+`)
 	f.run(0, small+"--resume "+ref+" -- test -e model.safetensors")
+	f.run(1, "job retry torn").has(t, "without the last files", "checkpoint get "+strings.Replace(ref, "@", " ", 1))
 
 	f.run(1, small+"--name typo --nodes 2 --resume gang -- false").lacks(t, "download only")
 	f.run(1, small+"--name unnamed -- sh -c", `echo >model; echo >"$(printf '\377')"`)
