@@ -173,9 +173,10 @@ pwd -P >dir; echo first; while :; do sleep 0.1; done`)
 		c := f.start(small + "-- sh train.sh")
 		c.await("first\n")
 		rxtest.Must(t, p.interrupt())
+		c.await("keeps trying") // on a busy machine, it could miss a short outage
 		p.start()
 		r := c.end(0)
-		r.has(t, "keeps trying", "again in")
+		r.has(t, "again in")
 		if n := strings.Count(r.text, "first\n"); n != 1 {
 			t.Errorf("the first line was printed %d times:\n%s", n, r.text)
 		}
