@@ -3,6 +3,7 @@
 The models learn to find colored shapes on photos, at 96 pixels. That takes a few minutes on a CPU.
 """
 
+import functools
 import itertools
 import random
 import shutil
@@ -15,6 +16,7 @@ import onnx
 import torch
 from onnxruntime.capi.onnxruntime_pybind11_state import Fail
 from ultralytics import RTDETR, YOLO, settings
+from ultralytics.utils import nms
 
 from answers import encode_mask, regions, sampled_depth
 
@@ -30,6 +32,11 @@ OPTIONS = {
     "task": list(SUFFIXES), "nms": [None, True, False], "dynamic": [False, True], "half": [False, True], "batch": [1, 4],
     "max_det": [300, 2, 1200], "imgsz": [96, (96, 160)], "classes": [3, 1, 80], "exporter": ["8.4.190", "8.3.100"],
 }
+
+
+# The library adds max_wh times the class index to each box, which rounds its coordinates and can change what is merged:
+# see findings/ultralytics-class-index-changes-nms.sh. Our inputs are small, so a smaller offset keeps the classes apart.
+nms.non_max_suppression = functools.partial(nms.non_max_suppression, max_wh=512)
 
 
 def scene(rng, backgrounds, width, height, count):
