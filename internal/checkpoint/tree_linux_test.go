@@ -29,11 +29,11 @@ func TestUnreadableFilesAreSkipped(t *testing.T) {
 	rxtest.Must(t, err)
 	defer dir.Close()
 
-	// Root reads everything, so this thread reads as another user.
+	// Root reads everything, so this thread reads as another user. That user can reach dir, but not its path.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	_ = unix.Setfsuid(65534) // has no effect without root
-	got, err := scan(dir, "/", nil, nil) // the path only gives the time of the last change
+	got, err := scan(dir, "/", nil, nil)
 	rxtest.Must(t, unix.Setfsuid(os.Getuid()))
 	rxtest.Must(t, err)
 
