@@ -11,7 +11,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -171,7 +170,7 @@ func TestLLMFrozenServerIsRestarted(t *testing.T) {
 	for pid := range p.processes() {
 		line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
 		if bytes.Contains(line, []byte(".test\x00model-server")) {
-			rxtest.Must(t, syscall.Kill(pid, syscall.SIGSTOP))
+			rxtest.Freeze(t, pid)
 			frozen++
 		}
 	}

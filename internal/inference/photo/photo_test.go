@@ -15,7 +15,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 
 	"golang.org/x/image/tiff"
@@ -195,7 +194,7 @@ func idleProcess(t *testing.T, d *Decoders) *process {
 // decodeStopped stops a decoder process and gives it a file. The channel receives the error.
 func decodeStopped(ctx context.Context, t *testing.T, d *Decoders) (*process, chan error) {
 	child := idleProcess(t, d)
-	rxtest.Must(t, child.cmd.Process.Signal(syscall.SIGSTOP))
+	rxtest.Freeze(t, child.cmd.Process.Pid)
 	done := make(chan error, 1)
 	file := testFile(t, "gray.jpg")
 	go func() {

@@ -184,7 +184,7 @@ func (s *Server) Unseal() {
 
 // Freeze stops the process, so that it accepts connections but does not respond. Call thaw to let it continue.
 func (s *Server) Freeze() (thaw func()) {
-	rxtest.Must(s.t, s.cmd.Process.Signal(syscall.SIGSTOP))
+	rxtest.Freeze(s.t, s.cmd.Process.Pid)
 	return func() { rxtest.Must(s.t, s.cmd.Process.Signal(syscall.SIGCONT)) }
 }
 
