@@ -208,12 +208,16 @@ func (l *gpuLoad) serve(ctx context.Context, i int, rng *rand.Rand) {
 func (l *gpuLoad) runBatches(ctx context.Context, i int, rng *rand.Rand) {
 	for n := 0; ctx.Err() == nil; n++ {
 		id := fmt.Sprintf("gpu-batch-%d-%d", i, n)
-		accepted := l.register(rng.IntN(len(l.r.servers)), deviceJob(id, "batch", 1+rng.IntN(3), 1+rng.IntN(2), ""))
-		if accepted {
-			l.mu.Lock()
-			l.batch[id] = true
-			l.mu.Unlock()
+		spec := deviceJob(id, "batch", 1+rng.IntN(3), 1+rng.IntN(2), "")
+		// Waiting for a job that may not exist would take all of a short run.
+		for !l.register(rng.IntN(len(l.r.servers)), spec) {
+			if pause(ctx, 200*time.Millisecond); ctx.Err() != nil {
+				return
+			}
 		}
+		l.mu.Lock()
+		l.batch[id] = true
+		l.mu.Unlock()
 		for tries := 0; tries < 100 && ctx.Err() == nil; tries++ {
 			var job struct{ Status string }
 			if l.r.get(rng.IntN(len(l.r.servers)), "/v1/job/"+id+"?stale", &job) && job.Status == "dead" {
