@@ -190,7 +190,7 @@ func (t *tree) skipUnreadable(name string, err error) bool {
 	return denied
 }
 
-// skippedText explains the first of the skipped files.
+// skippedText says why files were skipped. It names at most three.
 func (t *tree) skippedText() string { return strings.Join(t.skipped[:min(len(t.skipped), 3)], "; ") }
 
 func badNameText(name string) string {

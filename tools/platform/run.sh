@@ -19,7 +19,7 @@ script=cluster.sh network=() busy=() ports=(4646 4647 4648 7646 7650 7651 7652 7
 if [ "$*" = --reference ]; then
 	script=world.sh network=(--net) ports=()
 	[ -z "$(ip route show root 198.18.0.0/24 2>/dev/null)" ] || fail "198.18.0.0/24 is in use: stop the other make platform"
-	# With less, Nomad preempts other jobs to reserve the agent's disk.
+	# The jobs reserve almost that much. With less, Nomad may preempt some of them to place the agent.
 	(($(df --output=avail -BG /tmp | tr -dc 0-9) >= 22)) || fail "/tmp needs 22 GB of free disk: $(df -h /tmp | tail -n 1)"
 	exec 9</proc/self/ns/net
 fi

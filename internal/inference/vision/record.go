@@ -137,8 +137,8 @@ func HasSettings(properties map[string]string) bool {
 	return !has(properties, KeyRefusal) && (hasKeys || fromUltralytics(properties))
 }
 
-// DroppedSettings returns the names of the image settings that the properties old state, and those of its successor
-// leave to the defaults. It returns nil if the successor takes no images.
+// DroppedSettings compares the properties of two versions of a model. It returns the names of the image settings that
+// old has and successor lacks, or nil if successor takes no images.
 func DroppedSettings(old, successor map[string]string) (names []string) {
 	if !HasSettings(successor) {
 		return nil
