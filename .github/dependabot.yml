@@ -27,6 +27,12 @@ updates:
         versions: [">= 1.8"]
       - dependency-name: github.com/hashicorp/go-metrics
       - dependency-name: github.com/armon/go-metrics
+      # Version 9.24 takes five times as long to compile. The growth began in 9.22.
+      - dependency-name: github.com/redis/go-redis/v9
+        versions: [">= 9.22"]
+      # Later versions link Apache Arrow, which adds 5% to a first build.
+      - dependency-name: github.com/Azure/azure-sdk-for-go/sdk/storage/azblob
+        versions: ["> 1.8.0"]
 
   - package-ecosystem: gomod
     directories: [/tools/dashboards, /tools/gotestsum, /tools/govulncheck, /tools/licences, /tools/otelcol, /tools/proto]
