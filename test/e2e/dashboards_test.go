@@ -21,6 +21,9 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"google.golang.org/protobuf/encoding/protodelim"
 
+	"github.com/rxvision/rxvision/gateway/feast"
+	"github.com/rxvision/rxvision/gateway/feast/feasttest"
+	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 )
 
@@ -30,6 +33,16 @@ func (m *monitoredRegion) configureForDashboards() {
 	for _, s := range m.servers {
 		s.flags = append(s.flags, "--archive-url", archives)
 	}
+
+	// Features, with a report as the skew job writes it.
+	redis, _ := feasttest.Redis(m.t)
+	store := feasttest.Repository(m.t, fmt.Sprintf("{type: redis, connection_string: %q}", redis.Addr))
+	records := m.t.TempDir()
+	rxtest.Must(m.t, os.Mkdir(filepath.Join(records, "skew"), 0o700))
+	rxtest.Must(m.t, os.WriteFile(filepath.Join(records, "skew/shop.json"), fmt.Appendf(nil,
+		`{"project": "shop", "time": %q, "features": {"stats:rate": {"compared": 1000, "different": 1}}}`,
+		time.Now().Format(time.RFC3339)), 0o600))
+	m.gateway.flags = append(m.gateway.flags, "--feature-store", store, "--record-to", "file://"+records)
 }
 
 // checkDashboards runs every query of every dashboard. It leaves the region unhealthy, so it must come last.
@@ -88,6 +101,18 @@ func (m *monitoredRegion) giveEveryPanelData() (node string) {
 	m.submit("/v1/jobs", json.RawMessage(`{"Job": {"ID": "failing", "TaskGroups": [{"Name": "g",
 		"Tasks": [{"Name": "t", "Driver": "raw_exec", "Config": {"command": "/bin/false"}}]}]}}`))
 	m.run("job", "run", "--detach", m.modelJob("dashboards"))
+
+	// Features, of which one has expired and one is missing.
+	reads := &platformLoad{done: make(chan struct{})}
+	t.Cleanup(func() { reads.stop() })
+	reads.every(t, time.Second, func() {
+		status, body, err := send(http.MethodPost, "http://"+m.gateway.address+feast.Path,
+			map[string]string{"X-Nomad-Token": m.token},
+			strings.NewReader(`{"features": ["stats:rate"], "entities": `+feasttest.Entities+`}`))
+		if err != nil || status != http.StatusOK {
+			t.Errorf("read features: status %d, %s, %v", status, body, err)
+		}
+	})
 
 	// A dump and a drill.
 	database, _ := offsite{t: t}.startDatabase(m.region)
