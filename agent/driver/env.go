@@ -250,7 +250,7 @@ func (e *Env) evaluator(ctx context.Context, config json.RawMessage) (func(strin
 	var tree any
 	_ = json.Unmarshal(config, &tree) // the caller reports the error when it decodes the block
 
-	// Servers refuse invalid templates, so these come from a job that release 0.1.0 accepted. It passed them on.
+	// Servers refuse invalid templates, but a job that 0.1.0 accepted may still run. It gets them unchanged.
 	invalid := func(text string) bool { return interpolate.Check(text) != nil }
 	templates := slices.DeleteFunc(interpolate.Templates(tree), invalid)
 	values, err := interpolate.Scope{Env: e.vars, Properties: e.node}.Evaluate(ctx, templates)

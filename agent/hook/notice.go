@@ -22,7 +22,7 @@ type noticeHook struct {
 	base
 	state struct {
 		Sent  cluster.Time // in the future during a shutdown delay
-		Until cluster.Time // the end of the grace period; 0 if an agent of 0.1.0 sent the notice
+		Until cluster.Time // the end of the grace period
 	}
 	sentBefore bool          // a previous agent has sent the signal
 	pending    bool          // Drain has recorded a notice for AfterDrain to release
@@ -63,9 +63,6 @@ func (h *noticeHook) Drain() time.Time {
 		h.record(spec, time.Now())
 	}
 	h.pending = !h.sentBefore
-	if h.state.Until == 0 {
-		return h.state.Sent.Add(spec.Group.PreemptGrace()).Std()
-	}
 	return h.state.Until.Std()
 }
 

@@ -127,8 +127,8 @@ func pinned(t *cluster.Task) (config string, model *cluster.ModelRef) {
 	return string(rest), &m
 }
 
-// withSplay returns the templates with the default splay where version 0.1.0 stored none. Otherwise, submitting an
-// unchanged job after an upgrade would restart its tasks.
+// withSplay returns the templates with the default splay where there is none. A job that has run since 0.1.0 has
+// none, and submitting it unchanged must not restart its tasks.
 func withSplay(templates []*cluster.Template) (out []*cluster.Template) {
 	for _, t := range templates {
 		if t != nil && t.Splay == nil {
