@@ -139,7 +139,11 @@ func (d *Deployment) String() string {
 	if d.Min != d.Max {
 		replicas = fmt.Sprintf("%d to %d replicas", d.Min, d.Max)
 	}
-	return fmt.Sprintf("%s, each with %d MiB and %g GPUs", replicas, d.MemoryMiB, float64(d.MilliGPUs)/1000)
+	gpus := fmt.Sprintf("%g GPUs", float64(d.MilliGPUs)/1000)
+	if d.MilliGPUs == 1000 {
+		gpus = "1 GPU"
+	}
+	return fmt.Sprintf("%s, each with %d MiB and %s", replicas, d.MemoryMiB, gpus)
 }
 
 // ResetMemory lets MakeRoom lower the memory.

@@ -51,7 +51,14 @@ func TestModelDeploy(t *testing.T) {
 
 	// The flags for images belong to one version, and are not dropped by accident.
 	deploy(0, model, "--threshold", "0.01").has(t, "serves version 3")
-	deploy(1, model).has(t, "stays at version 3", "lacks its image settings threshold: repeat")
+	digits := write(t, "digits.txt", strings.Join(strings.Split("0123456789", ""), "\n"))
+	deploy(1, model, "--labels", digits).has(t, "stays at version 3", "lacks its image settings threshold: repeat")
+	deploy(1).has(t, "stays at version 3", "model deploy shop:4")
+	p.rxvision(1, "batch", "shop", "examples/fashion/images", t.TempDir()).has(t, "shop@production", "shop:4")
+
+	// If the job's new settings do not fit, the alias stays.
+	deploy(2, model, "--threshold", "0.02", "--gpu", "8").has(t, "stays at version 3", "model deploy shop:5")
+	deploy(0, "--gpu", "0").has(t, "serves version 3")
 
 	// An edit is noticed, also if it comes without a job file.
 	var job map[string]any

@@ -85,7 +85,8 @@ func Run(ctx context.Context, c Config) (err error) {
 	r.printf("finished %d inputs in %s: %d computed, %d kept from an earlier run, %d failed",
 		r.done(), took, r.succeeded.Load(), r.reused.Load(), r.failed.Load())
 	if n := source.skipped.Load(); n > 0 && c.Shard == 0 {
-		r.printf("left out %d files whose extension is none of %s", n, strings.Join(r.model.extensions, " "))
+		r.printf("left out %s whose extension is none of %s",
+			errtext.Count(int(n), "file"), strings.Join(r.model.extensions, " "))
 	}
 	if n := r.gone.Load(); n > 0 {
 		r.printf("moved %s to %s: no longer in the input", errtext.Count(int(n), "row"), batch.GoneDir)

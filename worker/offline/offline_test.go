@@ -384,7 +384,7 @@ func TestPhotos(t *testing.T) {
 		j.write(name, content)
 	}
 	rxtest.Must(t, os.Symlink("../a", "in/.cache/link"))
-	j.expect("left out 1 files")
+	j.expect("left out 1 file whose")
 
 	rows := j.rows()
 	if len(rows) != 2 || rows[0].Key != "a.png" || rows[0].Error == nil || rows[0].Index != nil {

@@ -104,6 +104,9 @@ func (s *source) inputs(ctx context.Context, withContent bool) iter.Seq2[*input,
 		})
 		if err == nil && last == "" {
 			err = fmt.Errorf("the input has no rows, or no files with the extensions %s", strings.Join(s.model.extensions, " "))
+			if s.model.columns != nil {
+				err = fmt.Errorf("%w; photos need a version with image settings, and no --columns", err)
+			}
 		}
 		if err != nil && !errors.Is(err, errStopped) {
 			yield(nil, err)

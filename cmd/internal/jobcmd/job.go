@@ -25,6 +25,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/server/jobspec"
 )
 
@@ -220,7 +221,7 @@ func whyUnplaced(nodes int, filtered, exhausted map[string]int) string {
 	var why []string
 	for _, m := range []map[string]int{filtered, exhausted} {
 		for _, k := range slices.Sorted(maps.Keys(m)) {
-			why = append(why, fmt.Sprintf("%s (%d nodes)", k, m[k]))
+			why = append(why, fmt.Sprintf("%s (%s)", k, errtext.Count(m[k], "node")))
 		}
 	}
 	if nodes == 0 {

@@ -46,7 +46,7 @@ follows the alias. It waits until the replicas have loaded the model, and prints
 
 A second call is a rollout, and keeps the job's settings that it does not name. Without a path or
 NAME:VERSION, it takes the newest version. If it changes settings or follows an undeploy, it keeps the alias's.
-The flags for images belong to one version. With a path, repeat them, or the rollout is refused.
+The flags for images belong to one version. One that lacks the served version's needs NAME:VERSION.
 A job of the same name that somebody wrote or edited by hand is never changed.
 
 ` + modelfiles.SourceHelp + "\n\n" + runcmd.ConvertHelp,
@@ -91,7 +91,7 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 			if printOnly {
 				return printPlan(cmd, name, plan, c.JSON)
 			}
-			if len(args) == 2 && !force {
+			if namesVersion := strings.Contains(args[0], ":"); !namesVersion && !force {
 				if err := checkImageSettings(cmd.Context(), api, name, plan); err != nil {
 					return err
 				}
@@ -163,7 +163,7 @@ func checkImageSettings(ctx context.Context, api *client.Client, name string, pl
 	}
 	if dropped := vision.DroppedSettings(old.Properties, v.Properties); len(dropped) > 0 {
 		return fmt.Errorf("%s@%s stays at version %d, because version %d lacks its image settings %s: repeat their "+
-			"flags, or run `rxvision model deploy %[1]s:%[4]d` to do without them",
+			"flags with the path, or run `rxvision model deploy %[1]s:%[4]d` to do without them",
 			name, plan.Alias, plan.Current, plan.Version, strings.Join(dropped, ", "))
 	}
 	return nil
@@ -214,16 +214,20 @@ func Deploy(
 		return err
 	}
 
-	steps := []func() error{move, register}
-	if plan.Running && plan.Current != 0 {
-		slices.Reverse(steps)
-	}
-	for _, step := range steps {
-		if err := step(); err != nil {
+	if !plan.Running || plan.Current == 0 {
+		if err := move(); err != nil {
 			return err
 		}
+		return register()
 	}
-	return nil
+	if err := register(); err != nil {
+		if plan.Current != plan.Version {
+			fmt.Fprintf(out, "%s@%s stays at version %d; once the job runs: rxvision model deploy %[1]s:%[4]d\n",
+				name, plan.Alias, plan.Current, plan.Version)
+		}
+		return err
+	}
+	return move()
 }
 
 // sampleRequest returns a command that calls a model.

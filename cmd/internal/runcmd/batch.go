@@ -50,6 +50,8 @@ func NewBatch() *cobra.Command {
 		Long: `Runs a model over many inputs as a batch job, apart from its serving replicas, and writes one row for
 each input: its result or its error. INPUT and OUTPUT are local folders or s3://BUCKET/PREFIX.
 
+MODEL is NAME:VERSION, NAME@ALIAS, or NAME for the newest version, unless another is in production.
+
 INPUT holds photos, or tables in Parquet or JSON Lines; it may also be one table. A text model reads
 the column "text". Any other model reads a column for each of its inputs, with that name.
 
@@ -108,9 +110,14 @@ func (r *batchRun) run(cmd *cobra.Command, args []string) error {
 	if err := r.spec.Check(); err != nil {
 		return err
 	}
-	_, v, err := resolveModel(ctx, r.api, args[0])
+	m, v, err := resolveModel(ctx, r.api, args[0])
 	if err != nil {
 		return err
+	}
+	served := m.Aliases[jobgen.DefaultAlias]
+	if served != 0 && served != v.Version && !strings.ContainsAny(args[0], ":@") {
+		return fmt.Errorf("%s could mean two versions: name %[1]s@%s, which is version %d, or the newest, %[1]s:%[4]d",
+			m.Name, jobgen.DefaultAlias, served, v.Version)
 	}
 	r.job.Predict(v, r.spec)
 

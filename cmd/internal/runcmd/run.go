@@ -387,8 +387,8 @@ func (r *folderRun) chooseDriver(ctx context.Context, drivers []string) error {
 type unfitError string
 
 func (why unfitError) Error() string {
-	return "the run cannot start on any existing node: ask for less with --gpus, --nodes, --memory or --cpu, " +
-		"or add --queue to wait for new nodes\n" + string(why)
+	return "the run cannot start on any existing node:\n" + string(why) +
+		"\nIf the nodes are too small, lower --gpus, --nodes, --memory or --cpu. To wait for new nodes, add --queue."
 }
 
 // unfitNodes returns 0 if the only group of a job can start at some time. Otherwise, it returns a number that grows
