@@ -21,7 +21,6 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"google.golang.org/protobuf/encoding/protodelim"
 
-	"github.com/rxvision/rxvision/gateway/feast"
 	"github.com/rxvision/rxvision/gateway/feast/feasttest"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
@@ -106,7 +105,7 @@ func (m *monitoredRegion) giveEveryPanelData() (node string) {
 	reads := &platformLoad{done: make(chan struct{})}
 	t.Cleanup(func() { reads.stop() })
 	reads.every(t, time.Second, func() {
-		status, body, err := send(http.MethodPost, "http://"+m.gateway.address+feast.Path,
+		status, body, err := send(http.MethodPost, "http://"+m.gateway.address+"/get-online-features",
 			map[string]string{"X-Nomad-Token": m.token},
 			strings.NewReader(`{"features": ["stats:rate"], "entities": `+feasttest.Entities+`}`))
 		if err != nil || status != http.StatusOK {
