@@ -220,6 +220,58 @@ func TestSystemUpdateIsStaggered(t *testing.T) {
 	})
 }
 
+// TestSystemUpdatePassesFullNodes updates a job to a size for which most nodes have no room.
+func TestSystemUpdatePassesFullNodes(t *testing.T) {
+	memory := func(mb int) func(*cluster.Job) {
+		return func(j *cluster.Job) { j.TaskGroups[0].Tasks[0].Resources.MemoryMB = mb }
+	}
+	for _, preempt := range []bool{false, true} {
+		inWorld(t, func(w *world) {
+			const full, free = 8, 2
+			for i := range full {
+				w.node(fmt.Sprint("full", i), 0)
+			}
+			fillPriority := 50
+			if preempt {
+				w.must(&state.SetSchedulerConfig{Config: &cluster.SchedulerConfiguration{
+					SchedulerAlgorithm: "binpack", PreemptionConfig: cluster.PreemptionConfig{SystemSchedulerEnabled: true},
+				}})
+				fillPriority = 10
+			}
+			w.run(service("fill", full, memory(8500), priority(fillPriority)))
+			w.agents()
+			for i := range free {
+				w.node(fmt.Sprint("free", i), 0)
+			}
+			w.run(service("mon", 1, system))
+			w.agents()
+			w.run(service("mon", 1, system, command("v1"), memory(2000), func(j *cluster.Job) {
+				j.TaskGroups[0].Update = &cluster.UpdateStrategy{MaxParallel: 1, Stagger: time.Minute}
+			}))
+
+			for minute := range full + free + 2 {
+				want := min(minute+1, free)
+				if preempt {
+					want = min(minute+1, full+free)
+				}
+				updated := 0
+				for _, a := range w.wantLive(w.agents(), "mon", full+free) {
+					updated += int(a.JobVersion)
+				}
+				if updated != want {
+					w.tb.Fatalf("preemption %t, minute %d: %d are updated, want %d", preempt, minute, updated, want)
+				}
+				time.Sleep(61 * time.Second)
+			}
+			for _, e := range w.settle().OpenEvals(nil) {
+				if e.Status != cluster.EvalStatusBlocked {
+					t.Errorf("preemption %t: evaluation %+v is still open", preempt, e)
+				}
+			}
+		})
+	}
+}
+
 // TestSystemJobFailsForGood exhausts the restarts of a system allocation. The allocation must not be replaced until
 // an operator requests it.
 func TestSystemJobFailsForGood(t *testing.T) {

@@ -2,6 +2,7 @@ package place
 
 import (
 	"maps"
+	"math"
 	"slices"
 	"time"
 
@@ -25,38 +26,54 @@ const DescStagger = "created to continue the update after the stagger interval"
 
 // planSystem plans a system group's new allocations, and as many destructive updates as its update block allows now.
 func (p *planner) planSystem(g *group) {
-	updates := p.staggered(g)
-	g.Counts.DestructiveUpdate += uint64(len(updates))
-	g.Counts.Ignore += uint64(len(g.Destructive) - len(updates))
 	for _, w := range g.Wants {
 		if !w.Moves {
 			g.Counts.Place++
 		}
 	}
-	for _, a := range updates {
-		g.Wants = append(g.Wants, reconcile.Want{
-			Name: a.Name, Prev: a, Stop: reconcile.DescUpdating, Node: p.byID[a.NodeID].node,
-		})
-	}
 	p.result.Queued[g.Name] = 0
 	var crowded []unplaced
-	for _, w := range g.Wants {
+	start := func(w reconcile.Want) (started bool) {
 		if p.full() {
 			p.result.Queued[g.Name]++
-			continue
+			return true
 		}
 		if p.useClaim(g, w) {
-			continue
+			return true
 		}
+		left := p.left
 		if metric := p.placeOn(g, w); metric != nil {
 			crowded = append(crowded, unplaced{g, g.search, []reconcile.Want{w}, metric})
 		}
+		return p.left < left // the plan has a new placement or stop
 	}
+	for _, w := range g.Wants {
+		start(w)
+	}
+
+	// An update that does not fit takes no part of the limit, or it would hold up all other nodes.
+	batch := p.currentBatch(g)
+	for _, a := range g.Destructive {
+		if !batch.hasRoom() {
+			g.Counts.Ignore++
+			continue
+		}
+		g.Counts.DestructiveUpdate++
+		w := reconcile.Want{Name: a.Name, Prev: a, Stop: reconcile.DescUpdating, Node: p.byID[a.NodeID].node}
+		g.Wants = append(g.Wants, w)
+		if start(w) {
+			batch.room--
+		}
+	}
+
 	if len(crowded) > 0 && p.mayPreempt() && !p.full() {
-		crowded = p.preemptOnNodes(crowded)
+		crowded = p.preemptOnNodes(crowded, batch)
 	}
 	for _, m := range crowded {
 		p.recordFull(m)
+	}
+	if batch.deferred {
+		p.scheduleNextBatch(batch.next, g.Spec.Update.Stagger)
 	}
 }
 
@@ -86,22 +103,28 @@ func (p *planner) useClaim(g *group, w reconcile.Want) bool {
 }
 
 // preemptOnNodes evicts other allocations from the full nodes of one group. It returns the nodes that stay full.
-func (p *planner) preemptOnNodes(crowded []unplaced) (rest []unplaced) {
+func (p *planner) preemptOnNodes(crowded []unplaced, batch *updateBatch) (rest []unplaced) {
 	req := p.preemptRequest(crowded[0], true)
 	req.mayReclaim = false
 	pr := newPreemptor(req)
 	pr.search.catchUp()
+	before := *batch
 	for _, m := range crowded {
 		size := (len(p.claims)+len(pr.claims))*placeBytes + (len(p.evictions)+len(pr.victimIDs))*stopBytes
 		hasRoom := len(pr.claims) < maxClaims && size < maxClaimBytes && !p.canceled()
+		isUpdate := m.wants[0].Stop == reconcile.DescUpdating
+		hasRoom = hasRoom && (!isUpdate || batch.hasRoom())
 		if !hasRoom || p.excessOfClaims(m.group, len(pr.claims)+1) != nil || !pr.claimCheapest(m.wants[0]) {
 			rest = append(rest, m)
+		} else if isUpdate {
+			batch.room--
 		}
 	}
 	p.retryPreemption(pr.protectedUntil)
 	pr.spareVictims()
 	if !pr.fitsQuota() {
 		pr.uncount()
+		*batch = before
 		return crowded
 	}
 	p.commit(pr)
@@ -127,16 +150,27 @@ func (p *planner) reportUnmatched() {
 	}
 }
 
-// staggered returns the allocations to replace now: at most max_parallel per stagger interval, if both are set. It
-// schedules a follow-up evaluation for the rest.
-func (p *planner) staggered(g *group) []*cluster.Allocation {
+// An updateBatch limits a system group's updates to max_parallel per stagger interval, if both are set.
+type updateBatch struct {
+	room     int          // updates that may still start
+	next     cluster.Time // when there is room again
+	deferred bool         // an update has to wait until then
+}
+
+// hasRoom reports whether another update may start. If not, it notes that one is waiting.
+func (b *updateBatch) hasRoom() bool {
+	b.deferred = b.deferred || b.room <= 0
+	return b.room > 0
+}
+
+func (p *planner) currentBatch(g *group) *updateBatch {
 	u := g.Spec.Update
 	hasStagger := u != nil && u.MaxParallel > 0 && u.Stagger > 0
 	if !hasStagger || len(g.Destructive) == 0 {
-		return g.Destructive
+		return &updateBatch{room: math.MaxInt}
 	}
 	// first is the creation time of the oldest replacement in the current interval.
-	limit := u.MaxParallel
+	room := u.MaxParallel
 	first := cluster.Time(0)
 	for _, a := range p.allocs {
 		created := cluster.Time(a.CreateTime)
@@ -144,17 +178,13 @@ func (p *planner) staggered(g *group) []*cluster.Allocation {
 		case a.TaskGroup != g.Name:
 		case stoppingForUpdate(a) && a.NextAllocation == "":
 			// The allocation is stopping to make room for its replacement, so its update is already in progress.
-			limit--
+			room--
 		case p.reconciler.Current(a) && a.PreviousAllocation != "" && created.Add(u.Stagger) > p.in.Now:
-			limit--
+			room--
 			first = earlier(first, created)
 		}
 	}
-	updates := g.Destructive[:min(max(limit, 0), len(g.Destructive))]
-	if len(updates) < len(g.Destructive) {
-		p.scheduleNextBatch(earlier(first, p.in.Now).Add(u.Stagger), u.Stagger)
-	}
-	return updates
+	return &updateBatch{room: room, next: earlier(first, p.in.Now).Add(u.Stagger)}
 }
 
 // stoppingForUpdate reports whether an allocation was stopped for an update and has not exited yet.
