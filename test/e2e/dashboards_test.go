@@ -55,7 +55,7 @@ func (m *monitoredRegion) checkDashboards() {
 		pending = append(pending, d.queries(t, nil)...)
 		for _, v := range d.Templating.List[1:] { // the first is the data source
 			for _, q := range d.queries(t, map[string]string{v.Name: "no.such-value"}) {
-				if q.variable == "" {
+				if q.variable == "" && !q.allModels {
 					impossible = append(impossible, q)
 				}
 			}
@@ -143,8 +143,8 @@ type grafanaDashboard struct {
 		List []struct{ Name, Query, AllValue string }
 	}
 	Panels []struct {
-		Title   string
-		Targets []struct {
+		Title, Type string
+		Targets     []struct {
 			RefID, Expr, LegendFormat string
 			Instant                   bool
 		}
@@ -177,6 +177,7 @@ type panelQuery struct {
 	columns    []string // of a table
 	variable   string   // the label whose values a variable lists
 	selected   string   // a value that this list must have
+	allModels  bool     // its row's title says that the selected model does not apply
 }
 
 var (
@@ -210,7 +211,11 @@ func (d grafanaDashboard) queries(t *testing.T, selected map[string]string) (all
 			name: d.UID + ", variable " + v.Name, expr: expand(call[1]), variable: call[2], selected: selected[v.Name],
 		})
 	}
+	allModels := false
 	for _, p := range d.Panels {
+		if p.Type == "row" {
+			allModels = strings.HasSuffix(p.Title, "(all models)")
+		}
 		var columns []string
 		for _, step := range p.Transformations {
 			columns = slices.AppendSeq(columns, maps.Keys(step.Options.IndexByName))
@@ -218,7 +223,7 @@ func (d grafanaDashboard) queries(t *testing.T, selected map[string]string) (all
 		for _, target := range p.Targets {
 			all = append(all, panelQuery{
 				name: fmt.Sprintf("%s, %s, query %s", d.UID, p.Title, target.RefID), expr: expand(target.Expr),
-				instant: target.Instant, legend: target.LegendFormat, columns: columns,
+				instant: target.Instant, legend: target.LegendFormat, columns: columns, allModels: allModels,
 			})
 		}
 	}

@@ -166,7 +166,7 @@ var model = board{
 				queries: []query{byOutcome("rxvision_gateway_shadow_requests_total")},
 			},
 		}}},
-		{"Is it the features?", []line{
+		{"Is it the features? (all models)", []line{
 			{
 				graph{
 					title: "Reads of features", help: "Reads of all Feast projects, for models and for other clients.",
