@@ -102,12 +102,12 @@ func TestBatchUnderDev(t *testing.T) {
 	f.run(1, command+"m others out").has(t, `written with input "../photos", and this run has "../others"`)
 
 	f.run(0, "model push m m.onnx --top-k 2")
-	f.run(1, command+"m photos out").has(t, `written with version "1", and this run has "2"`)
+	f.run(1, command+"m:2 photos out").has(t, `written with version "1", and this run has "2"`)
 	for output, want := range map[string]string{
 		"photos": "photos has other files", "s3:/bucket/rows": "expected s3://", "rows.parquet": "--output-format parquet",
 		"/proc/rows": "mkdir /proc/rows",
 	} {
-		refusal := f.run(1, command+"m photos", output)
+		refusal := f.run(1, command+"m:2 photos", output)
 		refusal.has(t, want)
 		refusal.lacks(t, "submitted")
 	}
