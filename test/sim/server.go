@@ -170,8 +170,14 @@ func (s *server) crash() {
 	s.w.note("%s crashes: applied index %d, log kept up to index %d of %d", s, s.applied, kept, s.last())
 	s.up = false
 	s.stepDown("crash")
-	s.log = s.log[:kept-s.base()]
-	s.synced = min(s.synced, kept)
+	if s.image != nil && s.image.index > kept {
+		// A leader can apply and snapshot entries that only its followers have synced. The snapshot replaces the log.
+		s.log = nil
+		s.synced = s.image.index
+	} else {
+		s.log = s.log[:kept-s.base()]
+		s.synced = min(s.synced, kept)
+	}
 	s.state.Abandon()
 	for _, sess := range s.attached() {
 		sess.stream.reset()
