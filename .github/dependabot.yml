@@ -27,7 +27,7 @@ updates:
         versions: [">= 1.8"]
       - dependency-name: github.com/hashicorp/go-metrics
       - dependency-name: github.com/armon/go-metrics
-      # Version 9.24 takes five times as long to compile. The growth began in 9.22.
+      # Version 9.24 takes 76 CPU seconds to compile. Its source has doubled since 9.21.
       - dependency-name: github.com/redis/go-redis/v9
         versions: [">= 9.22"]
       # Later versions link Apache Arrow, which adds 5% to a first build.

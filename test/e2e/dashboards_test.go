@@ -33,7 +33,7 @@ func (m *monitoredRegion) configureForDashboards() {
 		s.flags = append(s.flags, "--archive-url", archives)
 	}
 
-	// Features, with a report as the skew job writes it.
+	// Features, with a handwritten report in the skew job's format.
 	redis, _ := feasttest.Redis(m.t)
 	store := feasttest.Repository(m.t, fmt.Sprintf("{type: redis, connection_string: %q}", redis.Addr))
 	records := m.t.TempDir()

@@ -46,7 +46,7 @@ follows the alias. It waits until the replicas have loaded the model, and prints
 
 A second call is a rollout, and keeps the job's settings that it does not name. Without a path or
 NAME:VERSION, it takes the newest version. If it changes settings or follows an undeploy, it keeps the alias's.
-The flags for images belong to one version. One that lacks the served version's needs NAME:VERSION.
+A version that lacks image settings of the served one is refused, unless you give NAME:VERSION.
 A job of the same name that somebody wrote or edited by hand is never changed.
 
 ` + modelfiles.SourceHelp + "\n\n" + runcmd.ConvertHelp,

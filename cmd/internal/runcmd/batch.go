@@ -50,7 +50,8 @@ func NewBatch() *cobra.Command {
 		Long: `Runs a model over many inputs as a batch job, apart from its serving replicas, and writes one row for
 each input: its result or its error. INPUT and OUTPUT are local folders or s3://BUCKET/PREFIX.
 
-MODEL is NAME:VERSION, NAME@ALIAS, or NAME for the newest version, unless another is in production.
+MODEL is NAME:VERSION, NAME@ALIAS or NAME. NAME alone means the newest version, and is refused if
+the alias production points at another.
 
 INPUT holds photos, or tables in Parquet or JSON Lines; it may also be one table. A text model reads
 the column "text". Any other model reads a column for each of its inputs, with that name.
