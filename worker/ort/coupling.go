@@ -6,6 +6,8 @@ import (
 	"maps"
 	"os"
 	"slices"
+
+	"github.com/rxvision/rxvision/internal/inference/onnxfile"
 )
 
 const (
@@ -35,29 +37,25 @@ func examineFile(path string) (analysis, error) {
 		return analysis{}, err
 	}
 	defer f.Close()
-	info, err := f.Stat()
-	if err != nil {
-		return analysis{}, err
-	}
-	return examine(f, info.Size())
+	return examine(f)
 }
 
-// examine analyzes the graph of a model file of the given size.
-func examine(f io.ReadSeeker, size int64) (analysis, error) {
-	p, err := readProgram(f, size)
+// examine analyzes the graph of a model file.
+func examine(f io.Reader) (analysis, error) {
+	p, err := onnxfile.ReadModel(f)
 	if err != nil {
 		return analysis{}, err
 	}
-	c := &analyzer{program: p, found: map[string]bool{}, called: map[string][]bool{}}
-	s := &scope{depends: map[string]bool{}, constants: p.main.constants}
-	for _, in := range p.main.inputs {
-		s.depends[in] = !p.main.weights[in] // old models list their weights as inputs
+	c := &analyzer{Model: p, found: map[string]bool{}, called: map[string][]bool{}}
+	s := &scope{depends: map[string]bool{}, constants: p.Main.Constants}
+	for _, in := range p.Main.Inputs {
+		s.depends[in] = !p.Main.Weights[in] // old models list their weights as inputs
 	}
-	c.walk(p.main, s)
+	c.walk(p.Main, s)
 	if c.steps > maxSteps {
-		return analysis{}, errBadGraph
+		return analysis{}, onnxfile.ErrBadGraph
 	}
-	return analysis{slices.Sorted(maps.Keys(c.found)), c.integers, c.classical, lastOperators(p.main)}, nil
+	return analysis{slices.Sorted(maps.Keys(c.found)), c.integers, c.classical, lastOperators(p.Main)}, nil
 }
 
 // keepValues lists operators that change only the shape or the precision of their first input.
@@ -66,18 +64,18 @@ var keepValues = []string{
 }
 
 // lastOperators returns the operator that computes the values of each output.
-func lastOperators(g *graph) map[string]string {
+func lastOperators(g *onnxfile.Graph) map[string]string {
 	source := map[string]string{}
-	for _, op := range g.nodes { // ONNX requires them to be in the order of execution
-		for _, out := range op.outputs {
-			source[out] = op.name
-			if slices.Contains(keepValues, op.name) && len(op.inputs) > 0 {
-				source[out] = source[op.inputs[0]]
+	for _, op := range g.Nodes { // ONNX requires them to be in the order of execution
+		for _, out := range op.Outputs {
+			source[out] = op.Name
+			if slices.Contains(keepValues, op.Name) && len(op.Inputs) > 0 {
+				source[out] = source[op.Inputs[0]]
 			}
 		}
 	}
 	last := map[string]string{}
-	for _, out := range g.outputs {
+	for _, out := range g.Outputs {
 		last[out] = source[out]
 	}
 	return last
@@ -85,7 +83,7 @@ func lastOperators(g *graph) map[string]string {
 
 // analyzer tracks which tensors are dependent, that is, computed from the values of the model's inputs.
 type analyzer struct {
-	*program
+	*onnxfile.Model
 	found  map[string]bool
 	called map[string][]bool // cache for analyzer.call, keyed by function and dependent inputs
 	steps  int
@@ -119,57 +117,57 @@ func (s *scope) constant(name string) (values []int64) {
 }
 
 // walk visits the nodes of g, which are in topological order, and returns which outputs are dependent.
-func (c *analyzer) walk(g *graph, s *scope) []bool {
-	for i := range g.nodes {
+func (c *analyzer) walk(g *onnxfile.Graph, s *scope) []bool {
+	for i := range g.Nodes {
 		if c.steps++; c.steps > maxSteps {
-			return make([]bool, len(g.outputs))
+			return make([]bool, len(g.Outputs))
 		}
-		op := &g.nodes[i]
-		if op.name == "Constant" && op.value != nil && len(op.outputs) == 1 {
-			s.constants[op.outputs[0]] = op.value
+		op := &g.Nodes[i]
+		if op.Name == "Constant" && op.Value != nil && len(op.Outputs) == 1 {
+			s.constants[op.Outputs[0]] = op.Value
 		}
 		for k, dependent := range c.node(op, s) {
-			s.depends[op.outputs[k]] = dependent
+			s.depends[op.Outputs[k]] = dependent
 		}
 	}
-	out := make([]bool, len(g.outputs))
-	for i, name := range g.outputs {
+	out := make([]bool, len(g.Outputs))
+	for i, name := range g.Outputs {
 		out[i] = s.dependent(name)
 	}
 	return out
 }
 
 // node returns which outputs of op are dependent, and records op if it couples rows.
-func (c *analyzer) node(op *operator, s *scope) []bool {
-	in := make([]bool, max(3, len(op.inputs)))
-	for i, name := range op.inputs {
+func (c *analyzer) node(op *onnxfile.Node, s *scope) []bool {
+	in := make([]bool, max(3, len(op.Inputs)))
+	for i, name := range op.Inputs {
 		in[i] = s.dependent(name)
 	}
-	c.integers = c.integers || integerOperators[op.name]
-	c.classical = c.classical || op.domain == "ai.onnx.ml"
-	out := make([]bool, len(op.outputs))
-	if f := c.functions[[2]string{op.domain, op.name}]; f != nil {
+	c.integers = c.integers || integerOperators[op.Name]
+	c.classical = c.classical || op.Domain == "ai.onnx.ml"
+	out := make([]bool, len(op.Outputs))
+	if f := c.Functions[[2]string{op.Domain, op.Name}]; f != nil {
 		copy(out, c.call(op, f, in))
 		return out
 	}
-	if op.name == "Shape" || op.name == "Size" {
+	if op.Name == "Shape" || op.Name == "Size" {
 		return out
 	}
 	dependent := slices.Contains(in, true)
 	dependentExit := false // the loop's exit condition depends on the inputs
-	for _, body := range op.bodies {
+	for _, body := range op.Bodies {
 		results := c.body(body, s, dependent)
 		if !dependent && slices.Contains(results, true) {
 			dependent = true
 			// Walk the body again, because a loop passes these dependent results to its next iteration.
 			results = c.body(body, s, dependent)
 		}
-		if op.name == "Loop" && len(results) > 0 && results[0] {
+		if op.Name == "Loop" && len(results) > 0 && results[0] {
 			dependentExit = true
 		}
 	}
 	if dependentExit || couples(op, in, s) {
-		c.found[op.name] = true
+		c.found[op.Name] = true
 	}
 	for i := range out {
 		out[i] = dependent
@@ -178,9 +176,9 @@ func (c *analyzer) node(op *operator, s *scope) []bool {
 }
 
 // body walks a subgraph of a node.
-func (c *analyzer) body(g *graph, outer *scope, dependent bool) []bool {
-	s := &scope{outer: outer, depends: map[string]bool{}, constants: g.constants}
-	for _, in := range g.inputs {
+func (c *analyzer) body(g *onnxfile.Graph, outer *scope, dependent bool) []bool {
+	s := &scope{outer: outer, depends: map[string]bool{}, constants: g.Constants}
+	for _, in := range g.Inputs {
 		s.depends[in] = dependent
 	}
 	return c.walk(g, s)
@@ -188,20 +186,20 @@ func (c *analyzer) body(g *graph, outer *scope, dependent bool) []bool {
 
 // call walks the body of function f and returns which outputs are dependent. in[i] is true if input i is dependent. The
 // result is cached for each function and each value of that slice.
-func (c *analyzer) call(op *operator, f *graph, in []bool) []bool {
-	key := fmt.Sprintf("%s %s %v", op.domain, op.name, in)
+func (c *analyzer) call(op *onnxfile.Node, f *onnxfile.Graph, in []bool) []bool {
+	key := fmt.Sprintf("%s %s %v", op.Domain, op.Name, in)
 	if out, known := c.called[key]; known {
 		return out
 	}
 	// Cache a placeholder first. Recursive functions are invalid, but they must not hang the analysis.
-	c.called[key] = make([]bool, len(f.outputs))
+	c.called[key] = make([]bool, len(f.Outputs))
 	if c.calls++; c.calls > maxCalls {
 		c.steps = maxSteps + 1
 		return c.called[key]
 	}
 	defer func() { c.calls-- }()
-	s := &scope{depends: map[string]bool{}, constants: f.constants}
-	for i, name := range f.inputs {
+	s := &scope{depends: map[string]bool{}, constants: f.Constants}
+	for i, name := range f.Inputs {
 		s.depends[name] = i < len(in) && in[i]
 	}
 	c.called[key] = c.walk(f, s)
@@ -224,8 +222,8 @@ var axisDefaults = map[string]int64{
 }
 
 // couples reports whether op combines rows. in[i] is true if input i is dependent.
-func couples(op *operator, in []bool, s *scope) bool {
-	switch op.name {
+func couples(op *onnxfile.Node, in []bool, s *scope) bool {
+	switch op.Name {
 	case "NonMaxSuppression":
 		return in[0] || in[1]
 	case "DynamicQuantizeLinear", "DynamicQuantizeMatMul", "DynamicQuantizeLSTM": // one scale for all rows
@@ -235,7 +233,7 @@ func couples(op *operator, in []bool, s *scope) bool {
 	case "Cast":
 		// Casting an out-of-range value to UINT32 yields a result that depends on the value's position in the tensor,
 		// and batching changes that position.
-		return in[0] && slices.Equal(op.ints["to"], []int64{12})
+		return in[0] && slices.Equal(op.Ints["to"], []int64{12})
 	case "Compress":
 		return in[1]
 	case "If":
@@ -243,39 +241,39 @@ func couples(op *operator, in []bool, s *scope) bool {
 	case "Loop":
 		return in[0] || in[1]
 	case "BatchNormalization":
-		return in[0] && slices.Equal(op.ints["training_mode"], []int64{1})
+		return in[0] && slices.Equal(op.Ints["training_mode"], []int64{1})
 	case "CumSum":
-		return in[0] && len(op.inputs) > 1 && slices.Contains(s.constant(op.inputs[1]), 0)
+		return in[0] && len(op.Inputs) > 1 && slices.Contains(s.constant(op.Inputs[1]), 0)
 	case "MeanVarianceNormalization":
-		axes, given := op.ints["axes"]
+		axes, given := op.Ints["axes"]
 		return in[0] && (!given || slices.Contains(axes, 0))
 	case "ReduceL1", "ReduceL2", "ReduceLogSum", "ReduceLogSumExp", "ReduceMax", "ReduceMean", "ReduceMin", "ReduceProd",
 		"ReduceSum", "ReduceSumSquare":
 		return in[0] && reducesRows(op, s)
 	}
-	axis, along := axisDefaults[op.name]
-	if given := op.ints["axis"]; len(given) == 1 {
+	axis, along := axisDefaults[op.Name]
+	if given := op.Ints["axis"]; len(given) == 1 {
 		axis = given[0]
 	}
-	alongRows := along && axis == 0 && !op.refs["axis"]
+	alongRows := along && axis == 0 && !op.Refs["axis"]
 	return alongRows && in[0]
 }
 
 // reducesRows reports whether a reduction, such as ReduceSum, combines values along axis 0. By default, a reduction
 // covers all axes. If the axes are computed at run time, reducesRows returns false; only running the model can then
 // show whether rows are combined.
-func reducesRows(op *operator, s *scope) bool {
-	axes := op.ints["axes"]
-	if len(op.inputs) > 1 && op.inputs[1] != "" {
-		if axes = s.constant(op.inputs[1]); axes == nil {
+func reducesRows(op *onnxfile.Node, s *scope) bool {
+	axes := op.Ints["axes"]
+	if len(op.Inputs) > 1 && op.Inputs[1] != "" {
+		if axes = s.constant(op.Inputs[1]); axes == nil {
 			return false
 		}
 	}
-	if op.refs["axes"] {
+	if op.Refs["axes"] {
 		return false
 	}
 	if len(axes) == 0 {
-		return !slices.Equal(op.ints["noop_with_empty_axes"], []int64{1})
+		return !slices.Equal(op.Ints["noop_with_empty_axes"], []int64{1})
 	}
 	return slices.Contains(axes, 0)
 }

@@ -133,7 +133,7 @@ func FuzzExamine(f *testing.F) {
 		}.Bytes())
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if about, err := examine(bytes.NewReader(b), int64(len(b))); err != nil && about.coupling != nil {
+		if about, err := examine(bytes.NewReader(b)); err != nil && about.coupling != nil {
 			t.Errorf("got %v and %v", about, err)
 		}
 	})

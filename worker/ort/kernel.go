@@ -6,6 +6,8 @@ import (
 	"os"
 	"slices"
 	"strings"
+
+	"github.com/rxvision/rxvision/internal/inference/onnxfile"
 )
 
 // typeNames maps element types to their names. The numbers are those of ONNXTensorElementDataType and
@@ -54,16 +56,12 @@ func typeOf(path, name, node string) (kind string, users []string) {
 		return "", nil
 	}
 	defer f.Close()
-	info, err := f.Stat()
+	p, err := onnxfile.ReadModel(f)
 	if err != nil {
 		return "", nil
 	}
-	p, err := readProgram(f, info.Size())
-	if err != nil {
-		return "", nil
-	}
-	t := typeTracker{types: p.types, operators: map[string][]string{}}
-	t.walk(p.main, func(op *operator) bool { return op.name == name && op.label == node })
+	t := typeTracker{types: p.Types, operators: map[string][]string{}}
+	t.walk(p.Main, func(op *onnxfile.Node) bool { return op.Name == name && op.Label == node })
 	if t.found != 0 {
 		return typeNames[t.found], nil
 	}
@@ -83,23 +81,23 @@ type typeTracker struct {
 }
 
 // walk visits the nodes of g, which are in topological order.
-func (t *typeTracker) walk(g *graph, wanted func(*operator) bool) {
-	for i := range g.nodes {
-		op := &g.nodes[i]
-		for _, body := range op.bodies {
+func (t *typeTracker) walk(g *onnxfile.Graph, wanted func(*onnxfile.Node) bool) {
+	for i := range g.Nodes {
+		op := &g.Nodes[i]
+		for _, body := range op.Bodies {
 			t.walk(body, wanted)
 		}
 		kind := t.nodeType(op)
 		if t.found == 0 && wanted(op) {
 			t.found = kind
 		}
-		if name := typeNames[kind]; !slices.Contains(t.operators[name], op.name) {
-			t.operators[name] = append(t.operators[name], op.name)
+		if name := typeNames[kind]; !slices.Contains(t.operators[name], op.Name) {
+			t.operators[name] = append(t.operators[name], op.Name)
 		}
-		if to := op.ints["to"]; op.name == "Cast" && len(to) == 1 {
+		if to := op.Ints["to"]; op.Name == "Cast" && len(to) == 1 {
 			kind = int(to[0])
 		}
-		for _, out := range op.outputs {
+		for _, out := range op.Outputs {
 			t.types[out] = cmp.Or(t.types[out], kind)
 		}
 	}
@@ -107,8 +105,8 @@ func (t *typeTracker) walk(g *graph, wanted func(*operator) bool) {
 
 // nodeType returns the element type of op. It prefers the first floating-point input, because other inputs are often
 // indices or conditions.
-func (t *typeTracker) nodeType(op *operator) (first int) {
-	for _, in := range op.inputs {
+func (t *typeTracker) nodeType(op *onnxfile.Node) (first int) {
+	for _, in := range op.Inputs {
 		kind := t.types[in]
 		if strings.Contains(typeNames[kind], "float") {
 			return kind

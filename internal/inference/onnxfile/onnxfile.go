@@ -1,5 +1,5 @@
-// Package onnxfile reads ONNX files without ONNX Runtime: the names of a model's weights files, and saved tensors.
-// Field numbers come from onnx.proto.
+// Package onnxfile reads ONNX files without ONNX Runtime: a model's graphs, the names of its weights files, and saved
+// tensors. Field numbers come from onnx.proto.
 package onnxfile
 
 import (
