@@ -13,6 +13,8 @@ import (
 	"net/http"
 	"strings"
 	"time"
+
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // Notice announces that the machine will be reclaimed.
@@ -143,17 +145,19 @@ func isNotFound(err error) bool {
 func (o *Options) watch(ctx context.Context, report func(*Notice), poll func(context.Context) (*Notice, error)) {
 	var last *Notice
 	first := true
-	delay := o.Every
+	longest := max(maxBackoff, o.Every)
+	pauses := sleep.Backoff(min(2*o.Every, longest), longest)
 	for {
+		delay := o.Every
 		n, err := poll(ctx)
 		switch {
 		case ctx.Err() != nil:
 			return
 		case err != nil:
 			o.Warn(fmt.Errorf("poll %s for interruption notices: %w", o.Provider, err))
-			delay = min(2*delay, max(maxBackoff, o.Every))
+			delay = pauses.NextBackOff()
 		default:
-			delay = o.Every
+			pauses.Reset()
 			changed := (n == nil) != (last == nil)
 			if n != nil && last != nil {
 				changed = n.Reason != last.Reason || !n.At.Equal(last.At)
@@ -164,11 +168,7 @@ func (o *Options) watch(ctx context.Context, report func(*Notice), poll func(con
 			first = false
 			last = n
 		}
-		timer := time.NewTimer(delay)
-		select {
-		case <-timer.C:
-		case <-ctx.Done():
-			timer.Stop()
+		if !sleep.For(ctx, delay) {
 			return
 		}
 	}

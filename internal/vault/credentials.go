@@ -112,7 +112,7 @@ func (c *Credentials) Refused() { c.refused.Store(true) }
 func (c *Credentials) Run(ctx context.Context) {
 	refresh := c.session.client.cfg.Refresh
 	tick := min(tokenInterval, refresh)
-	pause := tick
+	pauses := sleep.Backoff(min(2*tick, refresh), refresh)
 	for first := true; ; first = false {
 		err := c.step(ctx)
 		if err != nil && c.read.IsZero() {
@@ -121,10 +121,11 @@ func (c *Credentials) Run(ctx context.Context) {
 		if first {
 			close(c.tried)
 		}
+		pause := tick
 		if err == nil {
-			pause = tick
+			pauses.Reset()
 		} else if ctx.Err() == nil {
-			pause = min(2*pause, refresh)
+			pause = pauses.NextBackOff()
 			c.log.Warn("failed to obtain or renew credentials; retrying", "again_in", pause, "error", err)
 		}
 		if !sleep.For(ctx, pause) {

@@ -275,7 +275,7 @@ const (
 
 // supervise keeps a child running until ctx is done, then stops it and waits for it to exit.
 func (s *supervisor) supervise(ctx context.Context, k Child, p *proc.Process) error {
-	delay := restartMin
+	pauses := sleep.Backoff(restartMin, restartMax)
 	failures := 0
 	for {
 		var uptime time.Duration
@@ -301,18 +301,18 @@ func (s *supervisor) supervise(ctx context.Context, k Child, p *proc.Process) er
 			uptime = time.Since(started)
 		}
 		if failures++; uptime > healthyAfter {
-			delay = restartMin
+			pauses.Reset()
 			failures = 1
 		}
 		if failures >= restartsMax {
 			return fmt.Errorf("the %s %s (%d failures in a row): %s",
 				k.Name, how, failures, LastLine(s.LogPath(k.Name)))
 		}
+		delay := pauses.NextBackOff()
 		fmt.Fprintf(s.out, "the %s %s; restarting it in %s\n", k.Name, how, delay)
 		if !sleep.For(ctx, delay) {
 			return s.record(k.Name, nil)
 		}
-		delay = min(2*delay, restartMax)
 	}
 }
 
