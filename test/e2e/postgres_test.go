@@ -154,6 +154,23 @@ func (b *backup) useTLSBucket(refuse, parallel *atomic.Bool) {
 		strings.Replace(s.URL, "127.0.0.1", "localhost", 1) // pgBackRest ignores addresses in certificates
 }
 
+// monitor starts a Prometheus that scrapes the server and evaluates the rules of recovery.
+func (s *siteServer) monitor() *alerting {
+	a := newAlerting(s.t)
+	config := fmt.Sprintf(`
+global: { scrape_interval: 5s, evaluation_interval: 5s }
+rule_files: [%q]
+scrape_configs:
+  - { job_name: s, metrics_path: /v1/metrics, params: { format: [prometheus] }, static_configs: [{ targets: [%q] }] }
+`, filepath.Join(root, "monitoring/rules/recovery.yml"), s.http)
+	cmd := exec.CommandContext(s.t.Context(), "prometheus", "--config.file="+a.put(s.t, "prometheus.yml", config),
+		"--web.listen-address", strings.TrimPrefix(a.url, "http://"), "--storage.tsdb.path", s.t.TempDir())
+	rxtest.Must(s.t, cmd.Start())
+	s.t.Cleanup(func() { _ = cmd.Wait() }) // it has been killed
+	s.await("Prometheus is ready", func() bool { return a.get("/api/v1/alerts", nil) == nil })
+	return a
+}
+
 // TestPostgresFailOver loses a site while its PostgreSQL takes writes, and brings that site back as the standby.
 func TestPostgresFailOver(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("platform"), rxtest.Root, rxtest.Programs("pgbackrest", "openssl"))
@@ -175,13 +192,22 @@ func TestPostgresFailOver(t *testing.T) {
 	b.run(binary, nil, 0, "recovery", "drill", "--skip=keys,certificates").
 		has(t, "restored PostgreSQL (feast, jobs, mlflow, postgres)")
 
+	alerts := east.monitor()
 	refuse.Store(true)
+	starved := time.Now()
 	primary.awaitSQL("INSERT INTO writes VALUES (0)")
 	east.awaitReport("PostgreSQL's primary at site east: its log has not been archived for")
 	b.await("waiting segments to be uploaded in parallel", func() bool {
 		primary.awaitSQL("UPDATE writes SET n = 0")
 		return parallel.Load()
 	})
+	awaitSlowly(t, "the alert about the archive fires", func() bool {
+		time.Sleep(time.Second)
+		return slices.ContainsFunc(alerts.active(t), func(a promAlert) bool {
+			return a.is("RxvisionPostgresArchiveBehind", nil) && a.State == "firing"
+		})
+	})
+	t.Logf("MEASURED PostgreSQL: the alert fired %.0f s after the bucket began to refuse", time.Since(starved).Seconds())
 	refuse.Store(false)
 	east.awaitStatus("archiving has caught up", func(s recoveryStatus) bool { return len(s.Problems) == 0 })
 
