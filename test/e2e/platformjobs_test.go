@@ -21,6 +21,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -589,6 +590,7 @@ type tally struct {
 	mu       sync.Mutex
 	sent     int
 	failures []error
+	omitted  atomic.Int64 // not sent, because too many were waiting
 }
 
 func (c *tally) add(err error) {
@@ -600,7 +602,13 @@ func (c *tally) add(err error) {
 	}
 }
 
-func (c *tally) String() string { return fmt.Sprintf("%d of %d failed", len(c.failures), c.sent) }
+func (c *tally) String() string {
+	text := fmt.Sprintf("%d of %d failed", len(c.failures), c.sent)
+	if n := c.omitted.Load(); n > 0 {
+		text += fmt.Sprintf(", and %d more were not sent", n)
+	}
+	return text
+}
 
 func (c *tally) wantNoFailure(t *testing.T, what string) {
 	t.Helper()
@@ -616,12 +624,24 @@ type platformLoad struct {
 	inferences, writes tally
 }
 
-// startLoad sends rate inferences per second, whether or not earlier ones have been answered. It also writes up to ten
+// maxUnanswered limits the inferences that a platformLoad waits for. A small machine cannot answer at every rate.
+// Without a limit, requests would then time out in the client's own queue for a connection.
+const maxUnanswered = 1000
+
+// startLoad sends rate inferences per second, as long as fewer than maxUnanswered are waiting. It also writes up to ten
 // variables per second, one after the other.
 func (p *platformJobs) startLoad(rate int) *platformLoad {
 	l := &platformLoad{done: make(chan struct{})}
 	image := []byte(readGuideFile(p.t, filepath.Join(root, "examples/fashion/images/0000-9.png")))
+	unanswered := make(chan struct{}, maxUnanswered)
 	infer := func() {
+		select {
+		case unanswered <- struct{}{}:
+			defer func() { <-unanswered }()
+		default:
+			l.inferences.omitted.Add(1)
+			return
+		}
 		answer, err := p.call(http.MethodPost, "https://127.0.0.1:8443/v1/models/fashion/classify", image)
 		if err == nil && !bytes.Contains(answer, []byte("Ankle boot")) {
 			err = fmt.Errorf("wrong answer: %s", answer)
