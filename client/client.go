@@ -56,6 +56,9 @@ func (c *Client) InNamespace(namespace string) *Client {
 	return &in
 }
 
+// readOnly lists the routes that change nothing, although their method is PUT.
+var readOnly = map[string]bool{"/v1/jobs/parse": true, "/v1/jobs/what-if": true}
+
 // do sends a request and returns the response if its status is 2xx. Otherwise it reconstructs the server's
 // *cluster.Error.
 func (c *Client) do(
@@ -74,7 +77,14 @@ func (c *Client) do(
 	if size > apitype.MaxBody { // let the server reject the request before a large body is sent
 		req.Header.Set("Expect", "100-continue")
 	}
+	if readOnly[req.URL.Path] {
+		req.Header["Idempotency-Key"] = nil // net/http then repeats the request if a reused connection closes
+	}
 	res, err := c.http.Do(req)
+	if errors.Is(err, io.EOF) {
+		return nil, fmt.Errorf("server %s: the connection closed before the response to %s %s: %w",
+			c.addr, method, req.URL.Path, io.EOF)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("server %s: %w", c.addr, simplifyError(err))
 	}
