@@ -271,7 +271,8 @@ func (a *architecture) moveTraining() {
 	if resumed != saved || saved == 400 {
 		a.t.Errorf("the training stopped at step %d and resumed at %d, want one step before its end", saved, resumed)
 	}
-	result{text: a.run("nomad alloc status " + first)}.has(a.t, "Exit Code: 143") // it was not killed
+	report := a.run(fmt.Sprintf("nomad alloc status %s; nomad alloc logs %[1]s; nomad alloc logs -stderr %[1]s", first))
+	result{text: report}.has(a.t, "Exit Code: 143") // it was not killed
 	if to := a.nodeOf(second); to == a.nodeOf(first) || !strings.Contains(to, "spot") {
 		a.t.Errorf("the training moved to %s, want the other spot node", to)
 	}
