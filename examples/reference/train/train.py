@@ -87,6 +87,8 @@ def register(net, example, labels):
 
 
 def main():
+    # If Feast is installed, the first call to MLflow imports it. A stop signal must not wait for that.
+    mlflow.start_run()
     rows = pd.read_csv(DATA / "training.csv")
     labels = rows.groupby("target").label.first().tolist()
     photos = torch.stack([read(name) for name in rows.file]).to(DEVICE)
