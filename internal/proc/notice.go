@@ -57,6 +57,7 @@ func (r Root) Notify(ctx context.Context, sig syscall.Signal, exited func(syscal
 			return false, err
 		}
 	}
+	awaitStops(wrappers)
 	for _, st := range receivers {
 		err = errors.Join(err, st.signal(sig))
 	}
@@ -121,6 +122,19 @@ func splitTree(tree []procStat, top procStat, sig syscall.Signal) (receivers, wr
 		return []procStat{top}, nil
 	}
 	return nil, nil
+}
+
+// awaitStops waits for SIGSTOP to take effect. Until a wrapper has had the CPU, it can still reap its child, whose
+// exit status is then lost. The wait is limited, because a process that waits for a disk does not stop.
+func awaitStops(wrappers []procStat) {
+	const limit = 2 * time.Second
+	goesOn := func(st procStat) bool {
+		now, err := readStat(st.pid)
+		return err == nil && now.start == st.start && now.alive() && !now.stopped()
+	}
+	for start := time.Now(); slices.ContainsFunc(wrappers, goesOn) && time.Since(start) < limit; {
+		time.Sleep(time.Millisecond)
+	}
 }
 
 // awaitExits waits until the processes have exited. It returns false if ctx is canceled first.
