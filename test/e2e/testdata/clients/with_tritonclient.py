@@ -1,4 +1,5 @@
 """Call the models of clients_test.go with tritonclient: with_tritonclient.py ADDRESS."""
+import faulthandler
 import queue
 import sys
 
@@ -8,6 +9,7 @@ import tritonclient.http as http
 from tritonclient.utils import InferenceServerException, np_to_triton_dtype
 
 address = sys.argv[1]
+faulthandler.dump_traceback_later(150, exit=True)  # shows where it hangs, before the test kills it
 
 
 def equal(got, want):
