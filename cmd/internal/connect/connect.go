@@ -84,7 +84,7 @@ func (c *Flags) ClientWith(token string) (*client.Client, error) {
 		config.ServerName = c.ServerName
 		httpClient = &http.Client{Transport: &http.Transport{
 			TLSClientConfig: config, Proxy: http.ProxyFromEnvironment, ExpectContinueTimeout: time.Second,
-			IdleConnTimeout: 10 * time.Second, // the platform's HAProxy waits 20 s; a write that meets its close is lost
+			IdleConnTimeout: 10 * time.Second, // close first: HAProxy does so after 20 s, which can fail a write
 		}}
 	}
 	return client.New(c.Addr(), token, httpClient)
