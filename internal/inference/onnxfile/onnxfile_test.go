@@ -48,7 +48,6 @@ func TestWeightFiles(t *testing.T) {
 	}
 }
 
-// TestParseTensor reads the two encodings that the onnx package writes for each type.
 func TestIsQuantized(t *testing.T) {
 	for op, want := range map[string]bool{"MatMulInteger": true, "MatMul": false} {
 		branch := onnxtest.Model{Nodes: []onnxtest.Node{{Op: op, Outputs: []string{"QuantizeLinear"}}}}
@@ -59,6 +58,7 @@ func TestIsQuantized(t *testing.T) {
 	}
 }
 
+// TestParseTensor reads the two encodings that the onnx package writes for each type.
 func TestParseTensor(t *testing.T) {
 	text, err := os.ReadFile("testdata/tensors.txt")
 	rxtest.Must(t, err)
