@@ -60,7 +60,11 @@ func testMain(m *testing.M) int {
 	_ = os.Chmod(dir, 0o755) // otherwise, the tests that run it as another user fail
 	binary = filepath.Join(dir, "rxvision")
 	lab = filepath.Join(dir, "rxlab")
-	build := exec.Command("go", "build", fmt.Sprint("-race=", rxtest.Race()), "-ldflags=-w", "-o", dir, "./cmd/rxvision")
+	build := exec.Command("go", "build", "-ldflags=-w", "-o", dir)
+	if rxtest.Race() { // with the flags of `make test-race`, or Go would compile every package a second time
+		build.Args = append(build.Args, "-race", "-gcflags=all=-dwarf=false")
+	}
+	build.Args = append(build.Args, "./cmd/rxvision")
 	build.Args = append(build.Args, rxtest.ByTier(nil, []string{"./test/rxlab"}, []string{"./test/rxlab"})...)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
