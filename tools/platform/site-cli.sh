@@ -12,6 +12,13 @@ first_process() {
 case ${1:-}/$# in
 start-standby/1)
 	[ ! -e "$world/west" ] || fail "west has already been started"
+	# Two sites can saturate the machine, and a starved proxy finishes no TLS handshake in time. Real sites do not share
+	# CPUs, so the proxies get priority, as the S3 server does.
+	east=$(first_process east)
+	for pid in $(pgrep --ns "$east" --nslist pid -x haproxy); do
+		for thread in /proc/"$pid"/task/*; do renice -n -15 -p "${thread##*/}" >/dev/null; done
+		[ ! -e "/proc/$pid/autogroup" ] || echo -15 >"/proc/$pid/autogroup"
+	done || true
 	echo >"$world/private/standby"
 	echo "Starting west. The first terminal shows the progress."
 	until [ -e "$world/west/ready" ]; do
