@@ -49,8 +49,8 @@ func TestReferenceArchitecture(t *testing.T) {
 	a.killEachProcess()
 	a.withoutFailures("a standby is installed", a.addStandby)
 	a.withoutFailures("a batch job starts", a.startBatch)
-	a.loseSite()
-	a.withoutFailures("the new site is completed", a.completeSite)
+	lostTraining := a.loseSite()
+	a.withoutFailures("the new site is completed", func() { a.completeSite(lostTraining) })
 	a.withoutFailures("the batch job ends", a.finishBatch)
 	a.withoutFailures("the history is read", a.checkHistory)
 	a.withoutFailures("an untrained version is refused", a.refuseUntrained)
@@ -586,8 +586,8 @@ func (a *architecture) database() *pgx.Conn {
 	return conn
 }
 
-// loseSite destroys east during a training, and follows the four steps of the guide.
-func (a *architecture) loseSite() {
+// loseSite destroys east during a training, follows the four steps of the guide, and returns the lost allocation.
+func (a *architecture) loseSite() string {
 	a.run("nomad job stop -purge -detach train-1")
 	var rows shopJournal
 	db := a.database()
@@ -639,15 +639,16 @@ func (a *architecture) loseSite() {
 	var kept int
 	rxtest.Must(a.t, a.database().QueryRow(a.t.Context(), "SELECT count(*) FROM writes").Scan(&kept))
 	a.measure("age of the oldest lost write to PostgreSQL, in seconds", rows.oldestLost(a.t, kept, loss).Seconds(), 10)
-
-	if _, step := a.awaitTraining("train-3", training); step <= 400 {
-		a.t.Errorf("the training resumed at step %d, want a checkpoint after step 400", step)
-	}
+	return training
 }
 
 // completeSite starts MLflow at west, and promotes the result of the training that the loss interrupted.
-func (a *architecture) completeSite() {
+func (a *architecture) completeSite(lostTraining string) {
 	a.run("site run west ./install.sh $PLATFORM/west/region " + a.site.host)
+	// The script waits for MLflow before it reads its checkpoint.
+	if _, step := a.awaitTraining("train-3", lostTraining); step <= 400 {
+		a.t.Errorf("the training resumed at step %d, want a checkpoint after step 400", step)
+	}
 	a.awaitOutput("rxvision model link products", "champion +2 +2")
 	a.torchAnswers(2) // an artifact from the lost bucket
 	a.promote(3)
