@@ -168,8 +168,12 @@ func (l *clientConn) unread() (unread bool) {
 		return false
 	}
 	_ = l.socket.Control(func(fd uintptr) { // on error, assume the request was read
-		i, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
-		unread = err == nil && (i.State == unix.BPF_TCP_CLOSE || i.Unacked > 0)
+		// Linux reads the state before it locks the socket, and Unacked afterward. A reset that arrives in between
+		// clears Unacked, and appears only in the state that the next call returns.
+		for tries := 0; tries < 2 && !unread; tries++ {
+			i, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
+			unread = err == nil && (i.State == unix.BPF_TCP_CLOSE || i.Unacked > 0)
+		}
 	})
 	return unread
 }
