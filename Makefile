@@ -246,6 +246,7 @@ bench-cost: lab #: the node autoscaler's GPU hours in a day of TRACE
 bench-calm: lab ort #: false alarms about nodes under load
 	@$(call rxlab,--part calm --calm 10m,control)
 bench-serve: lab ort #: worker and gateway against bare ONNX Runtime and other servers
+	@tools/debian.sh nginx-light || echo "bench: skipping nginx"
 	@for what in ocr peers/node; do tools/npm.sh $$what out/$${what%/*} || echo "bench: skipping what needs $$what"; done
 	@$(rxlab)
 bench-embeddings: build ort python #: MiniLM against sentence-transformers and infinity
