@@ -51,7 +51,9 @@ func benchState(ctx context.Context, c controlFlags, r *bench.Report, dir string
 		detach = sync.OnceValue(detach)
 		defer func() { err = errors.Join(err, detach()) }()
 		started := time.Now()
-		err = p.fill(ctx, c.jobs, c.perJob, r.Out)
+		if err := p.fill(ctx, c.jobs, c.perJob, r.Out); err != nil {
+			return err
+		}
 		r.Add(bench.Figure{
 			Metric: fmt.Sprintf("%d jobs registered and %d allocations running", c.jobs, allocs),
 			Value:  time.Since(started).Seconds(), Unit: "s",
