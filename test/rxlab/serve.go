@@ -378,7 +378,7 @@ func (b *serveBench) measure(ctx context.Context, m *serveModel) (err error) {
 		switch {
 		case err == nil:
 			servers = append(servers, c)
-		case (name == peerNode || name == peerNginx) && ctx.Err() == nil: // npm or nginx may not be installed
+		case (name == peerNode || name == peerNginx) && errors.Is(err, os.ErrNotExist): // the peer is not installed
 			fmt.Fprintf(b.out, "skipping server %s: %v\n", name, err)
 		default:
 			return fmt.Errorf("server %s: %w", name, err)

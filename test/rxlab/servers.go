@@ -65,8 +65,8 @@ func (b *serveBench) start(ctx context.Context, name string, m *serveModel) (*co
 			return nil, err
 		}
 		if !local.FileExists(filepath.Join(packages, "installed.json")) {
-			return nil, fmt.Errorf("npm packages not found in %s: run `make bench-serve` or `tools/npm.sh peers/node %s`",
-				packages, b.peers)
+			return nil, fmt.Errorf("npm packages in %s: %w: run `make bench-serve` or `tools/npm.sh peers/node %s`",
+				packages, os.ErrNotExist, b.peers)
 		}
 		script, err := filepath.Abs(filepath.Join(b.benchFlags.dir, "tools/peers/node/server.js"))
 		if err != nil {
@@ -150,6 +150,7 @@ http {
       proxy_pass http://worker;
       proxy_http_version 1.1;
       proxy_set_header Connection "";
+      proxy_set_header Host %[2]s;
     }
   }
 }
