@@ -389,7 +389,8 @@ test.describe("in a busy region", () => {
     await button(page, "Cancel").click();
     await expect(button(page, "Log out")).toHaveAttribute("title", "Logged in as temporary");
     await region.api("DELETE", `/v1/acl/token/${temporary.AccessorID}`);
-    await expect(page.getByRole("alert")).toContainText("expired or was deleted");
+    // The page's panels can show alerts of their own before the login form replaces them.
+    await expect(page.getByRole("alert").filter({ hasText: "expired or was deleted" })).toBeVisible();
   });
 
   test("try a detector and tensors", async ({ page }) => {
