@@ -129,3 +129,63 @@ func TestMigratingDiskIsKept(t *testing.T) {
 		}
 	})
 }
+
+// TestServiceOutlastsLongShortage checks that a service returns after its only node was down for longer than finished
+// allocations are kept, whatever the state of its latest deployment.
+func TestServiceOutlastsLongShortage(t *testing.T) {
+	for _, status := range []string{cluster.DeploymentSuccessful, cluster.DeploymentFailed} {
+		t.Run(status, func(t *testing.T) {
+			inWorld(t, func(w *world) {
+				w.node("n1", 0)
+				w.run(service("web", 1))
+				old := w.wantLive(w.agents(), "web", 1)[0]
+				if status == cluster.DeploymentFailed {
+					w.run(service("web", 1, command("never healthy")))
+					w.settle()
+					w.report(old, cluster.AllocClientComplete, true)
+					time.Sleep(11 * time.Minute)
+				}
+				before := w.settle().LatestDeployment(nil, key("web"))
+				if before.Status != status {
+					t.Fatalf("the deployment is %s", before.Status)
+				}
+				w.status("n1", cluster.NodeStatusDown)
+				time.Sleep(2 * time.Hour)
+				w.evaluate("web")
+				time.Sleep(time.Hour)
+				w.node("n2", 0)
+				snap := w.agents()
+				w.wantLive(snap, "web", 1)
+				if d := snap.LatestDeployment(nil, key("web")); d.ID != before.ID {
+					t.Errorf("version %d was deployed again: %s", d.JobVersion, d.StatusDescription)
+				}
+				time.Sleep(2 * time.Hour)
+				if left := w.settle().AllocsByNode(nil, "n1"); len(left) != 0 {
+					t.Errorf("%d replaced allocations are still kept", len(left))
+				}
+			})
+		})
+	}
+}
+
+// TestDeployedVersionIsNotDeployedAgain checks that a successful deployment stays final when none of its allocations is
+// left. A second deployment could fail for lack of room, and would then halt or revert a version that works.
+func TestDeployedVersionIsNotDeployedAgain(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.node("n1", 0)
+		w.run(service("web", 1))
+		only := w.wantLive(w.agents(), "web", 1)[0]
+		before := w.settle().LatestDeployment(nil, key("web"))
+		w.status("n1", cluster.NodeStatusDown)
+		w.settle()
+		w.must(&state.Reap{Allocs: []string{only.ID}})
+		w.evaluate("web")
+		snap := w.settle()
+		if n := len(snap.AllocsByJob(nil, key("web"))); n != 0 {
+			t.Fatalf("%d allocations are left, want none", n)
+		}
+		if d := snap.LatestDeployment(nil, key("web")); d.ID != before.ID {
+			t.Errorf("version %d was deployed again: %s", d.JobVersion, d.StatusDescription)
+		}
+	})
+}

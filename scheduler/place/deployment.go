@@ -29,6 +29,8 @@ func (p *planner) loadDeployment() {
 		end(cluster.DeploymentDescNewerJob)
 	case d.Active() || d.Status == cluster.DeploymentFailed:
 		p.deployment = d
+	case d.Status == cluster.DeploymentSuccessful:
+		p.deployed = true
 	}
 }
 
@@ -63,7 +65,8 @@ func (p *planner) newDeployment(groups []*group) {
 	}
 	states := map[string]*cluster.DeploymentState{}
 	for _, g := range groups {
-		if g.Rolling() && (!g.HasCurrent || len(g.Destructive)+len(g.InPlace) > 0) {
+		neverRan := !p.deployed && !g.HasCurrent
+		if g.Rolling() && (neverRan || len(g.Destructive)+len(g.InPlace) > 0) {
 			states[g.Name] = &cluster.DeploymentState{
 				DesiredTotal: g.Spec.Count, ProgressDeadline: g.Spec.Update.ProgressDeadline,
 				AutoRevert:      g.Spec.Update.AutoRevert,

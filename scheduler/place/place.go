@@ -40,6 +40,7 @@ type planner struct {
 	reconciler reconcile.Reconciler
 	groups     []*group
 	deployment *cluster.Deployment // the job version's active, paused or failed deployment, or nil
+	deployed   bool                // the job version's latest deployment has succeeded
 	deferred   bool                // a replacement is waiting for its predecessor to exit
 	requeued   bool                // a preempted allocation or a gang must exit before it restarts
 	held       map[string]*cluster.Claim

@@ -32,8 +32,7 @@ func (r *Reconciler) stateOf(a *cluster.Allocation) state {
 	case current && stoppedByDrain(a):
 		return drained
 	case a.ServerTerminal():
-		leavesGap := needsReplacement(a.DesiredDescription) || a.DesiredStatus == cluster.AllocDesiredEvict
-		if a.NextAllocation == "" && a.JobCreateIndex == r.in.Job.CreateIndex && leavesGap {
+		if AwaitsReplacement(a, r.in.Job) {
 			return leaving
 		}
 	case a.ClientStatus == cluster.AllocClientComplete:
@@ -60,6 +59,13 @@ func (r *Reconciler) stateOf(a *cluster.Allocation) state {
 		return running
 	}
 	return ignored
+}
+
+// AwaitsReplacement reports whether a plan has stopped or evicted an allocation of j, and left its replacement to a
+// later plan.
+func AwaitsReplacement(a *cluster.Allocation, j *cluster.Job) bool {
+	leavesGap := needsReplacement(a.DesiredDescription) || a.DesiredStatus == cluster.AllocDesiredEvict
+	return a.ServerTerminal() && leavesGap && a.NextAllocation == "" && a.JobCreateIndex == j.CreateIndex
 }
 
 // stoppedByDrain reports whether a drain has interrupted the allocation and marked it as not to be replaced.
