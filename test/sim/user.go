@@ -452,6 +452,7 @@ func (u *user) job(id string, snap *state.Snapshot) *cluster.Job {
 	case w.chance(100):
 		j.Type = cluster.JobTypeSysBatch
 	}
+	j.AllAtOnce = j.AllAtOnce && !j.PerNode() // as jobspec does
 	if w.chance(150) {
 		j.Datacenters = []string{"dc1"}
 	}
