@@ -11,7 +11,8 @@ import (
 
 // Traffic returns n values of a metric that gateways report for models, one for each step of five seconds from start.
 // A value is the sum across models and gateways, or for pb.MetricP99 the maximum. It is NaN if there is no sample.
-// Steps before a model's creation are left out, because they belong to a deleted model of the same name.
+// A model counts from the second step after its creation. Earlier steps can hold reports about a deleted model of the
+// same name, because gateways report a few seconds late.
 func (s *Server) Traffic(models []*cluster.Model, metric string, start time.Time, n int) []float64 {
 	values := make([]float64, n)
 	for i := range values {
@@ -19,9 +20,10 @@ func (s *Server) Traffic(models []*cluster.Model, metric string, start time.Time
 	}
 	first := start.UnixNano() / int64(sampleStep)
 	for _, model := range models {
+		from := model.CreateTime/int64(sampleStep) + 2
 		s.samples.eachGatewayStep(model.Name, metric, func(step int64, mean float64) {
 			switch i := step - first; {
-			case i < 0 || i >= int64(n), step < model.CreateTime/int64(sampleStep):
+			case i < 0 || i >= int64(n), step < from:
 			case math.IsNaN(values[i]):
 				values[i] = mean
 			case metric == pb.MetricP99:

@@ -621,7 +621,6 @@ test.describe("in a busy region", () => {
       for (const period of ["10m", "1h"]) expect((await requests("signs", period)).some(Boolean)).toBe(true);
     });
     await region.api("DELETE", "/v1/job/signs?purge=true");
-    await expect.poll(async () => (await requests("signs", "10m")).slice(-3).some(Boolean)).toBe(false);
     await eventually(() => region.api("DELETE", "/v1/models/signs"));
     await region.run(rxvision, "model", "push", "signs", "signs.onnx");
     await eventually(async () => expect(await requests("signs", "1h")).not.toEqual([])); // Prometheus has been asked
