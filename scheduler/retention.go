@@ -7,7 +7,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/scheduler/place/reconcile"
+	"github.com/rxvision/rxvision/scheduler/place"
 )
 
 // Retention configures when finished records are garbage collected. Zero fields take their defaults.
@@ -248,7 +248,7 @@ func (c *collector) collectAllocs(
 	gone := goneNodes(snap, j, allocs)
 	disks := neededDisks(snap, j, allocs)
 	failures := newestFailures(allocs, j)
-	gaps := openGaps(allocs, j)
+	gaps := place.OpenGaps(allocs, j)
 	var over []*cluster.Allocation
 	for _, a := range allocs {
 		superseded := obsolete(a, j) && !disks[a.ID] && a != gaps[a.Name]
@@ -307,25 +307,6 @@ func neededDisks(snap *state.Snapshot, j *cluster.Job, allocs []*cluster.Allocat
 		}
 	}
 	return needed
-}
-
-// openGaps returns, by name, the newest allocation of a service that still awaits its replacement. While a deployment
-// is halted or awaits promotion, the scheduler fills only names that have such a record.
-func openGaps(allocs []*cluster.Allocation, j *cluster.Job) map[string]*cluster.Allocation {
-	if j == nil || j.Stop || j.Type != cluster.JobTypeService {
-		return nil
-	}
-	newest := map[string]*cluster.Allocation{}
-	for _, a := range allocs {
-		g := j.Group(a.TaskGroup)
-		if g == nil || a.Canary() || !reconcile.AwaitsReplacement(a, j) || cluster.IndexOf(a.Name) >= g.Count {
-			continue
-		}
-		if old := newest[a.Name]; old == nil || old.CreateIndex < a.CreateIndex {
-			newest[a.Name] = a
-		}
-	}
-	return newest
 }
 
 // newestFailures returns the most recently failed allocation of each group, which operators need for debugging.

@@ -124,3 +124,22 @@ func (p *planner) updateLimit(g *group) int {
 	}
 	return max(limit, 0)
 }
+
+// OpenGaps returns, by name, the newest allocation of a service that still awaits its replacement. While a deployment
+// is halted or awaits promotion, the scheduler fills only names that have such a record.
+func OpenGaps(allocs []*cluster.Allocation, j *cluster.Job) map[string]*cluster.Allocation {
+	if j == nil || j.Stop || j.Type != cluster.JobTypeService {
+		return nil
+	}
+	newest := map[string]*cluster.Allocation{}
+	for _, a := range allocs {
+		g := j.Group(a.TaskGroup)
+		if g == nil || a.Canary() || !reconcile.AwaitsReplacement(a, j) || cluster.IndexOf(a.Name) >= g.Count {
+			continue
+		}
+		if old := newest[a.Name]; old == nil || old.CreateIndex < a.CreateIndex {
+			newest[a.Name] = a
+		}
+	}
+	return newest
+}
