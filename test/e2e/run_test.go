@@ -596,7 +596,8 @@ func TestShortCommandsInAClosedNamespace(t *testing.T) {
 	r.addTenant("bank", `rx_network = "closed"`)
 	f := newFolder(t, append(r.clientEnv(0), "NOMAD_NAMESPACE=bank"), "photos/a.png", readFashion(t, "images/0000-9.png"))
 
-	f.run(0, small+"-- ls photos").has(t, "a.png")
+	f.run(0, small+"--name list -- ls photos").has(t, "a.png")
+	f.run(1, "model deploy list", rxtest.Path("examples/fashion/fashion.onnx")).has(t, "give the model another name")
 	f.run(0, "model deploy m", rxtest.Path("examples/fashion/fashion.onnx"))
 	f.run(0, "model deploy m --memory 600").lacks(t, "edited by hand")
 	f.run(0, "batch m photos rows --output-format jsonl").has(t, "1 computed")

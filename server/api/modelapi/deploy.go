@@ -36,6 +36,9 @@ func (h *Handlers) planDeploy(r *endpoint.Request) (any, error) {
 		count = int(job.TaskGroups[0].Count)
 		plan.JobModifyIndex = job.JobModifyIndex
 		plan.Running = !job.Stop
+	case job != nil && !printOnly && job.Type == cluster.JobTypeBatch:
+		return nil, cluster.Errorf(cluster.CodeConflict, "a run or batch job in namespace %[2]q is already named %[1]q: "+
+			"give the model another name, or free this one with `rxvision job stop --purge %[1]s`", name, r.Namespace)
 	case job != nil && !printOnly:
 		return nil, cluster.Errorf(cluster.CodeConflict, "job %[1]q in namespace %[2]q was written or edited by hand, so "+
 			"it is left alone: use `rxvision job run` and `rxvision job stop`; `rxvision job stop --purge %[1]s` "+
