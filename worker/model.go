@@ -313,6 +313,9 @@ func load(
 	}
 	m.recordSource()
 	m.recognizeTasks(ctx)
+	if m.record != nil {
+		m.tasks.Warnings = append(m.tasks.Warnings, m.record.Warnings...)
+	}
 	for _, warning := range m.tasks.Warnings {
 		log.Warn("check the model's settings", "model", source.Name, "reason", warning)
 	}

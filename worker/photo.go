@@ -88,8 +88,8 @@ func (m *model) checkTakesImages() error {
 				"header %[2]s: 0", name, oip.HeaderLength)
 	case m.record == nil:
 		return oip.Errorf(http.StatusUnprocessableEntity,
-			"model %q takes no images: push or serve it with --image-size, --mean, --std and --labels set to the values "+
-				"used in training", name)
+			"model %q takes no images: push or serve it with --image-size, --mean, --std, --resize and --labels set to "+
+				"the values used in training", name)
 	}
 	return nil
 }

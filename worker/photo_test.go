@@ -143,8 +143,8 @@ func TestImageRoutes(t *testing.T) {
 		},
 		{
 			meanColor(t, "y", nil, nil), "/v1/models/m/detect", magenta, 422,
-			`model \"m\" takes no images: push or serve it with --image-size, --mean, --std and --labels set to the values ` +
-				`used in training`,
+			`model \"m\" takes no images: push or serve it with --image-size, --mean, --std, --resize and --labels set to ` +
+				`the values used in training`,
 		},
 		{
 			text, "/v1/models/m/classify", magenta, 422,

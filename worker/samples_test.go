@@ -169,7 +169,19 @@ func TestWarnings(t *testing.T) {
 	export := func(name string) string { return filepath.Join(onnxtest.Export(t, name), "model.onnx") }
 	declaresOne := onnxtest.Identity(onnxtest.Float, []int64{-1}, [2]string{modelconfig.WarningsProperty, "marker"})
 	declaresOne.Outputs[0].Dims = []int64{1} // as LightGBM does
+	classifier := func(settings string) string {
+		return onnxtest.Model{
+			Nodes:    []onnxtest.Node{{Op: "Flatten", Inputs: []string{"x"}, Outputs: []string{"y"}}},
+			Inputs:   []onnxtest.Value{{Name: "x", Elem: onnxtest.Float, Dims: []int64{-1, 3, 8, 8}}},
+			Outputs:  []onnxtest.Value{{Name: "y", Elem: onnxtest.Float, Dims: []int64{-1, 192}}},
+			Metadata: [][2]string{{"rxvision.preprocess", settings}},
+		}.Write(t)
+	}
 	for _, tc := range []struct{ name, file, want string }{
+		{"assumed crop", classifier(`{"preset":"photo","mean":[0.5]}`), "--resize is not set…--resize stretch…"},
+		{"stated crop", classifier(`{"preset":"photo","resize":"crop"}`), ""},
+		{"stated size of the crop", classifier(`{"preset":"photo","crop_pct":0.95}`), ""},
+		{"whole photo", classifier(`{"mean":[0.5]}`), ""},
 		{"sound", export("torch"), ""},
 		{"declares one row but takes more", declaresOne.Write(t), ""},
 		{"one row", export("one-row"), "two rows fail: " + oneRowAdvice + " (…Reshape…)"},

@@ -260,7 +260,7 @@ func badModels(t *testing.T, p *platform) {
 			t.Errorf("%s: got exit code %d, want 1", c.name, r.code)
 		}
 		checkMessage(t, c.name, r.text, "bad.onnx: ", c.want)
-		rest, ok := strings.CutPrefix(strings.TrimSpace(r.text), "rxvision: "+file+": ")
+		rest, ok := strings.CutPrefix(strings.TrimSpace(r.text), "rxvision: push "+file+": ")
 		if !ok || len(c.bytes) > 0 && strings.Contains(rest, "bad.onnx") {
 			t.Errorf("%s: %s", c.name, r.text)
 		}

@@ -78,7 +78,8 @@ They keep the job, job version, allocation and evaluation as long as the model v
 
 ` + modelfiles.ImageFlagsHelp,
 		Example: `  rxvision model push fashion examples/fashion/fashion.onnx
-  rxvision model push resnet resnet18.onnx --mean 0.485,0.456,0.406 --std 0.229,0.224,0.225 --labels imagenet.txt
+  rxvision model push resnet resnet18.onnx --mean 0.485,0.456,0.406 --std 0.229,0.224,0.225 \
+    --resize crop --labels imagenet.txt
   rxvision model push minilm hf://Xenova/all-MiniLM-L6-v2
   rxvision model push smol hf://HuggingFaceTB/SmolLM2-135M-Instruct --files
   rxvision model push ocr out/ocr-repository/ocr

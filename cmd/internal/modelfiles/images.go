@@ -62,7 +62,7 @@ func (o *OptionFlags) Values() url.Values {
 const ImageFlagsHelp = `To accept images, a model needs preprocessing settings. These are read automatically from
 Ultralytics models, and from Hugging Face's preprocessor_config.json and config.json next to
 the model file. A flag then changes one setting and keeps the rest. For other models, set --mean,
---std and --labels to the values used in training. The other defaults are those of torchvision.`
+--std, --resize and --labels to the values used in training. The other defaults are those of torchvision.`
 
 // Add adds the flags to f.
 func (i *ImageFlags) Add(f *pflag.FlagSet) {
@@ -222,6 +222,10 @@ func readLabels(file string) (labels []string, err error) {
 			return nil, fmt.Errorf("%s: expected a JSON array of strings: %w", file, err)
 		}
 		return labels, nil
+	}
+	if bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) && json.Valid(text) {
+		return nil, fmt.Errorf("%s holds a JSON object: list the names in the order of the classes, one per line or as "+
+			"a JSON array", file)
 	}
 	if len(text) == 0 {
 		return nil, fmt.Errorf("%s is empty: expected one class name per line", file)

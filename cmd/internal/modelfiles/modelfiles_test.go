@@ -112,3 +112,12 @@ func TestEmptyFirstLabel(t *testing.T) {
 		t.Errorf("got %v, want a refusal of label 0", err)
 	}
 }
+
+// TestLabelsAsObject checks that the lines of a file such as ImageFolder's class_to_idx do not become names.
+func TestLabelsAsObject(t *testing.T) {
+	t.Chdir(t.TempDir())
+	rxtest.Must(t, os.WriteFile("classes.json", []byte("{\"cat\": 0,\n\"dog\": 1}\n"), 0o600))
+	if _, err := parameters(t, "--labels classes.json"); err == nil || !strings.Contains(err.Error(), "JSON object") {
+		t.Errorf("got %v, want a refusal of the JSON object", err)
+	}
+}

@@ -42,7 +42,7 @@ func PushFile(
 	}
 	v, err := api.PushDir(ctx, name, opts, files, progress)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", file, err)
+		return nil, fmt.Errorf("push %s: %w", file, err)
 	}
 	return v, nil
 }
@@ -66,7 +66,7 @@ func PushSingleFile(
 		return nil, fmt.Errorf("%s has %d bytes: %w", file, info.Size(), err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", file, err)
+		return nil, fmt.Errorf("push %s: %w", file, err)
 	}
 	return v, nil
 }
@@ -115,7 +115,7 @@ func PushDir(
 		}
 		v, err := api.PushDir(cmd.Context(), as, stepOpts, m.Files, show.Bar(cmd.ErrOrStderr(), "push "+as).Set)
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%s: %w", filepath.Join(dir, "..", m.Name), err))
+			errs = append(errs, fmt.Errorf("push %s: %w", filepath.Join(dir, "..", m.Name), err))
 			missing[m.Name] = true
 			continue
 		}

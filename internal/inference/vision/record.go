@@ -42,6 +42,9 @@ var settingKeys = []string{KeyPreprocess, KeyPostprocess, KeyLabels}
 
 const maxLabels = task.MaxLabels
 
+const assumedCrop = "--resize is not set, so the model sees only the center of each photo, as ImageNet models do: " +
+	"add --resize stretch if it was trained on whole photos, as with Resize((h, w)), or --resize crop to confirm"
+
 // Record holds a model's image settings.
 type Record struct {
 	Preprocess  Preprocess
@@ -50,6 +53,8 @@ type Record struct {
 
 	// MaxRows is the number of photos per run beyond which the model's answers are wrong. 0 means no limit.
 	MaxRows int64
+	// Warnings describe defaults that give wrong answers if the model was trained differently.
+	Warnings []string
 
 	rows   int64                // the size of the model's batch, if that is fixed
 	others []oip.TensorMetadata // inputs that get placeholders
@@ -176,7 +181,8 @@ func Parse(m oip.ModelMetadata) (*Record, error) {
 	}
 
 	var p parser
-	preset := !exported && string(fieldsOf(m.Properties[KeyPreprocess])["preset"]) == `"`+presetPhoto+`"`
+	stated := fieldsOf(m.Properties[KeyPreprocess])
+	preset := !exported && string(stated["preset"]) == `"`+presetPhoto+`"`
 	p.readLabels(r, m.Properties)
 	if p.readPostprocess(&r.Postprocess, m.Properties) {
 		settings := r.PhotoSettings()
@@ -190,9 +196,13 @@ func Parse(m oip.ModelMetadata) (*Record, error) {
 		p.frameAsUltralytics(r, m.Properties)
 	} else if preset {
 		r.Preprocess.usePhotoPreset(r.Postprocess.Traits().Framing)
+		statesFraming := has(stated, "resize") || has(stated, "crop_pct")
+		if r.Preprocess.Resize == "crop" && !statesFraming {
+			r.Warnings = append(r.Warnings, assumedCrop)
+		}
 	}
 	if p.readPreprocess(&r.Preprocess, m.Properties) {
-		if preset && r.Preprocess.hasPixelUnits() && !has(fieldsOf(m.Properties[KeyPreprocess]), "scale") {
+		if preset && r.Preprocess.hasPixelUnits() && !has(stated, "scale") {
 			r.Preprocess.Scale = 1
 		}
 		features := FeatureInputs(m.Properties)
