@@ -38,6 +38,7 @@ type seriesKey struct{ subject, metric, source string }
 type series struct {
 	steps []measuredStep
 	last  float64
+	began time.Time // time of the first sample
 	at    time.Time // time of the last sample
 }
 
@@ -99,7 +100,7 @@ func (w *window) add(samples []*pb.Sample, source string, forward bool, now time
 			if !w.admit(k) {
 				continue
 			}
-			x = &series{}
+			x = &series{began: now}
 			w.all[k] = x
 			w.by[[2]string{k.subject, k.metric}] = append(w.by[[2]string{k.subject, k.metric}], k)
 		}

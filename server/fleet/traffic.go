@@ -11,8 +11,6 @@ import (
 
 // Traffic returns n values of a metric that gateways report for models, one for each step of five seconds from start.
 // A value is the sum across models and gateways, or for pb.MetricP99 the maximum. It is NaN if there is no sample.
-// A model counts from the second step after its creation. Earlier steps can hold reports about a deleted model of the
-// same name, because gateways report a few seconds late.
 func (s *Server) Traffic(models []*cluster.Model, metric string, start time.Time, n int) []float64 {
 	values := make([]float64, n)
 	for i := range values {
@@ -20,10 +18,9 @@ func (s *Server) Traffic(models []*cluster.Model, metric string, start time.Time
 	}
 	first := start.UnixNano() / int64(sampleStep)
 	for _, model := range models {
-		from := model.CreateTime/int64(sampleStep) + 2
-		s.samples.eachGatewayStep(model.Name, metric, func(step int64, mean float64) {
+		s.samples.eachGatewayStep(model, metric, func(step int64, mean float64) {
 			switch i := step - first; {
-			case i < 0 || i >= int64(n), step < from:
+			case i < 0 || i >= int64(n):
 			case math.IsNaN(values[i]):
 				values[i] = mean
 			case metric == pb.MetricP99:
@@ -44,12 +41,20 @@ func isChartMetric(metric string) bool {
 	return false
 }
 
-func (w *window) eachGatewayStep(subject, metric string, fn func(step int64, mean float64)) {
+// eachGatewayStep calls fn for the steps that gateways have reported for a model. A series that is older than the model
+// began with a deleted model of the same name. Reports arrive a few seconds late, so it counts only from the second
+// step after the creation.
+func (w *window) eachGatewayStep(model *cluster.Model, metric string, fn func(step int64, mean float64)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, k := range w.by[[2]string{subject, metric}] {
-		if strings.HasPrefix(k.source, "gateway/") {
-			for _, step := range w.all[k].steps {
+	for _, k := range w.by[[2]string{model.Name, metric}] {
+		if !strings.HasPrefix(k.source, "gateway/") {
+			continue
+		}
+		x := w.all[k]
+		inherited := x.began.UnixNano() < model.CreateTime
+		for _, step := range x.steps {
+			if !inherited || step.at >= model.CreateTime/int64(sampleStep)+2 {
 				fn(step.at, step.sum/float64(step.n))
 			}
 		}
