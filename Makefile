@@ -145,6 +145,7 @@ test-reference: reference-programs nomad consul vault #: the reference architect
 test-console: lab ort nomad llm #: the console in Chromium, and the CDN
 	@$(call apt,console)
 	@tools/console.sh check
+	@tools/console.sh fetch
 	@$(with_nomad); tools/console.sh run console.spec cdn.spec $(TESTFLAGS)
 test-night-shift: build ort #: faults, their alerts and runbooks; FAULT=REGEX selects
 	@$(call long,NightShift$$/$(FAULT))

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # console.sh build     formats server/console, builds dist and records the sources that it came from
 # console.sh check     fails unless a new build equals dist
+# console.sh fetch     downloads the weights that the tests need
 # console.sh run ARGS  runs the Playwright files in server/console/browser
 set -euo pipefail
 cd "$(dirname "$0")/../server/console"
@@ -23,6 +24,9 @@ check)
 	npm run --silent build -- --outDir "$fresh" --logLevel warn
 	diff -rq dist "$fresh" || { echo "console: dist differs from a new build: run make console" >&2; exit 1; }
 	;;
+fetch)
+	exec node_modules/.bin/playwright test --config browser fetch.spec
+	;;
 run)
 	# Chromium fails its requests whenever an interface comes or goes, so it gets a network of its own if possible.
 	apart=()
@@ -30,7 +34,7 @@ run)
 	exec "${apart[@]}" node_modules/.bin/playwright test --config browser "${@:2}"
 	;;
 *)
-	echo "usage: console.sh build | check | run ARGS" >&2
+	echo "usage: console.sh build | check | fetch | run ARGS" >&2
 	exit 1
 	;;
 esac

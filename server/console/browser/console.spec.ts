@@ -80,6 +80,7 @@ test("a newcomer opens the printed address, drops a photo and sees the answer", 
   const region = new Region();
   try {
     await region.startDev("--demo", "--simulate-gpus=2x4");
+    expect(region.log("dev")).not.toContain("The demo goes on without");
     await page.goto(region.log("dev").match(/console +(http\S+)/)![1]);
     await drop(page, `${root}/examples/imagenet/photos/coffee.jpg`);
     await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("espresso");
