@@ -334,7 +334,8 @@ func (a *architecture) startBatch() {
 		rxtest.Must(a.t, syscall.Kill(pid, syscall.SIGSTOP))
 	}
 	result{text: a.nodeOf(alloc)}.has(a.t, "east-spot")
-	a.awaitOutput("rxvision job download catalog -o ~/stored && find ~/stored -name 'part-*'", "part-")
+	// An earlier attempt can get files but no rows, and a download refuses a folder that is not empty.
+	a.awaitOutput("rm -rf ~/stored; rxvision job download catalog -o ~/stored && find ~/stored -name 'part-*'", "part-")
 }
 
 // finishBatch checks that the new site has kept the stored rows, and that each photo has exactly one.
