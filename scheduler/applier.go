@@ -115,12 +115,24 @@ func nextEntryLen(pending []*submission) int {
 // commit writes one log entry and sends each plan its outcome.
 func (a *applier) commit(ctx context.Context, entry []*submission) {
 	cmd := &state.ApplyPlans{}
+	snap := a.store.State().Snapshot()
+	var proposed []*submission
 	for _, s := range entry {
+		// The state machine makes this check only once no server of 0.3.0 is left.
+		if snap.LacksJobOf(s.plan) {
+			s.result <- outcome{PlanResult: state.PlanResult{EvalID: s.plan.EvalID, Stale: true}}
+			continue
+		}
+		proposed = append(proposed, s)
 		cmd.Plans = append(cmd.Plans, s.plan)
 	}
+	if len(proposed) == 0 {
+		return
+	}
+
 	res, err := a.apply(ctx, cmd)
 	a.metrics.entries.Inc()
-	for i, s := range entry {
+	for i, s := range proposed {
 		out := outcome{index: res.Index, err: err}
 		if err == nil {
 			out.PlanResult = res.Plans[i]

@@ -78,8 +78,8 @@ func (t *failureTracker) record(snap *state.Snapshot, a *cluster.Allocation) {
 		if taskState == nil || !slices.ContainsFunc(taskState.Events, isFailure) {
 			continue
 		}
-		j := snap.JobVersion(nil, a.JobKey(), a.JobVersion)
-		if j == nil || j.CreateIndex != a.JobCreateIndex {
+		j := snap.JobOf(a)
+		if j == nil {
 			continue
 		}
 		r := replica{job: j.Key(), jobIndex: j.JobModifyIndex, name: a.Name, task: task}

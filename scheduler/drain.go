@@ -223,8 +223,8 @@ func (d *drain) serving(a *cluster.Allocation) bool {
 // awaitsHealth reports whether a health report is expected from the allocation's agent. It applies to allocations that
 // are not part of a deployment.
 func (d *drain) awaitsHealth(a *cluster.Allocation) bool {
-	j := d.snap.JobVersion(nil, a.JobKey(), a.JobVersion)
-	if j == nil || j.Group(a.TaskGroup) == nil {
+	j := d.snap.JobOf(a)
+	if j == nil {
 		return false
 	}
 	return j.Group(a.TaskGroup).DrainsAwait(a) && d.snap.Node(nil, a.NodeID) != nil

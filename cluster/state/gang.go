@@ -10,8 +10,8 @@ import (
 // GangMembers returns the gang that was placed together with an allocation, or nil if the allocation is not in a gang.
 // The address of a member that has been deleted is empty.
 func (s *Snapshot) GangMembers(a *cluster.Allocation) *cluster.GangMembers {
-	j := s.JobVersion(nil, a.JobKey(), a.JobVersion)
-	if j == nil || j.Group(a.TaskGroup) == nil || j.Group(a.TaskGroup).Gang == nil {
+	j := s.JobOf(a)
+	if j == nil || j.Group(a.TaskGroup).Gang == nil {
 		return nil
 	}
 	members := &cluster.GangMembers{Addresses: make([]string, j.Group(a.TaskGroup).Count)}

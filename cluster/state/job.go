@@ -89,9 +89,19 @@ func (s *Snapshot) Jobs(ws WatchSet, namespace, prefix string) []*cluster.Job {
 	return out
 }
 
-// JobVersion returns one version of a job.
+// JobVersion returns one version of a job. Numbers can be reused after a purge, so use JobOf for an allocation.
 func (s *Snapshot) JobVersion(ws WatchSet, k cluster.JobKey, version uint64) *cluster.Job {
 	return first[cluster.Job](s.txn, ws, TableJobVersions, "id", k.Namespace, k.ID, seq(version))
+}
+
+// JobOf returns the job version that an allocation was placed for, or nil if it is gone. The version has the
+// allocation's group. A later job with the same ID and version number is never returned.
+func (s *Snapshot) JobOf(a *cluster.Allocation) *cluster.Job {
+	j := s.JobVersion(nil, a.JobKey(), a.JobVersion)
+	if j == nil || j.CreateIndex != a.JobCreateIndex || j.Group(a.TaskGroup) == nil {
+		return nil
+	}
+	return j
 }
 
 // JobVersions returns the stored versions of a job, newest first.

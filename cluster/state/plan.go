@@ -91,6 +91,9 @@ func (t *tx) applyPlan(p *cluster.Plan) PlanResult {
 	}
 	job := t.JobVersion(nil, cluster.JobKey{Namespace: p.Namespace, ID: p.JobID}, p.JobVersion)
 	jobGone := job == nil && len(p.Place) > 0
+	if t.stamp.Rules >= fifthRules && t.LacksJobOf(p) {
+		jobGone = true
+	}
 	if jobGone || !t.hasJobVersions(p) || t.nodeReconnected(p) || t.victimsChanged(p) {
 		res.Stale = true
 		return res
@@ -148,6 +151,16 @@ func (t *tx) applyPlan(p *cluster.Plan) PlanResult {
 	t.evalPreempted(p)
 	t.giveUpNodes(p)
 	return res
+}
+
+// LacksJobOf reports whether the job version that a plan was made for is gone. Another job may have taken its ID and
+// version number after a purge, but never its log index. While the version exists, no lower number is reused either.
+func (s *Snapshot) LacksJobOf(p *cluster.Plan) bool {
+	if p.JobModifyIndex == 0 { // the plan cleans up after a purged job
+		return false
+	}
+	job := s.JobVersion(nil, cluster.JobKey{Namespace: p.Namespace, ID: p.JobID}, p.JobVersion)
+	return job == nil || job.JobModifyIndex != p.JobModifyIndex
 }
 
 // hasJobVersions reports whether the state still has all the older job versions used by the plan's placements.

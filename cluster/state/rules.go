@@ -29,11 +29,14 @@ const (
 	// thirdRules is the version released with 0.2.0. It keeps tenants apart by default.
 	thirdRules = 3
 
-	// fourthRules covers what was added since 0.2.0.
+	// fourthRules is the version released with 0.3.0.
 	fourthRules = 4
 
+	// fifthRules covers what has changed since 0.3.0. It binds decisions to the records that were checked.
+	fifthRules = 5
+
 	// CurrentRules is the newest version of the rules that this program knows.
-	CurrentRules = fourthRules
+	CurrentRules = fifthRules
 
 	// OldestRules is the version of the oldest release that can share a region with this program, or be upgraded to it.
 	OldestRules = thirdRules

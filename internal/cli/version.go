@@ -6,7 +6,7 @@ import (
 )
 
 // Version is the program's version. `make release` sets it with the linker; other builds lead up to the next release.
-var Version = "0.3.0-dev"
+var Version = "0.4.0-dev"
 
 // commit is the source revision. `make release` sets it with the linker; other builds get it from the go command.
 var commit = "unknown"

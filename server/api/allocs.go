@@ -67,7 +67,7 @@ func stubOfAlloc(snap *state.Snapshot, a *cluster.Allocation, f allocFields) *al
 // finishes. Clients cannot display an allocation without its job, so jobOf then builds a placeholder from the
 // allocation.
 func jobOf(snap *state.Snapshot, a *cluster.Allocation) *cluster.Job {
-	if j := snap.JobVersion(nil, a.JobKey(), a.JobVersion); j != nil && j.Group(a.TaskGroup) != nil {
+	if j := snap.JobOf(a); j != nil {
 		return j
 	}
 	j := &cluster.Job{

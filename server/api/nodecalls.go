@@ -441,8 +441,8 @@ func (s *Server) allocChecks(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	j := s.cfg.Store.State().Snapshot().JobVersion(nil, a.JobKey(), a.JobVersion)
-	if j == nil || j.Group(a.TaskGroup) == nil || len(j.Group(a.TaskGroup).AllServices()) == 0 {
+	j := s.cfg.Store.State().Snapshot().JobOf(a)
+	if j == nil || len(j.Group(a.TaskGroup).AllServices()) == 0 {
 		return struct{}{}, nil // no services, so there is no need to call the node
 	}
 	if err := s.acquireNodeCall(r, a.NodeID); err != nil {

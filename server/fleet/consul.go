@@ -55,9 +55,9 @@ func (s *Server) claimName(ctx context.Context, snap *state.Snapshot, alloc *clu
 func (s *Server) claimIdentity(
 	ctx context.Context, snap *state.Snapshot, alloc *cluster.Allocation, task, identity string,
 ) error {
-	job := snap.JobVersion(nil, alloc.JobKey(), alloc.JobVersion)
+	job := snap.JobOf(alloc)
 	node := snap.Node(nil, alloc.NodeID)
-	if job == nil || node == nil || job.Group(alloc.TaskGroup) == nil {
+	if job == nil || node == nil {
 		return nil // the signer reports this
 	}
 	for _, service := range job.Group(alloc.TaskGroup).AllServices() {

@@ -352,7 +352,7 @@ func withoutSilent(snap *state.Snapshot, allocs []*cluster.Allocation) []*cluste
 		if !unknown(a) {
 			return false
 		}
-		if j := snap.JobVersion(nil, a.JobKey(), a.JobVersion); j != nil {
+		if j := snap.JobOf(a); j != nil {
 			if g := j.Group(a.TaskGroup); g != nil && g.Disconnect != nil {
 				return false
 			}
@@ -592,7 +592,7 @@ func replicasExpected(
 
 // servingTask returns the allocation's serving task, or one with an empty config if the task is unknown.
 func servingTask(snap *state.Snapshot, a *cluster.Allocation) *cluster.Task {
-	if j := snap.JobVersion(nil, a.JobKey(), a.JobVersion); j != nil {
+	if j := snap.JobOf(a); j != nil {
 		for _, g := range j.TaskGroups {
 			for _, t := range g.Tasks {
 				if g.Name == a.TaskGroup && t.Name == a.Serving.Task {

@@ -415,7 +415,7 @@ func (k *desired) diff(snap *state.Snapshot, allocs []*cluster.Allocation) *pb.D
 			}
 		}
 		if !j.sent {
-			if job := snap.JobVersion(nil, a.JobKey(), a.JobVersion); job != nil {
+			if job := snap.JobOf(a); job != nil {
 				d.Jobs = append(d.Jobs, cluster.Marshal(job))
 				j.sent = true
 			}

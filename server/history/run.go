@@ -56,7 +56,7 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 		run.Result, run.ExitCode, run.Reason = apitype.ResultFailed, nil, notRun
 	}
 	if len(allocs) > 0 && j.Stop { // stopping a job adds a version
-		run.Submitted = cluster.Time(cmp.Or(snap.JobVersion(nil, j.Key(), allocs[0].JobVersion), j).SubmitTime)
+		run.Submitted = cluster.Time(cmp.Or(snap.JobOf(allocs[0]), j).SubmitTime)
 	}
 	for _, a := range allocs {
 		if a.JobVersion == allocs[0].JobVersion {

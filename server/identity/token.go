@@ -66,9 +66,9 @@ func (k *Keyring) Sign(
 // claims returns the claims that do not depend on the time, and the identity's TTL.
 func (k *Keyring) claims(alloc *cluster.Allocation, task, name string) (*Claims, time.Duration, error) {
 	snap := k.snapshot()
-	job := snap.JobVersion(nil, alloc.JobKey(), alloc.JobVersion)
+	job := snap.JobOf(alloc)
 	node := snap.Node(nil, alloc.NodeID)
-	if job == nil || node == nil || job.Group(alloc.TaskGroup) == nil {
+	if job == nil || node == nil {
 		return nil, 0, cluster.Errorf(cluster.CodeNotFound, "the job or node of allocation %s no longer exists", alloc.ID)
 	}
 	group := job.Group(alloc.TaskGroup)
