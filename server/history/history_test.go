@@ -26,6 +26,7 @@ type region struct {
 	node      string
 	nodeErr   error
 	mayDelete bool
+	noTasks   bool // the node reports no task states
 }
 
 func bucket(t *testing.T) *blob.Objects {
@@ -90,12 +91,16 @@ func (r *region) finish(key cluster.JobKey, code int) string {
 	}
 	time.Sleep(2 * time.Millisecond) // names hold milliseconds
 	now := cluster.TimeOf(time.Now())
-	r.apply(&state.UpdateAllocs{Allocs: []*cluster.Allocation{{
+	report := &cluster.Allocation{
 		ID: id, ClientStatus: status, TaskStates: map[string]*cluster.TaskState{"t": {
 			State: cluster.TaskStateDead, Failed: code != 0, StartedAt: now, FinishedAt: now,
 			Events: []*cluster.TaskEvent{{Type: "Terminated", ExitCode: code}},
 		}},
-	}}})
+	}
+	if r.noTasks {
+		report.TaskStates = nil
+	}
+	r.apply(&state.UpdateAllocs{Allocs: []*cluster.Allocation{report}})
 	for _, e := range r.state.Snapshot().OpenEvalsByJob(key) {
 		e = cluster.Clone(e)
 		e.Status = cluster.EvalStatusComplete
@@ -255,4 +260,18 @@ func TestOutcome(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestFailureWithoutTasks(t *testing.T) {
+	r := newRegion(t)
+	r.noTasks = true
+	r.finish(train, 1)
+
+	run, err := r.Get(t.Context(), train, 0)
+	rxtest.Must(t, err)
+	if run.Result != apitype.ResultFailed {
+		t.Errorf("got result %q, want a failure", run.Result)
+	}
+	r.tidyAt(time.Now())
+	r.wantObjects(2)
 }

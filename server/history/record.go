@@ -250,10 +250,10 @@ func (w *writer) storeLogs(ctx context.Context, snap *state.Snapshot, a *cluster
 func (s *Service) fetchLogs(ctx context.Context, a *cluster.Allocation) (allocLogs, error) {
 	ctx, cancel := context.WithTimeout(ctx, logTimeout)
 	defer cancel()
-	tasks := taskStates(a)
-	limit := min(maxStreamLog, maxAllocLogs/int64(2*len(tasks)))
+	tasks := taskStates(a) // none if the allocation failed before its node knew the tasks
 	logs := allocLogs{}
 	for task, t := range tasks {
+		limit := min(maxStreamLog, maxAllocLogs/int64(2*len(tasks)))
 		if t.StartedAt == 0 && !t.Failed {
 			continue
 		}
