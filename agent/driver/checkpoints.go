@@ -23,9 +23,9 @@ func (d Dir) Checkpoints() string {
 	return filepath.Join(string(d.alloc), cluster.CheckpointDirName)
 }
 
-// CheckpointsFor returns the checkpoint directory as a task of the given driver sees it (RX_CHECKPOINT_DIR).
-func (d Dir) CheckpointsFor(driver string) string {
-	if driver == DriverRawExec {
+// CheckpointsFor returns the checkpoint directory as a task in a sandbox sees it (RX_CHECKPOINT_DIR).
+func (d Dir) CheckpointsFor(s Sandbox) string {
+	if s.OnHost {
 		return d.Checkpoints()
 	}
 	return MountCheckpoints

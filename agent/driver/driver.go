@@ -20,6 +20,9 @@ type Driver interface {
 	// Fingerprint reports whether the driver works on this node and, if not, why.
 	Fingerprint() *cluster.DriverInfo
 
+	// Enabled returns an error if the node's settings or its host forbid the driver's tasks.
+	Enabled() error
+
 	// Start starts the task and returns once its program is running. It calls c.Save before starting the process, so
 	// that the process can be found even if the agent crashes during the start. Canceling the context aborts the
 	// preparation but does not stop a running task.
@@ -134,6 +137,7 @@ type Config struct {
 	Dir         Dir
 	Env         *Env
 	WorkDir     string            // the default working directory, as the task sees it; "" means the driver's
+	Sandbox     Sandbox           // from Drivers.Admit
 	Owner       Owner             // user that the task runs as
 	Group       int               // the allocation's dedicated group; 0 if none
 	Private     string            // agent-only directory for this task; may not exist yet

@@ -112,6 +112,8 @@ func (x *containerDriver) unreachable(cause error) error {
 	return fmt.Errorf("cannot reach the container engine: %w; start it or set --%s-host", cause, x.name)
 }
 
+func (x *containerDriver) Enabled() error { return x.disabled }
+
 func (x *containerDriver) Start(ctx context.Context, c *Config) (_ Handle, err error) {
 	if x.disabled != nil {
 		return nil, x.disabled

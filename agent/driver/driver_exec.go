@@ -14,10 +14,17 @@ import (
 type isolatedExec struct{ d *Drivers }
 
 func (x *isolatedExec) Fingerprint() *cluster.DriverInfo {
-	if !x.d.host.Isolation {
-		return undetected("this host cannot isolate tasks: " + x.d.host.IsolateReason)
+	if err := x.Enabled(); err != nil {
+		return undetected(err.Error())
 	}
 	return x.d.healthy(DriverExec)
+}
+
+func (x *isolatedExec) Enabled() error {
+	if x.d.host.Isolation {
+		return nil
+	}
+	return errors.New("this host cannot isolate tasks: " + x.d.host.IsolateReason)
 }
 
 func (x *isolatedExec) Start(ctx context.Context, c *Config) (Handle, error) {
@@ -29,8 +36,8 @@ func isolatesCommands(driver string) bool { return driver == DriverExec || drive
 
 // start runs the command that parse returns. It calls parse once the environment is final.
 func (x *isolatedExec) start(c *Config, parse func() (commandConfig, error)) (Handle, error) {
-	if !x.d.host.Isolation {
-		return nil, errors.New("this host cannot isolate tasks: " + x.d.host.IsolateReason)
+	if err := x.Enabled(); err != nil {
+		return nil, err
 	}
 	vars := c.Env.vars
 	if vars["HOME"] == os.Getenv("HOME") { // do not inherit the agent's home directory

@@ -93,6 +93,8 @@ func (d *Drivers) mayServe() error {
 		"or accept the risk with --allow-unisolated", d.host.IsolateReason)
 }
 
+func (o *onnx) Enabled() error { return o.d.mayServe() }
+
 func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	if err := o.d.mayServe(); err != nil {
 		return nil, err

@@ -22,12 +22,16 @@ func (r *rawExec) Fingerprint() *cluster.DriverInfo {
 	return r.d.healthy(DriverRawExec)
 }
 
-func (r *rawExec) Start(ctx context.Context, c *Config) (Handle, error) {
+func (r *rawExec) Enabled() error {
 	if !r.d.opts.RawExec {
-		return nil, errors.New("raw_exec is disabled on this node")
+		return errors.New("raw_exec is disabled on this node")
 	}
-	if len(c.Mounts) > 0 {
-		return nil, errors.New("volume_mount: raw_exec cannot mount volumes: use the host path or the exec driver")
+	return nil
+}
+
+func (r *rawExec) Start(ctx context.Context, c *Config) (Handle, error) {
+	if err := r.Enabled(); err != nil {
+		return nil, err
 	}
 	cfg, err := c.command(ctx)
 	if err != nil {

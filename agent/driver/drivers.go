@@ -13,8 +13,8 @@ import (
 	"github.com/rxvision/rxvision/internal/proc"
 )
 
-// builtin lists the drivers. To add one, implement Driver in driver_NAME.go and add a line here. Before jobs can use
-// the driver, server/jobspec/drivers.go must also list it and validate its config block.
+// builtin lists the drivers. To add one, implement Driver in driver_NAME.go and add a line here and to sandboxes.
+// Before jobs can use the driver, server/jobspec/drivers.go must also list it and validate its config block.
 func (d *Drivers) builtin() map[string]Driver {
 	return map[string]Driver{
 		DriverDocker:  d.containers[DriverDocker],

@@ -45,7 +45,7 @@ func NewEnv(
 		e.set("RX_MAX_RUN_DURATION", strconv.FormatFloat(g.MaxRunDuration.Seconds(), 'f', -1, 64))
 	}
 	if g := job.Group(alloc.TaskGroup); g != nil && g.CheckpointTask() != nil && g.CheckpointTask().Name == task.Name {
-		e.set("RX_CHECKPOINT_DIR", dir.CheckpointsFor(task.Driver))
+		e.set("RX_CHECKPOINT_DIR", dir.CheckpointsFor(SandboxOf(task)))
 	}
 	if c := alloc.Checkpoints[task.Name]; c != nil {
 		e.set("RX_CHECKPOINT_STEP", strconv.FormatInt(c.Step, 10))

@@ -101,7 +101,7 @@ func (c *Config) AddData(name, source string) error {
 	private := filepath.Join(c.Dir.Data(), "."+name)
 	upper, work := filepath.Join(private, "upper"), filepath.Join(private, "work")
 	perm := fs.FileMode(0o700)
-	if c.Task.Driver == DriverRawExec && c.Owner != AgentUser {
+	if c.Sandbox.OnHost && c.Owner != AgentUser {
 		perm = 0o711
 	}
 	err := errors.Join(os.MkdirAll(c.Dir.Data(), perm), os.Mkdir(view, 0o700), os.MkdirAll(upper, 0o700),
@@ -118,7 +118,7 @@ func (c *Config) AddData(name, source string) error {
 			return fmt.Errorf("copy the data, because the node cannot mount an overlay: %w", err)
 		}
 	}
-	if c.Task.Driver != DriverRawExec {
+	if !c.Sandbox.OnHost {
 		c.Mounts = append(c.Mounts, Mount{Source: view, Target: "/" + cluster.DataDirName + "/" + name, SELinuxLabel: "z"})
 	}
 	return nil
@@ -128,7 +128,7 @@ func (c *Config) AddData(name, source string) error {
 func (c *Config) engineSeesMounts() bool {
 	var stat unix.Statx_t
 	known := unix.Statx(unix.AT_FDCWD, string(c.Dir.alloc), 0, unix.STATX_MNT_ID, &stat) == nil
-	return !IsContainer(c.Task.Driver) || known && sharedMount(stat.Mnt_id)
+	return !c.Sandbox.Image || (known && sharedMount(stat.Mnt_id))
 }
 
 // copyTree copies the contents of a directory that no task can write, with their modes and times. The file system may
@@ -192,6 +192,10 @@ type Setup struct {
 // RunSetup runs a script with the user, network, limits and isolation of a task that has not started. It gets neither
 // the task's variables nor its files. Its standard error goes to the task's.
 func (d *Drivers) RunSetup(ctx context.Context, c *Config, s Setup) error {
+	if !c.Sandbox.Installs {
+		return errors.New("the task is not admitted to install packages")
+	}
+
 	spec := d.spec(c, "/bin/sh", s.Args)
 	spec.Env = s.Env
 	spec.Dir = s.Dir
@@ -199,10 +203,7 @@ func (d *Drivers) RunSetup(ctx context.Context, c *Config, s Setup) error {
 	spec.StatusFile += ".setup"
 	spec.AllowExec = false
 	spec.DieWithParent = true
-	if c.Task.Driver != DriverRawExec {
-		if !d.host.Isolation {
-			return errors.New("this host cannot isolate tasks: " + d.host.IsolateReason)
-		}
+	if !c.Sandbox.OnHost {
 		c.setIsolatedUser(&spec)
 		spec.Isolation = &proc.Isolation{Mounts: d.hostPaths()}
 		for _, m := range s.Mounts {

@@ -128,13 +128,13 @@ func (h *artifactsHook) get(ctx context.Context, a *cluster.Artifact, c *driver.
 // bypass that restriction.
 func mayReadHost(t *driver.Config) bool {
 	asAgent := t.Owner == driver.AgentUser || t.Owner.UID == os.Geteuid()
-	return t.Task.Driver == driver.DriverRawExec && asAgent
+	return t.Sandbox.OnHost && asAgent
 }
 
 // artifactOwner returns the owner of an artifact's files. A process task always owns them. The user of a container
 // owns them only with chown; as in Nomad, a user name is looked up on the host.
 func artifactOwner(a *cluster.Artifact, c *driver.Config) (driver.Owner, error) {
-	container := driver.IsContainer(c.Task.Driver) && c.Task.User != ""
+	container := c.Sandbox.Image && c.Task.User != ""
 	if !a.Chown || !container || os.Geteuid() != 0 {
 		return c.Owner, nil
 	}

@@ -32,6 +32,9 @@ type Spec struct {
 	NoDelay bool // shutdown delays are skipped
 }
 
+// Sandbox returns the task's sandbox, for the steps that get no driver.Config.
+func (s Spec) Sandbox() driver.Sandbox { return driver.SandboxOf(s.Task) }
+
 // Task is a hook's view of its task. It is safe for concurrent use.
 type Task interface {
 	Status

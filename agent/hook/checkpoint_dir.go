@@ -102,7 +102,7 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 	}
 	path := c.Dir.Checkpoints()
 	to := checkpoint.Target{Perm: 0o700, UID: c.Owner.UID, GID: c.Owner.GID}
-	if driver.IsContainer(c.Task.Driver) {
+	if c.Sandbox.Image {
 		to.Perm = 0o777 // the image may switch to any user; the allocation's directory keeps the host's users out
 	}
 	if err := c.Dir.BuildCheckpoints(to.Perm, c.Owner, c.Group); err != nil {
@@ -111,7 +111,7 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 	if err := h.open(); err != nil {
 		return retryable(driver.EventSetupFailure, "setup_error", err)
 	}
-	if c.Task.Driver != driver.DriverRawExec {
+	if !c.Sandbox.OnHost {
 		c.Mounts = append(c.Mounts, driver.Mount{Source: path, Target: driver.MountCheckpoints, SELinuxLabel: "z"})
 	}
 
@@ -156,7 +156,7 @@ func (h *checkpointDirHook) hintPath(name string) string {
 
 // taskPath returns the path at which the task sees a file of the directory.
 func (h *checkpointDirHook) taskPath(name string) string {
-	return filepath.Join(h.task.Dir().CheckpointsFor(h.task.Spec().Task.Driver), name)
+	return filepath.Join(h.task.Dir().CheckpointsFor(h.task.Spec().Sandbox()), name)
 }
 
 func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {

@@ -63,7 +63,7 @@ func (h *consulTokenHook) BeforeStart(ctx context.Context, c *driver.Config) err
 		err = pki.Replace(consulTokenPath(h.task), []byte(token), pki.ModeKey)
 	}
 	if err == nil {
-		err = writeFile(c.Dir, "secrets/consul_token", []byte(token), privateMode(c), c.Owner)
+		err = writeFile(c.Dir, "secrets/consul_token", []byte(token), privateMode(c.Sandbox), c.Owner)
 	}
 	if err != nil {
 		return fmt.Errorf("identity %q: store the Consul token: %w", consulIdentity, err)

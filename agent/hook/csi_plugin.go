@@ -34,7 +34,7 @@ func (h *csiPluginHook) plugin() (csi.Task, bool) {
 	s := h.task.Spec()
 	return csi.Task{
 		AllocID: s.Alloc.ID, Name: s.Task.Name, Plugin: s.Task.CSIPluginConfig,
-		Isolated: s.Task.Driver != driver.DriverRawExec,
+		Isolated: !s.Sandbox().OnHost,
 	}, s.Task.CSIPluginConfig != nil
 }
 
@@ -52,10 +52,7 @@ func (h *csiPluginHook) BeforeStart(_ context.Context, c *driver.Config) error {
 // expose creates the plugin's directories and adds them to c.
 func (h *csiPluginHook) expose(t csi.Task, c *driver.Config) error {
 	mounts := t.Plugin.Serves(cluster.CSITypeNode)
-	switch {
-	case mounts && t.Isolated && !driver.IsContainer(c.Task.Driver):
-		return fmt.Errorf("%s tasks cannot mount volumes for others: use docker, podman or raw_exec", c.Task.Driver)
-	case !t.Isolated && c.Owner != driver.AgentUser && c.Owner.UID != 0:
+	if !t.Isolated && c.Owner != driver.AgentUser && c.Owner.UID != 0 {
 		return errors.New("a raw_exec plugin must run as the agent's user: remove the user setting")
 	}
 	socketDir, mountDir, err := h.node.CSI.Prepare(t)

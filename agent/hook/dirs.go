@@ -40,7 +40,7 @@ func (h *dirsHook) BeforeStart(_ context.Context, c *driver.Config) error {
 // mountSecrets moves the secrets directory into memory where that is possible. A replica of a model reads no secrets.
 func (h *dirsHook) mountSecrets(c *driver.Config) {
 	sized := c.Task.Resources != nil && c.Task.Resources.SecretsMB > 0
-	if c.Task.Driver == driver.DriverONNX && !c.Task.RunsBatch() && !sized {
+	if !c.Sandbox.Commands && !c.Task.RunsBatch() && !sized {
 		return
 	}
 	switch err := c.MountSecrets(); {

@@ -17,7 +17,6 @@ import (
 // hooks lists all hooks in order. AfterExit and Close run from bottom to top; the other steps run from top to bottom.
 // A hook's state is stored under its name, so names must not change.
 var hooks = []entry{
-	{"user", newUser},
 	{"dirs", newDirs},
 	{"checkpoint_dir", newCheckpointDir},
 	{"work_dir", newWorkDir},
@@ -67,8 +66,9 @@ type Hook interface {
 	// previous agent began, and must not block.
 	Open()
 
-	// BeforeStart runs before every start and restart, and may change c. It does not run for a process that is
-	// recovered from a previous agent. An error fails the task permanently unless it was created by retryable().
+	// BeforeStart runs before every start and restart, once the task is admitted, and may change c. It does not run for
+	// a process that is recovered from a previous agent.
+	// An error fails the task permanently unless it was created by retryable().
 	BeforeStart(ctx context.Context, c *driver.Config) error
 
 	// WhileRunning runs in its own goroutine once the process has been started or recovered. It must return when ctx is

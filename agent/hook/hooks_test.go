@@ -4,11 +4,14 @@ import (
 	"context"
 	"errors"
 	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // AddMarker adds the example hook to the list for the duration of a test.
@@ -84,6 +87,19 @@ func TestChainStopsAtFailureAndUnwinds(t *testing.T) {
 		chain.AfterExit()
 		if want := []string{"start a", "start b", "exit c", "exit b", "exit a"}; !slices.Equal(steps, want) {
 			t.Errorf("steps = %q, want %q", steps, want)
+		}
+	}
+}
+
+func TestHooksIgnoreTheNameOfTheDriver(t *testing.T) {
+	namesDriver := regexp.MustCompile(`\.Driver\b|driver\.(Driver[A-Z]\w+|IsContainer)`)
+	files, err := filepath.Glob("*.go")
+	rxtest.Must(t, err)
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		rxtest.Must(t, err)
+		if use := namesDriver.Find(text); use != nil && !strings.HasSuffix(file, "_test.go") {
+			t.Errorf("%s uses %s: ask the task's driver.Sandbox instead", file, use)
 		}
 	}
 }

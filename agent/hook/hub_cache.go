@@ -34,7 +34,7 @@ func (h *hubCacheHook) BeforeStart(ctx context.Context, c *driver.Config) error 
 	spec := h.task.Spec()
 	_, ownHome := c.Env.Get("HF_HOME")
 	_, ownCache := c.Env.Get("HF_HUB_CACHE")
-	if workspaceOf(spec) == nil || c.Task.Driver == driver.DriverRawExec || c.Task.RunsBatch() || ownHome || ownCache {
+	if workspaceOf(spec) == nil || c.Sandbox.OnHost || c.Task.RunsBatch() || ownHome || ownCache {
 		return nil
 	}
 	entry := h.node.Cache.Use(tenantOf(spec), "huggingface")

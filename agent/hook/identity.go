@@ -108,7 +108,7 @@ func (h *identityHook) await(ctx context.Context, w *cluster.WorkloadIdentity) (
 // deliver writes a token's file, if the identity has one, and records the token as delivered.
 func (h *identityHook) deliver(w *cluster.WorkloadIdentity, t *token) error {
 	if w.File {
-		mode := privateMode(&driver.Config{Task: h.task.Spec().Task})
+		mode := privateMode(h.task.Spec().Sandbox())
 		if err := writeFile(h.task.Dir(), w.Path(), []byte(t.JWT), mode, h.state.Owner); err != nil {
 			return err
 		}

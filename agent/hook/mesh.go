@@ -123,7 +123,7 @@ func (h *meshHook) issueToken(ctx context.Context, c *driver.Config, service str
 	}
 	c.Env.Hide(secret)
 	vars["CONSUL_HTTP_TOKEN"] = secret
-	return writeFile(c.Dir, "secrets/si_token", []byte(secret), privateMode(c), c.Owner)
+	return writeFile(c.Dir, "secrets/si_token", []byte(secret), privateMode(c.Sandbox), c.Owner)
 }
 
 func (h *meshHook) forgetToken() {
@@ -207,7 +207,7 @@ func (h *meshHook) prepareProxy(
 	bootstrap, err := proc.Output(ctx, command)
 	switch {
 	case err == nil:
-		return writeFile(c.Dir, filepath.Join("secrets", bootstrapFile), bootstrap, privateMode(c), c.Owner)
+		return writeFile(c.Dir, filepath.Join("secrets", bootstrapFile), bootstrap, privateMode(c.Sandbox), c.Owner)
 	case bytes.Contains(c.Task.Config, []byte(bootstrapFile)):
 		return fmt.Errorf("create Envoy's bootstrap file, which needs the consul program in the agent's PATH: %w", err)
 	}

@@ -50,7 +50,7 @@ func (h *mlflowHook) BeforeStart(_ context.Context, c *driver.Config) (err error
 	_, ownServer := c.Env.Get("MLFLOW_TRACKING_URI")
 	// A restarted agent may not have reached a server yet.
 	offered := h.state.Port != 0 || h.node.HasMLflow != nil && h.node.HasMLflow()
-	if !offered || c.Task.Driver == driver.DriverONNX {
+	if !offered || !c.Sandbox.Commands {
 		return nil
 	}
 	h.state.Port = 0

@@ -38,8 +38,8 @@ func (h *payloadHook) BeforeStart(_ context.Context, c *driver.Config) error {
 }
 
 // privateMode returns the strictest mode with which the task can read a file.
-func privateMode(c *driver.Config) fs.FileMode {
-	if driver.IsContainer(c.Task.Driver) { // the container may run as any user, depending on its image
+func privateMode(s driver.Sandbox) fs.FileMode {
+	if s.Image { // the container may run as any user, depending on its image
 		return 0o644
 	}
 	return 0o600
@@ -51,7 +51,7 @@ func writePayload(c *driver.Config, file string, payload []byte) error {
 	if !filepath.IsAbs(file) || !c.Dir.Owns(file) {
 		file = "local/" + file
 	}
-	if err := writeFile(c.Dir, file, payload, privateMode(c), c.Owner); err != nil {
+	if err := writeFile(c.Dir, file, payload, privateMode(c.Sandbox), c.Owner); err != nil {
 		return fmt.Errorf("dispatch payload: %w", err)
 	}
 	return nil

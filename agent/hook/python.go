@@ -33,7 +33,7 @@ func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 		"PYTHONUNBUFFERED":        "1", // the output shows at once
 		"PYTHONDONTWRITEBYTECODE": "1", // bytecode would count as a result
 	})
-	if driver.IsContainer(c.Task.Driver) {
+	if c.Sandbox.Image {
 		return nil
 	}
 	if w.Python == "" {
@@ -77,7 +77,7 @@ func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 }
 
 func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
-	isolated := c.Task.Driver != driver.DriverRawExec
+	isolated := !c.Sandbox.OnHost
 	return &pyenv.Installer{
 		Cache: h.node.Cache, Tenant: tenantOf(spec), Index: h.node.PythonIndex, Scratch: filepath.Join(c.Private, "python"),
 		Isolated: isolated, UID: c.Owner.UID, GID: c.Owner.GID,

@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -47,6 +48,7 @@ type testNode struct {
 	stop        func()                   // stops the agent and leaves the task running
 	edit        func(*cluster.TaskGroup) // modifies the task group before it is applied; may be nil
 	lowDisk     string
+	noRawExec   bool
 	status      atomic.Pointer[cluster.Allocation]
 }
 
@@ -71,7 +73,7 @@ func newTestNode(t *testing.T) *testNode {
 func (n *testNode) start() {
 	db, err := store.Open(filepath.Join(n.dir, "state.db"))
 	rxtest.Must(n.t, err)
-	drivers := driver.NewDrivers(n.t.Context(), driver.Options{RawExec: true})
+	drivers := driver.NewDrivers(n.t.Context(), driver.Options{RawExec: !n.noRawExec, Unisolated: true})
 	renderer, err := render.NewPool(filepath.Join(n.dir, "render"), proc.Capabilities{})
 	rxtest.Must(n.t, err)
 	n.status.Store(&cluster.Allocation{})
@@ -250,4 +252,43 @@ func TestLowDiskRefusesInterruptedDownload(t *testing.T) {
 	n.lowDisk = "no space"
 	n.start()
 	n.wait(cluster.AllocClientFailed, "log", "")
+}
+
+// TestRefusedTaskGetsNoHook sends a node tasks that no server should have placed there.
+func TestRefusedTaskGetsNoHook(t *testing.T) {
+	installing := &cluster.Workspace{Code: "folder/code@1", Python: "requirements.txt"}
+	for _, c := range []struct {
+		name, driver string
+		workspace    *cluster.Workspace
+		templates    []*cluster.Template
+		want         string
+	}{
+		{"disabled driver", driver.DriverRawExec, installing, nil, "raw_exec is disabled on this node"},
+		{"packages for a model", driver.DriverONNX, installing, nil, "the onnx driver installs no packages"},
+		{"script in a model", driver.DriverONNX, nil, []*cluster.Template{{ChangeMode: "script"}}, "runs no commands"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			n := newTestNode(t)
+			n.stop()
+			n.noRawExec = true
+			n.start()
+			n.edit = func(g *cluster.TaskGroup) {
+				g.Checkpoints = new(cluster.CheckpointPolicy)
+				g.Workspace = c.workspace
+				g.Tasks[0].Driver = c.driver
+				g.Tasks[0].Templates = c.templates
+			}
+			n.apply(cluster.AllocDesiredRun, "echo up > log")
+			n.wait(cluster.AllocClientFailed, "log", "")
+
+			events, err := json.Marshal(n.status.Load().TaskStates)
+			rxtest.Must(t, err)
+			if !strings.Contains(string(events), c.want) {
+				t.Errorf("got the events %s, want %q", events, c.want)
+			}
+			if _, err := os.Stat(n.path("")); !errors.Is(err, fs.ErrNotExist) {
+				t.Errorf("the task has a directory (%v), want none", err)
+			}
+		})
+	}
 }

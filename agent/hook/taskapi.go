@@ -44,7 +44,7 @@ func (h *taskAPIHook) BeforeStart(_ context.Context, c *driver.Config) error {
 // listen creates the socket if necessary, and reports whether it exists. Few tasks use the socket, so a failure does
 // not stop the task.
 func (h *taskAPIHook) listen() bool {
-	worker := h.task.Spec().Task.Driver == driver.DriverONNX
+	worker := !h.task.Spec().Sandbox().Commands
 	if h.listener != nil || worker || h.node.API == nil {
 		return h.listener != nil
 	}

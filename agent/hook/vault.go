@@ -84,7 +84,7 @@ func (h *vaultHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	err := h.update(func(s *vaultState) {
 		s.Delivered = token.Value
 		s.Owner = c.Owner
-		s.FileMode = privateMode(c)
+		s.FileMode = privateMode(c.Sandbox)
 	})
 	if err := errors.Join(err, h.writeToken(token)); err != nil {
 		return retryable(driver.EventSetupFailure, "setup_error", fmt.Errorf("vault: %w", err))

@@ -75,12 +75,12 @@ func (h *workDirHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	if workspaceOf(spec) == nil {
 		return nil
 	}
-	if c.Task.Driver == driver.DriverRawExec {
+	if c.Sandbox.OnHost {
 		if err := h.moveHome(ctx, spec, c); err != nil {
 			return fmt.Errorf("prepare the working directory: %w", err)
 		}
 	}
-	c.WorkDir = c.Dir.CheckpointsFor(c.Task.Driver)
+	c.WorkDir = c.Dir.CheckpointsFor(c.Sandbox)
 	return nil
 }
 

@@ -229,7 +229,7 @@ func (r *Alloc) fillData(g *cluster.TaskGroup, previousUser int, fill func([]tas
 	trees := []taskfs.Tree{{Prefix: sharedData, Owners: owners}}
 	users := map[driver.Owner]bool{}
 	for _, t := range g.Tasks {
-		owner, err := r.env.Drivers.Owner(r.Desired().Namespace, g, t, r.User())
+		_, owner, err := r.env.Drivers.Admit(r.Desired().Namespace, g, t, r.User())
 		if err != nil {
 			return err
 		}

@@ -412,17 +412,26 @@ func (t *taskRunner) start(ctx context.Context) (driver.Handle, outcome) {
 		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
 		return nil, unrecoverable
 	}
-	network, err := t.owner.setUpNetwork(ctx)
-	if err != nil {
-		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
-		return nil, retryable
-	}
+
 	spec := t.Spec()
 	drv, err := t.env.Drivers.Get(spec.Task.Driver)
 	if err != nil {
 		t.Emit(driver.FailureEvent(driver.EventDriverFailure, "driver_error", err))
 		return nil, unrecoverable
 	}
+	sandbox, owner, err := t.env.Drivers.Admit(spec.Alloc.Namespace, spec.Group, spec.Task, t.owner.User())
+	if err != nil {
+		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
+		t.log.Warn("task is not admitted", "error", err)
+		return nil, unrecoverable
+	}
+
+	network, err := t.owner.setUpNetwork(ctx)
+	if err != nil {
+		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
+		return nil, retryable
+	}
+	spec.Alloc = t.Spec().Alloc // now with its network; the task stays the one that was admitted
 	statusDir := t.env.statusDir(spec.Alloc.ID)
 	if err := os.MkdirAll(statusDir, 0o700); err != nil {
 		t.Emit(driver.FailureEvent(driver.EventDriverFailure, "driver_error", err))
@@ -433,6 +442,8 @@ func (t *taskRunner) start(ctx context.Context) (driver.Handle, outcome) {
 		Alloc:       spec.Alloc,
 		Task:        spec.Task,
 		Dir:         t.Dir(),
+		Sandbox:     sandbox,
+		Owner:       owner,
 		Group:       t.owner.User(),
 		Private:     t.PrivateDir(),
 		Network:     network,

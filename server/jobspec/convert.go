@@ -321,7 +321,11 @@ func (c *checker) task(
 	}
 	templates := nonNil(in.Templates)
 	for i, tmpl := range templates {
-		t.Templates = append(t.Templates, c.template(tmpl, element(join(path, "template"), i, len(templates))))
+		at := element(join(path, "template"), i, len(templates))
+		t.Templates = append(t.Templates, c.template(tmpl, at))
+		if t.Driver == DriverONNX && t.Templates[i].ChangeMode == cluster.ChangeRun {
+			c.errorf(join(at, "change_mode"), `a script cannot run in an onnx task, which only serves models: use "restart"`)
+		}
 	}
 	c.checkGPURequest(t, path)
 	return t

@@ -90,8 +90,13 @@ func (c *checker) checkWorkspaceTask(g *cluster.TaskGroup, at string) {
 	if g.Workspace == nil || t == nil {
 		return
 	}
+	// An installation runs the tenant's code. Tying it to these drivers subjects it to the namespace's capabilities.
+	installs := t.Driver == DriverExec || t.Driver == DriverRawExec
 	if g.Workspace.Python != "" && isContainerDriver(t.Driver) {
 		c.errorf(join(at, cluster.MetaPython), "does not apply to containers: install the packages in the image")
+	} else if g.Workspace.Python != "" && !installs {
+		c.errorf(join(at, cluster.MetaPython), "installing packages runs commands, but task %s has the %s driver: use exec",
+			quote(t.Name), t.Driver)
 	}
 	if g.Task(cluster.DataDirName) != nil {
 		c.errorf(at, "the directory for data needs the name of task %q: rename the task", cluster.DataDirName)

@@ -25,4 +25,26 @@ job "bad" {
       config { image = "python" }
     }
   }
+
+  group "model" {
+    meta {
+      rx_checkpoint = "true"
+      rx_code       = "folder/code@0123456789abcdef"
+      rx_python     = "requirements.txt"
+    }
+    task "t" {
+      driver = "onnx"
+      config {
+        model = "m"
+      }
+      template {
+        data        = "a"
+        destination = "local/a"
+        change_mode = "script"
+        change_script {
+          command = "/bin/true"
+        }
+      }
+    }
+  }
 }
