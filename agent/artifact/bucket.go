@@ -23,8 +23,8 @@ import (
 
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 const (
@@ -46,7 +46,7 @@ type Bucket struct {
 }
 
 type listed struct {
-	checkpoint.Item
+	tree.Item
 	etag     string
 	modified time.Time
 }
@@ -93,7 +93,7 @@ func (b *Bucket) Origin() string {
 
 // Items lists the objects. It also reads from some, because the right to list is not the right to read, and the node
 // may already have the files. An error with cluster.CodeInvalid is permanent.
-func (b *Bucket) Items(ctx context.Context) (items []checkpoint.Item, _ error) {
+func (b *Bucket) Items(ctx context.Context) (items []tree.Item, _ error) {
 	b.objects = nil
 	input := &s3.ListObjectsV2Input{Bucket: &b.bucket, Prefix: aws.String(b.prefix())}
 	const maxPages = cluster.MaxDataFiles / 10
@@ -138,7 +138,7 @@ func newListed(name, etag string, size int64, modified time.Time) listed {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s %d", identity, size))
 	fraction := time.Duration(binary.BigEndian.Uint32(sum[:])) % time.Second
 	return listed{
-		Item: checkpoint.Item{Path: name, Size: size, Version: fmt.Sprintf("%x", sum[:12]), Regular: true},
+		Item: tree.Item{Path: name, Size: size, Version: fmt.Sprintf("%x", sum[:12]), Regular: true},
 		etag: etag, modified: modified.Truncate(time.Second).Add(fraction),
 	}
 }
@@ -146,7 +146,7 @@ func newListed(name, etag string, size int64, modified time.Time) listed {
 func (b *Bucket) keyOf(o listed) *string { return aws.String(b.prefix() + o.Path) }
 
 // Write downloads those objects of the last list for which wanted returns true.
-func (b *Bucket) Write(ctx context.Context, to checkpoint.Target, wanted func(path string) bool) error {
+func (b *Bucket) Write(ctx context.Context, to tree.Target, wanted func(path string) bool) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(parallelObjects)
 	parent := "."
@@ -174,7 +174,7 @@ func (b *Bucket) Write(ctx context.Context, to checkpoint.Target, wanted func(pa
 	return cmp.Or(g.Wait(), stopped)
 }
 
-func (b *Bucket) download(ctx context.Context, to checkpoint.Target, o listed) error {
+func (b *Bucket) download(ctx context.Context, to tree.Target, o listed) error {
 	what := fmt.Sprintf("read %.300q", o.Path)
 	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.bucket, Key: b.keyOf(o)})
 	if err != nil {

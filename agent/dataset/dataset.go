@@ -26,6 +26,7 @@ import (
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 const (
@@ -41,9 +42,9 @@ const (
 // A Source provides one version of some data.
 type Source interface {
 	// Items lists the files. It proves that the task may read them.
-	Items(ctx context.Context) ([]checkpoint.Item, error)
+	Items(ctx context.Context) ([]tree.Item, error)
 	// Write creates the files for which wanted returns true.
-	Write(ctx context.Context, to checkpoint.Target, wanted func(path string) bool) error
+	Write(ctx context.Context, to tree.Target, wanted func(path string) bool) error
 }
 
 // A Request asks for the data of one source.
@@ -120,7 +121,7 @@ func Keys(cache *dircache.Cache) (keys []string) {
 }
 
 // keepPinned returns the items that an earlier attempt has seen. It fails if one has changed.
-func (r Request) keepPinned(items []checkpoint.Item, pinned map[string]string) (kept []checkpoint.Item, _ error) {
+func (r Request) keepPinned(items []tree.Item, pinned map[string]string) (kept []tree.Item, _ error) {
 	changed := func(name, how string) error {
 		return cluster.Errorf(cluster.CodeInvalid, "%.300q %s since the run started: put it back, or accept the present "+
 			"files by adding a label such as #2 to the source", name, how)
@@ -146,7 +147,7 @@ func (r Request) keepPinned(items []checkpoint.Item, pinned map[string]string) (
 }
 
 // fill creates the files of an entry. Every user may change them, because tasks get only an overlay or a copy.
-func (r Request) fill(ctx context.Context, entry *dircache.Entry, items []checkpoint.Item) error {
+func (r Request) fill(ctx context.Context, entry *dircache.Entry, items []tree.Item) error {
 	if err := entry.Reset(0o777); err != nil {
 		return err
 	}
@@ -182,10 +183,10 @@ func (r Request) fill(ctx context.Context, entry *dircache.Entry, items []checkp
 			report()
 		}
 	}()
-	to := checkpoint.Target{Dir: dir, Perm: 0o777, UID: -1, GID: -1, Progress: func(n int64) { done.Add(n) }}
+	to := tree.Target{Dir: dir, Perm: 0o777, UID: -1, GID: -1, Progress: func(n int64) { done.Add(n) }}
 	to.SkipLink = func(name, _ string) { r.Notice(fmt.Sprintf("lacks the link %.200q, which leads out of it", name)) }
 	if err := r.Source.Write(ctx, to, func(name string) bool { return missing[name] }); err != nil {
-		return err
+		return tree.InputError("the data", err)
 	}
 	if err := os.WriteFile(entry.Note(listingName), encode(items, r.Origin), 0o600); err != nil {
 		return err
@@ -194,7 +195,7 @@ func (r Request) fill(ctx context.Context, entry *dircache.Entry, items []checkp
 }
 
 // linkUnchanged links the files that the previous version has too, and returns the paths of the others.
-func (r Request) linkUnchanged(dir *taskfs.Dir, entry *dircache.Entry, items []checkpoint.Item) map[string]bool {
+func (r Request) linkUnchanged(dir *taskfs.Dir, entry *dircache.Entry, items []tree.Item) map[string]bool {
 	var had map[string]string
 	previous := r.Cache.UseNewest(r.Tenant, entryPrefix+r.Key+"-")
 	defer previous.Release()
@@ -220,7 +221,7 @@ func (r Request) linkUnchanged(dir *taskfs.Dir, entry *dircache.Entry, items []c
 }
 
 // encode returns a compressed text with a label, and then a line for each item.
-func encode(items []checkpoint.Item, label string) []byte {
+func encode(items []tree.Item, label string) []byte {
 	var out bytes.Buffer
 	compressor, _ := gzip.NewWriterLevel(&out, gzip.BestSpeed) // the level is valid
 	w := bufio.NewWriter(compressor)
@@ -257,15 +258,15 @@ func Stored(servers checkpoint.Servers, ref string) Source {
 }
 
 type stored struct {
-	*checkpoint.Contents
+	*tree.Contents
 	servers checkpoint.Servers
 	ref     string
 }
 
-func (s *stored) Items(ctx context.Context) (items []checkpoint.Item, err error) {
-	if s.Contents, err = checkpoint.ReadInput(ctx, s.servers, s.ref); err != nil {
+func (s *stored) Items(ctx context.Context) (items []tree.Item, err error) {
+	if s.Contents, err = tree.ReadInput(ctx, s.servers, s.ref); err != nil {
 		return nil, err
 	}
-	isNote := func(item checkpoint.Item) bool { return checkpoint.IsNote(item.Path) }
+	isNote := func(item tree.Item) bool { return tree.IsNote(item.Path) }
 	return slices.DeleteFunc(s.Contents.Items(), isNote), nil
 }

@@ -12,8 +12,8 @@ import (
 	"testing"
 
 	"github.com/rxvision/rxvision/agent/dircache"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // memorySource holds files by name, and notes those that it writes.
@@ -22,15 +22,15 @@ type memorySource struct {
 	written []string
 }
 
-func (s *memorySource) Items(context.Context) (items []checkpoint.Item, _ error) {
+func (s *memorySource) Items(context.Context) (items []tree.Item, _ error) {
 	for _, name := range slices.Sorted(maps.Keys(s.files)) {
 		text := s.files[name]
-		items = append(items, checkpoint.Item{Path: name, Size: int64(len(text)), Version: text[:1], Regular: true})
+		items = append(items, tree.Item{Path: name, Size: int64(len(text)), Version: text[:1], Regular: true})
 	}
 	return items, nil
 }
 
-func (s *memorySource) Write(_ context.Context, to checkpoint.Target, wanted func(string) bool) error {
+func (s *memorySource) Write(_ context.Context, to tree.Target, wanted func(string) bool) error {
 	for _, name := range slices.Sorted(maps.Keys(s.files)) {
 		if !wanted(name) {
 			continue

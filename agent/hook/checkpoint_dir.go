@@ -16,6 +16,8 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 const (
@@ -101,7 +103,7 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 		return fmt.Errorf("clean up the working directory: %w", err)
 	}
 	path := c.Dir.Checkpoints()
-	to := checkpoint.Target{Perm: 0o700, UID: c.Owner.UID, GID: c.Owner.GID}
+	to := tree.Target{Perm: 0o700, UID: c.Owner.UID, GID: c.Owner.GID}
 	if c.Sandbox.Image {
 		to.Perm = 0o777 // the image may switch to any user; the allocation's directory keeps the host's users out
 	}
@@ -189,7 +191,10 @@ func awaitPause(ctx context.Context, task Task, limit time.Duration) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, min(limit, maxSignalDelay))
 	defer cancel()
-	checkpoint.AwaitPause(ctx, task.Dir().Checkpoints(), checkpoint.DefaultSettle)
+	if dir, err := taskfs.Open(task.Dir().Checkpoints()); err == nil {
+		defer dir.Close()
+		checkpoint.AwaitPause(ctx, dir, checkpoint.DefaultSettle)
+	}
 }
 
 // BeforeKill delays a restart, or a stop together with the agent. At other stops, noticeHook has done so.

@@ -15,7 +15,7 @@ import (
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
-// pinsNote is the file in checkpoint.NotesDir with the versions of a run's packages.
+// pinsNote is the file in tree.NotesDir with the versions of a run's packages.
 const pinsNote = "requirements.txt"
 
 // pythonHook installs the packages of a task's workspace, and sets Python up for the working directory.

@@ -13,12 +13,12 @@ import (
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
-// maxNote limits a file in checkpoint.NotesDir, in bytes.
+// maxNote limits a file in tree.NotesDir, in bytes.
 const maxNote = 64 << 20
 
 // workspaceOf returns the workspace of a task, or nil.
@@ -41,7 +41,7 @@ func readNote(c *driver.Config, name string) []byte {
 		return nil
 	}
 	defer dir.Close()
-	text, _ := dir.ReadFile(path.Join(checkpoint.NotesDir, name), maxNote) // the first attempt has none
+	text, _ := dir.ReadFile(path.Join(tree.NotesDir, name), maxNote) // the first attempt has none
 	return text
 }
 
@@ -55,10 +55,10 @@ func writeNote(c *driver.Config, name string, text []byte) error {
 		return err
 	}
 	defer dir.Close()
-	if err := dir.Mkdir(checkpoint.NotesDir, 0o755, c.Owner.UID, c.Owner.GID); err != nil {
+	if err := dir.Mkdir(tree.NotesDir, 0o755, c.Owner.UID, c.Owner.GID); err != nil {
 		return err
 	}
-	return dir.WriteFile(path.Join(checkpoint.NotesDir, name), text, 0o644, c.Owner.UID, c.Owner.GID)
+	return dir.WriteFile(path.Join(tree.NotesDir, name), text, 0o644, c.Owner.UID, c.Owner.GID)
 }
 
 // notPlain matches what the name of a home must not have.

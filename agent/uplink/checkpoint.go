@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // checkpointTimeout limits one request, which moves at most a few MiB.
@@ -48,8 +49,8 @@ func (c checkpoints) Get(ctx context.Context, name string) ([]byte, error) {
 	return c.call(ctx, &pb.CheckpointRequest{Get: name})
 }
 
-func (c checkpoints) Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, checkpoint.Source, error) {
-	return checkpoint.OpenInput(ctx, func(ctx context.Context, object string) ([]byte, error) {
+func (c checkpoints) Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, tree.Source, error) {
+	return tree.OpenInput(ctx, func(ctx context.Context, object string) ([]byte, error) {
 		return c.call(ctx, &pb.CheckpointRequest{Input: ref, Get: object})
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tensorfile"
 )
 
 const (
@@ -38,18 +39,26 @@ var (
 	shardFile  = regexp.MustCompile(`^(__[0-9]+)_[0-9]+\.distcp$`)
 )
 
-// detect returns the format of an untrusted file.
-func detect(name string, r io.ReaderAt, size int64) format {
-	if shardFile.MatchString(path.Base(name)) {
+// formatOf returns the format of an untrusted file.
+func (t *listing) formatOf(f *file, r io.ReaderAt) format {
+	if shardFile.MatchString(path.Base(f.Path)) {
 		return formatTensors // only its directory shows whether it is whole
 	}
-	if isTorchFile(r) {
-		if torchFileIsWhole(r, size) {
+	if _, known := t.formats[f.Stat]; !known {
+		t.formats[f.Stat] = detect(r, f.Size)
+	}
+	return t.formats[f.Stat]
+}
+
+// detect returns the format that a file's contents show.
+func detect(r io.ReaderAt, size int64) format {
+	if tensorfile.IsTorch(r) {
+		if tensorfile.TorchIsWhole(r, size) {
 			return formatTensors
 		}
 		return formatCut
 	}
-	if ranges := safetensorRanges(r); ranges != nil {
+	if ranges := tensorfile.SafetensorRanges(r); ranges != nil {
 		if ranges[len(ranges)-1][1] > size {
 			return formatCut
 		}
@@ -71,32 +80,34 @@ type verdict struct {
 }
 
 // judge examines the files that were written after a time. A gang's rank sees only its own share of them.
-func (t *tree) judge(dir *taskfs.Dir, since int64, rank int) (v verdict) {
+func (t *listing) judge(dir *taskfs.Dir, since int64, rank int) (v verdict) {
 	since = max(since, t.saved-int64(abandonTime))
 	dirs := map[string]map[string]*file{} // those with a new file
 	var newestTensors int64
 	for _, f := range t.files {
-		if !f.mode.IsRegular() || f.saved <= since || f.log {
+		if !f.Mode.IsRegular() || f.saved <= since || f.Log {
 			continue
 		}
-		dirs[path.Dir(f.path)] = map[string]*file{}
+		dirs[path.Dir(f.Path)] = map[string]*file{}
 		if f.format == formatCut {
-			v.unfinished = f.path
+			v.unfinished = f.Path
 		}
 		if f.format.holdsTensors() {
 			newestTensors = max(newestTensors, f.saved)
 		}
 	}
 	for _, f := range t.files {
-		if siblings := dirs[path.Dir(f.path)]; siblings != nil && f.mode.IsRegular() {
-			siblings[path.Base(f.path)] = f
+		if siblings := dirs[path.Dir(f.Path)]; siblings != nil && f.Mode.IsRegular() {
+			siblings[path.Base(f.Path)] = f
 		}
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(dirs)) {
+	searching := rank == 0
+	for _, name := range slices.Backward(slices.Sorted(maps.Keys(dirs))) {
 		files := dirs[name]
-		if rank == 0 && (trainerIsSaving(dir, name, files) || lacksMetadata(files)) {
+		if searching && (trainerIsSaving(dir, name, files) || lacksMetadata(files)) {
 			v.unfinished = name
+			searching = false
 		}
 		for base, f := range files {
 			shared := base == "rng_state_0.pth" || shardFile.MatchString(base)
@@ -120,14 +131,14 @@ func trainerIsSaving(dir *taskfs.Dir, name string, files map[string]*file) bool 
 		return files["optimizer.pt"] != nil // without it, this may be the result of save_model
 	}
 	for base, f := range files {
-		if f.format.holdsTensors() && !rngFile.MatchString(base) && f.modified > state.modified {
+		if f.format.holdsTensors() && !rngFile.MatchString(base) && f.Modified > state.Modified {
 			return true // a save in place
 		}
 	}
-	if state.size > maxStateBytes {
+	if state.Size > maxStateBytes {
 		return false
 	}
-	data, err := dir.ReadFile(state.path, maxStateBytes)
+	data, err := dir.ReadFile(state.Path, maxStateBytes)
 	// Python writes these words for losses that have diverged, but they are not JSON.
 	text := strings.NewReplacer("NaN", "0", "Infinity", "0").Replace(string(data))
 	return err != nil || !json.Valid([]byte(text))
@@ -141,7 +152,7 @@ func lacksMetadata(files map[string]*file) bool {
 		if m == nil {
 			continue
 		}
-		follows := func(f *file) bool { return f != nil && f.modified >= shard.modified }
+		follows := func(f *file) bool { return f != nil && f.Modified >= shard.Modified }
 		if !follows(files[".metadata"]) && !follows(files[m[1]+".metadata"]) {
 			return true
 		}

@@ -37,23 +37,23 @@ func forRank(name string, rank int) string {
 }
 
 // hint returns the path for RX_CHECKPOINT_PATH, or "". The guide states the rule.
-func (t *tree) hint() string {
+func (t *listing) hint() string {
 	hasTensors := slices.ContainsFunc(t.files, func(f *file) bool { return f.format == formatTensors })
 	var hint string
 	var hintClass int
 	var hintTime int64
 	for _, f := range t.files {
-		relevant := f.format == formatTensors || !hasTensors && !f.log && !reportName.MatchString(f.path)
-		elements := strings.Split(f.path, "/")
-		if !f.mode.IsRegular() || !relevant || slices.ContainsFunc(elements, temporaryName.MatchString) {
+		relevant := f.format == formatTensors || !hasTensors && !f.Log && !reportName.MatchString(f.Path)
+		elements := strings.Split(f.Path, "/")
+		if !f.Mode.IsRegular() || !relevant || slices.ContainsFunc(elements, temporaryName.MatchString) {
 			continue
 		}
 
 		name, class := candidate(elements)
-		order := cmp.Or(cmp.Compare(class, hintClass), cmp.Compare(f.modified, hintTime),
+		order := cmp.Or(cmp.Compare(class, hintClass), cmp.Compare(f.Modified, hintTime),
 			cmp.Compare(stepOf(name), stepOf(hint)))
 		if order > 0 && cluster.ValidCheckpointPath(name) {
-			hint, hintClass, hintTime = name, class, f.modified
+			hint, hintClass, hintTime = name, class, f.Modified
 		}
 	}
 	return hint
@@ -82,11 +82,11 @@ func candidate(elements []string) (name string, class int) {
 }
 
 // entries returns the newest names at the top of the tree, and the number of the others.
-func (t *tree) entries(skip func(*file) bool) (names []string, omitted int) {
+func (t *listing) entries(skip func(*file) bool) (names []string, omitted int) {
 	newest := map[string]int64{}
 	for _, f := range t.files {
-		if top, _, _ := strings.Cut(f.path, "/"); !skip(f) {
-			newest[top] = max(newest[top], f.modified)
+		if top, _, _ := strings.Cut(f.Path, "/"); !skip(f) {
+			newest[top] = max(newest[top], f.Modified)
 		}
 	}
 	names = slices.SortedFunc(maps.Keys(newest), func(a, b string) int {

@@ -10,52 +10,39 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
-// NotesDir is the directory in a workspace in which the agent notes what a resumed run must get again.
-const NotesDir = ".rxvision"
-
-// inputError makes the error of an input permanent if waiting would not help.
-func inputError(ref string, err error) error {
-	switch {
-	case errors.Is(err, ErrDamaged):
-		return cluster.Errorf(cluster.CodeInvalid, "%s %v: repair the bucket, or use `rxvision checkpoint delete`", ref, err)
-	case cluster.CodeOf(err) == cluster.CodeNotFound:
-		return cluster.Errorf(cluster.CodeInvalid, "%v", err)
-	}
-	return err
-}
-
 // restoreEarlier restores the files of the job that this one continues. They become part of its first state.
-func (w *Writer) restoreEarlier(ctx context.Context, to Target) (*cluster.StoredCheckpoint, error) {
+func (w *Writer) restoreEarlier(ctx context.Context, to tree.Target) (*cluster.StoredCheckpoint, error) {
 	c, source, err := w.Servers.Input(ctx, w.Resume)
 	if err == nil {
 		_, err = w.restore(ctx, to, source, c, time.Now())
 	}
-	return c, inputError(w.Resume, err)
+	return c, tree.InputError(w.Resume, err)
 }
 
 // plant adds the code and the links to the restored files, and records them as the seed.
-func (w *Writer) plant(ctx context.Context, to Target) error {
+func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 	w.seed = nil
 	if w.SeedFile == "" {
 		return nil
 	}
-	var files []restored
+	var files []tree.StoredFile
 	if w.Code != "" {
-		code, err := ReadInput(ctx, w.Servers, w.Code)
+		code, err := tree.ReadInput(ctx, w.Servers, w.Code)
 		if err != nil {
 			return err
 		}
-		if files, err = w.makeRoom(code.files); err != nil {
+		if code.Files, err = w.makeRoom(code.Files); err != nil {
 			return err
 		}
-		if err := to.fill(ctx, code.source, files, 0); err != nil {
-			return inputError(w.Code, err)
+		files = code.Files
+		if err := code.Write(ctx, to, func(string) bool { return true }); err != nil {
+			return tree.InputError(w.Code, err)
 		}
 	}
 	for name, target := range w.Links {
@@ -65,7 +52,7 @@ func (w *Writer) plant(ctx context.Context, to Target) error {
 		} else if err != nil && restored != target {
 			return err
 		}
-		files = append(files, restored{File: File{Path: name}})
+		files = append(files, tree.StoredFile{File: tree.File{Path: name}})
 	}
 
 	w.seed = seed{}
@@ -76,7 +63,7 @@ func (w *Writer) plant(ctx context.Context, to Target) error {
 			if err != nil {
 				return err
 			}
-			w.seed[f.Path] = statOf(info).version()
+			w.seed[f.Path] = tree.StatOf(info).Version()
 		}
 	}
 	text, _ := json.Marshal(w.seed) // cannot fail for strings
@@ -85,7 +72,7 @@ func (w *Writer) plant(ctx context.Context, to Target) error {
 
 // makeRoom returns the files of the code that belong in the directory. A restored file of the same path stays, unless
 // it is from another job, and older than the code's. It is then removed.
-func (w *Writer) makeRoom(code []restored) (wanted []restored, _ error) {
+func (w *Writer) makeRoom(code []tree.StoredFile) (wanted []tree.StoredFile, _ error) {
 	if names, err := w.dir.Names(1); err != nil || len(names) == 0 {
 		return code, err
 	}
@@ -128,9 +115,6 @@ func (w *Writer) makeRoom(code []restored) (wanted []restored, _ error) {
 // agent's notes and the files of an earlier job.
 func (w *Writer) onlyPrepared(s *snapshot) bool {
 	return w.SeedFile != "" && w.set.Head() == nil && !slices.ContainsFunc(s.files, func(f *file) bool {
-		return f.changed > w.State.Started && !IsNote(f.path)
+		return f.Changed > w.State.Started && !tree.IsNote(f.Path)
 	})
 }
-
-// IsNote reports whether a path is NotesDir, or is in it.
-func IsNote(name string) bool { return strings.HasPrefix(name+"/", NotesDir+"/") }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // Resumed is the checkpoint from which a task should resume.
@@ -21,7 +22,7 @@ type Resumed struct {
 // Start prepares the directory for a run of the task, so that it holds the newest good state. It returns nil if there
 // is none. It deletes the files of an earlier run only after it has stored them. An error with cluster.CodeInvalid is
 // permanent.
-func (w *Writer) Start(ctx context.Context, to Target) (*Resumed, error) {
+func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 	if w.State.Boot != "" && !w.State.Stored {
 		if err := w.Finish(ctx, Announcement{}, Exit{Failed, time.Now()}); err != nil {
 			return nil, fmt.Errorf("store the files of the previous run: %w", err)
@@ -38,7 +39,6 @@ func (w *Writer) Start(ctx context.Context, to Target) (*Resumed, error) {
 	}
 
 	to.Dir = w.dir
-	to.Rank = w.Rank
 	c, files, err := w.restoreNewest(ctx, to)
 	if err != nil {
 		return nil, err
@@ -55,15 +55,15 @@ func (w *Writer) Start(ctx context.Context, to Target) (*Resumed, error) {
 	if err := w.plant(ctx, to); err != nil {
 		return nil, err
 	}
-	t, err := scan(w.dir, w.Path, nil, w.seed)
+	t, err := scan(w.dir, nil, w.seed)
 	if err != nil {
 		return nil, err
 	}
-	w.tree = t
+	w.listing = t
 	w.origins = map[string]origin{}
 	for _, f := range files {
 		if now := t.byPath[f.Path]; now != nil {
-			w.origins[f.Path] = origin{now.version(), f.rank != w.Rank, f.Chunks}
+			w.origins[f.Path] = origin{now.Version(), f.Rank != w.Rank, f.Chunks}
 		}
 	}
 
@@ -85,14 +85,14 @@ func (w *Writer) Start(ctx context.Context, to Target) (*Resumed, error) {
 	w.State.Uploaded = w.State.Initial
 	w.State.Boot = w.boot
 	w.Save(w.State)
-	sleep.For(ctx, clockTick)
+	sleep.For(ctx, tree.ClockTick)
 	return resumed, nil
 }
 
 // clear empties the directory.
 func (w *Writer) clear() error {
 	for {
-		names, err := w.dir.Names(maxFiles)
+		names, err := w.dir.Names(tree.MaxFiles)
 		if err != nil || len(names) == 0 {
 			return err
 		}
@@ -106,13 +106,13 @@ func (w *Writer) clear() error {
 
 // restoreNewest restores the newest good state, or else the entries that version 0.2.0 would have restored. It returns
 // nil if there is nothing to restore.
-func (w *Writer) restoreNewest(ctx context.Context, to Target) (*cluster.StoredCheckpoint, []restored, error) {
+func (w *Writer) restoreNewest(ctx context.Context, to tree.Target) (*cluster.StoredCheckpoint, []tree.StoredFile, error) {
 	if states := w.set.States(); states != nil {
 		return w.firstIntact(ctx, to, states, time.Now())
 	}
 
 	var newest *cluster.StoredCheckpoint
-	var all []restored
+	var all []tree.StoredFile
 	done := map[string]bool{}
 	notAfter := time.Now()
 	for _, head := range w.set.Resumable() {
@@ -138,15 +138,15 @@ func (w *Writer) restoreNewest(ctx context.Context, to Target) (*cluster.StoredC
 
 // firstIntact restores the first of some checkpoints that is not damaged.
 func (w *Writer) firstIntact(
-	ctx context.Context, to Target, candidates []*cluster.StoredCheckpoint, notAfter time.Time,
-) (*cluster.StoredCheckpoint, []restored, error) {
+	ctx context.Context, to tree.Target, candidates []*cluster.StoredCheckpoint, notAfter time.Time,
+) (*cluster.StoredCheckpoint, []tree.StoredFile, error) {
 	var damage string
 	for _, c := range candidates {
 		files, err := w.restore(ctx, to, w.Servers.Get, c, notAfter)
 		if part := c.Part(w.Rank); part != nil && err == nil {
 			w.State.Bases = append(w.State.Bases, part.Manifest)
 		}
-		if !errors.Is(err, ErrDamaged) {
+		if !errors.Is(err, tree.ErrDamaged) {
 			return c, files, err
 		}
 		damage = fmt.Sprintf("%s %v", c.Label(), err)
@@ -158,28 +158,23 @@ func (w *Writer) firstIntact(
 }
 
 func (w *Writer) restore(
-	ctx context.Context, to Target, source Source, c *cluster.StoredCheckpoint, notAfter time.Time,
-) ([]restored, error) {
+	ctx context.Context, to tree.Target, source tree.Source, c *cluster.StoredCheckpoint, notAfter time.Time,
+) ([]tree.StoredFile, error) {
 	if c.Ranks != w.Ranks {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "checkpoint %s is from a group of size %d, but the size is now %d: "+
 			"set count back, or start over with `rxvision checkpoint delete`", c.Label(), c.Ranks, w.Ranks)
 	}
-	files, err := to.merge(ctx, source, c)
+	contents, err := tree.Reader{Source: source, Rank: w.Rank}.Read(ctx, c)
 	if err != nil {
 		return nil, err
 	}
-	var size int64
-	for _, f := range files {
-		for _, chunk := range f.Chunks {
-			size += int64(chunk.Size)
-		}
-	}
+	size := contents.Size()
 	if size > w.MaxBytes {
 		return nil, cluster.Errorf(cluster.CodeInvalid,
 			"checkpoint %s has %d MiB, but ephemeral_disk is %d MiB: raise its size", c.Label(), size>>20, w.MaxBytes>>20)
 	}
 
 	w.Progress(fmt.Sprintf("Restoring checkpoint %s (%.1f MiB)", c.Label(), float64(size)/(1<<20)))
-	_, err = to.create(ctx, source, files, notAfter)
-	return files, err
+	_, err = to.Create(ctx, contents, notAfter)
+	return contents.Files, err
 }

@@ -1,3 +1,5 @@
+// Package checkpoint decides when to store a task's checkpoint directory, and which state to restore. A [Writer] does
+// both for one rank, and package tree moves the files. DESIGN.md explains the protocol.
 package checkpoint
 
 import (
@@ -13,20 +15,11 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
-
-// clockTick exceeds the resolution of file times. A write after that much quiet changes a file's time.
-const clockTick = 25 * time.Millisecond
 
 // DefaultSettle is the usual value of Config.Settle.
 const DefaultSettle = time.Second
-
-// These times are multiples of Config.Settle.
-const (
-	restlessAfter = 10 // until small files that keep changing no longer delay a state
-	logInterval   = 60 // between states in which only logs have grown
-	lagPatience   = 60 // until a rank that took part in the previous save is taken to skip this one
-)
 
 // Servers is the access of one allocation to its checkpoint set.
 type Servers interface {
@@ -36,8 +29,7 @@ type Servers interface {
 	Report(
 		ctx context.Context, known *cluster.CheckpointSet, report *cluster.CheckpointReport, manifest []byte,
 	) (*cluster.CheckpointSet, error)
-	// Input returns a stored tree that the allocation's workspace names, and the source of its objects.
-	Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, Source, error)
+	tree.Inputs
 }
 
 // State holds the data that a Writer needs when the agent restarts.
@@ -109,9 +101,9 @@ type Writer struct {
 
 // progress holds what a Writer has observed of the current run. A new agent starts without it.
 type progress struct {
-	tree     *tree
+	listing  *listing
 	origins  map[string]origin // of the restored files, by path
-	manifest *Manifest         // of the latest upload
+	manifest *tree.Manifest    // of the latest upload
 	uploaded time.Time
 	restless bool      // the latest upload did not wait for small files to settle
 	dirty    time.Time // since when the directory has had saves that are not uploaded
@@ -122,7 +114,7 @@ type progress struct {
 type origin struct {
 	version  string
 	borrowed bool // it came from another rank's part
-	chunks   []Chunk
+	chunks   []tree.Chunk
 }
 
 // NewWriter opens a checkpoint directory. The caller must close the Writer.
@@ -156,9 +148,9 @@ func (w *Writer) report(ctx context.Context, r *cluster.CheckpointReport, manife
 	return err
 }
 
-// A snapshot is a tree together with what the Writer has concluded about it.
+// A snapshot is a listing together with what the Writer has concluded about it.
 type snapshot struct {
-	*tree
+	*listing
 	versions versions
 	verdict
 	announced Announcement // zero unless its path exists
@@ -171,11 +163,11 @@ func (s *snapshot) declared() bool {
 
 // snapshot reads the directory.
 func (w *Writer) snapshot(announced Announcement) (*snapshot, error) {
-	t, err := scan(w.dir, w.Path, w.tree, w.seed)
+	t, err := scan(w.dir, w.listing, w.seed)
 	if err != nil {
 		return nil, err
 	}
-	w.tree = t
+	w.listing = t
 	if t.size > w.MaxBytes {
 		return nil, cluster.Errorf(cluster.CodeInvalid,
 			"it has %d MiB, but ephemeral_disk is %d MiB: raise its size", t.size>>20, w.MaxBytes>>20)
@@ -185,7 +177,7 @@ func (w *Writer) snapshot(announced Announcement) (*snapshot, error) {
 	if announced.Path != "" && announced.At.UnixNano() > w.State.Started {
 		w.State.Announced = announced
 	}
-	s := &snapshot{tree: t}
+	s := &snapshot{listing: t}
 	if t.byPath[w.State.Announced.Path] != nil {
 		s.announced = w.State.Announced
 	}
@@ -205,60 +197,73 @@ func (w *Writer) Sync(ctx context.Context, announced Announcement) error {
 		}
 	}
 	s, err := w.snapshot(announced)
-	if errors.Is(err, errChanged) {
+	if errors.Is(err, tree.ErrChanged) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
 
-	own := w.set.Writers[w.Rank]
-	if s.versions.Saves != w.State.Uploaded.Saves {
-		w.dirty = cmp.Or(w.dirty, time.Now())
-		if w.settled(s) {
-			return w.storeRunning(ctx, s)
-		}
-		// Small files that never stop changing must not keep a gang from agreeing on a state.
-		sameTensors := s.versions.Tensors == w.State.Uploaded.Tensors
-		if !w.restless || !sameTensors || s.slowWrite(w.uploaded, restlessAfter*w.Settle) != nil {
-			return nil
-		}
-	} else {
-		w.dirty = time.Time{}
+	phase := w.observe(s).phase(w.Settle)
+	debt := owesNothing
+	if phase == upToDate || phase == logsDue { // the time that a save takes does not count against lagPatience
+		debt = w.debt()
 	}
-
-	logsDue := w.dirty.IsZero() && s.versions.All != w.State.Uploaded.All &&
-		time.Since(w.uploaded) >= logInterval*w.Settle
-	awaited := w.Ranks > 1 && w.treesAwaitState()
-	switch {
-	case awaited && w.lags():
-		return nil
-	case logsDue, awaited && own.Tree == nil:
+	switch decide(phase, debt) {
+	case store:
 		return w.storeRunning(ctx, s)
-	case awaited && own.Checked < w.set.Revision:
+	case confirm:
 		return w.report(ctx, &cluster.CheckpointReport{Checked: w.set.Revision}, nil)
 	}
 	return nil
 }
 
-// treesAwaitState reports whether a rank has uploaded a tree that is in no state yet.
-func (w *Writer) treesAwaitState() bool {
-	return slices.ContainsFunc(w.set.Writers, func(other cluster.CheckpointWriter) bool {
-		return other.Tree != nil && other.Tree.Revision > w.set.Combined
-	})
+// observe compares a snapshot with the latest upload. It warns about a file that prevents all states.
+func (w *Writer) observe(s *snapshot) observation {
+	uploaded := w.State.Uploaded
+	o := observation{
+		newSaves:    s.versions.Saves != uploaded.Saves,
+		newFiles:    s.versions.All != uploaded.All,
+		paused:      w.quiet(s) || s.declared(),
+		sinceUpload: time.Since(w.uploaded),
+	}
+	if !o.newSaves {
+		w.dirty = time.Time{}
+		return o
+	}
+	w.dirty = cmp.Or(w.dirty, time.Now())
+	o.unsavedFor = time.Since(w.dirty)
+
+	sameTensors := s.versions.Tensors == uploaded.Tensors
+	o.onlyRestless = w.restless && sameTensors && s.slowWrite(w.uploaded, restlessAfter*w.Settle) == nil
+
+	slow := s.slowWrite(time.Now().Add(-w.Settle), restlessAfter*w.Settle)
+	o.slowWrite = slow != nil
+	endless := slow != nil && time.Duration(slow.Changed-slow.busy) >= lagPatience*w.Settle
+	if endless && !o.paused {
+		w.Warn(fmt.Sprintf("No checkpoint is stored while %.200q keeps changing: keep such a file elsewhere, "+
+			"or write rx_checkpoint.json after each save", slow.Path))
+	}
+	return o
 }
 
-// settled reports whether the task seems to be between two saves.
-func (w *Writer) settled(s *snapshot) bool {
-	if w.quiet(s) || s.declared() {
-		return true
+// debt returns what the other ranks are waiting for.
+func (w *Writer) debt() debt {
+	own := w.set.Writers[w.Rank]
+	awaitsState := func(other cluster.CheckpointWriter) bool {
+		return other.Tree != nil && other.Tree.Revision > w.set.Combined
 	}
-	slow := s.slowWrite(time.Now().Add(-w.Settle), restlessAfter*w.Settle)
-	if slow != nil && time.Duration(slow.changed-slow.busy) >= lagPatience*w.Settle {
-		w.Warn(fmt.Sprintf("No checkpoint is stored while %.200q keeps changing: keep such a file elsewhere, "+
-			"or write rx_checkpoint.json after each save", slow.path))
+	switch {
+	case w.Ranks <= 1, !slices.ContainsFunc(w.set.Writers, awaitsState):
+		return owesNothing
+	case w.lags():
+		return owesSave
+	case own.Tree == nil:
+		return owesPart
+	case own.Checked < w.set.Revision:
+		return owesConfirmation
 	}
-	return slow == nil && time.Since(w.dirty) >= restlessAfter*w.Settle
+	return owesNothing
 }
 
 // quiet reports whether nothing but logs has changed for a while. The clock may have been set back.
@@ -284,7 +289,7 @@ func (w *Writer) storeRunning(ctx context.Context, s *snapshot) error {
 		return nil
 	}
 	if s.declared() {
-		sleep.For(ctx, min(clockTick, time.Until(time.Unix(0, s.saved).Add(clockTick))))
+		sleep.For(ctx, min(tree.ClockTick, time.Until(time.Unix(0, s.saved).Add(tree.ClockTick))))
 	}
 
 	var report cluster.CheckpointReport
@@ -293,7 +298,7 @@ func (w *Writer) storeRunning(ctx context.Context, s *snapshot) error {
 	}
 	w.restless = !w.quiet(s) && !s.declared()
 	err := w.upload(ctx, s, false, report)
-	if errors.Is(err, errChanged) {
+	if errors.Is(err, tree.ErrChanged) {
 		if time.Since(w.dirty) >= lagPatience*w.Settle && !w.dirty.IsZero() {
 			w.Warn(fmt.Sprintf("Discarded a checkpoint, because %v: save less often, or under new names", err))
 		}
@@ -342,18 +347,15 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 	s.verdict = s.judge(w.dir, w.State.Started, w.Rank)
 
 	exit := w.State.Exit
-	saved := s.versions.Saves != w.State.Uploaded.Saves
-	rebooted := saved && w.State.Boot != w.boot && !w.State.Synced
-	var doubt string
-	switch {
-	case rebooted:
-		doubt = "the node went down before they were stored"
-	case !saved, exit.Outcome == Succeeded, w.onlyPrepared(s):
-	case s.unfinished != "":
-		doubt = fmt.Sprintf("%.200q is half written", s.unfinished)
-	case exit.Outcome == Failed && !s.declared() && exit.At.Sub(time.Unix(0, s.saved)) < w.Settle:
-		doubt = "the task ended right after a write"
-	}
+	newSaves := s.versions.Saves != w.State.Uploaded.Saves
+	rebooted := newSaves && w.State.Boot != w.boot && !w.State.Synced
+	doubt := ending{
+		outcome:    exit.Outcome,
+		newSaves:   newSaves && !w.onlyPrepared(s),
+		rebooted:   rebooted,
+		unfinished: s.unfinished,
+		paused:     s.declared() || exit.At.Sub(time.Unix(0, s.saved)) >= w.Settle,
+	}.doubt()
 
 	complete := exit.Outcome == Succeeded && !rebooted && s.skipped == nil
 	report := cluster.CheckpointReport{Ended: true, Succeeded: complete}
@@ -385,10 +387,10 @@ func (w *Writer) touchOpenFiles(s *snapshot) error {
 			closed[f.Path] = f.Version != ""
 		}
 	}
-	time.Sleep(clockTick)
+	time.Sleep(tree.ClockTick)
 	for _, f := range s.files {
-		if f.mode.IsRegular() && f.changed > w.State.Started && !closed[f.path] {
-			if err := w.dir.SetModTime(f.path, time.Unix(0, f.modified)); err != nil { // only the change time moves
+		if f.Mode.IsRegular() && f.Changed > w.State.Started && !closed[f.Path] {
+			if err := w.dir.SetModTime(f.Path, time.Unix(0, f.Modified)); err != nil { // only the change time moves
 				return err
 			}
 		}
@@ -402,21 +404,23 @@ func (w *Writer) upload(ctx context.Context, s *snapshot, failed bool, report cl
 	if s.skipped != nil {
 		w.Warn("Not stored: " + s.skippedText())
 	}
-	u := newUpload(w.Servers.Put)
+	u := tree.NewUpload(w.Servers.Put)
 	if err := w.loadBases(ctx, u); err != nil {
 		return err
 	}
-	m, encoded, err := u.run(ctx, w.dir, s.tree, w.describe)
+	files := &tree.Listing{Bytes: s.size}
+	for _, f := range s.files {
+		files.Files = append(files.Files, &f.Scanned)
+	}
+	m, encoded, err := u.Run(ctx, w.dir, files, w.describe)
 	if err != nil {
 		return err
 	}
 
-	report.Add = w.part(s, failed)
-	report.Add.Manifest = u.id
-	report.Add.Digest = digest(encoded)
-	report.Add.Size = m.Size()
-	report.Add.Uploaded = u.sent.Load() + int64(len(encoded))
-	report.Bases = u.bases
+	part := u.Part(m, encoded)
+	w.annotate(&part, s, failed)
+	report.Add = &part
+	report.Bases = u.Bases()
 	err = w.report(ctx, &report, encoded)
 	if cluster.CodeOf(err) == cluster.CodeConflict {
 		w.State.Bases = nil // the next attempt uploads everything
@@ -429,14 +433,14 @@ func (w *Writer) upload(ctx context.Context, s *snapshot, failed bool, report cl
 	w.uploaded = time.Now()
 	w.dirty = time.Time{}
 	w.State.Uploaded = s.versions
-	w.State.Bases = []string{u.id}
-	w.State.Open = len(u.open) > 0
+	w.State.Bases = []string{part.Manifest}
+	w.State.Open = u.ReadOpenFiles()
 	w.Save(w.State)
 	return nil
 }
 
-// part describes a snapshot, apart from its upload.
-func (w *Writer) part(s *snapshot, failed bool) *cluster.CheckpointPart {
+// annotate adds what the Writer knows about a snapshot to its uploaded part.
+func (w *Writer) annotate(part *cluster.CheckpointPart, s *snapshot, failed bool) {
 	t := &cluster.CheckpointTree{
 		Tensors: s.versions.Tensors, Failed: failed, Announced: s.announced.Path != "", Sharded: s.sharded,
 	}
@@ -446,24 +450,24 @@ func (w *Writer) part(s *snapshot, failed bool) *cluster.CheckpointPart {
 	if s.versions.Saves != w.State.Initial.Saves {
 		t.Saves = s.versions.Saves
 	}
-	t.Entries, t.Omitted = s.entries(func(f *file) bool { return w.describe(f).Borrowed })
+	t.Entries, t.Omitted = s.entries(func(f *file) bool { return w.describe(&f.Scanned).Borrowed })
 
-	part := &cluster.CheckpointPart{
-		Name: s.announced.Path, Step: s.announced.Step, Written: cluster.Time(s.saved), Tree: t,
-	}
+	part.Name = s.announced.Path
+	part.Step = s.announced.Step
+	part.Written = cluster.Time(s.saved)
+	part.Tree = t
 	if !t.Announced {
 		part.Name = s.hint()
 		part.Step = stepOf(part.Name)
 	}
-	return part
 }
 
-// describe is like file.entry, and adds where the file came from.
-func (w *Writer) describe(f *file) File {
-	entry := f.entry()
-	entry.Stale = f.changed <= w.State.Started
-	if w.origins != nil && f.mode.IsRegular() { // renaming a directory leaves the times of its files as they are
-		o := w.origins[f.path]
+// describe is like Scanned.Entry, and adds where the file came from.
+func (w *Writer) describe(f *tree.Scanned) tree.File {
+	entry := f.Entry()
+	entry.Stale = f.Changed <= w.State.Started
+	if w.origins != nil && f.Mode.IsRegular() { // renaming a directory leaves the times of its files as they are
+		o := w.origins[f.Path]
 		entry.Stale = o.version == entry.Version
 		entry.Borrowed = entry.Stale && o.borrowed
 	}
@@ -471,10 +475,10 @@ func (w *Writer) describe(f *file) File {
 }
 
 // loadBases lets an upload reuse the data of this rank's previous upload, or of what it has restored.
-func (w *Writer) loadBases(ctx context.Context, u *upload) error {
+func (w *Writer) loadBases(ctx context.Context, u *tree.Upload) error {
 	for _, o := range w.origins {
 		if !o.borrowed {
-			u.chunks[o.version] = o.chunks
+			u.Remember(o.version, o.chunks)
 		}
 	}
 	for _, part := range w.set.Parts() {
@@ -484,8 +488,8 @@ func (w *Writer) loadBases(ctx context.Context, u *upload) error {
 		m := w.manifest
 		if m == nil {
 			var err error
-			m, err = Source(w.Servers.Get).Manifest(ctx, part)
-			if errors.Is(err, ErrDamaged) {
+			m, err = tree.Source(w.Servers.Get).Manifest(ctx, part)
+			if errors.Is(err, tree.ErrDamaged) {
 				continue
 			}
 			if err != nil {
@@ -495,7 +499,7 @@ func (w *Writer) loadBases(ctx context.Context, u *upload) error {
 				m.Files[i].Version = "" // it may be from another node
 			}
 		}
-		u.reuse(part.Manifest, m)
+		u.Reuse(part.Manifest, m)
 	}
 	return nil
 }

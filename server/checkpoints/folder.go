@@ -8,9 +8,9 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // checkFolder returns the key of a folder that a user may upload to.
@@ -33,7 +33,7 @@ func (s *Service) PutFolderObject(ctx context.Context, namespace, name, object s
 	if err != nil {
 		return err
 	}
-	if _, ok := checkpoint.UploadOf(object); !ok || len(data) == 0 {
+	if _, ok := tree.UploadOf(object); !ok || len(data) == 0 {
 		return cluster.Errorf(cluster.CodeInvalid, "%.40q is neither a pack nor a manifest", object)
 	}
 	return s.create(ctx, key, object, data)
@@ -113,7 +113,7 @@ func (s *Service) StoreFolder(ctx context.Context, namespace, name string, files
 		return "", err
 	}
 
-	u := checkpoint.FolderUpload{Put: func(ctx context.Context, object string, data []byte) error {
+	u := tree.FolderUpload{Put: func(ctx context.Context, object string, data []byte) error {
 		return s.PutFolderObject(ctx, namespace, name, object, data)
 	}}
 	err = fs.WalkDir(os.DirFS(temp), ".", func(path string, e fs.DirEntry, err error) error {
@@ -121,7 +121,7 @@ func (s *Service) StoreFolder(ctx context.Context, namespace, name string, files
 			return err
 		}
 		info, err := e.Info()
-		u.Files = append(u.Files, checkpoint.LocalFile{Path: path, Info: info})
+		u.Files = append(u.Files, tree.LocalFile{Path: path, Info: info})
 		return err
 	})
 	if err != nil {
@@ -132,7 +132,7 @@ func (s *Service) StoreFolder(ctx context.Context, namespace, name string, files
 	}
 	defer u.Dir.Close()
 
-	done, err := checkpoint.UploadFolder(ctx, u)
+	done, err := tree.UploadFolder(ctx, u)
 	if err != nil {
 		return "", err
 	}
@@ -145,7 +145,7 @@ func (s *Service) ReadFile(
 	ctx context.Context, key cluster.CheckpointKey, c *cluster.StoredCheckpoint, path string, limit int64,
 ) ([]byte, error) {
 	source := func(ctx context.Context, name string) ([]byte, error) { return s.Get(ctx, key, name) }
-	contents, err := checkpoint.ReadContents(ctx, source, c)
+	contents, err := tree.Reader{Source: source, MaxListBytes: tree.SharedListBytes}.Read(ctx, c)
 	if err != nil {
 		return nil, err
 	}

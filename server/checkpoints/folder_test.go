@@ -11,9 +11,9 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/checkpoints/checkpointtest"
 )
 
@@ -24,7 +24,7 @@ func uploadFolder(t *testing.T, r *checkpointtest.Region, path string, drop func
 	dir, err := taskfs.Open(path)
 	rxtest.Must(t, err)
 	defer dir.Close()
-	u := checkpoint.FolderUpload{
+	u := tree.FolderUpload{
 		Dir: dir,
 		Get: func(ctx context.Context, name string) ([]byte, error) { return r.Service.Get(ctx, codeKey, name) },
 		Put: func(ctx context.Context, name string, data []byte) error {
@@ -39,12 +39,12 @@ func uploadFolder(t *testing.T, r *checkpointtest.Region, path string, drop func
 	}
 	rxtest.Must(t, filepath.Walk(path, func(name string, info fs.FileInfo, err error) error {
 		if name != path {
-			u.Files = append(u.Files, checkpoint.LocalFile{Path: name[len(path)+1:], Info: info})
+			u.Files = append(u.Files, tree.LocalFile{Path: name[len(path)+1:], Info: info})
 		}
 		return err
 	}))
 
-	done, err := checkpoint.UploadFolder(t.Context(), u)
+	done, err := tree.UploadFolder(t.Context(), u)
 	rxtest.Must(t, err)
 	id, err := r.Service.PutFolder(t.Context(),
 		&state.PutFolder{Namespace: "default", Name: "code", Parts: done.Parts, Bases: done.Bases})

@@ -20,9 +20,9 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/bufpool"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // maxTransfers limits the objects that a server reads or writes at a time.
@@ -160,7 +160,7 @@ func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name strin
 	if s.cfg.Objects == nil {
 		return nil, errNoStorage
 	}
-	id, ok := checkpoint.UploadOf(name)
+	id, ok := tree.UploadOf(name)
 	if !ok {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "%.40q is not the name of an object", name)
 	}
@@ -215,9 +215,9 @@ func (s *Service) write(ctx context.Context, object string, data []byte) error {
 func (s *Service) putPack(
 	ctx context.Context, key cluster.CheckpointKey, g *cluster.TaskGroup, name string, data []byte,
 ) error {
-	id, ok := checkpoint.UploadOf(name)
+	id, ok := tree.UploadOf(name)
 	number, err := strconv.Atoi(strings.TrimPrefix(name, id+"-"))
-	if !ok || id == name || err != nil || len(data) > checkpoint.PackBytes {
+	if !ok || id == name || err != nil || len(data) > tree.PackBytes {
 		return cluster.Errorf(cluster.CodeInvalid, "%.40q is not a pack", name)
 	}
 	if limit := g.DiskLimit() >> 20; int64(number) > limit { // two packs in a row hold more than 2 MiB
@@ -258,8 +258,8 @@ func (s *Service) objectSizes(ctx context.Context, key cluster.CheckpointKey) (m
 
 // checkManifest checks that a manifest is that of a part, and that its packs are among the listed objects.
 func checkManifest(part cluster.CheckpointPart, data []byte, sizes map[string]int64) error {
-	m, err := checkpoint.ParseManifest(part, data)
-	if id, ok := checkpoint.UploadOf(part.Manifest); err != nil || !ok || id != part.Manifest {
+	m, err := tree.ParseManifest(part, data)
+	if id, ok := tree.UploadOf(part.Manifest); err != nil || !ok || id != part.Manifest {
 		return cluster.Errorf(cluster.CodeInvalid, "manifest %.40q is malformed", part.Manifest)
 	}
 	for _, p := range m.Packs {

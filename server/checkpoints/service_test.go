@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/checkpoints/checkpointtest"
 )
 
@@ -505,7 +506,7 @@ func TestFaults(t *testing.T) {
 	t.Run("a file changes during the upload", func(t *testing.T) {
 		r, ranks := start(t, 1)
 		k := ranks[0]
-		large := make([]byte, 7*checkpoint.PackBytes) // more than can be in flight
+		large := make([]byte, 7*tree.PackBytes) // more than can be in flight
 		_, _ = rand.Read(large)
 		k.Write("optimizer", "1")
 		k.Write("model", string(large))
@@ -611,12 +612,12 @@ func TestFaults(t *testing.T) {
 		r.MustApply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{
 			{Name: "default", Meta: map[string]string{cluster.MetaMaxCheckpointGB: "1"}},
 		}})
-		pack := make([]byte, checkpoint.PackBytes)
+		pack := make([]byte, tree.PackBytes)
 		put := func() error { return k.Put(t.Context(), "0123456789abcdef-0", pack) }
 		rxtest.Must(t, put())
 		// A sparse object stands in for the earlier packs.
 		rxtest.Must(t, os.Truncate(filepath.Join(r.Bucket, r.Set().Key.Dir(), "0123456789abcdef-0"), 1<<30))
-		rxtest.Must(t, r.Service.Charge(t.Context(), r.Set().Key, 1<<30-checkpoint.PackBytes))
+		rxtest.Must(t, r.Service.Charge(t.Context(), r.Set().Key, 1<<30-tree.PackBytes))
 		wantText(t, put(), "have reached its limit of 1 GiB")
 	})
 

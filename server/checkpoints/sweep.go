@@ -11,8 +11,8 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 const (
@@ -128,7 +128,7 @@ func (s *Service) sweepDir(
 		return nil, err
 	}
 	needed := map[string]bool{}
-	source := checkpoint.Source(func(ctx context.Context, name string) ([]byte, error) {
+	source := tree.Source(func(ctx context.Context, name string) ([]byte, error) {
 		return s.Get(ctx, set.Key, name)
 	})
 	for _, part := range set.Parts() {
@@ -145,7 +145,7 @@ func (s *Service) sweepDir(
 	abandoned := abandonTimes(objects, set.Writers == nil)
 	unused := map[string]time.Time{}
 	for _, o := range objects {
-		id, ours := checkpoint.UploadOf(o.Name)
+		id, ours := tree.UploadOf(o.Name)
 		if needed[o.Name] || !ours {
 			continue
 		}
@@ -168,7 +168,7 @@ func abandonTimes(objects []blob.Object, mayBeFolder bool) map[string]time.Time 
 	var last time.Time
 	for _, o := range objects {
 		end := o.ModTime.Add(packGrace)
-		if id, _ := checkpoint.UploadOf(o.Name); end.After(times[id]) {
+		if id, _ := tree.UploadOf(o.Name); end.After(times[id]) {
 			times[id] = end
 		}
 		if end.After(last) {
@@ -182,7 +182,7 @@ func abandonTimes(objects []blob.Object, mayBeFolder bool) map[string]time.Time 
 		return times
 	}
 	for _, o := range objects {
-		if id, _ := checkpoint.UploadOf(o.Name); id == o.Name {
+		if id, _ := tree.UploadOf(o.Name); id == o.Name {
 			times[id] = o.ModTime.Add(manifestGrace)
 		}
 	}

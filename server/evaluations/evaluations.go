@@ -23,10 +23,10 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/jobgen"
 	"github.com/rxvision/rxvision/internal/jobgen/quality"
 	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/history"
 )
 
@@ -231,7 +231,7 @@ func (s *Service) finish(
 		if run != nil && run.Result == apitype.ResultSucceeded {
 			cmd.Result, err = s.readResult(ctx, snap, e)
 		}
-		if code := cluster.CodeOf(err); code == cluster.CodeUnavailable && !errors.Is(err, checkpoint.ErrDamaged) {
+		if code := cluster.CodeOf(err); code == cluster.CodeUnavailable && !errors.Is(err, tree.ErrDamaged) {
 			return err
 		}
 		if err != nil {

@@ -6,7 +6,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // unknown describes the contents of a store that a state does not refer to.
@@ -59,7 +59,7 @@ func (g *Guard) findUnknown(ctx context.Context, snap *state.Snapshot) (u unknow
 			return u, err
 		}
 		for _, o := range objects {
-			id, ours := checkpoint.UploadOf(o.Name)
+			id, ours := tree.UploadOf(o.Name)
 			if isManifest := ours && id == o.Name; isManifest && !known[dir.Name+"/"+id] {
 				u.add(&u.checkpoints, o.ModTime)
 			}

@@ -43,7 +43,8 @@ var rules = []rule{
 
 	{"internal/interpolate", []string{"proc"}, "it evaluates expressions in a process that can be killed"},
 	{"internal/containerconfig", []string{"interpolate"}, "servers and agents must read a config block identically"},
-	{"internal/checkpoint", []string{"bufpool", "taskfs"}, "it sees the servers through an interface"},
+	{"internal/tree", []string{"bufpool", "taskfs", "tensorfile"}, "it stores files, and never decides when"},
+	{"internal/checkpoint", []string{"taskfs", "tensorfile", "tree"}, "it sees the servers through an interface"},
 	{"internal/jobgen", []string{"inference/batch", "inference/modelconfig"}, "it writes job files and submits none"},
 	{"internal/jobgen/quality", []string{"inference/batch", "jobgen"}, "it writes job files and submits none"},
 	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},

@@ -24,10 +24,10 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/explain"
 	"github.com/rxvision/rxvision/cmd/internal/show"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // OpenEmptyDir creates a directory, unless an empty one exists.
@@ -65,7 +65,7 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 	source := func(ctx context.Context, name string) ([]byte, error) {
 		return api.CheckpointObject(ctx, c.Namespace, c.ID, name)
 	}
-	to := checkpoint.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Rank: rank}
+	to := tree.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Rank: rank}
 	to.SkipLink = func(path, target string) {
 		fmt.Fprintf(cmd.ErrOrStderr(), "Skipped the link %q, because %q is outside the folder\n", path, target)
 	}
@@ -83,7 +83,7 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 	}
 
 	if c.Ranks > 1 && c.Kind != cluster.KindFolder {
-		contents, err := checkpoint.ReadContents(cmd.Context(), source, &c.StoredCheckpoint)
+		contents, err := tree.ReadContents(cmd.Context(), source, &c.StoredCheckpoint)
 		if err == nil && contents.Conflicts() != nil { // the restore reports an error
 			fmt.Fprintf(cmd.ErrOrStderr(), "The ranks wrote different versions of %s. For another than that of rank %d, "+
 				"use: rxvision checkpoint get --rank N %s %s\n",
@@ -96,7 +96,7 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 		return nil, fmt.Errorf("checkpoint %s: %w", c.Label(), err)
 	}
 	paths := []string{}
-	for _, name := range slices.DeleteFunc(entries, checkpoint.IsNote) {
+	for _, name := range slices.DeleteFunc(entries, tree.IsNote) {
 		paths = append(paths, filepath.Join(output, name))
 	}
 	return paths, nil

@@ -15,10 +15,10 @@ import (
 	"github.com/git-pkgs/gitignore"
 
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // IgnoreFile has patterns as in .gitignore. They override all other rules.
@@ -59,7 +59,7 @@ var defaults = []struct{ reason, patterns string }{
 // A Folder lists the files to upload from a directory.
 type Folder struct {
 	Dir     string // absolute, without links
-	Files   []checkpoint.LocalFile
+	Files   []tree.LocalFile
 	Regular int // the number of regular files
 	Bytes   int64
 	leftOut map[string]string // reasons by path
@@ -163,7 +163,7 @@ func (f *Folder) walk(limit int, linkAdvice string, leaveOut func(name string, e
 			return nil
 		}
 
-		file := checkpoint.LocalFile{Path: name}
+		file := tree.LocalFile{Path: name}
 		if file.Info, err = e.Info(); err != nil {
 			return err
 		}
@@ -221,7 +221,7 @@ func (f *Folder) tooLarge() error {
 
 // Has reports whether a path is among the files.
 func (f *Folder) Has(name string) bool {
-	return slices.ContainsFunc(f.Files, func(file checkpoint.LocalFile) bool { return file.Path == name })
+	return slices.ContainsFunc(f.Files, func(file tree.LocalFile) bool { return file.Path == name })
 }
 
 // LeftOut returns one line for each reason for which paths were left out.
@@ -307,7 +307,7 @@ func (r *rules) reason(name string, isDir bool) string {
 	}
 	own, byDefault := r.own.MatchDetail(pattern), r.defaults.MatchDetail(pattern)
 	switch {
-	case name == checkpoint.NotesDir:
+	case name == tree.NotesDir:
 		return reasonTool
 	case own.Ignored:
 		return reasonIgnoreFile

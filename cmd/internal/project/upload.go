@@ -13,9 +13,9 @@ import (
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // uploadAttempts is how often a request is sent if the servers cannot be reached. The pause doubles, from one second.
@@ -45,7 +45,7 @@ func (f *Folder) Upload(
 	}
 	defer dir.Close()
 
-	u := checkpoint.FolderUpload{Dir: dir, Files: f.Files, Progress: progress}
+	u := tree.FolderUpload{Dir: dir, Files: f.Files, Progress: progress}
 	u.Put = func(ctx context.Context, object string, data []byte) error {
 		return retry(ctx, func() error { return api.PutFolderObject(ctx, name, object, data) })
 	}
@@ -61,7 +61,7 @@ func (f *Folder) Upload(
 	}
 
 	for {
-		done, err := checkpoint.UploadFolder(ctx, u)
+		done, err := tree.UploadFolder(ctx, u)
 		if err == nil {
 			sent += done.Sent
 			err = retry(ctx, func() (err error) {

@@ -12,8 +12,8 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/raftstore/recovery"
 )
 
@@ -88,7 +88,7 @@ func (k *Keeper) shipCheckpoints(ctx context.Context) (first error) {
 // copyPart copies the objects of a part that the backup lacks, and then lists them in an index object.
 func (k *Keeper) copyPart(ctx context.Context, p savedPart) error {
 	dir := p.key.Dir()
-	source := checkpoint.Source(func(ctx context.Context, name string) ([]byte, error) {
+	source := tree.Source(func(ctx context.Context, name string) ([]byte, error) {
 		return k.cfg.Checkpoints.Get(ctx, dir+"/"+name)
 	})
 	present, err := nameSet(ctx, k.cfg.Backup, checkpointData+"/"+dir)
@@ -107,7 +107,7 @@ func (k *Keeper) copyPart(ctx context.Context, p savedPart) error {
 	}
 
 	var objects []string
-	for _, pack := range append(m.Packs, checkpoint.Pack{Name: p.Manifest}) {
+	for _, pack := range append(m.Packs, tree.Pack{Name: p.Manifest}) {
 		objects = append(objects, dir+"/"+pack.Name)
 		if present[pack.Name] {
 			continue

@@ -9,7 +9,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
-	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/raftstore/recovery"
 )
 
@@ -84,7 +84,7 @@ func incompleteCheckpoints(
 	for _, o := range objects {
 		present[o.Name] = true
 	}
-	source := checkpoint.Source(func(ctx context.Context, name string) ([]byte, error) {
+	source := tree.Source(func(ctx context.Context, name string) ([]byte, error) {
 		return store.Get(ctx, set.Key.Dir()+"/"+name)
 	})
 
@@ -97,9 +97,9 @@ func incompleteCheckpoints(
 		}
 		m, readErr := source.Manifest(ctx, p)
 		if readErr == nil {
-			return slices.ContainsFunc(m.Packs, func(pack checkpoint.Pack) bool { return !present[pack.Name] })
+			return slices.ContainsFunc(m.Packs, func(pack tree.Pack) bool { return !present[pack.Name] })
 		}
-		if !errors.Is(readErr, checkpoint.ErrDamaged) {
+		if !errors.Is(readErr, tree.ErrDamaged) {
 			err = readErr
 		}
 		return true

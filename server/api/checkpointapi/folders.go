@@ -9,7 +9,7 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/api/internal/endpoint"
 )
 
@@ -41,8 +41,8 @@ func (h *Handlers) putFolderObject(r *endpoint.Request) (any, error) {
 		return nil, errNoCheckpoints
 	case r.ContentLength < 0:
 		return nil, endpoint.BadRequest("the upload has no size: set Content-Length")
-	case r.ContentLength > checkpoint.MaxManifestBytes:
-		return nil, cluster.Errorf(cluster.CodeTooLarge, "an object can have at most %d bytes", checkpoint.MaxManifestBytes)
+	case r.ContentLength > tree.MaxManifestBytes:
+		return nil, cluster.Errorf(cluster.CodeTooLarge, "an object can have at most %d bytes", tree.MaxManifestBytes)
 	}
 	if err := r.AcquireQueued(h.FolderUploads); err != nil {
 		return nil, err
@@ -96,7 +96,7 @@ func (h *Handlers) readCheckpointArchive(r *endpoint.Request) (any, error) {
 		return nil, endpoint.BadRequest("these files are too many for an archive: use `rxvision checkpoint get`")
 	}
 	source := func(ctx context.Context, name string) ([]byte, error) { return h.Files.Get(ctx, key, name) }
-	contents, err := checkpoint.ReadContents(r.Context(), source, c)
+	contents, err := tree.Reader{Source: source, MaxListBytes: tree.SharedListBytes}.Read(r.Context(), c)
 	if err != nil {
 		return nil, err
 	}

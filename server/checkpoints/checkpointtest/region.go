@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/checkpoints"
 )
 
@@ -206,8 +207,8 @@ func (k *Rank) Get(ctx context.Context, name string) ([]byte, error) {
 }
 
 // Input implements checkpoint.Servers.
-func (k *Rank) Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, checkpoint.Source, error) {
-	return checkpoint.OpenInput(ctx, func(ctx context.Context, object string) ([]byte, error) {
+func (k *Rank) Input(ctx context.Context, ref string) (*cluster.StoredCheckpoint, tree.Source, error) {
+	return tree.OpenInput(ctx, func(ctx context.Context, object string) ([]byte, error) {
 		return k.call(ctx, &pb.CheckpointRequest{Input: ref, Get: object})
 	})
 }
@@ -239,7 +240,7 @@ func (k *Rank) Report(
 
 // TryStart restores the directory.
 func (k *Rank) TryStart() (err error) {
-	k.Resumed, err = k.Writer.Start(context.Background(), checkpoint.Target{Perm: 0o700, UID: -1, GID: -1})
+	k.Resumed, err = k.Writer.Start(context.Background(), tree.Target{Perm: 0o700, UID: -1, GID: -1})
 	return err
 }
 

@@ -1,4 +1,4 @@
-package checkpoint
+package tree
 
 import (
 	"cmp"
@@ -12,13 +12,13 @@ import (
 	"os"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tensorfile"
 )
 
 // Chunks are small, so that packs are nearly full. Those of a large part are larger, to keep its manifest small.
@@ -34,8 +34,11 @@ type location struct {
 	base   string // the manifest that keeps the pack; "" for a new pack
 }
 
-// An upload turns a tree into packs and a manifest.
-type upload struct {
+// An Upload turns local files into packs and a manifest.
+type Upload struct {
+	// Progress, unless it is nil, is called with the bytes of each chunk that is read.
+	Progress func(bytes int64)
+
 	id     string
 	put    func(ctx context.Context, name string, data []byte) error
 	known  map[[sha256.Size]byte]location
@@ -52,13 +55,12 @@ type upload struct {
 	created int
 	listed  int // number of chunks so far
 
-	progress func(bytes int64) // counts the data of each chunk that is read; may be nil
-
 	open map[string]bool // versions of the files that could change without a trace; see openForWriting
 }
 
-func newUpload(put func(context.Context, string, []byte) error) *upload {
-	u := &upload{
+// NewUpload returns an Upload that stores its packs with put, which must not keep the data.
+func NewUpload(put func(context.Context, string, []byte) error) *Upload {
+	u := &Upload{
 		put: put, known: map[[sha256.Size]byte]location{}, open: map[string]bool{}, chunks: map[string][]Chunk{},
 		free: make(chan []byte, parallel+1),
 	}
@@ -66,8 +68,8 @@ func newUpload(put func(context.Context, string, []byte) error) *upload {
 	return u
 }
 
-// nextManifest prepares for a call of run. The manifest may share the packs of the earlier ones.
-func (u *upload) nextManifest() {
+// nextManifest prepares for a call of Run. The manifest may share the packs of the earlier ones.
+func (u *Upload) nextManifest() {
 	var id [8]byte
 	_, _ = rand.Read(id[:]) // never fails
 	u.id = fmt.Sprintf("%x", id)
@@ -76,11 +78,12 @@ func (u *upload) nextManifest() {
 	u.pack = nil
 	u.created = 0
 	u.listed = 0
+	u.sent.Store(0)
 }
 
-// reuse lets the upload refer to the chunks of a stored manifest. It skips packs that the manifest hardly uses, because
+// Reuse lets the upload refer to the chunks of a stored manifest. It skips packs that the manifest hardly uses, because
 // they would waste space for as long as the job runs.
-func (u *upload) reuse(name string, m *Manifest) {
+func (u *Upload) Reuse(name string, m *Manifest) {
 	live := make([]int, len(m.Packs))
 	for _, f := range m.Files {
 		for _, c := range f.Chunks {
@@ -101,53 +104,53 @@ func (u *upload) reuse(name string, m *Manifest) {
 	}
 }
 
-// version returns the File.Version of a file.
-func (s stat) version() string { return fmt.Sprintf("%x.%x.%x", s.inode, s.changed, s.size) }
+// Remember notes the chunks of a restored file, by its File.Version. Run does not read it if Reuse provides them.
+func (u *Upload) Remember(version string, chunks []Chunk) { u.chunks[version] = chunks }
 
-// fresh reports whether another write could leave the file with the same times.
-func (s stat) fresh() bool { return time.Since(time.Unix(0, s.changed)) < clockTick }
+// Bases returns the manifests from Reuse whose packs the upload needs.
+func (u *Upload) Bases() []string { return u.bases }
 
-// entry returns the entry of a file in a manifest, without its chunks.
-func (f *file) entry() File {
-	entry := File{Path: f.path, Dir: f.mode.IsDir(), Link: f.target, ModTime: f.modified}
-	if f.mode.IsRegular() {
-		entry.Executable = f.mode&0o100 != 0
-		entry.Version = f.version()
+// ReadOpenFiles reports whether a file was open for writing while it was read. Its entry then has no File.Version.
+func (u *Upload) ReadOpenFiles() bool { return len(u.open) > 0 }
+
+// Part describes the result of Run. The caller stores the encoded manifest under the name in the part.
+func (u *Upload) Part(m *Manifest, encoded []byte) cluster.CheckpointPart {
+	return cluster.CheckpointPart{
+		Manifest: u.id, Digest: digest(encoded), Size: m.Size(), Uploaded: u.sent.Load() + int64(len(encoded)),
 	}
-	return entry
 }
 
-// run stores the chunks of t that are not known, and returns the manifest and its encoding. The function describe
-// returns a file's entry without its chunks. The error wraps errChanged if a file has changed before it could be read.
-func (u *upload) run(
-	ctx context.Context, dir *taskfs.Dir, t *tree, describe func(*file) File,
+// Run stores the chunks of t that are not known, and returns the manifest and its encoding. The function describe
+// returns a file's entry without its chunks. The error wraps ErrChanged if a file has changed before it could be read.
+func (u *Upload) Run(
+	ctx context.Context, dir *taskfs.Dir, t *Listing, describe func(*Scanned) File,
 ) (m *Manifest, encoded []byte, err error) {
 	u.sender, ctx = errgroup.WithContext(ctx)
 	u.sender.SetLimit(parallel)
 	chunk := int64(chunkBytes)
-	if t.size > largePart {
+	if t.Bytes > largePart {
 		chunk = PackBytes
 	}
 
 	m = new(Manifest)
 	var order []int // of the files to read
-	for i, f := range t.files {
+	for i, f := range t.Files {
 		m.Files = append(m.Files, describe(f))
-		if f.mode.IsRegular() && !m.Files[i].Borrowed {
+		if f.Mode.IsRegular() && !m.Files[i].Borrowed {
 			order = append(order, i)
 		}
 	}
 	// The newest files are the likeliest to change again.
-	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(t.files[b].changed, t.files[a].changed) })
+	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(t.Files[b].Changed, t.Files[a].Changed) })
 	for _, i := range order {
-		f := t.files[i]
+		f := t.Files[i]
 		if f.fresh() {
 			m.Files[i].Version = ""
 		}
 		if m.Files[i].Chunks, err = u.addFile(ctx, dir, f, chunk); err != nil {
 			break
 		}
-		if u.open[f.version()] {
+		if u.open[f.Version()] {
 			m.Files[i].Version = ""
 		}
 	}
@@ -173,8 +176,8 @@ var errLongManifest = cluster.Errorf(cluster.CodeInvalid,
 	MaxManifestBytes>>20)
 
 // addFile returns the chunks of a regular file.
-func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, f *file, chunk int64) ([]Chunk, error) {
-	chunks, unchanged := u.chunks[f.version()]
+func (u *Upload) addFile(ctx context.Context, dir *taskfs.Dir, f *Scanned, chunk int64) ([]Chunk, error) {
+	chunks, unchanged := u.chunks[f.Version()]
 	unknown := func(c Chunk) bool { return c.Hole == 0 && u.known[[sha256.Size]byte(c.Sum)].pack == nil }
 	if unchanged && !slices.ContainsFunc(chunks, unknown) {
 		chunks = slices.Clone(chunks)
@@ -186,45 +189,44 @@ func (u *upload) addFile(ctx context.Context, dir *taskfs.Dir, f *file, chunk in
 		return chunks, u.count(len(chunks))
 	}
 
-	r, _, err := dir.OpenFile(f.path)
+	r, _, err := dir.OpenFile(f.Path)
 	if err != nil {
-		return nil, changedIfGone(f.path, err)
+		return nil, ChangedIfGone(f.Path, err)
 	}
 	defer r.Close()
-	if !f.log && openForWriting(r) {
-		u.open[f.version()] = true
+	if !f.Log && openForWriting(r) {
+		u.open[f.Version()] = true
 	}
 	if f.intact(r) {
 		chunks, err = u.read(ctx, r, f, chunk)
 	}
 	if !f.intact(r) {
-		return nil, fmt.Errorf("%.100q %w", f.path, errChanged)
+		return nil, fmt.Errorf("%.100q %w", f.Path, ErrChanged)
 	}
-	u.chunks[f.version()] = chunks // for hard links
+	u.chunks[f.Version()] = chunks // for hard links
 	return chunks, err
 }
 
 // count limits the chunks of an upload, long before a manifest with many holes or hard links could fill the memory.
-func (u *upload) count(chunks int) error {
-	const minChunkBytes = 32 // in a manifest
+func (u *Upload) count(chunks int) error {
 	u.listed += chunks
-	if u.listed > MaxManifestBytes/minChunkBytes {
+	if u.listed > maxChunks {
 		return errLongManifest
 	}
 	return nil
 }
 
 // read cuts a file into chunks. It skips holes without reading them.
-func (u *upload) read(ctx context.Context, r *os.File, f *file, chunk int64) (chunks []Chunk, _ error) {
+func (u *Upload) read(ctx context.Context, r *os.File, f *Scanned, chunk int64) (chunks []Chunk, _ error) {
 	var offset, dataEnd int64
-	for _, cut := range tensorCuts(f.path, r, f.size) {
+	for _, cut := range tensorfile.Cuts(f.Path, r, f.Size) {
 		for offset < cut {
 			if err := u.count(1); err != nil {
 				return nil, err
 			}
 			if offset >= dataEnd {
 				var start int64
-				start, dataEnd = nextData(r, offset, f.size)
+				start, dataEnd = nextData(r, offset, f.Size)
 				if hole := min(start, cut) - offset; hole > 0 {
 					chunks = append(chunks, Chunk{Hole: hole})
 					offset += hole
@@ -260,7 +262,7 @@ func nextData(r *os.File, offset, size int64) (start, end int64) {
 }
 
 // addChunk reads a chunk into the current pack, and keeps it there unless it is known.
-func (u *upload) addChunk(ctx context.Context, r io.Reader, size int) (Chunk, error) {
+func (u *Upload) addChunk(ctx context.Context, r io.Reader, size int) (Chunk, error) {
 	if len(u.buffer)+size > PackBytes {
 		u.flush(ctx)
 	}
@@ -280,8 +282,8 @@ func (u *upload) addChunk(ctx context.Context, r io.Reader, size int) (Chunk, er
 		return Chunk{}, err
 	}
 
-	if u.progress != nil {
-		u.progress(int64(size))
+	if u.Progress != nil {
+		u.Progress(int64(size))
 	}
 	sum := sha256.Sum256(data)
 	if _, known := u.known[sum]; !known {
@@ -292,7 +294,7 @@ func (u *upload) addChunk(ctx context.Context, r io.Reader, size int) (Chunk, er
 }
 
 // refer returns the manifest's entry for a known chunk.
-func (u *upload) refer(sum [sha256.Size]byte, size int) Chunk {
+func (u *Upload) refer(sum [sha256.Size]byte, size int) Chunk {
 	at := u.known[sum]
 	index, listed := u.used[at.pack]
 	if !listed {
@@ -307,7 +309,7 @@ func (u *upload) refer(sum [sha256.Size]byte, size int) Chunk {
 }
 
 // flush starts to send the current pack. It blocks while too many are in flight.
-func (u *upload) flush(ctx context.Context) {
+func (u *Upload) flush(ctx context.Context) {
 	pack, data := u.pack, u.buffer
 	if len(data) == 0 {
 		return

@@ -1,11 +1,11 @@
-// Package checkpoint takes states of a task's checkpoint directory, uploads them, and restores them.
+// Package tree stores trees of files, and restores them: checkpoints, results, code and data.
 //
-// A [Writer] does all three for one rank. [UploadFolder] stores a user's code or data in the same format.
-// Files are cut into chunks, and new chunks are gathered into objects called packs. A [Manifest] lists the chunks of
-// each file. DESIGN.md explains the format and the protocol.
-package checkpoint
+// A tree has one or more parts. Files are cut into chunks, and new chunks are gathered into objects called packs. The
+// [Manifest] of a part lists the chunks of each file. DESIGN.md explains the format.
+package tree
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -15,9 +15,8 @@ import (
 	"regexp"
 	"strings"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/bufpool"
 )
 
 // Limits of the format.
@@ -26,9 +25,15 @@ const (
 	PackBytes = 4 << 20
 	// MaxManifestBytes keeps a manifest within one message. It allows for about 300 GB.
 	MaxManifestBytes = 7 << 20
+	// MaxFiles limits the files and directories in one part.
+	MaxFiles = 30_000
 
-	maxFiles     = 30_000 // files and directories in one part
-	maxPathBytes = 1024
+	maxChunks       = MaxManifestBytes / 32 // no chunk has a shorter encoding
+	maxPacks        = 1 << 16               // no more fit in a manifest together with a chunk of each
+	maxPathBytes    = 1024
+	maxLinkBytes    = 4096
+	maxVersionBytes = 64
+	maxFileBytes    = 1 << 60 // keeps sums of sizes from overflowing
 	// parallel is the number of packs in flight.
 	parallel = 4
 )
@@ -98,10 +103,39 @@ func UploadOf(object string) (id string, ok bool) {
 // ParseManifest verifies and decodes the untrusted manifest of a part. Its errors wrap ErrDamaged.
 func ParseManifest(part cluster.CheckpointPart, data []byte) (*Manifest, error) {
 	m := new(Manifest)
-	if digest(data) != part.Digest || json.Unmarshal(data, m) != nil || !m.valid() || m.Size() != part.Size {
+	decoded := digest(data) == part.Digest && fewElements(data) && json.Unmarshal(data, m) == nil
+	if !decoded || !m.valid() || m.Size() != part.Size {
 		return nil, fmt.Errorf("%w: manifest %s has the wrong contents", ErrDamaged, part.Manifest)
 	}
 	return m, nil
+}
+
+// fewElements reports whether the arrays in a JSON text are short enough for a manifest. An element of two bytes would
+// take a hundred once it is decoded.
+func fewElements(text []byte) bool {
+	const maxDepth = 8
+	var open []byte      // the brackets and braces around the current position
+	var outer, inner int // commas between files or packs, and in the arrays inside them
+	inString := false
+	for i := 0; i < len(text) && len(open) <= maxDepth; i++ {
+		switch c := text[i]; {
+		case c == '\\':
+			i++
+		case c == '"':
+			inString = !inString
+		case inString:
+			continue
+		case c == '[', c == '{':
+			open = append(open, c)
+		case c == ']', c == '}':
+			open = open[:max(len(open)-1, 0)]
+		case c == ',' && string(open) == "{[":
+			outer++
+		case c == ',' && bytes.HasSuffix(open, []byte("[")):
+			inner++
+		}
+	}
+	return len(open) == 0 && outer < MaxFiles+maxPacks && inner < maxChunks
 }
 
 func digest(data []byte) string { return fmt.Sprintf("%x", sha256.Sum256(data)) }
@@ -119,8 +153,16 @@ func (m *Manifest) valid() bool {
 		if (f.Dir || f.Link != "") && len(f.Chunks) > 0 {
 			return false
 		}
+		if len(f.Link) > maxLinkBytes || len(f.Version) > maxVersionBytes {
+			return false
+		}
+		var holes int64
 		for _, c := range f.Chunks {
+			if c.Hole > maxFileBytes-holes || len(c.Sum) > sha256.Size {
+				return false
+			}
 			if c.Hole > 0 && c.Size == 0 {
+				holes += c.Hole
 				continue
 			}
 			if len(c.Sum) != sha256.Size || c.Pack < 0 || c.Pack >= len(m.Packs) {
@@ -131,7 +173,7 @@ func (m *Manifest) valid() bool {
 			}
 		}
 	}
-	return len(m.Files) <= maxFiles
+	return len(m.Files) <= MaxFiles
 }
 
 // get reads an object that a checkpoint needs.
@@ -149,19 +191,6 @@ func (s Source) Manifest(ctx context.Context, part cluster.CheckpointPart) (*Man
 	if err != nil {
 		return nil, err
 	}
+	defer bufpool.Put(data)
 	return ParseManifest(part, data)
-}
-
-// manifests is like Manifest for several parts.
-func (s Source) manifests(ctx context.Context, parts []cluster.CheckpointPart) ([]*Manifest, error) {
-	all := make([]*Manifest, len(parts))
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(parallel)
-	for i, part := range parts {
-		g.Go(func() (err error) {
-			all[i], err = s.Manifest(ctx, part)
-			return err
-		})
-	}
-	return all, g.Wait()
 }

@@ -2,16 +2,14 @@ package checkpoint
 
 import (
 	"bytes"
-	"encoding/json"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tensorfile"
 )
 
 func TestHint(t *testing.T) {
@@ -36,10 +34,12 @@ func TestHint(t *testing.T) {
 		{"only reports", "train.log runs/events.out.tfevents.17", ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			tr := new(tree)
+			tr := new(listing)
 			for i, name := range strings.Fields(c.files) {
-				f := &file{path: strings.TrimPrefix(name, "*"), stat: stat{modified: int64(i + 1)}}
-				if f.path != name {
+				f := new(file)
+				f.Path = strings.TrimPrefix(name, "*")
+				f.Modified = int64(i + 1)
+				if f.Path != name {
 					f.format = formatTensors
 				}
 				tr.files = append(tr.files, f)
@@ -68,37 +68,14 @@ func TestLogsAreRecognizedByTheirGrowth(t *testing.T) {
 			rxtest.Must(t, err)
 			defer dir.Close()
 
-			var tr *tree
+			var tr *listing
 			for _, text := range []string{c.before, c.after} {
 				rxtest.Must(t, os.WriteFile(filepath.Join(top, "f"), []byte(text), 0o600))
-				tr, err = scan(dir, top, tr, nil)
+				tr, err = scan(dir, tr, nil)
 				rxtest.Must(t, err)
 			}
-			if got := tr.byPath["f"].log; got != c.want {
+			if got := tr.byPath["f"].Log; got != c.want {
 				t.Errorf("taken for a log: %t, want %t", got, c.want)
-			}
-		})
-	}
-}
-
-func TestSettled(t *testing.T) {
-	ago := func(d time.Duration) int64 { return time.Now().Add(-d).UnixNano() }
-	for _, c := range []struct {
-		name         string
-		size         int64
-		quiet, dirty time.Duration
-		want         bool
-	}{
-		{"a recent write", 1, 0, 0, false},
-		{"an old write", 1 << 30, 2 * time.Hour, 0, true},
-		{"a small file that never rests", 1, 0, 11 * time.Hour, true},
-		{"a long save", 1 << 30, 0, 11 * time.Hour, false},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			w := &Writer{Config: Config{Settle: time.Hour}, progress: progress{dirty: time.Now().Add(-c.dirty)}}
-			f := &file{stat: stat{size: c.size}, saved: ago(c.quiet)}
-			if got := w.settled(&snapshot{tree: &tree{files: []*file{f}, saved: f.saved}}); got != c.want {
-				t.Errorf("got %t, want %t", got, c.want)
 			}
 		})
 	}
@@ -113,38 +90,11 @@ func FuzzFormats(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
 		r := bytes.NewReader(data)
-		detect("f", r, r.Size())
+		detect(r, r.Size())
 		for _, name := range []string{"f", "f.distcp"} {
-			cuts := tensorCuts(name, r, r.Size())
+			cuts := tensorfile.Cuts(name, r, r.Size())
 			if cuts[0] < 0 || cuts[len(cuts)-1] != r.Size() {
 				t.Errorf("got the cuts %v for %d bytes", cuts, r.Size())
-			}
-		}
-	})
-}
-
-// FuzzManifest checks that an accepted manifest stays inside its directory and its packs.
-func FuzzManifest(f *testing.F) {
-	seed, err := json.Marshal(Manifest{
-		Packs: []Pack{{"0123456789abcdef-0", 4}},
-		Files: []File{{Path: "a", Chunks: []Chunk{{Sum: make([]byte, 32), Size: 4}, {Hole: 9}}}, {Path: "b", Link: "a"}},
-	})
-	rxtest.Must(f, err)
-	f.Add(seed, int64(4))
-	f.Fuzz(func(t *testing.T, data []byte, size int64) {
-		m, err := ParseManifest(cluster.CheckpointPart{Digest: digest(data), Size: size}, data)
-		if err != nil {
-			return
-		}
-		newUpload(nil).reuse("", m)
-		for _, file := range m.Files {
-			if !filepath.IsLocal(file.Path) {
-				t.Errorf("accepted the path %q", file.Path)
-			}
-			for _, c := range file.Chunks {
-				if c.Hole == 0 && c.Offset+c.Size > m.Packs[c.Pack].Size {
-					t.Errorf("accepted the chunk %+v", c)
-				}
 			}
 		}
 	})

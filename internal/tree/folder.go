@@ -1,4 +1,4 @@
-package checkpoint
+package tree
 
 import (
 	"context"
@@ -10,7 +10,6 @@ import (
 	"io/fs"
 	"slices"
 	"time"
-	"unicode/utf8"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/taskfs"
@@ -72,18 +71,18 @@ func UploadFolder(ctx context.Context, f FolderUpload) (*Uploaded, error) {
 			result.Bases = append(result.Bases, p.Manifest)
 			delete(outdated, p.Tree.All)
 		} else {
-			total += t.size
+			total += t.Bytes
 		}
 	}
 
-	u := newUpload(f.Put)
+	u := NewUpload(f.Put)
 	report := func(bytes int64) {
 		done += bytes
 		if f.Progress != nil {
 			f.Progress(done, total)
 		}
 	}
-	u.progress = report
+	u.Progress = report
 	previous, err := f.reuse(ctx, u, outdated)
 	if err != nil {
 		return nil, err
@@ -92,20 +91,20 @@ func UploadFolder(ctx context.Context, f FolderUpload) (*Uploaded, error) {
 		if result.Parts[i].Manifest != "" {
 			continue
 		}
-		end := done + t.size
+		end := done + t.Bytes
 		if result.Parts[i], err = f.uploadPart(ctx, u, t, previous); err != nil {
 			return nil, err
 		}
+		result.Sent += result.Parts[i].Uploaded
 		report(end - done) // the files that needed no reading
 	}
 	result.Bases = append(result.Bases, u.bases...)
-	result.Sent = u.sent.Load()
 	return result, nil
 }
 
 // reuse lets an upload share the data of some parts of the previous version. It returns their files by path.
 func (f FolderUpload) reuse(
-	ctx context.Context, u *upload, parts map[string]cluster.CheckpointPart,
+	ctx context.Context, u *Upload, parts map[string]cluster.CheckpointPart,
 ) (map[string]*File, error) {
 	files := map[string]*File{}
 	for _, part := range parts {
@@ -116,7 +115,7 @@ func (f FolderUpload) reuse(
 		if err != nil {
 			return nil, err
 		}
-		u.reuse(part.Manifest, m)
+		u.Reuse(part.Manifest, m)
 		for i := range m.Files {
 			files[m.Files[i].Path] = &m.Files[i]
 		}
@@ -125,12 +124,11 @@ func (f FolderUpload) reuse(
 }
 
 func (f FolderUpload) uploadPart(
-	ctx context.Context, u *upload, t *tree, previous map[string]*File,
+	ctx context.Context, u *Upload, t *Listing, previous map[string]*File,
 ) (part cluster.CheckpointPart, _ error) {
 	u.nextManifest()
-	sentBefore := u.sent.Load()
-	m, _, err := u.run(ctx, f.Dir, t, (*file).entry)
-	if errors.Is(err, errChanged) {
+	m, _, err := u.Run(ctx, f.Dir, t, (*Scanned).Entry)
+	if errors.Is(err, ErrChanged) {
 		return part, fmt.Errorf("%w: try again once nothing writes to it, or leave it out", err)
 	}
 	if err != nil {
@@ -140,54 +138,52 @@ func (f FolderUpload) uploadPart(
 		now := &m.Files[i]
 		switch old := previous[now.Path]; {
 		case old == nil:
-		case old.fingerprint() == now.fingerprint():
+		case sameContents(old, now):
 			now.ModTime = old.ModTime
 		case now.ModTime/int64(time.Second) <= old.ModTime/int64(time.Second): // some readers see only whole seconds
 			now.ModTime = old.ModTime + int64(time.Second)
 		}
 	}
 
-	encoded, _ := json.Marshal(m) // run has encoded it once
+	encoded, _ := json.Marshal(m) // Run has encoded it once
 	if err := f.Put(ctx, u.id, encoded); err != nil {
 		return part, err
 	}
-	part = cluster.CheckpointPart{
-		Manifest: u.id, Digest: digest(encoded), Size: m.Size(), Uploaded: u.sent.Add(int64(len(encoded))) - sentBefore,
-		Tree: &cluster.CheckpointTree{All: t.metadataDigest()},
-	}
+	part = u.Part(m, encoded)
+	part.Tree = &cluster.CheckpointTree{All: t.metadataDigest()}
 	return part, nil
 }
 
 // splitFolder cuts a folder at paths that depend only on their own names. Adding a file then changes only one part.
-func splitFolder(files []LocalFile) (trees []*tree, _ error) {
+func splitFolder(files []LocalFile) (trees []*Listing, _ error) {
 	average := uint32(minPartFiles)
 	for len(files) > usualParts*int(average) {
 		average *= 2
 	}
 
-	trees = []*tree{new(tree)}
+	trees = []*Listing{new(Listing)}
 	listBytes := 0
 	for _, local := range files {
-		if len(local.Path) > maxPathBytes || !utf8.ValidString(local.Path+local.Link) {
-			return nil, errors.New(badNameText(local.Path))
+		f := &Scanned{Stat: StatOf(local.Info), Path: local.Path, Link: local.Link}
+		if err := f.CheckName(); err != nil {
+			return nil, err
 		}
-		f := &file{stat: statOf(local.Info), path: local.Path, target: local.Link}
 		const entryBytes, chunkEntryBytes = 200, 100
-		bytes := entryBytes + len(f.path) + int(f.size/chunkBytes)*chunkEntryBytes
+		bytes := entryBytes + len(f.Path) + int(f.Size/chunkBytes)*chunkEntryBytes
 		name := fnv.New32a()
-		name.Write([]byte(f.path))
+		name.Write([]byte(f.Path))
 
 		t := trees[len(trees)-1]
 		cut := (name.Sum32()>>8)%average == 0 || listBytes+bytes > partListBytes
-		if cut && len(t.files) > 0 {
-			t = new(tree)
+		if cut && len(t.Files) > 0 {
+			t = new(Listing)
 			trees = append(trees, t)
 			listBytes = 0
 		}
 		listBytes += bytes
-		t.files = append(t.files, f)
-		if f.mode.IsRegular() {
-			t.size += f.size
+		t.Files = append(t.Files, f)
+		if f.Mode.IsRegular() {
+			t.Bytes += f.Size
 		}
 	}
 	if len(trees) > cluster.MaxFolderParts {
@@ -198,15 +194,15 @@ func splitFolder(files []LocalFile) (trees []*tree, _ error) {
 
 // metadataDigest returns a text that changes whenever a file is touched. It is new each time while a file is so fresh
 // that a further write could leave the same times.
-func (t *tree) metadataDigest() string {
+func (t *Listing) metadataDigest() string {
 	sum := sha256.New()
-	for _, f := range t.files {
-		fmt.Fprintf(sum, "%q", f.path)
-		if !f.mode.IsDir() {
-			fmt.Fprintln(sum, f.stat)
+	for _, f := range t.Files {
+		fmt.Fprintf(sum, "%q", f.Path)
+		if !f.Mode.IsDir() {
+			fmt.Fprintln(sum, f.Stat)
 		}
 	}
-	if slices.ContainsFunc(t.files, func(f *file) bool { return f.mode.IsRegular() && f.fresh() }) {
+	if slices.ContainsFunc(t.Files, func(f *Scanned) bool { return f.Mode.IsRegular() && f.fresh() }) {
 		fmt.Fprintln(sum, time.Now().UnixNano())
 	}
 	return fmt.Sprintf("%x", sum.Sum(nil)[:16])

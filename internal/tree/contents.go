@@ -1,4 +1,4 @@
-package checkpoint
+package tree
 
 import (
 	"archive/tar"
@@ -17,41 +17,28 @@ import (
 
 // Contents lists the files of all parts of a stored tree.
 type Contents struct {
+	Files  []StoredFile // parents first
 	source Source
-	files  []restored
 }
 
-// ReadContents reads the manifests of a stored tree. Its error may wrap ErrDamaged.
+// ReadContents is like Reader.Read with the default settings.
 func ReadContents(ctx context.Context, source Source, c *cluster.StoredCheckpoint) (*Contents, error) {
-	files, err := Target{}.merge(ctx, source, c)
-	return &Contents{source, files}, err
+	return Reader{Source: source}.Read(ctx, c)
 }
 
-// OpenInput implements Servers.Input, given a source that returns the encoded set with the tree for the name "".
-func OpenInput(ctx context.Context, source Source) (*cluster.StoredCheckpoint, Source, error) {
-	data, err := source(ctx, "")
-	if err != nil {
-		return nil, nil, err
+// Size returns the bytes in the files, without their holes.
+func (c *Contents) Size() (size int64) {
+	for _, f := range c.Files {
+		for _, chunk := range f.Chunks {
+			size += int64(chunk.Size)
+		}
 	}
-	var set cluster.CheckpointSet
-	if err := cluster.Unmarshal(data, &set); err != nil || len(set.Stored) != 1 {
-		return nil, nil, cluster.Errorf(cluster.CodeInvalid, "the servers do not provide inputs: upgrade them")
-	}
-	return set.Stored[0], source, nil
-}
-
-// ReadInput is like ReadContents for an input of a workspace. An error with cluster.CodeInvalid is permanent.
-func ReadInput(ctx context.Context, servers Servers, ref string) (contents *Contents, err error) {
-	c, source, err := servers.Input(ctx, ref)
-	if err == nil {
-		contents, err = ReadContents(ctx, source, c)
-	}
-	return contents, inputError(ref, err)
+	return size
 }
 
 // Conflicts returns the paths to which several ranks have written different contents. Only one version is listed.
 func (c *Contents) Conflicts() (paths []string) {
-	for _, f := range c.files {
+	for _, f := range c.Files {
 		if f.rival && !IsNote(f.Path) {
 			paths = append(paths, f.Path)
 		}
@@ -69,8 +56,8 @@ type Item struct {
 
 // Items returns the files, parents first.
 func (c *Contents) Items() []Item {
-	items := make([]Item, len(c.files))
-	for i, f := range c.files {
+	items := make([]Item, len(c.Files))
+	for i, f := range c.Files {
 		items[i] = Item{Path: f.Path, Version: f.fingerprint(), Regular: !f.Dir && f.Link == ""}
 		for _, chunk := range f.Chunks {
 			items[i].Size += int64(chunk.Size)
@@ -90,16 +77,16 @@ func (f *File) fingerprint() string {
 }
 
 // Write creates the files for which wanted returns true, with their modification times. That must include their
-// directories, unless they exist. An error with cluster.CodeInvalid is permanent.
+// directories, unless they exist. The error may wrap ErrDamaged.
 func (c *Contents) Write(ctx context.Context, to Target, wanted func(path string) bool) error {
-	files := slices.DeleteFunc(to.withoutOutsideLinks(c.files), func(f restored) bool { return !wanted(f.Path) })
-	return inputError("the data", to.fill(ctx, c.source, files, 0))
+	files := slices.DeleteFunc(to.withoutOutsideLinks(c.Files), func(f StoredFile) bool { return !wanted(f.Path) })
+	return to.fill(ctx, c.source, files, 0)
 }
 
 // WriteTar writes the files as an archive, below the directory prefix. It leaves out the links that lead out of the
 // tree, and fills holes with zeros. If that would take more than limit bytes, it fails before it writes any.
 func (c *Contents) WriteTar(ctx context.Context, w io.Writer, prefix string, limit int64) error {
-	for _, f := range c.files {
+	for _, f := range c.Files {
 		for _, chunk := range f.Chunks {
 			if limit -= int64(chunk.Size) + chunk.Hole; limit < 0 {
 				return cluster.Errorf(cluster.CodeTooLarge, "the files are too large for an archive: use `rxvision job download`")
@@ -108,13 +95,13 @@ func (c *Contents) WriteTar(ctx context.Context, w io.Writer, prefix string, lim
 	}
 
 	// Files of one pack follow each other, so that few packs are read twice.
-	firstPack := func(f restored) string {
+	firstPack := func(f StoredFile) string {
 		if len(f.Chunks) == 0 || f.Chunks[0].Hole > 0 {
 			return ""
 		}
 		return f.packs[f.Chunks[0].Pack].Name
 	}
-	files := slices.SortedStableFunc(slices.Values(c.files), func(a, b restored) int {
+	files := slices.SortedStableFunc(slices.Values(c.Files), func(a, b StoredFile) int {
 		return cmp.Compare(firstPack(a), firstPack(b))
 	})
 
@@ -132,18 +119,18 @@ func (c *Contents) WriteTar(ctx context.Context, w io.Writer, prefix string, lim
 // ReadFile returns a regular file. The error has cluster.CodeNotFound if there is none, and cluster.CodeTooLarge if it
 // has more than limit bytes.
 func (c *Contents) ReadFile(ctx context.Context, path string, limit int64) ([]byte, error) {
-	i := slices.IndexFunc(c.files, func(f restored) bool { return f.Path == path && !f.Dir && f.Link == "" })
+	i := slices.IndexFunc(c.Files, func(f StoredFile) bool { return f.Path == path && !f.Dir && f.Link == "" })
 	if i < 0 {
 		return nil, cluster.Errorf(cluster.CodeNotFound, "there is no file %.200q", path)
 	}
 	var size int64
-	for _, chunk := range c.files[i].Chunks {
+	for _, chunk := range c.Files[i].Chunks {
 		if size += int64(chunk.Size) + chunk.Hole; size > limit {
 			return nil, cluster.Errorf(cluster.CodeTooLarge, "%s has more than %d bytes", path, limit)
 		}
 	}
 	data := bytes.NewBuffer(make([]byte, 0, size))
-	err := (&packReader{source: c.source}).copy(ctx, data, c.files[i])
+	err := (&packReader{source: c.source}).copy(ctx, data, c.Files[i])
 	return data.Bytes(), err
 }
 
@@ -158,7 +145,7 @@ type packReader struct {
 	pack     []byte
 }
 
-func (a *archiver) add(ctx context.Context, prefix string, f restored) error {
+func (a *archiver) add(ctx context.Context, prefix string, f StoredFile) error {
 	h := &tar.Header{Typeflag: tar.TypeReg, Name: prefix + "/" + f.Path, Mode: 0o644, ModTime: time.Unix(0, f.ModTime)}
 	switch {
 	case f.Dir:
@@ -180,7 +167,7 @@ func (a *archiver) add(ctx context.Context, prefix string, f restored) error {
 }
 
 // copy writes the contents of a file.
-func (r *packReader) copy(ctx context.Context, w io.Writer, f restored) (err error) {
+func (r *packReader) copy(ctx context.Context, w io.Writer, f StoredFile) (err error) {
 	for _, c := range f.Chunks {
 		if c.Hole > 0 {
 			if _, err := io.CopyN(w, zeros{}, c.Hole); err != nil {

@@ -1,4 +1,4 @@
-package checkpoint
+package tree
 
 import (
 	"bytes"
@@ -35,30 +35,21 @@ type Target struct {
 	Progress func(bytes int64)
 }
 
-// restored is a file together with the packs that its chunks refer to.
-type restored struct {
-	File
-	packs []Pack
-	rank  int  // whose part has the file
-	rival bool // another rank has written other contents to the path
-}
-
 // Restore writes the files of all parts of a checkpoint, and returns the entries that it created. No file ends up with
 // a modification time after notAfter. After an error, which may wrap ErrDamaged, the entries are removed again.
 func (t Target) Restore(
 	ctx context.Context, source Source, c *cluster.StoredCheckpoint, notAfter time.Time,
 ) (entries []string, _ error) {
-	files, err := t.merge(ctx, source, c)
+	contents, err := Reader{Source: source, Rank: t.Rank}.Read(ctx, c)
 	if err != nil {
 		return nil, err
 	}
-	return t.create(ctx, source, files, notAfter)
+	return t.Create(ctx, contents, notAfter)
 }
 
-func (t Target) create(
-	ctx context.Context, source Source, files []restored, notAfter time.Time,
-) (entries []string, err error) {
-	files = t.withoutOutsideLinks(files)
+// Create is like Restore for a tree whose manifests have been read.
+func (t Target) Create(ctx context.Context, c *Contents, notAfter time.Time) (entries []string, err error) {
+	files := t.withoutOutsideLinks(c.Files)
 	tops := map[string]bool{}
 	var newest int64
 	for _, f := range files {
@@ -72,7 +63,7 @@ func (t Target) create(
 		}
 	}
 
-	if err := t.fill(ctx, source, files, max(newest-notAfter.UnixNano(), 0)); err != nil {
+	if err := t.fill(ctx, c.source, files, max(newest-notAfter.UnixNano(), 0)); err != nil {
 		for _, name := range entries {
 			err = errors.Join(err, t.Dir.RemoveAll(name))
 		}
@@ -82,8 +73,8 @@ func (t Target) create(
 }
 
 // withoutOutsideLinks applies t.SkipLink.
-func (t Target) withoutOutsideLinks(files []restored) []restored {
-	return slices.DeleteFunc(slices.Clone(files), func(f restored) bool {
+func (t Target) withoutOutsideLinks(files []StoredFile) []StoredFile {
+	return slices.DeleteFunc(slices.Clone(files), func(f StoredFile) bool {
 		skip := t.SkipLink != nil && f.Link != "" && !taskfs.StaysInside(f.Path, f.Link)
 		if skip {
 			t.SkipLink(f.Path, f.Link)
@@ -93,8 +84,8 @@ func (t Target) withoutOutsideLinks(files []restored) []restored {
 }
 
 // fill creates files, and sets their modification times back by shift nanoseconds. Directories may exist already.
-func (t Target) fill(ctx context.Context, source Source, files []restored, shift int64) error {
-	var small, large []restored
+func (t Target) fill(ctx context.Context, source Source, files []StoredFile, shift int64) error {
+	var small, large []StoredFile
 	for _, f := range files {
 		switch {
 		case f.Dir:
@@ -134,69 +125,8 @@ func (t Target) fill(ctx context.Context, source Source, files []restored, shift
 // small reports whether a file is a single range of one pack. It then need not stay open.
 func (f *File) small() bool { return len(f.Chunks) == 1 && f.Chunks[0].Hole == 0 }
 
-// merge returns the union of the parts' files, parents first. Of several files with one path, it prefers a new one to a
-// stale one, then that of t.Rank, and then that of the lowest rank. As on a shared disk, a stale file is gone once any
-// rank has deleted it.
-func (t Target) merge(ctx context.Context, source Source, c *cluster.StoredCheckpoint) (files []restored, _ error) {
-	index := map[string]int{}
-	holders := map[string]int{}
-	manifests, err := source.manifests(ctx, c.Parts)
-	if err != nil {
-		return nil, err
-	}
-	for i, part := range c.Parts {
-		m := manifests[i]
-		for _, f := range m.Files {
-			holders[f.Path]++
-			next := restored{File: f, packs: m.Packs, rank: part.Rank}
-			i, seen := index[f.Path]
-			if !seen {
-				index[f.Path] = len(files)
-				files = append(files, next)
-				continue
-			}
-			bothWrote := !next.Borrowed && !files[i].Borrowed && next.Stale == files[i].Stale
-			rival := files[i].rival || (bothWrote && next.fingerprint() != files[i].fingerprint())
-			if t.precedence(next) > t.precedence(files[i]) {
-				files[i] = next
-			}
-			files[i].rival = rival
-		}
-	}
-
-	kept := map[string]bool{}
-	for _, f := range files {
-		deleted := c.Kind != cluster.KindEntry && f.Stale && holders[f.Path] < len(c.Parts)
-		if deleted || f.Borrowed {
-			continue
-		}
-		kept[f.Path] = true
-		for parent := path.Dir(f.Path); parent != "."; parent = path.Dir(parent) {
-			if i, listed := index[parent]; listed && !files[i].Dir {
-				return nil, fmt.Errorf("%w: %q is a file on one rank and a directory on another", ErrDamaged, parent)
-			}
-			kept[parent] = true
-		}
-	}
-	return slices.DeleteFunc(files, func(f restored) bool { return !kept[f.Path] }), nil
-}
-
-// precedence orders the ranks' versions of one path.
-func (t Target) precedence(f restored) (n int) {
-	if f.Borrowed {
-		return -1
-	}
-	if !f.Stale {
-		n += 2
-	}
-	if f.rank == t.Rank {
-		n++
-	}
-	return n
-}
-
 // write creates regular files. It reads each of their packs once.
-func (t Target) write(ctx context.Context, source Source, files []restored) (err error) {
+func (t Target) write(ctx context.Context, source Source, files []StoredFile) (err error) {
 	type destination struct {
 		*Chunk
 		of   *File

@@ -1,4 +1,6 @@
-package checkpoint
+// Package tensorfile finds the tensors in untrusted files of torch.save, safetensors and torch.distributed.checkpoint.
+// It never loads a tensor, and reads no holes.
+package tensorfile
 
 import (
 	"archive/zip"
@@ -17,12 +19,13 @@ const (
 	maxRecords     = 100_000  // files in a zip archive, or tensors in any file
 	maxHeaderBytes = 16 << 20 // directory of a zip archive, or header of a safetensors file
 	maxPickleBytes = 1 << 30
+	maxKeyBytes    = 1024 // name of a storage
 )
 
 var le = binary.LittleEndian
 
-// isTorchFile reports whether a file starts like one of torch.save: a zip archive whose first file is data.pkl.
-func isTorchFile(f io.ReaderAt) bool {
+// IsTorch reports whether a file starts like one of torch.save: a zip archive whose first file is data.pkl.
+func IsTorch(f io.ReaderAt) bool {
 	head := make([]byte, 30+300)
 	n, _ := f.ReadAt(head, 0) // a short file fails the check
 	return bytes.HasPrefix(head, []byte("PK\x03\x04")) && bytes.Contains(head[:n], []byte("/data.pkl"))
@@ -76,9 +79,9 @@ func openZip(f io.ReaderAt, size int64) []*zip.File {
 	return archive.File
 }
 
-// torchFileIsWhole reports whether a file of torch.save has all the storages that its pickle names. An interrupted
+// TorchIsWhole reports whether a file of torch.save has all the storages that its pickle names. An interrupted
 // torch.save leaves a valid archive without some of them.
-func torchFileIsWhole(f io.ReaderAt, size int64) bool {
+func TorchIsWhole(f io.ReaderAt, size int64) bool {
 	files := openZip(f, size)
 	if len(files) == 0 {
 		return false
@@ -92,12 +95,12 @@ func torchFileIsWhole(f io.ReaderAt, size int64) bool {
 			storages[key] = true
 		}
 	}
-	pickle, err := files[0].Open()
+	start, err := files[0].DataOffset()
 	if err != nil {
 		return false
 	}
-	defer pickle.Close()
-	return scanPickle(bufio.NewReader(io.LimitReader(pickle, maxPickleBytes)), storages)
+	length := int64(min(files[0].CompressedSize64, maxPickleBytes))
+	return scanPickle(io.NewSectionReader(f, start, length), storages)
 }
 
 // Opcodes of Python's pickle protocols 2 to 5, by the size of their argument. See the module pickletools.
@@ -111,7 +114,8 @@ var (
 
 // scanPickle reports whether a pickle is complete and names only the given storages. It follows the strings in the
 // pickle, but builds no objects. A storage is the persistent ID ("storage", TYPE, KEY, DEVICE, SIZE).
-func scanPickle(r *bufio.Reader, storages map[string]bool) bool {
+func scanPickle(pickle io.ReadSeeker, storages map[string]bool) bool {
+	r := bufio.NewReader(pickle)
 	relevant := func(s string) bool { return s != "" && strings.Trim(s, "0123456789") == "" }
 	memo := map[uint64]string{}
 	var memoized uint64
@@ -119,7 +123,7 @@ func scanPickle(r *bufio.Reader, storages map[string]bool) bool {
 
 	for {
 		op, err := r.ReadByte()
-		if err != nil {
+		if err != nil || op == 0 { // zero is no opcode, so the scan ends at a hole
 			return false
 		}
 		var arg [8]byte
@@ -150,10 +154,10 @@ func scanPickle(r *bufio.Reader, storages map[string]bool) bool {
 			_, _ = r.ReadSlice('\n') // the next opcode reports any error
 			_, _ = r.ReadSlice('\n')
 		case lengthArgument[op] > 0:
-			if text, err := r.Peek(int(min(n, maxPathBytes))); err == nil && n <= maxPathBytes && relevant(string(text)) {
+			if text, err := r.Peek(int(min(n, maxKeyBytes))); err == nil && n <= maxKeyBytes && relevant(string(text)) {
 				value = string(text)
 			}
-			if _, err := r.Discard(int(min(n, maxPickleBytes))); err != nil {
+			if err := skip(r, pickle, int(min(n, maxPickleBytes))); err != nil {
 				return false
 			}
 		}
@@ -165,9 +169,20 @@ func scanPickle(r *bufio.Reader, storages map[string]bool) bool {
 	}
 }
 
-// tensorCuts returns the offsets at which a file's large tensors begin and end, in order, followed by its size. A
+// skip advances a buffered reader by n bytes, without reading them from its source.
+func skip(r *bufio.Reader, source io.ReadSeeker, n int) error {
+	if n <= r.Buffered() {
+		_, err := r.Discard(n)
+		return err
+	}
+	_, err := source.Seek(int64(n-r.Buffered()), io.SeekCurrent)
+	r.Reset(source)
+	return err
+}
+
+// Cuts returns the offsets at which a file's large tensors begin and end, in order, followed by its size. A
 // tensor's chunks then stay the same if it moves in the file. Unknown formats have no cuts.
-func tensorCuts(name string, f io.ReaderAt, size int64) []int64 {
+func Cuts(name string, f io.ReaderAt, size int64) []int64 {
 	const minTensorBytes = 16 << 10
 	cuts := []int64{size}
 	add := func(start, end int64) {
@@ -186,14 +201,14 @@ func tensorCuts(name string, f io.ReaderAt, size int64) []int64 {
 			add(start, end)
 			end = start
 		}
-	case isTorchFile(f):
+	case IsTorch(f):
 		for _, file := range openZip(f, size) {
 			if start, err := file.DataOffset(); err == nil {
 				add(start, start+int64(file.CompressedSize64))
 			}
 		}
 	default:
-		for _, r := range safetensorRanges(f) {
+		for _, r := range SafetensorRanges(f) {
 			add(r[0], r[1])
 		}
 	}
@@ -201,8 +216,8 @@ func tensorCuts(name string, f io.ReaderAt, size int64) []int64 {
 	return slices.Compact(cuts)
 }
 
-// safetensorRanges returns where the tensors of a safetensors file begin and end, or nil for another format.
-func safetensorRanges(f io.ReaderAt) (ranges [][2]int64) {
+// SafetensorRanges returns where the tensors of a safetensors file begin and end, or nil for another format.
+func SafetensorRanges(f io.ReaderAt) (ranges [][2]int64) {
 	var head [9]byte
 	if _, err := f.ReadAt(head[:], 0); err != nil || head[8] != '{' || le.Uint64(head[:]) > maxHeaderBytes {
 		return nil
