@@ -20,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/agent/dataset"
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/discovery"
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/gpu"
@@ -58,6 +59,7 @@ type Agent struct {
 	tokens   *hook.Tokens
 	cache    *blob.Cache
 	dirs     *dircache.Cache
+	ledger   *disk.Ledger
 	gpus     gpu.Source
 	devices  *node.Devices
 	volumes  *volume.Manager
@@ -205,6 +207,10 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 	if a.dirs, err = dircache.Open(filepath.Join(cfg.DataDir, "cache"), a.owned.cacheBytes, a.log); err != nil {
 		return err
 	}
+	if a.ledger, err = disk.Open(a.allocRoot, cfg.MinFreeDiskMB<<20, a.log); err != nil {
+		return err
+	}
+	a.dirs.Reserve = a.ledger.Reserve
 	var spoolDir string
 	if cfg.SpoolLogs {
 		spoolDir = a.spoolRoot
@@ -343,6 +349,7 @@ func (a *Agent) createManager(host node.Host) {
 		VolumePath:   a.volumes.Path,
 		Drivers:      a.drivers,
 		Cores:        hook.NewCorePool(a.owned.cpus, a.numa),
+		Disk:         a.ledger,
 		CSI:          a.csi,
 		Checkpoints:  a.uplink.Checkpoints,
 		Cache:        a.dirs,
@@ -420,11 +427,11 @@ func (a *Agent) Run(ctx context.Context) error {
 	}
 	spools := &spoolSweeper{dir: a.spoolRoot, unfinished: a.allocs.Unfinished, log: a.log}
 	wg.Go(func() { spools.run(ctx) })
-	disk := &diskWatcher{
-		dir: a.allocRoot, minFreeMB: a.cfg.MinFreeDiskMB,
-		node: a.node, allocs: a.allocs, spools: spools, cache: a.cache, dirs: a.dirs, store: a.store, log: a.log,
+	space := &diskWatcher{
+		ledger: a.ledger, node: a.node, allocs: a.allocs,
+		spools: spools, cache: a.cache, dirs: a.dirs, store: a.store, log: a.log,
 	}
-	wg.Go(func() { disk.watchSpace(ctx) })
+	wg.Go(func() { space.watchSpace(ctx) })
 	wg.Go(func() { a.node.Run(ctx, a.allocs) })
 	wg.Go(func() { a.allocs.RunGC(ctx) })
 	wg.Go(func() { a.networks.Run(ctx, a.node.Refresh) })
@@ -496,6 +503,9 @@ func (a *Agent) close() error {
 	}
 	if a.dirs != nil {
 		a.dirs.Close()
+	}
+	if a.ledger != nil {
+		a.ledger.Close()
 	}
 	if a.store != nil {
 		errs = append(errs, a.store.Close())

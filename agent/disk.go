@@ -2,61 +2,42 @@ package agent
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/dircache"
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/internal/blob"
 )
 
-const (
-	// spacePollInterval is how often free disk space is checked. Each check costs one system call.
-	spacePollInterval = time.Second
-
-	// By default, the minimum free space for new allocations is the smaller of 1 GiB and the disk size divided by
-	// minFreeShare.
-	defaultMinFree  = 1 << 30
-	minFreeShare    = 20
-	maxInodePercent = 99
-)
+// maxReliefPause limits how long a tree that is slow to measure can put off the next search for a culprit.
+const maxReliefPause = 10 * time.Second
 
 // diskWatcher frees space when the disk is nearly full, and blocks new allocations if that is not enough.
 type diskWatcher struct {
-	dir       string
-	minFreeMB int64 // 0 selects the default
-	node      *node.Monitor
-	allocs    *runner.Manager
-	spools    *spoolSweeper
-	cache     *blob.Cache
-	dirs      *dircache.Cache
-	store     *store.DB
-	log       *slog.Logger
-}
-
-// minFree returns the number of bytes that must stay free on a disk of the given size.
-func (w *diskWatcher) minFree(size uint64) int64 {
-	if w.minFreeMB > 0 {
-		return w.minFreeMB << 20
-	}
-	return min(defaultMinFree, int64(size/minFreeShare))
+	ledger *disk.Ledger
+	node   *node.Monitor
+	allocs *runner.Manager
+	spools *spoolSweeper
+	cache  *blob.Cache
+	dirs   *dircache.Cache
+	store  *store.DB
+	log    *slog.Logger
 }
 
 // watchSpace monitors free disk space until ctx is canceled.
 func (w *diskWatcher) watchSpace(ctx context.Context) {
-	tick := time.NewTicker(spacePollInterval)
+	tick := time.NewTicker(disk.PollInterval)
 	defer tick.Stop()
 	var nextRelief time.Time
 	for {
 		w.checkSpace(ctx)
 		if start := time.Now(); w.node.LowDisk() != "" && start.After(nextRelief) {
-			if _, missing := w.shortage(false); missing > 0 {
-				w.allocs.RelieveDisk(ctx)
-				nextRelief = time.Now().Add(20 * time.Since(start)) // measuring files is expensive
-			}
+			w.ledger.Relieve(ctx)
+			nextRelief = time.Now().Add(min(disk.MeasureShare*time.Since(start), maxReliefPause))
 		}
 		select {
 		case <-tick.C:
@@ -70,10 +51,10 @@ func (w *diskWatcher) watchSpace(ctx context.Context) {
 // receives no new allocations until the disk recovers.
 func (w *diskWatcher) checkSpace(ctx context.Context) {
 	wasLow := w.node.LowDisk() != ""
-	low, missing := w.shortage(wasLow)
-	if missing > 0 && w.freeSpace(ctx, missing) {
-		low, _ = w.shortage(wasLow)
+	if w.missing() != (disk.Amount{}) {
+		w.freeSpace(ctx)
 	}
+	low, _ := w.ledger.Shortage(wasLow)
 	if (low != "") == wasLow {
 		return // keep the original text, or every change in the numbers would cause a node update
 	}
@@ -88,38 +69,27 @@ func (w *diskWatcher) checkSpace(ctx context.Context) {
 	w.node.SetLowDisk(low)
 }
 
-// shortage describes the lack of space or inodes, if any, and returns the number of bytes to free. If the previous
-// check found a shortage (wasLow), 25% more free space is required. This prevents flapping.
-func (w *diskWatcher) shortage(wasLow bool) (text string, missing int64) {
-	d, ok := node.DiskUsage(w.dir)
-	if !ok {
-		return "", 0
+// freeSpace tries to end a shortage. It removes unused models, environments and data, and then the files of
+// finished allocations, oldest first.
+func (w *diskWatcher) freeSpace(ctx context.Context) {
+	// Nothing more is removed while discarded files are still being deleted.
+	stillShort := func() bool { return w.ledger.Trash.Flush() && w.dirs.Flush() && w.missing() != disk.Amount{} }
+	if !stillShort() {
+		return
 	}
-	threshold := w.minFree(d.Size)
-	if wasLow {
-		threshold += threshold / 4
-	}
-	if free := int64(d.Available); free < threshold {
-		return fmt.Sprintf("%d MiB free, at least %d MiB needed", free>>20, threshold>>20), threshold - free
-	}
-	if d.InodesUsedPercent > maxInodePercent {
-		return fmt.Sprintf("%.1f%% of the inodes in use", d.InodesUsedPercent), 0
-	}
-	return "", 0
-}
-
-// freeSpace tries to free the given number of bytes. It removes unused models, environments and data, and then the
-// files of finished allocations, oldest first. It reports whether it removed anything.
-func (w *diskWatcher) freeSpace(ctx context.Context, bytes int64) bool {
-	freed, err := w.cache.Shrink(bytes)
-	if err != nil {
+	if _, err := w.cache.Shrink(w.missing()[disk.Bytes]); err != nil {
 		w.log.Warn("cannot remove unused models", "error", err)
 	}
-	freed += w.dirs.Shrink(bytes - freed)
-	if freed >= bytes {
-		return true
+
+	for {
+		if !stillShort() {
+			return
+		}
+		if w.dirs.Shrink(max(w.missing()[disk.Bytes], 1)) == 0 { // for inodes, one entry at a time
+			break
+		}
 	}
-	removed := freed > 0
+
 	for _, r := range w.allocs.Collectable() {
 		log := w.log.With("alloc", r.ID(), "job", r.Desired().JobID)
 		hadFiles, err := r.FreeSpace(ctx)
@@ -130,11 +100,16 @@ func (w *diskWatcher) freeSpace(ctx context.Context, bytes int64) bool {
 			continue
 		}
 		log.Info("removed the files of a finished allocation because the disk is nearly full")
-		removed = true
-		if _, missing := w.shortage(true); missing == 0 {
-			return true
+		if low, _ := w.ledger.Shortage(true); low == "" {
+			return
 		}
 	}
-	removed = w.allocs.CollectUnclaimed(time.Now()) || removed
-	return w.spools.sweep(time.Now(), 0) || removed // last, because these logs may not have been shipped
+	w.allocs.CollectUnclaimed(time.Now())
+	w.spools.sweep(time.Now(), 0) // last, because these logs may not have been shipped
+}
+
+// missing returns what must be freed for the disk to count as recovered.
+func (w *diskWatcher) missing() disk.Amount {
+	_, missing := w.ledger.Shortage(w.node.LowDisk() != "")
+	return missing
 }

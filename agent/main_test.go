@@ -34,6 +34,8 @@ func TestMain(m *testing.M) {
 		switch os.Args[1] {
 		case "worker":
 			os.Exit(fakeWorker(os.Args[2:]))
+		case argHoard:
+			os.Exit(hoardMain(os.Args[2], os.Args[3]))
 		case "agent-child":
 			os.Exit(agentChild(os.Args[2]))
 		}

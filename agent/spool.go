@@ -51,8 +51,7 @@ type spoolUsage struct {
 }
 
 // sweep removes the spools of finished allocations, except for the newest that fit in maxBytes and the other limits.
-// It reports whether it removed any.
-func (s *spoolSweeper) sweep(now time.Time, maxBytes int64) (removed bool) {
+func (s *spoolSweeper) sweep(now time.Time, maxBytes int64) {
 	spools := s.finished()
 	slices.SortFunc(spools, func(a, b spoolUsage) int { return b.written.Compare(a.written) })
 	var total spoolUsage
@@ -64,11 +63,8 @@ func (s *spoolSweeper) sweep(now time.Time, maxBytes int64) (removed bool) {
 		}
 		if err := os.RemoveAll(u.dir); err != nil {
 			s.log.Warn("cannot remove the log spool of a finished allocation", "error", err)
-			continue
 		}
-		removed = true
 	}
-	return removed
 }
 
 func (s *spoolSweeper) finished() (spools []spoolUsage) {

@@ -8,10 +8,8 @@ package dircache
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io/fs"
 	"log/slog"
 	"os"
@@ -21,15 +19,13 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
-
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
 const (
 	filesName  = "files"
 	recordName = "record.json"
-	trashName  = ".trash"
 	// minEntryBytes limits the number of entries.
 	minEntryBytes = 1 << 20
 )
@@ -39,12 +35,19 @@ var ErrFull = errors.New("does not fit on the node")
 
 // A Cache holds entries up to a total size, of which one tenant may take three quarters. It is safe for concurrent use.
 type Cache struct {
-	root     string
-	limit    int64
-	boot     string
-	log      *slog.Logger
-	syncs    sync.WaitGroup
-	emptying sync.Mutex
+	// Reserve is what entries must leave free on the disk. Set it before the first use.
+	Reserve disk.Amount
+
+	root  string
+	limit int64
+	boot  string
+	log   *slog.Logger
+	trash *disk.Trash
+
+	ctx        context.Context // of the background work
+	cancel     context.CancelFunc
+	background sync.WaitGroup
+	counting   sync.Mutex // see recount
 
 	mu      sync.Mutex
 	entries map[string]*Entry // by path
@@ -60,14 +63,16 @@ type Entry struct {
 	record
 	ready  bool
 	users  int
-	resets int // calls of Reset
+	resets int // how often the files have been replaced or changed
 	used   time.Time
 }
 
 // A record is stored for each entry that is ready.
 type record struct {
-	Bytes int64
-	Boot  string // the boot ID while the files may not have reached the disk, and then ""
+	Bytes   int64
+	Spilled int64  `json:",omitempty"` // see Entry.Overflow
+	Linked  bool   `json:",omitempty"` // it shares files with other entries
+	Boot    string // the boot ID while the files may not have reached the disk, and then ""
 }
 
 // Open reads the entries below root. The limit is in bytes.
@@ -77,9 +82,13 @@ func Open(root string, limit int64, log *slog.Logger) (*Cache, error) {
 		return nil, err
 	}
 	c := &Cache{root: root, limit: limit, boot: string(boot), log: log, entries: map[string]*Entry{}}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.trash = disk.OpenTrash(filepath.Join(root, disk.TrashName), log)
+	c.mu.Lock()
+	defer c.mu.Unlock()
 
 	tenants, _ := os.ReadDir(root) // it is created with the first entry
-	for _, tenant := range slices.DeleteFunc(tenants, func(e fs.DirEntry) bool { return e.Name() == trashName }) {
+	for _, tenant := range slices.DeleteFunc(tenants, func(e fs.DirEntry) bool { return e.Name() == disk.TrashName }) {
 		names, _ := os.ReadDir(filepath.Join(root, tenant.Name()))
 		for _, name := range names {
 			e := c.entry(tenant.Name(), name.Name())
@@ -93,12 +102,15 @@ func Open(root string, limit int64, log *slog.Logger) (*Cache, error) {
 			}
 		}
 	}
-	c.emptyTrash()
 	return c, nil
 }
 
-// Close waits for the background work.
-func (c *Cache) Close() { c.syncs.Wait() }
+// Close ends the background work.
+func (c *Cache) Close() {
+	c.cancel()
+	c.background.Wait()
+	c.trash.Close()
+}
 
 // entry returns an entry, and adds it if necessary. The caller must hold mu.
 func (c *Cache) entry(tenant, name string) *Entry {
@@ -152,91 +164,40 @@ func (c *Cache) byAge() (entries []*Entry) {
 	return entries
 }
 
-// Shrink evicts unused entries until it has freed the given number of bytes, and returns how many it has freed.
-func (c *Cache) Shrink(bytes int64) (freed int64) {
-	defer c.emptyTrash()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for freed < bytes {
-		victim := c.victim("")
-		if victim == nil {
-			break
-		}
-		freed += victim.Bytes
-		c.remove(victim)
-	}
-	return freed
-}
-
-// usage returns the bytes of each tenant and of all. The caller must hold mu.
-func (c *Cache) usage() (byTenant map[string]int64, total int64) {
-	byTenant = map[string]int64{}
-	for _, e := range c.entries {
-		byTenant[e.tenant] += e.Bytes
-		total += e.Bytes
-	}
-	return byTenant, total
-}
-
-// victim returns the oldest unused entry of a tenant, or nil. For "", it takes the largest tenant that has one. The
-// caller must hold mu.
-func (c *Cache) victim(tenant string) (found *Entry) {
-	byTenant, _ := c.usage()
-	for _, e := range c.byAge() {
-		evictable := e.users == 0 && (tenant == "" || e.tenant == tenant)
-		if evictable && (found == nil || byTenant[e.tenant] > byTenant[found.tenant]) {
-			found = e
-		}
-	}
-	return found
-}
-
-// remove moves an entry to the trash. The caller must hold mu, and call emptyTrash later.
-func (c *Cache) remove(e *Entry) {
-	delete(c.entries, e.path())
-	c.discard(e.path())
-}
-
-func (c *Cache) discard(path string) {
-	if _, err := os.Lstat(path); errors.Is(err, fs.ErrNotExist) {
-		return
-	}
-	trash := filepath.Join(c.root, trashName)
-	if err := errors.Join(os.MkdirAll(trash, 0o700), os.Rename(path, filepath.Join(trash, rand.Text()))); err != nil {
-		c.log.Warn("cannot evict a cached directory", "error", err)
-	}
-}
-
-func (c *Cache) emptyTrash() {
-	if !c.emptying.TryLock() { // the next call removes what this one has added
-		return
-	}
-	defer c.emptying.Unlock()
-	trash := filepath.Join(c.root, trashName)
-	entries, _ := os.ReadDir(trash) // it may not exist
+// remove evicts entries. The caller must hold mu.
+func (c *Cache) remove(entries ...*Entry) {
 	for _, e := range entries {
-		if err := RemoveTree(filepath.Join(trash, e.Name())); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			c.log.Warn("cannot remove a cached directory", "error", err)
+		delete(c.entries, e.path())
+		e.discardFiles()
+	}
+}
+
+// discardFiles moves the entry's files to the trash. The caller must hold mu.
+func (e *Entry) discardFiles() {
+	c := e.cache
+	c.DiscardTree(e.path())
+	if !e.Linked {
+		return
+	}
+	c.background.Go(func() {
+		for c.ctx.Err() == nil {
+			if c.Flush() {
+				c.recount(e.tenant)
+				return
+			}
 		}
+	})
+}
+
+// DiscardTree is like RemoveTree, but deletes the files in the background.
+func (c *Cache) DiscardTree(path string) {
+	if err := c.trash.Put(path); err != nil {
+		c.log.Warn("cannot remove a directory", "error", err)
 	}
 }
 
 // RemoveTree removes a directory that a task has filled, even if parts of it are read-only.
-func RemoveTree(path string) error {
-	if os.Geteuid() != 0 { // the task has then run as this user, so its links lead nowhere else
-		_ = filepath.WalkDir(path, func(name string, e fs.DirEntry, _ error) error {
-			if e != nil && e.IsDir() {
-				_ = os.Chmod(name, 0o700) // the removal reports what matters
-			}
-			return nil
-		})
-	}
-	parent, err := taskfs.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	return errors.Join(parent.RemoveAll(filepath.Base(path)), parent.Close())
-}
+func RemoveTree(path string) error { return disk.Remove(context.Background(), path) }
 
 func (e *Entry) path() string { return filepath.Join(e.cache.root, e.tenant, e.name) }
 
@@ -255,13 +216,12 @@ func (e *Entry) Release() {
 		return
 	}
 	c := e.cache
-	defer c.emptyTrash()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	e.users--
 	e.used = time.Now()
 	_ = os.Chtimes(e.path(), e.used, e.used) // it only orders the evictions of the next agent
-	if e.users == 0 && !e.ready {
+	if e.users == 0 && (!e.ready || e.Spilled > 0) {
 		c.remove(e)
 	}
 }
@@ -296,75 +256,13 @@ func (e *Entry) Reset(perm fs.FileMode) error {
 	c.mu.Lock()
 	e.ready = false
 	e.resets++
+	e.discardFiles()
 	e.record = record{}
-	c.discard(e.path())
 	c.mu.Unlock()
-	c.emptyTrash()
 	if err := os.MkdirAll(e.Dir(), 0o700); err != nil {
 		return err
 	}
 	return os.Chmod(e.Dir(), perm)
-}
-
-// Resize records the size of the entry, of which unwritten bytes are still to come. It evicts other entries to make
-// room. If the error wraps ErrFull, the size is unchanged.
-func (e *Entry) Resize(bytes, unwritten int64) error {
-	c := e.cache
-	defer c.emptyTrash()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	bytes = max(bytes, minEntryBytes)
-	share := c.limit / 4 * 3
-	if bytes > share {
-		return fmt.Errorf("%w: it has %d MiB, and a namespace may cache %d MiB there (--artifact-cache-bytes)",
-			ErrFull, bytes>>20, share>>20)
-	}
-	var disk unix.Statfs_t
-	if err := unix.Statfs(e.path(), &disk); err != nil {
-		return err
-	}
-	free := int64(disk.Bavail) * disk.Bsize
-
-	for growth := bytes - e.Bytes; growth > 0; {
-		byTenant, total := c.usage()
-		tenant := ""
-		if byTenant[e.tenant]+growth > share {
-			tenant = e.tenant
-		} else if total+growth <= c.limit && unwritten <= free {
-			break
-		}
-		victim := c.victim(tenant)
-		if victim == nil {
-			room := min(share-byTenant[e.tenant], c.limit-total, free+bytes-unwritten-e.Bytes) + e.Bytes
-			return fmt.Errorf("%w: it has %d MiB, and the disk and the running tasks leave %d MiB",
-				ErrFull, bytes>>20, max(room, 0)>>20)
-		}
-		free += victim.Bytes
-		c.remove(victim)
-	}
-	e.Bytes = bytes
-	if !e.ready {
-		return nil
-	}
-	return e.save()
-}
-
-// Measure is like Resize, with the space that the entry takes now.
-func (e *Entry) Measure(ctx context.Context) error {
-	dir, err := taskfs.Open(e.path())
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	bytes, err := dir.Usage(ctx)
-	if errors.Is(err, taskfs.ErrTooDeep) {
-		return fmt.Errorf("%w: %w", ErrFull, err)
-	}
-	if err != nil {
-		return err
-	}
-	return e.Resize(bytes, 0)
 }
 
 // Discard has the entry removed with its last use.
@@ -389,19 +287,30 @@ func (e *Entry) Commit() error {
 	e.ready = true
 
 	resets := e.resets
-	c.syncs.Go(func() {
+	c.background.Go(func() {
+		if size, _ := disk.Measure(c.ctx, e.path()); size.Shared > 0 { // it may have been evicted
+			c.recount(e.tenant)
+		}
+	})
+	c.background.Go(func() {
 		dir, err := taskfs.Open(c.root)
 		if err != nil || errors.Join(dir.SyncAll(), dir.Close()) != nil {
 			return
 		}
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		if e.ready && e.resets == resets && c.entries[e.path()] == e {
+		if e.unchangedSince(resets) {
 			e.Boot = ""
 			_ = e.save() // otherwise, the entry is filled again after a reboot
 		}
 	})
 	return nil
+}
+
+// unchangedSince reports whether the entry is ready, and has the files that it had at a value of Entry.resets. The
+// caller must hold mu.
+func (e *Entry) unchangedSince(resets int) bool {
+	return e.ready && e.resets == resets && e.cache.entries[e.path()] == e
 }
 
 // save stores the record. The caller must hold mu.

@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -15,6 +16,7 @@ import (
 	"github.com/moby/moby/api/types/mount"
 	"golang.org/x/sys/unix"
 
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/grant"
 	"github.com/rxvision/rxvision/internal/containerconfig"
 )
@@ -306,9 +308,9 @@ func (p *pins) release() {
 // RemovePrivate removes the parent of an allocation's Config.Private directories, including any mounts that a crash
 // left there.
 func RemovePrivate(parent string) error {
-	entries, _ := os.ReadDir(parent) // RemoveAll reports the errors that matter
+	entries, _ := os.ReadDir(parent) // Remove reports the errors that matter
 	for _, e := range entries {
 		(&pins{private: filepath.Join(parent, e.Name())}).release()
 	}
-	return os.RemoveAll(parent)
+	return disk.Remove(context.Background(), parent)
 }

@@ -13,9 +13,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/proc"
-	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
 // Frameworks record absolute paths in their checkpoints, and write there again after a resume. A task without mounts
@@ -67,14 +67,14 @@ func (a AllocDir) homeLink() string { return filepath.Join(string(a), homeName) 
 func (a AllocDir) LeaveHome() error {
 	work, err := os.Readlink(a.homeLink())
 	if err != nil {
-		return discardData(filepath.Join(string(a), cluster.DataDirName))
+		return a.discardData(filepath.Join(string(a), cluster.DataDirName))
 	}
 	return vacate(filepath.Dir(work), a)
 }
 
 // vacate moves an allocation out of its home. If the allocation's directory is gone, so are its files.
 func vacate(home string, owner AllocDir) error {
-	if err := discardData(filepath.Join(home, cluster.DataDirName)); err != nil {
+	if err := owner.discardData(filepath.Join(home, cluster.DataDirName)); err != nil {
 		return err
 	}
 	err := os.Rename(filepath.Join(home, homeWork), filepath.Join(string(owner), cluster.CheckpointDirName))
@@ -84,7 +84,7 @@ func vacate(home string, owner AllocDir) error {
 	if err := os.Remove(owner.homeLink()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	return os.RemoveAll(home)
+	return owner.discard(home)
 }
 
 // Data returns the directory with the task's views of its data. Only the agent can write to it.
@@ -110,10 +110,7 @@ func (c *Config) AddData(name, source string) error {
 		return err
 	}
 
-	escape := strings.NewReplacer(`\`, `\\`, ",", `\,`, ":", `\:`).Replace
-	options := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", escape(source), escape(upper), escape(work))
-	mounted := c.engineSeesMounts() && unix.Mount("overlay", view, "overlay", unix.MS_NOSUID|unix.MS_NODEV, options) == nil
-	if !mounted {
+	if !c.MountOverlay(view, source, upper, work) {
 		if err := copyTree(source, view); err != nil {
 			return fmt.Errorf("copy the data, because the node cannot mount an overlay: %w", err)
 		}
@@ -122,6 +119,19 @@ func (c *Config) AddData(name, source string) error {
 		c.Mounts = append(c.Mounts, Mount{Source: view, Target: "/" + cluster.DataDirName + "/" + name, SELinuxLabel: "z"})
 	}
 	return nil
+}
+
+// MountOverlay mounts an overlay on a directory in Dir.Data, and reports whether it could. LeaveHome unmounts it.
+func (c *Config) MountOverlay(view, lower, upper, work string) bool {
+	escape := strings.NewReplacer(`\`, `\\`, ",", `\,`, ":", `\:`).Replace
+	options := fmt.Sprintf("lowerdir=%s,upperdir=%s,workdir=%s", escape(lower), escape(upper), escape(work))
+	options += ",index=off,metacopy=off,redirect_dir=off" // the upper directory holds plain, whole files
+	mount := func(options string) bool {
+		return unix.Mount("overlay", view, "overlay", unix.MS_NOSUID|unix.MS_NODEV, options) == nil
+	}
+
+	// Without "volatile", which needs Linux 5.10, unmounting waits until the whole disk has been synced.
+	return c.engineSeesMounts() && (mount(options+",volatile") || mount(options))
 }
 
 // engineSeesMounts reports whether a task would get what the agent mounts in the allocation's directory.
@@ -166,7 +176,7 @@ func copyFile(from, to string) error {
 }
 
 // discardData unmounts and removes the views in a directory, which need not exist.
-func discardData(dir string) error {
+func (a AllocDir) discardData(dir string) error {
 	views, err := os.ReadDir(dir)
 	if err != nil {
 		return nil
@@ -174,11 +184,27 @@ func discardData(dir string) error {
 	for _, view := range views {
 		_ = unix.Unmount(filepath.Join(dir, view.Name()), unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) // fails for a copy
 	}
-	parent, err := taskfs.Open(filepath.Dir(dir))
-	if err != nil {
-		return err
+	return a.discard(dir)
+}
+
+// discard has a tree deleted in the background.
+func (a AllocDir) discard(path string) error {
+	return disk.Discard(filepath.Join(filepath.Dir(string(a)), disk.TrashName), path)
+}
+
+// Footprint returns where the allocation's files are, apart from its directory.
+func (a AllocDir) Footprint() disk.Footprint {
+	f := disk.Footprint{Seen: []string{"/" + sharedName, "/" + localName, MountCheckpoints}}
+	data := Dir{alloc: a}.Data()
+	if home := filepath.Dir(data); home != string(a) {
+		f.Dirs = []string{home}
 	}
-	return errors.Join(parent.RemoveAll(filepath.Base(dir)), parent.Close())
+
+	views, _ := os.ReadDir(data) // most allocations have none
+	for _, view := range views {
+		f.Views = append(f.Views, filepath.Join(data, view.Name()))
+	}
+	return f
 }
 
 // A Setup is a shell script that prepares a task.

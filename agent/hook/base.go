@@ -13,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/csi"
 	"github.com/rxvision/rxvision/agent/dircache"
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/source"
@@ -87,6 +88,7 @@ type Services struct {
 	VolumePath  func(namespace string, v cluster.AllocatedVolume) (string, error)
 	Drivers     *driver.Drivers
 	Downloader  *artifact.Downloader
+	Disk        *disk.Ledger
 	CSI         *csi.Manager
 	Cores       *CorePool
 	Sources     *source.Node

@@ -2,30 +2,31 @@ package hook
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
-	"fmt"
+	"os"
+	"path/filepath"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/rxvision/rxvision/agent/dircache"
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 const (
 	mountHubCache = "/rx-huggingface"
-	// hubCachePoll is the least pause between two measurements of the cache.
+	// hubCachePoll is the least pause between two measurements of a task's downloads.
 	hubCachePoll = 5 * time.Second
 )
 
-// openToAll is a default POSIX ACL that lets every user read and write new files, whatever the creator's umask. It has
-// a version, and then a tag, permissions and an ID for the owner, the group and others; see linux/posix_acl_xattr.h.
-const openToAll = "\x02\x00\x00\x00" + "\x01\x00\x07\x00\xff\xff\xff\xff" + "\x04\x00\x07\x00\xff\xff\xff\xff" +
-	"\x20\x00\x07\x00\xff\xff\xff\xff"
-
 // hubCacheHook shares the downloads from Hugging Face among the workspaces of a namespace on the node. Tokens are not
 // in that directory. A raw_exec task has its user's own cache instead.
+//
+// A task gets an overlay of the cache, so that it alone answers for what it writes there. Its downloads join the cache
+// when it exits.
 type hubCacheHook struct{ cached }
 
 func newHubCache(b base) Hook { return &hubCacheHook{newCached(b)} }
@@ -37,16 +38,54 @@ func (h *hubCacheHook) BeforeStart(ctx context.Context, c *driver.Config) error 
 	if workspaceOf(spec) == nil || c.Sandbox.OnHost || c.Task.RunsBatch() || ownHome || ownCache {
 		return nil
 	}
+
 	entry := h.node.Cache.Use(tenantOf(spec), "huggingface")
-	if err := openHubCache(ctx, entry); err != nil {
+	source, err := h.mount(ctx, c, entry)
+	if err != nil {
 		entry.Release()
 		h.log.Warn("the task gets no shared cache for Hugging Face", "error", err)
 		return nil
 	}
 	h.keep(entry)
-	c.Mounts = append(c.Mounts, driver.Mount{Source: entry.Dir(), Target: mountHubCache, SELinuxLabel: "z"})
+	c.Mounts = append(c.Mounts, driver.Mount{Source: source, Target: mountHubCache, SELinuxLabel: "z"})
 	c.Env.AddDefaults(map[string]string{"HF_HUB_CACHE": mountHubCache, "HF_HUB_DISABLE_TELEMETRY": "1"})
 	return nil
+}
+
+// layers returns the parent of the overlay's own directories.
+func (h *hubCacheHook) layers() string { return filepath.Join(h.task.PrivateDir(), "huggingface") }
+
+// downloads returns the directory with the task's writes.
+func (h *hubCacheHook) downloads() string { return filepath.Join(h.layers(), "upper") }
+
+// view returns the overlay's mount point. No data can have its name.
+func (h *hubCacheHook) view() string { return filepath.Join(h.task.Dir().Data(), "@huggingface") }
+
+// mount returns the directory that the task gets. If the node cannot mount an overlay, that is an empty one.
+func (h *hubCacheHook) mount(ctx context.Context, c *driver.Config, entry *dircache.Entry) (string, error) {
+	if err := openHubCache(ctx, entry); err != nil {
+		return "", err
+	}
+
+	h.node.Cache.DiscardTree(h.layers()) // the previous agent may have ended during a start
+	work := filepath.Join(h.layers(), "work")
+	for _, dir := range []string{h.downloads(), work, h.view()} {
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return "", err
+		}
+	}
+	if err := errors.Join(os.Chmod(h.downloads(), 0o777), dircache.OpenToAll(h.downloads())); err != nil {
+		return "", err
+	}
+	if err := h.account().Confine(ctx, h.layers()); err != nil {
+		return "", err
+	}
+
+	if !c.MountOverlay(h.view(), entry.Dir(), h.downloads(), work) {
+		h.log.Info("downloads from Hugging Face are not shared, because the node cannot mount an overlay")
+		return h.downloads(), nil
+	}
+	return h.view(), nil
 }
 
 func openHubCache(ctx context.Context, entry *dircache.Entry) error {
@@ -61,32 +100,51 @@ func openHubCache(ctx context.Context, entry *dircache.Entry) error {
 	if err := entry.Reset(0o777); err != nil {
 		return err
 	}
-	// Each allocation has another user.
-	if err := unix.Setxattr(entry.Dir(), "system.posix_acl_default", []byte(openToAll), 0); err != nil {
-		return fmt.Errorf("set a default ACL: %w", err)
-	}
 	return entry.Commit()
 }
 
-// WhileRunning stops the task if the cache outgrows the namespace's share. The next task then starts with an empty one.
+// WhileRunning reserves room in the node's cache for the task's downloads. What finds none counts as the task's files.
 func (h *hubCacheHook) WhileRunning(ctx context.Context, _ driver.Handle) {
-	for pause := hubCachePoll; len(h.entries) > 0 && sleep.For(ctx, pause); {
+	if len(h.entries) == 0 {
+		return
+	}
+	account := h.account()
+	account.Resume(h.layers())
+	defer account.Charge(h.name, 0)
+	room := h.node.Cache.Use(tenantOf(h.task.Spec()), "downloads-"+rand.Text())
+	defer room.Release()
+
+	var reserved int64
+	for pause := hubCachePoll; sleep.For(ctx, pause); {
 		start := time.Now()
-		if err := h.entries[0].Measure(ctx); errors.Is(err, dircache.ErrFull) {
-			h.entries[0].Discard()
-			err = fmt.Errorf("the namespace's cache for Hugging Face %w: set HF_HOME to a volume", err)
-			h.task.Fail(driver.FailureEvent(driver.EventDiskExceeded, "message", err))
-			return
+		size, _ := disk.Measure(ctx, h.downloads()) // the account reports a tree that cannot be measured
+		pause = max(hubCachePoll, disk.MeasureShare*time.Since(start))
+		if size.Entries <= 1 && reserved == 0 {
+			account.Charge(h.name, 0)
+			continue
 		}
-		pause = max(hubCachePoll, 20*time.Since(start))
+
+		if room.Resize(size.Bytes, 0) == nil {
+			reserved = size.Bytes - room.Overflow()
+		}
+		account.Charge(h.name, max(size.Bytes-reserved, 0))
 	}
 }
 
 func (h *hubCacheHook) AfterExit() {
-	for _, entry := range h.entries {
-		if errors.Is(entry.Measure(context.Background()), dircache.ErrFull) {
-			entry.Discard()
-		}
+	if len(h.entries) == 0 {
+		return
 	}
-	h.release()
+	defer h.node.Cache.DiscardTree(h.layers())
+	defer h.release()
+
+	// After a reboot, nothing is mounted, and the files may be incomplete.
+	wasMounted := unix.Unmount(h.view(), unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) == nil
+	if !wasMounted || h.task.Spec().Urgent {
+		return
+	}
+	if err := h.entries[0].Absorb(h.downloads()); err != nil {
+		h.log.Warn("cannot cache the task's downloads from Hugging Face", "error", err)
+	}
+	h.entries = h.entries[1:]
 }

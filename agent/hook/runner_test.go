@@ -19,6 +19,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/rxvision/rxvision/agent/artifact"
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/hook"
 	"github.com/rxvision/rxvision/agent/network"
@@ -79,12 +80,14 @@ func (n *testNode) start() {
 	n.status.Store(&cluster.Allocation{})
 	networks, err := network.Open(network.Options{Dir: filepath.Join(n.dir, "network")})
 	rxtest.Must(n.t, err)
+	ledger, err := disk.Open(filepath.Join(n.dir, "alloc"), 0, slog.Default())
+	rxtest.Must(n.t, err)
 	n.manager = runner.NewManager(runner.Config{
 		AllocDir: filepath.Join(n.dir, "alloc"), RunDir: filepath.Join(n.dir, "run"), Networks: networks,
 		Users: driver.IDRange{First: 80000, Last: 80009}, Store: db, Drivers: drivers, Node: n, Reporter: n,
 		Restarts: prometheus.NewCounter(prometheus.CounterOpts{Name: "restarts"}), Log: slog.New(slog.DiscardHandler),
 		Hooks: &hook.Services{
-			Sources: &source.Node{}, Renderer: renderer,
+			Sources: &source.Node{}, Renderer: renderer, Disk: ledger,
 			Record: n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil),
 			Downloader:  &artifact.Downloader{Networks: []string{"*=127.0.0.0/8"}},
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
@@ -92,6 +95,7 @@ func (n *testNode) start() {
 	})
 	n.stop = func() {
 		n.manager.Close()
+		ledger.Close()
 		renderer.Close()
 		rxtest.Must(n.t, db.Close())
 	}

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/rxvision/rxvision/agent/dircache"
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
@@ -164,6 +165,25 @@ func (h *cached) release() {
 		e.Release()
 	}
 	h.entries = nil
+}
+
+func (h *cached) account() *disk.Account { return h.node.Disk.Account(h.task.Spec().Alloc.ID) }
+
+// WhileRunning charges the task for the parts of its entries for which the cache has no room.
+func (h *cached) WhileRunning(context.Context, driver.Handle) {
+	if len(h.entries) == 0 {
+		return
+	}
+	overflow := map[*dircache.Entry]int64{}
+	for _, e := range h.entries { // an entry may be listed twice
+		overflow[e] = e.Overflow()
+	}
+
+	var sum int64
+	for _, bytes := range overflow {
+		sum += bytes
+	}
+	h.account().Charge(h.name, sum)
 }
 
 func (h *cached) AfterExit() { h.release() }

@@ -189,7 +189,7 @@ func (in *Installer) step(ctx context.Context, name string, pins []byte, env *di
 	if err != nil {
 		return nil, err
 	}
-	defer dircache.RemoveTree(in.Scratch) //nolint:errcheck // it is also removed with its allocation
+	defer in.Cache.DiscardTree(in.Scratch)
 	defer work.Close()
 
 	s := Step{Args: append([]string{scriptName, name}, project.args...), Mounts: map[string]string{}}

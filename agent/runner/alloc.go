@@ -114,7 +114,9 @@ func (r *Alloc) run(ctx context.Context) {
 	if !r.terminal() && !r.awaitAdmission(ctx) || !r.setUp() {
 		return
 	}
-	if !r.inheritData(ctx) {
+	account := r.openAccount()
+	defer account.Close()
+	if !r.inheritData(ctx) || !r.confine(ctx, account) {
 		return
 	}
 	// Check the disconnect timeout before any task can start, because it may have expired while the agent was down.
@@ -132,7 +134,7 @@ func (r *Alloc) run(ctx context.Context) {
 	defer r.wg.Wait()
 	stop := r.stop
 	watchCtx, stopWatching := context.WithCancel(ctx)
-	r.wg.Go(func() { r.watchDisk(watchCtx) })
+	r.wg.Go(func() { account.Watch(watchCtx) })
 	defer stopWatching()
 	for {
 		r.services.Sync()

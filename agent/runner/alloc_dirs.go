@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
@@ -80,11 +81,7 @@ func (r *Alloc) User() int {
 // removeFiles removes the allocation's directory, if there is one.
 func (r *Alloc) removeFiles() error {
 	r.dir.Unmount()
-	all, err := taskfs.Open(r.env.AllocDir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(all.RemoveAll(r.id), all.Close())
+	return disk.Remove(context.Background(), string(r.dir))
 }
 
 // discardSecrets frees the secrets directories once no task will use them under this agent. Tasks that the agent
@@ -155,7 +152,8 @@ func (r *Alloc) FreeSpace(ctx context.Context) (removed bool, err error) {
 	r.mu.Unlock()
 
 	err = errors.Join(err, r.dir.RemoveAllButLogs())
-	if left, usageErr := r.diskUsage(ctx); left > maxKeptLogs || errors.Is(usageErr, taskfs.ErrTooDeep) {
+	left, usageErr := disk.Measure(ctx, string(r.dir))
+	if left.Bytes > maxKeptLogs || errors.Is(usageErr, taskfs.ErrTooDeep) {
 		return true, r.Collect()
 	}
 	return true, err

@@ -207,7 +207,7 @@ func (r *Alloc) downloadData(ctx context.Context, g *cluster.TaskGroup) error {
 	return err
 }
 
-// diskLimit returns the bytes that watchDisk allows the allocation.
+// diskLimit returns the bytes that the allocation's files may use.
 func (r *Alloc) diskLimit(g *cluster.TaskGroup) int64 {
 	if r.env.Share.Disk {
 		return int64(g.EphemeralDisk.SizeMB) << 20

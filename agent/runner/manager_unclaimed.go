@@ -1,13 +1,14 @@
 package runner
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"time"
 
-	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/agent/disk"
 )
 
 // Servers that have lost their state, or were restored to an older one, do not know some allocations. That is no
@@ -54,8 +55,8 @@ func (r *Alloc) setAside() error {
 	return nil
 }
 
-// CollectUnclaimed removes the files that were set aside before the cutoff, and reports whether there were any.
-func (m *Manager) CollectUnclaimed(cutoff time.Time) (removed bool) {
+// CollectUnclaimed removes the files that were set aside before the cutoff.
+func (m *Manager) CollectUnclaimed(cutoff time.Time) {
 	path := filepath.Join(m.env.AllocDir, unclaimedDir)
 	entries, _ := os.ReadDir(path) // it rarely exists
 	for _, e := range entries {
@@ -63,16 +64,10 @@ func (m *Manager) CollectUnclaimed(cutoff time.Time) (removed bool) {
 		if err != nil || since.After(cutoff) {
 			continue
 		}
-		dir, err := taskfs.Open(path)
-		if err == nil {
-			err = errors.Join(dir.RemoveAll(e.Name()), dir.Close())
-		}
-		if err != nil {
+		if err := disk.Remove(context.Background(), filepath.Join(path, e.Name())); err != nil {
 			m.env.Log.Warn("cannot remove the files of an unclaimed allocation", "error", err)
 			continue
 		}
 		m.env.Log.Info("removed the files of an unclaimed allocation", "dir", filepath.Join(path, e.Name()))
-		removed = true
 	}
-	return removed
 }

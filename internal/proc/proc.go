@@ -484,6 +484,7 @@ type Usage struct {
 	CPU       time.Duration // user and system time, including processes that have exited
 	RSS       int64         // resident bytes; pages shared within the tree count once per process
 	Processes int
+	PIDs      []int // also of processes whose first thread has ended
 }
 
 // Usage returns the tree's resource usage. It reads the cgroup if there is one, and otherwise walks /proc.
@@ -513,6 +514,7 @@ func (p *Process) Usage() (Usage, error) {
 }
 
 func (u *Usage) add(st procStat) {
+	u.PIDs = append(u.PIDs, st.pid)
 	if st.alive() {
 		u.RSS += st.rss
 		u.Processes++

@@ -28,7 +28,15 @@ var deniedCalls = []uint32{
 	// System-wide settings.
 	unix.SYS_CLOCK_ADJTIME, unix.SYS_CLOCK_SETTIME, unix.SYS_DELETE_MODULE, unix.SYS_FINIT_MODULE, unix.SYS_INIT_MODULE,
 	unix.SYS_KEXEC_LOAD, unix.SYS_QUOTACTL, unix.SYS_REBOOT, unix.SYS_SETTIMEOFDAY, unix.SYS_SWAPOFF, unix.SYS_SWAPON,
+	// Disk quotas; see also setAttributes.
+	unix.SYS_QUOTACTL_FD, sysFileSetattr,
 }
+
+// With these calls and with FS_IOC_SETFLAGS, the owner of a file could take it out of its project, and thus its quota.
+const (
+	sysFileSetattr = 469        // on all architectures
+	setAttributes  = 0x401c5820 // the ioctl FS_IOC_FSSETXATTR
+)
 
 // namespaceFlags are the clone and unshare flags that create namespaces.
 const namespaceFlags = unix.CLONE_NEWCGROUP | unix.CLONE_NEWIPC | unix.CLONE_NEWNET | unix.CLONE_NEWNS |
@@ -40,6 +48,7 @@ const (
 	dataCall = 0
 	dataArch = 4
 	dataArg0 = 16
+	dataArg1 = 24
 )
 
 // architectures maps GOARCH to the native value of seccomp_data.arch.
@@ -53,14 +62,21 @@ func deny(errno unix.Errno) bpf.Instruction {
 
 func word(offset uint32) bpf.Instruction { return bpf.LoadAbsolute{Off: offset, Size: 4} }
 
-// DenyRisky denies deniedCalls and new namespaces to this thread. The filter persists across exec. The thread must have
-// set no_new_privs.
+// DenyRisky denies deniedCalls, chattr and new namespaces to this thread. The filter persists across exec. The thread
+// must have set no_new_privs.
 func DenyRisky() error {
 	var rules []bpf.Instruction
 	for _, call := range deniedCalls {
 		rules = append(rules, bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: call, SkipTrue: 1}, deny(unix.EPERM))
 	}
 	return install(0, append(rules,
+		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.SYS_IOCTL, SkipTrue: 5},
+		word(dataArg1),
+		bpf.JumpIf{Cond: bpf.JumpEqual, Val: setAttributes, SkipTrue: 1},
+		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.FS_IOC_SETFLAGS, SkipTrue: 1},
+		deny(unix.EPERM),
+		allow,
+
 		bpf.JumpIf{Cond: bpf.JumpEqual, Val: unix.SYS_CLONE, SkipTrue: 1},
 		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.SYS_UNSHARE, SkipTrue: 3},
 		word(dataArg0),

@@ -95,7 +95,8 @@ func (d *Dir) Chown(ctx context.Context, taskID int, owners OwnerMap) error {
 // interrupted move.
 func (d *Dir) MoveInto(ctx context.Context, to *Dir) error {
 	for ctx.Err() == nil {
-		names, err := d.Names(nameBatch)
+		const batch = 1024 // each call reads the directory from its start
+		names, err := d.Names(batch)
 		if err != nil || len(names) == 0 {
 			return err
 		}

@@ -169,12 +169,12 @@ func (s *site) testGPU(t *testing.T) {
 	s.expect(t, "grep -hs libonnxruntime /proc/[0-9]*/maps || true", "/usr/lib/rxvision/lib/cuda/")
 }
 
-// testCgroups runs the tests that need all of cgroup v2.
+// testCgroups runs the tests that need all of cgroup v2, or project quotas.
 func (s *site) testCgroups(t *testing.T) {
 	for program, flags := range map[string]string{
 		// This one test needs a host without controllers.
 		"proc.test":  "-test.skip '^TestRejectedLimitsLeaveNoCgroup$'",
-		"agent.test": "-test.run '^TestMemoryLimit$'",
+		"agent.test": "-test.run '^(TestMemoryLimit|TestDiskQuotas)$'",
 	} {
 		path := "/usr/local/bin/" + program
 		s.upload(t, inRepo(t, "out/image/"+program), path, "755")

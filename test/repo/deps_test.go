@@ -111,11 +111,12 @@ var rules = []rule{
 	{"raftstore/recovery/memcluster", []string{"raftstore"}, "it stands in for a Raft cluster in tests"},
 
 	{"agent/driver", []string{
-		"engine", "grant", "modelproxy",
+		"disk", "engine", "grant", "modelproxy",
 	}, "a driver starts one task and is independent of the servers"},
 	{"agent/artifact", []string{"egress", "grant"}, "it downloads into a scratch directory and is independent of tasks"},
 	{"agent/network", []string{"egress", "grant"}, "it changes the host's network and is independent of tasks"},
 	{"agent/egress", []string{"grant"}, "it checks addresses and is independent of tasks"},
+	{"agent/dircache", []string{"disk"}, "it manages directories and is independent of tasks"},
 	{"agent/volume", []string{"grant"}, "it manages directories and is independent of tasks"},
 	{"agent/store", []string{"driver"}, "it persists state and acts on none of it"},
 	{"agent/files", []string{"driver"}, "it sees allocations through an interface"},
@@ -124,15 +125,15 @@ var rules = []rule{
 	{"agent/dataset", []string{"dircache"}, "it fills the cache and is independent of tasks"},
 	{"agent/pyenv", []string{"dircache"}, "it sees the task's sandbox through a function"},
 	{"agent/hook", []string{
-		"artifact", "csi", "dataset", "dircache", "pyenv", "render", "source", "driver", "tracking",
+		"artifact", "csi", "dataset", "dircache", "disk", "egress", "pyenv", "render", "source", "driver", "tracking",
 	}, "a hook sees its task through an interface"},
 	{"agent/discovery", []string{"egress", "grant", "driver"}, "it sees its allocation through an interface"},
 	{"agent/runner", []string{
-		"discovery", "files", "gpu", "hook", "network", "node", "store", "driver",
+		"discovery", "disk", "files", "gpu", "hook", "network", "node", "store", "driver",
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
 		"artifact", "csi", "discovery", "egress", "files", "gpu", "grant", "hook", "network", "node", "render", "runner",
-		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache",
+		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache", "disk",
 	}, "it wires its parts together and knows the servers only by their protocol"},
 	{"agent/daemon", []string{"agent", "spot"}, "it connects an agent to its surroundings"},
 

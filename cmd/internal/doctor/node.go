@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/rxvision/rxvision/agent"
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/cmd/internal/cuda"
@@ -36,6 +37,7 @@ func (r *Report) Node(ctx context.Context, role Role, o driver.Options) (err err
 	d := driver.NewDrivers(ctx, o)
 
 	r.sandbox(d, o)
+	r.diskLimits(role.Flag("data-dir"))
 	r.engines(d, o)
 	cpuErr := d.ProbeProvider(ctx, "cpu", driver.ProbeGPU{})
 	if cpuErr != nil {
@@ -80,6 +82,21 @@ func (r *Report) sandbox(d *driver.Drivers, o driver.Options) {
 	}
 	r.warn("cgroups", "CPU and memory limits are not enforced: "+host.LimitsReason,
 		fix("add systemd.unified_cgroup_hierarchy=1 to GRUB_CMDLINE_LINUX in /etc/default/grub; update-grub && reboot"))
+}
+
+// diskLimits reports how the disk usage of allocations is limited.
+func (r *Report) diskLimits(dataDir string) {
+	dir := filepath.Join(dataDir, "alloc")
+	for !exists(dir) && dir != filepath.Dir(dir) {
+		dir = filepath.Dir(dir)
+	}
+
+	if err := disk.CheckQuotas(dir); err != nil {
+		r.warn("disk limits", fmt.Sprint("the agent measures files, so a task can fill the disk before it is stopped: ", err),
+			"put --data-dir on XFS, or on ext4 from `mkfs.ext4 -O quota,project`, and mount that with -o prjquota")
+		return
+	}
+	r.ok("disk limits", "the kernel enforces project quotas on bytes and inodes")
 }
 
 func (r *Report) images(ortLibrary string) {

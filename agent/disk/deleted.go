@@ -1,0 +1,144 @@
+package disk
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// maxDeletedFiles limits how many deleted files a search remembers. Further ones count once for each reference.
+const maxDeletedFiles = 1 << 15
+
+// A search finds the deleted files that an allocation keeps on the disk.
+type search struct {
+	usage
+	owner   Owner
+	paths   []string        // at which its processes see its directories
+	devices map[uint64]bool // that stand for the disk
+	counted map[uint64]bool // by inode
+}
+
+// deletedFiles measures the files without a name that an allocation has written, and still has open or mapped.
+func deletedFiles(ctx context.Context, owner Owner, f Footprint) usage {
+	s := search{owner: owner, paths: slices.Concat(f.Dirs, f.Seen), devices: map[uint64]bool{}, counted: map[uint64]bool{}}
+	for _, dir := range slices.Concat(f.Dirs, f.Views) {
+		var stat unix.Stat_t
+		if unix.Lstat(dir, &stat) == nil {
+			s.devices[stat.Dev] = true
+		}
+	}
+
+	for _, pid := range f.PIDs {
+		s.addProcess(ctx, pid)
+	}
+	return s.usage
+}
+
+// addProcess looks at every thread, because each may have its own descriptors, and the first may have ended.
+func (s *search) addProcess(ctx context.Context, pid int) {
+	sawMappings := false
+	for name := range entries(ctx, fmt.Sprintf("/proc/%d/task", pid)) {
+		thread, _ := strconv.Atoi(name) // the kernel lists only numbers
+		if thread == pid || !shareDescriptors(pid, thread) {
+			s.addLinks(ctx, "/proc/"+name+"/fd")
+		}
+		if !sawMappings {
+			sawMappings = s.addLinks(ctx, "/proc/"+name+"/map_files")
+		}
+	}
+}
+
+func shareDescriptors(a, b int) bool {
+	const files = 2 // KCMP_FILES
+	order, _, errno := unix.Syscall6(unix.SYS_KCMP, uintptr(a), uintptr(b), files, 0, 0, 0)
+	return errno == 0 && order == 0
+}
+
+func (s *search) addLinks(ctx context.Context, dir string) (found bool) {
+	for name := range entries(ctx, dir) {
+		s.addFile(dir + "/" + name)
+		found = true
+	}
+	return found
+}
+
+// addFile counts the file behind a link in /proc. It skips what the allocation merely reads, such as a library that the
+// host has replaced.
+func (s *search) addFile(link string) {
+	var stat unix.Statx_t
+	const flags = unix.AT_STATX_DONT_SYNC // the server of a volume may hang
+	if unix.Statx(unix.AT_FDCWD, link, flags, unix.STATX_BASIC_STATS, &stat) != nil || stat.Nlink > 0 {
+		return
+	}
+	if !s.devices[unix.Mkdev(stat.Dev_major, stat.Dev_minor)] || s.counted[stat.Ino] {
+		return
+	}
+
+	path, _ := os.Readlink(link) // fails for a very long path
+	wasInside := slices.ContainsFunc(s.paths, func(dir string) bool { return strings.HasPrefix(path, dir+"/") })
+	created := s.owner.User != 0 && (int(stat.Uid) == s.owner.User || int(stat.Gid) == s.owner.User)
+	size := Amount{taskfs.FileBytes(int64(stat.Blocks)), 1}
+	switch {
+	case wasInside, created && !s.owner.Volumes:
+		s.own.add(size)
+	case created, isOpenForWriting(link):
+		s.outside.add(size)
+	default:
+		return
+	}
+
+	if len(s.counted) < maxDeletedFiles {
+		s.counted[stat.Ino] = true
+	}
+}
+
+func isOpenForWriting(link string) bool {
+	info, err := os.Lstat(link)
+	return err == nil && info.Mode()&0o200 != 0
+}
+
+// processesByGroup returns the IDs of the processes by their effective group, except that of root.
+func processesByGroup() map[int][]int {
+	found := map[int][]int{}
+	for name := range entries(context.Background(), "/proc") {
+		pid, err := strconv.Atoi(name)
+		if err != nil {
+			continue
+		}
+		var stat unix.Stat_t
+		if unix.Stat("/proc/"+name, &stat) == nil && stat.Gid != 0 {
+			found[int(stat.Gid)] = append(found[int(stat.Gid)], pid)
+		}
+	}
+	return found
+}
+
+// entries yields the names in a directory, as far as it can be read before ctx is canceled.
+func entries(ctx context.Context, path string) iter.Seq[string] {
+	const batch = 256
+	return func(yield func(string) bool) {
+		dir, err := os.Open(path)
+		if err != nil {
+			return
+		}
+		defer dir.Close()
+
+		for err == nil && ctx.Err() == nil {
+			var names []string
+			names, err = dir.Readdirnames(batch)
+			for _, name := range names {
+				if !yield(name) {
+					return
+				}
+			}
+		}
+	}
+}

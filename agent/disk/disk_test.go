@@ -1,0 +1,109 @@
+package disk
+
+import (
+	"log/slog"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/rxvision/rxvision/internal/rxtest"
+)
+
+const mib = 1 << 20
+
+func TestBlame(t *testing.T) {
+	const capacity, free, reserve = 2000, 40, 100
+	// old has used as much since before the shortage, and fresh has written everything since then.
+	old := func(namespace string, used, allowed int64) suspect {
+		return suspect{namespace: namespace, used: used, allowed: allowed, calmUsed: used, calmFree: 500}
+	}
+	fresh := func(namespace string, used, allowed int64) suspect {
+		return suspect{namespace: namespace, used: used, allowed: allowed, calmFree: 500}
+	}
+
+	for name, c := range map[string]struct {
+		suspects []suspect
+		wantUsed int64 // of the culprit; 0 for none
+	}{
+		"no allocations":           {},
+		"within the requests":      {[]suspect{fresh("a", 1960, 2000)}, 0},
+		"furthest above":           {[]suspect{fresh("a", 1200, 1100), old("b", 760, 20)}, 760},
+		"spread to look small":     {[]suspect{old("a", 800, 20), old("b", 600, 20), old("b", 560, 20)}, 600},
+		"filled by something else": {[]suspect{old("a", 700, 300)}, 0},
+		"barely above":             {[]suspect{fresh("a", 310, 300)}, 0},
+		"outrun by something else": {[]suspect{fresh("a", 100, 20)}, 0},
+		"took what was left":       {[]suspect{old("a", 310, 300), fresh("b", 460, 300)}, 460},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var got int64
+			if s, found := blame(c.suspects, capacity, free, reserve); found {
+				got = s.used
+			}
+			if got != c.wantUsed {
+				t.Errorf("blamed the allocation that uses %d, want %d", got, c.wantUsed)
+			}
+		})
+	}
+}
+
+func TestMeasureCountsOnlyWhatTheAllocationWrote(t *testing.T) {
+	root, err := filepath.EvalSymlinks(t.TempDir())
+	rxtest.Must(t, err)
+	t.Chdir(root)
+	write := func(name string, size int) {
+		rxtest.Must(t, os.MkdirAll(filepath.Dir(name), 0o700))
+		rxtest.Must(t, os.WriteFile(name, make([]byte, size), 0o600))
+	}
+	keepDeleted := func(name string) {
+		for range 2 {
+			f, err := os.Open(name)
+			rxtest.Must(t, err)
+			t.Cleanup(func() { f.Close() })
+		}
+		rxtest.Must(t, os.Remove(name))
+	}
+
+	write("own/twice", mib)
+	rxtest.Must(t, os.Link("own/twice", "own/again"))
+	write("own/deleted", 2*mib)
+	keepDeleted("own/deleted")
+	write("cached", 8*mib)
+	rxtest.Must(t, os.Link("cached", "own/cached"))
+	write("library", 4*mib)
+	keepDeleted("library")
+	write("scratch/download", mib)
+
+	ledger, err := Open(root, 0, slog.Default())
+	rxtest.Must(t, err)
+	defer ledger.Close()
+	account := ledger.Add(Owner{
+		Dir: root + "/own", Scratch: root + "/scratch",
+		Footprint: func() Footprint { return Footprint{PIDs: []int{os.Getpid()}} },
+	})
+	u, err := account.measure(t.Context(), nil)
+	rxtest.Must(t, err)
+
+	if got := u.own[Bytes] / mib; got != 3 {
+		t.Errorf("%d MiB count toward the limit, want 3", got)
+	}
+	if got := u.outside[Bytes] / mib; got != 1 {
+		t.Errorf("%d MiB more count on a full disk, want 1", got)
+	}
+}
+
+func TestTrashOfAnEarlierAgent(t *testing.T) {
+	t.Chdir(t.TempDir())
+	rxtest.Must(t, os.MkdirAll("tree/locked/inner", 0o700))
+	rxtest.Must(t, os.Chmod("tree/locked", 0))
+	rxtest.Must(t, Discard(TrashName, "tree"))
+	if left, err := os.ReadDir(TrashName); len(left) != 1 {
+		t.Fatalf("the trash has %v (%v), want the tree", left, err)
+	}
+
+	trash := OpenTrash(TrashName, slog.Default())
+	defer trash.Close()
+	rxtest.Await(t, "the deletion", trash.Flush)
+	if left, _ := os.ReadDir(TrashName); len(left) != 0 {
+		t.Errorf("the trash has %v, want nothing", left)
+	}
+}

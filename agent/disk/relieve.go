@@ -1,0 +1,124 @@
+package disk
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/rxvision/rxvision/internal/taskfs"
+)
+
+// surveyTimeout limits how long Relieve measures. A tree that takes longer counts as far as it has been read.
+const surveyTimeout = 30 * time.Second
+
+// A suspect holds an allocation's numbers for the resource that is short.
+type suspect struct {
+	account            *Account
+	namespace          string
+	used, allowed      int64
+	calmUsed, calmFree int64 // see Account.calm
+	tooDeep            bool
+}
+
+func (s suspect) excess() int64 { return max(s.used-s.allowed, 0) }
+
+// Relieve stops the allocation that has caused a shortage, if there is one. It does nothing while another allocation is
+// stopping because of its files. Call it once nothing else can be removed.
+func (l *Ledger) Relieve(ctx context.Context) {
+	accounts := slices.DeleteFunc(l.all(), func(a *Account) bool { return a.owner.Request == 0 })
+	if slices.ContainsFunc(accounts, func(a *Account) bool { return a.stopped.Load() }) {
+		return
+	}
+	for r := range resources {
+		if l.relieve(ctx, accounts, r) {
+			return
+		}
+	}
+}
+
+func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (stopped bool) {
+	space, err := SpaceOf(l.dir)
+	if err != nil || space.Free[r] >= l.Reserve[r] {
+		return false
+	}
+	suspects := l.survey(ctx, accounts, r, space.Size)
+	if _, missing := l.Shortage(false); missing[r] == 0 || ctx.Err() != nil {
+		return false
+	}
+	if i := slices.IndexFunc(suspects, func(s suspect) bool { return s.tooDeep }); i >= 0 {
+		suspects[i].account.stop(tooDeepText)
+		return true
+	}
+
+	l.mu.Lock()
+	capacity := l.capacity[r]
+	l.mu.Unlock()
+	s, found := blame(suspects, capacity, space.Free[r], l.Reserve[r])
+	if !found {
+		return false
+	}
+
+	text := s.account.describe(s.used)
+	if r == Inodes {
+		text = fmt.Sprintf("The allocation has %d files and directories; its ephemeral_disk covers %d", s.used, s.allowed)
+	}
+	s.account.stop("The node's disk is nearly full. " + text)
+	return true
+}
+
+// survey measures the accounts. A request covers the same part of the disk's inodes as of its bytes.
+func (l *Ledger) survey(ctx context.Context, accounts []*Account, r Resource, size Amount) []suspect {
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
+	defer cancel()
+	processes := processesByGroup() // also those that prepare a task
+	perByte := float64(size[r]) / float64(max(size[Bytes], 1))
+
+	suspects := make([]suspect, len(accounts))
+	var measuring sync.WaitGroup
+	for i, a := range accounts {
+		measuring.Go(func() {
+			u, err := a.measure(ctx, processes[a.owner.User])
+			used := a.total(u)
+
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			suspects[i] = suspect{
+				account: a, namespace: a.owner.Namespace, used: used[r], allowed: int64(float64(a.owner.Request) * perByte),
+				calmUsed: a.calm.used[r], calmFree: a.calm.free[r], tooDeep: errors.Is(err, taskfs.ErrTooDeep),
+			}
+		})
+	}
+	measuring.Wait()
+	return suspects
+}
+
+// blame returns the allocation that is furthest above its request, in the namespace that is furthest above its
+// requests. It finds none if something else has filled the disk, such as the host, a volume or a cache.
+func blame(suspects []suspect, capacity, free, reserve int64) (worst suspect, found bool) {
+	if len(suspects) == 0 {
+		return worst, false
+	}
+
+	excess := map[string]int64{}
+	unexplained := capacity - free
+	var growth, excessGrowth int64 // since the disk last had room
+	for _, s := range suspects {
+		excess[s.namespace] += s.excess()
+		unexplained -= s.used
+		grown := max(s.used-s.calmUsed, 0)
+		growth += grown
+		excessGrowth += min(grown, s.excess())
+	}
+	worst = slices.MaxFunc(suspects, func(a, b suspect) int {
+		return cmp.Or(cmp.Compare(excess[a.namespace], excess[b.namespace]), cmp.Compare(a.excess(), b.excess()))
+	})
+
+	// Images and caches may take most of a disk. Allocations must still not use up what is left.
+	isLargestCause := excess[worst.namespace] >= unexplained
+	tookTheRest := excessGrowth >= reserve/4 && growth >= (worst.calmFree-free)/2
+	return worst, worst.excess() > 0 && (isLargestCause || tookTheRest)
+}
