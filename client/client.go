@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"strings"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -33,7 +34,7 @@ type Client struct {
 }
 
 // New returns a client for the server at addr, such as http://127.0.0.1:7646. The token may be empty. A nil client
-// means http.DefaultClient.
+// means http.DefaultClient. Redirects to another scheme, host or port are always refused.
 func New(addr, token string, client *http.Client) (*Client, error) {
 	u, err := url.Parse(addr)
 	isHTTP := err == nil && (u.Scheme == "http" || u.Scheme == "https")
@@ -43,7 +44,32 @@ func New(addr, token string, client *http.Client) (*Client, error) {
 	if client == nil {
 		client = http.DefaultClient
 	}
-	return &Client{addr: u.Scheme + "://" + u.Host, token: token, http: client}, nil
+	return &Client{addr: u.Scheme + "://" + u.Host, token: token, http: withinOrigin(*client)}, nil
+}
+
+// withinOrigin returns a client that takes neither a token nor a request's body to another origin.
+func withinOrigin(client http.Client) *http.Client {
+	const maxRedirects = 10
+	ownCheck := client.CheckRedirect
+	client.CheckRedirect = func(next *http.Request, via []*http.Request) error {
+		if ownCheck != nil {
+			if err := ownCheck(next, via); err != nil {
+				return err
+			}
+		}
+
+		first := via[0].URL
+		if next.URL.Scheme != first.Scheme || !strings.EqualFold(next.URL.Host, first.Host) {
+			return cluster.Errorf(cluster.CodeInvalid,
+				"refused a redirect to %q, which must not get the token: if you trust it, use that address",
+				next.URL.Scheme+"://"+next.URL.Host)
+		}
+		if len(via) >= maxRedirects {
+			return errors.New("too many redirects")
+		}
+		return nil
+	}
+	return &client
 }
 
 // Addr returns the server's address in the form SCHEME://HOST.

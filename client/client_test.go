@@ -43,3 +43,27 @@ func TestClosedConnection(t *testing.T) {
 		t.Errorf("a write ended with %v after %d requests, want an error and no repetition", err, requests.Load())
 	}
 }
+
+func TestTokenStaysAtItsOrigin(t *testing.T) {
+	other := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		t.Errorf("another origin got a request with the headers %v", r.Header)
+	}))
+	defer other.Close()
+	routes := http.NewServeMux()
+	routes.Handle("/v1/away", http.RedirectHandler(other.URL, http.StatusTemporaryRedirect))
+	routes.Handle("/v1/moved", http.RedirectHandler("/v1/here", http.StatusTemporaryRedirect))
+	routes.HandleFunc("/v1/here", func(http.ResponseWriter, *http.Request) {})
+	s := httptest.NewServer(routes)
+	defer s.Close()
+	c, err := client.New(s.URL, "secret", s.Client())
+	rxtest.Must(t, err)
+
+	rxtest.Must(t, c.Call(t.Context(), http.MethodGet, []string{"moved"}, nil, nil, nil))
+	err = c.Call(t.Context(), http.MethodGet, []string{"away"}, nil, nil, nil)
+	if err == nil || !strings.Contains(err.Error(), "refused a redirect") {
+		t.Errorf("got %v, want a refusal", err)
+	}
+	if client.Temporary(err) {
+		t.Error("the refusal counts as temporary")
+	}
+}

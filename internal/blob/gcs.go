@@ -21,6 +21,8 @@ import (
 	"gocloud.dev/gcerrors"
 	"golang.org/x/oauth2"
 	"golang.org/x/oauth2/google"
+
+	"github.com/rxvision/rxvision/internal/origin"
 )
 
 const (
@@ -67,12 +69,13 @@ func openGCS(ctx context.Context, u *url.URL) (*blob.Bucket, error) {
 
 func newGCSBucket(name, endpoint string) *gcsBucket {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
-	return &gcsBucket{name: name, endpoint: endpoint, client: &http.Client{Transport: transport}, transport: transport}
+	client := &http.Client{Transport: transport, CheckRedirect: origin.Stay}
+	return &gcsBucket{name: name, endpoint: endpoint, client: client, transport: transport}
 }
 
 func (b *gcsBucket) useDefaultCredentials(ctx context.Context) error {
 	// The token source keeps this context for as long as the bucket is open.
-	client := &http.Client{Transport: b.transport, Timeout: gcsTokenTimeout}
+	client := &http.Client{Transport: b.transport, Timeout: gcsTokenTimeout, CheckRedirect: origin.Stay}
 	ctx = context.WithValue(context.WithoutCancel(ctx), oauth2.HTTPClient, client)
 	tokens, err := google.DefaultTokenSource(ctx, gcsScope)
 	if err != nil {

@@ -64,8 +64,9 @@ var rules = []rule{
 	}, "it reads local files and is independent of the registry"},
 	{"internal/inference/onnxfile", []string{"inference/oip"}, "it reads files without ONNX Runtime"},
 	{"internal/inference/hub", []string{
-		"inference/modelconfig", "inference/modeldir", "inference/onnxfile",
+		"inference/modelconfig", "inference/modeldir", "inference/onnxfile", "origin",
 	}, "it downloads files and is independent of the registry"},
+	{"internal/blob", []string{"origin"}, "it stores bytes, whatever they mean"},
 	{"internal/fleet/dial", []string{"pki"}, "it chooses a server and is independent of the protocol"},
 	{"internal/inference/route", []string{"acl", "inference/vision"}, "it lists the routes and serves none"},
 	{"internal/inference/openai", []string{
@@ -84,7 +85,7 @@ var rules = []rule{
 	}, "it serves every role that starts a process, and parses no flags"},
 	{"internal/cli/local", []string{"proc"}, "it runs and observes the roles only as processes"},
 	{"internal/cli/bench", []string{
-		"cli", "cli/plot", "inference/oip", "inference/oip/pb", "inference/vision", "loadtest",
+		"cli", "cli/plot", "inference/oip", "inference/oip/pb", "inference/vision", "loadtest", "origin",
 	}, "it measures as a client does"},
 
 	{"client", []string{"apitype"}, "a client must not link the server"},
@@ -181,11 +182,18 @@ var rules = []rule{
 	{"cmd/internal/aws", []string{"internal/firstboot"}, "it implements interfaces that are independent of any cloud"},
 	{"cmd/internal/firstboot", []string{"internal/login"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
-	{"cmd/internal/convert", []string{"internal/project"}, "it prepares and keeps the files of a job, and submits none"},
+	{"cmd/internal/private", []string{"internal/login"}, "it checks paths, and uploads nothing"},
+	{"cmd/internal/project", []string{"internal/private"}, "it uploads folders, and submits no job"},
+	{"cmd/internal/sendfiles", []string{"internal/private"}, "it sends files through a function"},
+	{"cmd/internal/convert", []string{
+		"internal/private", "internal/project",
+	}, "it prepares and keeps the files of a job, and submits none"},
 	{"cmd/internal/connect", []string{"internal/login", "internal/show"}, "it serves every command, and knows none"},
 	{"cmd/internal/explain", []string{"internal/attach", "internal/show"}, "it prints, and parses no flags"},
 	{"cmd/internal/jobfiles", []string{"internal/explain", "internal/show"}, "it downloads files, and parses no flags"},
-	{"cmd/internal/modelfiles", []string{"internal/show"}, "`rxvision serve` uses it without a cluster"},
+	{"cmd/internal/modelfiles", []string{
+		"internal/private", "internal/show",
+	}, "`rxvision serve` uses it without a cluster"},
 	{"cmd/internal/infercmd", []string{
 		"internal/connect", "internal/draw", "internal/login", "internal/modelfiles", "internal/sendfiles", "internal/show",
 	}, "it calls models, and is independent of jobs"},

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/cmd/internal/private"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/inference/hub"
 	"github.com/rxvision/rxvision/internal/inference/modeldir"
@@ -98,6 +99,9 @@ func InFolder(ctx context.Context, dir string) (*Model, error) {
 	_, configErr := os.Stat(filepath.Join(dir, configFile))
 	if _, err := modeldir.Locate(dir); configErr != nil || !errors.Is(err, modeldir.ErrNoModel) {
 		return nil, nil //nolint:nilerr // the push reports other errors
+	}
+	if err := private.Check(dir); err != nil {
+		return nil, err
 	}
 	_, names, err := modeldir.ListFolder(dir, modeldir.Selection{})
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/modelfiles"
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/inference/hub"
@@ -60,6 +61,9 @@ func (f *folderFlags) find(cmd *cobra.Command, address string) (*client.Folder, 
 		}
 	}
 
+	if err := modelfiles.CheckFolder(cmd.ErrOrStderr(), address); err != nil {
+		return nil, err
+	}
 	dir, names, err := modeldir.ListFolder(address, f.Selection)
 	if err != nil {
 		return nil, err

@@ -1,10 +1,12 @@
 package modelfiles
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,6 +16,7 @@ import (
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/private"
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/modeldir"
@@ -28,6 +31,9 @@ func PushFile(
 ) (*cluster.ModelVersion, error) {
 	files, err := modeldir.Files(file)
 	if err != nil {
+		return nil, err
+	}
+	if err := checkFiles(files); err != nil {
 		return nil, err
 	}
 	if len(images) > 0 {
@@ -45,6 +51,28 @@ func PushFile(
 		return nil, fmt.Errorf("push %s: %w", file, err)
 	}
 	return v, nil
+}
+
+// CheckFolder returns an error if a model's folder must not be uploaded. It names the hidden entries at its top, which
+// are never part of a model.
+func CheckFolder(notices io.Writer, dir string) error {
+	if err := private.Check(dir); err != nil {
+		return err
+	}
+	if hidden, _ := fs.Glob(os.DirFS(dir), ".*"); hidden != nil { // the pattern is valid
+		fmt.Fprintf(notices, "left out: %s (hidden)\n", modeldir.Summary(hidden))
+	}
+	return nil
+}
+
+// checkFiles refuses the files of a model if one is a link to the user's settings.
+func checkFiles(files map[string]string) error {
+	for _, file := range files {
+		if err := private.Check(file); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // PushSingleFile pushes an ONNX file on its own.
@@ -88,10 +116,19 @@ func PushDir(
 	cmd *cobra.Command, api *client.Client, name, dir string, opts client.PushOptions, images map[string]string,
 	report func(*cluster.ModelVersion),
 ) (last *cluster.ModelVersion, err error) {
+	if err := CheckFolder(cmd.ErrOrStderr(), dir); err != nil {
+		return nil, err
+	}
 	all, err := modeldir.Read(dir)
 	if err != nil {
 		return nil, err
 	}
+	for _, m := range all {
+		if err := cmp.Or(private.Check(filepath.Join(dir, "..", m.Name)), checkFiles(m.Files)); err != nil {
+			return nil, err
+		}
+	}
+
 	if len(images) > 0 {
 		tempDir, err := modeldir.AddImageConfig(all[len(all)-1].Files, images)
 		defer os.RemoveAll(tempDir)

@@ -7,6 +7,8 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+
+	"github.com/rxvision/rxvision/cmd/internal/private"
 )
 
 // FolderWith returns a temporary folder that holds only a file, or a copy of it. The caller must call remove, even
@@ -23,6 +25,9 @@ func FolderWith(file string) (dir string, remove func(), err error) {
 
 // LinkOrCopy makes a file's content appear at a new path, as a hard link if possible. It creates the path's folder.
 func LinkOrCopy(file, to string) (err error) {
+	if err := private.Check(file); err != nil {
+		return err
+	}
 	if file, err = filepath.EvalSymlinks(file); err == nil {
 		err = os.MkdirAll(filepath.Dir(to), 0o700)
 	}

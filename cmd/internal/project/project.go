@@ -15,6 +15,7 @@ import (
 	"github.com/git-pkgs/gitignore"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/private"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/taskfs"
@@ -43,6 +44,7 @@ const (
 	reasonData        = "passed as data"
 	reasonSpecial     = "not a file"
 	reasonHidden      = "hidden"
+	reasonUntracked   = "hidden, and neither tracked by Git nor listed with ! in " + IgnoreFile
 	reasonOutput      = "the output"
 )
 
@@ -53,7 +55,8 @@ var defaults = []struct{ reason, patterns string }{
 	{reasonEnvironment, ".venv .tox .nox .pixi .direnv node_modules"},
 	{reasonSecret, ".env .env.* !.env.example !.env.sample *.env .envrc .netrc .pypirc .npmrc .git-credentials " +
 		".vault-token .ssh .aws .gnupg .kube .docker/ id_rsa id_ecdsa id_ed25519 *.pem *.key *.p12 *.pfx *.tfstate " +
-		"*.tfstate.backup kaggle.json credentials.json service-account*.json secrets.toml"},
+		"*.tfstate.backup kaggle.json credentials.json service-account*.json secrets.toml operator.json " +
+		"**/rxvision/login.json"},
 }
 
 // A Folder lists the files to upload from a directory.
@@ -65,15 +68,34 @@ type Folder struct {
 	leftOut map[string]string // reasons by path
 }
 
-// ScanData lists all files of a directory.
+// ScanData lists the files of a directory. It leaves out only what hidden folders hold; see rules.hides.
 func ScanData(dir string) (*Folder, error) {
-	return scanData(dir, func(string, fs.DirEntry) string { return "" })
+	f, err := newFolder(dir)
+	if err != nil {
+		return nil, err
+	}
+	r, err := readRules(f.Dir)
+	if err != nil {
+		return nil, err
+	}
+
+	return f, f.walkData(func(name string, e fs.DirEntry) string {
+		if r.hides(name, e.IsDir()) {
+			return reasonUntracked
+		}
+		return ""
+	})
 }
 
-// ScanInput is like ScanData, but leaves out hidden files, and another directory that may be inside this one.
+// ScanInput is like ScanData, but leaves out all hidden files, and another directory that may be inside this one.
 func ScanInput(dir, other string) (*Folder, error) {
+	f, err := newFolder(dir)
+	if err != nil {
+		return nil, err
+	}
+
 	otherInfo, _ := os.Stat(other) // it need not exist
-	return scanData(dir, func(_ string, e fs.DirEntry) string {
+	return f, f.walkData(func(_ string, e fs.DirEntry) string {
 		if strings.HasPrefix(e.Name(), ".") {
 			return reasonHidden
 		}
@@ -87,19 +109,15 @@ func ScanInput(dir, other string) (*Folder, error) {
 	})
 }
 
-func scanData(dir string, leaveOut func(name string, e fs.DirEntry) string) (*Folder, error) {
-	f, err := newFolder(dir)
-	if err != nil {
-		return nil, err
-	}
+func (f *Folder) walkData(leaveOut func(name string, e fs.DirEntry) string) error {
 	advice := "put what it leads to in its place, or pass that as data of its own"
 	if err := f.walk(cluster.MaxDataFiles, advice, leaveOut); err != nil {
-		return nil, err
+		return err
 	}
 	if len(f.Files) > cluster.MaxDataFiles {
-		return nil, fmt.Errorf("%s has more than %d files: pack them into archives", dir, cluster.MaxDataFiles)
+		return fmt.Errorf("%s has more than %d files: pack them into archives", f.Dir, cluster.MaxDataFiles)
 	}
-	return f, nil
+	return nil
 }
 
 // ScanCode lists the files of a project, without the given folders of data.
@@ -112,7 +130,7 @@ func ScanCode(dir string, data []*Folder) (*Folder, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Counting beyond the limit finds the largest folders, but a home directory must not take minutes.
+	// Counting beyond the limit finds the largest folders, but a huge tree must not take minutes.
 	const maxCounted = 20 * maxCodeFiles
 	advice := "copy what it leads to, pass that with --data, or add the link to " + IgnoreFile
 	err = f.walk(maxCounted, advice, func(name string, e fs.DirEntry) string {
@@ -140,6 +158,9 @@ func newFolder(dir string) (*Folder, error) {
 	}
 	if info, err := os.Stat(resolved); err != nil || !info.IsDir() {
 		return nil, cmp.Or(err, fmt.Errorf("%s is not a folder: name the folder that has it", dir))
+	}
+	if err := private.Check(resolved); err != nil {
+		return nil, err
 	}
 	return &Folder{Dir: resolved, leftOut: map[string]string{}}, nil
 }
@@ -259,12 +280,14 @@ type rules struct {
 	git           *gitignore.Matcher
 	gitPrefix     string          // the project's path in its repository
 	wanted        map[string]bool // paths that IgnoreFile brings back, and the folders in them
-	tracked       map[string]bool // paths that Git tracks although a pattern matches them, and their parents
+	tracked       map[string]bool // paths that Git tracks, and their parents
+	hidden        map[string]bool // hidden folders that IgnoreFile does not bring back, and the folders in them
 }
 
 func readRules(dir string) (*rules, error) {
 	r := &rules{
-		dir: dir, own: gitignore.New(""), defaults: gitignore.New(""), wanted: map[string]bool{}, tracked: map[string]bool{},
+		dir: dir, own: gitignore.New(""), defaults: gitignore.New(""),
+		wanted: map[string]bool{}, tracked: map[string]bool{}, hidden: map[string]bool{},
 	}
 	own, err := os.ReadFile(filepath.Join(dir, IgnoreFile))
 	if err != nil && !os.IsNotExist(err) {
@@ -290,7 +313,7 @@ func readRules(dir string) (*rules, error) {
 		r.git = gitignore.New(dir)
 		r.gitPrefix = ""
 	}
-	for name := range strings.SplitSeq(git(dir, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard"), "\x00") {
+	for name := range strings.SplitSeq(git(dir, "ls-files", "-z", "--cached", "--recurse-submodules"), "\x00") {
 		for ; fs.ValidPath(name) && name != "."; name = path.Dir(name) {
 			r.tracked[name] = true
 		}
@@ -306,6 +329,7 @@ func (r *rules) reason(name string, isDir bool) string {
 		r.git.AddFromFile(filepath.Join(r.dir, name, ".gitignore"), path.Join(r.gitPrefix, name))
 	}
 	own, byDefault := r.own.MatchDetail(pattern), r.defaults.MatchDetail(pattern)
+	hidden := r.hides(name, isDir)
 	switch {
 	case name == tree.NotesDir:
 		return reasonTool
@@ -316,6 +340,8 @@ func (r *rules) reason(name string, isDir bool) string {
 		return ""
 	case byDefault.Ignored && (!r.wanted[path.Dir(name)] || r.defaults.MatchPath(path.Base(name), isDir)):
 		return byDefault.Source
+	case hidden:
+		return reasonUntracked
 	case r.wanted[path.Dir(name)]: // Git would leave out all of a folder that it ignores
 		r.wanted[name] = isDir
 		return ""
@@ -325,6 +351,25 @@ func (r *rules) reason(name string, isDir bool) string {
 		return reasonGit
 	}
 	return ""
+}
+
+// hides reports whether a path is or lies in a hidden folder, where tools keep their tokens, and neither Git nor
+// IgnoreFile asks for it. It must be called for a directory before its files.
+func (r *rules) hides(name string, isDir bool) bool {
+	isHiddenFolder := isDir && strings.HasPrefix(path.Base(name), ".")
+	if !isHiddenFolder && !r.hidden[path.Dir(name)] {
+		return false
+	}
+
+	pattern := name
+	if isDir {
+		pattern += "/"
+	}
+	if own := r.own.MatchDetail(pattern); own.Matched && !own.Ignored {
+		return false
+	}
+	r.hidden[name] = isDir
+	return !r.tracked[name]
 }
 
 func exists(parts ...string) bool {

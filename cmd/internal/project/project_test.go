@@ -135,3 +135,36 @@ func TestCheckLock(t *testing.T) {
 		}
 	}
 }
+
+func TestHiddenFolders(t *testing.T) {
+	rxtest.Require(t, rxtest.Programs("git"))
+	dir := newDir(t, ".flake8", ".cache/token", "x/.config/token", ".ci/tracked", ".ci/token", ".ci/more/token",
+		".asked/x/a", ".asked/.inner/token", ".rxvisionignore=!.asked/")
+	cmd := exec.Command("sh", "-c", "git init -q && git add .ci/tracked")
+	cmd.Dir = dir
+	rxtest.Must(t, cmd.Run())
+
+	const want = ".asked/x/a .ci/tracked .flake8"
+	if got := listing(ScanCode(dir, nil)); got != want {
+		t.Errorf("the code has %q, want %q", got, want)
+	}
+	data, err := ScanData(dir)
+	if got := listing(data, err); got != want {
+		t.Fatalf("the data has %q, want %q", got, want)
+	}
+	if got := strings.Join(data.LeftOut(), "\n"); !strings.HasPrefix(got, ".cache, .git, .asked/.inner, ") {
+		t.Errorf("got the notice %q, want the hidden folders", got)
+	}
+}
+
+func TestHomeIsRefused(t *testing.T) {
+	home := newDir(t, "train.py")
+	t.Setenv("HOME", home)
+	for kind, got := range map[string]string{
+		"code": listing(ScanCode(home, nil)), "data": listing(ScanData(home)), "input": listing(ScanInput(home, "")),
+	} {
+		if !strings.Contains(got, "your home folder") {
+			t.Errorf("as %s, got %q, want a refusal", kind, got)
+		}
+	}
+}

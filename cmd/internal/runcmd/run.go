@@ -63,6 +63,7 @@ func New() *cobra.Command {
 The exit code is the command's. What it writes in its working directory is kept, and follows it to other nodes.
 
 Files in .gitignore and ` + project.IgnoreFile + `, environments and obvious secrets are left out.
+So are hidden folders that Git does not track. The home folder is refused.
 Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait, status, download, retry and stop.`,
 		Example: `  rxvision run -- python train.py
   rxvision run --gpus 2 --nodes 2 --spot --data photos=s3://bucket/photos -- torchrun train.py
@@ -432,9 +433,6 @@ func (r *folderRun) checkStored(ctx context.Context) error {
 }
 
 func (r *folderRun) uploadAll(ctx context.Context) (err error) {
-	for _, line := range r.code.LeftOut() {
-		r.out.Notice("left out: %s", line)
-	}
 	w := &r.job.Workspace
 	if w.Code, err = r.upload(ctx, "code", r.code); err != nil {
 		return err
@@ -457,6 +455,10 @@ func (r *folderRun) uploadData(ctx context.Context) error {
 }
 
 func (r *folderRun) upload(ctx context.Context, what string, folder *project.Folder) (string, error) {
+	for _, line := range folder.LeftOut() {
+		r.out.Notice("left out: %s", line)
+	}
+
 	bar := show.Bar(r.out.Err, "==> uploading")
 	ref, sent, err := folder.Upload(ctx, r.api, func(done, total int64) { bar.Set(min(done, total-1), total) })
 	bar.Clear()

@@ -18,6 +18,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/rxvision/rxvision/cmd/internal/private"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -251,6 +252,9 @@ func (s *Sender[T]) files(ctx context.Context, paths []string, skipped *atomic.I
 func (s *Sender[T]) walk(
 	ctx context.Context, dir string, parents []fs.FileInfo, skipped *atomic.Int64, yield func(string, error) bool,
 ) bool {
+	if err := private.Check(dir); err != nil {
+		return yield(dir, err)
+	}
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return yield(dir, err)

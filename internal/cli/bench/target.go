@@ -13,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
 	"github.com/rxvision/rxvision/internal/loadtest"
+	"github.com/rxvision/rxvision/internal/origin"
 )
 
 // MaxClients is the largest number of concurrent clients that a benchmark accepts.
@@ -43,7 +44,8 @@ func (t Target) Client() *oip.Client {
 		TLSClientConfig: t.TLS, Proxy: http.ProxyFromEnvironment, DisableCompression: true,
 		MaxIdleConnsPerHost: MaxIdleConnections,
 	}
-	return &oip.Client{BaseURL: t.Base.String(), HTTP: &http.Client{Transport: withHeader{t.Header, transport}}}
+	client := &http.Client{Transport: withHeader{t.Header, transport}, CheckRedirect: origin.Stay}
+	return &oip.Client{BaseURL: t.Base.String(), HTTP: client}
 }
 
 // MaxIdleConnections is the number of connections that a Client keeps open.

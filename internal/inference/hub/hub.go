@@ -26,6 +26,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/modeldir"
 	"github.com/rxvision/rxvision/internal/inference/onnxfile"
+	"github.com/rxvision/rxvision/internal/origin"
 )
 
 // Scheme starts the address of a model on the hub.
@@ -364,7 +365,7 @@ func (c *Client) get(ctx context.Context, route string, read func(http.Header, i
 	if c.Token != "" {
 		request.Header.Set("Authorization", "Bearer "+c.Token)
 	}
-	response, err := (&http.Client{CheckRedirect: keepTokenAtHub}).Do(request)
+	response, err := (&http.Client{CheckRedirect: origin.LeaveHeaders}).Do(request)
 	if err != nil {
 		// Unwrap drops the URL, which holds a signature after a redirect.
 		return cmp.Or(context.Cause(ctx), fmt.Errorf("cannot reach %s: %w; set HF_ENDPOINT to use a mirror",
@@ -394,19 +395,6 @@ func (r timedReader) Read(p []byte) (int, error) {
 	r.timer.Reset(r.timeout)
 	defer r.timer.Stop()
 	return r.Reader.Read(p)
-}
-
-// keepTokenAtHub follows a redirect. It removes the token for any other origin, which net/http does not do for a
-// subdomain, another port or plain HTTP.
-func keepTokenAtHub(next *http.Request, via []*http.Request) error {
-	const maxRedirects = 10
-	if len(via) >= maxRedirects {
-		return errors.New("too many redirects")
-	}
-	if first := via[0].URL; next.URL.Host != first.Host || next.URL.Scheme != first.Scheme {
-		next.Header.Del("Authorization")
-	}
-	return nil
 }
 
 // statusError explains an unsuccessful response. The hub hides whether a private repository exists.

@@ -21,6 +21,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/origin"
 )
 
 const (
@@ -65,7 +66,9 @@ func (ps *Providers) Get(snap *state.Snapshot, m *cluster.AuthMethod, log *slog.
 	}
 	p := &Provider{
 		Method: m, log: log.With("auth_method", m.Name),
-		client: &http.Client{Timeout: requestTimeout, Transport: guardedTransport{transport}},
+		client: &http.Client{
+			Timeout: requestTimeout, Transport: guardedTransport{transport}, CheckRedirect: origin.LeaveHeaders,
+		},
 	}
 	if ps.byName == nil {
 		ps.byName = map[string]*Provider{}
