@@ -262,12 +262,14 @@ func (a *Agent) mayPull(ctx context.Context, namespace, registry string) (all bo
 	if err != nil {
 		return false, err
 	}
-	check := func(namespace string) error {
-		allowed := a.cfg.ArtifactNetworks.Networks(namespace)
-		return egress.Rules{Namespace: namespace, Allowed: allowed, Policy: a.networks.MayConnect}.MayFetch(targets)
-	}
 	const stranger = "" // no grant or policy can name it
-	return check(stranger) == nil, check(namespace)
+	return a.egressRules(stranger).MayFetch(targets) == nil, a.egressRules(namespace).MayFetch(targets)
+}
+
+// egressRules returns the rules for a namespace's downloads.
+func (a *Agent) egressRules(namespace string) egress.Rules {
+	allowed := a.cfg.ArtifactNetworks.Networks(namespace)
+	return egress.Rules{Namespace: namespace, Allowed: allowed, Policy: a.networks.MayConnect}
 }
 
 func (a *Agent) openNetworks() (err error) {
@@ -350,6 +352,7 @@ func (a *Agent) createManager(host node.Host) {
 		Drivers:      a.drivers,
 		Cores:        hook.NewCorePool(a.owned.cpus, a.numa),
 		Disk:         a.ledger,
+		Egress:       a.egressRules,
 		CSI:          a.csi,
 		Checkpoints:  a.uplink.Checkpoints,
 		Cache:        a.dirs,

@@ -206,7 +206,8 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 
 // prepareBatch sets the directories of a worker that runs a model over many inputs.
 func (d *Drivers) prepareBatch(c *Config, spec *proc.Spec) {
-	spec.Env = append(spec.Env, "TMPDIR="+c.Dir.Tmp())
+	spec.Env = append(spec.Env, "TMPDIR="+c.Dir.Tmp(),
+		batch.EgressVariable+"="+filepath.Join(c.Dir.Secrets(), batch.EgressSocket))
 	if !slices.ContainsFunc(c.Mounts, func(m Mount) bool { return m.Target == MountCheckpoints }) {
 		return
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/cluster"
@@ -89,6 +90,7 @@ type Services struct {
 	Drivers     *driver.Drivers
 	Downloader  *artifact.Downloader
 	Disk        *disk.Ledger
+	Egress      func(namespace string) egress.Rules
 	CSI         *csi.Manager
 	Cores       *CorePool
 	Sources     *source.Node

@@ -37,6 +37,7 @@ var hooks = []entry{
 	{"python", newPython},
 	{"data", newData},
 	{"hub_cache", newHubCache},
+	{"egress", newEgress},
 	{"mlflow", newMLflow},
 	{"volumes", newVolumes},
 	{"csi_plugin", newCSIPlugin},

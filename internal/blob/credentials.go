@@ -1,6 +1,7 @@
 package blob
 
 import (
+	"net/http"
 	"context"
 	"errors"
 	"fmt"
@@ -32,6 +33,13 @@ func CheckCredentialsURL(rawURL string) error {
 	return nil
 }
 
+type s3ClientKey struct{}
+
+// WithS3Client returns a context in which S3 buckets are opened with the given client for all their requests.
+func WithS3Client(ctx context.Context, client *http.Client) context.Context {
+	return context.WithValue(ctx, s3ClientKey{}, client)
+}
+
 // s3Opener opens S3 buckets like gocloud's own opener, but signs with its Credentials unless they are nil.
 type s3Opener struct{ Credentials }
 
@@ -51,6 +59,9 @@ func (o s3Opener) OpenBucketURL(ctx context.Context, u *url.URL) (*blob.Bucket, 
 	options := client.Options()
 	if o.Credentials != nil {
 		options.Credentials = o
+	}
+	if own, ok := ctx.Value(s3ClientKey{}).(*http.Client); ok {
+		options.HTTPClient = own
 	}
 	// Otherwise the SDK prints a warning for each object that another client stored without a checksum.
 	options.DisableLogOutputChecksumValidationSkipped = true

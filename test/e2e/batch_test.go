@@ -168,6 +168,7 @@ func TestBatchInARegion(t *testing.T) {
 	rxtest.Require(t, rxtest.Integration, rxtest.Root)
 	t.Parallel()
 	r := newRunRegion(t, "--min-heartbeat-ttl", "1m")
+	r.agentFlags = []string{"--allow-artifact-network", "red=127.0.0.0/8"}
 	r.addNode(t, "a")
 	env := r.addTenant("red", "")
 	r.nomad(0, 0, "acl", "policy", "apply", "red",
@@ -265,7 +266,7 @@ func TestBatchThroughFaults(t *testing.T) {
 	r.start()
 	r.bootstrapACL()
 	r.nomad(0, 0, "operator", "scheduler", "set-config", "-preempt-batch-scheduler=true")
-	r.agentFlags = []string{"--reserve-memory", "4096"}
+	r.agentFlags = []string{"--reserve-memory", "4096", "--allow-artifact-network", "*=127.0.0.0/8"}
 	doomed := r.addNode(t, "a")
 	r.addNode(t, "b")
 	r.nomad(0, 0, "var", "put", "nomad/jobs", "AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY="+secret)

@@ -60,6 +60,10 @@ func openBucket(ctx context.Context, l batch.Location, waiting func(error)) (*bu
 	} else if err != nil {
 		return nil, err
 	}
+
+	if socket := os.Getenv(batch.EgressVariable); socket != "" {
+		ctx = blob.WithS3Client(ctx, agentSocket(socket).client())
+	}
 	objects, err := blob.OpenObjects(ctx, u.String(), creds)
 	return &bucket{Objects: objects, waiting: waiting}, err
 }
@@ -79,7 +83,7 @@ func (b *bucket) retry(ctx context.Context, call func(context.Context) error) er
 			return cmp.Or(context.Cause(ctx), err)
 		case cause == blob.CauseDenied:
 			return fmt.Errorf("%w; check the task's AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION", err)
-		case cause != blob.CauseUnreachable:
+		case cause != blob.CauseUnreachable, errors.Is(err, errForbidden):
 			return err
 		case time.Since(start) > outageTime:
 			return fmt.Errorf("%w for %s: %w", errOutage, outageTime, err)
