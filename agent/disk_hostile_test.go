@@ -197,8 +197,8 @@ func TestDiskQuotas(t *testing.T) {
 }
 
 func testDiskQuotas(n diskNode) {
-	n.start("limited", 4, "fallocate -l 100M f || echo refused; rm f")
-	n.awaitOutput("limited", "refused")
+	n.start("limited", 4, "echo a disk of $(( $(stat -f -c '%b * %S' .) >> 20 )) MiB")
+	n.awaitOutput("limited", "a disk of 20 MiB")
 	n.start("chattr", 4, "hoard chattr 100")
 	n.awaitOutput("chattr", "hoarded: operation not permitted")
 	n.start("sent", 4, "hoard sent 8")

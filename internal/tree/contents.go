@@ -79,7 +79,7 @@ func (f *File) fingerprint() string {
 // Write creates the files for which wanted returns true, with their modification times. That must include their
 // directories, unless they exist. The error may wrap ErrDamaged.
 func (c *Contents) Write(ctx context.Context, to Target, wanted func(path string) bool) error {
-	files := slices.DeleteFunc(to.withoutOutsideLinks(c.Files), func(f StoredFile) bool { return !wanted(f.Path) })
+	files := slices.DeleteFunc(to.withoutSkipped(c.Files), func(f StoredFile) bool { return !wanted(f.Path) })
 	return to.fill(ctx, c.source, files, 0)
 }
 

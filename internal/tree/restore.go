@@ -29,6 +29,8 @@ type Target struct {
 	Perm     fs.FileMode // of directories and executable files; other files lack the execute bits
 	UID, GID int         // -1: the caller's
 	Rank     int         // whose version of a file to prefer, if several ranks wrote one
+	// Skip, unless it is nil, reports whether to leave out a path. It must also do so for all paths below that.
+	Skip func(path string) bool
 	// SkipLink, unless it is nil, is called instead of creating a link that leads out of the directory.
 	SkipLink func(path, target string)
 	// Progress, unless it is nil, is called with the bytes of each write. The calls may overlap.
@@ -49,7 +51,7 @@ func (t Target) Restore(
 
 // Create is like Restore for a tree whose manifests have been read.
 func (t Target) Create(ctx context.Context, c *Contents, notAfter time.Time) (entries []string, err error) {
-	files := t.withoutOutsideLinks(c.Files)
+	files := t.withoutSkipped(c.Files)
 	tops := map[string]bool{}
 	var newest int64
 	for _, f := range files {
@@ -72,9 +74,12 @@ func (t Target) Create(ctx context.Context, c *Contents, notAfter time.Time) (en
 	return entries, nil
 }
 
-// withoutOutsideLinks applies t.SkipLink.
-func (t Target) withoutOutsideLinks(files []StoredFile) []StoredFile {
+// withoutSkipped applies t.Skip and t.SkipLink.
+func (t Target) withoutSkipped(files []StoredFile) []StoredFile {
 	return slices.DeleteFunc(slices.Clone(files), func(f StoredFile) bool {
+		if t.Skip != nil && t.Skip(f.Path) {
+			return true
+		}
 		skip := t.SkipLink != nil && f.Link != "" && !taskfs.StaysInside(f.Path, f.Link)
 		if skip {
 			t.SkipLink(f.Path, f.Link)

@@ -120,3 +120,33 @@ func TestFullNodeDisk(t *testing.T) {
 	p.await("the job has completed", hasStatus("next", "complete"))
 	p.await("the node reports free space", hasEvent("The disk has free space again"))
 }
+
+// TestFullHubCache checks that only the run that writes to the cache for Hugging Face pays for that.
+func TestFullHubCache(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration, rxtest.Root)
+	t.Parallel()
+	r := newRunRegion(t, "--min-heartbeat-ttl", "1m")
+	r.agentFlags = []string{"--artifact-cache-bytes", "461373440", "--reserve-disk", "4000"} // the default size is a limit
+	r.addNode(t, "one")
+	f := newFolder(t, r.addTenant("red", ""))
+	start := func(name, script string) *call {
+		return f.start(small+"--name "+name+" -- sh -c", "cd $HF_HUB_CACHE && "+script)
+	}
+
+	// Each run has another user, and can still change what the others have left.
+	start("first", "mkdir m && echo weights > m/blob && ln -s blob m/link && touch m/old").end(0)
+	start("second", "rm m/old && mkdir m/n && echo a > m/n/f").end(0)
+	start("third", "echo b >> m/n/f && echo $(ls m) $(cat m/link m/n/f)").end(0).has(t, "blob link n weights a b")
+
+	idle := start("idle", "exec < m/blob; echo $((6*7))nd; sleep 600")
+	idle.await("42nd")
+	cached := start("cached", "fallocate -l 310M large; echo $((6*7))nd; sleep 600")
+	cached.await("42nd")
+	start("unnamed", "exec 3> f; rm f; fallocate -l 310M /proc/self/fd/3; sleep 600").await("ephemeral_disk is 300 MiB")
+	start("greedy", "fallocate -l 340M m/blob; sleep 600").await("The node's cache has no room for 341 MiB")
+
+	for _, c := range []*call{idle, cached} {
+		result{text: c.out.String()}.lacks(t, "ephemeral_disk")
+	}
+	start("last", "echo $(wc -c < m/blob) bytes").end(0).has(t, "8 bytes")
+}

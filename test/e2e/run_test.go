@@ -153,7 +153,7 @@ func TestRunUnderDev(t *testing.T) {
 	env := []string{"NOMAD_ADDR=" + p.http()}
 	for name, scenario := range map[string]func(*testing.T, *folder){
 		"results": runResults, "bad input": runBadInput, "sweep": runSweep, "after": runAfter, "data": runLocalData,
-		"stuck": runStuck, "doubtful files": runDoubtfulFiles, "detach": runDetached,
+		"stuck": runStuck, "doubtful files": runDoubtfulFiles, "detach": runDetached, "git": runPlantingGit,
 	} {
 		t.Run(name, func(t *testing.T) { scenario(t, newFolder(t, env)) })
 	}
@@ -181,6 +181,19 @@ pwd -P >dir; echo first; while :; do sleep 0.1; done`)
 			t.Errorf("the first line was printed %d times:\n%s", n, r.text)
 		}
 	})
+}
+
+func runPlantingGit(t *testing.T, f *folder) {
+	f.run(0, small+"--name planter -- sh -c",
+		"mkdir .git a b; echo x > .git/config; echo gitdir: ../b > a/.GIT; ln -s ../a b/.git; printf x > a/kept")
+	f.run(0, "job download planter -o got").has(t, "every other .git")
+
+	f.expectFile("got/a/kept", "x")
+	for _, name := range []string{".git", "a/.GIT", "b/.git"} {
+		if _, err := os.Lstat(filepath.Join(f.dir, "got", name)); err == nil {
+			t.Errorf("%s was downloaded", name)
+		}
+	}
 }
 
 func runResults(t *testing.T, f *folder) {

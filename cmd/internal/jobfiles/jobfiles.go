@@ -15,6 +15,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	nomad "github.com/hashicorp/nomad/api"
 	"github.com/spf13/cobra"
@@ -66,6 +67,7 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 		return api.CheckpointObject(ctx, c.Namespace, c.ID, name)
 	}
 	to := tree.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Rank: rank}
+	to.Skip = skipGit(cmd.ErrOrStderr())
 	to.SkipLink = func(path, target string) {
 		fmt.Fprintf(cmd.ErrOrStderr(), "Skipped the link %q, because %q is outside the folder\n", path, target)
 	}
@@ -100,6 +102,29 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 		paths = append(paths, filepath.Join(output, name))
 	}
 	return paths, nil
+}
+
+// skipGit returns a tree.Target.Skip for everything named .git. It prints one notice.
+func skipGit(notices io.Writer) func(path string) bool {
+	var once sync.Once
+	return func(path string) bool {
+		if !slices.ContainsFunc(strings.Split(strings.ReplaceAll(path, `\`, "/"), "/"), isGit) {
+			return false
+		}
+		once.Do(func() {
+			fmt.Fprintf(notices, "Skipped %q and every other .git, because Git would run the commands in it\n", path)
+		})
+		return true
+	}
+}
+
+// isGit reports whether any file system takes a name for .git. HFS+ ignores invisible characters. NTFS ignores trailing
+// dots and spaces, and has streams and short names.
+func isGit(name string) bool {
+	name = strings.Join(strings.FieldsFunc(name, func(r rune) bool { return unicode.Is(unicode.Cf, r) }), "")
+	name, _, _ = strings.Cut(name, ":")
+	name = strings.TrimRight(name, ". ")
+	return strings.EqualFold(name, ".git") || strings.EqualFold(name, "git~1")
 }
 
 // CheckStored returns an error if the last files of an allocation never reached the servers. It warns of those that

@@ -1,6 +1,7 @@
 package jobfiles
 
 import (
+	"io"
 	"maps"
 	"os"
 	"path/filepath"
@@ -116,5 +117,16 @@ func TestCheckStored(t *testing.T) {
 				t.Errorf("got the warning %q, want %q", &warning, tc.wantWarning)
 			}
 		})
+	}
+}
+
+func TestSkipGit(t *testing.T) {
+	for path, want := range map[string]bool{
+		".git": true, "a/b/.GiT/config": true, ".g\u200cit/config": true, ".git. /x": true, "GIT~1/x": true,
+		".git::$INDEX_ALLOCATION/x": true, `a\.git\x`: true, ".gitignore": false, "a.git/x": false, "git/x": false,
+	} {
+		if got := skipGit(io.Discard)(path); got != want {
+			t.Errorf("%q: skipped = %t, want %t", path, got, want)
+		}
 	}
 }
