@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/gpu"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/hook"
 	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/node"
@@ -354,7 +355,9 @@ func (a *Agent) createManager(host node.Host) {
 		Disk:         a.ledger,
 		Egress:       a.egressRules,
 		CSI:          a.csi,
-		Checkpoints:  a.uplink.Checkpoints,
+		Helpers:      helper.NewPool(a.drivers.Host(), helper.DefaultLimits),
+		Checkpoint:   a.uplink.Checkpoint,
+		Data:         dataset.NewFetcher(a.dirs),
 		Cache:        a.dirs,
 		CacheChanged: a.node.Refresh,
 		HomeDir:      cmp.Or(cfg.HomeDir, filepath.Join(cfg.DataDir, "home")),

@@ -16,8 +16,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.uber.org/goleak"
 
-	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/render"
+	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/internal/interpolate"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -29,7 +29,7 @@ func TestMain(m *testing.M) {
 	proc.Main()
 	interpolate.Main()
 	render.Main()
-	artifact.Main()
+	unprivileged.Main()
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
 		case "worker":

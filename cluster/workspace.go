@@ -168,3 +168,6 @@ func (n *Namespace) MaxGPUIdle() time.Duration {
 	limit, _ := time.ParseDuration(n.Meta[MetaMaxGPUIdle]) // validated when it was set
 	return limit
 }
+
+// NotesDir is the directory in a workspace in which the agent notes what a resumed run must get again.
+const NotesDir = ".rxvision"

@@ -4,7 +4,7 @@
 // processes, the process sees only a scratch directory and has no network. It reaches the world through an
 // egress.Proxy in the agent. The agent then moves the result into the task's directory.
 //
-// The process runs the current executable, whose main function must start by calling proc.Main and then Main.
+// The code of that process is in agent/unprivileged/download.
 package artifact
 
 import (
@@ -14,6 +14,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -36,18 +37,23 @@ const (
 )
 
 const (
-	maxMemory = 1 << 30 // bytes per process, on top of the memory used at startup
+	// MaxMemory is the limit of a download process in bytes, on top of the memory used at startup.
+	MaxMemory = 1 << 30
 	// slack allows for protocol headers on the network, and for partly used blocks on disk.
 	slack      = 1 << 20
 	maxMessage = 1000 // bytes of an error from the download process
 )
 
+// DownloadArg is the command-line argument that selects the download process. Its working directory is the scratch
+// directory. It prints nothing if it succeeds, and otherwise the reason.
+const DownloadArg = "__rx-download"
+
 // Names in the scratch directory.
 const (
-	requestFile    = "request.json"
-	proxySocket    = "proxy.sock"
-	knownHostsFile = "known_hosts"
-	resultDir      = "result"
+	RequestFile    = "request.json"
+	ProxySocket    = "proxy.sock"
+	KnownHostsFile = "known_hosts"
+	ResultDir      = "result"
 
 	isolatedDir = "/download" // where an isolated process sees the scratch directory
 )
@@ -59,12 +65,14 @@ type Limits struct {
 	Timeout  time.Duration
 }
 
-func (l Limits) tooLarge() error {
+// TooLarge returns the error for exceeding MaxBytes.
+func (l Limits) TooLarge() error {
 	return fmt.Errorf("larger than the limit of %d bytes: use a smaller artifact, or raise the agent's "+
 		"--artifact-max-bytes", l.MaxBytes)
 }
 
-func (l Limits) tooMany() error {
+// TooMany returns the error for exceeding MaxFiles.
+func (l Limits) TooMany() error {
 	return fmt.Errorf("more than the limit of %d files: use a smaller artifact, or raise the agent's "+
 		"--artifact-max-files", l.MaxFiles)
 }
@@ -77,6 +85,15 @@ type Downloader struct {
 	Host       proc.Capabilities
 	Policy     egress.Policy // may be nil
 	Cache      *Cache        // may be nil
+}
+
+func (d *Downloader) rules(namespace string) egress.Rules {
+	return egress.Rules{Namespace: namespace, Allowed: d.Networks.Networks(namespace), Policy: d.Policy}
+}
+
+// Transport returns a transport that connects only to the addresses from which a namespace may download.
+func (d *Downloader) Transport(namespace string) *http.Transport {
+	return egress.NewTransport(d.rules(namespace))
 }
 
 // A Request describes one artifact. Its variables are already expanded.
@@ -95,8 +112,8 @@ type Request struct {
 	Scratch   string // directory that Get creates and removes; no task may have access to its parent
 }
 
-// job is the input of the download process. It is passed in a file, because it holds credentials.
-type job struct {
+// Job is the input of the download process. It is passed in a file, because it holds credentials.
+type Job struct {
 	Request
 	Limits Limits
 }
@@ -104,12 +121,12 @@ type job struct {
 // Get downloads an artifact, and calls install with a directory that holds the result. That directory is untrusted. No
 // error contains the request's credentials.
 func (d *Downloader) Get(ctx context.Context, r Request, install func(*taskfs.Dir) error) error {
-	src, err := parseSource(r.Source, r.Options)
+	src, err := ParseSource(r.Source, r.Options)
 	if err != nil {
 		return err
 	}
-	if src.getter == getterFile {
-		if err := checkHostFile(src.url.Path, r.HostFiles); err != nil {
+	if src.Getter == GetterFile {
+		if err := checkHostFile(src.URL.Path, r.HostFiles); err != nil {
 			return err
 		}
 	}
@@ -123,11 +140,11 @@ func (d *Downloader) Get(ctx context.Context, r Request, install func(*taskfs.Di
 		return err
 	}
 	defer scratch.Close()
-	j := job{r, Limits{
+	j := Job{r, Limits{
 		MaxBytes: cmp.Or(d.Limits.MaxBytes, DefaultMaxBytes), MaxFiles: cmp.Or(d.Limits.MaxFiles, DefaultMaxFiles),
 		Timeout: cmp.Or(d.Limits.Timeout, DefaultTimeout),
 	}}
-	download := func() error { return d.run(ctx, j, scratch, src.getter != getterFile) }
+	download := func() error { return d.run(ctx, j, scratch, src.Getter != GetterFile) }
 	if key := cacheKey(r, src); key != "" && d.Cache != nil {
 		err = d.Cache.fill(ctx, key, scratch, download)
 	} else {
@@ -136,7 +153,7 @@ func (d *Downloader) Get(ctx context.Context, r Request, install func(*taskfs.Di
 	if err != nil {
 		return errors.New(errtext.ClipTo(src.redact(err.Error(), r.Headers), maxMessage))
 	}
-	result, err := scratch.Sub(resultDir)
+	result, err := scratch.Sub(ResultDir)
 	if err != nil {
 		return err
 	}
@@ -165,7 +182,7 @@ func removeScratch(path string) error {
 }
 
 // run runs the download process and enforces its limits.
-func (d *Downloader) run(ctx context.Context, j job, scratch *taskfs.Dir, isolate bool) error {
+func (d *Downloader) run(ctx context.Context, j Job, scratch *taskfs.Dir, isolate bool) error {
 	spec, err := d.prepare(j, scratch, isolate && d.Host.Isolation)
 	if err != nil {
 		return err
@@ -181,8 +198,7 @@ func (d *Downloader) run(ctx context.Context, j job, scratch *taskfs.Dir, isolat
 	ctx, stop := context.WithTimeoutCause(ctx, j.Limits.Timeout, fmt.Errorf(
 		"not finished after %v: check the server, or raise the agent's --artifact-timeout", j.Limits.Timeout))
 	defer stop()
-	rules := egress.Rules{Namespace: j.Namespace, Allowed: d.Networks.Networks(j.Namespace), Policy: d.Policy}
-	proxy := egress.NewProxy(rules, j.Limits.MaxBytes+j.Limits.MaxBytes/100+slack)
+	proxy := egress.NewProxy(d.rules(j.Namespace), j.Limits.MaxBytes+j.Limits.MaxBytes/100+slack)
 	helpers.Go(func() { proxy.Serve(ctx, listener) })
 	helpers.Go(func() { cancel(watchDisk(ctx, scratch, j.Limits)) })
 
@@ -194,12 +210,12 @@ func (d *Downloader) run(ctx context.Context, j job, scratch *taskfs.Dir, isolat
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
 	case errors.Is(cause, egress.ErrTooLarge):
-		return j.Limits.tooLarge()
+		return j.Limits.TooLarge()
 	case cause != nil:
 		return cause
 	case errors.As(err, &exit):
 		return fmt.Errorf("the download process ended with %v, probably at its memory limit of %d MiB: "+
-			"pack the artifact with less compression", exit.Status, maxMemory>>20)
+			"pack the artifact with less compression", exit.Status, MaxMemory>>20)
 	case err != nil:
 		return fmt.Errorf("start the download process: %w", err)
 	}
@@ -207,9 +223,9 @@ func (d *Downloader) run(ctx context.Context, j job, scratch *taskfs.Dir, isolat
 }
 
 // prepare fills the scratch directory and returns the process's settings.
-func (d *Downloader) prepare(j job, scratch *taskfs.Dir, isolate bool) (proc.Spec, error) {
+func (d *Downloader) prepare(j Job, scratch *taskfs.Dir, isolate bool) (proc.Spec, error) {
 	spec := proc.Spec{
-		Path: "/proc/self/exe", Args: []string{downloadArg}, Dir: j.Scratch,
+		Path: "/proc/self/exe", Args: []string{DownloadArg}, Dir: j.Scratch,
 		// GORACE avoids a 1 s exit delay in builds with the race detector.
 		Env:     []string{"GOMAXPROCS=2", "GORACE=atexit_sleep_ms=0", "PATH=" + os.Getenv("PATH")},
 		Rlimits: proc.Rlimits{FileBytes: uint64(j.Limits.MaxBytes), OpenFiles: 512},
@@ -231,7 +247,7 @@ func (d *Downloader) prepare(j job, scratch *taskfs.Dir, isolate bool) (proc.Spe
 		return spec, err
 	}
 	hosts, _ := os.ReadFile(d.KnownHosts) // without it, ssh reports that it does not know the host
-	files := map[string][]byte{requestFile: input, knownHostsFile: hosts}
+	files := map[string][]byte{RequestFile: input, KnownHostsFile: hosts}
 	if roots, err := os.ReadFile(os.Getenv("SSL_CERT_FILE")); err == nil {
 		files["roots.pem"] = roots
 		path := filepath.Join(spec.Dir, "roots.pem")
@@ -252,7 +268,7 @@ func listen(dir string) (net.Listener, error) {
 		return nil, err
 	}
 	defer handle.Close()
-	path := fmt.Sprintf("/proc/self/fd/%d/%s", handle.Fd(), proxySocket)
+	path := fmt.Sprintf("/proc/self/fd/%d/%s", handle.Fd(), ProxySocket)
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: path})
 	if err != nil {
 		return nil, err
@@ -275,7 +291,7 @@ func watchDisk(ctx context.Context, scratch *taskfs.Dir, l Limits) error {
 		}
 		start := time.Now()
 		if used, _ := scratch.Usage(ctx); used > limit { // files may vanish during the walk
-			return l.tooLarge()
+			return l.TooLarge()
 		}
 		pause = max(time.Second, 10*time.Since(start))
 	}

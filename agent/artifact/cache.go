@@ -41,10 +41,10 @@ func NewCache(blobs *blob.Cache, log *slog.Logger) *Cache {
 }
 
 // cacheKey returns the name of a request's result, or "" if the result may change or must not be kept.
-func cacheKey(r Request, src *source) string {
-	checksum := src.url.Query().Get("checksum")
+func cacheKey(r Request, src *Source) string {
+	checksum := src.URL.Query().Get("checksum")
 	fixed := checksum != "" && !strings.HasPrefix(checksum, "file:") // a list of sums can change
-	if !fixed || r.Secret || src.getter == getterFile || src.getter == getterGit {
+	if !fixed || r.Secret || src.Getter == GetterFile || src.Getter == GetterGit {
 		return ""
 	}
 	text, _ := json.Marshal([]any{r.Namespace, r.Source, r.Options, r.Headers, r.Mode, r.Name, r.Insecure})
@@ -78,7 +78,7 @@ func (c *Cache) lock(ctx context.Context, key string) (unlock func(), err error)
 	}, nil
 }
 
-// fill creates resultDir in scratch, from the cache or else by calling download.
+// fill creates ResultDir in scratch, from the cache or else by calling download.
 func (c *Cache) fill(ctx context.Context, key string, scratch *taskfs.Dir, download func() error) error {
 	unlock, err := c.lock(ctx, key)
 	if err != nil {
@@ -120,10 +120,10 @@ func unpackResult(path string, scratch *taskfs.Dir) error {
 		return err
 	}
 	defer f.Close()
-	if err := scratch.Mkdir(resultDir, 0o700, -1, -1); err != nil {
+	if err := scratch.Mkdir(ResultDir, 0o700, -1, -1); err != nil {
 		return err
 	}
-	result, err := scratch.Sub(resultDir)
+	result, err := scratch.Sub(ResultDir)
 	if err != nil {
 		return err
 	}
@@ -131,12 +131,12 @@ func unpackResult(path string, scratch *taskfs.Dir) error {
 
 	agent := func(int, int) (int, int) { return -1, -1 }
 	// The download has checked the size.
-	return taskfs.Unpack(f, []taskfs.Tree{{Prefix: resultDir, Dir: result, Owners: agent}}, math.MaxInt64)
+	return taskfs.Unpack(f, []taskfs.Tree{{Prefix: ResultDir, Dir: result, Owners: agent}}, math.MaxInt64)
 }
 
 // add stores the result in scratch. It packs the files twice, because the cache needs the digest and the size first.
 func (c *Cache) add(ctx context.Context, key string, scratch *taskfs.Dir) error {
-	result, err := scratch.Sub(resultDir)
+	result, err := scratch.Sub(ResultDir)
 	if err != nil {
 		return err
 	}
@@ -147,7 +147,7 @@ func (c *Cache) add(ctx context.Context, key string, scratch *taskfs.Dir) error 
 		r, w := io.Pipe()
 		packers.Go(func() {
 			archive := tar.NewWriter(w)
-			err := result.Pack(ctx, archive, resultDir, func(int, int) (int, int) { return 0, 0 })
+			err := result.Pack(ctx, archive, ResultDir, func(int, int) (int, int) { return 0, 0 })
 			w.CloseWithError(errors.Join(err, archive.Close()))
 		})
 		_, _ = io.CopyN(io.Discard, r, offset) // the next read repeats an error

@@ -17,17 +17,17 @@ import (
 
 // Names of the getters, as in the prefix of git::https://example.com/repo.
 const (
-	getterHTTP = "http"
-	getterGit  = "git"
-	getterS3   = "s3"
-	getterFile = "file"
+	GetterHTTP = "http"
+	GetterGit  = "git"
+	GetterS3   = "s3"
+	GetterFile = "file"
 )
 
-// A source is the parsed source of an artifact block.
-type source struct {
-	getter string
-	url    *url.URL // the query includes the block's options
-	subdir string   // the part after "//"; it may contain wildcards
+// A Source is the parsed source of an artifact block.
+type Source struct {
+	Getter string
+	URL    *url.URL // the query includes the block's options
+	Subdir string   // the part after "//"; it may contain wildcards
 }
 
 var (
@@ -39,58 +39,58 @@ var (
 		`^((?:github\.com|gitlab\.com|bitbucket\.org)/[^/?]+/[^/?]+?)(?:\.git)?(?:/([^?]*))?(\?.*)?$`)
 
 	getterOfScheme = map[string]string{
-		"http": getterHTTP, "https": getterHTTP, "git": getterGit, "ssh": getterGit, "s3": getterS3, "file": getterFile,
+		"http": GetterHTTP, "https": GetterHTTP, "git": GetterGit, "ssh": GetterGit, "s3": GetterS3, "file": GetterFile,
 	}
 )
 
-// parseSource expands the short forms that Nomad accepts, and adds the options to the URL's query.
-func parseSource(text string, options map[string]string) (*source, error) {
-	s := &source{}
+// ParseSource expands the short forms that Nomad accepts, and adds the options to the URL's query.
+func ParseSource(text string, options map[string]string) (*Source, error) {
+	s := &Source{}
 	if m := forcedGetter.FindStringSubmatch(text); m != nil {
-		s.getter = cmp.Or(getterOfScheme[m[1]], m[1])
+		s.Getter = cmp.Or(getterOfScheme[m[1]], m[1])
 		text = m[2]
 	}
-	text, s.subdir = getter.SourceDirSubdir(text)
+	text, s.Subdir = getter.SourceDirSubdir(text)
 	switch hosted := gitHosting.FindStringSubmatch(text); {
 	case hosted != nil:
-		s.getter = getterGit
-		s.subdir = filepath.Join(hosted[2], s.subdir)
+		s.Getter = GetterGit
+		s.Subdir = filepath.Join(hosted[2], s.Subdir)
 		text = "https://" + hosted[1] + ".git" + hosted[3]
 	case scpAddress.MatchString(text):
 		text = scpAddress.ReplaceAllString(text, "ssh://$1/$2")
 	case awsHost.MatchString(text):
-		s.getter = getterS3
+		s.Getter = GetterS3
 		text = "https://" + text
 	case strings.HasPrefix(text, googleAPIs+googlePath):
-		s.getter = "gcs"
+		s.Getter = "gcs"
 		text = "https://" + text
 	case strings.HasPrefix(text, "/"):
 		text = "file://" + text
 	}
 	var err error
-	if s.url, err = url.Parse(text); err != nil { // err may quote a password
+	if s.URL, err = url.Parse(text); err != nil { // err may quote a password
 		return nil, errors.New("the source is not a valid URL: percent-encode special characters")
 	}
-	if s.getter == "gcs" {
+	if s.Getter == "gcs" {
 		s.useS3Endpoint()
 	}
-	scheme := s.url.Scheme
-	s.getter = cmp.Or(s.getter, getterOfScheme[scheme])
-	viaHTTP := getterOfScheme[scheme] == getterHTTP && (s.getter == getterGit || s.getter == getterS3)
-	if s.getter == "" || s.getter != getterOfScheme[scheme] && !viaHTTP {
+	scheme := s.URL.Scheme
+	s.Getter = cmp.Or(s.Getter, getterOfScheme[scheme])
+	viaHTTP := getterOfScheme[scheme] == GetterHTTP && (s.Getter == GetterGit || s.Getter == GetterS3)
+	if s.Getter == "" || s.Getter != getterOfScheme[scheme] && !viaHTTP {
 		return nil, errors.New("this kind of source is not supported: use a URL that starts with " +
 			"http://, https://, s3://, s3::https://, gcs::https://, git::https://, git::ssh:// or git://")
 	}
-	if s.subdir = strings.TrimLeft(s.subdir, "/"); s.subdir != "" && !filepath.IsLocal(s.subdir) {
+	if s.Subdir = strings.TrimLeft(s.Subdir, "/"); s.Subdir != "" && !filepath.IsLocal(s.Subdir) {
 		return nil, fmt.Errorf("subdirectory %q leads out of the artifact: remove its \"..\" elements",
-			errtext.Clip(s.subdir))
+			errtext.Clip(s.Subdir))
 	}
 	if len(options) > 0 {
-		query := s.url.Query()
+		query := s.URL.Query()
 		for name, value := range options {
 			query.Set(name, value)
 		}
-		s.url.RawQuery = query.Encode()
+		s.URL.RawQuery = query.Encode()
 	}
 	return s, nil
 }
@@ -102,15 +102,15 @@ const (
 )
 
 // useS3Endpoint turns a source in Google Cloud Storage into one for that service's S3-compatible API.
-func (s *source) useS3Endpoint() {
-	s.getter = getterS3
-	s.url.Path = "/" + strings.TrimPrefix(s.url.Path, googlePath)
-	if s.url.Host == googleAPIs {
-		s.url.Host = "storage.googleapis.com"
+func (s *Source) useS3Endpoint() {
+	s.Getter = GetterS3
+	s.URL.Path = "/" + strings.TrimPrefix(s.URL.Path, googlePath)
+	if s.URL.Host == googleAPIs {
+		s.URL.Host = "storage.googleapis.com"
 	}
-	query := s.url.Query()
+	query := s.URL.Query()
 	query.Del("version") // Nomad ignores it here, so jobs use it to force a new download
-	s.url.RawQuery = query.Encode()
+	s.URL.RawQuery = query.Encode()
 }
 
 var (
@@ -129,14 +129,14 @@ func Describe(source string) string {
 
 // redact removes credentials from a message. It reduces URLs to their hosts, because a variable may have put a secret
 // anywhere in them.
-func (s *source) redact(message string, headers map[string]string) string {
+func (s *Source) redact(message string, headers map[string]string) string {
 	message = anyURL.ReplaceAllString(message, "$1$2")
-	password, hasPassword := s.url.User.Password()
+	password, hasPassword := s.URL.User.Password()
 	secrets := []string{password}
 	if !hasPassword {
-		secrets = append(secrets, s.url.User.Username()) // a token
+		secrets = append(secrets, s.URL.User.Username()) // a token
 	}
-	for name, values := range s.url.Query() {
+	for name, values := range s.URL.Query() {
 		if !slices.Contains(publicOptions, name) {
 			secrets = append(secrets, values...)
 		}

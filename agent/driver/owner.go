@@ -20,6 +20,14 @@ type Owner struct{ UID, GID int }
 // AgentUser represents the user that the agent runs as.
 var AgentUser = Owner{-1, -1}
 
+// IDs returns the IDs for another process, which may not run as the agent's user. They are -1 without root.
+func (o Owner) IDs() (uid, gid int) {
+	if o == AgentUser && os.Geteuid() == 0 {
+		return 0, os.Getegid()
+	}
+	return o.UID, o.GID
+}
+
 // IDRange is an inclusive range of user IDs that the host reserves for tasks. Each allocation gets one ID and uses it
 // as both user and group.
 type IDRange struct{ First, Last int }

@@ -96,7 +96,7 @@ func DataLink(name string) string { return filepath.Join("..", cluster.DataDirNa
 
 // AddData adds a view of a directory. The task's writes stay in the view, and LeaveHome discards them. The view is an
 // overlay if the agent can mount one, and otherwise a copy.
-func (c *Config) AddData(name, source string) error {
+func (c *Config) AddData(ctx context.Context, name, source string) error {
 	view := filepath.Join(c.Dir.Data(), name)
 	private := filepath.Join(c.Dir.Data(), "."+name)
 	upper, work := filepath.Join(private, "upper"), filepath.Join(private, "work")
@@ -111,7 +111,7 @@ func (c *Config) AddData(name, source string) error {
 	}
 
 	if !c.MountOverlay(view, source, upper, work) {
-		if err := copyTree(source, view); err != nil {
+		if err := copyTree(ctx, source, view); err != nil {
 			return fmt.Errorf("copy the data, because the node cannot mount an overlay: %w", err)
 		}
 	}
@@ -143,7 +143,7 @@ func (c *Config) engineSeesMounts() bool {
 
 // copyTree copies the contents of a directory that no task can write, with their modes and times. The file system may
 // share the data.
-func copyTree(from, to string) error {
+func copyTree(ctx context.Context, from, to string) error {
 	return filepath.Walk(from, func(path string, info fs.FileInfo, err error) error {
 		target := filepath.Join(to, strings.TrimPrefix(path, from))
 		switch {
@@ -155,13 +155,14 @@ func copyTree(from, to string) error {
 		case info.IsDir():
 			err = os.Mkdir(target, 0o700)
 		default:
-			err = copyFile(path, target)
+			err = copyFile(ctx, path, target)
 		}
 		return errors.Join(err, os.Chmod(target, info.Mode().Perm()), os.Chtimes(target, info.ModTime(), info.ModTime()))
 	})
 }
 
-func copyFile(from, to string) error {
+// copyFile copies a file, and keeps its holes.
+func copyFile(ctx context.Context, from, to string) error {
 	source, err := os.Open(from)
 	if err != nil {
 		return err
@@ -171,8 +172,34 @@ func copyFile(from, to string) error {
 	if err != nil {
 		return err
 	}
-	_, err = io.Copy(target, source)
-	return errors.Join(err, target.Close())
+	return errors.Join(copyData(ctx, source, target), target.Close())
+}
+
+func copyData(ctx context.Context, source, target *os.File) error {
+	const step = 64 << 20 // bytes between two looks at ctx
+	for end := int64(0); ctx.Err() == nil; {
+		start, err := source.Seek(end, unix.SEEK_DATA)
+		if errors.Is(err, unix.ENXIO) { // the rest is a hole
+			size, _ := source.Seek(0, io.SeekEnd)
+			return target.Truncate(max(size, end))
+		} else if err != nil {
+			return err
+		}
+		if end, err = source.Seek(start, unix.SEEK_HOLE); err != nil {
+			return err
+		}
+		end = min(end, start+step)
+
+		for _, f := range []*os.File{source, target} {
+			if _, err := f.Seek(start, io.SeekStart); err != nil {
+				return err
+			}
+		}
+		if _, err := io.CopyN(target, source, end-start); err != nil {
+			return err
+		}
+	}
+	return ctx.Err()
 }
 
 // discardData unmounts and removes the views in a directory, which need not exist.

@@ -16,6 +16,7 @@ import (
 	"net/http/httputil"
 	"net/netip"
 	"net/url"
+	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -48,14 +49,10 @@ func NewProxy(r Rules, maxBytes int64) *Proxy {
 	return p
 }
 
-// NewTransport returns a transport that applies the same rules as a Proxy, for requests of the agent itself. It keeps
-// up to the given number of connections open.
-func NewTransport(r Rules, connections int) *http.Transport {
+// NewTransport returns a transport that applies the same rules as a Proxy, but has no limit on bytes.
+func NewTransport(r Rules) *http.Transport {
 	p := NewProxy(r, math.MaxInt64)
-	return &http.Transport{
-		Proxy: p.route, DialContext: p.dial, DisableCompression: true, MaxResponseHeaderBytes: maxProxyHeader,
-		MaxIdleConnsPerHost: connections, TLSHandshakeTimeout: connectTimeout,
-	}
+	return &http.Transport{Proxy: p.route, DialContext: p.dial}
 }
 
 // Err returns the last error of an outgoing connection, or nil. Clients see only that the proxy failed.
@@ -144,6 +141,9 @@ func (c *meteredConn) Read(b []byte) (int, error) {
 	}
 	return n, err
 }
+
+// File returns a copy of the socket, whose bytes are not counted.
+func (c *meteredConn) File() (*os.File, error) { return c.Conn.(*net.TCPConn).File() }
 
 func (c *meteredConn) CloseWrite() error { return c.Conn.(*net.TCPConn).CloseWrite() }
 

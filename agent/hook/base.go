@@ -12,15 +12,17 @@ import (
 
 	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/csi"
+	"github.com/rxvision/rxvision/agent/dataset"
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/egress"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/consul"
+	"github.com/rxvision/rxvision/internal/fleet/pb"
 )
 
 // Spec is the servers' current description of a task. It is shared and must not be modified.
@@ -99,10 +101,13 @@ type Services struct {
 	Mesh        Mesh         // nil if Consul is disabled
 	ClaimName   consul.Claim // nil if Consul is disabled
 
-	Checkpoints func(allocID string) checkpoint.Servers
+	Helpers *helper.Pool
+	// Checkpoint sends a request about an allocation's stored trees to the servers.
+	Checkpoint func(context.Context, *pb.CheckpointRequest) ([]byte, error)
 
 	// The following fields serve the tasks with a workspace or a watchdog.
 	Cache        *dircache.Cache
+	Data         *dataset.Fetcher
 	CacheChanged func()                    // the cache may have new data
 	HomeDir      string                    // see driver.Dir.MoveHome
 	PythonIndex  *url.URL                  // may be nil
@@ -133,6 +138,7 @@ type base struct {
 	node     *Services
 	sources  *source.Set // shared by the hooks of the task
 	activity *activity   // likewise
+	reader   *dirHelper  // likewise
 	log      *slog.Logger
 }
 

@@ -1,10 +1,8 @@
 package hook
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -12,6 +10,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
@@ -22,7 +21,7 @@ import (
 //
 // The time defaults to the file's modification time.
 const (
-	checkpointFile     = "rx_checkpoint.json"
+	checkpointFile     = helper.AnnouncementFile
 	maxCheckpointBytes = 4 << 10         // maximum file size
 	checkpointInterval = 5 * time.Second // how often the file is polled while the task runs
 )
@@ -69,86 +68,63 @@ func (h *checkpointHook) poll() {
 	if h.task.Spec().Group.Checkpoints != nil {
 		return
 	}
-	c, info, err := readAnnouncement(h.task.Dir(), h.seen)
+	text, info, err := readAnnouncement(h.task.Dir())
+	if info == nil || (h.seen != nil && unchanged(h.seen, info)) {
+		return
+	}
 	h.seen = info
-	switch {
-	case err != nil && info != nil:
+
+	var c cluster.Checkpoint
+	if err == nil {
+		c, err = h.parse(text)
+	}
+	if err != nil {
 		err = fmt.Errorf("%s %w", checkpointFile, err)
 		h.task.Emit(driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err))
-	case c != nil:
-		h.activity.note()
-		h.task.SetCheckpoint(c)
+		return
 	}
+	c.Time = cmp.Or(c.Time, cluster.TimeOf(info.ModTime()))
+	h.activity.note()
+	h.task.SetCheckpoint(&c)
 }
 
-// readAnnouncement is like readCheckpoint for a task's directory.
-func readAnnouncement(dir driver.Dir, seen fs.FileInfo) (*cluster.Checkpoint, fs.FileInfo, error) {
+// parse has a helper parse the file. If the helper itself fails, the next poll tries again.
+func (h *checkpointHook) parse(text []byte) (c cluster.Checkpoint, _ error) {
+	parser, err := h.node.Helpers.Start(helper.Options{Namespace: h.task.Spec().Alloc.Namespace})
+	if err == nil {
+		defer parser.Close()
+		c, err = helper.ParseAnnouncement.Call(context.Background(), parser.Conn, helper.Attached{Data: text})
+	}
+	if parser == nil || errors.Is(err, helper.ErrEnded) {
+		h.seen = nil
+		return c, fmt.Errorf("was not read: %w", err)
+	}
+	return c, err
+}
+
+// readAnnouncement returns the text and the metadata of the task's checkpoint file. Both are nil if there is no file.
+func readAnnouncement(dir driver.Dir) ([]byte, fs.FileInfo, error) {
 	local, err := dir.Open(dir.Local())
 	if err != nil {
-		return nil, nil, err // the directory does not exist yet, or the task removed it
+		return nil, nil, nil // the directory does not exist yet, or the task removed it
 	}
 	defer local.Close()
-	return readCheckpoint(local, seen)
-}
 
-// readCheckpoint reads the task's checkpoint file. It returns a nil checkpoint if the file is missing or unchanged
-// since the previous read, which the "seen" argument describes.
-func readCheckpoint(local *taskfs.Dir, seen fs.FileInfo) (*cluster.Checkpoint, fs.FileInfo, error) {
 	info, err := local.Lstat(checkpointFile)
-	switch {
-	case errors.Is(err, fs.ErrNotExist):
+	if err != nil {
 		return nil, nil, nil
-	case err != nil:
-		return nil, nil, err
-	case seen != nil && unchanged(seen, info):
-		return nil, seen, nil
-	case !info.Mode().IsRegular():
+	}
+	if !info.Mode().IsRegular() {
 		return nil, info, errors.New("is not a regular file")
 	}
-	b, err := local.ReadFile(checkpointFile, maxCheckpointBytes)
+	text, err := local.ReadFile(checkpointFile, maxCheckpointBytes)
 	if errors.Is(err, taskfs.ErrTooLarge) {
 		return nil, info, fmt.Errorf("has more than %d bytes", maxCheckpointBytes)
 	}
-	if err != nil {
-		return nil, info, err
-	}
-	c, err := parseCheckpoint(b)
-	if c != nil && c.Time == 0 {
-		c.Time = cluster.TimeOf(info.ModTime())
-	}
-	return c, info, err
+	return text, info, err
 }
 
 // unchanged reports whether a and b describe the same file with the same modification time and size.
 func unchanged(a, b fs.FileInfo) bool {
 	return os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size()
-}
-
-func parseCheckpoint(b []byte) (*cluster.Checkpoint, error) {
-	var parsed struct {
-		Step *int64     `json:"step"`
-		Time *time.Time `json:"time"`
-		Path string     `json:"path"`
-	}
-	d := json.NewDecoder(bytes.NewReader(b))
-	d.DisallowUnknownFields()
-	err := d.Decode(&parsed)
-	if kind := (*json.UnmarshalTypeError)(nil); errors.As(err, &kind) { // the default message mentions Go types
-		err = fmt.Errorf("%s must not be a JSON %s", cmp.Or(kind.Field, "the top-level value"), kind.Value)
-	}
-	switch {
-	case err != nil:
-		return nil, fmt.Errorf(`must look like {"step": 1200, "time": "2006-01-02T15:04:05Z", "path": "/data/1200"}: %w`,
-			err)
-	case parsed.Step == nil || *parsed.Step < 0:
-		return nil, errors.New("must have a non-negative step")
-	case len(parsed.Path) > cluster.MaxCheckpointPath:
-		return nil, fmt.Errorf("has a path of %d bytes; at most %d are allowed",
-			len(parsed.Path), cluster.MaxCheckpointPath)
-	}
-	c := &cluster.Checkpoint{Step: *parsed.Step, Path: parsed.Path}
-	if parsed.Time != nil {
-		c.Time = cluster.TimeOf(*parsed.Time)
-	}
-	return c, nil
 }

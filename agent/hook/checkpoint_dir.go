@@ -8,16 +8,15 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/sleep"
-	"github.com/rxvision/rxvision/internal/taskfs"
-	"github.com/rxvision/rxvision/internal/tree"
 )
 
 const (
@@ -25,6 +24,8 @@ const (
 	checkpointPoll = 500 * time.Millisecond
 	// lastSavePatience is how long the last files are retried once the allocation has been asked to stop.
 	lastSavePatience = 5 * time.Minute
+	// lastSaveLimit ends the last save of such an allocation, even if it makes progress.
+	lastSaveLimit = time.Hour
 	// maxCheckpointRetry limits the pause after an error.
 	maxCheckpointRetry = 10 * time.Second
 	// overLimitRetry is the pause after an upload that exceeded the namespace's limit. Each leaves garbage behind.
@@ -39,15 +40,18 @@ const (
 var ErrNotSaved = errors.New("the task's files are not stored")
 
 // checkpointDirHook restores the checkpoint directory before each run, and stores states of it during and after the
-// run. It does nothing unless the task is its group's CheckpointTask.
+// run. A helper does the work. The hook does nothing unless the task is its group's CheckpointTask.
 type checkpointDirHook struct {
 	base
-	writer   *checkpoint.Writer // nil until it is needed
-	reported string             // the last warning, which is not repeated
-	stored   string             // ID of the newest checkpoint that the task's status shows
+	stored   string       // ID of the newest checkpoint that the task's status shows
+	reported atomic.Value // the last warning, which is not repeated
 }
 
-func newCheckpointDir(b base) Hook { return &checkpointDirHook{base: b} }
+func newCheckpointDir(b base) Hook {
+	h := &checkpointDirHook{base: b}
+	h.reader.start = h.startReader
+	return h
+}
 
 func (h *checkpointDirHook) applies() bool { return hasCheckpointDir(h.task.Spec()) }
 
@@ -56,38 +60,75 @@ func hasCheckpointDir(spec Spec) bool {
 	return t != nil && t.Name == spec.Task.Name
 }
 
-func (h *checkpointDirHook) open() (err error) {
-	if h.writer != nil {
-		h.writer.Path = h.task.Dir().Checkpoints() // workDirHook may have moved it
-		return nil
-	}
+// startReader starts a helper with the task's rights to the directory, and hands the directory over.
+func (h *checkpointDirHook) startReader(ctx context.Context) (*helper.Helper, error) {
 	spec := h.task.Spec()
-	c := checkpoint.Config{
-		Path: h.task.Dir().Checkpoints(), Servers: h.node.Checkpoints(spec.Alloc.ID),
-		MaxBytes: spec.Group.DiskLimit(),
-		Settle:   checkpoint.DefaultSettle,
-		Save:     func(s checkpoint.State) { h.save(s) },
-		Warn:     h.warn,
-		Progress: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventCheckpoint, text)) },
+	path := h.task.Dir().Checkpoints()
+	o := helper.Options{
+		Namespace: spec.Alloc.Namespace, AnyOwner: spec.Sandbox().AnyOwner(), Store: h.store(), Notice: h.notice,
 	}
-	_, c.Rank, c.Ranks = cluster.CheckpointKeyOf(spec.Alloc, spec.Group)
-	if w := spec.Group.Workspace; w != nil {
-		c.Code = w.Code
-		c.Resume = w.Resume
-		c.SeedFile = filepath.Join(h.task.PrivateDir(), "seed.json")
-		c.Links = map[string]string{}
-		for _, d := range w.Data {
-			c.Links[d.Name] = driver.DataLink(d.Name)
+	if !o.AnyOwner { // such a task cannot give its directory away
+		info, err := os.Lstat(path)
+		if err != nil {
+			return nil, err
 		}
+		stat := info.Sys().(*syscall.Stat_t)
+		o.UID, o.GID = int(stat.Uid), int(stat.Gid)
 	}
-	h.load(&c.State)
-	h.writer, err = checkpoint.NewWriter(c)
+
+	reader, err := h.node.Helpers.Start(o)
+	if err != nil {
+		return nil, err
+	}
+	helper.SaveState.Handle(reader.Conn, func(_ context.Context, state json.RawMessage) (helper.None, error) {
+		h.task.SaveState(h.name, state)
+		return helper.None{}, nil
+	})
+	if err := h.handOver(ctx, reader, spec, path); err != nil {
+		reader.Close()
+		return nil, err
+	}
+	return reader, nil
+}
+
+func (h *checkpointDirHook) handOver(ctx context.Context, reader *helper.Helper, spec Spec, path string) (err error) {
+	dir := helper.WorkDir{MaxBytes: spec.Group.DiskLimit(), State: h.task.LoadState(h.name)}
+	_, dir.Rank, dir.Ranks = cluster.CheckpointKeyOf(spec.Alloc, spec.Group)
+	if dir.Attached, err = reader.OpenDir(path); err != nil {
+		return err
+	}
+	defer dir.Close()
+
+	if w := spec.Group.Workspace; w != nil {
+		dir.Code = w.Code
+		dir.Resume = w.Resume
+		dir.Links = map[string]string{}
+		for _, d := range w.Data {
+			dir.Links[d.Name] = driver.DataLink(d.Name)
+		}
+		if err := os.MkdirAll(h.task.PrivateDir(), 0o700); err != nil {
+			return err
+		}
+		seed, err := os.OpenFile(filepath.Join(h.task.PrivateDir(), "seed.json"), os.O_RDWR|os.O_CREATE, 0o600)
+		if err != nil {
+			return err
+		}
+		dir.Files = append(dir.Files, seed)
+	}
+	_, err = helper.OpenWorkDir.Call(ctx, reader.Conn, dir)
 	return err
 }
 
+func (h *checkpointDirHook) notice(m helper.Message) {
+	if m.Warning {
+		h.warn(m.Text)
+	} else {
+		h.task.Emit(driver.MessageEvent(driver.EventCheckpoint, m.Text))
+	}
+}
+
 func (h *checkpointDirHook) warn(text string) {
-	if text != h.reported {
-		h.reported = text
+	if previous := h.reported.Swap(text); previous != text {
 		h.log.Warn("problem with a checkpoint", "reason", text)
 		h.task.Emit(driver.MessageEvent(driver.EventCheckpoint, text))
 	}
@@ -103,28 +144,32 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 		return fmt.Errorf("clean up the working directory: %w", err)
 	}
 	path := c.Dir.Checkpoints()
-	to := tree.Target{Perm: 0o700, UID: c.Owner.UID, GID: c.Owner.GID}
+	to := helper.Ownership{Perm: 0o700}
+	to.UID, to.GID = c.Owner.IDs()
 	if c.Sandbox.Image {
 		to.Perm = 0o777 // the image may switch to any user; the allocation's directory keeps the host's users out
 	}
 	if err := c.Dir.BuildCheckpoints(to.Perm, c.Owner, c.Group); err != nil {
 		return fmt.Errorf("create the checkpoint directory: %w", err)
 	}
-	if err := h.open(); err != nil {
+	if _, err := h.reader.get(ctx); err != nil {
 		return retryable(driver.EventSetupFailure, "setup_error", err)
 	}
 	if !c.Sandbox.OnHost {
 		c.Mounts = append(c.Mounts, driver.Mount{Source: path, Target: driver.MountCheckpoints, SELinuxLabel: "z"})
 	}
 
+	ended := 0
 	for pause := checkpointPoll; ; pause = min(pause*5/4, maxCheckpointRetry) {
-		resumed, err := h.writer.Start(ctx, to)
-		_, local := errors.AsType[*fs.PathError](err)
-		switch code := cluster.CodeOf(err); {
+		saved, err := ask(ctx, h.reader, helper.Restore, to)
+		if errors.Is(err, helper.ErrEnded) {
+			ended++
+		}
+		switch {
 		case err == nil:
-			h.resume(resumed)
+			h.show(saved)
 			return nil
-		case code == cluster.CodeInvalid, code == cluster.CodeForbidden, local:
+		case isPermanent(err), ended == helperAttempts:
 			return fmt.Errorf("cannot restore the checkpoints: %w", err)
 		case ctx.Err() == nil:
 			h.warn(fmt.Sprintf("Waiting to restore the checkpoints: %v", err))
@@ -135,25 +180,28 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 	}
 }
 
-// resume records the checkpoint that the next run starts from.
-func (h *checkpointDirHook) resume(r *checkpoint.Resumed) {
-	h.stored = ""
-	if head := h.writer.Set().Head(); head != nil {
-		h.stored = head.ID()
-	}
-	if r == nil {
-		h.task.SetCheckpoint(nil)
-		return
-	}
-	h.task.SetCheckpoint(&cluster.Checkpoint{Step: r.Step, Time: r.Written, Path: h.hintPath(r.Path)})
+// isPermanent reports whether another attempt to move a task's files would fail too.
+func isPermanent(err error) bool {
+	code := cluster.CodeOf(err)
+	return code == cluster.CodeInvalid || code == cluster.CodeForbidden || errors.Is(err, fs.ErrNotExist)
 }
 
-// hintPath is like taskPath, but returns "" for a state without a hint.
-func (h *checkpointDirHook) hintPath(name string) string {
-	if name == "" {
-		return ""
+// show puts a checkpoint in the task's status. The next run starts from it.
+func (h *checkpointDirHook) show(saved helper.Saved) {
+	h.stored = saved.HeadID
+	if c := saved.Checkpoint; c != nil && c.Path != "" {
+		c.Path = h.taskPath(c.Path)
 	}
-	return h.taskPath(name)
+	h.task.SetCheckpoint(saved.Checkpoint)
+}
+
+// showNew is like show, but only for a state that has been stored since.
+func (h *checkpointDirHook) showNew(saved helper.Saved) {
+	if saved.HeadID != "" && saved.HeadID != h.stored {
+		h.reported.Store("")
+		h.activity.note()
+		h.show(saved)
+	}
 }
 
 // taskPath returns the path at which the task sees a file of the directory.
@@ -167,7 +215,8 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 	}
 	for pause := checkpointPoll; sleep.For(ctx, pause); {
 		start := time.Now()
-		err := h.use(func(w *checkpoint.Writer) error { return w.Sync(ctx, h.announcement()) })
+		saved, err := ask(ctx, h.reader, helper.Sync, h.announcement())
+		h.showNew(saved)
 		switch {
 		case ctx.Err() != nil:
 		case cluster.CodeOf(err) == cluster.CodeForbidden:
@@ -177,7 +226,7 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 		case err != nil:
 			h.warn(fmt.Sprintf("Cannot store the checkpoint directory; retrying: %v", err))
 			pause = nextPause(pause, err)
-		default: // a directory with many files must not keep the agent busy
+		default: // a directory with many files must not keep the node busy
 			pause = min(max(checkpointPoll, time.Since(start)), 2*time.Second)
 		}
 	}
@@ -185,22 +234,19 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 
 // awaitPause delays a signal until the task's writes have settled, for at most the given time. A task without a handler
 // dies of the signal, and its last save is good only if it is known to be over by then.
-func awaitPause(ctx context.Context, task Task, limit time.Duration) {
-	if spec := task.Spec(); !hasCheckpointDir(spec) || spec.Urgent {
+func (b base) awaitPause(ctx context.Context, limit time.Duration) {
+	if spec := b.task.Spec(); !hasCheckpointDir(spec) || spec.Urgent {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, min(limit, maxSignalDelay))
 	defer cancel()
-	if dir, err := taskfs.Open(task.Dir().Checkpoints()); err == nil {
-		defer dir.Close()
-		checkpoint.AwaitPause(ctx, dir, checkpoint.DefaultSettle)
-	}
+	_, _ = ask(ctx, b.reader, helper.AwaitPause, helper.None{}) // the signal follows either way
 }
 
 // BeforeKill delays a restart, or a stop together with the agent. At other stops, noticeHook has done so.
 func (h *checkpointDirHook) BeforeKill(ctx context.Context) {
 	if !h.task.Spec().Alloc.ServerTerminal() {
-		awaitPause(ctx, h.task, maxSignalDelay)
+		h.awaitPause(ctx, maxSignalDelay)
 	}
 }
 
@@ -217,31 +263,86 @@ func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, st
 	if !h.applies() {
 		return nil
 	}
-	exit := checkpoint.Exit{Outcome: outcomeOf(status, stopping()), At: status.Finished}
+	exit := exitOf(status, stopping())
 	if program, ok := h.programExit(status); ok {
-		exit.Outcome = outcomeOf(program, true)
+		exit = exitOf(program, true)
 	}
-	var deadline time.Time
-	for pause := checkpointPoll; ; {
-		err := h.use(func(w *checkpoint.Writer) error { return w.Finish(ctx, h.announcement(), exit) })
-		if err == nil || ctx.Err() != nil {
-			return ctx.Err()
+	exit.At = status.Finished
+	exit.Announcement = h.announcement()
+
+	saving, cancel := limitAfterStop(ctx, stopping)
+	defer cancel()
+	succeeded, err := h.finish(saving, exit, stopping)
+	if err == nil || ctx.Err() != nil {
+		return ctx.Err()
+	}
+
+	err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.NotStoredText, err)
+	event := driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err)
+	if succeeded {
+		h.task.FailExit(event)
+	} else {
+		h.task.Emit(event)
+	}
+	return ErrNotSaved
+}
+
+// limitAfterStop returns a context that ends lastSaveLimit after stopping first reports true.
+func limitAfterStop(ctx context.Context, stopping func() bool) (context.Context, func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	var timer sync.WaitGroup
+	timer.Go(func() {
+		for !stopping() {
+			if !sleep.For(ctx, time.Second) {
+				return
+			}
 		}
-		if deadline.IsZero() && stopping() {
-			deadline = time.Now().Add(lastSavePatience)
+		if sleep.For(ctx, lastSaveLimit) {
+			cancel(fmt.Errorf("the upload has not finished %v after the stop", lastSaveLimit))
+		}
+	})
+	return ctx, func() {
+		cancel(nil)
+		timer.Wait()
+	}
+}
+
+// finish stores the last files, with retries. It also reports whether the run has succeeded, because an earlier agent
+// may have seen the exit before the request to stop.
+func (h *checkpointDirHook) finish(
+	ctx context.Context, exit helper.Exit, stopping func() bool,
+) (succeeded bool, _ error) {
+	succeeded = exit.Succeeded
+	var deadline time.Time
+	ended := 0
+	for pause := checkpointPoll; ; {
+		start := time.Now()
+		saved, err := ask(ctx, h.reader, helper.Finish, exit)
+		h.showNew(saved)
+		if saved.Succeeded != nil {
+			succeeded = *saved.Succeeded
+		}
+		if err == nil || isPermanent(err) || ctx.Err() != nil {
+			return succeeded, err
 		}
 
-		code := cluster.CodeOf(err)
-		permanent := code == cluster.CodeForbidden || code == cluster.CodeInvalid || errors.Is(err, os.ErrNotExist)
-		late := !deadline.IsZero() && time.Now().After(deadline)
-		if permanent || late {
-			h.giveUp(exit, err)
-			return ErrNotSaved
+		failingSince := time.Now()
+		if errors.Is(err, helper.ErrEnded) {
+			ended++
+			failingSince = start // it may have stalled
 		}
+		if deadline.IsZero() && stopping() {
+			deadline = failingSince.Add(lastSavePatience)
+		}
+		late := !deadline.IsZero() && time.Now().After(deadline)
+		if late || ended == helperAttempts {
+			return succeeded, err
+		}
+
 		h.warn(fmt.Sprintf("The task has exited, and waits until its checkpoint directory is stored: %v", err))
 		pause = nextPause(pause, err)
 		if !sleep.For(ctx, pause) {
-			return ctx.Err()
+			return succeeded, context.Cause(ctx)
 		}
 	}
 }
@@ -278,69 +379,30 @@ func (h *checkpointDirHook) programExit(wrapper driver.Exit) (program driver.Exi
 	return program, killed && wrapper.Finished.Sub(e.At).Abs() < maxDelay
 }
 
-// outcomeOf classifies an exit. A rank may hear of a stop from its peers before its own agent does.
-func outcomeOf(status driver.Exit, asked bool) checkpoint.Outcome {
+// exitOf classifies an exit. A rank may hear of a stop from its peers before its own agent does.
+func exitOf(status driver.Exit, asked bool) helper.Exit {
 	switch {
 	case status.Signal != 0, status.Lost, status.OOMKilled && status.Code != 0:
-		return checkpoint.Failed
+		return helper.Exit{}
 	case asked && status.Code <= 128, status.Code == exitTerminated: // shells report other signals as higher codes
-		return checkpoint.Stopped
-	case status.Code == 0:
-		return checkpoint.Succeeded
+		return helper.Exit{Stopped: true}
 	}
-	return checkpoint.Failed
+	return helper.Exit{Succeeded: status.Code == 0}
 }
 
-func (h *checkpointDirHook) giveUp(exit checkpoint.Exit, err error) {
-	if h.writer != nil && h.writer.State.Exit.Outcome != "" {
-		exit = h.writer.State.Exit // an earlier agent may have seen the exit before the request to stop
-	}
-	err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.NotStoredText, err)
-	event := driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err)
-	if exit.Outcome == checkpoint.Succeeded {
-		h.task.FailExit(event)
-		return
-	}
-	h.task.Emit(event)
-}
-
-// use calls the writer, and shows the newest good state in the task's status.
-func (h *checkpointDirHook) use(call func(*checkpoint.Writer) error) error {
-	if err := h.open(); err != nil {
-		return err
-	}
-	err := call(h.writer)
-	if set := h.writer.Set(); set != nil {
-		if c := set.Head(); c != nil && c.ID() != h.stored {
-			h.stored = c.ID()
-			h.reported = ""
-			h.activity.note()
-			h.task.SetCheckpoint(&cluster.Checkpoint{Step: c.Step, Time: c.Written, Path: h.hintPath(c.Name)})
-		}
-	}
-	return err
-}
-
-// announcement returns the checkpoint that rx_checkpoint.json names. Its path may be relative to the directory.
-func (h *checkpointDirHook) announcement() (none checkpoint.Announcement) {
-	c, info, err := readAnnouncement(h.task.Dir(), nil)
-	if err != nil && info != nil && info.Size() > 0 { // an empty file is still being written
+// announcement returns rx_checkpoint.json, for the helper to parse.
+func (h *checkpointDirHook) announcement() (a helper.Announcement) {
+	text, info, err := readAnnouncement(h.task.Dir())
+	if err != nil {
 		h.warn(fmt.Sprintf("%s %v", checkpointFile, err))
+	} else if info != nil {
+		a.Data = text
+		a.Modified = info.ModTime()
 	}
-	if c == nil {
-		return none
-	}
-	name := strings.TrimPrefix(filepath.Clean(c.Path), h.taskPath("")+"/")
-	if !cluster.ValidCheckpointPath(name) {
-		h.warn(fmt.Sprintf("%s names %q, which is not in %s", checkpointFile, c.Path, h.taskPath("")))
-		return none
-	}
-	return checkpoint.Announcement{Path: name, Step: c.Step, At: info.ModTime()}
+	a.Dir = h.taskPath("")
+	return a
 }
 
-func (h *checkpointDirHook) Close(bool) {
-	if h.writer != nil {
-		_ = h.writer.Close() // nothing was written through it
-		h.writer = nil
-	}
-}
+func (h *checkpointDirHook) AfterExit() { h.reader.close() }
+
+func (h *checkpointDirHook) Close(bool) { h.reader.close() }

@@ -1,10 +1,16 @@
 package hook
 
 import (
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/helper"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/proc"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestCheckpointFile(t *testing.T) {
@@ -19,15 +25,19 @@ func TestCheckpointFile(t *testing.T) {
 		`{"step": 1, "time": "now"}`: "must look like {",
 		`{"step": 1, "path": "` + strings.Repeat("x", 2000) + `"}`: "at most 1024 are allowed",
 	} {
-		local, err := taskfs.Open(t.TempDir())
+		dir := driver.AllocDir(t.TempDir()).Task("t")
+		rxtest.Must(t, dir.Build(driver.AgentUser))
+		rxtest.Must(t, os.WriteFile(filepath.Join(dir.Local(), checkpointFile), []byte(text), 0o600))
+		h := checkpointHook{base: base{
+			task: fakeTask{spec: Spec{Alloc: new(cluster.Allocation)}},
+			node: &Services{Helpers: helper.NewPool(proc.Capabilities{}, helper.DefaultLimits)},
+		}}
+
+		var c cluster.Checkpoint
+		read, _, err := readAnnouncement(dir)
 		if err == nil {
-			err = local.WriteFile(checkpointFile, []byte(text), 0o600, -1, -1)
+			c, err = h.parse(read)
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		c, _, err := readCheckpoint(local, nil)
-		local.Close()
 		wrongError := err != nil && !strings.Contains(err.Error(), want)
 		wrongStep := err == nil && c.Step != 3
 		if (err == nil) != (want == "") || wrongError || wrongStep {

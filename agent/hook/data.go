@@ -2,12 +2,16 @@ package hook
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
+	"os"
 	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/dataset"
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -35,47 +39,80 @@ func (h *dataHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 }
 
 func (h *dataHook) add(ctx context.Context, c *driver.Config, d cluster.DataSource) error {
-	note := "data-" + d.Name + ".gz"
-	r := dataset.Request{
-		Cache: h.node.Cache, Tenant: tenantOf(h.task.Spec()), Key: d.CacheKey(c.Alloc.Namespace),
-		Source: dataset.Stored(h.node.Checkpoints(c.Alloc.ID), d.Location()), Pin: readNote(c, note), Label: d.Source,
-		Notice: func(text string) {
-			h.task.Emit(c.Env.Redact(driver.MessageEvent(driver.EventDownloading, "Data "+d.Name+" "+text)))
-		},
+	notice := func(text string) {
+		h.task.Emit(c.Env.Redact(driver.MessageEvent(driver.EventDownloading, "Data "+d.Name+" "+text)))
 	}
-	if strings.HasPrefix(d.Source, cluster.FolderPrefix) { // each upload has another reference
-		r.Label = cluster.FolderPrefix + strings.TrimPrefix(d.Source, d.Location())
-	}
-	if d.InBucket() {
-		bucket, err := h.node.Downloader.OpenBucket(c.Alloc.Namespace, d.Location(), func(name string) string {
-			value, _ := c.Env.Get(name)
-			return value
-		})
-		if err != nil {
-			return err
-		}
-		defer bucket.Close()
-		r.Source = bucket
-		r.Origin = bucket.Origin()
-	}
-
 	for attempt := 1; ; attempt++ {
-		entry, pin, err := dataset.Fetch(ctx, r)
+		dir, err := h.fetch(ctx, c, d, notice)
 		if err == nil {
-			h.keep(entry)
-			h.node.CacheChanged()
-			if err := writeNote(c, note, pin); err != nil {
-				return err
-			}
-			return c.AddData(d.Name, entry.Dir())
+			return c.AddData(ctx, d.Name, dir)
 		}
-		code := cluster.CodeOf(err)
-		if code == cluster.CodeInvalid || code == cluster.CodeForbidden || attempt == dataAttempts || ctx.Err() != nil {
+		if isPermanent(err) || attempt == dataAttempts || ctx.Err() != nil {
 			return err
 		}
-		r.Notice(fmt.Sprintf("is tried again: %v", err))
+		notice(fmt.Sprintf("is tried again: %v", err))
 		if !sleep.For(ctx, time.Second<<(attempt-1)) {
 			return ctx.Err()
 		}
 	}
+}
+
+// fetch has a helper bring the data into the cache, and returns its directory. It notes the list of files for the
+// task's next attempt.
+func (h *dataHook) fetch(
+	ctx context.Context, c *driver.Config, d cluster.DataSource, notice func(string),
+) (dir string, _ error) {
+	o := helper.Options{Namespace: c.Alloc.Namespace, Notice: func(m helper.Message) { notice(m.Text) }}
+	if d.InBucket() {
+		o.Network = h.node.Downloader.Transport(c.Alloc.Namespace)
+	} else {
+		o.Store = h.store()
+	}
+	fetcher, err := h.node.Helpers.Start(o)
+	if err != nil {
+		return "", err
+	}
+	defer fetcher.Close()
+
+	note := "data-" + d.Name + ".gz"
+	source := dataSource(d, c.Env)
+	if pin, err := openNote(c, note); err == nil { // the first attempt has none
+		defer pin.Close()
+		source.Files = []*os.File{pin}
+	}
+	entry, pinned, err := h.node.Data.Fetch(ctx, dataset.Request{
+		Helper: fetcher, Tenant: tenantOf(h.task.Spec()), Key: d.CacheKey(c.Alloc.Namespace), Source: source,
+		Waiting: func() { notice("is being fetched for another task") },
+	})
+	if err != nil {
+		return "", err
+	}
+	h.keep(entry)
+	h.node.CacheChanged()
+
+	if pinned {
+		return entry.Dir(), nil
+	}
+	err = replaceNote(c, note, func(f *os.File) error {
+		_, err := helper.WritePin.Call(ctx, fetcher.Conn, helper.Attached{Files: []*os.File{f}})
+		return err
+	})
+	if _, local := errors.AsType[*fs.PathError](err); local {
+		err = cluster.Errorf(cluster.CodeInvalid, "%v", err)
+	}
+	return entry.Dir(), err
+}
+
+func dataSource(d cluster.DataSource, env *driver.Env) helper.DataSource {
+	source := helper.DataSource{Location: d.Location(), InBucket: d.InBucket(), Label: d.Source}
+	if strings.HasPrefix(d.Source, cluster.FolderPrefix) { // each upload has another reference
+		source.Label = cluster.FolderPrefix + strings.TrimPrefix(d.Source, d.Location())
+	}
+	if d.InBucket() {
+		source.Env = map[string]string{}
+		for _, name := range helper.BucketVariables {
+			source.Env[name], _ = env.Get(name)
+		}
+	}
+	return source
 }

@@ -107,10 +107,12 @@ type Chain []Hook
 // NewChain creates the hooks for a task.
 func NewChain(t Task, node *Services, log *slog.Logger) Chain {
 	chain := make(Chain, len(hooks))
-	sources := newSources(t, node)
-	activity := new(activity)
+	shared := base{
+		task: t, node: node, sources: newSources(t, node), activity: new(activity), reader: new(dirHelper), log: log,
+	}
 	for i, e := range hooks {
-		chain[i] = e.create(base{name: e.name, task: t, node: node, sources: sources, activity: activity, log: log})
+		shared.name = e.name
+		chain[i] = e.create(shared)
 	}
 	return chain
 }

@@ -114,7 +114,7 @@ func (h *noticeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 		if wait := time.Until(h.state.Sent.Std()); wait > 0 && !sleep.For(ctx, wait) {
 			return
 		}
-		awaitPause(ctx, h.task, h.state.Until.Std().Sub(h.state.Sent.Std())/4)
+		h.awaitPause(ctx, h.state.Until.Std().Sub(h.state.Sent.Std())/4)
 	}
 
 	spec := h.task.Spec()

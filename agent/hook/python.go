@@ -6,17 +6,15 @@ import (
 	"fmt"
 	"io/fs"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
 
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/pyenv"
-	"github.com/rxvision/rxvision/internal/taskfs"
 )
-
-// pinsNote is the file in tree.NotesDir with the versions of a run's packages.
-const pinsNote = "requirements.txt"
 
 // pythonHook installs the packages of a task's workspace, and sets Python up for the working directory.
 type pythonHook struct{ cached }
@@ -40,21 +38,22 @@ func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 		return aliasPython(c)
 	}
 
-	work, err := taskfs.Open(c.Dir.Checkpoints())
-	if err != nil {
+	project, err := ask(ctx, h.reader, helper.ReadProject, w.Python)
+	if errors.Is(err, helper.ErrEnded) {
+		return retryable(driver.EventSetupFailure, "setup_error", err)
+	} else if err != nil {
 		return err
 	}
-	defer work.Close()
 	in := h.installer(spec, c)
-	if in.Project, err = pyenv.ReadProject(work, w.Python); err != nil {
-		return err
-	}
+	in.File = w.Python
+	in.Project = project
+
 	isGang := spec.Group.Gang != nil && spec.Group.Count > 1
-	pins, err := in.Pins(ctx, readNote(c, pinsNote), isGang)
+	pins, err := in.Pins(ctx, isGang)
 	if err != nil {
 		return retryable(driver.EventSetupFailure, "setup_error", err)
 	}
-	if err := writeNote(c, pinsNote, pins); err != nil {
+	if err := writeNote(c, helper.PinsNote, pins); err != nil {
 		return err
 	}
 	env, err := in.Environment(ctx, pins)
@@ -78,9 +77,13 @@ func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 
 func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
 	isolated := !c.Sandbox.OnHost
+	uid, gid := c.Owner.IDs()
 	return &pyenv.Installer{
 		Cache: h.node.Cache, Tenant: tenantOf(spec), Index: h.node.PythonIndex, Scratch: filepath.Join(c.Private, "python"),
-		Isolated: isolated, UID: c.Owner.UID, GID: c.Owner.GID,
+		Isolated: isolated, UID: uid, GID: gid, Reader: h.reader.get,
+		StartHelper: func(network *http.Transport) (*helper.Helper, error) {
+			return h.node.Helpers.Start(helper.Options{Namespace: c.Alloc.Namespace, Network: network})
+		},
 		Listen: func(address string) (net.Listener, error) { return h.node.ListenIn(c.Network.Namespace, address) },
 		Notice: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventSetup, text)) },
 		Run: func(ctx context.Context, s pyenv.Step) error {

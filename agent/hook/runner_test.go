@@ -18,6 +18,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
 
+	"github.com/rxvision/rxvision/agent/helper"
+
 	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
@@ -27,6 +29,7 @@ import (
 	"github.com/rxvision/rxvision/agent/runner"
 	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/store"
+	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/proc"
@@ -36,7 +39,7 @@ import (
 func TestMain(m *testing.M) {
 	proc.Main()
 	render.Main()
-	artifact.Main()
+	unprivileged.Main()
 	goleak.VerifyTestMain(m)
 }
 
@@ -90,6 +93,7 @@ func (n *testNode) start() {
 			Sources: &source.Node{}, Renderer: renderer, Disk: ledger,
 			Record: n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil),
 			Downloader:  &artifact.Downloader{Networks: []string{"*=127.0.0.0/8"}},
+			Helpers:     helper.NewPool(drivers.Host(), helper.DefaultLimits),
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
 		},
 	})

@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"os"
 	"path"
 	"path/filepath"
 	"regexp"
@@ -16,11 +18,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
-	"github.com/rxvision/rxvision/internal/tree"
 )
-
-// maxNote limits a file in tree.NotesDir, in bytes.
-const maxNote = 64 << 20
 
 // workspaceOf returns the workspace of a task, or nil.
 func workspaceOf(spec Spec) *cluster.Workspace {
@@ -35,31 +33,52 @@ func tenantOf(spec Spec) string {
 	return fmt.Sprintf("%s.%d", spec.Alloc.Namespace, spec.Group.Workspace.Tenant)
 }
 
-// readNote returns a file that an earlier attempt has left with the task's files, or nil. The task may have changed it.
-func readNote(c *driver.Config, name string) []byte {
+// openNote opens a file that an earlier attempt has left with the task's files. The task may have changed it.
+func openNote(c *driver.Config, name string) (*os.File, error) {
 	dir, err := taskfs.Open(c.Dir.Checkpoints())
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	f, _, err := dir.OpenFile(path.Join(cluster.NotesDir, name))
+	return f, err
+}
+
+// readNote returns the first bytes of such a file, or nil.
+func readNote(c *driver.Config, name string, limit int) []byte {
+	f, err := openNote(c, name)
 	if err != nil {
 		return nil
 	}
-	defer dir.Close()
-	text, _ := dir.ReadFile(path.Join(tree.NotesDir, name), maxNote) // the first attempt has none
+	defer f.Close()
+	text, _ := io.ReadAll(io.LimitReader(f, int64(limit))) // the note is then written again
 	return text
 }
 
 // writeNote stores a file with the task's files, unless it is unchanged.
 func writeNote(c *driver.Config, name string, text []byte) error {
-	if bytes.Equal(readNote(c, name), text) {
+	if bytes.Equal(readNote(c, name, len(text)+1), text) {
 		return nil
 	}
+	return replaceNote(c, name, func(f *os.File) error {
+		_, err := f.Write(text)
+		return err
+	})
+}
+
+// replaceNote is like writeNote, but a function fills the file.
+func replaceNote(c *driver.Config, name string, fill func(*os.File) error) error {
 	dir, err := taskfs.Open(c.Dir.Checkpoints())
 	if err != nil {
 		return err
 	}
 	defer dir.Close()
-	if err := dir.Mkdir(tree.NotesDir, 0o755, c.Owner.UID, c.Owner.GID); err != nil {
+	if err := dir.Mkdir(cluster.NotesDir, 0o755, c.Owner.UID, c.Owner.GID); err != nil {
 		return err
 	}
-	return dir.WriteFile(path.Join(tree.NotesDir, name), text, 0o644, c.Owner.UID, c.Owner.GID)
+	return dir.Replace(path.Join(cluster.NotesDir, name), 0o644, c.Owner.UID, c.Owner.GID, func(w io.Writer) error {
+		return fill(w.(*os.File))
+	})
 }
 
 // notPlain matches what the name of a home must not have.
@@ -88,7 +107,7 @@ func (h *workDirHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 func (h *workDirHook) moveHome(ctx context.Context, spec Spec, c *driver.Config) error {
 	const note, maxName = "home", 200
 	key, rank, _ := cluster.CheckpointKeyOf(spec.Alloc, spec.Group)
-	name := strings.TrimSpace(string(readNote(c, note)))
+	name := strings.TrimSpace(string(readNote(c, note, maxName+1)))
 	if name == "" || len(name) > maxName || notPlain.MatchString(name) {
 		name = fmt.Sprintf("%.100s.%.8s", notPlain.ReplaceAllString(key.JobID, "_"), key.Dir())
 	}

@@ -1,25 +1,27 @@
 // Package pyenv installs the Python packages of a task with uv, and keeps the environments for the task's tenant.
 //
 // It takes two steps. Resolving turns a project's requirements into pins, which are exact versions. The task keeps them
-// with its files. Installing turns the requirements and the pins into an environment, which is named after both.
+// with its files. Installing turns the requirements and the pins into an environment, which is named after both. A
+// helper reads the project's files, and another one talks to the index.
 package pyenv
 
 import (
 	"context"
+	"crypto/sha256"
 	_ "embed"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net"
+	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
-	"regexp"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/dircache"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
@@ -36,9 +38,7 @@ const (
 
 const (
 	scriptName = ".rx-install.sh"
-	pinsName   = ".rx-pins.txt"
-	// maxPins limits the size of pins, in bytes.
-	maxPins = 1 << 20
+	lockFile   = "uv.lock"
 	// pinsLifetime is how long new runs reuse pins without asking the index.
 	pinsLifetime = 24 * time.Hour
 	// stepTimeout limits one call of uv, which may compile packages.
@@ -60,13 +60,18 @@ type Step struct {
 type Installer struct {
 	Cache   *dircache.Cache
 	Tenant  string
-	Project *Project
+	File    string // of requirements, in the working directory
+	Project helper.Project
 	Index   *url.URL // nil means that of the project, or PyPI
 	Scratch string   // a directory that the installer may replace; no task may have access to its parent
 
 	Isolated bool // the steps and the task have mounts of their own
 	UID, GID int  // of the steps; -1 means the caller's
 
+	// Reader returns the helper that has the task's working directory.
+	Reader func(context.Context) (*helper.Helper, error)
+	// StartHelper starts another helper for the task, with connections from a transport.
+	StartHelper func(*http.Transport) (*helper.Helper, error)
 	// Run runs a step in the task's sandbox, with its output in the task's log.
 	Run func(context.Context, Step) error
 	// Listen listens on a TCP address in the network of the steps.
@@ -75,15 +80,11 @@ type Installer struct {
 	Notice func(text string)
 }
 
-// pin matches the lines of uv's output that are valid constraints everywhere. It omits local packages.
-var pin = regexp.MustCompile(`(?m)^[\w.-]+(==| @ (git\+|https?:))\S.*\n`)
-
-// Pins returns the versions to install. The argument is an earlier result, or nil. It is returned if it belongs to the
-// same requirements. With fresh, other pins always come from the index, so that several nodes agree on them.
-func (in *Installer) Pins(ctx context.Context, earlier []byte, fresh bool) ([]byte, error) {
-	header := fmt.Sprintf("# The versions of this run, for %s with the digest %s.\n", in.Project.file, in.Project.digest())
-	if in.Project.file == lockFile || strings.HasPrefix(string(earlier), header) {
-		return earlier, nil
+// Pins returns the versions to install. Those of an earlier attempt stay, if they belong to the same requirements. With
+// fresh, other pins always come from the index, so that several nodes agree on them.
+func (in *Installer) Pins(ctx context.Context, fresh bool) ([]byte, error) {
+	if in.Project.Pinned {
+		return in.Project.Data, nil
 	}
 	kept := in.Cache.Use(in.Tenant, "pins-"+in.digest(nil))
 	defer kept.Release()
@@ -92,17 +93,16 @@ func (in *Installer) Pins(ctx context.Context, earlier []byte, fresh bool) ([]by
 		return nil, err
 	}
 	defer unlock()
-	path := kept.Note(pinsName)
+	path := kept.Note(helper.PinsFile)
 	if info, err := os.Stat(path); err == nil && kept.Ready() && !fresh && time.Since(info.ModTime()) < pinsLifetime {
 		return os.ReadFile(path)
 	}
 
-	in.Notice("Resolving the packages of " + in.Project.file)
-	resolved, err := in.step(ctx, "resolve", nil, nil)
+	in.Notice("Resolving the packages of " + in.File)
+	pins, err := in.step(ctx, "resolve", nil, nil)
 	if err != nil {
-		return nil, fmt.Errorf("cannot resolve the packages of %s: %w", in.Project.file, err)
+		return nil, fmt.Errorf("cannot resolve the packages of %s: %w", in.File, err)
 	}
-	pins := []byte(header + strings.Join(pin.FindAllString(string(resolved), -1), ""))
 	if err := errors.Join(kept.Reset(0o700), os.WriteFile(path, pins, 0o600)); err != nil {
 		return nil, err
 	}
@@ -115,7 +115,8 @@ func (in *Installer) digest(pins []byte) string {
 	if in.Index != nil {
 		index = in.Index.Host + in.Index.Path
 	}
-	return in.Project.digest(string(pins), index, fmt.Sprint(in.Isolated))
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %q %t", in.Project.Digest, pins, index, in.Isolated))
+	return fmt.Sprintf("%x", sum[:16])
 }
 
 // Environment returns the environment with the given pins, and installs it if the node lacks it. The caller must
@@ -136,19 +137,19 @@ func (in *Installer) Environment(ctx context.Context, pins []byte) (_ *dircache.
 		return env, nil
 	}
 
-	in.Notice("Installing the packages of " + in.Project.file)
+	in.Notice("Installing the packages of " + in.File)
 	if err := errors.Join(env.Reset(0o755), os.Chown(env.Dir(), in.UID, in.GID)); err != nil {
 		return nil, err
 	}
 	step := "install"
-	if in.Project.file == lockFile {
+	if in.File == lockFile {
 		step = "sync"
 	}
 	if _, err = in.step(ctx, step, pins, env); err == nil {
 		err = env.Measure(ctx)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("cannot install the packages of %s: %w", in.Project.file, err)
+		return nil, fmt.Errorf("cannot install the packages of %s: %w", in.File, err)
 	}
 	if !in.Isolated {
 		makeReadOnly(env.Dir())
@@ -181,18 +182,13 @@ func (in *Installer) step(ctx context.Context, name string, pins []byte, env *di
 	if err := in.handOver(ctx, tools); err != nil {
 		return nil, err
 	}
-	project, err := in.Project.forStep(name)
-	if err != nil {
-		return nil, err
-	}
-	work, err := in.prepare(project, pins)
-	if err != nil {
-		return nil, err
-	}
 	defer in.Cache.DiscardTree(in.Scratch)
-	defer work.Close()
+	args, err := in.prepare(ctx, name, pins)
+	if err != nil {
+		return nil, err
+	}
 
-	s := Step{Args: append([]string{scriptName, name}, project.args...), Mounts: map[string]string{}}
+	s := Step{Args: append([]string{scriptName, name}, args...), Mounts: map[string]string{}}
 	seenAs := func(target, dir string) string {
 		if !in.Isolated {
 			return dir
@@ -206,7 +202,7 @@ func (in *Installer) step(ctx context.Context, name string, pins []byte, env *di
 		s.Env = append(s.Env, "RX_ENV="+seenAs(MountEnv, env.Dir()))
 	}
 	if in.Index != nil {
-		address, stop, err := serveIndex(in.Index, in.Tenant, in.Listen)
+		address, stop, err := in.serveIndex(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -221,7 +217,8 @@ func (in *Installer) step(ctx context.Context, name string, pins []byte, env *di
 	if err != nil || name != "resolve" {
 		return nil, err
 	}
-	return work.ReadFile(pinsName, maxPins)
+	resolved, err := withScratch(ctx, in, helper.ReadPins, name)
+	return resolved.Data, err
 }
 
 // handOver transfers uv's cache to the user of the steps. Each allocation has its own.
@@ -247,23 +244,46 @@ func (in *Installer) handOver(ctx context.Context, tools *dircache.Entry) error 
 	return dir.Own(0o700, in.UID, in.GID)
 }
 
-// prepare fills the scratch directory.
-func (in *Installer) prepare(project *Project, pins []byte) (*taskfs.Dir, error) {
-	err := errors.Join(os.MkdirAll(in.Scratch, 0o700), dircache.RemoveTree(in.Scratch), os.Mkdir(in.Scratch, 0o700))
-	if err != nil {
+// prepare fills the scratch directory, and returns the arguments for uv.
+func (in *Installer) prepare(ctx context.Context, step string, pins []byte) (args []string, _ error) {
+	in.Cache.DiscardTree(in.Scratch) // an earlier agent may have left it
+	if err := os.MkdirAll(in.Scratch, 0o700); err != nil {
 		return nil, err
 	}
 	dir, err := taskfs.Open(in.Scratch)
 	if err != nil {
 		return nil, err
 	}
-	err = errors.Join(project.write(dir, in.UID, in.GID), dir.Mkdir(".rx-tmp", 0o700, in.UID, in.GID),
-		dir.WriteFile(scriptName, script, 0o644, in.UID, in.GID), dir.WriteFile(pinsName, pins, 0o644, in.UID, in.GID),
-		dir.Own(0o700, in.UID, in.GID))
-	if err != nil {
-		return nil, errors.Join(err, dir.Close())
+	defer dir.Close()
+	if err := dir.Own(0o700, in.UID, in.GID); err != nil {
+		return nil, err
 	}
-	return dir, nil
+
+	if args, err = withScratch(ctx, in, helper.CopyProject, step); err != nil {
+		return nil, err
+	}
+	for name, text := range map[string][]byte{scriptName: script, helper.PinsFile: pins} {
+		if err := dir.WriteFile(name, text, 0o644, in.UID, in.GID); err != nil {
+			return nil, err
+		}
+	}
+	return args, dir.Mkdir(".rx-tmp", 0o700, in.UID, in.GID)
+}
+
+// withScratch calls a method of the project's helper, with the scratch directory attached.
+func withScratch[Out any](
+	ctx context.Context, in *Installer, m helper.Method[helper.ProjectStep, Out], step string,
+) (out Out, _ error) {
+	h, err := in.Reader(ctx)
+	if err != nil {
+		return out, err
+	}
+	scratch, err := h.OpenDir(in.Scratch)
+	if err != nil {
+		return out, err
+	}
+	defer scratch.Close()
+	return m.Call(ctx, h.Conn, helper.ProjectStep{File: in.File, Step: step, UID: in.UID, GID: in.GID, Attached: scratch})
 }
 
 // runWithinLimits runs a step, and stops it if it takes too long, or if its files outgrow the cache.

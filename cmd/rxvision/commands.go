@@ -5,8 +5,8 @@ package main
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/render"
+	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/cmd/internal/infercmd"
 	"github.com/rxvision/rxvision/cmd/internal/jobcmd"
 	"github.com/rxvision/rxvision/cmd/internal/modelcmd"
@@ -21,11 +21,11 @@ import (
 
 // runAsChild returns only if this process is not a helper that another one has started.
 func runAsChild() {
-	proc.Main()        // never returns if this process is a task supervisor
-	artifact.Main()    // never returns if this process downloads an artifact
-	evaluator.Main()   // never returns if this process is a job file evaluator
-	interpolate.Main() // never returns if this process evaluates the expressions of a task
-	render.Main()      // never returns if this process is a template renderer
+	proc.Main()         // never returns if this process is a task supervisor
+	unprivileged.Main() // never returns if this process reads a tenant's files or servers for an agent
+	evaluator.Main()    // never returns if this process is a job file evaluator
+	interpolate.Main()  // never returns if this process evaluates the expressions of a task
+	render.Main()       // never returns if this process is a template renderer
 }
 
 func addCommands(root *cobra.Command) {

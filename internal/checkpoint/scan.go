@@ -52,7 +52,8 @@ type listing struct {
 	skipped []string // files that cannot be stored, each with the reason
 	seeded  int      // number of files that were left out, because they are as their seed has them
 
-	formats map[tree.Stat]format // of the files that were read, so that hard links are read once
+	unreadable []string             // paths of the skipped files that the Writer may not read
+	formats    map[tree.Stat]format // of the files that were read, so that hard links are read once
 }
 
 // A seed holds the files that a directory got from elsewhere, with their versions by path. A directory has the version
@@ -159,6 +160,7 @@ func (t *listing) addDir(dir *taskfs.Dir, prefix string, previous *listing, give
 func (t *listing) skipUnreadable(name string, err error) bool {
 	denied := errors.Is(err, fs.ErrPermission)
 	if denied {
+		t.unreadable = append(t.unreadable, name)
 		t.skipped = append(t.skipped, fmt.Sprintf("%.100q is not readable: change its permissions", name))
 	}
 	return denied

@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -28,7 +26,7 @@ func (w *Writer) restoreEarlier(ctx context.Context, to tree.Target) (*cluster.S
 // plant adds the code and the links to the restored files, and records them as the seed.
 func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 	w.seed = nil
-	if w.SeedFile == "" {
+	if w.SeedFile == nil {
 		return nil
 	}
 	var files []tree.StoredFile
@@ -36,6 +34,10 @@ func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 		code, err := tree.ReadInput(ctx, w.Servers, w.Code)
 		if err != nil {
 			return err
+		}
+		if size := code.Size(); size > w.MaxBytes {
+			return cluster.Errorf(cluster.CodeInvalid,
+				"the code has %d MiB, but ephemeral_disk is %d MiB: raise its size", size>>20, w.MaxBytes>>20)
 		}
 		if code.Files, err = w.makeRoom(code.Files); err != nil {
 			return err
@@ -67,7 +69,11 @@ func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 		}
 	}
 	text, _ := json.Marshal(w.seed) // cannot fail for strings
-	return errors.Join(os.MkdirAll(filepath.Dir(w.SeedFile), 0o700), os.WriteFile(w.SeedFile, text, 0o600))
+	if err := w.SeedFile.Truncate(0); err != nil {
+		return err
+	}
+	_, err := w.SeedFile.WriteAt(text, 0)
+	return err
 }
 
 // makeRoom returns the files of the code that belong in the directory. A restored file of the same path stays, unless
@@ -114,7 +120,7 @@ func (w *Writer) makeRoom(code []tree.StoredFile) (wanted []tree.StoredFile, _ e
 // onlyPrepared reports whether the first attempt in a workspace has written nothing. Its directory then has only the
 // agent's notes and the files of an earlier job.
 func (w *Writer) onlyPrepared(s *snapshot) bool {
-	return w.SeedFile != "" && w.set.Head() == nil && !slices.ContainsFunc(s.files, func(f *file) bool {
+	return w.SeedFile != nil && w.set.Head() == nil && !slices.ContainsFunc(s.files, func(f *file) bool {
 		return f.Changed > w.State.Started && !tree.IsNote(f.Path)
 	})
 }

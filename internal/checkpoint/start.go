@@ -39,6 +39,7 @@ func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 	}
 
 	to.Dir = w.dir
+	to.Progress = w.Moved
 	c, files, err := w.restoreNewest(ctx, to)
 	if err != nil {
 		return nil, err
@@ -83,7 +84,7 @@ func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 		w.State.Initial = t.versions(w.State.Announced, t.saved)
 	}
 	w.State.Uploaded = w.State.Initial
-	w.State.Boot = w.boot
+	w.State.Boot = w.Boot
 	w.Save(w.State)
 	sleep.For(ctx, tree.ClockTick)
 	return resumed, nil

@@ -8,6 +8,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"io/fs"
+	"math"
 	"os"
 	"slices"
 	"time"
@@ -50,7 +53,7 @@ type State struct {
 
 // Config configures a Writer.
 type Config struct {
-	Path        string // of the checkpoint directory, which the task must not be able to replace
+	Boot        string // from BootID
 	Servers     Servers
 	Rank, Ranks int
 	MaxBytes    int64         // of data in the directory
@@ -59,11 +62,12 @@ type Config struct {
 	Save        func(State) // stores the state durably
 	Warn        func(text string)
 	Progress    func(text string)
+	Moved       func(bytes int64) // counts the data that is read or restored; may be nil
 
 	// The following fields make the directory a workspace; see cluster.Workspace.
 	Code, Resume string            // references for Servers.Input, or ""
 	Links        map[string]string // targets of the links to add at the top, by name
-	SeedFile     string            // where the Writer notes which files are code; the task must not be able to write it
+	SeedFile     *os.File          // where the Writer notes which files are code; the task must not be able to write it
 }
 
 // Announcement names a checkpoint that the task has declared finished.
@@ -92,7 +96,6 @@ type Exit struct {
 // A Writer keeps one rank's directory and its checkpoint set in step. It is not safe for concurrent use.
 type Writer struct {
 	Config
-	boot string
 	dir  *taskfs.Dir
 	set  *cluster.CheckpointSet // as last read
 	seed seed
@@ -117,25 +120,21 @@ type origin struct {
 	chunks   []tree.Chunk
 }
 
-// NewWriter opens a checkpoint directory. The caller must close the Writer.
-func NewWriter(c Config) (*Writer, error) {
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	if err != nil {
-		return nil, err
-	}
-	dir, err := taskfs.Open(c.Path)
-	if err != nil {
-		return nil, err
-	}
-	w := &Writer{Config: c, boot: string(boot), dir: dir}
-	if text, err := os.ReadFile(c.SeedFile); err == nil {
-		_ = json.Unmarshal(text, &w.seed) // without it, the states include the code
-	}
-	return w, nil
+// BootID returns the ID of the kernel's current run.
+func BootID() (string, error) {
+	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	return string(id), err
 }
 
-// Close releases the directory.
-func (w *Writer) Close() error { return w.dir.Close() }
+// NewWriter returns the Writer of a checkpoint directory. It must have no more rights than the task.
+func NewWriter(dir *taskfs.Dir, c Config) *Writer {
+	w := &Writer{Config: c, dir: dir}
+	if c.SeedFile != nil {
+		text := io.NewSectionReader(c.SeedFile, 0, math.MaxInt64)
+		_ = json.NewDecoder(text).Decode(&w.seed) // without it, the states include the code
+	}
+	return w
+}
 
 // Set returns the checkpoint set as of the last call, or nil.
 func (w *Writer) Set() *cluster.CheckpointSet { return w.set }
@@ -188,7 +187,7 @@ func (w *Writer) snapshot(announced Announcement) (*snapshot, error) {
 // Sync stores a state if the running task has changed the directory, and its writes have settled. It also confirms to
 // the other ranks that the last upload is still current. After an error, the next call tries again.
 func (w *Writer) Sync(ctx context.Context, announced Announcement) error {
-	if w.State.Boot != w.boot {
+	if w.State.Boot != w.Boot {
 		return nil
 	}
 	if w.Ranks > 1 || w.set == nil { // a confirmation requires reading the set before the directory
@@ -322,7 +321,7 @@ func (w *Writer) Finish(ctx context.Context, announced Announcement, exit Exit) 
 	switch {
 	case err == nil:
 		w.State.Stored = true
-	case w.State.Boot == w.boot && !w.State.Synced: // the wait may be long
+	case w.State.Boot == w.Boot && !w.State.Synced: // the wait may be long
 		w.State.Synced = w.dir.SyncAll() == nil
 	default:
 		return err
@@ -335,7 +334,7 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 	if err := w.report(ctx, nil, nil); err != nil {
 		return err
 	}
-	s, err := w.snapshot(announced)
+	s, err := w.lastSnapshot(announced)
 	if err == nil && w.State.Open && w.State.Exit.Outcome != Failed {
 		if err = w.touchOpenFiles(s); err == nil {
 			s, err = w.snapshot(announced)
@@ -348,7 +347,7 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 
 	exit := w.State.Exit
 	newSaves := s.versions.Saves != w.State.Uploaded.Saves
-	rebooted := newSaves && w.State.Boot != w.boot && !w.State.Synced
+	rebooted := newSaves && w.State.Boot != w.Boot && !w.State.Synced
 	doubt := ending{
 		outcome:    exit.Outcome,
 		newSaves:   newSaves && !w.onlyPrepared(s),
@@ -378,6 +377,23 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 	return nil
 }
 
+// lastSnapshot is like snapshot for a task that has exited. It first opens what the task has closed to its own user.
+func (w *Writer) lastSnapshot(announced Announcement) (*snapshot, error) {
+	if _, err := w.dir.Names(1); errors.Is(err, fs.ErrPermission) {
+		_ = w.dir.MakeReadable(".") // otherwise the scan reports it
+	}
+	const maxRounds = 8 // of closed directories inside each other
+	for round := 1; ; round++ {
+		s, err := w.snapshot(announced)
+		if err != nil || s.unreadable == nil || round == maxRounds {
+			return s, err
+		}
+		for _, name := range s.unreadable {
+			_ = w.dir.MakeReadable(name) // likewise
+		}
+	}
+}
+
 // touchOpenFiles marks the files as changed that were open for writing at the latest upload, because they may be. An
 // agent that has not made that upload marks all files of the run.
 func (w *Writer) touchOpenFiles(s *snapshot) error {
@@ -405,6 +421,7 @@ func (w *Writer) upload(ctx context.Context, s *snapshot, failed bool, report cl
 		w.Warn("Not stored: " + s.skippedText())
 	}
 	u := tree.NewUpload(w.Servers.Put)
+	u.Progress = w.Moved
 	if err := w.loadBases(ctx, u); err != nil {
 		return err
 	}

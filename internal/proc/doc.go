@@ -34,6 +34,10 @@
 // still has the original Spec, so Exec works after Attach even though the environment is not stored on disk. The extra
 // command goes through the same setup code as the main command, counts toward the tree's usage, and dies with the tree.
 //
+// # Children
+//
+// A [Child] is a copy of the current binary that confines itself, and then works on what its parent sends it.
+//
 // # Containers
 //
 // A container has no supervisor, because the container engine supervises it. A separate [Relay] process writes the

@@ -106,9 +106,3 @@ func (d *Dir) SetModTime(rel string, t time.Time) error {
 
 // RemoveAll removes rel and everything below it.
 func (d *Dir) RemoveAll(rel string) error { return d.root.RemoveAll(rel) }
-
-// SyncAll writes the changes of all file systems to their disks.
-func (d *Dir) SyncAll() error {
-	syscall.Sync()
-	return nil
-}

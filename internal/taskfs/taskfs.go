@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -271,7 +272,7 @@ func reopen(handle *os.File, flags int) (*os.File, error) {
 	d := Dir{handle}
 	var f *os.File
 	err := d.withFD(func(fd int) error {
-		again, err := unix.Open(fmt.Sprintf("/proc/self/fd/%d", fd), flags|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
+		again, err := unix.Open(descriptors+strconv.Itoa(fd), flags|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
 		if err == nil {
 			f = os.NewFile(uintptr(again), handle.Name())
 		}
@@ -287,7 +288,7 @@ func reopen(handle *os.File, flags int) (*os.File, error) {
 func handlePath(f *os.File) (path string, err error) {
 	d := Dir{f}
 	err = d.withFD(func(fd int) (err error) {
-		path, err = os.Readlink(fmt.Sprintf("/proc/self/fd/%d", fd))
+		path, err = os.Readlink(descriptors + strconv.Itoa(fd))
 		return err
 	})
 	return strings.TrimSuffix(path, " (deleted)"), err

@@ -8,11 +8,8 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// NotesDir is the directory in a workspace in which the agent notes what a resumed run must get again.
-const NotesDir = ".rxvision"
-
-// IsNote reports whether a path is NotesDir, or is in it.
-func IsNote(name string) bool { return strings.HasPrefix(name+"/", NotesDir+"/") }
+// IsNote reports whether a path is cluster.NotesDir, or is in it.
+func IsNote(name string) bool { return strings.HasPrefix(name+"/", cluster.NotesDir+"/") }
 
 // Inputs provides the stored trees that an allocation's workspace names.
 type Inputs interface {

@@ -153,7 +153,7 @@ func (m *Manifest) valid() bool {
 		if (f.Dir || f.Link != "") && len(f.Chunks) > 0 {
 			return false
 		}
-		if len(f.Link) > maxLinkBytes || len(f.Version) > maxVersionBytes {
+		if len(f.Link) > maxLinkBytes || len(f.Version) > maxVersionBytes || strings.Contains(f.Path, "\x00") {
 			return false
 		}
 		var holes int64

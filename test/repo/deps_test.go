@@ -123,10 +123,16 @@ var rules = []rule{
 	{"agent/files", []string{"driver"}, "it sees allocations through an interface"},
 	{"agent/node", []string{"gpu", "spot", "store"}, "it is independent of allocations"},
 	{"agent/render", []string{"source"}, "it executes one template and is independent of tasks"},
-	{"agent/dataset", []string{"dircache"}, "it fills the cache and is independent of tasks"},
-	{"agent/pyenv", []string{"dircache"}, "it sees the task's sandbox through a function"},
+	{"agent/dataset", []string{"dircache", "helper"}, "it fills the cache and is independent of tasks"},
+	{"agent/unprivileged", []string{
+		"helper", "unprivileged/data", "unprivileged/download", "unprivileged/index", "unprivileged/pyproject",
+	}, "it knows the agent only by its protocol"},
+	{"agent/unprivileged/download", []string{"artifact", "egress"}, "it knows the agent only by its protocol"},
+	{"agent/unprivileged/pyproject", []string{"helper"}, "it knows the agent only by its protocol"},
+	{"agent/pyenv", []string{"dircache", "helper"}, "it sees the task's sandbox through a function"},
 	{"agent/hook", []string{
 		"artifact", "csi", "dataset", "dircache", "disk", "egress", "pyenv", "render", "source", "driver", "tracking",
+		"helper",
 	}, "a hook sees its task through an interface"},
 	{"agent/discovery", []string{"egress", "grant", "driver"}, "it sees its allocation through an interface"},
 	{"agent/runner", []string{
@@ -134,7 +140,7 @@ var rules = []rule{
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
 		"artifact", "csi", "discovery", "egress", "files", "gpu", "grant", "hook", "network", "node", "render", "runner",
-		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache", "disk",
+		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache", "disk", "helper",
 	}, "it wires its parts together and knows the servers only by their protocol"},
 	{"agent/daemon", []string{"agent", "spot"}, "it connects an agent to its surroundings"},
 
@@ -230,7 +236,11 @@ var shared = []string{
 // stateMachine lists the packages that only servers need.
 var stateMachine = []string{"cluster/state", "cluster/state/internal/engine"}
 
-// unlinked lists, for each program or library, the packages that it must not import, even indirectly.
+// tenantParsers lists the packages that read a tenant's files or servers. On a node, they run only without privileges.
+var tenantParsers = []string{"agent/unprivileged", "internal/checkpoint", "internal/tensorfile", "internal/tree"}
+
+// unlinked lists, for each program or library, the packages that it must not import, even indirectly. That
+// includes the packages below them.
 var unlinked = []struct {
 	pkg   string
 	never []string
@@ -238,6 +248,7 @@ var unlinked = []struct {
 }{
 	{"worker", []string{"cluster"}, "a worker must run without a cluster"},
 	{"agent", stateMachine, "only servers hold the state; an agent receives records"},
+	{"agent/daemon", tenantParsers, "the root agent must leave a tenant's files and servers to a helper"},
 	{"gateway", stateMachine, "only servers hold the state; a gateway receives records"},
 	{"client", stateMachine, "a client needs only the records"},
 	{"internal/inference/oip", []string{"cluster"}, "clients must be able to use the protocol on its own"},
@@ -284,7 +295,9 @@ var fences = []fence{
 	{"github.com/hashicorp/consul", []string{"internal/consul"}, "the platform runs without Consul"},
 	{"github.com/hashicorp/vault", []string{"internal/vault"}, "the platform runs without Vault"},
 	{"github.com/hashicorp/consul-template", []string{"agent/render"}, "templates run only in a limited process"},
-	{"github.com/aws", []string{"cmd/internal/aws", "internal/blob", "agent/artifact"}, "the platform runs without AWS"},
+	{"github.com/aws", []string{
+		"cmd/internal/aws", "internal/blob", "agent/unprivileged/download",
+	}, "the platform runs without AWS"},
 	{"github.com/parquet-go", []string{"worker/offline"}, "only a worker's sandbox parses a tenant's tables"},
 	{"github.com/jackc", []string{"gateway/feast"}, "the platform keeps its own state in Raft"},
 	{"go.opentelemetry.io", []string{"internal/telemetry/tracing"}, "only one package exports traces"},
@@ -297,13 +310,15 @@ var fences = []fence{
 		},
 		"flags belong to the commands; other packages take plain structs",
 	},
-	{"github.com/hashicorp/go-getter", []string{"agent/artifact"}, "it must run only in the download process"},
+	{"github.com/hashicorp/go-getter", []string{
+		"agent/artifact", "agent/unprivileged/download",
+	}, "the agent only splits an address with it"},
 	{
 		"os/exec",
 		// The download process, which proc starts, runs git. Commands, but not servers, run PostgreSQL's programs.
 		// First boot runs systemctl and formats a volume. The dev command installs MLflow with pip. A run asks git.
 		[]string{
-			"internal/proc", "agent/artifact", "raftstore/recovery/asset", "cmd/internal/firstboot",
+			"internal/proc", "agent/unprivileged/download", "raftstore/recovery/asset", "cmd/internal/firstboot",
 			"internal/inference/photo", "internal/cli/local", "cmd/internal/project",
 		},
 		"only proc starts process trees, so that each can be limited, recovered and stopped",
@@ -438,8 +453,10 @@ func TestUnlinkedPackages(t *testing.T) {
 			}
 		}
 		for _, pkg := range u.never {
-			if by := importer[pkg]; by != "" {
-				t.Errorf("%s links %s into %s: %s", by, pkg, u.pkg, u.why)
+			for linked, by := range importer {
+				if strings.HasPrefix(linked+"/", pkg+"/") {
+					t.Errorf("%s links %s into %s: %s", by, linked, u.pkg, u.why)
+				}
 			}
 		}
 	}

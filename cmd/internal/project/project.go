@@ -331,7 +331,7 @@ func (r *rules) reason(name string, isDir bool) string {
 	own, byDefault := r.own.MatchDetail(pattern), r.defaults.MatchDetail(pattern)
 	hidden := r.hides(name, isDir)
 	switch {
-	case name == tree.NotesDir:
+	case name == cluster.NotesDir:
 		return reasonTool
 	case own.Ignored:
 		return reasonIgnoreFile

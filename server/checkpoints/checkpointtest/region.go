@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/internal/taskfs"
 	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/checkpoints"
 )
@@ -151,7 +152,6 @@ func (r *Region) PlaceBeside() []*Rank {
 	for i := range r.size {
 		rank := &Rank{Dir: r.t.TempDir(), region: r, id: uuid.NewString(), rank: i}
 		rank.Reopen()
-		r.t.Cleanup(func() { rxtest.Must(r.t, rank.Writer.Close()) })
 		r.ranks = append(r.ranks, rank)
 		plan.Place = append(plan.Place, &cluster.Allocation{
 			ID: rank.id, Namespace: "default", EvalID: r.eval, Name: fmt.Sprintf("train.g[%d]", i), JobID: "train",
@@ -180,21 +180,24 @@ type Rank struct {
 
 // Reopen replaces the Writer, as a restart of the agent does.
 func (k *Rank) Reopen() {
-	if k.Writer != nil {
-		rxtest.Must(k.region.t, k.Writer.Close())
-	}
+	t := k.region.t
+	dir, err := taskfs.Open(k.Dir)
+	rxtest.Must(t, err)
+	t.Cleanup(func() { dir.Close() })
+
 	config := checkpoint.Config{
-		Path: k.Dir, Servers: k, Rank: k.rank, Ranks: k.region.size, MaxBytes: 1 << 31, State: k.state,
+		Boot: "boot", Servers: k, Rank: k.rank, Ranks: k.region.size, MaxBytes: 1 << 31, State: k.state,
 		Settle: Settle,
 		Save:   func(s checkpoint.State) { k.state = s }, Progress: func(string) {},
 		Warn: func(text string) { k.Warnings += text + "\n" },
 	}
 	if w := k.region.workspace; w != nil {
-		config.Code, config.Resume, config.SeedFile = w.Code, w.Resume, k.Dir+".seed"
+		config.Code, config.Resume = w.Code, w.Resume
+		config.SeedFile, err = os.OpenFile(k.Dir+".seed", os.O_RDWR|os.O_CREATE, 0o600)
+		rxtest.Must(t, err)
+		t.Cleanup(func() { config.SeedFile.Close() })
 	}
-	var err error
-	k.Writer, err = checkpoint.NewWriter(config)
-	rxtest.Must(k.region.t, err)
+	k.Writer = checkpoint.NewWriter(dir, config)
 }
 
 func (k *Rank) call(ctx context.Context, req *pb.CheckpointRequest) ([]byte, error) {

@@ -1,4 +1,6 @@
-package artifact
+// Package download fetches from the servers that a job names. It has the process that downloads and unpacks an artifact,
+// and the reader of data in a bucket.
+package download
 
 import (
 	"context"
@@ -18,19 +20,18 @@ import (
 
 	getter "github.com/hashicorp/go-getter/v2"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/internal/proc"
 )
 
-// downloadArg is the command-line argument that selects the download process. Its working directory is the scratch
-// directory. It prints nothing if it succeeds, and otherwise the reason.
-const downloadArg = "__rx-download"
+type job artifact.Job
 
-// Main runs and exits if the process was started by a Downloader, or by git on its behalf. Otherwise it returns
-// immediately.
+// Main runs and exits if the process was started by an artifact.Downloader, or by git on its behalf. Otherwise it
+// returns immediately.
 func Main() {
 	var err error
 	switch {
-	case len(os.Args) == 2 && os.Args[1] == downloadArg:
+	case len(os.Args) == 2 && os.Args[1] == artifact.DownloadArg:
 		if err := download(); err != nil {
 			fmt.Fprint(os.Stdout, err)
 		}
@@ -50,11 +51,11 @@ func Main() {
 
 func download() error {
 	var j job
-	input, err := os.ReadFile(requestFile)
+	input, err := os.ReadFile(artifact.RequestFile)
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(json.Unmarshal(input, &j), os.Remove(requestFile), proc.LimitMemory(maxMemory)); err != nil {
+	if err := errors.Join(json.Unmarshal(input, &j), os.Remove(artifact.RequestFile), proc.LimitMemory(artifact.MaxMemory)); err != nil {
 		return err
 	}
 	dir, err := os.Getwd()
@@ -68,17 +69,17 @@ func download() error {
 	return j.explain(j.fetch(context.Background(), dir))
 }
 
-// fetch downloads the artifact and leaves it in resultDir.
+// fetch downloads the artifact and leaves it in artifact.ResultDir.
 func (j *job) fetch(ctx context.Context, dir string) error {
-	src, err := parseSource(j.Source, j.Options)
+	src, err := artifact.ParseSource(j.Source, j.Options)
 	if err != nil {
 		return err
 	}
 	tree := filepath.Join(dir, "tree")
-	req := &getter.Request{Src: src.getter + "::" + src.url.String(), Dst: tree, GetMode: getter.ModeAny, Copy: true}
+	req := &getter.Request{Src: src.Getter + "::" + src.URL.String(), Dst: tree, GetMode: getter.ModeAny, Copy: true}
 	single := j.Mode == "file"
 	switch {
-	case single && src.subdir == "":
+	case single && src.Subdir == "":
 		req.GetMode = getter.ModeFile
 		req.Dst = filepath.Join(tree, j.Name)
 	case j.Mode == "dir":
@@ -88,50 +89,50 @@ func (j *job) fetch(ctx context.Context, dir string) error {
 	if _, err := client.Get(ctx, req); err != nil {
 		return err
 	}
-	if err := j.Limits.check(tree); err != nil {
+	if err := checkSize(tree, j.Limits); err != nil {
 		return err
 	}
-	if src.subdir == "" {
-		return os.Rename(tree, resultDir)
+	if src.Subdir == "" {
+		return os.Rename(tree, artifact.ResultDir)
 	}
-	part, err := getter.SubdirGlob(tree, src.subdir)
+	part, err := getter.SubdirGlob(tree, src.Subdir)
 	if err != nil {
 		return fmt.Errorf("%w: check the path after // in the source", err)
 	}
 	if real, err := filepath.EvalSymlinks(part); err != nil || real != part {
-		return fmt.Errorf("%q leads through a link: name the link's target", src.subdir)
+		return fmt.Errorf("%q leads through a link: name the link's target", src.Subdir)
 	}
 	info, err := os.Lstat(part)
 	switch {
 	case err != nil:
 		return err
 	case info.IsDir() && single:
-		return fmt.Errorf(`%q is a directory: remove mode = "file"`, src.subdir)
+		return fmt.Errorf(`%q is a directory: remove mode = "file"`, src.Subdir)
 	case info.IsDir():
-		return os.Rename(part, resultDir)
+		return os.Rename(part, artifact.ResultDir)
 	case !single:
 		j.Name = info.Name()
 	}
-	return errors.Join(os.Mkdir(resultDir, 0o755), os.Rename(part, filepath.Join(resultDir, j.Name)))
+	return errors.Join(os.Mkdir(artifact.ResultDir, 0o755), os.Rename(part, filepath.Join(artifact.ResultDir, j.Name)))
 }
 
 // getters returns the getter of the source, and the one for checksum files.
-func (j *job) getters(src *source) []getter.Getter {
+func (j *job) getters(src *artifact.Source) []getter.Getter {
 	client := &http.Client{Transport: &http.Transport{
 		Proxy:           http.ProxyURL(&url.URL{Scheme: "http", Host: "agent"}),
-		DialContext:     func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", proxySocket) },
+		DialContext:     func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", artifact.ProxySocket) },
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: j.Insecure}, //nolint:gosec // the job asks for it
 	}}
 	web := &httpGetter{getter.HttpGetter{Client: client, Header: http.Header{}, DoNotCheckHeadFirst: true}}
 	for name, value := range j.Headers {
 		web.Header.Set(name, value)
 	}
-	switch src.getter {
-	case getterGit:
-		return []getter.Getter{&gitGetter{getterGit, j.Insecure}, web}
-	case getterS3:
-		return []getter.Getter{&s3Getter{getterS3, client, j.Limits}, web}
-	case getterFile:
+	switch src.Getter {
+	case artifact.GetterGit:
+		return []getter.Getter{&gitGetter{artifact.GetterGit, j.Insecure}, web}
+	case artifact.GetterS3:
+		return []getter.Getter{&s3Getter{artifact.GetterS3, client, j.Limits}, web}
+	case artifact.GetterFile:
 		return []getter.Getter{new(getter.FileGetter), web}
 	}
 	return []getter.Getter{web}
@@ -149,8 +150,8 @@ type named string
 
 func (n named) Detect(req *getter.Request) (bool, error) { return req.Forced == string(n), nil }
 
-// check returns an error if the files below dir exceed the limits.
-func (l Limits) check(dir string) error {
+// checkSize returns an error if the files below dir exceed the limits.
+func checkSize(dir string, l artifact.Limits) error {
 	b := budget{Limits: l, files: -1} // dir itself does not count
 	return filepath.WalkDir(dir, func(_ string, entry fs.DirEntry, err error) error {
 		if err != nil {
@@ -162,7 +163,7 @@ func (l Limits) check(dir string) error {
 		}
 		if info.Mode().IsRegular() {
 			if b.bytes += info.Size(); b.bytes > l.MaxBytes {
-				return l.tooLarge()
+				return l.TooLarge()
 			}
 		}
 		return b.addFile()
@@ -178,7 +179,7 @@ func (j *job) explain(err error) error {
 		return fmt.Errorf("checksums did not match: expected %x, got %x: check the source, or update options.checksum",
 			checksum.Expected, checksum.Actual)
 	case errors.Is(err, syscall.EFBIG):
-		return j.Limits.tooLarge()
+		return j.Limits.TooLarge()
 	case errors.As(err, &authority):
 		return fmt.Errorf("%w: add the server's CA to the node, or set insecure = true", authority)
 	case err != nil && strings.HasPrefix(err.Error(), "bad response code"):

@@ -1,4 +1,4 @@
-package artifact
+package download
 
 import (
 	"cmp"
@@ -16,13 +16,15 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/smithy-go"
 	getter "github.com/hashicorp/go-getter/v2"
+
+	"github.com/rxvision/rxvision/agent/artifact"
 )
 
 // s3Getter downloads an object, or all objects with a prefix. It replaces go-getter's, which needs a second AWS SDK.
 type s3Getter struct {
 	named
 	client *http.Client
-	limits Limits
+	limits artifact.Limits
 }
 
 // s3Host matches Amazon's endpoints. The groups are the bucket and the region, and either may be empty.

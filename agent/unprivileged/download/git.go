@@ -1,4 +1,4 @@
-package artifact
+package download
 
 import (
 	"context"
@@ -20,6 +20,7 @@ import (
 
 	getter "github.com/hashicorp/go-getter/v2"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/internal/errtext"
 )
@@ -167,7 +168,7 @@ func forwardToProxy() (string, error) {
 			if err != nil {
 				return
 			}
-			if proxy, err := net.Dial("unix", proxySocket); err == nil {
+			if proxy, err := net.Dial("unix", artifact.ProxySocket); err == nil {
 				go egress.Join(client, proxy)
 			} else {
 				client.Close()
@@ -210,7 +211,7 @@ func runSSH(args []string) error {
 	for _, option := range []string{
 		"BatchMode=yes", "StrictHostKeyChecking=yes", "IdentitiesOnly=yes",
 		fmt.Sprintf("IdentityFile=%q", filepath.Join(home, sshKeyFile)),
-		fmt.Sprintf("UserKnownHostsFile=%q", filepath.Join(home, knownHostsFile)),
+		fmt.Sprintf("UserKnownHostsFile=%q", filepath.Join(home, artifact.KnownHostsFile)),
 		"ProxyCommand=" + os.Getenv(helperVariable) + " %h %p",
 	} {
 		command = append(command, "-o", option)

@@ -1,4 +1,4 @@
-package artifact
+package download
 
 import (
 	"cmp"
@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"math/rand/v2"
 	"net/http"
 	"net/url"
 	"path"
@@ -21,7 +20,6 @@ import (
 	"github.com/aws/smithy-go"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/tree"
@@ -30,19 +28,19 @@ import (
 const (
 	parallelObjects = 16
 	objectAttempts  = 3
+	maxETag         = 256  // bytes
+	maxMessage      = 1000 // bytes of an error
 	// maxAnswer limits a response other than an object, in bytes. A page of 1,000 of the longest keys is far smaller.
 	maxAnswer = 8 << 20
 	// stallTimeout is how long a response may send nothing.
 	stallTimeout = time.Minute
 )
 
-// A Bucket reads the objects below a prefix, as the data of a task. It unpacks nothing, and therefore needs no process
-// of its own. It uses only the credentials that it is given.
+// A Bucket reads the objects below a prefix, as the data of a task. It uses only the credentials that it is given.
 type Bucket struct {
 	*object
-	client    *s3.Client
-	transport *http.Transport
-	objects   []listed
+	client  *s3.Client
+	objects []listed
 }
 
 type listed struct {
@@ -51,15 +49,15 @@ type listed struct {
 	modified time.Time
 }
 
-// OpenBucket returns the Bucket for a source such as s3://BUCKET/PREFIX. The function env returns the task's variables,
-// of which it reads those that AWS's tools read. The caller must close the Bucket.
-func (d *Downloader) OpenBucket(namespace, location string, env func(name string) string) (*Bucket, error) {
+// OpenBucket returns the Bucket for a source such as s3://BUCKET/PREFIX. Of the task's variables in env, it reads those
+// that AWS's tools read. It takes over the transport, and calls progress for each response.
+func OpenBucket(location string, env map[string]string, transport *http.Transport, progress func()) (*Bucket, error) {
 	u, err := url.Parse(strings.TrimPrefix(location, "s3::"))
 	if err != nil {
 		return nil, errors.New("the source is not a valid URL: percent-encode special characters")
 	}
 	if u.Scheme == "s3" { // unlike in an artifact's source, the host is always the bucket
-		endpoint := cmp.Or(env("AWS_ENDPOINT_URL_S3"), env("AWS_ENDPOINT_URL"), "https://s3.amazonaws.com")
+		endpoint := cmp.Or(env["AWS_ENDPOINT_URL_S3"], env["AWS_ENDPOINT_URL"], "https://s3.amazonaws.com")
 		server, err := url.Parse(endpoint)
 		if err != nil || server.Host == "" {
 			return nil, errors.New("AWS_ENDPOINT_URL is not a URL")
@@ -67,15 +65,15 @@ func (d *Downloader) OpenBucket(namespace, location string, env func(name string
 		u = &url.URL{Scheme: server.Scheme, Host: server.Host, Path: "/" + u.Host + u.Path}
 	}
 	u.RawQuery = url.Values{
-		"region": {cmp.Or(env("AWS_REGION"), env("AWS_DEFAULT_REGION"))}, "aws_access_key_id": {env("AWS_ACCESS_KEY_ID")},
-		"aws_access_key_secret": {env("AWS_SECRET_ACCESS_KEY")}, "aws_access_token": {env("AWS_SESSION_TOKEN")},
+		"region": {cmp.Or(env["AWS_REGION"], env["AWS_DEFAULT_REGION"])}, "aws_access_key_id": {env["AWS_ACCESS_KEY_ID"]},
+		"aws_access_key_secret": {env["AWS_SECRET_ACCESS_KEY"]}, "aws_access_token": {env["AWS_SESSION_TOKEN"]},
 	}.Encode()
 
-	rules := egress.Rules{Namespace: namespace, Allowed: d.Networks.Networks(namespace), Policy: d.Policy}
-	b := &Bucket{transport: egress.NewTransport(rules, parallelObjects)}
-	b.transport.ResponseHeaderTimeout = stallTimeout
+	b := new(Bucket)
+	transport.DisableCompression = true
+	transport.ResponseHeaderTimeout = stallTimeout
 	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	getter := s3Getter{client: &http.Client{Transport: boundedTransport{b.transport}, CheckRedirect: noRedirects}}
+	getter := s3Getter{client: &http.Client{Transport: boundedTransport{transport, progress}, CheckRedirect: noRedirects}}
 	if b.object, err = getter.locate(u); err != nil {
 		return nil, err
 	}
@@ -83,16 +81,12 @@ func (d *Downloader) OpenBucket(namespace, location string, env func(name string
 	return b, nil
 }
 
-// Close releases the connections.
-func (b *Bucket) Close() { b.transport.CloseIdleConnections() }
-
 // Origin returns a text that identifies the server, the bucket and the prefix.
 func (b *Bucket) Origin() string {
 	return fmt.Sprintf("%s %s %s", aws.ToString(b.options.BaseEndpoint), b.bucket, b.prefix())
 }
 
-// Items lists the objects. It also reads from some, because the right to list is not the right to read, and the node
-// may already have the files. An error with cluster.CodeInvalid is permanent.
+// Items lists the objects. An error with cluster.CodeInvalid is permanent.
 func (b *Bucket) Items(ctx context.Context) (items []tree.Item, _ error) {
 	b.objects = nil
 	input := &s3.ListObjectsV2Input{Bucket: &b.bucket, Prefix: aws.String(b.prefix())}
@@ -108,8 +102,13 @@ func (b *Bucket) Items(ctx context.Context) (items []tree.Item, _ error) {
 			if name == "" || strings.HasSuffix(name, "/") { // the marker of a folder
 				continue
 			}
-			if !fs.ValidPath(name) || name == "." || len(name) > cluster.MaxCheckpointPath || aws.ToInt64(o.Size) < 0 {
+			isPath := fs.ValidPath(name) && name != "." && !strings.Contains(name, "\x00")
+			if !isPath || len(name) > cluster.MaxCheckpointPath || aws.ToInt64(o.Size) < 0 {
 				return nil, cluster.Errorf(cluster.CodeInvalid, "key %.300q cannot be a path: rename it", aws.ToString(o.Key))
+			}
+			if len(aws.ToString(o.ETag)) > maxETag {
+				return nil, cluster.Errorf(cluster.CodeInvalid, "the ETag of %.300q exceeds %d bytes: check the server",
+					name, maxETag)
 			}
 			next := newListed(name, aws.ToString(o.ETag), min(aws.ToInt64(o.Size), 1<<43), aws.ToTime(o.LastModified))
 			b.objects = append(b.objects, next)
@@ -119,14 +118,29 @@ func (b *Bucket) Items(ctx context.Context) (items []tree.Item, _ error) {
 	if len(items) == 0 {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "the bucket has no objects below this prefix: name a folder in it")
 	}
-
-	for _, i := range []int{0, len(items) - 1, rand.IntN(len(items))} {
-		o := b.objects[i]
-		if _, err := b.client.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &b.bucket, Key: b.keyOf(o)}); err != nil {
-			return nil, bucketError(fmt.Sprintf("read %.300q", o.Path), err)
-		}
-	}
 	return items, nil
+}
+
+// CheckAccess asks the server whether the credentials may read those objects of the last list for which wanted returns
+// true.
+func (b *Bucket) CheckAccess(ctx context.Context, wanted func(path string) bool) error {
+	g, running := errgroup.WithContext(ctx)
+	g.SetLimit(parallelObjects)
+	for _, o := range b.objects {
+		if !wanted(o.Path) || running.Err() != nil {
+			continue
+		}
+		g.Go(func() error {
+			if _, err := b.client.HeadObject(running, &s3.HeadObjectInput{Bucket: &b.bucket, Key: b.keyOf(o)}); err != nil {
+				return bucketError(fmt.Sprintf("read %.300q", o.Path), err)
+			}
+			return nil
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	return context.Cause(ctx)
 }
 
 // newListed describes an object. Its time has only whole seconds, so the fraction is derived from its contents.
@@ -213,13 +227,17 @@ func bucketError(what string, err error) error {
 }
 
 // boundedTransport limits the responses that the SDK reads into memory, and ends those that stall.
-type boundedTransport struct{ http.RoundTripper }
+type boundedTransport struct {
+	http.RoundTripper
+	progress func()
+}
 
 func (t boundedTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	res, err := t.RoundTripper.RoundTrip(req)
 	if err != nil {
 		return nil, err
 	}
+	t.progress()
 	body := res.Body
 	if res.StatusCode != http.StatusOK || req.URL.Query().Has("list-type") {
 		body = http.MaxBytesReader(nil, body, maxAnswer)

@@ -1,4 +1,5 @@
-package pyenv
+// Package pyproject finds the files of a Python project that decide what uv installs.
+package pyproject
 
 import (
 	"bytes"
@@ -12,6 +13,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -19,6 +21,9 @@ import (
 const (
 	maxInputBytes = 256 << 20
 	maxInputFiles = 5000
+	maxListBytes  = 16 << 20 // of one file that lists requirements
+	// MaxPins limits the size of pins, in bytes.
+	MaxPins = 1 << 20
 )
 
 const (
@@ -55,9 +60,9 @@ var (
 	option       = regexp.MustCompile(`^[ \t]*-`)
 )
 
-// ReadProject reads a file of requirements, pyproject.toml or uv.lock from an untrusted directory, together with the
+// Read reads a file of requirements, pyproject.toml or uv.lock from an untrusted directory, together with the
 // local files that it names. The directory must stay open while the project is installed.
-func ReadProject(dir *taskfs.Dir, file string) (*Project, error) {
+func Read(dir *taskfs.Dir, file string) (*Project, error) {
 	p := &Project{file: file, files: map[string][]byte{}, args: []string{"-r", "./" + file}}
 	if err := p.add(dir, file); err != nil {
 		return nil, fmt.Errorf("read %s: %w", file, err)
@@ -120,7 +125,7 @@ func (p *Project) forStep(step string) (*Project, error) {
 	}
 	whole := *p
 	if step != "resolve" {
-		whole.args = append(slices.Clone(p.args), "-r", pinsName)
+		whole.args = append(slices.Clone(p.args), "-r", helper.PinsFile)
 		return &whole, nil
 	}
 	whole.args = append(slices.Clone(p.args), "-r", p.built)
@@ -139,7 +144,7 @@ func (p *Project) add(dir *taskfs.Dir, name string) error {
 	if _, known := p.files[name]; known {
 		return nil
 	}
-	if err := p.read(dir, name); err != nil {
+	if err := p.read(dir, name, maxListBytes); err != nil {
 		return err
 	}
 	text := string(p.files[name])
@@ -171,7 +176,7 @@ func (p *Project) add(dir *taskfs.Dir, name string) error {
 		case isRequirements(other):
 			err = p.add(dir, other)
 		case isRequirements(name) || path.Ext(other) == ".whl" || path.Ext(other) == ".gz":
-			err = p.read(dir, other)
+			err = p.read(dir, other, maxInputBytes)
 		}
 		if err != nil {
 			return err
@@ -180,11 +185,11 @@ func (p *Project) add(dir *taskfs.Dir, name string) error {
 	return nil
 }
 
-func (p *Project) read(dir *taskfs.Dir, name string) (err error) {
+func (p *Project) read(dir *taskfs.Dir, name string, limit int64) (err error) {
 	if len(p.files) == maxInputFiles {
 		return fmt.Errorf("its local packages have more than %d files: put them on an index", maxInputFiles)
 	}
-	p.files[name], err = dir.ReadFile(name, maxInputBytes-p.bytes)
+	p.files[name], err = dir.ReadFile(name, min(limit, maxInputBytes-p.bytes))
 	p.bytes += int64(len(p.files[name]))
 	return err
 }
@@ -203,31 +208,52 @@ func (p *Project) readFolder(dir *taskfs.Dir, name string) error {
 		case e.IsDir():
 			err = p.readFolder(dir, next)
 		case e.Mode().IsRegular():
-			err = p.read(dir, next)
+			err = p.read(dir, next, maxInputBytes)
 		}
 	}
 	return err
 }
 
-// digest returns a text that changes with the files, and with the given settings.
-func (p *Project) digest(settings ...string) string {
+// Digest returns a text that changes with the files. Stored pins name it, so its formula must stay.
+func (p *Project) Digest() string {
 	sum := sha256.New()
-	fmt.Fprintf(sum, "%q %q\n", p.args, settings)
+	fmt.Fprintf(sum, "%q []\n", p.args)
 	for _, name := range slices.Sorted(maps.Keys(p.files)) {
 		fmt.Fprintf(sum, "%q %x\n", name, sha256.Sum256(p.files[name]))
 	}
 	return fmt.Sprintf("%x", sum.Sum(nil)[:16])
 }
 
-// write copies the files into a directory.
-func (p *Project) write(dir *taskfs.Dir, uid, gid int) error {
-	for name, text := range p.files {
-		if err := dir.Mkdir(path.Dir(name), 0o755, uid, gid); err != nil {
-			return err
+// pin matches the lines of uv's output that are valid constraints everywhere. It omits local packages.
+var pin = regexp.MustCompile(`(?m)^[\w.-]+(==| @ (git\+|https?:))\S.*\n`)
+
+func (p *Project) pinsHeader() string {
+	return fmt.Sprintf("# The versions of this run, for %s with the digest %s.\n", p.file, p.Digest())
+}
+
+// Pins returns the versions in the output of "uv pip compile", marked as those of this project.
+func (p *Project) Pins(resolved []byte) []byte {
+	return append([]byte(p.pinsHeader()), bytes.Join(pin.FindAll(resolved, -1), nil)...)
+}
+
+// PinnedBy reports whether an earlier result of Pins still applies, or the project needs none.
+func (p *Project) PinnedBy(pins []byte) bool {
+	return p.file == lockFile || bytes.HasPrefix(pins, []byte(p.pinsHeader()))
+}
+
+// Copy copies the files that a step of the installation needs into a directory. It returns the arguments for uv.
+func (p *Project) Copy(step string, to *taskfs.Dir, uid, gid int) (args []string, _ error) {
+	needed, err := p.forStep(step)
+	if err != nil {
+		return nil, err
+	}
+	for name, text := range needed.files {
+		if err := to.Mkdir(path.Dir(name), 0o755, uid, gid); err != nil {
+			return nil, err
 		}
-		if err := dir.WriteFile(name, text, 0o644, uid, gid); err != nil {
-			return err
+		if err := to.WriteFile(name, text, 0o644, uid, gid); err != nil {
+			return nil, err
 		}
 	}
-	return nil
+	return needed.args, nil
 }

@@ -1,4 +1,4 @@
-package artifact
+package download
 
 import (
 	"archive/tar"
@@ -19,19 +19,20 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"github.com/ulikunitz/xz"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/internal/errtext"
 )
 
 // budget counts files and bytes against the limits.
 type budget struct {
-	Limits
+	artifact.Limits
 	files int
 	bytes int64
 }
 
 func (b *budget) addFile() error {
 	if b.files++; b.files > b.MaxFiles {
-		return b.tooMany()
+		return b.TooMany()
 	}
 	return nil
 }
@@ -47,7 +48,7 @@ func (b *budget) write(root *os.Root, name string, perm fs.FileMode, content io.
 	}
 	n, err := io.Copy(f, io.LimitReader(content, b.MaxBytes-b.bytes+1))
 	if b.bytes += n; b.bytes > b.MaxBytes {
-		err = b.tooLarge()
+		err = b.TooLarge()
 	}
 	return errors.Join(err, f.Chmod(perm), f.Close())
 }
@@ -64,13 +65,13 @@ type entry struct {
 // A format is a kind of archive or compressed file. It replaces go-getter's decompressors, which unpack links as empty
 // files.
 type format struct {
-	limits  Limits
+	limits  artifact.Limits
 	expand  func(io.Reader) (io.Reader, error)
 	entries func(r io.Reader, visit func(entry) error) error // nil for a single compressed file
 }
 
 // decompressors returns go-getter's formats, by file extension.
-func decompressors(l Limits) map[string]getter.Decompressor {
+func decompressors(l artifact.Limits) map[string]getter.Decompressor {
 	unchanged := func(r io.Reader) (io.Reader, error) { return r, nil }
 	all := map[string]getter.Decompressor{"tar": format{l, unchanged, tarEntries}, "zip": format{l, unchanged, zipEntries}}
 	for name, expand := range map[string]func(io.Reader) (io.Reader, error){

@@ -1,4 +1,4 @@
-package artifact
+package download
 
 import (
 	"bytes"
@@ -16,9 +16,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/internal/rxtest"
 	"golang.org/x/crypto/ssh"
 	"golang.org/x/crypto/ssh/knownhosts"
+
+	"github.com/rxvision/rxvision/agent/artifact"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // makeRepositories is a script that creates the repositories code, app and bad. The last two have the submodules $1 and
@@ -67,8 +69,8 @@ func TestGit(t *testing.T) {
 	first, err := script.Output()
 	rxtest.Must(t, err)
 
-	from := func(source string, pairs ...string) Request {
-		return Request{Source: source, Options: options(pairs...)}
+	from := func(source string, pairs ...string) artifact.Request {
+		return artifact.Request{Source: source, Options: options(pairs...)}
 	}
 	code := daemon + "/code"
 	runCases(t, []testCase{
@@ -78,13 +80,13 @@ func TestGit(t *testing.T) {
 		{name: "shallow branch", Request: from(code, "ref", "next", "depth", "1"), want: "shallow d/a=3 link->d/a"},
 		{name: "shallow commit", Request: from(code, "ref", string(first), "depth", "1"), want: "shallow d/a=1"},
 		{name: "subdirectory of a tag", Request: from(code + "//d?ref=v1&depth=1"), want: "a=1"},
-		{name: "file", Request: Request{Source: code + "//d/a", Mode: "file", Name: "f"}, want: "f=2"},
+		{name: "file", Request: artifact.Request{Source: code + "//d/a", Mode: "file", Name: "f"}, want: "f=2"},
 		{name: "submodule", Request: from(daemon + "/app"), want: "lib/d/a=1"},
 		{name: "missing ref", Request: from(login+"/code", "ref", "v9"), wantErr: "v9: check the source, its ref"},
 		{name: "option as ref", Request: from(code, "ref", "--quiet"), wantErr: `ref "--quiet" is not valid`},
 		{name: "password", Request: from(login + "/code"), want: "d/a=2"},
 		{name: "no password", Request: from("git::" + web + "/code"), wantErr: "could not read Username"},
-		{name: "too many", Request: from(code), Limits: Limits{MaxFiles: 5}, wantErr: "limit of 5 files"},
+		{name: "too many", Request: from(code), Limits: artifact.Limits{MaxFiles: 5}, wantErr: "limit of 5 files"},
 		{name: "ssh", Request: from(secure, "sshkey", key), knownHosts: knownHosts, want: "d/a=2"},
 		{name: "ssh without key", Request: from(secure), knownHosts: knownHosts, wantErr: "Permission denied"},
 		{name: "unknown ssh host", Request: from(secure, "sshkey", key), wantErr: "Host key verification failed"},

@@ -1,4 +1,4 @@
-package artifact
+package download
 
 import (
 	"archive/tar"
@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/taskfs"
@@ -35,10 +36,10 @@ func TestCache(t *testing.T) {
 	blobs, err := blob.OpenCache(t.TempDir(), 1<<20, log, nil)
 	rxtest.Must(t, err)
 	defer blobs.Close()
-	d := &Downloader{Networks: []string{"*=127.0.0.1/32"}, Host: host(), Cache: NewCache(blobs, log)}
+	d := &artifact.Downloader{Networks: []string{"*=127.0.0.1/32"}, Host: host(), Cache: artifact.NewCache(blobs, log)}
 	// get downloads the archive, checks the files, and then modifies them.
-	get := func(t *testing.T, change func(*Request)) {
-		r := Request{
+	get := func(t *testing.T, change func(*artifact.Request)) {
+		r := artifact.Request{
 			Source: web.URL + "/a.tar", Options: map[string]string{"checksum": blob.Sum(archive.Bytes()).String()},
 			Headers: map[string]string{"Authorization": secret}, Namespace: "a", Scratch: filepath.Join(t.TempDir(), "s"),
 		}
@@ -55,7 +56,7 @@ func TestCache(t *testing.T) {
 		}
 		rxtest.Must(t, os.WriteFile(filepath.Join(dest, "bin/run"), []byte("no"), 0))
 	}
-	same := func(*Request) {}
+	same := func(*artifact.Request) {}
 
 	var tasks sync.WaitGroup
 	for range 3 {
@@ -68,15 +69,15 @@ func TestCache(t *testing.T) {
 
 	for _, c := range []struct {
 		name   string
-		change func(*Request)
+		change func(*artifact.Request)
 		want   int64 // requests for two tasks
 	}{
-		{"after a restart", func(*Request) { d.Cache = NewCache(blobs, log) }, 0},
-		{"another namespace", func(r *Request) { r.Namespace = "b" }, 1},
-		{"other credentials", func(r *Request) { r.Headers = nil }, 1},
-		{"no checksum", func(r *Request) { r.Options = nil }, 2},
-		{"a secret", func(r *Request) { r.Secret = true }, 2},
-		{"evicted", func(*Request) { _, _ = blobs.Shrink(1 << 20) }, 2},
+		{"after a restart", func(*artifact.Request) { d.Cache = artifact.NewCache(blobs, log) }, 0},
+		{"another namespace", func(r *artifact.Request) { r.Namespace = "b" }, 1},
+		{"other credentials", func(r *artifact.Request) { r.Headers = nil }, 1},
+		{"no checksum", func(r *artifact.Request) { r.Options = nil }, 2},
+		{"a secret", func(r *artifact.Request) { r.Secret = true }, 2},
+		{"evicted", func(*artifact.Request) { _, _ = blobs.Shrink(1 << 20) }, 2},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			requests.Store(0)

@@ -1,0 +1,224 @@
+// Package helper starts the processes that read a tenant's files and servers, so that the agent never does. A helper has
+// no privileges, and reaches only the directories and connections that the agent sends it. It has a memory limit and
+// deadlines, and can be killed at any time.
+//
+// This package holds the agent's side and the protocol. The code that runs in a helper is in agent/unprivileged.
+package helper
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"runtime"
+	"sync"
+	"time"
+
+	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/proc"
+	"github.com/rxvision/rxvision/internal/sleep"
+)
+
+// Arg is the first argument of a helper process.
+const Arg = "__rx-helper"
+
+// NetworkVariable is set for a helper that will get connections. It must load the node's certificates while it can.
+const NetworkVariable = "RX_HELPER_NETWORK"
+
+// ErrEnded means that a helper has exceeded a limit, has crashed or was killed. Another helper can repeat the work.
+var ErrEnded = errors.New("the process that reads the task's files has ended")
+
+// Limits apply to the helpers of a Pool.
+type Limits struct {
+	Memory          int64         // bytes of one helper
+	NamespaceMemory int64         // bytes that the helpers of a namespace may have in all, beyond idleMemory each
+	Stall           time.Duration // of a call, without any progress
+	Call            time.Duration // of a call, in total
+	Cancel          time.Duration // of a call, after its caller has given up
+}
+
+// DefaultLimits allow for the largest folders and buckets that a job may name.
+var DefaultLimits = Limits{
+	Memory: 1 << 30, NamespaceMemory: 2 << 30, Stall: 5 * time.Minute, Call: 24 * time.Hour, Cancel: 10 * time.Second,
+}
+
+const (
+	idleMemory    = 32 << 20 // bytes
+	watchInterval = 250 * time.Millisecond
+	// exitPatience limits the wait for a killed helper. It may be in a long system call, but runs no more of its code.
+	exitPatience = time.Second
+	nobody       = 65534
+)
+
+// A Pool starts the helpers of a node. It is safe for concurrent use.
+type Pool struct {
+	isolate bool
+	limits  Limits
+
+	mu     sync.Mutex
+	memory map[*Helper]int64 // as last measured, beyond idleMemory
+}
+
+// NewPool returns a Pool. On a host that cannot isolate tasks, its helpers keep the agent's user and file system.
+func NewPool(host proc.Capabilities, limits Limits) *Pool {
+	return &Pool{isolate: host.Isolation, limits: limits, memory: map[*Helper]int64{}}
+}
+
+// Options describe what a helper may do.
+type Options struct {
+	Namespace string
+	UID, GID  int  // a UID of 0 means nobody
+	AnyOwner  bool // see proc.Confinement
+
+	// Network provides the helper's connections, through its Proxy and DialContext. It may be nil.
+	Network *http.Transport
+	// Store forwards a request to the servers, on behalf of the task's allocation. It may be nil.
+	Store func(context.Context, StoreRequest) ([]byte, error)
+	// Notice shows a message to the user. It may be nil.
+	Notice func(Message)
+}
+
+// A Helper is a running process.
+type Helper struct {
+	*Conn
+	child     *proc.Child
+	namespace string
+	loops     sync.WaitGroup
+}
+
+// Start starts a helper, which the caller must close.
+func (p *Pool) Start(o Options) (*Helper, error) {
+	c := proc.Confinement{
+		MemoryBytes: uint64(p.limits.Memory), Isolate: p.isolate, UID: o.UID, GID: o.GID, AnyOwner: o.AnyOwner,
+	}
+	if c.UID == 0 {
+		c.UID, c.GID = nobody, nobody
+	}
+	const maxThreads = 8
+	env := []string{fmt.Sprint("GOMAXPROCS=", min(runtime.GOMAXPROCS(0), maxThreads))}
+	if o.Network != nil {
+		env = append(env, NetworkVariable+"=1",
+			"SSL_CERT_FILE="+os.Getenv("SSL_CERT_FILE"), "SSL_CERT_DIR="+os.Getenv("SSL_CERT_DIR"))
+	}
+	child, err := proc.StartChild(Arg, env, c)
+	if err != nil {
+		return nil, fmt.Errorf("start the process that reads the task's files: %v", err) //nolint:errorlint // never permanent
+	}
+
+	h := &Helper{Conn: NewConn(child.Conn), child: child, namespace: o.Namespace}
+	h.takesFiles = false
+	h.offer(o)
+	h.loops.Go(h.serve)
+	h.loops.Go(func() { p.watch(h) })
+	return h, nil
+}
+
+// offer adds the methods that the options allow.
+func (h *Helper) offer(o Options) {
+	Progress.Handle(h.Conn, func(context.Context, None) (None, error) { return None{}, nil })
+	if o.Notice != nil {
+		Notice.Handle(h.Conn, func(_ context.Context, m Message) (None, error) {
+			m.Text = errtext.ClipTo(m.Text, maxTextBytes)
+			o.Notice(m)
+			return None{}, nil
+		})
+	}
+	if o.Store != nil {
+		Store.Handle(h.Conn, func(ctx context.Context, r StoreRequest) (Attached, error) {
+			data, err := o.Store(ctx, r)
+			return Attached{Data: data}, err
+		})
+	}
+	if o.Network != nil {
+		offerNetwork(h.Conn, o.Network)
+	}
+}
+
+func (h *Helper) serve() {
+	h.Serve()
+	h.child.Kill()
+	select {
+	case <-h.child.Done():
+		h.kill(h.child.Reason())
+	case <-time.After(exitPatience):
+		h.kill("it has closed its connection")
+	}
+	h.workers.Wait()
+}
+
+// kill ends the helper and all calls. Only the first reason counts.
+func (h *Helper) kill(reason string) {
+	h.end(fmt.Errorf("%w: %s", ErrEnded, reason))
+	h.child.Kill()
+	h.socket.Close()
+}
+
+// Err returns nil while the helper runs, and then an error that wraps ErrEnded.
+func (h *Helper) Err() error { return context.Cause(h.ctx) }
+
+// Close kills the helper, and waits for the agent's handlers.
+func (h *Helper) Close() {
+	h.kill("it is no longer needed")
+	h.loops.Wait()
+}
+
+// OpenDir opens a directory as the attachment of a call. The caller must close it.
+func (h *Helper) OpenDir(path string) (Attached, error) {
+	dir, err := h.child.OpenDir(path)
+	if err != nil {
+		return Attached{}, err
+	}
+	return Attached{Files: []*os.File{dir}}, nil
+}
+
+// watch enforces the deadlines and the namespace's share of memory, until the helper has ended.
+func (p *Pool) watch(h *Helper) {
+	for sleep.For(h.ctx, watchInterval) {
+		if reason := h.overdue(p.limits); reason != "" {
+			h.kill(reason)
+		} else if p.mustYield(h, max(h.child.Memory()-idleMemory, 0)) {
+			h.kill(fmt.Sprintf("such processes of the namespace have over %d MiB of memory", p.limits.NamespaceMemory>>20))
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.memory, h)
+}
+
+// overdue describes the deadline that a call has missed, or returns "".
+func (h *Helper) overdue(l Limits) string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, call := range h.outgoing {
+		age := time.Since(call.started)
+		switch {
+		case !call.canceled.IsZero() && time.Since(call.canceled) > l.Cancel:
+			return "it did not stop when it was asked to"
+		case min(age, time.Since(h.heard)) > l.Stall:
+			return fmt.Sprintf("it made no progress for %v", l.Stall)
+		case age > l.Call:
+			return fmt.Sprintf("it has not finished after %v", l.Call)
+		}
+	}
+	return ""
+}
+
+// mustYield records a helper's memory. It reports whether that helper and the smaller ones of its namespace exceed the
+// namespace's share, so that the largest go first.
+func (p *Pool) mustYield(h *Helper, bytes int64) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.memory[h] = bytes
+	if bytes == 0 {
+		return false
+	}
+
+	var sum int64
+	for other, used := range p.memory {
+		if other.namespace == h.namespace && used <= bytes {
+			sum += used
+		}
+	}
+	return sum > p.limits.NamespaceMemory
+}

@@ -1,0 +1,177 @@
+package helper
+
+import (
+	"encoding/json"
+	"io/fs"
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// None is an empty message.
+type None struct{}
+
+// The methods of the agent.
+const (
+	// Progress postpones Limits.Stall, as every other call to the agent does.
+	Progress Method[None, None] = "progress"
+	// Notice calls Options.Notice.
+	Notice Method[Message, None] = "notice"
+	// Store calls Options.Store.
+	Store Method[StoreRequest, Attached] = "store"
+	// SaveState stores the WorkDir.State for the next helper.
+	SaveState Method[json.RawMessage, None] = "save-state"
+	// LinkFiles links files from the previous version of some data into the new one. The data holds their paths,
+	// separated by zero bytes, and the result holds those that are not linked.
+	LinkFiles Method[Attached, Attached] = "link-files"
+)
+
+// A Message is a text for the task's events.
+type Message struct {
+	Text    string
+	Warning bool
+}
+
+// A StoreRequest has the fields of a pb.CheckpointRequest. The agent adds the allocation.
+type StoreRequest struct {
+	Get, Put, Input string
+	Report          []byte
+	Known           uint64
+	Attached
+}
+
+// The methods of a helper for a task's checkpoint directory. All but the first two need OpenWorkDir.
+const (
+	// ParseAnnouncement parses the data as rx_checkpoint.json.
+	ParseAnnouncement Method[Attached, cluster.Checkpoint] = "parse-announcement"
+	// OpenWorkDir takes over the directory.
+	OpenWorkDir Method[WorkDir, None] = "open-work-dir"
+
+	// Restore fills it for a run of the task. An error with cluster.CodeInvalid is permanent.
+	Restore Method[Ownership, Saved] = "restore"
+	// Sync stores it if the running task has finished a save.
+	Sync Method[Announcement, Saved] = "sync"
+	// AwaitPause returns once the task's writes have paused.
+	AwaitPause Method[None, None] = "await-pause"
+	// Finish stores it as the task has left it. An error with cluster.CodeInvalid is permanent.
+	Finish Method[Exit, Saved] = "finish"
+
+	// ReadProject describes the Python project with the named file of requirements.
+	ReadProject Method[string, Project] = "read-project"
+	// CopyProject copies the files that a step needs to the attached directory, and returns the arguments for uv.
+	CopyProject Method[ProjectStep, []string] = "copy-project"
+	// ReadPins returns the pins that the step "resolve" has left in the attached directory.
+	ReadPins Method[ProjectStep, Attached] = "read-pins"
+)
+
+// A WorkDir has the settings of a checkpoint.Config. The directory is attached, and for a workspace also the seed file.
+type WorkDir struct {
+	Rank, Ranks  int
+	MaxBytes     int64
+	Code, Resume string
+	Links        map[string]string
+	State        json.RawMessage `json:",omitempty"`
+	Attached
+}
+
+// Ownership applies to the files that a helper creates for a task.
+type Ownership struct {
+	Perm     fs.FileMode // of directories
+	UID, GID int         // -1 means the helper's
+}
+
+// An Announcement has the text of rx_checkpoint.json attached, if there is one.
+type Announcement struct {
+	Dir      string    // where the task sees its checkpoint directory
+	Modified time.Time // of the file
+	Attached
+}
+
+// An Exit describes the end of a run. It has failed if it has neither succeeded nor stopped.
+type Exit struct {
+	Succeeded bool // it exited with code 0, without being asked to
+	Stopped   bool // it was asked to stop, and exited by itself
+	At        time.Time
+	Announcement
+}
+
+// Saved describes a task's checkpoints after a call, even one that has failed.
+type Saved struct {
+	HeadID string // of the newest good state, or ""
+	// Checkpoint is that state, or the restored one after Restore. Its path is relative. It may be nil.
+	Checkpoint *cluster.Checkpoint
+	// Succeeded is the Exit.Succeeded of the first call of Finish, or nil before that.
+	Succeeded *bool
+}
+
+// A Project describes the files that decide what is installed. If it is Pinned, the pins are attached.
+type Project struct {
+	Digest    string // changes with those files
+	IsPackage bool   // its own modules are imported from its folder
+	Pinned    bool   // an earlier attempt or a lock file has chosen the versions
+	Attached
+}
+
+// A ProjectStep names a step of an installation. Its scratch directory is attached.
+type ProjectStep struct {
+	File, Step string
+	UID, GID   int
+	Attached
+}
+
+// Names of files that both sides use.
+const (
+	AnnouncementFile = "rx_checkpoint.json" // in the task's local directory
+	PinsNote         = "requirements.txt"   // in cluster.NotesDir: the versions of a run's packages
+	PinsFile         = ".rx-pins.txt"       // in the scratch directory of an installation
+)
+
+// The methods of a helper for one source of data, in their order. An error with cluster.CodeInvalid is permanent.
+const (
+	// ListData lists the files.
+	ListData Method[DataSource, DataVersion] = "list-data"
+	// CheckData proves that the credentials may read files that the node has already: all of them, or else a sample.
+	CheckData Method[bool, None] = "check-data"
+	// PlanData takes over an empty directory. If the listing of the previous version is attached too, it links the files
+	// that have not changed.
+	PlanData Method[Attached, DataSize] = "plan-data"
+	// FetchData writes the other files, and then their listing to the attached file.
+	FetchData Method[Attached, None] = "fetch-data"
+	// WritePin writes the pin to the attached file.
+	WritePin Method[Attached, None] = "write-pin"
+)
+
+// A DataSource names data. A pin lists its files. If an earlier pin with the same label is attached, the result has
+// exactly those files.
+type DataSource struct {
+	Location string
+	InBucket bool
+	Env      map[string]string // the task's BucketVariables
+	Label    string
+	Attached
+}
+
+// BucketVariables lists the variables with which a task names its bucket's server and credentials.
+var BucketVariables = []string{
+	"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION",
+	"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3",
+}
+
+// A DataVersion identifies the contents of a source.
+type DataVersion struct {
+	Digest [16]byte
+	Pinned bool // the earlier pin holds
+}
+
+// DataSize is the space that data takes on a disk, in bytes.
+type DataSize struct{ Total, Unwritten int64 }
+
+// ServeIndex starts a proxy of the package index on the attached listener. It ends with its helper.
+const ServeIndex Method[Index, None] = "serve-index"
+
+// An Index configures that proxy.
+type Index struct {
+	URL    string // with the operator's credentials
+	Secret string // the password that clients must send
+	Attached
+}

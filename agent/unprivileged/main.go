@@ -1,0 +1,65 @@
+// Package unprivileged holds the code that reads a tenant's files and servers on a node. This folder runs only in child
+// processes without privileges, and the agent imports none of it. Packages helper and artifact start those processes.
+package unprivileged
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"os"
+
+	"github.com/rxvision/rxvision/agent/helper"
+	"github.com/rxvision/rxvision/agent/unprivileged/download"
+	"github.com/rxvision/rxvision/agent/unprivileged/index"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/proc"
+)
+
+// Main runs and exits if the agent has started this process as a helper, or to download an artifact. Otherwise it
+// returns immediately. A program with an agent must call it right after proc.Main.
+func Main() {
+	download.Main()
+	if len(os.Args) < 2 || os.Args[1] != helper.Arg {
+		return
+	}
+	if err := serve(); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+	os.Exit(0)
+}
+
+// serve answers the agent's calls until the connection ends.
+func serve() error {
+	// These files are out of reach afterward.
+	boot, err := checkpoint.BootID()
+	if err != nil {
+		return err
+	}
+	if os.Getenv(helper.NetworkVariable) != "" {
+		_, _ = x509.SystemCertPool() // a connection that needs them reports the error
+	}
+	socket, err := proc.EnterChild()
+	if err != nil {
+		return err
+	}
+
+	a := &agent{Conn: helper.NewConn(socket)}
+	offerWorkDir(a, boot)
+	offerData(a)
+	helper.ParseAnnouncement.Handle(a.Conn, func(_ context.Context, in helper.Attached) (cluster.Checkpoint, error) {
+		return parseAnnouncement(in.Data)
+	})
+	helper.ServeIndex.Handle(a.Conn, func(_ context.Context, in helper.Index) (helper.None, error) {
+		defer in.Close()
+		listener, err := net.FileListener(in.Files[0])
+		if err != nil {
+			return helper.None{}, err
+		}
+		return helper.None{}, index.Start(listener, in.URL, in.Secret, a.Transport())
+	})
+	a.Serve()
+	return nil
+}
