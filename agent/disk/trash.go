@@ -11,6 +11,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -111,4 +113,14 @@ func Remove(ctx context.Context, path string) error {
 	}
 	defer parent.Close()
 	return parent.RemoveTree(ctx, filepath.Base(path))
+}
+
+// Unmount detaches an overlay, and reports whether one was mounted. It does not wait until the kernel has dropped the
+// overlay's cached files, which takes seconds if there are millions.
+func Unmount(path string) bool {
+	last, err := unix.Open(path, unix.O_PATH|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
+	if err == nil {
+		defer func() { go unix.Close(last) }() // whoever closes the last reference waits
+	}
+	return unix.Unmount(path, unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) == nil
 }

@@ -209,7 +209,7 @@ func (a AllocDir) discardData(dir string) error {
 		return nil
 	}
 	for _, view := range views {
-		_ = unix.Unmount(filepath.Join(dir, view.Name()), unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) // fails for a copy
+		disk.Unmount(filepath.Join(dir, view.Name())) // it may be a copy
 	}
 	return a.discard(dir)
 }

@@ -8,8 +8,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
@@ -139,7 +137,7 @@ func (h *hubCacheHook) AfterExit() {
 	defer h.release()
 
 	// After a reboot, nothing is mounted, and the files may be incomplete.
-	wasMounted := unix.Unmount(h.view(), unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) == nil
+	wasMounted := disk.Unmount(h.view())
 	if !wasMounted || h.task.Spec().Urgent {
 		return
 	}

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/rxvision/rxvision/internal/origin"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -88,7 +89,7 @@ func Open(o Options) (Provider, error) {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.Proxy = nil
 	transport.DisableKeepAlives = true
-	m := metadata{o, base, &http.Client{Transport: transport}}
+	m := metadata{o, base, &http.Client{Transport: transport, CheckRedirect: origin.Stay}}
 	switch o.Provider {
 	case AWS:
 		return &aws{metadata: m}, nil

@@ -26,6 +26,11 @@ func (d *Dir) walk(ctx context.Context, prefix string, visit visitor) error {
 	if strings.Count(prefix, "/") >= maxDepth {
 		return ErrTooDeep
 	}
+	return d.eachName(ctx, func(name string) error { return d.walkEntry(ctx, path.Join(prefix, name), visit) })
+}
+
+// eachName reads the directory once, and calls visit with the name of each entry. It holds few names at a time.
+func (d *Dir) eachName(ctx context.Context, visit func(name string) error) error {
 	list, err := d.list()
 	if err != nil {
 		return err
@@ -40,7 +45,7 @@ func (d *Dir) walk(ctx context.Context, prefix string, visit visitor) error {
 			return err
 		}
 		for _, name := range names {
-			if err := d.walkEntry(ctx, path.Join(prefix, name), visit); err != nil {
+			if err := visit(name); err != nil {
 				return err
 			}
 		}

@@ -39,18 +39,15 @@ func (m merge) directory(ctx context.Context, from, to *Dir, prefix string) erro
 	if strings.Count(prefix, "/") >= maxDepth {
 		return ErrTooDeep
 	}
-	for ctx.Err() == nil {
-		names, err := from.Names(nameBatch)
-		if err != nil || len(names) == 0 {
+	for { // a listing may miss entries while others are being moved
+		if left, err := from.Names(1); err != nil || len(left) == 0 {
 			return err
 		}
-		for _, name := range names {
-			if err := m.entry(ctx, from, to, path.Join(prefix, name)); err != nil {
-				return err
-			}
+		err := from.eachName(ctx, func(name string) error { return m.entry(ctx, from, to, path.Join(prefix, name)) })
+		if err != nil {
+			return err
 		}
 	}
-	return ctx.Err()
 }
 
 // entry merges one entry and removes it from its directory.

@@ -7,7 +7,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"syscall"
@@ -16,7 +15,7 @@ import (
 )
 
 const (
-	maxDepth  = 256 // maximum number of directories that a walk keeps open
+	maxDepth  = 256 // maximum depth of a walk, which keeps its directories open
 	nameBatch = 64  // number of names that a walk holds for each open directory
 )
 
@@ -72,36 +71,14 @@ func (r *remover) remove(ctx context.Context, dir *Dir, name string, depth int) 
 	}
 
 	for {
-		if err := r.removeEntries(ctx, sub, depth+1); err != nil {
+		if err := sub.eachName(ctx, func(child string) error { return r.remove(ctx, sub, child, depth+1) }); err != nil {
 			return err
 		}
 		// Retry on ENOTEMPTY: a subtree was moved here, or the listing missed entries.
 		if err := dir.unlink(name, unix.AT_REMOVEDIR); !errors.Is(err, unix.ENOTEMPTY) {
 			return err
 		}
-		if _, err := f.Seek(0, io.SeekStart); err != nil {
-			return err
-		}
 	}
-}
-
-// removeEntries reads a directory once, and removes what it finds.
-func (r *remover) removeEntries(ctx context.Context, dir *Dir, depth int) error {
-	for ctx.Err() == nil {
-		names, err := dir.f.Readdirnames(nameBatch)
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		for _, name := range names {
-			if err := r.remove(ctx, dir, name, depth); err != nil {
-				return err
-			}
-		}
-	}
-	return ctx.Err()
 }
 
 func links(info fs.FileInfo) uint64 { return uint64(info.Sys().(*syscall.Stat_t).Nlink) }

@@ -5,7 +5,6 @@ package taskfs
 import (
 	"context"
 	"errors"
-	"io"
 	"io/fs"
 
 	"golang.org/x/sys/unix"
@@ -70,21 +69,11 @@ func (m *measurement) addDir(ctx context.Context, dir *Dir, depth int) error {
 	m.Entries++
 	m.Bytes += FileBytes(stat.Blocks)
 
-	for ctx.Err() == nil {
-		names, err := dir.f.Readdirnames(nameBatch)
-		if errors.Is(err, io.EOF) || errors.Is(err, fs.ErrNotExist) { // it may have been removed concurrently
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		for _, name := range names {
-			if err := m.addEntry(ctx, dir, name, depth); err != nil {
-				return err
-			}
-		}
+	err := dir.eachName(ctx, func(name string) error { return m.addEntry(ctx, dir, name, depth) })
+	if errors.Is(err, fs.ErrNotExist) { // it was removed concurrently
+		return nil
 	}
-	return ctx.Err()
+	return err
 }
 
 func (m *measurement) addEntry(ctx context.Context, dir *Dir, name string, depth int) error {
