@@ -218,7 +218,7 @@ func testDiskQuotas(n diskNode) {
 	n.awaitOutput("second", "kept")
 
 	// Without a limit, a task still leaves room for the others.
-	n.start("bystander", 4, "echo writing; while head -c 100000 /dev/zero > f; do sleep 0.2; done; echo failed")
+	n.start("bystander", 4, "echo writing; while printf %4096s >> f; do sleep 1; done; echo failed")
 	n.awaitOutput("bystander", "writing")
 	n.start("unlimited", cluster.DefaultDiskMB, "hoard sent 600")
 	n.awaitFailure("unlimited", "The node's disk is nearly full")
