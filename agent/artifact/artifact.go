@@ -21,6 +21,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/grant"
 	"github.com/rxvision/rxvision/internal/errtext"
@@ -131,10 +132,13 @@ func (d *Downloader) Get(ctx context.Context, r Request, install func(*taskfs.Di
 		}
 	}
 	parent := filepath.Dir(r.Scratch)
-	if err := errors.Join(os.MkdirAll(parent, 0o700), removeScratch(r.Scratch), os.Mkdir(r.Scratch, 0o700)); err != nil {
+	if err := disk.Remove(ctx, r.Scratch); err != nil {
 		return err
 	}
-	defer removeScratch(r.Scratch) //nolint:errcheck // the directory is also removed with its allocation
+	if err := errors.Join(os.MkdirAll(parent, 0o700), os.Mkdir(r.Scratch, 0o700)); err != nil {
+		return err
+	}
+	defer disk.Remove(ctx, r.Scratch) //nolint:errcheck // after a stop, the directory is removed with its allocation
 	scratch, err := taskfs.Open(r.Scratch)
 	if err != nil {
 		return err
@@ -170,15 +174,6 @@ func checkHostFile(path string, allowed bool) error {
 		return errors.New("not a regular file")
 	}
 	return err
-}
-
-func removeScratch(path string) error {
-	parent, err := taskfs.Open(filepath.Dir(path))
-	if err != nil {
-		return err
-	}
-	defer parent.Close()
-	return parent.RemoveAll(filepath.Base(path))
 }
 
 // run runs the download process and enforces its limits.

@@ -211,7 +211,12 @@ func (in *Installer) step(ctx context.Context, name string, pins []byte, env *di
 	}
 
 	err = in.runWithinLimits(ctx, s, tools, env)
-	if tools.Measure(context.WithoutCancel(ctx)) != nil {
+	if ctx.Err() != nil { // a stop keeps the cache, unless it would have to wait for the measurement
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), time.Second)
+		defer cancel()
+	}
+	if tools.Measure(ctx) != nil {
 		tools.Discard() // it is only a cache of downloads
 	}
 	if err != nil || name != "resolve" {

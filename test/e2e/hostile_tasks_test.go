@@ -177,7 +177,10 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 	{name: "a driver that the node forbids", elsewhere: "agent/hook TestRefusedTaskGetsNoHook"},
 	{name: "a full disk", elsewhere: "agent TestOnlyWhoeverFillsTheDiskPays"},
 	{name: "deleted files", elsewhere: "agent TestHiddenFilesCountTowardTheLimit"},
-	{name: "a batch worker that calls the node", covers: "egress", elsewhere: "test/e2e TestBatchInARegion"},
+	{
+		name: "a batch worker that calls the node", covers: "egress",
+		elsewhere: "worker/offline TestBucketFollowsTheNodesRules",
+	},
 	{name: "another task's cores", covers: "cores", elsewhere: "agent TestReservedCores"},
 	{name: "another worker's name", covers: "certificate", elsewhere: "agent TestWorkerCertificates"},
 	{name: "a redirected probe", covers: "probe", elsewhere: "agent/hook TestWorkerRedirect"},

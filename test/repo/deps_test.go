@@ -114,7 +114,9 @@ var rules = []rule{
 	{"agent/driver", []string{
 		"disk", "engine", "grant", "modelproxy",
 	}, "a driver starts one task and is independent of the servers"},
-	{"agent/artifact", []string{"egress", "grant"}, "it downloads into a scratch directory and is independent of tasks"},
+	{"agent/artifact", []string{
+		"disk", "egress", "grant",
+	}, "it downloads into a scratch directory and is independent of tasks"},
 	{"agent/network", []string{"egress", "grant"}, "it changes the host's network and is independent of tasks"},
 	{"agent/egress", []string{"grant"}, "it checks addresses and is independent of tasks"},
 	{"agent/dircache", []string{"disk"}, "it manages directories and is independent of tasks"},

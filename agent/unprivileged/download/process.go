@@ -21,6 +21,7 @@ import (
 	getter "github.com/hashicorp/go-getter/v2"
 
 	"github.com/rxvision/rxvision/agent/artifact"
+	"github.com/rxvision/rxvision/internal/origin"
 	"github.com/rxvision/rxvision/internal/proc"
 )
 
@@ -118,7 +119,7 @@ func (j *job) fetch(ctx context.Context, dir string) error {
 
 // getters returns the getter of the source, and the one for checksum files.
 func (j *job) getters(src *artifact.Source) []getter.Getter {
-	client := &http.Client{Transport: &http.Transport{
+	client := &http.Client{CheckRedirect: origin.LeaveHeaders, Transport: &http.Transport{
 		Proxy:           http.ProxyURL(&url.URL{Scheme: "http", Host: "agent"}),
 		DialContext:     func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", artifact.ProxySocket) },
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: j.Insecure}, //nolint:gosec // the job asks for it
