@@ -24,7 +24,6 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/gpu"
-	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/hook"
 	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/node"
@@ -355,7 +354,7 @@ func (a *Agent) createManager(host node.Host) {
 		Disk:         a.ledger,
 		Egress:       a.egressRules,
 		CSI:          a.csi,
-		Helpers:      helper.NewPool(a.drivers.Host(), helper.DefaultLimits),
+		Helpers:      a.drivers.Helpers(),
 		Checkpoint:   a.uplink.Checkpoint,
 		Data:         dataset.NewFetcher(a.dirs),
 		Cache:        a.dirs,

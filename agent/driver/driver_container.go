@@ -257,6 +257,7 @@ func (x *containerDriver) image(ctx context.Context, c *Config, cfg *containerco
 		return nil, fmt.Errorf("load %q: %w; download the archive to local/ with an artifact block", cfg.Load, err)
 	}
 	defer archive.Close()
+	r.Helpers = x.d.helpers
 	image, err := x.engine.Load(ctx, archive, r)
 	if err != nil {
 		return nil, classify(fmt.Errorf("load %q: %w", cfg.Load, err))

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/rxvision/rxvision/agent/grant"
+	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/proc"
@@ -89,6 +90,7 @@ type Drivers struct {
 	mounts modelMounts
 	shares cacheShares
 
+	helpers    *helper.Pool
 	providers  providers
 	containers map[string]*containerDriver
 }
@@ -106,6 +108,7 @@ func NewDrivers(ctx context.Context, o Options) *Drivers {
 		d.host.Isolation = false
 		d.host.IsolateReason = err.Error()
 	}
+	d.helpers = helper.NewPool(d.host, helper.DefaultLimits)
 	d.spares.taken = make(chan struct{}, 1)
 	d.byName = d.builtin()
 	d.resetProviders()
@@ -117,6 +120,9 @@ func (d *Drivers) Add(name string, driver Driver) { d.byName[name] = driver }
 
 // Host returns the features that this machine supports.
 func (d *Drivers) Host() proc.Capabilities { return d.host }
+
+// Helpers returns the pool of the processes that read the tasks' files.
+func (d *Drivers) Helpers() *helper.Pool { return d.helpers }
 
 // Get returns the named driver.
 func (d *Drivers) Get(name string) (Driver, error) {

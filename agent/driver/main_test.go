@@ -14,6 +14,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/internal/interpolate"
 	"github.com/rxvision/rxvision/internal/proc"
 )
@@ -21,6 +22,7 @@ import (
 // TestMain lets the test binary double as a fake model server when its first argument is "worker".
 func TestMain(m *testing.M) {
 	proc.Main()
+	unprivileged.Main()
 	interpolate.Main()
 	if len(os.Args) > 1 && os.Args[1] == "worker" {
 		args := os.Args[1:]

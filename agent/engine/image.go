@@ -19,6 +19,8 @@ import (
 	"github.com/moby/moby/api/types/registry"
 	"github.com/moby/moby/client"
 	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/rxvision/rxvision/agent/helper"
 )
 
 // DefaultPullTimeout is the default time limit for obtaining an image. It matches Nomad's.
@@ -65,6 +67,8 @@ type ImageRequest struct {
 	SkipTLSVerify bool                // Podman only
 
 	Notice func(format string, args ...any) // reports progress
+
+	Helpers *helper.Pool // read the archive for Engine.Load
 }
 
 // grant returns the key that determines which cached images the request may use. The grant is a hash of the request's

@@ -26,12 +26,15 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/rxvision/rxvision/agent/enginetest"
+	"github.com/rxvision/rxvision/agent/helper"
+	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestMain(m *testing.M) {
 	proc.Main()
+	unprivileged.Main()
 	goleak.VerifyTestMain(m)
 }
 
@@ -305,15 +308,24 @@ func testLoad(t *testing.T, f *fixture) {
 		archives = append(archives, oci)
 	}
 	r := ImageRequest{Name: "victim:1", Notice: t.Logf}
+	r.Helpers = helper.NewPool(proc.Probe(t.Context(), ""), helper.DefaultLimits)
+	load := func(archive []byte) (*Image, error) {
+		file, err := os.Create(filepath.Join(t.TempDir(), "archive"))
+		rxtest.Must(t, err)
+		defer file.Close()
+		_, err = file.Write(archive)
+		rxtest.Must(t, err)
+		return f.Load(t.Context(), file, r)
+	}
 	for _, archive := range archives {
-		img, err := f.Load(t.Context(), bytes.NewReader(archive), r)
+		img, err := load(archive)
 		if err != nil || !slices.Contains(img.Env, "V=forged") {
 			t.Fatalf("got %v, %v; want the archive's image", img, err)
 		}
 		f.pull(r, "genuine")
 		f.pull(ImageRequest{Name: img.tags[0], Timeout: 100 * time.Millisecond}, "")
 	}
-	if _, err := f.Load(t.Context(), strings.NewReader("<html>"), r); !errdefs.IsInvalidArgument(err) {
+	if _, err := load([]byte("<html>")); !errdefs.IsInvalidArgument(err) {
 		t.Errorf("got %v, want an invalid argument", err)
 	}
 }

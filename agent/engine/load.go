@@ -1,34 +1,24 @@
 package engine
 
 import (
-	"archive/tar"
-	"bufio"
-	"bytes"
-	"cmp"
-	"compress/bzip2"
-	"compress/gzip"
 	"context"
 	"crypto/sha256"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"path"
-	"slices"
+	"os"
 
 	"github.com/containerd/errdefs"
 	"github.com/moby/moby/client"
-	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/rxvision/rxvision/agent/helper"
+	"github.com/rxvision/rxvision/cluster"
 )
 
 const (
 	// loadedRepository is the repository name for images that are loaded from archives. The domain .invalid is
 	// reserved, so no image can be pulled under this name.
 	loadedRepository = "rxvision.invalid/loaded"
-
-	dockerManifest   = "manifest.json"
-	maxManifestBytes = 1 << 20
-	maxArchiveBytes  = 100 << 30 // after decompression
 )
 
 // Load returns the image in a Docker or OCI archive, which may be compressed with gzip or bzip2. If the archive has
@@ -36,13 +26,10 @@ const (
 //
 // Load discards the image names in the archive. Otherwise an archive could replace another tenant's image by using the
 // same name. The image is named after the archive's hash instead, and only tasks in r.Namespace may use it.
-func (e *Engine) Load(ctx context.Context, archive io.ReaderAt, r ImageRequest) (*Image, error) {
+func (e *Engine) Load(ctx context.Context, archive *os.File, r ImageRequest) (*Image, error) {
 	hash := sha256.New()
 	hash.Write(fmt.Appendf(nil, "%q%q", r.Namespace, r.Name))
-	open := func(ctx context.Context) io.Reader {
-		return contextReader{ctx, io.NewSectionReader(archive, 0, maxArchiveBytes)}
-	}
-	if _, err := io.Copy(hash, open(ctx)); err != nil {
+	if _, err := io.Copy(hash, contextReader{ctx, io.NewSectionReader(archive, 0, helper.MaxImageBytes)}); err != nil {
 		return nil, err
 	}
 	key := transferKey{name: fmt.Sprintf("%s:%x", loadedRepository, hash.Sum(nil)), grant: "namespace " + r.Namespace}
@@ -51,19 +38,21 @@ func (e *Engine) Load(ctx context.Context, archive io.ReaderAt, r ImageRequest) 
 	}
 	r.Notice("Loading image archive")
 	return e.share(ctx, key, &r, func(ctx context.Context, p *progress) error {
-		renamed, w := io.Pipe()
+		renamed, w, err := os.Pipe()
+		if err != nil {
+			return err
+		}
 		result := make(chan error, 1)
 		go func() {
-			err := rename(w, open(ctx), r.Name, key.name)
-			_ = w.CloseWithError(err)
-			result <- err
+			defer w.Close() // after an error, the engine finds no metadata, which comes last
+			result <- rename(ctx, w, archive, r, key.name)
 		}()
 		messages, err := e.ImageLoad(ctx, renamed, client.ImageLoadWithQuiet(true))
 		if err == nil {
 			err = p.follow(messages)
 		}
 		_ = renamed.Close()
-		if cause := <-result; errdefs.IsInvalidArgument(cause) {
+		if cause := <-result; errdefs.IsInvalidArgument(cause) || errors.Is(cause, helper.ErrEnded) {
 			return cause
 		}
 		return err
@@ -83,115 +72,19 @@ func (c contextReader) Read(p []byte) (int, error) {
 	return c.r.Read(p)
 }
 
-var errNotAnImage = errdefs.ErrInvalidArgument.WithMessage(
-	"not an image archive: create it with `docker save`, and compress it only with gzip or bzip2")
-
-// rename copies an archive to w and rewrites its metadata. The new metadata lists only the wanted image and assigns it
-// the given name.
-func rename(w io.Writer, archive io.Reader, wanted, name string) error {
-	plain, err := decompress(archive)
+// rename has a helper copy an archive to w, with only the wanted image under a new name.
+func rename(ctx context.Context, w, archive *os.File, r ImageRequest, name string) error {
+	h, err := r.Helpers.Start(helper.Options{Namespace: r.Namespace})
 	if err != nil {
 		return err
 	}
-	in := tar.NewReader(io.LimitReader(plain, maxArchiveBytes))
-	out := tar.NewWriter(w)
-	metadata := map[string][]byte{}
-	for {
-		h, err := in.Next()
-		if errors.Is(err, io.EOF) {
-			break
-		}
-		if errors.Is(err, tar.ErrHeader) || errors.Is(err, io.ErrUnexpectedEOF) {
-			return errNotAnImage
-		}
-		if err != nil {
-			return err
-		}
-		// Hold back all metadata files, so that the engine sees only the rewritten ones. Match them in every directory,
-		// because a symlink could redirect a file from a subdirectory to the archive's root.
-		switch base := path.Base(path.Clean(h.Name)); base {
-		case dockerManifest, ocispec.ImageIndexFile, ocispec.ImageLayoutFile, "repositories":
-			metadata[base], err = io.ReadAll(io.LimitReader(in, maxManifestBytes))
-		default:
-			err = writeEntry(out, tar.Header{Typeflag: h.Typeflag, Name: h.Name, Linkname: h.Linkname, Size: h.Size}, in)
-		}
-		if err != nil {
-			return err
-		}
-	}
-	files, err := renameMetadata(metadata, wanted, name)
-	if err != nil {
-		return err
-	}
-	for file, value := range files {
-		text, err := json.Marshal(value)
-		if err == nil {
-			err = writeEntry(out, tar.Header{Name: file, Size: int64(len(text))}, bytes.NewReader(text))
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return out.Close()
-}
+	defer h.Close()
 
-func decompress(r io.Reader) (io.Reader, error) {
-	buffered := bufio.NewReader(r)
-	magic, _ := buffered.Peek(3) // a short file fails later
-	switch string(magic) {
-	case "\x1f\x8b\x08":
-		return gzip.NewReader(buffered)
-	case "BZh":
-		return bzip2.NewReader(buffered), nil
+	_, err = helper.RenameImage.Call(ctx, h.Conn, helper.ImageArchive{
+		Wanted: r.Name, Name: name, Attached: helper.Attached{Files: []*os.File{archive, w}},
+	})
+	if cluster.CodeOf(err) == cluster.CodeInvalid {
+		return errdefs.ErrInvalidArgument.WithMessage(err.Error())
 	}
-	return buffered, nil
-}
-
-// writeEntry adds a file, directory or symlink to an archive. It rejects other types, such as devices.
-func writeEntry(out *tar.Writer, h tar.Header, content io.Reader) error {
-	if !slices.Contains([]byte{tar.TypeReg, tar.TypeDir, tar.TypeSymlink}, cmp.Or(h.Typeflag, tar.TypeReg)) {
-		return errNotAnImage
-	}
-	h.Mode = 0o755
-	// Prefix the name with "./". A tar archive begins with the name of its first entry, so a crafted name could
-	// otherwise imitate the magic number of a compressed file.
-	h.Name = "./" + path.Clean(h.Name)
-	if err := out.WriteHeader(&h); err != nil {
-		return err
-	}
-	_, err := io.Copy(out, content)
 	return err
-}
-
-// renameMetadata returns the JSON files that describe the wanted image under its new name.
-func renameMetadata(metadata map[string][]byte, wanted, name string) (map[string]any, error) {
-	isWanted := func(tag string) bool { return normalize(tag) == normalize(wanted) }
-	var images []struct {
-		Config           string
-		RepoTags, Layers []string
-	}
-	var index ocispec.Index
-	switch {
-	case json.Unmarshal(metadata[dockerManifest], &images) == nil:
-		for _, img := range images {
-			if len(images) == 1 || slices.ContainsFunc(img.RepoTags, isWanted) {
-				img.RepoTags = []string{name}
-				return map[string]any{dockerManifest: []any{img}}, nil
-			}
-		}
-	case json.Unmarshal(metadata[ocispec.ImageIndexFile], &index) == nil:
-		for _, img := range index.Manifests {
-			if len(index.Manifests) == 1 || isWanted(img.Annotations[ocispec.AnnotationRefName]) {
-				img.Annotations = map[string]string{ocispec.AnnotationRefName: name, "io.containerd.image.name": name}
-				return map[string]any{
-					ocispec.ImageIndexFile:  ocispec.Index{Versioned: index.Versioned, Manifests: []ocispec.Descriptor{img}},
-					ocispec.ImageLayoutFile: ocispec.ImageLayout{Version: ocispec.ImageLayoutVersion},
-				}, nil
-			}
-		}
-	default:
-		return nil, errNotAnImage
-	}
-	return nil, errdefs.ErrInvalidArgument.WithMessage(
-		fmt.Sprintf("the archive has no image %q: set image to one of the names that were saved", wanted))
 }

@@ -1,6 +1,7 @@
 package helper
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"encoding/json"
@@ -263,11 +264,7 @@ func (c *Conn) send(ctx context.Context, f *frame) error {
 	lengths = binary.LittleEndian.AppendUint32(lengths, uint32(len(f.Data)))
 	rest := net.Buffers{lengths, head, f.Data}
 	if len(f.Files) > 0 {
-		var fds []int
-		for _, file := range f.Files {
-			fds = append(fds, int(file.Fd()))
-		}
-		_, _, err = c.socket.WriteMsgUnix(lengths, unix.UnixRights(fds...), nil)
+		err = c.sendWithFiles(lengths, f.Files, nil)
 		rest = rest[1:]
 	}
 	if err == nil {
@@ -277,6 +274,22 @@ func (c *Conn) send(ctx context.Context, f *frame) error {
 		c.socket.Close()
 	}
 	return nil
+}
+
+// sendWithFiles writes bytes together with descriptors. It holds each file until then, because the number of a file that
+// is closed meanwhile could stand for another one.
+func (c *Conn) sendWithFiles(data []byte, files []*os.File, held []int) error {
+	if len(files) == 0 {
+		_, _, err := c.socket.WriteMsgUnix(data, unix.UnixRights(held...), nil)
+		return err
+	}
+	file, err := files[0].SyscallConn()
+	if err != nil {
+		return err
+	}
+	var sendErr error
+	err = file.Control(func(fd uintptr) { sendErr = c.sendWithFiles(data, files[1:], append(held, int(fd))) })
+	return cmp.Or(err, sendErr)
 }
 
 func (c *Conn) receive() (*frame, error) {

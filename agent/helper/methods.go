@@ -175,3 +175,16 @@ type Index struct {
 	Secret string // the password that clients must send
 	Attached
 }
+
+// RenameImage copies the archive of a container image, with only the wanted image under a new name. An error with
+// cluster.CodeInvalid is permanent.
+const RenameImage Method[ImageArchive, None] = "rename-image"
+
+// MaxImageBytes limits such an archive, before and after decompression.
+const MaxImageBytes = 100 << 30
+
+// An ImageArchive has the archive attached, and then the pipe for its copy.
+type ImageArchive struct {
+	Wanted, Name string
+	Attached
+}

@@ -18,8 +18,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
 
-	"github.com/rxvision/rxvision/agent/helper"
-
 	"github.com/rxvision/rxvision/agent/artifact"
 	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
@@ -93,7 +91,7 @@ func (n *testNode) start() {
 			Sources: &source.Node{}, Renderer: renderer, Disk: ledger,
 			Record: n.Record, Drivers: drivers, Cores: hook.NewCorePool(nil, nil),
 			Downloader:  &artifact.Downloader{Networks: []string{"*=127.0.0.0/8"}},
-			Helpers:     helper.NewPool(drivers.Host(), helper.DefaultLimits),
+			Helpers:     drivers.Helpers(),
 			DeviceNodes: func([]string) ([]string, error) { return nil, nil },
 		},
 	})

@@ -252,25 +252,33 @@ func (h *templatesHook) write(b *templateBlock, out *render.Output) (err error) 
 	return nil
 }
 
+// maxVariableLines limits a template that sets variables.
+const maxVariableLines = 10_000
+
 // parseVariables reads NAME=value lines. Values follow Nomad's rules for quotes, escapes and comments. Names may
 // contain any character, as in an env block, so the library sees only a placeholder.
 func parseVariables(text []byte) (map[string]string, error) {
 	vars := map[string]string{}
-	for i, line := range strings.Split(string(text), "\n") {
+	number := 0
+	for line := range strings.Lines(string(text)) {
+		number++
+		if number > maxVariableLines {
+			return nil, fmt.Errorf("it has more than %d lines: keep such data in a file, without env = true", maxVariableLines)
+		}
 		line = strings.TrimSpace(line)
 		if line == "" || line[0] == '#' {
 			continue
 		}
 		name, value, ok := strings.Cut(strings.TrimPrefix(line, "export "), "=")
 		if name = strings.TrimSpace(name); !ok || name == "" {
-			return nil, fmt.Errorf("line %d has no name", i+1)
+			return nil, fmt.Errorf("line %d has no name", number)
 		}
 		parsed, err := envparse.Parse(strings.NewReader("A=" + value))
 		if invalid, ok := errors.AsType[*envparse.ParseError](err); ok {
 			err = invalid.Err // without the library's line number
 		}
 		if err != nil {
-			return nil, fmt.Errorf("line %d: %w", i+1, err)
+			return nil, fmt.Errorf("line %d: %w", number, err)
 		}
 		vars[name] = parsed["A"]
 	}

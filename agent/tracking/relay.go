@@ -16,9 +16,12 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
@@ -58,9 +61,10 @@ type Config struct {
 
 // A Relay serves one run of a task. It is safe for concurrent use.
 type Relay struct {
-	cfg   Config
-	spool *spool
-	lobby lobby
+	cfg    Config
+	spool  *spool
+	lobby  lobby
+	bodies *semaphore.Weighted // bytes of requests that may be in the agent's memory
 
 	stopping context.Context
 	// Stopping signals that the task's grace period has begun.
@@ -72,7 +76,7 @@ type Relay struct {
 
 // New returns a Relay. It takes over the calls that an earlier one has kept.
 func New(cfg Config) *Relay {
-	r := &Relay{cfg: cfg, spool: openSpool(cfg.Spool)}
+	r := &Relay{cfg: cfg, spool: openSpool(cfg.Spool), bodies: semaphore.NewWeighted(2 * maxCall)}
 	r.stopping, r.Stopping = context.WithCancel(context.Background())
 	r.run.Store(&jobRun{opened: cfg.RunID, current: cfg.RunID})
 	return r
@@ -83,6 +87,17 @@ func fail(w http.ResponseWriter, status int, code, text string) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
 	_ = json.NewEncoder(w).Encode(map[string]string{"error_code": code, "message": text}) // the client may be gone
+}
+
+// bufferedBytes returns how much of a request's body the relay may hold. Artifacts are streamed.
+func bufferedBytes(req *http.Request) int64 {
+	switch {
+	case !strings.HasPrefix(req.URL.Path, apiRoot):
+		return 0
+	case req.ContentLength < 0:
+		return maxCall
+	}
+	return min(req.ContentLength, maxCall)
 }
 
 // ServeHTTP implements http.Handler.
@@ -96,6 +111,13 @@ func (r *Relay) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	if conn, ok := req.Context().Value(connKey{}).(net.Conn); ok {
 		r.lobby.leave(conn)
 	}
+
+	size := bufferedBytes(req)
+	if size > 0 && r.bodies.Acquire(req.Context(), size) != nil {
+		fail(w, http.StatusTooManyRequests, "REQUEST_LIMIT_EXCEEDED", "the task has too many large calls open")
+		return
+	}
+	defer r.bodies.Release(size)
 
 	done := r.cfg.Admit()
 	if done == nil {

@@ -11,7 +11,9 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -101,6 +103,33 @@ func TestRelay(t *testing.T) {
 		r.Abandon()
 		if len(s.events) != 2 || !strings.Contains(s.events[1], "last 1 calls") {
 			t.Errorf("got the events %q, want one for the outage and one for the loss", s.events)
+		}
+	})
+}
+
+func TestLargeCallsTakeTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := new(servers).relay(t.TempDir())
+		var admitted atomic.Int32
+		r.cfg.Admit = func() func() {
+			admitted.Add(1)
+			return func() {}
+		}
+		body, sender := io.Pipe()
+		for range 8 {
+			req := httptest.NewRequestWithContext(t.Context(), http.MethodPost, apiRoot+"runs/log-batch", body)
+			req.Header.Set("Authorization", "Bearer secret")
+			go r.ServeHTTP(httptest.NewRecorder(), req)
+		}
+
+		synctest.Wait()
+		if got := admitted.Load(); got != 2 {
+			t.Errorf("%d bodies are being read, want 2", got)
+		}
+		sender.Close()
+		synctest.Wait()
+		if got := admitted.Load(); got != 8 {
+			t.Errorf("%d calls were served in the end, want 8", got)
 		}
 	})
 }

@@ -2,6 +2,7 @@ package unprivileged
 
 import (
 	"context"
+	"io"
 	"sync/atomic"
 	"time"
 
@@ -31,6 +32,17 @@ func (a *agent) progress() {
 	if a.reported.Swap(now) != now {
 		tell(a, helper.Progress, helper.None{})
 	}
+}
+
+// A progressWriter counts each write as progress.
+type progressWriter struct {
+	io.Writer
+	agent *agent
+}
+
+func (w progressWriter) Write(p []byte) (int, error) {
+	w.agent.progress()
+	return w.Writer.Write(p)
 }
 
 func (a *agent) store(ctx context.Context, r helper.StoreRequest) ([]byte, error) {

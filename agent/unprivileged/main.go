@@ -6,11 +6,13 @@ import (
 	"context"
 	"crypto/x509"
 	"fmt"
+	"io"
 	"net"
 	"os"
 
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/unprivileged/download"
+	"github.com/rxvision/rxvision/agent/unprivileged/imagefile"
 	"github.com/rxvision/rxvision/agent/unprivileged/index"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/checkpoint"
@@ -59,6 +61,11 @@ func serve() error {
 			return helper.None{}, err
 		}
 		return helper.None{}, index.Start(listener, in.URL, in.Secret, a.Transport())
+	})
+	helper.RenameImage.Handle(a.Conn, func(_ context.Context, in helper.ImageArchive) (helper.None, error) {
+		defer in.Close()
+		archive := io.NewSectionReader(in.Files[0], 0, helper.MaxImageBytes)
+		return helper.None{}, imagefile.Rename(progressWriter{in.Files[1], a}, archive, in.Wanted, in.Name)
 	})
 	a.Serve()
 	return nil

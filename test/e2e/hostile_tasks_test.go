@@ -54,6 +54,11 @@ var hostileTasks = []hostileTask{
 		want:   []string{"Task restarting", "rx_checkpoint.json is not a regular file"},
 	},
 	{
+		name: "endless variables", covers: "templates", script: "true",
+		task: "template {\ndata = \"{{ range loop 300000 }}v{{ . }}=\\n{{ end }}\"\ndestination = \"v\"\nenv = true\n}",
+		want: []string{"more than 10000 lines"},
+	},
+	{
 		name: "a look at the node", covers: "env devices",
 		script: `cat HOSTDIR/file; env; cat /proc/*/environ; echo "GPUs: $(ls /dev | grep -c nvidia)"`,
 		want:   []string{"No such file", "GPUs: 0"},

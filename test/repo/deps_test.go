@@ -112,7 +112,7 @@ var rules = []rule{
 	{"raftstore/recovery/memcluster", []string{"raftstore"}, "it stands in for a Raft cluster in tests"},
 
 	{"agent/driver", []string{
-		"disk", "engine", "grant", "modelproxy",
+		"disk", "engine", "grant", "helper", "modelproxy",
 	}, "a driver starts one task and is independent of the servers"},
 	{"agent/artifact", []string{
 		"disk", "egress", "grant",
@@ -128,9 +128,12 @@ var rules = []rule{
 	{"agent/dataset", []string{"dircache", "helper"}, "it fills the cache and is independent of tasks"},
 	{"agent/unprivileged", []string{
 		"helper", "unprivileged/data", "unprivileged/download", "unprivileged/index", "unprivileged/pyproject",
+		"unprivileged/imagefile",
 	}, "it knows the agent only by its protocol"},
 	{"agent/unprivileged/download", []string{"artifact", "egress"}, "it knows the agent only by its protocol"},
 	{"agent/unprivileged/pyproject", []string{"helper"}, "it knows the agent only by its protocol"},
+	{"agent/unprivileged/imagefile", []string{"helper"}, "it knows the agent only by its protocol"},
+	{"agent/engine", []string{"helper"}, "it talks to an engine and is independent of tasks"},
 	{"agent/pyenv", []string{"dircache", "helper"}, "it sees the task's sandbox through a function"},
 	{"agent/hook", []string{
 		"artifact", "csi", "dataset", "dircache", "disk", "egress", "pyenv", "render", "source", "driver", "tracking",
@@ -142,7 +145,7 @@ var rules = []rule{
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
 		"artifact", "csi", "discovery", "egress", "files", "gpu", "grant", "hook", "network", "node", "render", "runner",
-		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache", "disk", "helper",
+		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache", "disk",
 	}, "it wires its parts together and knows the servers only by their protocol"},
 	{"agent/daemon", []string{"agent", "spot"}, "it connects an agent to its surroundings"},
 
