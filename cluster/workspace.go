@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 )
@@ -46,8 +47,31 @@ type Workspace struct {
 	Data   []DataSource
 
 	// Tenant is the CreateIndex of the namespace. A later namespace of the same name must not get its cached files.
-	// The jobs that evaluate models have another number, and thus a cache of their own.
+	// The jobs that evaluate models add TrustedTenant, and thus have a cache of their own.
 	Tenant uint64
+}
+
+// TrustedTenant holds the bits of Workspace.Tenant that mark a job as the servers wrote it. A user's job could
+// otherwise change the cached packages that it installs. 0.3.0 set only the higher bit, and users could reach that
+// cache.
+const TrustedTenant = 3 << 51
+
+// Trusted reports whether the job is as the servers wrote it, so that no user may influence its tasks.
+func (j *Job) Trusted() bool {
+	return slices.ContainsFunc(j.TaskGroups, func(g *TaskGroup) bool {
+		return g.Workspace != nil && g.Workspace.Tenant&TrustedTenant != 0
+	})
+}
+
+// Untrusted returns a copy of the job that uses the caches of its namespace.
+func (j *Job) Untrusted() *Job {
+	j = Clone(j)
+	for _, g := range j.TaskGroups {
+		if g.Workspace != nil {
+			g.Workspace.Tenant &^= TrustedTenant
+		}
+	}
+	return j
 }
 
 // A DataSource appears as a folder in the working directory.

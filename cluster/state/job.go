@@ -251,6 +251,11 @@ func checkModifyIndex(c *RegisterJob, old *cluster.Job) *cluster.Error {
 // putJob stores j as the job's next version and returns the stored record. If j has the same specification as old, the
 // version number stays the same.
 func (t *tx) putJob(j, old *cluster.Job) *cluster.Job {
+	keepsTrust := old == nil || t.stamp.Rules < fifthRules // the servers write only a job's first version
+	if j.Trusted() && !keepsTrust {
+		j = j.Untrusted()
+	}
+
 	j.CreateIndex = t.index
 	j.ModifyIndex = t.index
 	j.JobModifyIndex = t.index

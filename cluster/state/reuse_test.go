@@ -63,3 +63,31 @@ func TestAllocationNeverGetsALaterJob(t *testing.T) {
 		t.Errorf("got the job created at index %d, want none", j.CreateIndex)
 	}
 }
+
+func trustedJob() *cluster.Job {
+	j := testJob("a", 1)
+	j.TaskGroups[0].Workspace = &cluster.Workspace{Tenant: 7 | cluster.TrustedTenant}
+	return j
+}
+
+func TestOnlyTheFirstVersionIsTrusted(t *testing.T) {
+	key := trustedJob().Key()
+	for name, change := range map[string]Command{
+		"stopped":  &DeregisterJob{Namespace: key.Namespace, JobID: key.ID},
+		"scaled":   &ScaleJob{Namespace: key.Namespace, JobID: key.ID, Group: "web", Count: new(int64(2))},
+		"reverted": &RegisterJob{Job: trustedJob(), KeepModels: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := newHarness(t)
+			h.must(&RegisterJob{Job: trustedJob()})
+			h.must(change)
+
+			if !h.Snapshot().JobVersion(nil, key, 0).Trusted() {
+				t.Error("the first version is no longer trusted")
+			}
+			if got := h.Snapshot().Job(nil, key).TaskGroups[0].Workspace.Tenant; got != 7 {
+				t.Errorf("the second version has tenant %d, want 7", got)
+			}
+		})
+	}
+}

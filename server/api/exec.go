@@ -97,7 +97,7 @@ func (s *Server) taskOf(a *cluster.Allocation, name string) (*cluster.Task, erro
 // execInTask authorizes a command, starts it and relays its streams until it ends.
 func (s *Server) execInTask(r *request, a *cluster.Allocation, t *cluster.Task, req ExecRequest) error {
 	authorize := func() error { return s.authorizeExec(r, a.Namespace, t.Driver) }
-	if err := cmp.Or(authorize(), checkNotEvaluating(s.snapshot(), a, t)); err != nil {
+	if err := cmp.Or(authorize(), checkNotEvaluating(s.snapshot(), a)); err != nil {
 		return err
 	}
 	ws, err := r.upgrade()
@@ -225,9 +225,13 @@ func everyHeartbeat(ctx context.Context, f func() error) error {
 	return ctx.Err()
 }
 
-// checkNotEvaluating refuses to enter a task whose result the servers rely on.
-func checkNotEvaluating(snap *state.Snapshot, a *cluster.Allocation, t *cluster.Task) error {
-	if t.Model != nil && snap.ModelVersion(nil, t.Model.Name, t.Model.Version).Evaluation(a.JobID) != nil {
+// checkNotEvaluating refuses to enter or signal a task whose result and cache the servers rely on.
+func checkNotEvaluating(snap *state.Snapshot, a *cluster.Allocation) error {
+	j := snap.JobOf(a)
+	if j == nil { // a lost allocation can still run
+		return notFound("the job of allocation %q no longer exists", a.ID)
+	}
+	if j.Trusted() {
 		return cluster.Errorf(cluster.CodeForbidden, "Permission denied: job %q evaluates a model, so nobody may enter it: "+
 			"to debug it, run the job of `rxvision model evaluate --print`", a.JobID)
 	}

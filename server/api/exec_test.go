@@ -11,6 +11,7 @@ import (
 
 	"github.com/gorilla/websocket"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/server/api"
 )
@@ -161,4 +162,30 @@ func TestExecEndsWithItsToken(t *testing.T) {
 	accessor := g.decodeToken(g.request("GET", "/v1/acl/token/self", "", token)).AccessorID
 	g.apply(&state.DeleteACLTokens{AccessorIDs: []string{accessor}})
 	expectClose(t, conn, websocket.ClosePolicyViolation, "ACL token not found")
+}
+
+func TestTrustedJobWithoutItsEvaluation(t *testing.T) {
+	w := newTestServer(t)
+	w.node(gpuNode)
+	w.registerServer("old", state.CurrentRules-1) // the API must not rely on the state machine
+	w.job("web")
+	key := cluster.JobKey{Namespace: cluster.DefaultNamespace, ID: "web"}
+	j := cluster.Clone(w.store.State().Snapshot().Job(nil, key))
+	j.TaskGroups[0].Workspace = &cluster.Workspace{Tenant: cluster.TrustedTenant}
+	w.apply(&state.DeregisterJob{Namespace: key.Namespace, JobID: key.ID, Purge: true})
+	w.apply(&state.RegisterJob{Job: j})
+	w.alloc(allocID(1), "web", gpuNode, "")
+
+	r := w.do("PUT", "/v1/client/allocation/"+allocID(1)+"/signal", `{"Signal":"SIGINT"}`)
+	if r.status != http.StatusForbidden {
+		t.Errorf("a signal: got %d %s, want 403", r.status, r.body)
+	}
+
+	w.do("DELETE", "/v1/job/web", "")
+	if r := w.do("PUT", "/v1/job/web/revert", `{"JobID":"web"}`); r.status != http.StatusOK {
+		t.Fatalf("a revert: got %d %s, want 200", r.status, r.body)
+	}
+	if w.store.State().Snapshot().Job(nil, key).Trusted() {
+		t.Error("the reverted job is still trusted")
+	}
 }

@@ -516,14 +516,17 @@ func (s *Server) revertJob(r *request) (any, error) {
 		return nil, rejectedf("can't revert to current version")
 	case req.EnforcePriorVersion != nil && *req.EnforcePriorVersion != current.Version:
 		return nil, rejectedf("Current job has version %d; enforcing version %d", current.Version, *req.EnforcePriorVersion)
-	case target == nil:
+	case target == nil || target.CreateIndex != current.CreateIndex: // a purged job can leave versions behind
 		return nil, rejectedf("job %q in namespace %q at version %d not found", key.ID, key.Namespace, req.JobVersion)
 	}
 	if err := cmp.Or(r.checkSubmit(s.snapshot(), target), s.checkGrants(r, target)); err != nil {
 		return nil, err
 	}
-	j := cluster.Clone(target)
+	j := target.Untrusted()
 	j.Stop = false
+	for _, g := range j.TaskGroups {
+		applyNamespaceLimits(snap.Namespace(nil, j.Namespace), j, g)
+	}
 	res, err := s.cfg.Store.Apply(r.Context(), &state.RegisterJob{
 		Job: j, Submission: snap.Submission(nil, key, req.JobVersion), KeepModels: true,
 		EnforceIndex: true, JobModifyIndex: current.JobModifyIndex, EvalID: uuid.NewString(),
@@ -566,10 +569,6 @@ func (s *Server) parseGenerated(hcl string) (*cluster.Job, error) {
 	return j, err
 }
 
-// ownTenants sets the servers' jobs apart in the caches of nodes. A user's job could otherwise change the cached
-// packages that they install.
-const ownTenants = 1 << 52
-
 // ParseOwnJob converts a job file that a server has written to its stored form. Each group must have a workspace.
 func (s *Server) ParseOwnJob(hcl string) (*cluster.Job, error) {
 	j, err := s.parseGenerated(hcl)
@@ -579,7 +578,7 @@ func (s *Server) ParseOwnJob(hcl string) (*cluster.Job, error) {
 	if n := s.snapshot().Namespace(nil, j.Namespace); n != nil { // otherwise, the registration reports it
 		for _, g := range j.TaskGroups {
 			applyNamespaceLimits(n, j, g)
-			g.Workspace.Tenant += ownTenants
+			g.Workspace.Tenant |= cluster.TrustedTenant
 		}
 	}
 	return j, nil

@@ -490,6 +490,9 @@ func (s *Server) signalAlloc(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := checkNotEvaluating(s.snapshot(), a); err != nil {
+		return nil, err
+	}
 	err = s.cfg.Nodes.Signal(r.Context(), a.NodeID, SignalRequest{AllocID: a.ID, Task: req.Task, Signal: req.Signal})
 	if err != nil {
 		return nil, nodeError(err)

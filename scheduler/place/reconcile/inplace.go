@@ -57,6 +57,7 @@ type launchSpec struct {
 	Volumes  []*cluster.VolumeRequest
 	Proxies  []*cluster.SidecarProxy // the tasks' variables and Envoy's bootstrap file depend on them
 	Gateways []*cluster.Gateway
+	Tenant   uint64 // selects the caches that the tasks use
 }
 
 type taskSpec struct {
@@ -89,6 +90,9 @@ func launchSpecOf(j *cluster.Job, g *cluster.TaskGroup) launchSpec {
 		} else if s.Proxied() {
 			f.Gateways = append(f.Gateways, s.Connect.Gateway)
 		}
+	}
+	if g.Workspace != nil {
+		f.Tenant = g.Workspace.Tenant
 	}
 	if g.Gang != nil {
 		f.Gang = g.Count
