@@ -190,6 +190,7 @@ func (h *harness) place(
 	a := testAlloc(h, e, j, node, devices...)
 	if d != nil {
 		a.DeploymentID = d.ID
+		d.JobCreateIndex = j.CreateIndex
 	}
 	r := h.must(&ApplyPlans{Plans: []*cluster.Plan{{
 		EvalID: e.ID, EvalEpoch: e.ModifyIndex, Namespace: j.Namespace, JobID: j.ID,

@@ -122,7 +122,9 @@ func (t *tx) setDeploymentStatus(u *cluster.DeploymentStatusUpdate) (reverted *u
 	}
 	t.putDeployment(&d, old)
 	if d.Status == cluster.DeploymentSuccessful {
-		if v := t.JobVersion(nil, d.JobKey(), d.JobVersion); v != nil {
+		v := t.JobVersion(nil, d.JobKey(), d.JobVersion)
+		deployed := v != nil && (v.CreateIndex == d.JobCreateIndex || t.stamp.Rules < fifthRules)
+		if deployed {
 			t.markStable(v, true)
 		}
 		t.completeRollouts(&d)

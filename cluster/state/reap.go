@@ -70,6 +70,26 @@ func (t *tx) reap(c *Reap) {
 	t.reapEnrollments()
 }
 
+// reapNamespace deletes what the purged jobs of a namespace have left. A later namespace of the same name could
+// otherwise read those records, and the logs and files of the allocations.
+func (t *tx) reapNamespace(name string) {
+	var left Reap
+	k, found := t.NextJobKey(cluster.JobKey{Namespace: name})
+	for found && k.Namespace == name {
+		for _, a := range t.AllocsByJob(nil, k) {
+			left.Allocs = append(left.Allocs, a.ID)
+		}
+		for _, e := range t.EvalsByJob(nil, k) {
+			left.Evals = append(left.Evals, e.ID)
+		}
+		for _, d := range t.DeploymentsByJob(nil, k) {
+			left.Deployments = append(left.Deployments, d.ID)
+		}
+		k, found = t.NextJobKey(k)
+	}
+	t.reap(&left)
+}
+
 // reapJob deletes a job and up to MaxReapedPerJob of its records.
 func (t *tx) reapJob(j *cluster.Job) {
 	k := j.Key()

@@ -91,3 +91,31 @@ func TestOnlyTheFirstVersionIsTrusted(t *testing.T) {
 		})
 	}
 }
+
+func TestDeletedNamespaceLeavesNoAllocations(t *testing.T) {
+	h := newHarness(t)
+	node := testNode(h.id())
+	h.must(&RegisterNode{Node: node})
+	h.must(&UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "alpha"}}})
+	ended := map[string]string{}
+	for _, namespace := range []string{"alpha", "default"} {
+		j := testJob("a", 1)
+		j.Namespace = namespace
+		a, _ := h.place(j, node, nil)
+		h.must(&DeregisterJob{Namespace: namespace, JobID: j.ID, Purge: true})
+		h.must(&UpdateAllocs{Allocs: []*cluster.Allocation{{ID: a.ID, ClientStatus: cluster.AllocClientComplete}}})
+		ended[namespace] = a.ID
+	}
+
+	h.must(&DeleteNamespaces{Names: []string{"alpha"}})
+	snap := h.Snapshot()
+	if snap.Alloc(nil, ended["alpha"]) != nil {
+		t.Error("the deleted namespace still has its allocation")
+	}
+	if got := snap.JobVersions(nil, cluster.JobKey{Namespace: "alpha", ID: "a"}); len(got) > 0 {
+		t.Errorf("the deleted namespace still has %d job versions", len(got))
+	}
+	if snap.Alloc(nil, ended["default"]) == nil {
+		t.Error("another namespace has lost its allocation")
+	}
+}

@@ -265,6 +265,9 @@ func (t *tx) deleteNamespaces(c *DeleteNamespaces) *cluster.Error {
 		for _, j := range jobs {
 			t.purgeJob(j)
 		}
+		if t.stamp.Rules >= fifthRules {
+			t.reapNamespace(name)
+		}
 		for _, claim := range t.ConsulNames(name) {
 			t.delete(TableConsulNames, claim)
 		}

@@ -6,6 +6,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/server/api/checkpointapi"
 	"github.com/rxvision/rxvision/server/api/consoleapi"
+	"github.com/rxvision/rxvision/server/api/internal/access"
 	"github.com/rxvision/rxvision/server/api/internal/endpoint"
 	"github.com/rxvision/rxvision/server/api/internal/limit"
 	"github.com/rxvision/rxvision/server/api/internal/query"
@@ -68,7 +69,14 @@ type boundRequest struct {
 	r *request
 }
 
-func (b boundRequest) Decode(v any) error                 { return b.r.decode(v) }
+// Decode checks the owner of a model again, because the name can change hands while a client holds back its body.
+func (b boundRequest) Decode(v any) error {
+	if err := b.r.decode(v); err != nil || b.r.access.Scope != access.Owner {
+		return err
+	}
+	return b.Reauthorize()
+}
+
 func (b boundRequest) Allow(namespace, name string) error { return b.r.allow(namespace, name) }
 func (b boundRequest) CheckSubmit(j *cluster.Job) error   { return b.r.checkSubmit(b.s.snapshot(), j) }
 func (b boundRequest) Reauthorize() error                 { return b.s.authorize(b.r) }

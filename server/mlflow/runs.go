@@ -54,14 +54,6 @@ func settingsKey(j *cluster.Job) string {
 	return fmt.Sprintf("%.12x", sha256.Sum256(text))
 }
 
-// jobOf returns the version of the job that an allocation runs, or nil.
-func jobOf(snap *state.Snapshot, a *cluster.Allocation) *cluster.Job {
-	if j := snap.JobVersion(nil, a.JobKey(), a.JobVersion); j != nil && j.CreateIndex == a.JobCreateIndex {
-		return j
-	}
-	return nil
-}
-
 // serveTask adapts a task's call, whose body it may modify. It reports whether it has responded.
 func (b *Bridge) serveTask(w http.ResponseWriter, r Request, body object) (done bool, err error) {
 	a := r.Caller.Alloc
@@ -69,7 +61,7 @@ func (b *Bridge) serveTask(w http.ResponseWriter, r Request, body object) (done 
 		return false, err
 	}
 	snap := b.cfg.Store.State().Snapshot()
-	j := jobOf(snap, a)
+	j := snap.JobOf(a)
 	if j == nil {
 		return false, nil
 	}
@@ -139,7 +131,7 @@ func (b *Bridge) setReported(ctx context.Context, run *cluster.MLflowRun, status
 // lastCheckpoint returns the ID of the last stored checkpoint that an allocation or its predecessors had written at a
 // time, or "".
 func lastCheckpoint(snap *state.Snapshot, a *cluster.Allocation, at time.Time) string {
-	j := jobOf(snap, a)
+	j := snap.JobOf(a)
 	if j == nil || j.Group(a.TaskGroup) == nil || j.Group(a.TaskGroup).Checkpoints == nil {
 		return ""
 	}
@@ -340,7 +332,7 @@ func outcome(snap *state.Snapshot, run *cluster.MLflowRun) string {
 
 	last := map[string]*cluster.Allocation{} // by name
 	for _, a := range snap.AllocsByJob(nil, key) {
-		version := jobOf(snap, a)
+		version := snap.JobOf(a)
 		switch {
 		case version == nil || runKey(version, a) != run.Key:
 		case !a.ClientTerminal():
