@@ -31,6 +31,8 @@ const (
 	// because the two bytes "{}" can decode into a struct of hundreds of bytes.
 	maxNesting = 128
 	maxObjects = 20_000
+	// maxElements limits the elements of all arrays. In an array of structs, even a 0 takes the room of one.
+	maxElements = 100_000
 	// bodyTimeout is the timeout for reading a JSON body.
 	bodyTimeout = 30 * time.Second
 	// writeTimeout is the timeout for each write of a response.
@@ -427,8 +429,9 @@ func (r *request) readAll() ([]byte, error) {
 
 // checkComplexity rejects JSON that would decode into far more memory than its size suggests.
 func checkComplexity(b []byte) error {
-	depth := 0
+	var open []byte // the brackets that are not closed yet
 	objects := 0
+	elements := 0
 	inString := false
 	for i := 0; i < len(b); i++ {
 		switch c := b[i]; {
@@ -438,18 +441,23 @@ func checkComplexity(b []byte) error {
 			inString = !inString
 		case inString:
 		case c == '{' || c == '[':
-			depth++
+			open = append(open, c)
 			if c == '{' {
 				objects++
 			}
-			if depth > maxNesting {
+			if len(open) > maxNesting {
 				return badRequest("the request body is nested more than %d deep", maxNesting)
 			}
 			if objects > maxObjects {
 				return badRequest("the request body has more than %d objects", maxObjects)
 			}
 		case c == '}' || c == ']':
-			depth--
+			open = open[:max(len(open)-1, 0)]
+		case c == ',' && bytes.HasSuffix(open, []byte("[")):
+			elements++
+			if elements >= maxElements {
+				return badRequest("the arrays in the request body have more than %d elements", maxElements)
+			}
 		}
 	}
 	return nil

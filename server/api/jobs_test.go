@@ -523,3 +523,10 @@ func TestDeploymentVerbs(t *testing.T) {
 		t.Errorf("unexpected latest deployment: %v, %v", latest, err)
 	}
 }
+
+func TestArraysAreCountedBeforeDecoding(t *testing.T) {
+	w := newTestServer(t)
+	body := `{"Job":{"TaskGroups":[` + strings.Repeat("0,", 100_000) + `0]}}`
+	w.expect("a long array", w.do("PUT", "/v1/jobs", body),
+		400, "the arrays in the request body have more than 100000 elements")
+}

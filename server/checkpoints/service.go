@@ -89,7 +89,7 @@ func (s *Service) Serve(ctx context.Context, a *cluster.Allocation, req *pb.Chec
 
 	var report cluster.CheckpointReport
 	if len(req.Report) > 0 {
-		if err := cluster.Unmarshal(req.Report, &report); err != nil {
+		if err := cluster.UnmarshalReport(req.Report, &report); err != nil {
 			return nil, cluster.Errorf(cluster.CodeInvalid, "decode the report: %v", err)
 		}
 	}

@@ -396,7 +396,7 @@ func (s *Server) checkNow(
 			return nil, err
 		}
 		v := new(cluster.ModelVersion)
-		if err := cluster.Unmarshal(b, v); err != nil {
+		if err := cluster.UnmarshalReport(b, v); err != nil {
 			return nil, cluster.Errorf(cluster.CodeInternal, "decode model check response from node %s: %v", n.ID, err)
 		}
 		return v, nil

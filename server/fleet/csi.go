@@ -43,7 +43,7 @@ func (s *Server) callCSI(ctx context.Context, nodeID string, call *cluster.CSICa
 		return nil, err
 	}
 	result := new(cluster.CSIResult)
-	return result, cluster.Unmarshal(b, result)
+	return result, cluster.UnmarshalReport(b, result)
 }
 
 // AttachedVolume implements pb.FleetServer. A node receives a volume's secrets only while it has a claim on the volume.

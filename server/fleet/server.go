@@ -415,8 +415,8 @@ func (s *Server) hello(stream pb.Fleet_AttachServer) (*pb.Hello, *cluster.Node, 
 }
 
 func decodeNode(b []byte) (*cluster.Node, error) {
-	n := new(cluster.Node)
-	if err := cluster.Unmarshal(b, n); err != nil {
+	n, err := cluster.DecodeNode(b)
+	if err != nil {
 		return nil, status.Errorf(codes.InvalidArgument, "node record: %v", err)
 	}
 	return n, nil

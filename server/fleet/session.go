@@ -16,6 +16,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -47,6 +48,7 @@ type session struct {
 	callsAllowed chan struct{}
 	revision     atomic.Uint64 // latest node revision registered through this session
 	last         atomic.Int64  // time of the last message, in nanoseconds since the server started
+	warnOnce     sync.Once     // of reports that are ignored
 
 	mu          sync.Mutex // guards the counts of unacknowledged reports below
 	reports     int
@@ -535,23 +537,26 @@ func (c *session) receive(stream pb.Fleet_AttachServer) error {
 	}
 }
 
-// report queues a status report, which is acknowledged once it is committed. A node may report only its own
-// allocations, so allocations that belong to another node are dropped. An allocation that this server does not know is
-// kept, because the server's state may be out of date. The state machine checks the allocation's owner later.
+// report queues a status report, which is acknowledged once it is committed. It drops the allocations that the
+// state does not admit, because the node would resend them forever, and hold up its other reports.
 func (c *session) report(u *pb.AllocUpdates) error {
 	snap := c.server.cfg.Store.State().Snapshot()
 	var own []*cluster.Allocation
 	bytes := 0
 	for _, b := range u.Allocs {
 		a := new(cluster.Allocation)
-		if err := cluster.Unmarshal(b, a); err != nil {
+		if err := cluster.UnmarshalReport(b, a); err != nil {
 			return status.Errorf(codes.InvalidArgument, "allocation record: %v", err)
 		}
-		if known := snap.NodeOf(a.ID); known == "" || known == c.nodeID {
-			a.NodeID = c.nodeID
-			own = append(own, a)
-			bytes += len(b)
+		update, err := snap.AdmitReport(c.nodeID, a)
+		if err != nil {
+			c.warnOnce.Do(func() {
+				c.server.log.Warn("ignoring a node's report", "node", c.nodeID, "alloc", errtext.Clip(a.ID), "error", err)
+			})
+			continue
 		}
+		own = append(own, update)
+		bytes += len(b)
 	}
 	c.mu.Lock()
 	c.reports++

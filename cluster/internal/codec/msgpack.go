@@ -166,6 +166,7 @@ type Decoder struct {
 	err    error
 	shared *Interner // nil disables interning
 	short  bool      // accept packed fields instead of skipping them
+	seen   int       // elements of the lists and maps so far
 }
 
 // NewDecoder returns a decoder for one record. The interner may be nil. If the short argument is true, packed fields
@@ -242,6 +243,7 @@ func (d *Decoder) elements(n uint64) int {
 		d.fail("record is too short for a list or map of %d elements", n)
 		return 0
 	}
+	d.seen += int(n)
 	return int(n)
 }
 

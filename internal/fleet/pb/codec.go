@@ -1,6 +1,7 @@
 package pb
 
 import (
+	"fmt"
 	"google.golang.org/grpc/encoding"
 	grpcproto "google.golang.org/grpc/encoding/proto"
 	"google.golang.org/grpc/mem"
@@ -8,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/rxvision/rxvision/internal/bufpool"
+	"github.com/rxvision/rxvision/internal/protowalk"
 )
 
 // Codec is gRPC's protobuf codec, except for the large Data of checkpoint messages. It decodes that into a buffer from
@@ -52,6 +54,9 @@ func (pool) Get(length int) *[]byte { return new(make([]byte, length)) }
 func (pool) Put(b *[]byte)          { bufpool.Put(*b) }
 
 func (c codec) Unmarshal(encoded mem.BufferSlice, v any) error {
+	if err := checkElements(encoded, v); err != nil {
+		return err
+	}
 	if suitsPool(encoded.Len()) {
 		switch m := v.(type) {
 		case *CheckpointRequest:
@@ -87,4 +92,32 @@ func unmarshalPooled(encoded mem.BufferSlice, m proto.Message, data *[]byte) err
 	err := proto.Unmarshal(others, m)
 	*data = buffer[:copy(buffer, value)] // only a slice from the buffer's start can be put back
 	return err
+}
+
+// maxElements limits the fields in a message to the servers. Two bytes can take a hundred once they are decoded.
+const maxElements = 100_000
+
+// checkElements counts the elements of the messages to the servers that have lists.
+func checkElements(encoded mem.BufferSlice, v any) error {
+	if encoded.Len() <= 2*maxElements {
+		return nil
+	}
+	elements := 0
+	count := func(protowalk.Field[[]byte]) error {
+		elements++
+		if elements > maxElements {
+			return fmt.Errorf("the message has more than %d elements", maxElements)
+		}
+		return nil
+	}
+
+	switch v.(type) {
+	case *Samples, *RenewRequest:
+		return protowalk.Each(encoded.Materialize(), count)
+	case *NodeMessage: // each of its fields is a message
+		return protowalk.Each(encoded.Materialize(), func(f protowalk.Field[[]byte]) error {
+			return protowalk.Each(f.Data, count)
+		})
+	}
+	return nil
 }
