@@ -69,7 +69,10 @@ func (s *Scheduler) watchAnalyses(ctx context.Context) error {
 				active[id] = t
 			}
 			if len(analyses) > 0 {
-				g.Go(func() error { s.analyze(ctx, snap, d, analyses); return nil })
+				g.Go(func() error {
+					s.panics.Do("canary analyses", d.ID, func() { s.analyze(ctx, snap, d, analyses) })
+					return nil
+				})
 			}
 		}
 		_ = g.Wait() // the goroutines always return nil

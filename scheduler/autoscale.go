@@ -123,15 +123,17 @@ func (a *autoscaler) evaluate(ctx context.Context, snap *state.Snapshot, now clu
 				m = &policyState{}
 				a.groups[id] = m
 			}
-			o := a.gather(snap, j, g, now)
-			if m.used == 0 || !o.idle {
-				m.used = now
-			}
-			crowd.classify(&scaledGroup{j, g, max(m.used, o.changed), m}, &o)
-			d := a.act(ctx, j, g, m, decide(m, o), now)
-			woke = woke || o.count == 0 && d.count > 0
-			all[id] = &cluster.ScalingStatus{State: d.state, Reason: d.reason, Check: d.check, Count: d.count}
-			states[d.state]++
+			a.panics.Do("autoscaling", j.Key(), func() {
+				o := a.gather(snap, j, g, now)
+				if m.used == 0 || !o.idle {
+					m.used = now
+				}
+				crowd.classify(&scaledGroup{j, g, max(m.used, o.changed), m}, &o)
+				d := a.act(ctx, j, g, m, decide(m, o), now)
+				woke = woke || o.count == 0 && d.count > 0
+				all[id] = &cluster.ScalingStatus{State: d.state, Reason: d.reason, Check: d.check, Count: d.count}
+				states[d.state]++
+			})
 		}
 	}
 	for id := range a.groups {
@@ -145,7 +147,7 @@ func (a *autoscaler) evaluate(ctx context.Context, snap *state.Snapshot, now clu
 	} {
 		a.metrics.scaling.WithLabelValues(label).Set(float64(states[label]))
 	}
-	a.displace(ctx, snap, crowd, now)
+	a.panics.Do("autoscaling", nil, func() { a.displace(ctx, snap, crowd, now) })
 	return woke
 }
 

@@ -38,6 +38,7 @@ func (s *Scheduler) ForceGC(ctx context.Context) error {
 
 // walk runs one pass of the collector over the whole state.
 func (s *Scheduler) walk(ctx context.Context, c *collector) error {
+	c.panics = s.panics
 	for {
 		start := time.Now()
 		cmds, done := c.page(s.store.State().Snapshot(), now())

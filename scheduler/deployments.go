@@ -18,7 +18,8 @@ const deploymentPause = time.Second
 func (s *Scheduler) watchDeployments(ctx context.Context) error {
 	return s.watchState(ctx, deploymentPause, func(snap *state.Snapshot, ws state.WatchSet) (next cluster.Time) {
 		for _, d := range snap.ActiveDeployments(ws) {
-			due := snap.ProgressDue(d)
+			var due cluster.Time
+			s.panics.Do("deployments", d.ID, func() { due = snap.ProgressDue(d) })
 			if due == 0 {
 				continue
 			}

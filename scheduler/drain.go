@@ -9,6 +9,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 )
 
 // maxTransitions is the maximum number of allocations that one command marks for migration.
@@ -18,7 +19,7 @@ const maxTransitions = 1000
 // migrates all remaining allocations. It completes a drain once the node is empty.
 func (s *Scheduler) watchDrains(ctx context.Context) error {
 	return s.watchState(ctx, 0, func(snap *state.Snapshot, ws state.WatchSet) (next cluster.Time) {
-		d := scanDrains(snap, ws, now())
+		d := scanDrains(snap, ws, now(), s.panics)
 		for _, n := range d.empty {
 			s.endDrain(ctx, n)
 		}
@@ -45,12 +46,17 @@ type drain struct {
 	empty  []*cluster.Node
 }
 
-func scanDrains(snap *state.Snapshot, ws state.WatchSet, now cluster.Time) *drain {
+func scanDrains(snap *state.Snapshot, ws state.WatchSet, now cluster.Time, guard *panics.Guard) *drain {
 	d := &drain{snap: snap, ws: ws, now: now, budget: map[groupKey]int{}, move: map[string]cluster.DesiredTransition{}}
 	for _, n := range snap.Nodes(ws, "") {
-		if n.Drain && n.DrainStrategy != nil && d.scanNode(n) {
-			d.empty = append(d.empty, n)
+		if !n.Drain || n.DrainStrategy == nil {
+			continue
 		}
+		guard.Do("drains", n.ID, func() {
+			if d.scanNode(n) {
+				d.empty = append(d.empty, n)
+			}
+		})
 	}
 	return d
 }

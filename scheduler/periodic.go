@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/cron"
+	"github.com/rxvision/rxvision/internal/panics"
 )
 
 const (
@@ -27,6 +28,7 @@ func (s *Scheduler) watchPeriodic(ctx context.Context) error {
 	l := newLauncher(func(j *cluster.Job, err error) {
 		s.log.Error("cannot launch periodic job: this server cannot parse its schedule", "job", j.ID, "error", err)
 	})
+	l.panics = s.panics
 	return s.watchState(ctx, 0, func(snap *state.Snapshot, ws state.WatchSet) (next cluster.Time) {
 		due, next := l.poll(snap, ws, now(), uuid.NewString)
 		if !s.launch(ctx, due) {
@@ -69,6 +71,7 @@ func (s *Scheduler) launch(ctx context.Context, due []*state.LaunchJob) bool {
 type launcher struct {
 	jobs    map[cluster.JobKey]*timetable
 	onError func(*cluster.Job, error) // called once per job whose schedule cannot be parsed
+	panics  *panics.Guard
 }
 
 func newLauncher(broken func(*cluster.Job, error)) *launcher {
@@ -91,26 +94,28 @@ func (l *launcher) poll(
 	jobs := map[cluster.JobKey]*timetable{}
 	for _, j := range snap.LaunchingJobs(ws) {
 		k := j.Key()
-		t := l.jobs[k]
-		if t == nil || t.spec != j.Periodic {
-			t = l.timetable(j)
-		}
-		jobs[k] = t
-		if t.times == nil {
-			continue
-		}
-		if last := snap.Launch(nil, k).Launch; last != t.after {
-			t.after, t.due = last, t.next(cluster.Time(last))
-		}
-		switch {
-		case t.due == 0:
-		case t.due > now:
-			next = earliest(next, min(t.due, now.Add(maxLaunchWait)))
-		default:
-			due = append(due, &state.LaunchJob{
-				Namespace: j.Namespace, JobID: j.ID, At: int64(t.latest(now)), EvalID: newID(),
-			})
-		}
+		l.panics.Do("periodic jobs", k, func() {
+			t := l.jobs[k]
+			if t == nil || t.spec != j.Periodic {
+				t = l.timetable(j)
+			}
+			jobs[k] = t
+			if t.times == nil {
+				return
+			}
+			if last := snap.Launch(nil, k).Launch; last != t.after {
+				t.after, t.due = last, t.next(cluster.Time(last))
+			}
+			switch {
+			case t.due == 0:
+			case t.due > now:
+				next = earliest(next, min(t.due, now.Add(maxLaunchWait)))
+			default:
+				due = append(due, &state.LaunchJob{
+					Namespace: j.Namespace, JobID: j.ID, At: int64(t.latest(now)), EvalID: newID(),
+				})
+			}
+		})
 	}
 	l.jobs = jobs
 	return due, next

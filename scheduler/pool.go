@@ -47,7 +47,7 @@ func (s *Scheduler) runWorkers(ctx context.Context, q *queue, a *applier) error 
 		for range s.WorkerCount() {
 			w := &worker{Scheduler: s, queue: q, applier: a, id: uuid.NewString(), started: time.Now()}
 			workers = append(workers, w)
-			g.Go(func() error { return w.run(ctx, taking) })
+			g.Go(func() error { return s.panics.Catch("plans", nil, func() error { return w.run(ctx, taking) }) })
 		}
 		s.running.Store(&workers)
 		select {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/scheduler/place"
 )
 
@@ -91,6 +92,7 @@ const (
 // a cursor and age histograms.
 type collector struct {
 	keep      *Retention
+	panics    *panics.Guard
 	forced    bool // ignore the age thresholds
 	after     cluster.JobKey
 	cmds      []state.Command
@@ -118,7 +120,7 @@ func (c *collector) page(snap *state.Snapshot, now cluster.Time) (cmds []state.C
 			break
 		}
 		c.after = k
-		scanned += c.job(snap, k, now)
+		c.panics.Do("garbage collection", k, func() { scanned += c.job(snap, k, now) })
 	}
 	if done {
 		c.nodes(snap, now)

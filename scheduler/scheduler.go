@@ -19,6 +19,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/scheduler/place"
 )
@@ -41,6 +42,7 @@ type Store interface {
 type Config struct {
 	Store      Store
 	Logger     *slog.Logger
+	Panics     *panics.Guard         // may be nil
 	Registerer prometheus.Registerer // nil disables metrics
 	Workers    int                   // concurrent planners; default: one per CPU, at most 4
 	Metrics    Metrics               // input to autoscaling and canary analysis; may be nil
@@ -52,6 +54,7 @@ type Config struct {
 type Scheduler struct {
 	store   Store
 	log     *slog.Logger
+	panics  *panics.Guard
 	keep    Retention
 	metrics *metrics
 	mix     atomic.Pointer[place.Mix]
@@ -72,7 +75,7 @@ func New(cfg Config) (*Scheduler, error) {
 		return nil, errors.New("scheduler: Store and Logger must be set")
 	}
 	s := &Scheduler{
-		store: cfg.Store, log: cfg.Logger, keep: cfg.Retention, metrics: newMetrics(),
+		store: cfg.Store, log: cfg.Logger, panics: cfg.Panics, keep: cfg.Retention, metrics: newMetrics(),
 		measured: cfg.Metrics, prometheus: cfg.Prometheus, resized: make(chan struct{}, 1),
 	}
 	if cfg.Workers <= 0 {
@@ -145,18 +148,25 @@ func (s *Scheduler) schedule(ctx context.Context) error {
 	defer s.metrics.idle()
 	a := newApplier(s)
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return s.follow(ctx, q) })
-	g.Go(func() error { return a.run(ctx) })
+
+	// These loops share the queue, so they start again together after a panic.
+	g.Go(func() error { return s.panics.Catch("queue", nil, func() error { return s.follow(ctx, q) }) })
+	g.Go(func() error { return s.panics.Catch("plans", nil, func() error { return a.run(ctx) }) })
 	g.Go(func() error { return s.runWorkers(ctx, q, a) })
-	g.Go(func() error { return s.watchMix(ctx) })
-	g.Go(func() error { return s.watchPending(ctx) })
-	g.Go(func() error { return s.watchCensus(ctx) })
-	g.Go(func() error { return s.autoscale(ctx) })
-	g.Go(func() error { return s.watchDeployments(ctx) })
-	g.Go(func() error { return s.watchAnalyses(ctx) })
-	g.Go(func() error { return s.watchDrains(ctx) })
-	g.Go(func() error { return s.watchPeriodic(ctx) })
-	g.Go(func() error { return s.collect(ctx) })
+
+	for name, run := range map[string]func(context.Context) error{
+		"workload mix":       s.watchMix,
+		"pending":            s.watchPending,
+		"census":             s.watchCensus,
+		"autoscaling":        s.autoscale,
+		"deployments":        s.watchDeployments,
+		"canary analyses":    s.watchAnalyses,
+		"drains":             s.watchDrains,
+		"periodic jobs":      s.watchPeriodic,
+		"garbage collection": s.collect,
+	} {
+		g.Go(func() error { return s.panics.Loop(ctx, name, run) })
+	}
 	return g.Wait()
 }
 

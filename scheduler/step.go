@@ -133,7 +133,7 @@ func (s *Steps) Watch(snap *state.Snapshot, now cluster.Time) (cmds []state.Comm
 			}
 		}
 	}
-	d := scanDrains(snap, nil, now)
+	d := scanDrains(snap, nil, now, nil)
 	for _, n := range d.empty {
 		cmds = append(cmds, &state.UpdateDrain{NodeID: n.ID, Complete: true})
 	}

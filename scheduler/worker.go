@@ -13,6 +13,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/scheduler/place"
 )
 
@@ -115,11 +116,22 @@ func (w *worker) process(ctx context.Context, batch []*item) error {
 			w.queue.finish(i)
 			continue
 		}
-		if view == nil {
-			w.cache.Expect(w.mix.Load())
-			view = w.cache.View(snap)
+		var r *place.Result
+		planned := w.panics.Do("plans", eval.JobKey(), func() {
+			if view == nil {
+				w.cache.Expect(w.mix.Load())
+				view = w.cache.View(snap)
+			}
+			r = w.plan(ctx, view, snap, eval, parts)
+		})
+		if !planned { // the view and its cache may be half updated
+			view = nil
+			w.cache = place.Cache{}
+			if err := w.fail(ctx, i, panics.ErrSetAside.Error()); err != nil {
+				return err
+			}
+			continue
 		}
-		r := w.plan(ctx, view, snap, eval, parts)
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}

@@ -123,6 +123,7 @@ func (a *active) assemble() (err error) {
 	a.saves = a.newCheckpoints()
 	a.evaluations = &evaluations.Service{
 		Store: a.store, Trees: a.saves, SingleUser: c.SingleUser, Logger: a.log.With("part", "evaluation"),
+		Panics: a.panics,
 	}
 
 	// The fleet server serves artifacts from the registry, and the registry uses the fleet server to check models.
@@ -141,7 +142,7 @@ func (a *active) assemble() (err error) {
 	}
 	a.meter = cost.New(cost.Config{
 		Store: a.store, Utilization: a.nodes.Utilization, Tokens: a.nodes.TokensUsed, Interval: c.CostInterval,
-		Logger: a.log.With("part", "cost"), Registerer: a.metrics,
+		Logger: a.log.With("part", "cost"), Registerer: a.metrics, Panics: a.panics,
 	})
 	a.store.SetQueryHandler(leaderQueryHandler(a.sched, a.shipper, a.store.ID()))
 	return nil
@@ -199,20 +200,27 @@ func (a *active) serve(ctx context.Context) error {
 
 // startParts runs the background work of all parts in g, until ctx is done.
 func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
+	// The parts that start goroutines guard those themselves.
+	loop := func(name string, run func(context.Context) error) {
+		g.Go(func() error { return a.panics.Loop(ctx, name, run) })
+	}
+
 	a.peers.Follow(ctx, g, a.store.Rediscover)
 	a.keepCertificates(ctx, g)
 	g.Go(func() error { return a.nodes.Run(ctx) })
 	g.Go(func() error { return a.sched.Run(ctx) })
-	g.Go(func() error { return scheduler.ExpireLocks(ctx, a.store, a.log.With("part", "scheduler")) })
-	g.Go(func() error { return a.meter.Run(ctx) })
-	g.Go(func() error { return a.saves.Run(ctx, a.mayDelete) })
-	g.Go(func() error { return a.evaluations.Run(ctx) })
-	g.Go(func() error { return a.keyring.Run(ctx) })
-	g.Go(func() error { return api.KeepEvents(ctx, a.store) })
+	loop("locks", func(ctx context.Context) error {
+		return scheduler.ExpireLocks(ctx, a.store, a.log.With("part", "scheduler"))
+	})
+	loop("costs", a.meter.Run)
+	loop("checkpoints", func(ctx context.Context) error { return a.saves.Run(ctx, a.mayDelete) })
+	loop("evaluations", a.evaluations.Run)
+	loop("keyring", a.keyring.Run)
+	loop("events", func(ctx context.Context) error { return api.KeepEvents(ctx, a.store) })
 	if a.blobs != nil {
-		g.Go(func() error { return a.owner.Run(ctx) })
+		loop("ownership", a.owner.Run)
 		g.Go(func() error { return a.history.Run(ctx) })
-		g.Go(func() error { return sweep(ctx, a.store, a.models, a.log) })
+		loop("models", func(ctx context.Context) error { return sweep(ctx, a.store, a.models, a.log) })
 	}
 	if a.archives != nil {
 		g.Go(func() error { return a.runArchiver(ctx) })
@@ -256,6 +264,7 @@ func (a *active) newFleet(artifacts fleet.Blobs) *fleet.Server {
 		LostAfter:   a.conf.LostAfter,
 		Diagnose:    a.diag.ServeJSON,
 		Logger:      a.log.With("part", "fleet"),
+		Panics:      a.panics,
 		Registerer:  a.metrics,
 	}
 	if a.certs != nil {
@@ -272,7 +281,7 @@ func (a *active) newFleet(artifacts fleet.Blobs) *fleet.Server {
 func (a *active) newCheckpoints() *checkpoints.Service {
 	conf := checkpoints.Config{
 		Store: verifiedStore{a.store, a.owner}, Objects: a.checkpointData,
-		Logger: a.log.With("part", "checkpoints"), Registerer: a.metrics,
+		Logger: a.log.With("part", "checkpoints"), Registerer: a.metrics, Panics: a.panics,
 	}
 	if a.keeper != nil {
 		conf.Backup = a.keeper.CheckpointObject
@@ -309,7 +318,7 @@ func (a *active) newRegistry() *registry.Registry {
 func (a *active) newScheduler() (*scheduler.Scheduler, error) {
 	conf := scheduler.Config{
 		Store: a.store, Retention: a.conf.Retention, Metrics: a.nodes,
-		Logger: a.log.With("part", "scheduler"), Registerer: a.metrics,
+		Logger: a.log.With("part", "scheduler"), Registerer: a.metrics, Panics: a.panics,
 	}
 	if a.conf.Prometheus != "" {
 		queries, err := promquery.New(a.conf.Prometheus)
@@ -381,6 +390,8 @@ func (a *active) newRPCServer() *grpc.Server {
 	s := grpc.NewServer(append(a.certs.rpc(),
 		grpc.MaxRecvMsgSize(fleet.MaxMessage),
 		grpc.MaxSendMsgSize(pb.MaxRoutes),
+		grpc.ChainUnaryInterceptor(a.nodes.GuardCall),
+		grpc.ChainStreamInterceptor(a.nodes.GuardStream),
 		grpc.ForceServerCodecV2(pb.Codec),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),

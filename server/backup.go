@@ -240,7 +240,7 @@ func (p *process) newKeeper(
 	conf := asset.Config{
 		Backup: p.backup, State: store.State, Blobs: blobs, Checkpoints: checkpoints, Sync: p.conf.Backup.Mode == "sync",
 		Databases: p.conf.Backup.Databases, MLflow: p.mlflowFiles, MayDelete: mayDelete,
-		Logger: p.log.With("part", "recovery"),
+		Logger: p.log.With("part", "recovery"), Panics: p.panics,
 		Export: func(ctx context.Context, key *cluster.RootKey) ([]byte, error) { return keyring.Export(ctx, key) },
 	}
 	if !p.conf.Dev {

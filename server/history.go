@@ -17,7 +17,7 @@ import (
 func (a *active) newHistory() *history.Service {
 	conf := history.Config{
 		Store: a.store, Objects: a.historyData, Tail: nodeCaller{a.nodes}.tail, MayDelete: a.mayDelete,
-		Logger: a.log.With("part", "history"),
+		Logger: a.log.With("part", "history"), Panics: a.panics,
 	}
 	if a.backup != nil {
 		conf.Backup = historyBackup{a.backup}

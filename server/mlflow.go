@@ -70,7 +70,7 @@ func (a *active) newBridge() *mlflow.Bridge {
 	}
 	conf := mlflow.Config{
 		Upstream: a.conf.MLflow.Upstream, Store: a.store, MaxFile: a.conf.MaxModelBytes,
-		Await: a.evaluations.Await, Logger: a.log.With("part", "mlflow"),
+		Await: a.evaluations.Await, Logger: a.log.With("part", "mlflow"), Panics: a.panics,
 	}
 	if a.models != nil {
 		conf.Registry = a.models

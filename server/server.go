@@ -35,6 +35,7 @@ import (
 
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/bootstrap"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/telemetry/diag"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 	"github.com/rxvision/rxvision/internal/transport/http1"
@@ -77,9 +78,10 @@ func Run(ctx context.Context, c Config) error {
 
 // process holds what a server keeps from start to exit, in all its modes: standby, read-only and active.
 type process struct {
-	conf *Config // never modified
-	log  *slog.Logger
-	diag *diag.Process
+	conf   *Config // never modified
+	log    *slog.Logger
+	diag   *diag.Process
+	panics *panics.Guard
 
 	// open sets the following fields, in this order.
 	audit        *audit.Log // nil if the audit log is off
@@ -101,7 +103,7 @@ type process struct {
 
 func newProcess(c Config) *process {
 	d := diag.New(cmp.Or(c.Logger, slog.New(slog.DiscardHandler)))
-	return &process{conf: &c, log: d.Logger(), diag: d}
+	return &process{conf: &c, log: d.Logger(), diag: d, panics: panics.NewGuard(d.Logger())}
 }
 
 // open acquires everything that outlives the store. The caller must call close, even after an error.
@@ -342,6 +344,7 @@ func (p *process) guard(server *api.Server) http.Handler {
 func (p *process) newMetrics() *prometheus.Registry {
 	reg := bootstrap.NewMetrics()
 	reg.MustRegister(bootstrap.ProcessInfo("server", p.conf.Name, p.conf.Version), diag.NewDisk(p.conf.DataDir))
+	reg.MustRegister(metric.ItemsSetAside.Func(func() float64 { return float64(p.panics.Count()) }))
 	p.vault.Register(reg)
 	return reg
 }

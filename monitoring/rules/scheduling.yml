@@ -107,6 +107,15 @@ groups:
             are not carried out.
           runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionEvaluationsFailing.md
 
+      - alert: RxvisionItemsSetAside
+        expr: max by (instance) (rxvision_server_items_set_aside) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: >-
+            Server {{ $labels.instance }} has set some of its work aside after an internal error.
+          runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionItemsSetAside.md
+
   - name: rxvision-jobs
     rules:
       - alert: RxvisionDeploymentFailed

@@ -19,6 +19,7 @@ import (
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -164,8 +165,9 @@ func (t *term) run(ctx context.Context) error {
 	t.metrics.active.Set(1)
 	defer t.metrics.active.Set(0)
 	defer t.metrics.show(Status{})
+	guard := panics.NewGuard(t.cfg.Log) // a panic counts as an error of the round
 	for ctx.Err() == nil {
-		err := t.round(ctx)
+		err := guard.Catch("node autoscaling", nil, func() error { return t.round(ctx) })
 		if errors.Is(err, errReplaced) {
 			return err
 		}

@@ -21,6 +21,7 @@ import (
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 	"github.com/rxvision/rxvision/internal/tree"
 )
@@ -42,6 +43,7 @@ type Config struct {
 	// Backup reads an object from the region's backup. It is nil if there is none.
 	Backup     func(ctx context.Context, key string) ([]byte, error)
 	Logger     *slog.Logger
+	Panics     *panics.Guard // may be nil
 	Registerer prometheus.Registerer
 }
 

@@ -58,22 +58,33 @@ func (s *Service) expire(ctx context.Context, now time.Time) (first error) {
 	snap := s.cfg.Store.State().Snapshot()
 	inUse := sync.OnceValue(func() map[*cluster.StoredCheckpoint]bool { return inputsInUse(snap) })
 	for _, set := range snap.CheckpointSets(nil, cluster.AllNamespaces) {
-		unfinished := snap.Unfinished(set)
-		var ids []string
-		for i, c := range set.Stored {
-			surplus := c.Kind == cluster.KindFolder && i < len(set.Stored)-set.Policy.Keep
-			due := surplus || now.Sub(c.Stored.Std()) > set.Policy.Retention
-			resumes := due && unfinished && slices.Contains(set.Resumable(), c)
-			if due && !resumes && !inUse()[c] {
-				ids = append(ids, c.ID())
-			}
-		}
-		if len(ids) > 0 || len(set.Stored) == 0 && !unfinished {
-			_, err := s.cfg.Store.Apply(ctx, &state.DeleteCheckpoints{Key: set.Key, IDs: ids})
-			first = cmp.Or(first, err)
-		}
+		err := s.cfg.Panics.Catch("checkpoints", set.Key, func() error { return s.expireSet(ctx, snap, set, inUse, now) })
+		first = cmp.Or(first, err)
 	}
 	return first
+}
+
+func (s *Service) expireSet(
+	ctx context.Context, snap *state.Snapshot, set *cluster.CheckpointSet,
+	inUse func() map[*cluster.StoredCheckpoint]bool, now time.Time,
+) error {
+	unfinished := snap.Unfinished(set)
+	var ids []string
+	for i, c := range set.Stored {
+		surplus := c.Kind == cluster.KindFolder && i < len(set.Stored)-set.Policy.Keep
+		due := surplus || now.Sub(c.Stored.Std()) > set.Policy.Retention
+		resumes := due && unfinished && slices.Contains(set.Resumable(), c)
+		if due && !resumes && !inUse()[c] {
+			ids = append(ids, c.ID())
+		}
+	}
+
+	unused := len(set.Stored) == 0 && !unfinished
+	if len(ids) == 0 && !unused {
+		return nil
+	}
+	_, err := s.cfg.Store.Apply(ctx, &state.DeleteCheckpoints{Key: set.Key, IDs: ids})
+	return err
 }
 
 // sweep deletes the objects that no checkpoint needs.
@@ -104,8 +115,10 @@ func (s *Service) sweep(ctx context.Context, now time.Time) error {
 		}
 		// A writer leaves garbage without changing its set if it discards an upload.
 		if !clean || index != set.ModifyIndex || snap.ActiveWriter(set) != nil {
-			var err error
-			unused[dir.Name], err = s.sweepDir(ctx, dir.Name, set, now)
+			err := s.cfg.Panics.Catch("checkpoints", set.Key, func() (err error) {
+				unused[dir.Name], err = s.sweepDir(ctx, dir.Name, set, now)
+				return err
+			})
 			clean = err == nil && len(unused[dir.Name]) == 0
 			first = cmp.Or(first, err)
 		}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 )
 
 // Limits on the length of a period. A period must be recorded while the servers still have its samples.
@@ -54,13 +55,14 @@ type Store interface {
 // time. It returns false if the utilization is unknown.
 type UtilizationFunc func(nodeID, deviceID string, at time.Time) (percent float64, ok bool)
 
-// Config configures a Meter. Only Tokens and Interval are optional.
+// Config configures a Meter. Only Tokens, Interval and Panics are optional.
 type Config struct {
 	Store       Store
 	Utilization UtilizationFunc
 	Tokens      TokensFunc
 	Interval    time.Duration // length of a period, rounded down to a multiple of MinInterval
 	Logger      *slog.Logger
+	Panics      *panics.Guard // may be nil
 	Registerer  prometheus.Registerer
 }
 
@@ -137,7 +139,10 @@ func (m *Meter) record(ctx context.Context, now time.Time) error {
 	case to.Sub(from) < m.cfg.Interval:
 		return nil
 	}
-	p := period{from: ledger.Through, to: cluster.TimeOf(to), now: cluster.TimeOf(now), utilization: m.cfg.Utilization}
+	p := period{
+		from: ledger.Through, to: cluster.TimeOf(to), now: cluster.TimeOf(now),
+		utilization: m.cfg.Utilization, panics: m.cfg.Panics,
+	}
 	month := from.Format(cluster.MonthLayout)
 	charges := limitAccounts(snap, month, p.charges(snap))
 	for rest, more := slices.Concat(charges, m.tokenCharges(snap, from, to)), true; more; {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 )
 
 const (
@@ -23,6 +24,7 @@ type period struct {
 	from, to    cluster.Time
 	now         cluster.Time
 	utilization UtilizationFunc
+	panics      *panics.Guard
 	totals      map[cluster.CostAccount]*total
 }
 
@@ -55,16 +57,16 @@ type share struct {
 func (p *period) charges(snap *state.Snapshot) map[cluster.CostAccount]cluster.GPUTime {
 	devices := map[deviceKey]*device{}
 	for _, n := range snap.Nodes(nil, "") {
-		p.addDevices(devices, n)
+		p.panics.Do("costs", n.ID, func() { p.addDevices(devices, n) })
 	}
 	for _, h := range snap.GPUHoldings() {
-		p.addShares(devices, h)
+		p.panics.Do("costs", h.AllocID, func() { p.addShares(devices, h) })
 	}
 	p.totals = map[cluster.CostAccount]*total{}
 	for key, d := range devices {
 		moments := p.moments(d)
 		for i := range len(moments) - 1 {
-			p.charge(key, d, span{moments[i], moments[i+1]})
+			p.panics.Do("costs", key, func() { p.charge(key, d, span{moments[i], moments[i+1]}) })
 		}
 	}
 	round := func(ms float64) int64 { return int64(math.Round(ms)) }

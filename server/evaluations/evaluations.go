@@ -25,6 +25,7 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/jobgen"
 	"github.com/rxvision/rxvision/internal/jobgen/quality"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/history"
@@ -59,6 +60,7 @@ type Service struct {
 	Parse      func(hcl string) (*cluster.Job, error) // also adds what the job's namespace decides
 	SingleUser bool                                   // jobs may run without isolation
 	Logger     *slog.Logger
+	Panics     *panics.Guard // may be nil
 }
 
 // Plan stores the program, and returns the job that evaluates a version or, if o is not nil, optimizes it.
@@ -207,7 +209,8 @@ func (s *Service) Collect(ctx context.Context) (running int) {
 				continue
 			}
 			running++
-			if err := s.finish(ctx, snap, v, e); err != nil && ctx.Err() == nil {
+			err := s.Panics.Try("evaluations", e.JobKey(), func() error { return s.finish(ctx, snap, v, e) })
+			if err != nil && ctx.Err() == nil {
 				s.Logger.Debug("cannot record an evaluation; retrying", "job", e.JobID, "error", err)
 			}
 		}

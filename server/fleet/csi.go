@@ -162,7 +162,11 @@ func (s *Server) attachVolumes(ctx context.Context) {
 			r.busy = true
 			slots <- struct{}{}
 			wg.Go(func() {
-				seen, err := s.settleVolume(ctx, id)
+				seen := version
+				err := s.cfg.Panics.Catch("volumes", id, func() (err error) {
+					seen, err = s.settleVolume(ctx, id)
+					return err
+				})
 				mu.Lock()
 				defer mu.Unlock()
 				<-slots

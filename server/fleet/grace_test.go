@@ -177,7 +177,7 @@ func TestRoutesOfSilentNode(t *testing.T) {
 			f.plan(f.store.State().Snapshot().OpenEvalsByJob(a.JobKey())[0].ID, plan)
 
 			var routed []string
-			for _, e := range derive(f.store.State().Snapshot(), nil).models["fashion"].message.Versions[0].Endpoints {
+			for _, e := range derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message.Versions[0].Endpoints {
 				routed = append(routed, e.AllocId)
 			}
 			if got := slices.Contains(routed, id); got != test.want {

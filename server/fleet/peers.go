@@ -66,7 +66,7 @@ type peer struct {
 // servePeers serves the Peers service until ctx is done.
 func (s *Server) servePeers(ctx context.Context) error {
 	rpc := grpc.NewServer(grpc.MaxRecvMsgSize(maxPeerMessage), grpc.MaxSendMsgSize(maxPeerMessage),
-		grpc.WaitForHandlers(true))
+		grpc.WaitForHandlers(true), grpc.UnaryInterceptor(s.GuardCall), grpc.StreamInterceptor(s.GuardStream))
 	pb.RegisterPeersServer(rpc, &peerService{server: s})
 	defer context.AfterFunc(ctx, rpc.Stop)()
 	err := rpc.Serve(s.cfg.Peers.Listener())

@@ -9,6 +9,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -30,15 +31,15 @@ type policyCache struct {
 }
 
 // run keeps the policy up to date until ctx is canceled.
-func (p *policyCache) run(ctx context.Context, store Store) {
+func (p *policyCache) run(ctx context.Context, store Store, guard *panics.Guard) {
 	for {
 		ws := state.WatchSet{}
 		started := time.Now()
 		p.mu.Lock()
-		p.compute(store, ws)
+		computed := guard.Do("network policy", nil, func() { p.compute(store, ws) })
 		p.mu.Unlock()
 		pause := max(policyPause, 4*time.Since(started))
-		if ws.WatchCtx(ctx) != nil {
+		if computed && ws.WatchCtx(ctx) != nil {
 			return
 		}
 		if !sleep.For(ctx, pause) {
@@ -50,10 +51,10 @@ func (p *policyCache) run(ctx context.Context, store Store) {
 // compute derives the policy from the latest state. The caller must hold mu.
 func (p *policyCache) compute(store Store, ws state.WatchSet) {
 	snap := store.State().Snapshot()
+	encoded := cluster.Marshal(snap.NetworkPolicy(ws)) // first, so that an old policy never passes for a current one
 	p.stateID = snap.Abandoned()
 	p.namespaces = snap.Index(ws, state.TableNamespaces)
 	ws.Add(p.stateID)
-	encoded := cluster.Marshal(snap.NetworkPolicy(ws))
 	old := p.current
 	if old != nil && bytes.Equal(old.encoded, encoded) {
 		return

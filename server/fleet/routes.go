@@ -17,6 +17,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -121,9 +122,10 @@ type modelRoute struct {
 // routeTable caches the latest routes for all gateways of this server. Routes are computed once per state change, and
 // each model version is marshaled once.
 type routeTable struct {
-	store Store
-	mu    sync.Mutex
-	last  *routes
+	store  Store
+	panics *panics.Guard
+	mu     sync.Mutex
+	last   *routes
 }
 
 // current returns the routes for the current state.
@@ -131,7 +133,7 @@ func (t *routeTable) current() *routes {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.last == nil || changed(t.last.watch) {
-		t.last = derive(t.store.State().Snapshot(), t.last)
+		t.last = derive(t.store.State().Snapshot(), t.last, t.panics)
 	}
 	return t.last
 }
@@ -268,7 +270,7 @@ func (o modelOwners) allow(model, namespace string) bool {
 }
 
 // derive computes the routes of all models. It reuses unchanged messages from the previous routes, which may be nil.
-func derive(snap *state.Snapshot, before *routes) *routes {
+func derive(snap *state.Snapshot, before *routes, guard *panics.Guard) *routes {
 	now := &routes{abandoned: snap.Abandoned(), models: map[string]*modelRoute{}, watch: state.WatchSet{}}
 	now.epoch = snap.Epoch(nil)
 	now.watch.Add(snap.Abandoned())
@@ -276,13 +278,13 @@ func derive(snap *state.Snapshot, before *routes) *routes {
 	now.index = snap.Index(nil,
 		state.TableAllocs, state.TableDeployments, state.TableModels, state.TableModelVersions)
 
-	b := newRouteBuilder(snap, now.watch)
+	b := newRouteBuilder(snap, now.watch, guard)
 	for _, m := range snap.Models(nil) {
 		var old *modelRoute
 		if before != nil {
 			old = before.models[m.Name]
 		}
-		now.models[m.Name] = b.modelRoute(m, old)
+		guard.Do("routes", m.Name, func() { now.models[m.Name] = b.modelRoute(m, old) })
 	}
 	return now
 }
@@ -304,7 +306,7 @@ type routeBuilder struct {
 	standIns map[[2]string]uint64
 }
 
-func newRouteBuilder(snap *state.Snapshot, watch state.WatchSet) *routeBuilder {
+func newRouteBuilder(snap *state.Snapshot, watch state.WatchSet, guard *panics.Guard) *routeBuilder {
 	b := &routeBuilder{
 		snap:      snap,
 		watch:     watch,
@@ -322,11 +324,11 @@ func newRouteBuilder(snap *state.Snapshot, watch state.WatchSet) *routeBuilder {
 	allocs = withoutSilent(snap, allocs)
 	b.canaries = canariesOf(snap, watch, allocs)
 	for _, a := range allocs {
-		b.addEndpoint(a)
+		guard.Do("routes", a.ID, func() { b.addEndpoint(a) })
 	}
 	for _, j := range snap.JobsServing(watch) {
 		for _, g := range j.TaskGroups {
-			b.addGroup(j, g)
+			guard.Do("routes", j.Key(), func() { b.addGroup(j, g) })
 		}
 	}
 	return b

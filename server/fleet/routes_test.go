@@ -25,7 +25,7 @@ func TestRoutesOfCanaries(t *testing.T) {
 	f.place("web", nodeA, f.serving(1))
 	canary := func(id string, version uint64) { f.canary(id, version, nil) }
 	route := func() *pb.ModelRoute {
-		return derive(f.store.State().Snapshot(), nil).models["fashion"].message
+		return derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message
 	}
 	check := func(when string, production, newest uint64) {
 		t.Helper()
@@ -63,7 +63,7 @@ func TestRoutesOfGuardedAlias(t *testing.T) {
 		})
 		f.place("web", nodeA, f.serving(stable))
 		f.canary("canary", canary, &cluster.CanaryAnalysis{Steps: []*cluster.CanaryAnalysisStep{{Share: 500}}})
-		return derive(f.store.State().Snapshot(), nil).models["fashion"].message
+		return derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message
 	}
 
 	t.Run("as the stable version", func(t *testing.T) {
@@ -93,7 +93,7 @@ func TestRoutesRespectModelOwners(t *testing.T) {
 	var last *routes
 	check := func(when string, want int) {
 		t.Helper()
-		last = derive(f.store.State().Snapshot(), last)
+		last = derive(f.store.State().Snapshot(), last, nil)
 		v := last.models["fashion"].message.Versions[0]
 		if len(v.Endpoints) != want || v.Wakes != (want > 0) {
 			t.Errorf("%s: got %d replicas and Wakes = %v, want %d replicas", when, len(v.Endpoints), v.Wakes, want)
@@ -169,12 +169,12 @@ func TestRoutesOfCanaryAnalysis(t *testing.T) {
 			f.push("fashion", 1)
 			f.push("fashion", 2)
 			f.place("web", nodeA, f.serving(1))
-			last := derive(f.store.State().Snapshot(), nil)
+			last := derive(f.store.State().Snapshot(), nil, nil)
 			// next checks that the next update contains the expected analysis, or none if want is nil.
 			next := func(when string, want *pb.Trial) {
 				t.Helper()
 				before := last
-				last = derive(f.store.State().Snapshot(), before)
+				last = derive(f.store.State().Snapshot(), before, nil)
 				parts := last.since(before)
 				if len(parts) != 1 || len(parts[0].Models) != 1 {
 					t.Fatalf("%s: got update %v, want one part with one model", when, parts)
@@ -236,7 +236,7 @@ func TestRoutesCarryConfig(t *testing.T) {
 	f.attach(nodeA)
 	f.push("fashion", 1)
 	config := func() string {
-		return string(derive(f.store.State().Snapshot(), nil).models["fashion"].message.Versions[0].Config)
+		return string(derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message.Versions[0].Config)
 	}
 	if got := config(); got != "" {
 		t.Errorf("before any job: %q", got)
@@ -264,7 +264,7 @@ func TestRoutesOfWaking(t *testing.T) {
 	f.push("fashion", 1)
 	wakes := func(when string) {
 		t.Helper()
-		v := derive(f.store.State().Snapshot(), nil).models["fashion"].message.Versions[0]
+		v := derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message.Versions[0]
 		if !v.Wakes || len(v.Endpoints) > 0 || string(v.Config) != `{"model":"fashion"}` {
 			t.Errorf("%s: %v", when, v)
 		}
@@ -294,7 +294,7 @@ func TestRoutesOfWaking(t *testing.T) {
 	wakes("scaled up but not placed")
 	check := func(when string, wakes bool, obstacle string) {
 		t.Helper()
-		v := derive(f.store.State().Snapshot(), nil).models["fashion"].message.Versions[0]
+		v := derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message.Versions[0]
 		if v.Wakes != wakes || v.Obstacle != obstacle {
 			t.Errorf("%s: got Wakes = %v, Obstacle = %q", when, v.Wakes, v.Obstacle)
 		}
@@ -352,7 +352,7 @@ func TestRoutesOfAliasWithoutReplicas(t *testing.T) {
 	f.must(&state.SetAlias{Model: "fashion", Alias: "production", Version: 2})
 	f.must(&state.SetAlias{Model: "fashion", Alias: "unfollowed", Version: 2})
 
-	got := derive(f.store.State().Snapshot(), nil).models["fashion"].message.Aliases
+	got := derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message.Aliases
 	if want := map[string]uint64{"production": 1, "unfollowed": 2}; !maps.Equal(got, want) {
 		t.Errorf("got aliases %v, want %v", got, want)
 	}
@@ -373,7 +373,7 @@ func TestRoutesCarryFeatures(t *testing.T) {
 	task.Features = features // the fixture's jobs have no model, so a registration would not bind them
 	defer func() { task.Features = nil }()
 
-	route := derive(snap, nil).models["fashion"].message.Versions[0]
+	route := derive(snap, nil, nil).models["fashion"].message.Versions[0]
 	if len(route.Features) != 1 || string(route.Features[0]) != string(cluster.Marshal(features)) {
 		t.Errorf("got the features %q, want those of the job", route.Features)
 	}

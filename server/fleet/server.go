@@ -20,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 )
@@ -93,6 +94,7 @@ type Config struct {
 	ReadIndex  func(ctx context.Context, verify bool) error
 	Blobs      Blobs
 	Logger     *slog.Logger
+	Panics     *panics.Guard // may be nil
 	Registerer prometheus.Registerer
 
 	// Fenced reports whether the server must not act, because another site may have been promoted. It must not block,
@@ -195,7 +197,7 @@ func NewServer(cfg Config) *Server {
 		overdue: map[string]time.Duration{},
 	}
 	s.updates = newBatcher(cfg.Store, s.log)
-	s.routes = &routeTable{store: cfg.Store}
+	s.routes = &routeTable{store: cfg.Store, panics: cfg.Panics}
 	s.catchUp = newBarrier(func(ctx context.Context) error {
 		if cfg.ReadIndex == nil {
 			return nil
@@ -254,7 +256,7 @@ func (s *Server) Run(ctx context.Context) error {
 	defer s.catchUp.close()
 	defer cancel(nil)
 	wg.Go(func() { s.updates.run(ctx) })
-	wg.Go(func() { s.policy.run(ctx, s.cfg.Store) })
+	wg.Go(func() { s.policy.run(ctx, s.cfg.Store, s.cfg.Panics) })
 	wg.Go(func() { s.attachVolumes(ctx) })
 	if s.cfg.Peers != nil {
 		wg.Go(func() {
@@ -273,7 +275,7 @@ func (s *Server) Run(ctx context.Context) error {
 			s.mu.Unlock()
 		}
 		last = now
-		s.monitor.check(ctx, now)
+		s.cfg.Panics.Do("liveness", nil, func() { s.monitor.check(ctx, now) })
 		s.syncPeers(ctx, &wg)
 		s.checkCutOff(now)
 		s.balance(now)

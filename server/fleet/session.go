@@ -88,8 +88,8 @@ func (c *session) announceTTL()           { notify(c.ttlChanged) }
 func (c *session) run(stream pb.Fleet_AttachServer) error {
 	// The sender and receiver can block forever on an unresponsive node, so do not wait for them. They exit when the
 	// handler returns and gRPC closes the stream.
-	go func() { c.cancel(c.send(stream)) }()
-	go func() { c.cancel(c.receive(stream)) }()
+	go c.guard(func() error { return c.send(stream) })
+	go c.guard(func() error { return c.receive(stream) })
 	// Calls to the node normally wait until its first desired state is queued. While there is no leader, no desired
 	// state is sent, because this server's copy may be stale. Allow calls after a timeout, so that they work even
 	// without a leader.
@@ -97,12 +97,13 @@ func (c *session) run(stream pb.Fleet_AttachServer) error {
 	defer early.Stop()
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	err := c.admit(c.node)
-	if err == nil {
-		wg.Go(c.register)
-		err = c.streamDesired(func() { early.Stop(); c.allowCalls() })
-	}
-	c.cancel(err)
+	c.guard(func() error {
+		if err := c.admit(c.node); err != nil {
+			return err
+		}
+		wg.Go(func() { c.guard(c.register) })
+		return c.streamDesired(func() { early.Stop(); c.allowCalls() })
+	})
 	if err := context.Cause(c.ctx); !errors.Is(err, io.EOF) && !errors.Is(err, context.Canceled) {
 		return err
 	}
@@ -110,16 +111,15 @@ func (c *session) run(stream pb.Fleet_AttachServer) error {
 }
 
 // register stores changes to the node's record.
-func (c *session) register() {
+func (c *session) register() error {
 	for {
 		select {
 		case n := <-c.change:
 			if err := c.admit(n); err != nil {
-				c.cancel(err)
-				return
+				return err
 			}
 		case <-c.ctx.Done():
-			return
+			return c.ctx.Err()
 		}
 	}
 }

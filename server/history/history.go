@@ -29,6 +29,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/panics"
 )
 
 const (
@@ -53,7 +54,7 @@ type Bucket interface {
 	List(ctx context.Context, dir string) ([]blob.Object, error)
 }
 
-// Config configures a Service. All fields are required, except for Backup.
+// Config configures a Service. All fields are required, except for Backup and Panics.
 type Config struct {
 	Store   Store
 	Objects *blob.Objects
@@ -64,6 +65,7 @@ type Config struct {
 	// MayDelete reports whether the server's state is current and owns the storage.
 	MayDelete func(context.Context) bool
 	Logger    *slog.Logger
+	Panics    *panics.Guard // may be nil
 }
 
 // A Service keeps the history of a region. It is safe for concurrent use.

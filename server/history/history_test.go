@@ -14,6 +14,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -274,4 +275,23 @@ func TestFailureWithoutTasks(t *testing.T) {
 	}
 	r.tidyAt(time.Now())
 	r.wantObjects(2)
+}
+
+func TestPanicSetsOneAllocationAside(t *testing.T) {
+	r := newRegion(t)
+	r.cfg.Panics = panics.NewGuard(r.cfg.Logger)
+	r.cfg.Tail = func(_ context.Context, a *cluster.Allocation, _, _ string, _ int64) ([]byte, error) {
+		if a.JobID == "bad" {
+			panic("bug")
+		}
+		return []byte("log"), nil
+	}
+	r.finish(cluster.JobKey{Namespace: train.Namespace, ID: "bad"}, 1)
+	alloc := r.finish(train, 0)
+
+	_, err := r.Log(t.Context(), train, alloc, "t", "stdout")
+	rxtest.Must(t, err)
+	if got := r.cfg.Panics.Count(); got != 1 {
+		t.Errorf("got %d items set aside, want 1", got)
+	}
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -45,7 +46,8 @@ func (s *Service) Run(ctx context.Context) error {
 		if !s.cfg.Store.IsLeader() {
 			continue
 		}
-		if err := s.Record(ctx); err != nil && ctx.Err() == nil {
+		err := s.cfg.Panics.Catch("history", nil, func() error { return s.Record(ctx) })
+		if err != nil && ctx.Err() == nil {
 			pause = retryInterval
 			if time.Since(warned) > time.Minute {
 				warned = time.Now()
@@ -88,7 +90,11 @@ func (s *Service) Record(ctx context.Context) error {
 	g.SetLimit(parallel)
 	for namespace, jobs := range due {
 		g.Go(func() error {
-			done, err := s.recordNamespace(ctx, snap, namespace, jobs)
+			var done []*cluster.Job
+			err := s.cfg.Panics.Catch("history", namespace, func() (err error) {
+				done, err = s.recordNamespace(ctx, snap, namespace, jobs)
+				return err
+			})
 			mu.Lock()
 			defer mu.Unlock()
 			for _, j := range done {
@@ -171,15 +177,19 @@ func (s *Service) recordNamespace(
 	}
 
 	// Results come first, because they need no node.
+	aside := map[*cluster.Job]bool{}
 	for _, j := range jobs {
-		if err := w.storeRun(ctx, snap, j); err != nil {
+		err := s.cfg.Panics.Try("history", j.Key(), func() error { return w.storeRun(ctx, snap, j) })
+		aside[j] = errors.Is(err, panics.ErrSetAside)
+		if err != nil && !aside[j] {
 			return nil, err
 		}
 	}
 	for _, j := range jobs {
-		complete := time.Now().Before(w.until)
+		complete := !aside[j] && time.Now().Before(w.until)
 		for _, a := range withLogs(snap, j) {
-			if err := w.storeLogs(ctx, snap, a); errors.Is(err, errLater) {
+			err := s.cfg.Panics.Try("history", a.ID, func() error { return w.storeLogs(ctx, snap, a) })
+			if errors.Is(err, errLater) || errors.Is(err, panics.ErrSetAside) {
 				complete = false
 			} else if err != nil {
 				return done, err

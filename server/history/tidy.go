@@ -77,7 +77,8 @@ func (s *Service) tidyChanged(ctx context.Context, now time.Time) (first error) 
 
 	mayDelete := sync.OnceValue(func() bool { return s.cfg.MayDelete(ctx) })
 	for dir := range dirs {
-		if err := s.tidy(ctx, dir, now, mayDelete); err != nil {
+		err := s.cfg.Panics.Try("history", dir, func() error { return s.tidy(ctx, dir, now, mayDelete) })
+		if err != nil {
 			s.markChanged(dir)
 			first = cmp.Or(first, err)
 		}

@@ -103,7 +103,7 @@ func (s *aliasSync) push(ctx context.Context, origin *cluster.ModelOrigin) (*clu
 	archive, w := io.Pipe()
 	written := make(chan error, 1)
 	go func() {
-		err := s.writeArchive(ctx, w, root, onnx, files)
+		err := s.cfg.Panics.Catch("mlflow", s.link.Model, func() error { return s.writeArchive(ctx, w, root, onnx, files) })
 		written <- err
 		w.CloseWithError(err)
 	}()

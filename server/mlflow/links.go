@@ -94,7 +94,7 @@ func (p *poller) poll(ctx context.Context) {
 		p.polling[l.Namespace] = true
 		p.wg.Go(func() {
 			start := time.Now()
-			p.pollNamespace(ctx, l.Namespace)
+			p.cfg.Panics.Do("mlflow", l.Namespace, func() { p.pollNamespace(ctx, l.Namespace) })
 			sleep.For(ctx, min(time.Since(start), pollInterval)) // leaves a busy MLflow some time for others
 			p.mu.Lock()
 			defer p.mu.Unlock()
@@ -186,7 +186,7 @@ func (p *poller) start(l *cluster.ModelLink, sides *linkSides, work func() error
 	p.reconciling[l.Model] = l.Namespace
 	p.wg.Go(func() {
 		next := linkProgress{sides: sides}
-		if work() != nil {
+		if p.cfg.Panics.Catch("mlflow", l.Model, work) != nil {
 			next.pause = min(max(2*last.pause, pollInterval), maxRetryPause)
 			next.retry = time.Now().Add(next.pause)
 		}

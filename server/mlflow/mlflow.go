@@ -29,6 +29,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -118,6 +119,7 @@ type Config struct {
 	Await   func(ctx context.Context, model, alias string, version uint64, retry bool) error
 	MaxFile int64 // size limit of an uploaded artifact, in bytes
 	Logger  *slog.Logger
+	Panics  *panics.Guard // may be nil
 }
 
 // Bridge is a server's connection to MLflow. It is safe for concurrent use.
@@ -185,7 +187,7 @@ func (b *Bridge) Run(ctx context.Context) error {
 	wg.Go(func() {
 		for sleep.For(ctx, pollInterval) {
 			if b.cfg.Store.IsLeader() {
-				b.endRuns(ctx)
+				b.cfg.Panics.Do("mlflow", nil, func() { b.endRuns(ctx) })
 			}
 		}
 	})

@@ -373,7 +373,8 @@ func (b *Bridge) endRuns(ctx context.Context) {
 			continue
 		}
 		ended := *run
-		if ended.Status = outcome(snap, run); ended.Status != "" {
+		b.cfg.Panics.Do("mlflow", run.RunID, func() { ended.Status = outcome(snap, run) })
+		if ended.Status != "" {
 			if _, err := b.cfg.Store.Apply(ctx, &state.PutMLflowRun{Run: &ended}); err != nil {
 				return // the next round tries again
 			}

@@ -252,6 +252,7 @@ var unlinked = []struct {
 	why   string
 }{
 	{"worker", []string{"cluster"}, "a worker must run without a cluster"},
+	{"raftstore", []string{"internal/panics"}, "a server must never skip a command"},
 	{"agent", stateMachine, "only servers hold the state; an agent receives records"},
 	{"agent/daemon", tenantParsers, "the root agent must leave a tenant's files and servers to a helper"},
 	{"gateway", stateMachine, "only servers hold the state; a gateway receives records"},

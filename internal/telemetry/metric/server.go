@@ -70,3 +70,7 @@ var (
 	SchedulerStops = counter(Server, "rxvision_scheduler_stops_total", Count,
 		"Allocations marked to stop.")
 )
+
+// ItemsSetAside counts the panics that a server has survived.
+var ItemsSetAside = gauge(Server, "rxvision_server_items_set_aside", Count,
+	"Items on which the server's background work has panicked in the last ten minutes.")

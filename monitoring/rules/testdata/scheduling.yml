@@ -191,6 +191,22 @@ tests:
                 The evaluations of job web in namespace ml keep failing, so its changes are not carried out.
               runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionEvaluationsFailing.md
 
+  - name: a server sets an item aside
+    interval: 10s
+    input_series:
+      - series: rxvision_server_items_set_aside{instance="s1"}
+        values: 0x6 1x6
+    alert_rule_test:
+      - {alertname: RxvisionItemsSetAside, eval_time: 1m}
+      - alertname: RxvisionItemsSetAside
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: page, instance: s1}
+            exp_annotations:
+              summary: >-
+                Server s1 has set some of its work aside after an internal error.
+              runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionItemsSetAside.md
+
   - name: deployments
     interval: 10s
     input_series:

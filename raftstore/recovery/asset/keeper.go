@@ -20,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/raftstore/recovery"
 )
@@ -44,6 +45,7 @@ type Config struct {
 	Backup *recovery.Backup
 	State  func() *state.State
 	Logger *slog.Logger
+	Panics *panics.Guard // may be nil
 
 	// Blobs is the server's model store, or nil if it has none.
 	Blobs *blob.Store
@@ -179,7 +181,7 @@ func (k *Keeper) repeat(ctx context.Context, what string, interval time.Duration
 	var logged time.Time
 	for {
 		pause := interval
-		switch err := step(ctx); {
+		switch err := k.cfg.Panics.Try("backup", what, func() error { return step(ctx) }); {
 		case ctx.Err() != nil:
 			return
 		case err == nil:
