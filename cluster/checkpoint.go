@@ -170,7 +170,14 @@ type CheckpointPart struct {
 	Revision uint64   // of the set, when the part was added
 
 	Tree *CheckpointTree `json:",omitempty"` // nil in an entry
+
+	// Held is the number of bytes in the manifest and in all packs that it keeps from being deleted. The servers set it.
+	// It is 0 in the parts that 0.3.0 stored.
+	Held int64 `json:",omitempty"`
 }
+
+// Charge returns the bytes that the part counts toward the limit of its namespace.
+func (p *CheckpointPart) Charge() int64 { return max(p.Size, p.Held) }
 
 // StoredCheckpoint is a state of the checkpoint directories of all ranks, unless its Kind is KindEntry.
 type StoredCheckpoint struct {

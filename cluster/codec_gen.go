@@ -414,6 +414,7 @@ var (
 		Best     []string
 		Revision uint64
 		Tree     *CheckpointTree
+		Held     int64
 	}{})
 	_ = CheckpointPolicy(struct {
 		Keep      int
@@ -6216,12 +6217,18 @@ func appendCheckpointPart(b []byte, v *CheckpointPart) []byte {
 		return append(b, 0xc0)
 	}
 	n := 11
+	if v.Held != 0 {
+		n++
+	}
 	if v.Tree != nil {
 		n++
 	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendList(append(b, "\xa4"+"Best"...), v.Best, codec.AppendStr)
 	b = codec.AppendStr(append(b, "\xa6"+"Digest"...), v.Digest)
+	if v.Held != 0 {
+		b = codec.AppendInt(append(b, "\xa4"+"Held"...), v.Held)
+	}
 	b = codec.AppendStr(append(b, "\xa8"+"Manifest"...), v.Manifest)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendStr(append(b, "\xa5"+"Proof"...), string(v.Proof))
@@ -6240,6 +6247,7 @@ func appendCheckpointPart(b []byte, v *CheckpointPart) []byte {
 var keysOfCheckpointPart = []string{
 	"Best",
 	"Digest",
+	"Held",
 	"Manifest",
 	"Name",
 	"Proof",
@@ -6260,25 +6268,27 @@ func decodeCheckpointPart(d *codec.Decoder, v *CheckpointPart) {
 			v.Best = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 		case 1: // Digest
 			v.Digest = d.Str()
-		case 2: // Manifest
+		case 2: // Held
+			v.Held = d.Int()
+		case 3: // Manifest
 			v.Manifest = d.Str()
-		case 3: // Name
+		case 4: // Name
 			v.Name = d.Str()
-		case 4: // Proof
+		case 5: // Proof
 			v.Proof = CheckpointProof(d.Str())
-		case 5: // Rank
+		case 6: // Rank
 			v.Rank = int(d.Int())
-		case 6: // Revision
+		case 7: // Revision
 			v.Revision = d.Uint()
-		case 7: // Size
+		case 8: // Size
 			v.Size = d.Int()
-		case 8: // Step
+		case 9: // Step
 			v.Step = d.Int()
-		case 9: // Tree
+		case 10: // Tree
 			v.Tree = codec.DecodePtr(d, decodeCheckpointTree)
-		case 10: // Uploaded
+		case 11: // Uploaded
 			v.Uploaded = d.Int()
-		case 11: // Written
+		case 12: // Written
 			v.Written = Time(d.Int())
 		default:
 			d.Skip()

@@ -157,6 +157,10 @@ func (t *tx) reportCheckpoint(c *ReportCheckpoint) *cluster.Error {
 		return cluster.Errorf(cluster.CodeInvalid, "allocation %s has rank %d of %d", a.ID, rank, ranks)
 	}
 
+	if c.Report.Add != nil && t.stamp.Rules < fifthRules {
+		c.Report.Add.Held = 0 // older servers do not know the field
+	}
+
 	job := t.JobVersion(nil, a.JobKey(), a.JobVersion)
 	storesStates := t.stamp.Rules >= fourthRules
 	old := t.CheckpointSet(key)
@@ -248,7 +252,7 @@ func validPart(p *cluster.CheckpointPart) bool {
 	}
 	return names &&
 		max(len(p.Manifest), len(p.Digest), len(p.Proof)) <= maxText &&
-		min(p.Size, p.Uploaded) >= 0 && max(p.Size, p.Uploaded) <= maxPartBytes &&
+		min(p.Size, p.Uploaded) >= 0 && max(p.Size, p.Uploaded, p.Held) <= maxPartBytes &&
 		(p.Manifest != "" || p.Proof == cluster.ProofNone)
 }
 
@@ -416,10 +420,10 @@ func (s *Snapshot) withoutExitedDevices(a *cluster.Allocation) *cluster.Allocate
 	return &left
 }
 
-// checkpointBytes returns the size of the files in a set's stored and pending parts.
+// checkpointBytes returns the charge for a set's stored and pending parts.
 func checkpointBytes(set *cluster.CheckpointSet) (size int64) {
 	for _, p := range set.Parts() {
-		size += p.Size
+		size += p.Charge()
 	}
 	return size
 }

@@ -31,6 +31,12 @@ func (c *PutFolder) ID() string {
 }
 
 func (t *tx) putFolder(c *PutFolder) *cluster.Error {
+	if t.stamp.Rules < fifthRules {
+		for i := range c.Parts {
+			c.Parts[i].Held = 0 // older servers do not know the field
+		}
+	}
+
 	malformed := func(p cluster.CheckpointPart) bool { return p.Tree == nil || !validPart(&p) }
 	valid := cluster.ValidFolderName(c.Name) && !slices.ContainsFunc(c.Parts, malformed)
 	if !valid || len(c.Parts) == 0 || len(c.Parts) > cluster.MaxFolderParts {

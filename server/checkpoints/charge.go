@@ -2,7 +2,6 @@ package checkpoints
 
 import (
 	"context"
-	"maps"
 	"sync"
 	"time"
 
@@ -12,11 +11,15 @@ import (
 // recountInterval limits how often a namespace's directories are listed to find out what it has really written.
 const recountInterval = 10 * time.Second
 
+// minObjectBytes is the least that an object is charged. By default, ext4 has one inode for this many bytes.
+const minObjectBytes = 16 << 10
+
 // A namespace's limit applies to its checkpoints when they are reported. Until then, and after they are replaced, their
 // objects are not in the state. An account charges those bytes when they are written, against the same limit.
 type account struct {
 	mu        sync.Mutex
-	excess    map[cluster.CheckpointKey]int64 // at least the bytes in each directory that the state does not count
+	excess    map[cluster.CheckpointKey]int64  // at least the bytes in each directory that the state does not count
+	settled   map[cluster.CheckpointKey]uint64 // ModifyIndex of the sets that had no excess; a deletion makes one
 	recounted time.Time
 }
 
@@ -26,12 +29,20 @@ func (s *Service) charge(ctx context.Context, key cluster.CheckpointKey, size in
 	if limit < 0 {
 		return nil
 	}
-	stored, _ := s.accounts.LoadOrStore(key.Namespace, &account{excess: map[cluster.CheckpointKey]int64{}})
+	stored, _ := s.accounts.LoadOrStore(key.Namespace, &account{
+		excess: map[cluster.CheckpointKey]int64{}, settled: map[cluster.CheckpointKey]uint64{},
+	})
 	a := stored.(*account)
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	const maxSets = 1000 // recounting forgets the sets without an excess
+	if _, counted := a.excess[key]; !counted { // another server, or this one before a restart, may have written there
+		if err := s.count(ctx, a, key); err != nil {
+			return err
+		}
+	}
+
+	const maxSets = 1000 // recounting sets aside the sets without an excess
 	fits := func() bool { return a.total()+size <= limit }
 	if (!fits() || len(a.excess) > maxSets) && time.Since(a.recounted) > recountInterval {
 		if err := s.recount(ctx, a); err != nil {
@@ -56,26 +67,48 @@ func (a *account) total() (bytes int64) {
 
 // recount subtracts the bytes that have since been reported or deleted. The caller must hold a.mu.
 func (s *Service) recount(ctx context.Context, a *account) error {
+	snap := s.cfg.Store.State().Snapshot()
+	for key, index := range a.settled {
+		if set := snap.CheckpointSet(key); set != nil && set.ModifyIndex == index {
+			continue
+		}
+		if err := s.count(ctx, a, key); err != nil {
+			return err
+		}
+	}
+
 	for key := range a.excess {
-		var excess int64
-		err := s.transfer(ctx, func() error {
-			objects, err := s.cfg.Objects.List(ctx, key.Dir())
-			for _, o := range objects {
-				excess += o.Size
-			}
-			return err
-		})
-		if err != nil {
+		if err := s.count(ctx, a, key); err != nil {
 			return err
 		}
-		if set := s.cfg.Store.State().Snapshot().CheckpointSet(key); set != nil {
-			for _, p := range set.Parts() {
-				excess -= p.Size
-			}
+	}
+	a.recounted = time.Now()
+	return nil
+}
+
+// count lists the directory of a set to find its excess. The caller must hold a.mu.
+func (s *Service) count(ctx context.Context, a *account, key cluster.CheckpointKey) error {
+	sizes, err := s.objectSizes(ctx, key)
+	if err != nil {
+		return err
+	}
+
+	var excess int64
+	for _, size := range sizes {
+		excess += max(size, minObjectBytes)
+	}
+	delete(a.excess, key)
+	delete(a.settled, key)
+	if set := s.cfg.Store.State().Snapshot().CheckpointSet(key); set != nil {
+		for _, p := range set.Parts() {
+			excess -= p.Charge()
 		}
+		if excess <= 0 {
+			a.settled[key] = set.ModifyIndex
+		}
+	}
+	if excess > 0 {
 		a.excess[key] = excess
 	}
-	maps.DeleteFunc(a.excess, func(_ cluster.CheckpointKey, excess int64) bool { return excess <= 0 })
-	a.recounted = time.Now()
 	return nil
 }

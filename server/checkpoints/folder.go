@@ -76,7 +76,7 @@ func (s *Service) PutFolder(ctx context.Context, c *state.PutFolder) (id string,
 		if err != nil {
 			return "", err
 		}
-		if err := checkManifest(part, data, sizes); err != nil {
+		if err := s.checkManifest(ctx, &c.Parts[i], data, sizes); err != nil {
 			return "", err
 		}
 	}

@@ -6,7 +6,6 @@ package checkpoints
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"strconv"
 	"strings"
@@ -28,6 +27,9 @@ import (
 
 // maxTransfers limits the objects that a server reads or writes at a time.
 const maxTransfers = 32
+
+// maxDecodes limits the uploaded manifests that a server decodes at a time.
+const maxDecodes = 2
 
 // Store is the part of the replicated store that this package uses.
 type Store interface {
@@ -51,6 +53,7 @@ type Config struct {
 type Service struct {
 	cfg       Config
 	transfers chan struct{} // semaphore
+	decodes   chan struct{} // semaphore
 	writing   atomic.Int64  // bytes in the writes that are in progress
 	accounts  sync.Map      // *account by namespace
 	bytes     *prometheus.CounterVec
@@ -66,7 +69,7 @@ type Service struct {
 // New returns a Service. It deletes nothing until Run is called.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, transfers: make(chan struct{}, maxTransfers),
+		cfg: cfg, transfers: make(chan struct{}, maxTransfers), decodes: make(chan struct{}, maxDecodes),
 		bytes: metric.CheckpointTransferred.Vec(), failures: metric.CheckpointStorageErrors.New(),
 	}
 	cfg.Registerer.MustRegister(s.bytes, s.failures, collector{cfg.Store})
@@ -112,7 +115,7 @@ func (s *Service) Serve(ctx context.Context, a *cluster.Allocation, req *pb.Chec
 		return nil, s.putPack(ctx, key, g, req.Put, req.Data)
 	case len(req.Report) > 0:
 		if add := report.Add; !report.Open && add != nil && add.Manifest != "" && !set.Holds(add.Manifest) {
-			if err := s.putManifest(ctx, key, *add, req.Data); err != nil {
+			if err := s.putManifest(ctx, key, add, req.Data); err != nil {
 				return nil, err
 			}
 		}
@@ -189,7 +192,7 @@ func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name strin
 
 // create writes an object, but never replaces one. Names are random, so one that exists is from a repeated request.
 func (s *Service) create(ctx context.Context, key cluster.CheckpointKey, name string, data []byte) error {
-	if err := s.charge(ctx, key, int64(len(data))); err != nil {
+	if err := s.charge(ctx, key, max(int64(len(data)), minObjectBytes)); err != nil {
 		return err
 	}
 	return s.transfer(ctx, func() error {
@@ -230,13 +233,13 @@ func (s *Service) putPack(
 
 // putManifest stores the manifest of a part, if the bucket has all of its packs.
 func (s *Service) putManifest(
-	ctx context.Context, key cluster.CheckpointKey, part cluster.CheckpointPart, data []byte,
+	ctx context.Context, key cluster.CheckpointKey, part *cluster.CheckpointPart, data []byte,
 ) error {
 	sizes, err := s.objectSizes(ctx, key)
 	if err != nil {
 		return err
 	}
-	if err := checkManifest(part, data, sizes); err != nil {
+	if err := s.checkManifest(ctx, part, data, sizes); err != nil {
 		return err
 	}
 	return s.create(ctx, key, part.Manifest, data)
@@ -252,22 +255,33 @@ func (s *Service) objectSizes(ctx context.Context, key cluster.CheckpointKey) (m
 		}
 		return err
 	})
-	if err != nil {
-		return nil, fmt.Errorf("look for the packs: %w", err)
-	}
-	return sizes, nil
+	return sizes, err
 }
 
-// checkManifest checks that a manifest is that of a part, and that its packs are among the listed objects.
-func checkManifest(part cluster.CheckpointPart, data []byte, sizes map[string]int64) error {
-	m, err := tree.ParseManifest(part, data)
+// checkManifest checks that a manifest is that of a part, and that its packs are among the listed objects. It sets
+// part.Held, in which a pack counts in full however little of it the files use.
+func (s *Service) checkManifest(
+	ctx context.Context, part *cluster.CheckpointPart, data []byte, sizes map[string]int64,
+) error {
+	select {
+	case s.decodes <- struct{}{}:
+		defer func() { <-s.decodes }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+
+	m, err := tree.ParseManifest(*part, data)
 	if id, ok := tree.UploadOf(part.Manifest); err != nil || !ok || id != part.Manifest {
 		return cluster.Errorf(cluster.CodeInvalid, "manifest %.40q is malformed", part.Manifest)
 	}
+
+	part.Held = max(int64(len(data)), minObjectBytes)
 	for _, p := range m.Packs {
-		if sizes[p.Name] != int64(p.Size) {
+		size, stored := sizes[p.Name] // a missing pack could be uploaded later, with any size
+		if !stored || size != int64(p.Size) {
 			return missingObject(p.Name)
 		}
+		part.Held += max(size, minObjectBytes)
 	}
 	return nil
 }

@@ -667,7 +667,8 @@ func TestRetention(t *testing.T) {
 	for _, f := range families {
 		got[f.GetName()] = f.GetMetric()[0].GetGauge().GetValue()
 	}
-	if _, ok := got["rxvision_checkpoint_overdue"]; !ok || got["rxvision_checkpoint_bytes"] != 1<<20+6 {
+	const charged = 1<<20 + 6 + 2*16<<10 // the first pack, and the least charge for the last one and the manifest
+	if _, ok := got["rxvision_checkpoint_overdue"]; !ok || got["rxvision_checkpoint_bytes"] != charged {
 		t.Errorf("unexpected metrics: %v", got)
 	}
 

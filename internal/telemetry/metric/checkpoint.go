@@ -8,7 +8,7 @@ var (
 	CheckpointOverdue = gauge(Leader, "rxvision_checkpoint_overdue", Boolean,
 		"1 if a running job has stored no checkpoint for longer than its rx_checkpoint_interval.", namespace, job)
 	CheckpointBytes = gauge(Leader, "rxvision_checkpoint_bytes", Bytes,
-		"Size of the files in a namespace's checkpoints, which rx_max_checkpoint_gb limits.", namespace)
+		"Storage charged for a namespace's checkpoints, which rx_max_checkpoint_gb limits.", namespace)
 	CheckpointTransferred = counter(Server, "rxvision_checkpoint_transferred_bytes_total", Bytes,
 		"Checkpoint data that the server has written to or read from object storage.",
 		oneOf("direction", "upload", "restore"))
