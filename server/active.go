@@ -114,6 +114,10 @@ func (a *active) assemble() (err error) {
 	c := a.conf
 	if a.blobs != nil {
 		a.owner = a.newOwner()
+		a.blobs.BeforeWrite = a.owner.CheckWrite
+		for _, objects := range []*blob.Objects{a.checkpointData, a.receipts, a.historyData} {
+			objects.BeforeWrite = a.owner.CheckWrite
+		}
 	}
 	a.keeper, a.keyring = a.newKeeper(a.store, a.blobs, a.checkpointData, a.mayDelete)
 	if a.keeper != nil {

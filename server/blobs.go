@@ -73,7 +73,23 @@ func (s verifiedStore) Apply(ctx context.Context, cmd state.Command) (state.Resu
 	if s.owner != nil {
 		s.owner.Verify(ctx)
 	}
+	if s.owner != nil && addsFiles(cmd) {
+		if err := s.owner.ConfirmWrite(ctx); err != nil {
+			return state.Result{}, err
+		}
+	}
 	return s.Store.Apply(ctx, cmd)
+}
+
+// addsFiles reports whether a command acknowledges new files, or starts a task whose work would be lost without them.
+func addsFiles(cmd state.Command) bool {
+	switch c := cmd.(type) {
+	case *state.CreateModelVersion, *state.PutFolder:
+		return true
+	case *state.ReportCheckpoint:
+		return c.Report.Open || c.Report.Add != nil
+	}
+	return false
 }
 
 // noBlobs is the placeholder for a server without an artifact store.

@@ -27,6 +27,9 @@ const maxGetSize = 64 << 20
 // A write is atomic, and durable when it returns. A write that fails may still have taken effect, for example if
 // the response was lost. Callers retry, and set deadlines with the context.
 type Objects struct {
+	// BeforeWrite is like Store.BeforeWrite.
+	BeforeWrite WriteCheck
+
 	backend backend
 	name    string // the URL without parameters, for errors
 	prefix  string // empty, or ends with a slash
@@ -196,9 +199,17 @@ func readObject(body io.Reader, size int64, buffer []byte) ([]byte, error) {
 	return buf.Bytes(), nil
 }
 
+// write is like do for an operation that stores an object.
+func (o *Objects) write(ctx context.Context, verb, key string, op func(fullKey string) error) error {
+	if err := o.BeforeWrite.run(ctx); err != nil {
+		return err
+	}
+	return o.do(ctx, verb, key, op)
+}
+
 // Put writes an object, replacing any that has the same key.
 func (o *Objects) Put(ctx context.Context, key string, data []byte) error {
-	return o.do(ctx, "put", key, func(key string) error { return o.backend.put(ctx, key, data, false) })
+	return o.write(ctx, "put", key, func(key string) error { return o.backend.put(ctx, key, data, false) })
 }
 
 // Create writes an object, or returns ErrExists if the key exists. Of many concurrent writers, exactly one succeeds.
@@ -206,12 +217,12 @@ func (o *Objects) Put(ctx context.Context, key string, data []byte) error {
 // Create never repeats its request, so ErrExists means that another call wrote the object. That may be an earlier
 // call that returned an error: a caller that retries should compare the contents with its own.
 func (o *Objects) Create(ctx context.Context, key string, data []byte) error {
-	return o.do(ctx, "create", key, func(key string) error { return o.backend.put(ctx, key, data, true) })
+	return o.write(ctx, "create", key, func(key string) error { return o.backend.put(ctx, key, data, true) })
 }
 
 // Upload is like Put, but streams an object of any size from r. If r fails, nothing is written.
 func (o *Objects) Upload(ctx context.Context, key string, r io.Reader) error {
-	return o.do(ctx, "upload", key, func(key string) error {
+	return o.write(ctx, "upload", key, func(key string) error {
 		source := &uploadSource{r: contextReader{ctx, r}}
 		err := o.backend.upload(ctx, key, source)
 		return cmp.Or(source.err, err)

@@ -26,12 +26,25 @@ import (
 // without fsync. It also does the listing, because the driver skips unreadable directories, fails if a file disappears,
 // and restarts for each page.
 type Store struct {
+	// BeforeWrite can refuse each write. It may be nil, and must not change once the store is in use.
+	BeforeWrite WriteCheck
+
 	bucket *blob.Bucket
 	files  *fileStore // nil unless the URL scheme is file
 	shared bool
 
 	url   string
 	creds Credentials
+}
+
+// A WriteCheck returns the error with which a write fails, or nil.
+type WriteCheck func(context.Context) error
+
+func (check WriteCheck) run(ctx context.Context) error {
+	if check == nil {
+		return nil
+	}
+	return check(ctx)
 }
 
 // Info is a blob's metadata.
@@ -126,6 +139,9 @@ func (s *Store) PutAfter(
 ) (Digest, int64, error) {
 	if limit < 0 {
 		return Digest{}, 0, fmt.Errorf("put blob: size limit %d is negative", limit)
+	}
+	if err := s.BeforeWrite.run(ctx); err != nil {
+		return Digest{}, 0, err
 	}
 	d, n, err := s.put(ctx, r, limit, prepare)
 	switch {

@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 	"github.com/rxvision/rxvision/internal/tree"
+	"github.com/rxvision/rxvision/server/ownership"
 )
 
 // maxTransfers limits the objects that a server reads or writes at a time.
@@ -143,8 +144,8 @@ func (s *Service) transfer(ctx context.Context, do func() error) error {
 	}
 	err := do()
 	switch {
-	case err == nil:
-		return nil
+	case err == nil, errors.Is(err, ownership.ErrForeignStore):
+		return err
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case errors.Is(err, blob.ErrNotFound):
@@ -180,7 +181,7 @@ func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name strin
 			if data, err = s.cfg.Backup(ctx, object); err == nil {
 				err = s.write(ctx, object, data)
 			}
-			if errors.Is(err, blob.ErrExists) || errors.Is(err, blob.ErrNoSpace) {
+			if errors.Is(err, blob.ErrExists) || errors.Is(err, blob.ErrNoSpace) || errors.Is(err, ownership.ErrForeignStore) {
 				return nil // the data is complete, and the backup can be read again
 			}
 		}

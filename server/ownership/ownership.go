@@ -1,4 +1,4 @@
-// Package ownership decides whether a region's state may delete files from the store of models and checkpoints.
+// Package ownership decides whether a region's state may delete from the store of models and checkpoints, or add to it.
 //
 // A state that lacks a file is no evidence that the file is unused: the state may be empty, older than the store, or
 // that of another region. The store therefore holds a claim, which names a history of the state and how far it had
@@ -7,6 +7,9 @@
 //
 // A state that has fallen behind its own history, as after a disk was rolled back, would catch up with the claim over
 // time. The first server to notice therefore revokes the claim.
+//
+// Any state of the region that holds the claim may write. Another region may not, because the owner would delete its
+// files; see [Guard.CheckWrite].
 package ownership
 
 import (
@@ -46,6 +49,7 @@ type claim struct {
 	Cluster  string
 	Timeline string // see state.Snapshot.Timeline
 	Index    uint64 // see progress
+	Keys     string `json:",omitempty"` // see keysOf
 }
 
 // progress returns the log index of the last change to the records that refer to files.
@@ -82,6 +86,7 @@ type Guard struct {
 	verified bool       // the state has been compared with the claim
 	revoked  string     // ID of a claim that this server has revoked; the store may not know yet
 	warned   time.Time
+	verdict  verdict
 }
 
 // New returns a Guard.
@@ -93,7 +98,7 @@ func (g *Guard) Run(ctx context.Context) error {
 	var retry time.Time // zero if the last check succeeded
 	for ok := true; ok; ok = sleep.For(ctx, pollInterval) {
 		snap := g.cfg.Store.State().Snapshot()
-		now := claim{Timeline: snap.Timeline(nil), Index: progress(snap)}
+		now := claim{Timeline: snap.Timeline(nil), Index: progress(snap), Keys: keysOf("", snap)}
 		due := now != checked
 		if !retry.IsZero() {
 			due = now.Timeline != checked.Timeline || time.Now().After(retry)
@@ -144,7 +149,7 @@ func (g *Guard) Check(ctx context.Context) (problem string, err error) {
 		c = claim{ID: rand.Text()}
 	}
 
-	if next := claimOf(c.ID, snap); next != c && g.cfg.Store.IsLeader() {
+	if next := claimOf(c, snap); next != c && g.cfg.Store.IsLeader() {
 		// The disk may be full, and then only deleting makes room.
 		if err := g.put(ctx, next); !errors.Is(err, blob.ErrNoSpace) {
 			return "", err
@@ -176,7 +181,7 @@ func (g *Guard) Adopt(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := g.put(ctx, claimOf(rand.Text(), snap)); err != nil {
+	if err := g.put(ctx, claimOf(claim{ID: rand.Text()}, snap)); err != nil {
 		return err
 	}
 	g.cfg.Logger.Info("an operator has given the blob store to the current state")
@@ -251,14 +256,22 @@ func (g *Guard) objection(ctx context.Context, c claim, snap *state.Snapshot) (s
 	if c.Cluster == meta.ClusterID {
 		owner = "a later state of this region"
 	}
-	return fmt.Sprintf("the servers delete no models or checkpoints, because their store (--blobs) was written by %s: "+
+	verbs := "delete"
+	if isForeign(c, snap) {
+		verbs = "store and delete"
+	}
+	return fmt.Sprintf("the servers %s no models or checkpoints, because their store (--blobs) was written by %s: "+
 		"it has %s and %s that the current state does not know; restore the newest snapshot, correct --blobs, "+
 		"or give up those files with `rxvision server adopt-blobs --yes`",
-		owner, errtext.Count(u.models, "model file"), errtext.Count(u.checkpoints, "checkpoint")), nil
+		verbs, owner, errtext.Count(u.models, "model file"), errtext.Count(u.checkpoints, "checkpoint")), nil
 }
 
-func claimOf(id string, snap *state.Snapshot) claim {
-	return claim{ID: id, Cluster: snap.ClusterMeta(nil).ClusterID, Timeline: snap.Timeline(nil), Index: progress(snap)}
+// claimOf returns the claim with which a state continues an earlier one.
+func claimOf(earlier claim, snap *state.Snapshot) claim {
+	return claim{
+		ID: earlier.ID, Cluster: snap.ClusterMeta(nil).ClusterID, Timeline: snap.Timeline(nil), Index: progress(snap),
+		Keys: keysOf(earlier.Keys, snap),
+	}
 }
 
 // read returns the store's claim, and whether it is revoked. A malformed claim counts as a revoked one.

@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/server/ownership"
 )
 
 // DefaultMaxModel is the default size limit for the files of a version, in bytes.
@@ -193,6 +194,8 @@ func (r *Registry) putHeld(ctx context.Context, body io.Reader, limit int64) (bl
 // storeError explains an error of the blob store.
 func (r *Registry) storeError(err error) error {
 	switch {
+	case errors.Is(err, ownership.ErrForeignStore):
+		return err
 	case errors.Is(err, blob.ErrTooLarge):
 		return cluster.Errorf(cluster.CodeTooLarge,
 			"the model exceeds the limit of %d bytes: raise the server's --max-model-bytes", r.cfg.MaxModel)

@@ -165,6 +165,8 @@ var rules = []rule{
 	{"server/api/internal/auth", []string{"identity"}, "it identifies callers and is independent of routes"},
 	{"server/api/internal/login", []string{"identity"}, "it verifies users and is independent of routes"},
 	{"server/console", []string{"history"}, "it builds pages from records and is independent of routes"},
+	{"server/checkpoints", []string{"ownership"}, "it stores files and is independent of routes"},
+	{"server/registry", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/evaluations", []string{"history"}, "it records results and is independent of routes"},
 	{"server/api/internal/endpoint", []string{
 		"api/internal/access", "api/internal/auth", "api/internal/limit", "api/internal/query",

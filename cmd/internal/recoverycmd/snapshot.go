@@ -295,7 +295,8 @@ func NewServerAdopt() *cobra.Command {
 		Use:   "adopt-blobs",
 		Short: "Let the current state delete the models and checkpoints that it does not know",
 		Long: `The blob store records which state it belongs to. An empty, older or foreign state deletes
-nothing from it, so that you can still restore the right one.
+nothing from it, so that you can still restore the right one. An empty or foreign state
+also stores nothing in it.
 
 Without --yes, the command only checks this, and exits with 1 if the servers delete nothing.
 With --yes, the current state becomes the owner. The servers then delete the checkpoints that
