@@ -88,6 +88,16 @@ func (l *censusCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
+// newCensus counts what needs no earlier census.
+func newCensus(snap *state.Snapshot, allocs []*cluster.Allocation) *census {
+	c := &census{values: map[series]float64{}, since: map[series]cluster.Time{}}
+	c.countNodes(snap)
+	c.countJobs(snap, allocs)
+	c.countQuotas(snap)
+	c.noteIntroTokens(snap)
+	return c
+}
+
 // watchCensus takes a new census whenever the state has changed.
 func (s *Scheduler) watchCensus(ctx context.Context) error {
 	defer s.metrics.census.Store(nil)
@@ -104,12 +114,8 @@ func (s *Scheduler) watchCensus(ctx context.Context) error {
 			waits = waitTracker{}
 			failures = failureTracker{}
 		}
-		c := &census{values: map[series]float64{}, since: map[series]cluster.Time{}}
 		allocs := snap.Allocs(nil, "")
-		c.countNodes(snap)
-		c.countJobs(snap, allocs)
-		c.countQuotas(snap)
-		c.noteIntroTokens(snap)
+		c := newCensus(snap, allocs)
 		incomplete := waits.count(c, snap, now())
 		expiry := failures.count(c, snap, allocs, now())
 		s.metrics.census.Store(c)

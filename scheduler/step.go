@@ -156,3 +156,12 @@ func (s *Steps) Collect(snap *state.Snapshot, now cluster.Time) (cmds []state.Co
 	}
 	return cmds
 }
+
+// Census computes the metrics that a leader derives from the state, and discards them.
+func (s *Steps) Census(snap *state.Snapshot, now cluster.Time) {
+	allocs := snap.Allocs(nil, "")
+	c := newCensus(snap, allocs)
+	new(waitTracker).count(c, snap, now)
+	new(failureTracker).count(c, snap, allocs, now)
+	pendingOf(snap)
+}

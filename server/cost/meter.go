@@ -96,7 +96,7 @@ func (m *Meter) Run(ctx context.Context) error {
 		if !isLeader {
 			continue
 		}
-		err := m.record(ctx, time.Now())
+		err := m.Record(ctx, time.Now())
 		if err != nil && !failing && ctx.Err() == nil {
 			m.cfg.Logger.Warn("cannot record GPU costs; retrying", "error", err)
 		}
@@ -105,9 +105,9 @@ func (m *Meter) Run(ctx context.Context) error {
 	return nil
 }
 
-// record records the next period, if it has ended. The state alone determines that period, so record can be retried
+// Record records the next period, if it has ended. The state alone determines that period, so Record can be retried
 // after any error, on any server.
-func (m *Meter) record(ctx context.Context, now time.Time) error {
+func (m *Meter) Record(ctx context.Context, now time.Time) error {
 	snap := m.cfg.Store.State().Snapshot()
 	to := now.UTC().Truncate(step)
 	ledger := snap.CostLedger(nil)

@@ -470,7 +470,7 @@ func TestClockJump(t *testing.T) {
 		r.wait(30 * time.Second)
 		r.stop()
 		m := New(Config{Store: r, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
-		if err := m.record(r.Context(), time.Now().AddDate(1, 0, 0)); err != nil {
+		if err := m.Record(r.Context(), time.Now().AddDate(1, 0, 0)); err != nil {
 			r.Fatal(err)
 		}
 		r.wait(10 * time.Second)

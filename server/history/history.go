@@ -54,7 +54,7 @@ type Bucket interface {
 	List(ctx context.Context, dir string) ([]blob.Object, error)
 }
 
-// Config configures a Service. All fields are required, except for Backup and Panics.
+// Config configures a Service. All fields are required, except for Backup, Panics and Now.
 type Config struct {
 	Store   Store
 	Objects *blob.Objects
@@ -66,6 +66,8 @@ type Config struct {
 	MayDelete func(context.Context) bool
 	Logger    *slog.Logger
 	Panics    *panics.Guard // may be nil
+	// Now is the clock by which Record skips what has expired. The default is time.Now.
+	Now func() time.Time
 }
 
 // A Service keeps the history of a region. It is safe for concurrent use.
@@ -82,6 +84,9 @@ type Service struct {
 
 // New returns a Service. It does no background work until Run is called.
 func New(cfg Config) *Service {
+	if cfg.Now == nil {
+		cfg.Now = time.Now
+	}
 	return &Service{
 		cfg: cfg, limit: usage{bytes: 1 << 30, objects: 20_000},
 		recording: make(chan struct{}, 1), changed: map[string]bool{},

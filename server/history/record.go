@@ -205,7 +205,7 @@ func (s *Service) recordNamespace(
 // lacks reports whether an object is missing, and has neither expired nor been deleted.
 func (w *writer) lacks(e entry) bool {
 	same := func(old entry) bool { return old.id == e.id && old.kind == e.kind }
-	return e.expires > max(time.Now().UnixMilli(), w.deleted[e.job]) && !slices.ContainsFunc(w.stored[e.job], same)
+	return e.expires > max(w.cfg.Now().UnixMilli(), w.deleted[e.job]) && !slices.ContainsFunc(w.stored[e.job], same)
 }
 
 func (w *writer) storeRun(ctx context.Context, snap *state.Snapshot, j *cluster.Job) error {

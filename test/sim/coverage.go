@@ -39,7 +39,7 @@ var FaultKinds = append(names(injections), consequences...)
 // consequences are faults that occur as side effects rather than by injection.
 var consequences = []string{
 	"unsynced tail lost", "uncommitted entries cut off", "snapshot installed",
-	"request retried", "request forwarded twice",
+	"request retried", "request forwarded twice", jobSwapped, nonsenseReported,
 }
 
 // CommandKinds returns the names of all commands in package cluster.

@@ -7,6 +7,9 @@
 // log has terms and elections, and commits an entry once a majority has synced it. The chaos suite tests real Raft,
 // gRPC and disks.
 //
+// The leader also runs the real history, model evaluations, cost meter and census. Any panic fails the run.
+// Users purge and replace jobs while they are planned, and nodes report nonsense, which meets the servers' validation.
+//
 // It checks these invariants:
 //   - After every command: all servers get the same result, a request is applied only once, and compare-and-set
 //     succeeds only with the current index.

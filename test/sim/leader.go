@@ -53,6 +53,9 @@ func newLeaderLoop(s *server) *leaderLoop {
 	r.every(watchEvery, r.watch)
 	r.every(sweepEvery, r.sweep)
 	r.every(collectEvery, r.collect)
+	if !s.w.cfg.Benign {
+		r.startServices()
+	}
 	return r
 }
 
@@ -110,7 +113,7 @@ func (r *leaderLoop) plan() {
 			return
 		}
 		r.plans++
-		r.after(r.w.upTo(maxPlanTime), func() {
+		r.after(r.w.upTo(maxPlanTime)+r.swapJob(b), func() {
 			r.propose(b.Command(), func(res state.Result, err error) {
 				r.plans--
 				r.seen = 0

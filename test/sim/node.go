@@ -658,7 +658,7 @@ func (n *node) flush() {
 		if p := n.pending[id]; p.sent != p.rev {
 			p.sent = p.rev
 			batch[id] = p.rev
-			records = append(records, n.statusUpdate(n.allocs[id]))
+			records = append(records, n.garbleReport(n.statusUpdate(n.allocs[id]))...)
 		}
 	}
 	if records == nil {

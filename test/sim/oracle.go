@@ -223,6 +223,7 @@ func movedBy(p *cluster.Plan, a *cluster.Allocation, job *cluster.Job) bool {
 // checkPlan checks that a plan places and preempts gangs as a whole, and that preemption respects priorities.
 func (t *oracle) checkPlan(s *server, p *cluster.Plan, res state.PlanResult) {
 	snap := s.state.Snapshot()
+	t.checkPlannedJob(snap, p)
 	for _, group := range p.Gangs {
 		placed := 0
 		members := 0

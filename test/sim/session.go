@@ -114,6 +114,10 @@ func (s *server) attached() []*session {
 
 // hello registers a node and starts its session.
 func (s *server) hello(st *stream, record *cluster.Node) {
+	record, err := cluster.DecodeNode(cluster.Marshal(st.n.garbleRecord(record)))
+	if err != nil {
+		return // the node will time out and reconnect
+	}
 	s.nodeContact[record.ID] = s.w.now
 	self := func() *server { return s }
 	s.w.propose(s.addr, &state.RegisterNode{Node: record}, serverTries, self,
@@ -226,7 +230,7 @@ func (sess *session) poll() {
 		if sess.sent[a.ID] != a.AllocModifyIndex {
 			sess.sent[a.ID] = a.AllocModifyIndex
 			d.allocs = append(d.allocs, a)
-			d.jobs = append(d.jobs, snap.JobVersion(nil, a.JobKey(), a.JobVersion))
+			d.jobs = append(d.jobs, snap.JobOf(a))
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(sess.sent)) {
@@ -263,9 +267,13 @@ func (s *server) report(st *stream, nodeID string, seq uint64, allocs []*cluster
 	s.nodeContact[nodeID] = s.w.now
 	snap := s.state.Snapshot()
 	r := report{sess: sess, seq: seq}
-	for _, a := range allocs { // a node may update only its own allocations
-		if known := snap.Alloc(nil, a.ID); known != nil && known.NodeID == nodeID {
-			r.allocs = append(r.allocs, a)
+	for _, a := range allocs {
+		decoded := new(cluster.Allocation)
+		if snap.NodeOf(a.ID) == "" || cluster.UnmarshalReport(cluster.Marshal(a), decoded) != nil {
+			continue
+		}
+		if update, err := snap.AdmitReport(nodeID, decoded); err == nil {
+			r.allocs = append(r.allocs, update)
 		}
 	}
 	if s.reports = append(s.reports, r); !s.reporting {

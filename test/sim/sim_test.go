@@ -53,6 +53,7 @@ func firstSeed(tb testing.TB) uint64 {
 
 func TestRegressions(t *testing.T) {
 	run := func(cfg Config) {
+		cfg.Benign = true
 		t.Run(strconv.FormatUint(cfg.Seed, 10), func(t *testing.T) {
 			t.Parallel()
 			_, err := Run(cfg)
@@ -94,6 +95,17 @@ func TestConfigReportsAllErrors(t *testing.T) {
 	for _, want := range []string{"Servers is 2; it must be 3 to 5", "Nodes is 500", "Commands is -1"} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("%v\ndoes not contain %q", err, want)
+		}
+	}
+}
+
+func TestHostileUsersAndNodes(t *testing.T) {
+	t.Parallel()
+	r, err := Run(Config{Seed: firstSeed(t), Commands: 1500})
+	must(t, err)
+	for _, fault := range []string{jobSwapped, nonsenseReported} {
+		if r.Coverage.Faults[fault] == 0 {
+			t.Errorf("the run lacks the fault %q", fault)
 		}
 	}
 }

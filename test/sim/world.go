@@ -28,6 +28,9 @@ type Config struct {
 	Nodes    int // 1 to 200
 	Commands int // commands to apply before faults and load stop
 	Events   int // kept for failure reports
+
+	// Benign leaves out hostile users and nodes, so that older seeds replay as they did.
+	Benign bool
 }
 
 // Report summarizes a run.
