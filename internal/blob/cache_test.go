@@ -74,19 +74,19 @@ func checkInvariants(tb testing.TB, c *Cache) {
 	}
 }
 
-// origin serves blobs to a cache and records the requested offsets.
-type origin struct {
+// upstream serves blobs to a cache and records the requested offsets.
+type upstream struct {
 	mu      sync.Mutex
 	offsets []int64
 	store   *Store
 	wrap    func(io.ReadCloser) io.ReadCloser // injects faults into responses; may be nil
 }
 
-func newOrigin(tb testing.TB) *origin {
-	return &origin{store: mustOpenStore(tb, "file://"+tb.TempDir())}
+func newOrigin(tb testing.TB) *upstream {
+	return &upstream{store: mustOpenStore(tb, "file://"+tb.TempDir())}
 }
 
-func (o *origin) fetch(ctx context.Context, d Digest, offset int64) (io.ReadCloser, error) {
+func (o *upstream) fetch(ctx context.Context, d Digest, offset int64) (io.ReadCloser, error) {
 	o.mu.Lock()
 	o.offsets = append(o.offsets, offset)
 	wrap := o.wrap
@@ -99,7 +99,7 @@ func (o *origin) fetch(ctx context.Context, d Digest, offset int64) (io.ReadClos
 }
 
 // takeOffsets returns the offsets requested since the previous call.
-func (o *origin) takeOffsets() []int64 {
+func (o *upstream) takeOffsets() []int64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	offsets := o.offsets
