@@ -86,10 +86,14 @@ func (n *node) garbleReport(a *cluster.Allocation) []*cluster.Allocation {
 		return []*cluster.Allocation{a}
 	}
 	garbled := cluster.Clone(a)
+	if a.ClientTerminal() && n.w.chance(500) { // as from an agent whose record of the job is damaged
+		garbled.TaskStates = nil
+	}
 	pick(n.w, reportNonsense)(garbled)
 	return []*cluster.Allocation{garbled, a}
 }
 
+// recordNonsense holds only what the servers refuse or ignore, because a run must end with the true records.
 var recordNonsense = []func(*cluster.Node){
 	func(n *cluster.Node) { n.NodeResources = nil },
 	func(n *cluster.Node) { n.NodeResources.Devices = append(n.NodeResources.Devices, nil) },
@@ -97,11 +101,10 @@ var recordNonsense = []func(*cluster.Node){
 		n.NodeResources.Devices = append(n.NodeResources.Devices, n.NodeResources.Devices...)
 	},
 	func(n *cluster.Node) {
-		n.NodeResources.Devices = append(n.NodeResources.Devices, new(cluster.NodeDeviceResource))
 	},
 	func(n *cluster.Node) { n.NodeResources.Networks = []*cluster.NetworkResource{nil} },
 	func(n *cluster.Node) { n.NodeResources.Cpu.CpuShares = math.MinInt64 },
-	func(n *cluster.Node) { n.NodeResources.Cpu.NUMACores = []int{0, 1 << 30} },
+	func(n *cluster.Node) { n.NodeResources.Cpu.NUMACores = []int{0, -1} },
 	func(n *cluster.Node) { n.NodeResources.MinDynamicPort = math.MaxInt },
 	func(n *cluster.Node) { n.Drivers["raw_exec"] = nil },
 	func(n *cluster.Node) { n.CSIInstances = append(n.CSIInstances, nil) },
