@@ -62,6 +62,8 @@ type frame struct {
 	Body   json.RawMessage `json:",omitempty"`
 	Error  *cluster.Error  `json:",omitempty"`
 	Attached
+
+	release func() // ends the reservation of a received call
 }
 
 func (f *frame) put(message any) (err error) {
@@ -116,17 +118,20 @@ func (m Method[In, Out]) Handle(c *Conn, handle func(context.Context, In) (Out, 
 type Conn struct {
 	socket     *net.UnixConn
 	takesFiles bool
-	writing    chan struct{} // a lock
-	ctx        context.Context
-	end        context.CancelCauseFunc
-	workers    sync.WaitGroup
+	// reserve waits until the agent has memory for a call and its result. It is nil in a helper.
+	reserve func(call *frame, dataLen int) (release func(), _ error)
+	writing chan struct{} // a lock
+	ctx     context.Context
+	end     context.CancelCauseFunc
+	workers sync.WaitGroup
 
 	mu       sync.Mutex
 	handlers map[string]func(ctx context.Context, request, result *frame) error
 	lastID   uint64
 	outgoing map[uint64]*pendingCall
 	incoming map[uint64]context.CancelFunc
-	heard    time.Time // of the last frame from the other side
+	heard    time.Time // when the last incoming call ended
+	queued   bool      // an incoming call waits for memory, and holds up the frames behind it
 }
 
 type pendingCall struct {
@@ -194,11 +199,11 @@ func (c *Conn) Serve() {
 		slots <- struct{}{}
 		ctx, cancel := context.WithCancel(c.ctx)
 		c.mu.Lock()
-		c.heard = time.Now()
 		c.incoming[f.ID] = cancel
 		c.mu.Unlock()
 		c.workers.Go(func() {
 			defer func() { <-slots }()
+			defer f.release()
 			defer cancel()
 			c.answer(ctx, f)
 		})
@@ -235,6 +240,7 @@ func (c *Conn) answer(ctx context.Context, request *frame) {
 	bufpool.Put(request.Data)
 	c.mu.Lock()
 	delete(c.incoming, request.ID)
+	c.heard = time.Now()
 	c.mu.Unlock()
 
 	if err := c.send(c.ctx, result); err != nil {
@@ -311,14 +317,36 @@ func (c *Conn) receive() (*frame, error) {
 		return nil, errors.New("the frame is too large")
 	}
 
-	f := &frame{Attached: Attached{Data: buffer(int(dataLen)), Files: filesIn(rights[:rightsLen])}}
 	head := make([]byte, headLen)
-	for _, part := range [][]byte{head, f.Data} {
-		if _, err := io.ReadFull(c.socket, part); err != nil {
+	if _, err := io.ReadFull(c.socket, head); err != nil {
+		return nil, err
+	}
+	f := &frame{Attached: Attached{Files: filesIn(rights[:rightsLen])}, release: func() {}}
+	if err := json.Unmarshal(head, f); err != nil {
+		return nil, err
+	}
+
+	if c.reserve != nil && f.Method != "" {
+		c.setQueued(true)
+		f.release, err = c.reserve(f, int(dataLen))
+		c.setQueued(false)
+		if err != nil {
 			return nil, err
 		}
 	}
-	return f, json.Unmarshal(head, f)
+	f.Data = buffer(int(dataLen))
+	if _, err := io.ReadFull(c.socket, f.Data); err != nil {
+		f.release()
+		return nil, err
+	}
+	return f, nil
+}
+
+func (c *Conn) setQueued(queued bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.queued = queued
+	c.heard = time.Now()
 }
 
 // buffer returns a slice of a length, or nil for 0. Packs get buffers from the pool.

@@ -12,9 +12,13 @@ import (
 	"net/http"
 	"os"
 	"runtime"
+	"strings"
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
+	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/sleep"
@@ -49,6 +53,10 @@ const (
 	// exitPatience limits the wait for a killed helper. It may be in a long system call, but runs no more of its code.
 	exitPatience = time.Second
 	nobody       = 65534
+
+	// maxPacks limits the objects that the agent holds for the helpers of one namespace.
+	maxPacks         = 5
+	packsPerManifest = 2
 )
 
 // A Pool starts the helpers of a node. It is safe for concurrent use.
@@ -57,7 +65,7 @@ type Pool struct {
 	limits  Limits
 
 	mu     sync.Mutex
-	memory map[*Helper]int64 // as last measured, beyond idleMemory
+	memory map[*Helper]int64 // as last measured, beyond idleMemory; it lists all that run
 }
 
 // NewPool returns a Pool. On a host that cannot isolate tasks, its helpers keep the agent's user and file system.
@@ -84,6 +92,7 @@ type Helper struct {
 	*Conn
 	child     *proc.Child
 	namespace string
+	transfers *semaphore.Weighted // shared by the helpers of the namespace
 	loops     sync.WaitGroup
 }
 
@@ -108,10 +117,45 @@ func (p *Pool) Start(o Options) (*Helper, error) {
 
 	h := &Helper{Conn: NewConn(child.Conn), child: child, namespace: o.Namespace}
 	h.takesFiles = false
+	h.reserve = h.reserveTransfer
+	p.add(h)
 	h.offer(o)
 	h.loops.Go(h.serve)
 	h.loops.Go(func() { p.watch(h) })
 	return h, nil
+}
+
+// add records a new helper, and gives it its namespace's share of the agent's memory.
+func (p *Pool) add(h *Helper) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	h.transfers = semaphore.NewWeighted(maxPacks)
+	for other := range p.memory {
+		if other.namespace == h.namespace {
+			h.transfers = other.transfers
+		}
+	}
+	p.memory[h] = 0
+}
+
+// reserveTransfer implements Conn.reserve. Small calls, such as the reports of a gang, wait for no other task.
+func (h *Helper) reserveTransfer(call *frame, dataLen int) (release func(), _ error) {
+	var r StoreRequest
+	if call.Method == string(Store) {
+		_ = call.get(&r) // the handler reports it
+	}
+
+	var packs int64
+	readsManifest := r.Get != "" && !strings.Contains(r.Get, "-")
+	switch {
+	case readsManifest, dataLen > bufpool.Size:
+		packs = packsPerManifest
+	case r.Get != "", dataLen > maxHeadBytes:
+		packs = 1
+	default:
+		return func() {}, nil
+	}
+	return func() { h.transfers.Release(packs) }, h.transfers.Acquire(h.ctx, packs)
 }
 
 // offer adds the methods that the options allow.
@@ -190,10 +234,13 @@ func (p *Pool) watch(h *Helper) {
 func (h *Helper) overdue(l Limits) string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if h.queued || len(h.incoming) > 0 {
+		h.heard = time.Now() // a wait for the agent or the servers is no stall
+	}
 	for _, call := range h.outgoing {
 		age := time.Since(call.started)
 		switch {
-		case !call.canceled.IsZero() && time.Since(call.canceled) > l.Cancel:
+		case !call.canceled.IsZero() && time.Since(call.canceled) > l.Cancel && !h.queued:
 			return "it did not stop when it was asked to"
 		case min(age, time.Since(h.heard)) > l.Stall:
 			return fmt.Sprintf("it made no progress for %v", l.Stall)

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -180,5 +181,44 @@ func TestConfinement(t *testing.T) {
 				t.Errorf("the helper reaches %v, want %s", got, want)
 			}
 		})
+	}
+}
+
+func TestTransfersHaveAShareForEachNamespace(t *testing.T) {
+	pool := NewPool(proc.Capabilities{}, DefaultLimits)
+	arrived := make(chan struct{}, maxPacks+2)
+	proceed := make(chan struct{})
+	var calls sync.WaitGroup
+	send := func(namespace string, packs int) *Helper {
+		h := start(t, pool, Options{Namespace: namespace, Store: func(context.Context, StoreRequest) ([]byte, error) {
+			arrived <- struct{}{}
+			<-proceed
+			return nil, nil
+		}})
+		for range packs {
+			calls.Go(func() {
+				if _, err := echo.Call(t.Context(), h.Conn, Attached{Data: make([]byte, 1<<20)}); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		return h
+	}
+	defer calls.Wait()
+	defer close(proceed)
+
+	send("red", maxPacks)
+	send("blue", 1)
+	for range maxPacks + 1 {
+		<-arrived
+	}
+	late := send("red", 1)
+	rxtest.Await(t, "a further pack of the namespace waits", func() bool {
+		late.mu.Lock()
+		defer late.mu.Unlock()
+		return late.queued
+	})
+	if len(arrived) > 0 {
+		t.Error("the further pack has passed")
 	}
 }
