@@ -36,7 +36,7 @@ func (w *diskWatcher) watchSpace(ctx context.Context) {
 	for {
 		w.checkSpace(ctx)
 		if start := time.Now(); w.node.LowDisk() != "" && start.After(nextRelief) {
-			w.ledger.Relieve(ctx)
+			w.relieve(ctx)
 			nextRelief = time.Now().Add(min(disk.MeasureShare*time.Since(start), maxReliefPause))
 		}
 		select {
@@ -70,12 +70,12 @@ func (w *diskWatcher) checkSpace(ctx context.Context) {
 }
 
 // freeSpace tries to end a shortage. It removes unused models, environments and data, and then the files of
-// finished allocations, oldest first.
-func (w *diskWatcher) freeSpace(ctx context.Context) {
+// finished allocations, oldest first. It reports whether that is done, and was not enough.
+func (w *diskWatcher) freeSpace(ctx context.Context) (exhausted bool) {
 	// Nothing more is removed while discarded files are still being deleted.
 	stillShort := func() bool { return w.ledger.Trash.Flush() && w.dirs.Flush() && w.missing() != disk.Amount{} }
 	if !stillShort() {
-		return
+		return false
 	}
 	if _, err := w.cache.Shrink(w.missing()[disk.Bytes]); err != nil {
 		w.log.Warn("cannot remove unused models", "error", err)
@@ -83,7 +83,7 @@ func (w *diskWatcher) freeSpace(ctx context.Context) {
 
 	for {
 		if !stillShort() {
-			return
+			return false
 		}
 		if w.dirs.Shrink(max(w.missing()[disk.Bytes], 1)) == 0 { // for inodes, one entry at a time
 			break
@@ -101,11 +101,23 @@ func (w *diskWatcher) freeSpace(ctx context.Context) {
 		}
 		log.Info("removed the files of a finished allocation because the disk is nearly full")
 		if low, _ := w.ledger.Shortage(true); low == "" {
+			return false
+		}
+	}
+	return stillShort()
+}
+
+// relieve stops whoever has filled the disk. Only if there is nobody does it remove what may have no other copy.
+func (w *diskWatcher) relieve(ctx context.Context) {
+	if w.ledger.Relieve(ctx) {
+		return
+	}
+	for ctx.Err() == nil && w.freeSpace(ctx) {
+		if !w.allocs.CollectLargestUnclaimed(ctx) {
+			w.spools.sweep(time.Now(), 0) // these logs may not have been shipped
 			return
 		}
 	}
-	w.allocs.CollectUnclaimed(time.Now())
-	w.spools.sweep(time.Now(), 0) // last, because these logs may not have been shipped
 }
 
 // missing returns what must be freed for the disk to count as recovered.

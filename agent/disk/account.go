@@ -57,7 +57,10 @@ type Account struct {
 	charges  map[string]int64 // see Charge
 	confined map[string]bool  // the directories with a project
 	measured bool
-	calm     mark // the last measurement at which the disk had room
+	calm     mark   // the last measurement at which the disk had room
+	last     Amount // used at the last measurement
+	// grown is the last calm measurement at which it had grown. There, what any allocation uses counts as free.
+	grown mark
 }
 
 // A mark holds what an allocation used at some time, and what was free then.
@@ -195,12 +198,25 @@ func (a *Account) record(used Amount) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if a.owner.Recovered && !a.measured {
+	first := !a.measured
+	if a.owner.Recovered && first {
 		l.capacity.add(used)
 	}
 	a.measured = true
 	if space.Free[Bytes] >= l.Reserve[Bytes] && space.Free[Inodes] >= l.Reserve[Inodes] {
 		a.calm = mark{used, space.Free}
+	}
+
+	a.last = used
+	available := space.Free
+	for _, other := range l.accounts {
+		available.add(other.last)
+	}
+	for r := range resources {
+		if first || (space.Free[r] >= l.Reserve[r] && used[r]-a.grown.used[r] > l.Reserve[r]/4) {
+			a.grown.used[r] = used[r]
+			a.grown.free[r] = available[r]
+		}
 	}
 }
 

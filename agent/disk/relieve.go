@@ -21,23 +21,25 @@ type suspect struct {
 	namespace          string
 	used, allowed      int64
 	calmUsed, calmFree int64 // see Account.calm
+	grownFree          int64 // see Account.grown
 	tooDeep            bool
 }
 
 func (s suspect) excess() int64 { return max(s.used-s.allowed, 0) }
 
 // Relieve stops the allocation that has caused a shortage, if there is one. It does nothing while another allocation is
-// stopping because of its files. Call it once nothing else can be removed.
-func (l *Ledger) Relieve(ctx context.Context) {
+// stopping because of its files. It reports whether either is the case. Call it once the caches have been emptied.
+func (l *Ledger) Relieve(ctx context.Context) (stopping bool) {
 	accounts := slices.DeleteFunc(l.all(), func(a *Account) bool { return a.owner.Request == 0 })
 	if slices.ContainsFunc(accounts, func(a *Account) bool { return a.stopped.Load() }) {
-		return
+		return true
 	}
 	for r := range resources {
 		if l.relieve(ctx, accounts, r) {
-			return
+			return true
 		}
 	}
+	return false
 }
 
 func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (stopped bool) {
@@ -89,6 +91,7 @@ func (l *Ledger) survey(ctx context.Context, accounts []*Account, r Resource, si
 			suspects[i] = suspect{
 				account: a, namespace: a.owner.Namespace, used: used[r], allowed: int64(float64(a.owner.Request) * perByte),
 				calmUsed: a.calm.used[r], calmFree: a.calm.free[r], tooDeep: errors.Is(err, taskfs.ErrTooDeep),
+				grownFree: a.grown.free[r],
 			}
 		})
 	}
@@ -117,8 +120,11 @@ func blame(suspects []suspect, capacity, free, reserve int64) (worst suspect, fo
 		return cmp.Or(cmp.Compare(excess[a.namespace], excess[b.namespace]), cmp.Compare(a.excess(), b.excess()))
 	})
 
+	// However large an allocation is, it is not the cause if the disk would have room but for what came after it.
+	takenSince := worst.grownFree - (capacity - unexplained)
+	isLargestCause := excess[worst.namespace] >= unexplained && takenSince < reserve
+
 	// Images and caches may take most of a disk. Allocations must still not use up what is left.
-	isLargestCause := excess[worst.namespace] >= unexplained
 	tookTheRest := excessGrowth >= reserve/4 && growth >= (worst.calmFree-free)/2
 	return worst, worst.excess() > 0 && (isLargestCause || tookTheRest)
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/disk"
+	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
 // Servers that have lost their state, or were restored to an older one, do not know some allocations. That is no
@@ -57,17 +58,45 @@ func (r *Alloc) setAside() error {
 
 // CollectUnclaimed removes the files that were set aside before the cutoff.
 func (m *Manager) CollectUnclaimed(cutoff time.Time) {
+	for _, dir := range m.unclaimed(cutoff) {
+		m.removeUnclaimed(context.Background(), dir)
+	}
+}
+
+// CollectLargestUnclaimed removes the largest directory that was set aside, and reports whether it has.
+func (m *Manager) CollectLargestUnclaimed(ctx context.Context) bool {
+	var largest string
+	var most int64
+	for _, dir := range m.unclaimed(time.Now()) {
+		size, err := disk.Measure(ctx, dir)
+		if errors.Is(err, taskfs.ErrTooDeep) { // it could hide anything
+			return m.removeUnclaimed(ctx, dir)
+		}
+		if size.Bytes >= most {
+			largest, most = dir, size.Bytes
+		}
+	}
+	return largest != "" && m.removeUnclaimed(ctx, largest)
+}
+
+// unclaimed returns the directories that were set aside before the cutoff.
+func (m *Manager) unclaimed(cutoff time.Time) (dirs []string) {
 	path := filepath.Join(m.env.AllocDir, unclaimedDir)
 	entries, _ := os.ReadDir(path) // it rarely exists
 	for _, e := range entries {
 		since, err := time.Parse(unclaimedLayout, filepath.Ext(e.Name()))
-		if err != nil || since.After(cutoff) {
-			continue
+		if err == nil && !since.After(cutoff) {
+			dirs = append(dirs, filepath.Join(path, e.Name()))
 		}
-		if err := disk.Remove(context.Background(), filepath.Join(path, e.Name())); err != nil {
-			m.env.Log.Warn("cannot remove the files of an unclaimed allocation", "error", err)
-			continue
-		}
-		m.env.Log.Info("removed the files of an unclaimed allocation", "dir", filepath.Join(path, e.Name()))
 	}
+	return dirs
+}
+
+func (m *Manager) removeUnclaimed(ctx context.Context, dir string) bool {
+	if err := disk.Remove(ctx, dir); err != nil {
+		m.env.Log.Warn("cannot remove the files of an unclaimed allocation", "error", err)
+		return false
+	}
+	m.env.Log.Info("removed the files of an unclaimed allocation", "dir", dir)
+	return true
 }

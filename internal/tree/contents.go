@@ -21,11 +21,6 @@ type Contents struct {
 	source Source
 }
 
-// ReadContents is like Reader.Read with the default settings.
-func ReadContents(ctx context.Context, source Source, c *cluster.StoredCheckpoint) (*Contents, error) {
-	return Reader{Source: source}.Read(ctx, c)
-}
-
 // Size returns the bytes in the files, without their holes.
 func (c *Contents) Size() (size int64) {
 	for _, f := range c.Files {
@@ -52,6 +47,7 @@ type Item struct {
 	Size    int64  // bytes of data
 	Version string // changes with the contents, and only then
 	Regular bool
+	Holes   int64 // their number
 }
 
 // Items returns the files, parents first.
@@ -61,6 +57,9 @@ func (c *Contents) Items() []Item {
 		items[i] = Item{Path: f.Path, Version: f.fingerprint(), Regular: !f.Dir && f.Link == ""}
 		for _, chunk := range f.Chunks {
 			items[i].Size += int64(chunk.Size)
+			if chunk.Hole > 0 {
+				items[i].Holes++
+			}
 		}
 	}
 	return items

@@ -30,11 +30,11 @@ func OpenInput(ctx context.Context, source Source) (*cluster.StoredCheckpoint, S
 	return set.Stored[0], source, nil
 }
 
-// ReadInput is like ReadContents for an input of a workspace. An error with cluster.CodeInvalid is permanent.
+// ReadInput is like Reader.Read for an input of a workspace. An error with cluster.CodeInvalid is permanent.
 func ReadInput(ctx context.Context, servers Inputs, ref string) (contents *Contents, err error) {
 	c, source, err := servers.Input(ctx, ref)
 	if err == nil {
-		contents, err = ReadContents(ctx, source, c)
+		contents, err = Reader{Source: source}.Read(ctx, c)
 	}
 	return contents, InputError(ref, err)
 }

@@ -15,7 +15,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
@@ -28,7 +27,6 @@ type Target struct {
 	Dir      *taskfs.Dir
 	Perm     fs.FileMode // of directories and executable files; other files lack the execute bits
 	UID, GID int         // -1: the caller's
-	Rank     int         // whose version of a file to prefer, if several ranks wrote one
 	// Skip, unless it is nil, reports whether to leave out a path. It must also do so for all paths below that.
 	Skip func(path string) bool
 	// SkipLink, unless it is nil, is called instead of creating a link that leads out of the directory.
@@ -37,19 +35,8 @@ type Target struct {
 	Progress func(bytes int64)
 }
 
-// Restore writes the files of all parts of a checkpoint, and returns the entries that it created. No file ends up with
-// a modification time after notAfter. After an error, which may wrap ErrDamaged, the entries are removed again.
-func (t Target) Restore(
-	ctx context.Context, source Source, c *cluster.StoredCheckpoint, notAfter time.Time,
-) (entries []string, _ error) {
-	contents, err := Reader{Source: source, Rank: t.Rank}.Read(ctx, c)
-	if err != nil {
-		return nil, err
-	}
-	return t.Create(ctx, contents, notAfter)
-}
-
-// Create is like Restore for a tree whose manifests have been read.
+// Create writes the files of a tree, and returns the entries that it created. No file ends up with a modification time
+// after notAfter. After an error, which may wrap ErrDamaged, the entries are removed again.
 func (t Target) Create(ctx context.Context, c *Contents, notAfter time.Time) (entries []string, err error) {
 	files := t.withoutSkipped(c.Files)
 	tops := map[string]bool{}

@@ -185,11 +185,12 @@ pwd -P >dir; echo first; while :; do sleep 0.1; done`)
 
 func runPlantingGit(t *testing.T, f *folder) {
 	f.run(0, small+"--name planter -- sh -c",
-		"mkdir .git a b; echo x > .git/config; echo gitdir: ../b > a/.GIT; ln -s ../a b/.git; printf x > a/kept")
+		"mkdir .git a b b/refs; touch b/HEAD; "+
+			"echo x > .git/config; echo gitdir: ../b > a/.GIT; ln -s ../a b/.git; printf x > a/kept")
 	f.run(0, "job download planter -o got").has(t, "every other .git")
 
 	f.expectFile("got/a/kept", "x")
-	for _, name := range []string{".git", "a/.GIT", "b/.git"} {
+	for _, name := range []string{".git", "a/.GIT", "b/.git", "b/HEAD"} {
 		if _, err := os.Lstat(filepath.Join(f.dir, "got", name)); err == nil {
 			t.Errorf("%s was downloaded", name)
 		}

@@ -170,13 +170,16 @@ func (v *Version) Plan(ctx context.Context, dir *taskfs.Dir, listing io.Reader) 
 	total = v.implied * blockBytes
 	unwritten = total
 	for _, item := range v.items {
-		total += item.Size + blockBytes
+		total += diskBytes(item)
 		if !v.linked[item.Path] {
-			unwritten += item.Size + blockBytes
+			unwritten += diskBytes(item)
 		}
 	}
 	return total, unwritten, nil
 }
+
+// diskBytes returns the most space that a file can take. On each side of a hole, a block may be partly used.
+func diskBytes(item tree.Item) int64 { return item.Size + blockBytes + 2*item.Holes*blockBytes }
 
 func (v *Version) linkUnchanged(ctx context.Context, had map[string]string) error {
 	v.linked = map[string]bool{}

@@ -2,6 +2,7 @@ package data
 
 import (
 	"context"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -50,5 +51,13 @@ func TestImpliedDirs(t *testing.T) {
 	rxtest.Must(t, err)
 	if got != 2 {
 		t.Errorf("got %d directories, want a/b and a/b/c", got)
+	}
+}
+
+func TestScatteredBytesCountAsBlocks(t *testing.T) {
+	file := tree.File{Path: "a", Chunks: slices.Repeat([]tree.Chunk{{Size: 1}, {Hole: blockBytes - 1}}, 1000)}
+	contents := tree.Contents{Files: []tree.StoredFile{{File: file}}}
+	if got := diskBytes(contents.Items()[0]); got < 1000*blockBytes {
+		t.Errorf("got %d bytes, want at least 1,000 blocks", got)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"io"
 	"maps"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -66,8 +67,7 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 	source := func(ctx context.Context, name string) ([]byte, error) {
 		return api.CheckpointObject(ctx, c.Namespace, c.ID, name)
 	}
-	to := tree.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Rank: rank}
-	to.Skip = skipGit(cmd.ErrOrStderr())
+	to := tree.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1}
 	to.SkipLink = func(path, target string) {
 		fmt.Fprintf(cmd.ErrOrStderr(), "Skipped the link %q, because %q is outside the folder\n", path, target)
 	}
@@ -84,16 +84,18 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 		bar.Set(min(done, size-1), size)
 	}
 
-	if c.Ranks > 1 && c.Kind != cluster.KindFolder {
-		contents, err := tree.ReadContents(cmd.Context(), source, &c.StoredCheckpoint)
-		if err == nil && contents.Conflicts() != nil { // the restore reports an error
-			fmt.Fprintf(cmd.ErrOrStderr(), "The ranks wrote different versions of %s. For another than that of rank %d, "+
-				"use: rxvision checkpoint get --rank N %s %s\n",
-				cli.Escape(errtext.Names(contents.Conflicts())), rank, cli.Escape(c.JobID), c.ID)
-		}
+	contents, err := tree.Reader{Source: source, Rank: rank}.Read(cmd.Context(), &c.StoredCheckpoint)
+	if err != nil {
+		return nil, fmt.Errorf("checkpoint %s: %w", c.Label(), err)
+	}
+	if conflicts := contents.Conflicts(); conflicts != nil && c.Kind != cluster.KindFolder {
+		fmt.Fprintf(cmd.ErrOrStderr(), "The ranks wrote different versions of %s. For another than that of rank %d, "+
+			"use: rxvision checkpoint get --rank N %s %s\n",
+			cli.Escape(errtext.Names(conflicts)), rank, cli.Escape(c.JobID), c.ID)
 	}
 
-	entries, err := to.Restore(cmd.Context(), source, &c.StoredCheckpoint, time.Now())
+	to.Skip = skipGit(cmd.ErrOrStderr(), contents.Files)
+	entries, err := to.Create(cmd.Context(), contents, time.Now())
 	if err != nil {
 		return nil, fmt.Errorf("checkpoint %s: %w", c.Label(), err)
 	}
@@ -104,11 +106,14 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 	return paths, nil
 }
 
-// skipGit returns a tree.Target.Skip for everything named .git. It prints one notice.
-func skipGit(notices io.Writer) func(path string) bool {
+// skipGit returns a tree.Target.Skip for everything named .git, and for the file HEAD of any other directory that Git
+// could take for a repository. It prints one notice.
+func skipGit(notices io.Writer, files []tree.StoredFile) func(path string) bool {
+	heads := repositoryHeads(files)
 	var once sync.Once
 	return func(path string) bool {
-		if !slices.ContainsFunc(strings.Split(strings.ReplaceAll(path, `\`, "/"), "/"), isGit) {
+		inGit := slices.ContainsFunc(strings.Split(strings.ReplaceAll(path, `\`, "/"), "/"), isGit)
+		if !inGit && !heads[path] {
 			return false
 		}
 		once.Do(func() {
@@ -116,6 +121,28 @@ func skipGit(notices io.Writer) func(path string) bool {
 		})
 		return true
 	}
+}
+
+// repositoryHeads returns the files named HEAD that lie beside "refs" or "commondir".
+func repositoryHeads(files []tree.StoredFile) map[string]bool {
+	repositories := map[string]bool{}
+	for _, f := range files {
+		for name := strings.ToLower(f.Path); name != "."; name = path.Dir(name) {
+			if base := path.Base(name); base == "refs" || base == "commondir" {
+				repositories[path.Dir(name)] = true
+			}
+		}
+	}
+
+	heads := map[string]bool{}
+	for _, f := range files {
+		name := strings.ToLower(f.Path)
+		isHead := !f.Dir && path.Base(name) == "head"
+		if isHead && repositories[path.Dir(name)] {
+			heads[f.Path] = true
+		}
+	}
+	return heads
 }
 
 // isGit reports whether any file system takes a name for .git. HFS+ ignores invisible characters. NTFS ignores trailing
