@@ -6,6 +6,8 @@ import (
 	"os"
 	"slices"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
@@ -72,16 +74,31 @@ func (s *Service) PutFolder(ctx context.Context, c *state.PutFolder) (id string,
 		if sizes[part.Manifest] == 0 {
 			return "", missingObject(part.Manifest)
 		}
-		data, err := s.Get(ctx, key, part.Manifest)
-		if err != nil {
-			return "", err
-		}
-		if err := s.checkManifest(ctx, &c.Parts[i], data, sizes); err != nil {
+		if err := s.checkStoredManifest(ctx, key, &c.Parts[i], sizes); err != nil {
 			return "", err
 		}
 	}
 	_, err = s.cfg.Store.Apply(ctx, c)
 	return c.ID(), err
+}
+
+// checkStoredManifest is like checkManifest for one in the store. A namespace's uploads take turns, so that they neither
+// pile up in memory nor keep other namespaces waiting.
+func (s *Service) checkStoredManifest(
+	ctx context.Context, key cluster.CheckpointKey, part *cluster.CheckpointPart, sizes map[string]int64,
+) error {
+	stored, _ := s.checks.LoadOrStore(key.Namespace, semaphore.NewWeighted(1))
+	turn := stored.(*semaphore.Weighted)
+	if err := turn.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer turn.Release(1)
+
+	data, err := s.Get(ctx, key, part.Manifest)
+	if err != nil {
+		return err
+	}
+	return s.checkManifest(ctx, part, data, sizes)
 }
 
 // serveInput returns an object of a tree that a group's workspace names, or else a set with only that tree.

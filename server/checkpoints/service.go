@@ -57,6 +57,7 @@ type Service struct {
 	decodes   chan struct{} // semaphore
 	writing   atomic.Int64  // bytes in the writes that are in progress
 	accounts  sync.Map      // *account by namespace
+	checks    sync.Map      // *semaphore.Weighted by namespace; see checkStoredManifest
 	bytes     *prometheus.CounterVec
 	failures  prometheus.Counter
 
