@@ -335,13 +335,13 @@ func (r *rules) reason(name string, isDir bool) string {
 		return reasonTool
 	case own.Ignored:
 		return reasonIgnoreFile
+	case hidden:
+		return cmp.Or(byDefault.Source, reasonUntracked)
 	case own.Matched:
 		r.wanted[name] = true
 		return ""
 	case byDefault.Ignored && (!r.wanted[path.Dir(name)] || r.defaults.MatchPath(path.Base(name), isDir)):
 		return byDefault.Source
-	case hidden:
-		return reasonUntracked
 	case r.wanted[path.Dir(name)]: // Git would leave out all of a folder that it ignores
 		r.wanted[name] = isDir
 		return ""
@@ -365,7 +365,9 @@ func (r *rules) hides(name string, isDir bool) bool {
 	if isDir {
 		pattern += "/"
 	}
-	if own := r.own.MatchDetail(pattern); own.Matched && !own.Ignored {
+	own := r.own.MatchDetail(pattern)
+	namesHidden := strings.HasPrefix(own.Pattern, "!.") || strings.Contains(own.Pattern, "/.") // unlike "!*/"
+	if own.Negate && namesHidden {
 		return false
 	}
 	r.hidden[name] = isDir

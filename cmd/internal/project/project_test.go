@@ -139,7 +139,7 @@ func TestCheckLock(t *testing.T) {
 func TestHiddenFolders(t *testing.T) {
 	rxtest.Require(t, rxtest.Programs("git"))
 	dir := newDir(t, ".flake8", ".cache/token", "x/.config/token", ".ci/tracked", ".ci/token", ".ci/more/token",
-		".asked/x/a", ".asked/.inner/token", ".rxvisionignore=!.asked/")
+		".asked/x/a", ".asked/.inner/token", ".rxvisionignore=!token\n!.asked/")
 	cmd := exec.Command("sh", "-c", "git init -q && git add .ci/tracked")
 	cmd.Dir = dir
 	rxtest.Must(t, cmd.Run())
