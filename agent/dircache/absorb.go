@@ -131,6 +131,5 @@ func applyChanges(ctx context.Context, upper, lower string) error {
 	}
 	defer to.Close()
 
-	// An overlay records a deletion as a special file.
-	return from.Merge(ctx, to, -1, -1, func(name string) { _ = to.RemoveTree(ctx, name) })
+	return from.MergeLayer(ctx, to)
 }

@@ -140,4 +140,10 @@ func TestAbsorb(t *testing.T) {
 	download("c", 3*mib, "a b")
 	reader.Release()
 	download("d", 3*mib, "d")
+
+	info, err := os.Stat(e.Dir() + "/d")
+	rxtest.Must(t, err)
+	if info.Mode() != 0o666 {
+		t.Errorf("a file has the mode %v, but the next task's user must be able to lock or resume it", info.Mode())
+	}
 }

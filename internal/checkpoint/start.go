@@ -92,6 +92,9 @@ func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 
 // clear empties the directory.
 func (w *Writer) clear() error {
+	if err := w.dir.OpenToOwner(); err != nil {
+		return err
+	}
 	for {
 		names, err := w.dir.Names(tree.MaxFiles)
 		if err != nil || len(names) == 0 {

@@ -160,9 +160,33 @@ func (s *snapshot) declared() bool {
 	return !s.announced.At.IsZero() && s.announced.At.UnixNano() >= s.saved
 }
 
+// scanAll is like scan, but first opens what the task has closed to its own user. A state would otherwise lack it.
+func (w *Writer) scanAll() (*listing, error) {
+	if _, err := w.dir.Names(1); errors.Is(err, fs.ErrPermission) {
+		_ = w.dir.OpenToOwner() // otherwise the scan reports it
+	}
+
+	const maxRounds = 8 // of closed directories inside each other
+	for round := 1; ; round++ {
+		t, err := scan(w.dir, w.listing, w.seed)
+		if err != nil || round == maxRounds {
+			return t, err
+		}
+		opened := false
+		for _, name := range t.unreadable {
+			if w.dir.MakeReadable(name) == nil {
+				opened = true
+			}
+		}
+		if !opened {
+			return t, nil
+		}
+	}
+}
+
 // snapshot reads the directory.
 func (w *Writer) snapshot(announced Announcement) (*snapshot, error) {
-	t, err := scan(w.dir, w.listing, w.seed)
+	t, err := w.scanAll()
 	if err != nil {
 		return nil, err
 	}
@@ -334,7 +358,7 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 	if err := w.report(ctx, nil, nil); err != nil {
 		return err
 	}
-	s, err := w.lastSnapshot(announced)
+	s, err := w.snapshot(announced)
 	if err == nil && w.State.Open && w.State.Exit.Outcome != Failed {
 		if err = w.touchOpenFiles(s); err == nil {
 			s, err = w.snapshot(announced)
@@ -375,23 +399,6 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 		return cluster.Errorf(cluster.CodeInvalid, "%s", cmp.Or(doubt, s.skippedText()))
 	}
 	return nil
-}
-
-// lastSnapshot is like snapshot for a task that has exited. It first opens what the task has closed to its own user.
-func (w *Writer) lastSnapshot(announced Announcement) (*snapshot, error) {
-	if _, err := w.dir.Names(1); errors.Is(err, fs.ErrPermission) {
-		_ = w.dir.MakeReadable(".") // otherwise the scan reports it
-	}
-	const maxRounds = 8 // of closed directories inside each other
-	for round := 1; ; round++ {
-		s, err := w.snapshot(announced)
-		if err != nil || s.unreadable == nil || round == maxRounds {
-			return s, err
-		}
-		for _, name := range s.unreadable {
-			_ = w.dir.MakeReadable(name) // likewise
-		}
-	}
 }
 
 // touchOpenFiles marks the files as changed that were open for writing at the latest upload, because they may be. An

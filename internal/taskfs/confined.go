@@ -25,12 +25,18 @@ func EnterDescriptors() error {
 // FromFile returns the handle of an open directory, which it takes over.
 func FromFile(f *os.File) *Dir { return &Dir{f} }
 
+// OpenToOwner gives the owner all rights to the directory itself.
+func (d *Dir) OpenToOwner() error {
+	info, err := d.f.Stat()
+	if err != nil || info.Mode()&0o700 == 0o700 {
+		return err
+	}
+	return d.f.Chmod(info.Mode() | 0o700)
+}
+
 // MakeReadable lets the owner read a file or enter a directory. Only a process with no more rights than the task may
 // call it, because it could follow a link.
 func (d *Dir) MakeReadable(rel string) error {
-	if rel == "." {
-		return d.f.Chmod(0o700)
-	}
 	info, err := d.Lstat(rel)
 	if err != nil {
 		return err

@@ -29,7 +29,16 @@ func (d *Dir) Merge(ctx context.Context, to *Dir, uid, gid int, omit func(name s
 	return m.directory(ctx, d, to, "")
 }
 
+// MergeLayer applies the untrusted upper directory of an overlay to its lower one. Every user may change the result,
+// whatever modes the writer has set.
+func (d *Dir) MergeLayer(ctx context.Context, lower *Dir) error {
+	// An overlay records a deletion as a special file. If the removal fails, the old file stays.
+	remove := func(name string) { _ = lower.RemoveTree(ctx, name) }
+	return merge{uid: os.Geteuid(), gid: os.Getegid(), omit: remove, layer: true}.directory(ctx, d, lower, "")
+}
+
 type merge struct {
+	layer    bool // see MergeLayer
 	uid, gid int
 	omit     func(name string)
 }
@@ -63,9 +72,18 @@ func (m merge) entry(ctx context.Context, from, to *Dir, full string) error {
 			return err
 		}
 	}
+	perm := info.Mode().Perm()
+	if m.layer && info.IsDir() {
+		perm = 0o777
+	} else if m.layer && info.Mode().IsRegular() {
+		if err := from.withFD(func(fd int) error { return unix.Fchmodat(fd, name, uint32(perm|0o666), 0) }); err != nil {
+			return err
+		}
+	}
+
 	switch {
 	case info.IsDir():
-		err = m.subdirectory(ctx, from, to, full, info.Mode().Perm())
+		err = m.subdirectory(ctx, from, to, full, perm)
 	case info.Mode().IsRegular(), StaysInside(full, target):
 		if err = m.move(from, to, name); err == nil {
 			return nil

@@ -109,6 +109,12 @@ for n in range(200):
 		want:   []string{"kept\n"},
 	},
 	{
+		name: "a read-only working directory", covers: "work_dir",
+		meta: inWorkspace, task: oneRestart,
+		script: `cat a/b && exit; mkdir a; echo kept >a/b; chmod -R a-w .; exit 143`,
+		want:   []string{"kept\n"},
+	},
+	{
 		name: "a link in place of the notes", covers: "rx_code",
 		meta: inWorkspace + `rx_data = "d=CODE"`, task: oneRestart,
 		script: "rm -r .rxvision; ln -s HOSTDIR .rxvision; exit 143",
