@@ -113,7 +113,11 @@ func (w *diskWatcher) relieve(ctx context.Context) {
 		return
 	}
 	for ctx.Err() == nil && w.freeSpace(ctx) {
-		if !w.allocs.CollectLargestUnclaimed(ctx) {
+		low, missing := w.ledger.Shortage(false)
+		if low == "" {
+			return
+		}
+		if !w.allocs.CollectLargestUnclaimed(ctx, missing) {
 			w.spools.sweep(time.Now(), 0) // these logs may not have been shipped
 			return
 		}

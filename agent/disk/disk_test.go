@@ -30,7 +30,7 @@ func TestBlame(t *testing.T) {
 		"furthest above":           {[]suspect{fresh("a", 1200, 1100), old("b", 760, 20)}, 760},
 		"spread to look small":     {[]suspect{old("a", 800, 20), old("b", 600, 20), old("b", 560, 20)}, 600},
 		"filled by something else": {[]suspect{old("a", 700, 300)}, 0},
-		"large, but there first":   {[]suspect{{used: 1500, calmUsed: 1500, calmFree: 500, grownFree: capacity}}, 0},
+		"large, but there first":   {[]suspect{{used: 1500, calmUsed: 1500, calmFree: 500, grownFree: 1630}}, 0},
 		"barely above":             {[]suspect{fresh("a", 310, 300)}, 0},
 		"outrun by something else": {[]suspect{fresh("a", 100, 20)}, 0},
 		"took what was left":       {[]suspect{old("a", 310, 300), fresh("b", 460, 300)}, 460},

@@ -122,7 +122,7 @@ func blame(suspects []suspect, capacity, free, reserve int64) (worst suspect, fo
 
 	// However large an allocation is, it is not the cause if the disk would have room but for what came after it.
 	takenSince := worst.grownFree - (capacity - unexplained)
-	isLargestCause := excess[worst.namespace] >= unexplained && takenSince < reserve
+	isLargestCause := excess[worst.namespace] >= unexplained && free+takenSince < reserve+reserve/4
 
 	// Images and caches may take most of a disk. Allocations must still not use up what is left.
 	tookTheRest := excessGrowth >= reserve/4 && growth >= (worst.calmFree-free)/2

@@ -56,7 +56,7 @@ const (
 
 	// maxPacks limits the objects that the agent holds for the helpers of one namespace.
 	maxPacks         = 5
-	packsPerManifest = 2
+	packsPerManifest = 3
 )
 
 // A Pool starts the helpers of a node. It is safe for concurrent use.
@@ -138,7 +138,7 @@ func (p *Pool) add(h *Helper) {
 	p.memory[h] = 0
 }
 
-// reserveTransfer implements Conn.reserve. Small calls, such as the reports of a gang, wait for no other task.
+// reserveTransfer implements Conn.reserve. Small calls, such as the reports of a gang, need no reservation.
 func (h *Helper) reserveTransfer(call *frame, dataLen int) (release func(), _ error) {
 	var r StoreRequest
 	if call.Method == string(Store) {
@@ -238,9 +238,12 @@ func (h *Helper) overdue(l Limits) string {
 		h.heard = time.Now() // a wait for the agent or the servers is no stall
 	}
 	for _, call := range h.outgoing {
+		if h.queued && !call.canceled.IsZero() {
+			call.canceled = time.Now() // its answer cannot get through
+		}
 		age := time.Since(call.started)
 		switch {
-		case !call.canceled.IsZero() && time.Since(call.canceled) > l.Cancel && !h.queued:
+		case !call.canceled.IsZero() && time.Since(call.canceled) > l.Cancel:
 			return "it did not stop when it was asked to"
 		case min(age, time.Since(h.heard)) > l.Stall:
 			return fmt.Sprintf("it made no progress for %v", l.Stall)

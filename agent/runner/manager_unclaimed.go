@@ -63,8 +63,9 @@ func (m *Manager) CollectUnclaimed(cutoff time.Time) {
 	}
 }
 
-// CollectLargestUnclaimed removes the largest directory that was set aside, and reports whether it has.
-func (m *Manager) CollectLargestUnclaimed(ctx context.Context) bool {
+// CollectLargestUnclaimed removes the largest directory that was set aside, and reports whether it has. It removes
+// none unless all of them together would free what is missing.
+func (m *Manager) CollectLargestUnclaimed(ctx context.Context, missing disk.Amount) bool {
 	var largest string
 	var most int64
 	for _, dir := range m.unclaimed(time.Now()) {
@@ -72,11 +73,15 @@ func (m *Manager) CollectLargestUnclaimed(ctx context.Context) bool {
 		if errors.Is(err, taskfs.ErrTooDeep) { // it could hide anything
 			return m.removeUnclaimed(ctx, dir)
 		}
+		missing[disk.Bytes] -= size.Bytes
+		missing[disk.Inodes] -= size.Entries
 		if size.Bytes >= most {
 			largest, most = dir, size.Bytes
 		}
 	}
-	return largest != "" && m.removeUnclaimed(ctx, largest)
+
+	enough := largest != "" && max(missing[disk.Bytes], missing[disk.Inodes]) <= 0
+	return enough && m.removeUnclaimed(ctx, largest)
 }
 
 // unclaimed returns the directories that were set aside before the cutoff.

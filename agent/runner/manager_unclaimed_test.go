@@ -10,6 +10,7 @@ import (
 	"testing/fstest"
 	"time"
 
+	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -22,7 +23,10 @@ func TestLargestUnclaimedGoesFirst(t *testing.T) {
 		"new.20200102T000000Z/filler": {Data: bytes.Repeat([]byte("x"), 1<<20)},
 	}))
 
-	m.CollectLargestUnclaimed(t.Context())
+	if m.CollectLargestUnclaimed(t.Context(), disk.Amount{disk.Bytes: 1 << 30}) {
+		t.Error("files were removed, although that cannot end the shortage")
+	}
+	m.CollectLargestUnclaimed(t.Context(), disk.Amount{disk.Bytes: 1})
 	if left := m.unclaimed(time.Now()); len(left) != 1 || !strings.Contains(left[0], "old.") {
 		t.Errorf("%q are left, want the small, old directory", left)
 	}

@@ -112,7 +112,8 @@ func skipGit(notices io.Writer, files []tree.StoredFile) func(path string) bool 
 	heads := repositoryHeads(files)
 	var once sync.Once
 	return func(path string) bool {
-		inGit := slices.ContainsFunc(strings.Split(strings.ReplaceAll(path, `\`, "/"), "/"), isGit)
+		names := strings.Split(foldPath(path), "/")
+		inGit := slices.Contains(names, ".git") || slices.Contains(names, "git~1") // its short name on NTFS
 		if !inGit && !heads[path] {
 			return false
 		}
@@ -127,7 +128,7 @@ func skipGit(notices io.Writer, files []tree.StoredFile) func(path string) bool 
 func repositoryHeads(files []tree.StoredFile) map[string]bool {
 	repositories := map[string]bool{}
 	for _, f := range files {
-		for name := strings.ToLower(f.Path); name != "."; name = path.Dir(name) {
+		for name := foldPath(f.Path); name != "." && name != "/"; name = path.Dir(name) {
 			if base := path.Base(name); base == "refs" || base == "commondir" {
 				repositories[path.Dir(name)] = true
 			}
@@ -136,7 +137,7 @@ func repositoryHeads(files []tree.StoredFile) map[string]bool {
 
 	heads := map[string]bool{}
 	for _, f := range files {
-		name := strings.ToLower(f.Path)
+		name := foldPath(f.Path)
 		isHead := !f.Dir && path.Base(name) == "head"
 		if isHead && repositories[path.Dir(name)] {
 			heads[f.Path] = true
@@ -145,13 +146,16 @@ func repositoryHeads(files []tree.StoredFile) map[string]bool {
 	return heads
 }
 
-// isGit reports whether any file system takes a name for .git. HFS+ ignores invisible characters. NTFS ignores trailing
-// dots and spaces, and has streams and short names.
-func isGit(name string) bool {
-	name = strings.Join(strings.FieldsFunc(name, func(r rune) bool { return unicode.Is(unicode.Cf, r) }), "")
-	name, _, _ = strings.Cut(name, ":")
-	name = strings.TrimRight(name, ". ")
-	return strings.EqualFold(name, ".git") || strings.EqualFold(name, "git~1")
+// foldPath returns a text that is equal for paths that some file system takes for the same. HFS+ ignores invisible
+// characters. NTFS ignores trailing dots and spaces, and has streams.
+func foldPath(file string) string {
+	visible := strings.Join(strings.FieldsFunc(file, func(r rune) bool { return unicode.Is(unicode.Cf, r) }), "")
+	names := strings.Split(strings.ReplaceAll(strings.ToLower(visible), `\`, "/"), "/")
+	for i, name := range names {
+		name, _, _ = strings.Cut(name, ":")
+		names[i] = strings.TrimRight(name, ". ")
+	}
+	return strings.Join(names, "/")
 }
 
 // CheckStored returns an error if the last files of an allocation never reached the servers. It warns of those that
