@@ -97,7 +97,7 @@ type Plan struct {
 	JobID          string
 	JobVersion     uint64
 	JobModifyIndex uint64 // identifies the version, whose number can be reused after a purge
-	AllAtOnce      bool // reject the whole plan if any node is rejected
+	AllAtOnce      bool   // reject the whole plan if any node is rejected
 	// Place holds new allocations, and existing ones updated in place.
 	Place []*Allocation
 	// Stop asks allocations to stop.

@@ -282,8 +282,8 @@ func (c *Conn) send(ctx context.Context, f *frame) error {
 	return nil
 }
 
-// sendWithFiles writes bytes together with descriptors. It holds each file until then, because the number of a file that
-// is closed meanwhile could stand for another one.
+// sendWithFiles writes bytes together with descriptors. It holds each file until then, because the number of a file
+// that is closed meanwhile could stand for another one.
 func (c *Conn) sendWithFiles(data []byte, files []*os.File, held []int) error {
 	if len(files) == 0 {
 		_, _, err := c.socket.WriteMsgUnix(data, unix.UnixRights(held...), nil)

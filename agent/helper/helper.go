@@ -1,6 +1,6 @@
-// Package helper starts the processes that read a tenant's files and servers, so that the agent never does. A helper has
-// no privileges, and reaches only the directories and connections that the agent sends it. It has a memory limit and
-// deadlines, and can be killed at any time.
+// Package helper starts the processes that read a tenant's files and servers, so that the agent never does. A helper
+// has no privileges, and reaches only the directories and connections that the agent sends it. It has a memory limit
+// and deadlines, and can be killed at any time.
 //
 // This package holds the agent's side and the protocol. The code that runs in a helper is in agent/unprivileged.
 package helper

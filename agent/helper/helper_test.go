@@ -54,7 +54,9 @@ func TestMain(m *testing.M) {
 		}
 		return None{}, nil
 	})
-	explore.Handle(c, func(_ context.Context, in Attached) ([]string, error) { return reachable(int(in.Files[0].Fd())), nil })
+	explore.Handle(c, func(_ context.Context, in Attached) ([]string, error) {
+		return reachable(int(in.Files[0].Fd())), nil
+	})
 	c.Serve()
 }
 

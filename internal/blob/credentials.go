@@ -1,10 +1,10 @@
 package blob
 
 import (
-	"net/http"
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"net/url"
 
 	"github.com/aws/aws-sdk-go-v2/aws"

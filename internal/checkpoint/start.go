@@ -110,7 +110,9 @@ func (w *Writer) clear() error {
 
 // restoreNewest restores the newest good state, or else the entries that version 0.2.0 would have restored. It returns
 // nil if there is nothing to restore.
-func (w *Writer) restoreNewest(ctx context.Context, to tree.Target) (*cluster.StoredCheckpoint, []tree.StoredFile, error) {
+func (w *Writer) restoreNewest(
+	ctx context.Context, to tree.Target,
+) (*cluster.StoredCheckpoint, []tree.StoredFile, error) {
 	if states := w.set.States(); states != nil {
 		return w.firstIntact(ctx, to, states, time.Now())
 	}

@@ -82,8 +82,8 @@ func (s *Service) PutFolder(ctx context.Context, c *state.PutFolder) (id string,
 	return c.ID(), err
 }
 
-// checkStoredManifest is like checkManifest for one in the store. A namespace's uploads take turns, so that they neither
-// pile up in memory nor keep other namespaces waiting.
+// checkStoredManifest is like checkManifest for one in the store. A namespace's uploads take turns, so that they
+// neither pile up in memory nor keep other namespaces waiting.
 func (s *Service) checkStoredManifest(
 	ctx context.Context, key cluster.CheckpointKey, part *cluster.CheckpointPart, sizes map[string]int64,
 ) error {

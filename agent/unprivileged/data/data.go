@@ -48,8 +48,8 @@ type Source interface {
 	Write(ctx context.Context, to tree.Target, wanted func(path string) bool) error
 }
 
-// A Version holds the files that a source has at one time. Call List, and then either Check, or Plan and Fetch. An error
-// with cluster.CodeInvalid is permanent.
+// A Version holds the files that a source has at one time. Call List, and then either Check, or Plan and Fetch. An
+// error with cluster.CodeInvalid is permanent.
 type Version struct {
 	Source Source
 	Label  string // of the pin

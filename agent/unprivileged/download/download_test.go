@@ -36,6 +36,11 @@ import (
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
+type (
+	Request = artifact.Request
+	Limits  = artifact.Limits
+)
+
 func TestMain(m *testing.M) {
 	proc.Main()
 	Main()
@@ -50,8 +55,8 @@ const secret = "hunter2-hunter2"
 // A testCase is one download. Only 127.0.0.1 is an allowed source.
 type testCase struct {
 	name string
-	artifact.Request
-	artifact.Limits
+	Request
+	Limits
 	knownHosts string
 	want       string // the files, as listed by describeTree
 	wantErr    string
@@ -183,24 +188,24 @@ func TestHTTP(t *testing.T) {
 	secure := httptest.NewTLSServer(http.HandlerFunc(handler))
 	t.Cleanup(secure.Close)
 	login := strings.Replace(web, "//", "//me:"+secret+"@", 1)
-	sum := func(format string, value any) artifact.Request {
-		return artifact.Request{Source: web + "/a", Options: options("checksum", fmt.Sprintf(format, value))}
+	sum := func(format string, value any) Request {
+		return Request{Source: web + "/a", Options: options("checksum", fmt.Sprintf(format, value))}
 	}
 	runCases(t, []testCase{
-		{name: "mode file", Request: artifact.Request{Source: web + "/a", Mode: "file", Name: "b"}, want: "b=data"},
-		{name: "mode dir", Request: artifact.Request{Source: web + "/a", Mode: "dir"}, wantErr: "HTTP cannot list a directory"},
-		{name: "filename", Request: artifact.Request{Source: web + "/a?filename=b"}, want: "b=data"},
+		{name: "mode file", Request: Request{Source: web + "/a", Mode: "file", Name: "b"}, want: "b=data"},
+		{name: "mode dir", Request: Request{Source: web + "/a", Mode: "dir"}, wantErr: "HTTP cannot list a directory"},
+		{name: "filename", Request: Request{Source: web + "/a?filename=b"}, want: "b=data"},
 		{
-			name: "header", Request: artifact.Request{Source: web + "/private", Headers: options("X-Key", secret)},
+			name: "header", Request: Request{Source: web + "/private", Headers: options("X-Key", secret)},
 			want: "private=data",
 		},
-		{name: "password", Request: artifact.Request{Source: login + "/private"}, want: "private=data"},
-		{name: "query", Request: artifact.Request{Source: web + "/private", Options: options("token", secret)}, want: "private=data"},
+		{name: "password", Request: Request{Source: login + "/private"}, want: "private=data"},
+		{name: "query", Request: Request{Source: web + "/private", Options: options("token", secret)}, want: "private=data"},
 		{
-			name: "missing", Request: artifact.Request{Source: login + "/missing"},
+			name: "missing", Request: Request{Source: login + "/missing"},
 			wantErr: "404: check the source and its credentials",
 		},
-		{name: "truncated", Request: artifact.Request{Source: login + "/cut?token=" + secret}, wantErr: "EOF"},
+		{name: "truncated", Request: Request{Source: login + "/cut?token=" + secret}, wantErr: "EOF"},
 		{name: "md5", Request: sum("md5:%x", md5.Sum(body)), want: "a=data"},
 		{name: "sha1", Request: sum("sha1:%x", sha1.Sum(body)), want: "a=data"},
 		{name: "sha512", Request: sum("sha512:%x", sha512.Sum512(body)), want: "a=data"},
@@ -211,21 +216,21 @@ func TestHTTP(t *testing.T) {
 			name: "wrong checksum", Request: sum("sha256:%x", sha256.Sum256(nil)),
 			wantErr: fmt.Sprintf("expected %x, got %x: check the source, or update", sha256.Sum256(nil), sha256.Sum256(body)),
 		},
-		{name: "unknown CA", Request: artifact.Request{Source: secure.URL + "/a?token=" + secret}, wantErr: "or set insecure = true"},
-		{name: "insecure", Request: artifact.Request{Source: secure.URL + "/a", Insecure: true}, want: "a=data"},
+		{name: "unknown CA", Request: Request{Source: secure.URL + "/a?token=" + secret}, wantErr: "or set insecure = true"},
+		{name: "insecure", Request: Request{Source: secure.URL + "/a", Insecure: true}, want: "a=data"},
 		{
-			name: "forbidden", Request: artifact.Request{Source: strings.Replace(private, "http", "https", 1) + "/a"},
+			name: "forbidden", Request: Request{Source: strings.Replace(private, "http", "https", 1) + "/a"},
 			wantErr: forbidden,
 		},
-		{name: "forbidden redirect", Request: artifact.Request{Source: web + "/redirect"}, wantErr: forbidden},
-		{name: "just fits", Request: artifact.Request{Source: web + "/a"}, Limits: artifact.Limits{MaxBytes: 4}, want: "a=data"},
-		{name: "too large", Request: artifact.Request{Source: web + "/a"}, Limits: artifact.Limits{MaxBytes: 3}, wantErr: "limit of 3 bytes"},
+		{name: "forbidden redirect", Request: Request{Source: web + "/redirect"}, wantErr: forbidden},
+		{name: "just fits", Request: Request{Source: web + "/a"}, Limits: Limits{MaxBytes: 4}, want: "a=data"},
+		{name: "too large", Request: Request{Source: web + "/a"}, Limits: Limits{MaxBytes: 3}, wantErr: "limit of 3 bytes"},
 		{
-			name: "endless", Request: artifact.Request{Source: web + "/endless"}, Limits: artifact.Limits{MaxBytes: 1000},
+			name: "endless", Request: Request{Source: web + "/endless"}, Limits: Limits{MaxBytes: 1000},
 			wantErr: "limit of 1000 bytes: use a smaller artifact, or raise the agent's --artifact-max-bytes",
 		},
 		{
-			name: "stalled", Request: artifact.Request{Source: web + "/stalled"}, Limits: artifact.Limits{Timeout: time.Second},
+			name: "stalled", Request: Request{Source: web + "/stalled"}, Limits: Limits{Timeout: time.Second},
 			wantErr: "not finished after 1s: check the server, or raise the agent's --artifact-timeout",
 		},
 	})
@@ -305,15 +310,15 @@ func TestArchives(t *testing.T) {
 		"/zeros.tgz":    compress(t, "gz", tarOf(t, "a="+strings.Repeat("0", 6000), "b="+strings.Repeat("0", 6000))),
 	}
 	web := serve(t, "127.0.0.1", func(w http.ResponseWriter, r *http.Request) { w.Write(files[r.URL.Path]) })
-	from := func(path string) artifact.Request { return artifact.Request{Source: web + path} }
-	asFile := func(path string) artifact.Request {
-		return artifact.Request{Source: web + path, Mode: "file", Name: "f"}
+	from := func(path string) Request { return Request{Source: web + path} }
+	asFile := func(path string) Request {
+		return Request{Source: web + path, Mode: "file", Name: "f"}
 	}
 	runCases(t, []testCase{
 		{name: "gzip", Request: from("/app.tgz"), want: unpacked},
 		{name: "xz", Request: from("/app.tar.xz"), want: unpacked},
 		{name: "zstd", Request: from("/app.tar.zst"), want: unpacked},
-		{name: "bzip2", Request: artifact.Request{Source: web + "/app.tbz2", Mode: "dir"}, want: unpacked},
+		{name: "bzip2", Request: Request{Source: web + "/app.tbz2", Mode: "dir"}, want: unpacked},
 		{name: "zip", Request: from("/app.zip"), want: "d/link->run d/run*=run"},
 		{name: "named format", Request: from("/latest?archive=tar"), want: unpacked},
 		{name: "not unpacked", Request: from("/text.zip?archive=false"), want: "text.zip=text"},
@@ -333,8 +338,8 @@ func TestArchives(t *testing.T) {
 		{name: "chain of links", Request: from("/chain.tar"), want: "here->. without up"},
 		{name: "link to a sibling", Request: from("/sibling.tar"), want: "a=1 d/b=2 d/link->../a"},
 		{name: "link out of the subdirectory", Request: from("/sibling.tar//d"), want: "b=2 without link"},
-		{name: "too large", Request: from("/zeros.tgz"), Limits: artifact.Limits{MaxBytes: 10_000}, wantErr: "limit of 10000 bytes"},
-		{name: "too many", Request: from("/app.tar"), Limits: artifact.Limits{MaxFiles: 3}, wantErr: "--artifact-max-files"},
+		{name: "too large", Request: from("/zeros.tgz"), Limits: Limits{MaxBytes: 10_000}, wantErr: "limit of 10000 bytes"},
+		{name: "too many", Request: from("/app.tar"), Limits: Limits{MaxFiles: 3}, wantErr: "--artifact-max-files"},
 	})
 }
 
@@ -353,21 +358,21 @@ func TestS3(t *testing.T) {
 			&s3.PutObjectInput{Bucket: &o.bucket, Key: &key, Body: bytes.NewReader(data)})
 		rxtest.Must(t, err)
 	}
-	from := func(key string) artifact.Request { return artifact.Request{Source: source + key, Options: login} }
+	from := func(key string) Request { return Request{Source: source + key, Options: login} }
 	runCases(t, []testCase{
 		{name: "object", Request: from("v1/a"), want: "a=1"},
 		{name: "prefix", Request: from("v1"), want: "a=1 d/b=2"},
 		{name: "archive", Request: from("v2.tar"), want: "x=4"},
 		{
-			name: "Google", Request: artifact.Request{Source: "gcs::" + endpoint + "/storage/v1/models/v1/a?version=7", Options: login},
+			name: "Google", Request: Request{Source: "gcs::" + endpoint + "/storage/v1/models/v1/a?version=7", Options: login},
 			want: "a=1",
 		},
 		{name: "missing", Request: from("v3"), wantErr: "S3 answered NoSuchKey: check the source"},
-		{name: "too many", Request: from("v1/"), Limits: artifact.Limits{MaxFiles: 1}, wantErr: "limit of 1 files"},
-		{name: "anonymous", Request: artifact.Request{Source: source + "v1/a"}, wantErr: "S3 answered Forbidden"},
+		{name: "too many", Request: from("v1/"), Limits: Limits{MaxFiles: 1}, wantErr: "limit of 1 files"},
+		{name: "anonymous", Request: Request{Source: source + "v1/a"}, wantErr: "S3 answered Forbidden"},
 		{
 			name:    "forbidden",
-			Request: artifact.Request{Source: "s3::" + forbiddenServer(t) + "/b/k", Options: login, Mode: "file", Name: "f"},
+			Request: Request{Source: "s3::" + forbiddenServer(t) + "/b/k", Options: login, Mode: "file", Name: "f"},
 			wantErr: forbidden,
 		},
 	})
@@ -404,10 +409,10 @@ func TestHostFiles(t *testing.T) {
 	rxtest.Must(t, os.WriteFile(dir+"/a", []byte("1"), 0o600))
 	rxtest.Must(t, syscall.Mkfifo(dir+"/fifo", 0o600))
 	runCases(t, []testCase{
-		{name: "allowed", Request: artifact.Request{Source: "file://" + dir + "/a", HostFiles: true}, want: "a=1"},
-		{name: "URL", Request: artifact.Request{Source: "file://" + dir + "/a"}, wantErr: "only by raw_exec tasks"},
-		{name: "path", Request: artifact.Request{Source: dir + "/a"}, wantErr: "only by raw_exec tasks"},
-		{name: "FIFO", Request: artifact.Request{Source: dir + "/fifo", HostFiles: true}, wantErr: "not a regular file"},
+		{name: "allowed", Request: Request{Source: "file://" + dir + "/a", HostFiles: true}, want: "a=1"},
+		{name: "URL", Request: Request{Source: "file://" + dir + "/a"}, wantErr: "only by raw_exec tasks"},
+		{name: "path", Request: Request{Source: dir + "/a"}, wantErr: "only by raw_exec tasks"},
+		{name: "FIFO", Request: Request{Source: dir + "/fifo", HostFiles: true}, wantErr: "not a regular file"},
 	})
 }
 
@@ -423,7 +428,8 @@ func TestConfinement(t *testing.T) {
 		for _, p := range processes {
 			args, _ := os.ReadFile(p + "/cmdline")
 			status, _ := os.ReadFile(p + "/status")
-			if !bytes.Contains(args, []byte(artifact.DownloadArg)) || !bytes.Contains(status, fmt.Appendf(nil, "Uid:\t%d", user)) {
+			downloads := bytes.Contains(args, []byte(artifact.DownloadArg))
+			if !downloads || !bytes.Contains(status, fmt.Appendf(nil, "Uid:\t%d", user)) {
 				continue
 			}
 			devices, _ := os.ReadFile(p + "/net/dev")
@@ -437,6 +443,6 @@ func TestConfinement(t *testing.T) {
 		}
 	})
 	runCases(t, []testCase{
-		{name: "process", Request: artifact.Request{Source: web + "/a", User: user}, want: "a=offline:true,limited:true,jailed:true"},
+		{name: "process", Request: Request{Source: web + "/a", User: user}, want: "a=offline:true,limited:true,jailed:true"},
 	})
 }

@@ -1,5 +1,5 @@
-// Package download fetches from the servers that a job names. It has the process that downloads and unpacks an artifact,
-// and the reader of data in a bucket.
+// Package download fetches from the servers that a job names. It has the process that downloads and unpacks an
+// artifact, and the reader of data in a bucket.
 package download
 
 import (
@@ -56,7 +56,10 @@ func download() error {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(json.Unmarshal(input, &j), os.Remove(artifact.RequestFile), proc.LimitMemory(artifact.MaxMemory)); err != nil {
+	if err := errors.Join(json.Unmarshal(input, &j), os.Remove(artifact.RequestFile)); err != nil {
+		return err
+	}
+	if err := proc.LimitMemory(artifact.MaxMemory); err != nil {
 		return err
 	}
 	dir, err := os.Getwd()
@@ -120,8 +123,10 @@ func (j *job) fetch(ctx context.Context, dir string) error {
 // getters returns the getter of the source, and the one for checksum files.
 func (j *job) getters(src *artifact.Source) []getter.Getter {
 	client := &http.Client{CheckRedirect: origin.LeaveHeaders, Transport: &http.Transport{
-		Proxy:           http.ProxyURL(&url.URL{Scheme: "http", Host: "agent"}),
-		DialContext:     func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", artifact.ProxySocket) },
+		Proxy: http.ProxyURL(&url.URL{Scheme: "http", Host: "agent"}),
+		DialContext: func(context.Context, string, string) (net.Conn, error) {
+			return net.Dial("unix", artifact.ProxySocket)
+		},
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: j.Insecure}, //nolint:gosec // the job asks for it
 	}}
 	web := &httpGetter{getter.HttpGetter{Client: client, Header: http.Header{}, DoNotCheckHeadFirst: true}}

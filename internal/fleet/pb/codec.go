@@ -2,6 +2,7 @@ package pb
 
 import (
 	"fmt"
+
 	"google.golang.org/grpc/encoding"
 	grpcproto "google.golang.org/grpc/encoding/proto"
 	"google.golang.org/grpc/mem"
