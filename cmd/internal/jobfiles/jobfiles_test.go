@@ -125,7 +125,7 @@ func TestSkipGit(t *testing.T) {
 		".git": true, "a/b/.GiT/config": true, ".g\u200cit/config": true, ".git. /x": true, "GIT~1/x": true,
 		".git::$INDEX_ALLOCATION/x": true, `a\.git\x`: true, ".gitignore": false, "a.git/x": false, "git/x": false,
 	} {
-		if got := skipGit(io.Discard)(path); got != want {
+		if got := skipGit(io.Discard, nil)(path); got != want {
 			t.Errorf("%q: skipped = %t, want %t", path, got, want)
 		}
 	}
