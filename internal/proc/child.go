@@ -73,6 +73,7 @@ func StartChild(arg string, env []string, c Confinement) (*Child, error) {
 	attr := &os.ProcAttr{
 		Dir: "/", Files: []*os.File{output, output, output, theirs}, Sys: &syscall.SysProcAttr{Setsid: true},
 		Env: slices.Concat(env, []string{
+			"GOGC=off", // until EnterChild; collecting would add a quarter to the cost of the start
 			"GODEBUG=containermaxprocs=0", "GORACE=atexit_sleep_ms=0", "LD_LIBRARY_PATH=" + os.Getenv("LD_LIBRARY_PATH"),
 		}),
 	}
@@ -173,6 +174,7 @@ func EnterChild() (*net.UnixConn, error) {
 
 	// The child counts toward no task's memory, so it must be the first to go when the node runs out.
 	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0) // some sandboxes refuse
+	debug.SetGCPercent(100)
 	debug.SetMemoryLimit(int64(c.MemoryBytes / 4 * 3))
 	if err := LimitMemory(c.MemoryBytes); err != nil {
 		return nil, err

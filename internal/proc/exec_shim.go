@@ -126,7 +126,7 @@ func (s *shim) forkExtra(conn *net.UnixConn, req execRequest) (pid int, err erro
 	}
 	defer confW.Close()
 	defer confR.Close()
-	attr := &syscall.ProcAttr{Dir: "/", Env: helperEnv(), Sys: &syscall.SysProcAttr{Setsid: true}}
+	attr := &syscall.ProcAttr{Dir: "/", Env: helperEnv(smallHeap), Sys: &syscall.SysProcAttr{Setsid: true}}
 	release, err := s.useTaskCgroup(attr.Sys)
 	if err != nil {
 		return 0, err

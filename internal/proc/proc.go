@@ -34,11 +34,14 @@ type Process struct {
 	detach  sync.Once
 }
 
-// helperEnv returns the environment of the supervisor and the stage process, tuned for one running thread and a small
-// heap. It does not affect the command, which gets Spec.Env.
-func helperEnv() []string {
+// smallHeap is the GOGC of the processes that last as long as a task.
+const smallHeap = "25"
+
+// helperEnv returns the environment of the supervisor and the stage process, tuned for one running thread. It does not
+// affect the command, which gets Spec.Env.
+func helperEnv(gcPercent string) []string {
 	// GORACE avoids a 1 s exit delay in builds with the race detector.
-	env := []string{"GOMAXPROCS=1", "GOGC=25", "GORACE=atexit_sleep_ms=0"}
+	env := []string{"GOMAXPROCS=1", "GOGC=" + gcPercent, "GORACE=atexit_sleep_ms=0"}
 	if v, ok := os.LookupEnv("LD_LIBRARY_PATH"); ok { // may be needed to load this binary
 		env = append(env, "LD_LIBRARY_PATH="+v)
 	}
@@ -184,7 +187,7 @@ func (p *Process) launch(cfg shimConfig, identity *os.File) (_ *helper, err erro
 		open = append(open, r)
 		files = append(files, r)
 	}
-	attr := &os.ProcAttr{Dir: "/", Env: helperEnv(), Files: files, Sys: &syscall.SysProcAttr{Setsid: true}}
+	attr := &os.ProcAttr{Dir: "/", Env: helperEnv(smallHeap), Files: files, Sys: &syscall.SysProcAttr{Setsid: true}}
 	if cfg.Spec.Isolation != nil {
 		attr.Sys.Cloneflags = unix.CLONE_NEWPID // the supervisor becomes PID 1, so its death kills the whole namespace
 	}

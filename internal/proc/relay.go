@@ -60,7 +60,7 @@ func (r *Relay) Start(stream *os.File) error {
 	}
 	defer alive.Close()
 	attr := &os.ProcAttr{
-		Dir: "/", Env: helperEnv(), Files: []*os.File{stream, alive, alive}, Sys: &syscall.SysProcAttr{Setsid: true},
+		Dir: "/", Env: helperEnv(smallHeap), Files: []*os.File{stream, alive, alive}, Sys: &syscall.SysProcAttr{Setsid: true},
 	}
 	if r.Cgroup != "" {
 		if err := os.MkdirAll(r.Cgroup, 0o755); err != nil {

@@ -47,7 +47,7 @@ func (s *shim) forkStage(cfg shimConfig, attr *syscall.ProcAttr) (int, error) {
 	defer repR.Close()
 	staged := *attr
 	staged.Dir = "/"
-	staged.Env = helperEnv()
+	staged.Env = helperEnv("off") // it is gone before its garbage matters
 	staged.Files = append(attr.Files, confR.Fd(), repW.Fd())
 	staged.Sys.Cloneflags |= cfg.Spec.namespaces()
 	pid, err := syscall.ForkExec(selfExe, []string{filepath.Base(os.Args[0]), argStage}, &staged)
