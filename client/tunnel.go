@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -76,7 +77,8 @@ func (c *Client) openSocket(ctx context.Context, path []string, query url.Values
 		dialer.Proxy = t.Proxy
 		dialer.NetDialContext = t.DialContext
 		if dialer.TLSClientConfig = t.TLSClientConfig.Clone(); dialer.TLSClientConfig != nil {
-			dialer.TLSClientConfig.NextProtos = nil // a WebSocket needs HTTP/1.1
+			isHTTP2 := func(protocol string) bool { return protocol == "h2" } // a WebSocket needs HTTP/1.1
+			dialer.TLSClientConfig.NextProtos = slices.DeleteFunc(slices.Clone(dialer.TLSClientConfig.NextProtos), isHTTP2)
 		}
 	}
 	header := http.Header{}

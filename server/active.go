@@ -374,7 +374,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		return gateways > 0
 	}
 	if !a.conf.Dev {
-		conf.CA = a.conf.readCA
+		conf.CA = a.certs.readCA
 	}
 	if a.blobs != nil {
 		conf.SharedStore = a.blobs.Shared()

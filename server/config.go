@@ -47,6 +47,8 @@ type Config struct {
 	ACL         bool     // requires ACL tokens; ignored with Dev
 	EnableDebug bool     // serves profiles and host details to anyone if ACLs are disabled
 
+	HTTPSCert, HTTPSKey string // the operator's own certificate for the console and the API; optional
+
 	ConsulTaskIdentity bool // adds the identity consul_default to tasks with a consul block
 
 	Blobs         string // URL of the artifact store; "" means a directory in DataDir for a single server, otherwise none
@@ -176,7 +178,7 @@ func (c *Config) Check() error {
 			p.addf("--prometheus-address: %w", err)
 		}
 	}
-	p.add(c.checkTLS(), c.HTTP.check("http"), c.RPC.check("rpc"), c.Raft.check("raft"))
+	p.add(c.checkTLS(), c.checkHTTPS(), c.HTTP.check("http"), c.RPC.check("rpc"), c.Raft.check("raft"))
 	return p.err()
 }
 

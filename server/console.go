@@ -1,13 +1,10 @@
 package server
 
 import (
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"net"
 	"net/http"
 	"net/url"
-	"os"
 
 	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/scheduler/promquery"
@@ -32,26 +29,18 @@ func (c *Config) gatewayURL() (*url.URL, error) {
 
 // gatewayTransport trusts the system's CAs and the region's. Requests are rare, so it keeps no connections.
 func (c *Config) gatewayTransport() http.RoundTripper {
-	roots, err := x509.SystemCertPool()
-	if err != nil {
-		roots = x509.NewCertPool()
-	}
-	if ca, err := os.ReadFile(c.TLS.CA); err == nil { // there is none in dev mode
-		roots.AppendCertsFromPEM(ca)
-	}
-	return &http.Transport{
-		TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}, DisableKeepAlives: true,
-	}
+	cas, _ := pki.ReadCerts(c.TLS.CA) // there is none in dev mode
+	return &http.Transport{TLSClientConfig: pki.TrustingSystemAnd(cas...), DisableKeepAlives: true}
 }
 
-// readCA returns the certificates in the CA's file, and nothing else that the file may hold.
-func (c *Config) readCA() (string, error) {
-	certs, err := pki.ReadCerts(c.TLS.CA)
+// readCA returns the certificates in the CA's file, and nothing else that the file may hold, with the browser CA.
+func (k *certificates) readCA() (ca, browserCA string, err error) {
+	certs, err := pki.ReadCerts(k.material.CAFile())
 	var chain [][]byte
 	for _, cert := range certs {
 		chain = append(chain, cert.Raw)
 	}
-	return string(pki.EncodeChain(chain)), err
+	return string(pki.EncodeChain(chain)), k.material.BrowserCA(), err
 }
 
 // consoleConfig connects the console to the other parts. It ignores errors in settings, which Check has rejected.

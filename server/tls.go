@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"log/slog"
 	"net"
 	"path/filepath"
@@ -90,6 +91,19 @@ func (p *process) obtainCertificates(ctx context.Context) (err error) {
 type certificates struct {
 	material *pki.Material
 	issuer   *pki.Issuer
+	operator *pki.Material // nil without --http-tls-cert
+}
+
+func (c *Config) operatorHTTPS() bootstrap.HTTPS {
+	return bootstrap.HTTPS{Cert: c.HTTPSCert, Key: c.HTTPSKey, Additional: true}
+}
+
+func (c *Config) checkHTTPS() error {
+	if c.Dev && c.operatorHTTPS().Enabled() {
+		return errors.New("--http-tls-cert cannot be combined with --dev, which disables TLS")
+	}
+	_, err := c.operatorHTTPS().Load(nil, nil)
+	return err
 }
 
 func (p *process) loadCertificates(reg prometheus.Registerer) (*certificates, error) {
@@ -100,7 +114,11 @@ func (p *process) loadCertificates(reg prometheus.Registerer) (*certificates, er
 	if err != nil {
 		return nil, err
 	}
-	return &certificates{m, issuer}, nil
+	operator, err := p.conf.operatorHTTPS().Load(p.log, reg)
+	if err != nil {
+		return nil, err
+	}
+	return &certificates{m, issuer, operator}, nil
 }
 
 // keepCertificates keeps the certificates current until ctx is done. They are reread when their files change, when
@@ -111,7 +129,12 @@ func (s *instance) keepCertificates(ctx context.Context, g *errgroup.Group) {
 		s.conf.Reload.Start(ctx, g, s.log)
 		return
 	}
-	s.conf.Reload.Start(ctx, g, s.log, k.material.Reload, k.issuer.Reload)
+	reloads := []func() error{k.material.Reload, k.issuer.Reload}
+	if k.operator != nil {
+		reloads = append(reloads, k.operator.Reload)
+		g.Go(func() error { return k.operator.Run(ctx) })
+	}
+	s.conf.Reload.Start(ctx, g, s.log, reloads...)
 	g.Go(func() error { return k.material.Run(ctx) })
 	g.Go(func() error { return k.issuer.Run(ctx) })
 	if s.renewals.own != nil {
@@ -146,5 +169,5 @@ func (k *certificates) https(l net.Listener) net.Listener {
 	if k == nil {
 		return l
 	}
-	return tls.NewListener(l, k.material.HTTPS(pki.Peers{}))
+	return tls.NewListener(l, k.material.HTTPSWith(k.operator))
 }

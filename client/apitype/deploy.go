@@ -20,6 +20,7 @@ type DeployPlan struct {
 type Region struct {
 	Name        string
 	CA          string   // PEM; "" without TLS
+	BrowserCA   string   `json:",omitempty"` // PEM; CA, limited to this server's names
 	Servers     []string // RPC addresses
 	APIs        []string // URLs of their HTTP APIs
 	Raft        []string // Raft addresses

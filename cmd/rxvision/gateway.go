@@ -98,6 +98,8 @@ func addGatewayFlags(f *pflag.FlagSet, c *daemon.Config) {
 			"off by default if --http-addr is changed")
 	f.StringSliceVar(&c.Origins, "allow-origin", []string{http1.Local}, allowOriginHelp)
 	addHTTPSFlags(f, &c.HTTPS, "the inference API")
+	f.StringVar(&c.RegionHTTPS, "http-tls-fallback", "",
+		"PEM file of a certificate from the region's CA and its key, for logins and for names that --http-tls-cert lacks")
 	addEnrollmentFlags(f, &c.Enrollment)
 	f.StringVar(&c.TLSCert,
 		"tls-cert", "", `PEM file of the gateway's certificate, from "rxvision tls cert create --gateway" (default: `+

@@ -7,9 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"net/http"
 	"os"
+	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -26,7 +26,8 @@ func newLogin() *cobra.Command {
 		Use:   "login ADDRESS",
 		Short: "Save a region's address, CA, gateway and token for later commands",
 		Long: `Checks an ACL token, and saves it with the region's address, CA and gateway. The token comes from
---token-file, from NOMAD_TOKEN, or from a prompt.
+--token-file, from NOMAD_TOKEN, or from a prompt. The command then prints what a browser, curl and
+the openai package need.
 
 Flags and the NOMAD_* variables still win. The saved token goes only to the saved server and gateway.`,
 		Example: "  rxvision login 10.0.0.1 --ca-pin 5f1c…\n  rxvision login https://rxvision.example.com",
@@ -47,6 +48,11 @@ Flags and the NOMAD_* variables still win. The saved token goes only to the save
 			if err != nil {
 				return fmt.Errorf("%w; for a region with its own CA, add --ca-pin or --ca-cert", err)
 			}
+			// The region's CA outlasts a change of names, and the gateway may need it even if the server does not.
+			if !strings.Contains(l.CA, region.CA) {
+				l.SystemCAs = l.CA == ""
+				l.CA = region.CA + l.CA
+			}
 			if gateway = cmp.Or(gateway, region.Gateway); gateway != "" {
 				if l.Gateway, err = login.URL(gateway); err != nil {
 					return fmt.Errorf("--gateway-url: %w", err)
@@ -62,11 +68,12 @@ Flags and the NOMAD_* variables still win. The saved token goes only to the save
 				}
 			}
 			path, err := l.Save()
-			if err == nil {
-				fmt.Fprintf(cmd.OutOrStdout(), "logged in to %s, gateway %s; saved in %s\n",
-					l.Address, cmp.Or(l.Gateway, "unknown"), path)
+			if err != nil {
+				return err
 			}
-			return err
+			fmt.Fprintf(cmd.OutOrStdout(), "logged in to %s, gateway %s; saved in %s\n",
+				l.Address, cmp.Or(l.Gateway, "unknown"), path)
+			return l.Export(cmd.Context(), cmd.OutOrStdout(), filepath.Dir(path), region.BrowserCA)
 		},
 	}
 	f := cmd.Flags()
@@ -120,16 +127,7 @@ func checkToken(ctx context.Context, l login.Login) error {
 func newLogout() *cobra.Command {
 	return &cobra.Command{
 		Use: "logout", Short: `Delete what "rxvision login" has saved`, Args: cobra.NoArgs,
-		RunE: func(*cobra.Command, []string) error {
-			path, err := login.Path()
-			if err == nil {
-				err = os.Remove(path)
-			}
-			if errors.Is(err, fs.ErrNotExist) {
-				return nil
-			}
-			return err
-		},
+		RunE: func(*cobra.Command, []string) error { return login.Delete() },
 	}
 }
 

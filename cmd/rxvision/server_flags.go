@@ -39,6 +39,9 @@ func addServerFlags(f *pflag.FlagSet, c *server.Config) {
 	f.StringVar(&c.TLS.CA, "tls-ca", "", "PEM file of the region's CA")
 	f.StringVar(&c.TLS.Cert, "tls-cert", "", "PEM file of this server's certificate")
 	f.StringVar(&c.TLS.Key, "tls-key", "", "PEM file of the private key for --tls-cert")
+	f.StringVar(&c.HTTPSCert, "http-tls-cert", "",
+		"PEM file of your own certificate for the console and the API, used for the names in it (default: --tls-cert)")
+	f.StringVar(&c.HTTPSKey, "http-tls-key", "", "PEM file of the private key for --http-tls-cert")
 	f.StringVar(&c.TLS.NodeCACert, "node-ca-cert", "",
 		"PEM file of the CA that signs node, gateway and worker certificates")
 	f.StringVar(&c.TLS.NodeCAKey, "node-ca-key", "", "PEM file of the private key for --node-ca-cert")

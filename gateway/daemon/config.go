@@ -31,7 +31,8 @@ type Config struct {
 	Enrollment      bootstrap.Enrollment
 	TLSCert, TLSKey string
 	HTTPS           bootstrap.HTTPS
-	VaultHTTPS      bool // serve HTTPS with the certificate from Vault
+	RegionHTTPS     string // file of a certificate and key from the region's CA, served beside HTTPS
+	VaultHTTPS      bool   // serve HTTPS with the certificate from Vault
 
 	ACL         bool          // require ACL tokens; ignored without TLS
 	TokenGrace  time.Duration // how long known tokens work without a server
@@ -115,6 +116,9 @@ func (c *Config) checkVault() error {
 	}
 	if c.VaultHTTPS && c.Vault.PKI == "" {
 		errs = append(errs, errors.New("--vault-pki-https needs --vault-pki"))
+	}
+	if c.RegionHTTPS != "" && !c.HTTPS.Enabled() && !c.VaultHTTPS {
+		errs = append(errs, errors.New("--http-tls-fallback needs --http-tls-cert"))
 	}
 	if c.VaultHTTPS && c.HTTPS.Enabled() {
 		errs = append(errs, errors.New("--http-tls-cert cannot be combined with --vault-pki-https, which replaces it"))

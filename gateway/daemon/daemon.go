@@ -50,6 +50,7 @@ type process struct {
 	holder    *pki.Holder   // nil unless the gateway enrolls
 	fromVault *pki.External // nil unless Vault signs the certificate
 	https     *pki.Material // nil if the inference API uses plaintext
+	operator  *pki.Material // the operator's own certificate, if https is the region's
 }
 
 // Run runs a gateway until ctx is done and its requests have drained. The settings must have passed Check.
@@ -137,7 +138,7 @@ func (p *process) gatewayConfig(ctx context.Context, pool *dial.Pool) (conf gate
 
 	plainAddr := c.HTTPAddr
 	if p.https != nil {
-		conf.TLS = p.https.HTTPS(pki.Peers{})
+		conf.TLS = p.https.HTTPSWith(p.operator)
 		plainAddr = ""
 	}
 	conf.Origins, err = http1.NewOrigins(plainAddr, "--allow-origin", append(c.consulOrigins(), c.Origins...)...)

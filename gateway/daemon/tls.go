@@ -49,7 +49,18 @@ func (p *process) loadCertificates() (err error) {
 	if c.VaultHTTPS {
 		https = bootstrap.HTTPS{Cert: cert, Key: key}
 	}
-	p.https, err = https.Load(p.log, p.metrics)
+	if c.RegionHTTPS == "" || c.RegionHTTPS == https.Cert {
+		p.https, err = https.Load(p.log, p.metrics)
+		return err
+	}
+
+	https.Additional = true
+	if p.operator, err = https.Load(p.log, p.metrics); err != nil {
+		return err
+	}
+	p.https, err = pki.Load(pki.Config{
+		Cert: c.RegionHTTPS, Key: c.RegionHTTPS, Use: "https-fallback", Logger: p.log, Registerer: p.metrics,
+	})
 	return err
 }
 
@@ -87,8 +98,10 @@ func (p *process) keepCertificates(ctx context.Context, g *errgroup.Group) {
 	} else if p.identity != nil {
 		g.Go(func() error { return p.identity.Run(ctx) })
 	}
-	if p.https != nil {
-		g.Go(func() error { return p.https.Run(ctx) })
+	for _, m := range []*pki.Material{p.https, p.operator} {
+		if m != nil {
+			g.Go(func() error { return m.Run(ctx) })
+		}
 	}
 	if p.fromVault != nil {
 		renewed := p.identity.Reload
@@ -101,7 +114,7 @@ func (p *process) keepCertificates(ctx context.Context, g *errgroup.Group) {
 
 func (p *process) reloadCertificates() error {
 	var errs []error
-	for _, m := range []*pki.Material{p.identity, p.https} {
+	for _, m := range []*pki.Material{p.identity, p.https, p.operator} {
 		if m != nil {
 			errs = append(errs, m.Reload())
 		}

@@ -2,8 +2,6 @@ package bootstrap
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -85,14 +83,12 @@ func (w *memberWatch) refresh(ctx context.Context) error {
 }
 
 func (w *memberWatch) ask(ctx context.Context, url string) (*members, error) {
-	ca, err := os.ReadFile(w.ca)
+	cas, err := pki.ReadCerts(w.ca)
 	if err != nil {
 		return nil, err
 	}
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(ca)
 	client := &http.Client{
-		Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true},
+		Transport: &http.Transport{TLSClientConfig: pki.Trusting(cas...), DisableKeepAlives: true},
 		Timeout:   membersTimeout,
 	}
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/v1/status/region", nil)

@@ -100,7 +100,11 @@ func (e Enrollment) OpenHolder(
 
 // HTTPS names the certificate of a user-facing listener. Without one, the listener uses plaintext and is restricted to
 // loopback.
-type HTTPS struct{ Cert, Key string }
+type HTTPS struct {
+	Cert, Key string
+	// Additional means that the listener also has a certificate from the region, and starts even if this one has expired.
+	Additional bool
+}
 
 // Enabled reports whether a certificate is configured.
 func (h HTTPS) Enabled() bool { return h.Cert+h.Key != "" }
@@ -110,7 +114,9 @@ func (h HTTPS) Load(log *slog.Logger, reg prometheus.Registerer) (*pki.Material,
 	if !h.Enabled() {
 		return nil, nil
 	}
-	m, err := pki.Load(pki.Config{Cert: h.Cert, Key: h.Key, Use: "https", Logger: log, Registerer: reg})
+	m, err := pki.Load(pki.Config{
+		Cert: h.Cert, Key: h.Key, AllowExpired: h.Additional, Use: "https", Logger: log, Registerer: reg,
+	})
 	if err != nil {
 		return nil, fmt.Errorf("--http-tls-cert and --http-tls-key: %w", err)
 	}

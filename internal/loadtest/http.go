@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -59,7 +60,8 @@ func connect(
 		if config.ServerName == "" {
 			config.ServerName = target.Hostname()
 		}
-		config.NextProtos = []string{protocol}
+		isHTTP := func(name string) bool { return name == "h2" || name == "http/1.1" }
+		config.NextProtos = append(slices.DeleteFunc(slices.Clone(config.NextProtos), isHTTP), protocol)
 		secure := tls.Client(conn, config)
 		if err := secure.HandshakeContext(ctx); err != nil {
 			return nil, &DialError{errors.Join(err, conn.Close())}

@@ -10,6 +10,11 @@
 // addresses. An attacker who steals its key can therefore neither impersonate a server nor serve HTTPS to an operator.
 // Package crypto/x509 enforces the constraints in every handshake.
 //
+// Chromium rejects a certificate with a URI below such constraints. A certificate's file may therefore also hold HTTPS
+// certificates for the same key, which have no identity. A server's file also holds the browser CA: a second
+// certificate for the root's key, which is limited to the region's host names. Users import that one. The root itself
+// limits no host names, so agents and logins keep working when a server gets another name.
+//
 // Material holds a process's CA, certificate and key, and reloads them when their files change. Its TLS
 // configurations always use the latest version. Holder obtains a certificate from the servers and renews it.
 // Authority signs certificates. External obtains and renews certificates from another CA, such as Vault.

@@ -42,6 +42,8 @@ type Config struct {
 	// AllowMissing lets the certificate and key be provided later. Until then, clients present no certificate and
 	// servers reject handshakes.
 	AllowMissing bool
+	// AllowExpired accepts an expired certificate, for a process that must also run without a valid one.
+	AllowExpired bool
 
 	Use        string // metric label, such as "wire" or "https"; unique per Registerer
 	Logger     *slog.Logger
@@ -69,6 +71,9 @@ type loaded struct {
 	cas  []*x509.Certificate
 	cert *tls.Certificate // nil if not yet available
 	id   Identity
+
+	https     []*tls.Certificate // replace cert for HTTPS; may be empty
+	browserCA string             // PEM; may be empty
 }
 
 // Load reads the files and reports all problems together.
@@ -117,7 +122,7 @@ func (m *Material) read(now time.Time) (*loaded, error) {
 				addError("CA: %s contains the certificate of %q, which is not a CA", m.cfg.CA, c.Subject.CommonName)
 				continue
 			}
-			l.pool.AddCert(c)
+			l.pool.AddCert(anchorForPeers(c))
 			l.cas = append(l.cas, c)
 		}
 		if !slices.ContainsFunc(l.cas, func(c *x509.Certificate) bool { return now.Before(c.NotAfter) }) && len(l.cas) > 0 {
@@ -149,8 +154,15 @@ func (m *Material) read(now time.Time) (*loaded, error) {
 			addError("key: %s is not the key of %s", m.cfg.Key, m.cfg.Cert)
 		}
 		l.cert = &tls.Certificate{PrivateKey: key, Leaf: certs[0]}
-		for _, c := range certs {
-			l.cert.Certificate = append(l.cert.Certificate, c.Raw)
+		for i, c := range certs {
+			switch {
+			case i > 0 && isBrowserCA(c):
+				l.browserCA = string(EncodeChain([][]byte{c.Raw}))
+			case !c.Equal(certs[0]) && sameKey(c.PublicKey, key.Public()):
+				l.https = append(l.https, &tls.Certificate{PrivateKey: key, Leaf: c, Certificate: [][]byte{c.Raw}})
+			default:
+				l.cert.Certificate = append(l.cert.Certificate, c.Raw)
+			}
 		}
 	}
 	return l, errors.Join(errs...)
@@ -162,9 +174,9 @@ func (m *Material) checkOwn(l *loaded, certs []*x509.Certificate, now time.Time)
 		errs = append(errs, fmt.Errorf("certificate: %s: "+format, append([]any{m.cfg.Cert}, args...)...))
 	}
 	leaf := certs[0]
+	mayBeExpired := m.cfg.AllowExpired || m.cfg.AllowMissing // a Holder will renew it
 	switch {
-	case now.After(leaf.NotAfter) && m.cfg.AllowMissing: // the Holder will renew it
-	case now.After(leaf.NotAfter):
+	case now.After(leaf.NotAfter) && !mayBeExpired:
 		addError("it expired at %s", leaf.NotAfter.UTC().Format(time.DateTime))
 	case now.Before(leaf.NotBefore):
 		addError("it is not valid until %s, and this host's clock reads %s",
@@ -314,7 +326,10 @@ func (m *Material) HTTPS(peers Peers) *tls.Config {
 	if len(peers.Roles) == 0 {
 		return &tls.Config{
 			MinVersion: tls.VersionTLS12, NextProtos: []string{"h2", "http/1.1"},
-			GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return m.own() },
+			GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+				cert, _ := m.current.Load().forHTTPS(hello) // nil fails the handshake
+				return cert, nil
+			},
 		}
 	}
 	c := m.Server(peers)

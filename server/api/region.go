@@ -15,7 +15,7 @@ func (s *Server) describeRegion(*request) (any, error) {
 	}
 	out := &apitype.Region{Name: s.cfg.Region, SharedStore: s.cfg.SharedStore, SingleUser: s.cfg.SingleUser}
 	if s.cfg.CA != nil {
-		if out.CA, err = s.cfg.CA(); err != nil {
+		if out.CA, out.BrowserCA, err = s.cfg.CA(); err != nil {
 			return nil, fmt.Errorf("read the CA: %w", err)
 		}
 	}

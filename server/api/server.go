@@ -153,8 +153,8 @@ type Config struct {
 	Console    consoleapi.Config
 	// Unreachable reports whether a gateway has just failed to connect to an allocation. It may be nil.
 	Unreachable func(alloc string) bool
-	// CA returns the PEM text of the region's CA. It is nil without TLS.
-	CA          func() (string, error)
+	// CA returns the PEM text of the region's CA, and of the browser CA if there is one. It is nil without TLS.
+	CA          func() (ca, browserCA string, err error)
 	SharedStore bool // further servers can use the store of models
 
 	ID         string // this server's ID, as reported by Servers

@@ -127,10 +127,18 @@ func TestRegionFromPrintedCommands(t *testing.T) {
 	operator := result{text: tail(filepath.Join(server.root, "etc/rxvision/secrets/operator.json"), 1<<20)}
 	logIn := printed.find(t, `rxvision login .*`)
 	laptop.run(1, logIn, "00000000-0000-0000-0000-000000000000").has(t, "not accepted")
-	laptop.run(0, logIn, operator.find(t, `[0-9a-f-]{36}`))
+	advice := laptop.run(0, logIn, operator.find(t, `[0-9a-f-]{36}`))
 	request := laptop.run(0, "model deploy shop examples/fashion/fashion.onnx", "").find(t, `infer shop.*`)
 	request = strings.Replace(request, "photo.jpg", photo, 1)
 	laptop.run(0, request, "").has(t, "Ankle boot")
+
+	t.Run("curl works as login prints it", func(t *testing.T) {
+		command := advice.find(t, `curl --cacert \S+/ca.pem .*`)
+		out, err := exec.Command("bash", "-c", command+" -fsS --noproxy '*'").CombinedOutput()
+		if err != nil {
+			t.Errorf("%s: %v: %s", command, err, out)
+		}
+	})
 
 	t.Run("running the commands again changes nothing", func(t *testing.T) {
 		pid := tail(filepath.Join(server.root, "server.pid"), 20)

@@ -195,6 +195,7 @@ var rules = []rule{
 	{"cmd/internal/aws", []string{"internal/firstboot"}, "it implements interfaces that are independent of any cloud"},
 	{"cmd/internal/firstboot", []string{"internal/login"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
+	{"cmd/internal/login", []string{"internal/show"}, "it saves a login, and parses no flags"},
 	{"cmd/internal/private", []string{"internal/login"}, "it checks paths, and uploads nothing"},
 	{"cmd/internal/project", []string{"internal/private"}, "it uploads folders, and submits no job"},
 	{"cmd/internal/sendfiles", []string{"internal/private"}, "it sends files through a function"},

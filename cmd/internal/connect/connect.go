@@ -131,11 +131,11 @@ func clientTLS(ca string) (*tls.Config, error) {
 	if ca = cmp.Or(ca, os.Getenv("NOMAD_CACERT")); ca == "" {
 		return nil, nil
 	}
-	pool, err := ReadCertPool(ca)
+	cas, err := pki.ReadCerts(ca)
 	if err != nil {
 		return nil, fmt.Errorf("--ca-cert: %w", err)
 	}
-	return &tls.Config{RootCAs: pool}, nil
+	return pki.Trusting(cas...), nil
 }
 
 // ReadCertPool reads the certificates in a PEM file.

@@ -61,7 +61,7 @@ func (h *host) fetchCredentials(ctx context.Context) error {
 		return err
 	}
 	intro := parseIntroduction(secret.Value)
-	if err := writeFile(h.etc("ca.pem"), ca.Value, modePublic); err != nil {
+	if err := writeFile(h.caFile(), ca.Value, modePublic); err != nil {
 		return err
 	}
 	if h.doc.Platform != nil && secret.Value != "" {
@@ -71,7 +71,7 @@ func (h *host) fetchCredentials(ctx context.Context) error {
 	}
 
 	_, ownCertificate := h.doc.Settings["http_tls_cert"]
-	needsHTTPS := h.doc.Role == RoleGateway && !ownCertificate
+	needsHTTPS := h.doc.Role == RoleGateway && (!ownCertificate || h.Has(RoleServer))
 	switch {
 	case intro.Token == "":
 		return errEmpty(ref)
@@ -91,7 +91,7 @@ func (h *host) clientSettings() map[string]Value {
 		"region":           one(h.doc.Region),
 		"data_dir":         one(h.dataDir()),
 		"server":           list(h.doc.serverAddresses(rpcPort)),
-		"tls_ca":           one(h.etc("ca.pem")),
+		"tls_ca":           one(h.caFile()),
 		"intro_token_file": one(h.file("intro.token")),
 	}
 	maps.Copy(s, h.platformSettings(h.doc.Role))
@@ -103,6 +103,9 @@ func (h *host) clientSettings() map[string]Value {
 		s["http_addr"] = one(net.JoinHostPort(h.address, gatewayPort))
 		s["http_tls_cert"] = one(h.file("https.pem"))
 		s["http_tls_key"] = one(h.file("https.pem"))
+		if h.Has(RoleServer) {
+			s["http_tls_fallback"] = one(h.file("https.pem"))
+		}
 		maps.Copy(s, h.doc.Settings)
 		return s
 	}

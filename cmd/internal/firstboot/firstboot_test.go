@@ -152,8 +152,8 @@ func TestRenewal(t *testing.T) {
 	w.advance(2 * day)
 	renew("agent gateway https")
 	server.doc["gateway_names"] = []string{"models.example.com"}
-	renew("gateway https")
-	w.advance(20 * day)
+	renew("server gateway https") // the server has the browser CA
+	w.advance(31 * day)
 	renew("server node-ca agent gateway https")
 	w.advance(400 * day)
 	w.newMachine(RoleAgent, nil).waits("expired at")

@@ -146,31 +146,94 @@ func (h *host) createKeys(ctx context.Context) error {
 // writeKeys writes a server's key files, and renews its certificates if they are due. The root key stays in memory.
 func (h *host) writeKeys(k *regionKeys) error {
 	return errors.Join(
-		writeFile(h.etc("ca.pem"), k.CA, modePublic),
+		h.writeCA(k),
 		writeFile(h.file("keyring.key"), k.KeyringKey, modePrivate),
 		writeFile(h.file("backup.key"), k.BackupKey, modePrivate),
 		h.renewServerCertificate(k.authority), h.renewNodeCA(k.authority), h.writeServerGrant(k),
 	)
 }
 
+// regionCAFile holds the region's CA on a server from Init or JoinServer, where ca.pem is the browser CA.
+const regionCAFile = "region-ca.pem"
+
+// caFile returns the file of the CA that this host's services trust.
+func (h *host) caFile() string {
+	if _, err := os.Stat(h.etc(regionCAFile)); err == nil {
+		return h.etc(regionCAFile)
+	}
+	return h.etc("ca.pem")
+}
+
+// writeCA writes a server's CA files. A renewal never moves the region's CA, because it does not rewrite the settings.
+func (h *host) writeCA(k *regionKeys) error {
+	path := h.caFile()
+	if h.Has(RoleServer) && !h.Renew {
+		path = h.etc(regionCAFile)
+	}
+	if err := writeFile(path, k.CA, modePublic); err != nil || path == h.etc("ca.pem") {
+		return err
+	}
+
+	browserCA, err := h.browserCA(k.authority)
+	if err != nil {
+		return err
+	}
+	return writeFile(h.etc("ca.pem"), browserCA, modePublic)
+}
+
+// browserCA returns the PEM text of a CA that is valid only for this server and the gateways.
+func (h *host) browserCA(ca *pki.Authority) (string, error) {
+	server := h.serverNames()
+	gateway := h.gatewayNames()
+	der, err := ca.BrowserCA(pki.Names{
+		DNS: slices.Concat(server.DNS, gateway.DNS), IPs: slices.Concat(server.IPs, gateway.IPs),
+	})
+	return string(pki.EncodeChain([][]byte{der})), err
+}
+
+func (h *host) serverNames() pki.Names {
+	extra := splitNames(slices.Concat([]string{h.address}, h.doc.Names, hostNames()))
+	return pki.ServerNames(h.doc.Region, extra.DNS, extra.IPs)
+}
+
+// hostNames returns this host's name with and without its domain, if a certificate can hold it.
+func hostNames() []string {
+	name, _ := os.Hostname() // "" is no DNS name
+	name = strings.ToLower(strings.TrimSuffix(name, "."))
+	if !pki.IsDNSName(name) {
+		return nil
+	}
+	short, _, _ := strings.Cut(name, ".")
+	return slices.Compact([]string{name, short})
+}
+
 func (h *host) renewServerCertificate(ca *pki.Authority) error {
 	path := h.file("server.pem")
 	id := pki.Identity{Role: pki.RoleServer, Region: h.doc.Region, Name: h.serverSetting("name")}
-	extra := splitNames(append([]string{h.address}, h.doc.Names...))
-	names := pki.ServerNames(h.doc.Region, extra.DNS, extra.IPs)
-	if old := h.currentInFile(ca, path); old != nil && covers(old, names) {
+	names := h.serverNames()
+	browserCA, err := h.browserCA(ca)
+	if err != nil {
+		return err
+	}
+	stored, _ := os.ReadFile(path) // an unreadable certificate is replaced
+	suitsBrowsers := strings.Contains(string(stored), browserCA)
+	if old := h.current(ca, stored); old != nil && covers(old, names) && suitsBrowsers {
 		if oldID, err := pki.IdentityOf(old); err == nil && oldID == id {
 			return nil
 		}
 	}
 	text, err := withNewKey(func(pub crypto.PublicKey) ([][]byte, error) {
-		return ca.Issue(id, names, pub, certificateLife, h.now())
+		chain, err := ca.Issue(id, names, pub, certificateLife, h.now())
+		if err != nil {
+			return nil, err
+		}
+		return ca.AppendHTTPS(chain, h.now(), names.Split()...)
 	})
 	if err != nil {
 		return err
 	}
 	h.Logger.Info("signed a server certificate", "name", id.Name)
-	return writeFile(path, text, modePrivate)
+	return writeFile(path, text+browserCA, modePrivate)
 }
 
 func (h *host) renewNodeCA(ca *pki.Authority) error {

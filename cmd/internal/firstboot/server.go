@@ -3,8 +3,6 @@ package firstboot
 import (
 	"context"
 	"crypto"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"maps"
@@ -52,11 +50,9 @@ func (h *host) runServer(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	roots := x509.NewCertPool()
-	roots.AddCert(keys.authority.Cert)
-	h.http = &http.Client{
-		Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, Time: h.now}}, Timeout: apiTimeout,
-	}
+	secure := pki.Trusting(keys.authority.Cert)
+	secure.Time = h.now
+	h.http = &http.Client{Transport: &http.Transport{TLSClientConfig: secure}, Timeout: apiTimeout}
 	defer h.http.CloseIdleConnections()
 	if err := h.startService(ctx, RoleServer, h.serverSettings()); err != nil {
 		return err
@@ -91,7 +87,7 @@ func (h *host) runServer(ctx context.Context) error {
 	settings := h.platformSettings("autoscaler")
 	maps.Copy(settings, map[string]Value{
 		"cloud": one(h.Cloud.Name()), "cluster": one(h.doc.Cluster),
-		"address": one(h.apiURL()), "ca_cert": one(h.etc("ca.pem")), "token_file": one(tokenFile),
+		"address": one(h.apiURL()), "ca_cert": one(h.caFile()), "token_file": one(tokenFile),
 	})
 	return h.startService(ctx, "autoscaler", settings)
 }
@@ -106,7 +102,7 @@ func (h *host) serverSettings() map[string]Value {
 		"rpc_addr":         one(net.JoinHostPort(h.address, rpcPort)),
 		"raft_addr":        one(net.JoinHostPort(h.address, raftPort)),
 		"bootstrap_expect": one(strconv.Itoa(h.doc.expectedServers())),
-		"tls_ca":           one(h.etc("ca.pem")),
+		"tls_ca":           one(h.caFile()),
 		"tls_cert":         one(h.file("server.pem")),
 		"tls_key":          one(h.file("server.pem")),
 		"node_ca_cert":     one(h.file("node-ca.pem")),
@@ -342,7 +338,11 @@ func (h *host) usable(intro introduction, s introSecret, known []*apitype.IntroT
 }
 
 func (h *host) gatewayNames() pki.Names {
-	return splitNames(append([]string{"gateway." + h.doc.Region + ".rxvision"}, h.doc.GatewayNames...))
+	names := append([]string{"gateway." + h.doc.Region + ".rxvision"}, h.doc.GatewayNames...)
+	if h.Has(RoleGateway) {
+		names = append(names, hostNames()...)
+	}
+	return splitNames(names)
 }
 
 func (h *host) newIntroduction(
@@ -350,7 +350,11 @@ func (h *host) newIntroduction(
 ) (intro introduction, err error) {
 	if s.role == cluster.RoleGateway {
 		intro.HTTPS, err = withNewKey(func(pub crypto.PublicKey) ([][]byte, error) {
-			return ca.IssueHTTPS(h.gatewayNames(), pub, certificateLife, h.now())
+			chain, err := ca.IssueHTTPS(h.gatewayNames(), pub, certificateLife, h.now())
+			if err != nil || !h.Has(RoleGateway) { // the shared certificate of a cloud's gateways has no host's name
+				return chain, err
+			}
+			return ca.AppendHTTPS(chain, h.now(), h.gatewayNames().Split()...)
 		})
 		if err != nil {
 			return intro, err

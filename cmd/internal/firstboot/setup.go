@@ -99,12 +99,12 @@ func (h *host) prepare(roles ...string) error {
 
 // checkSameRegion fails if this host trusts another region's CA. The argument is "" for a new region.
 func (h *host) checkSameRegion(ca string) error {
-	certs, err := pki.ReadCerts(h.etc("ca.pem"))
+	certs, err := pki.ReadCerts(h.caFile())
 	if err != nil || strings.Contains(ca, string(pki.EncodeChain([][]byte{certs[0].Raw}))) {
 		return nil //nolint:nilerr // the host has no CA yet
 	}
 	return fmt.Errorf("this host belongs to the region with the CA %s in %s: to start afresh, stop rxvision's services, "+
-		"purge the package, and move /etc/rxvision and /var/lib/rxvision away", login.Pin(certs[0]), h.etc("ca.pem"))
+		"purge the package, and move /etc/rxvision and /var/lib/rxvision away", login.Pin(certs[0]), h.caFile())
 }
 
 // Init creates a region with a server and a gateway on this host, or finishes or changes an earlier one. It returns
@@ -220,7 +220,7 @@ func (c Config) OperatorLogin(ctx context.Context) (l login.Login, err error) {
 	if err := h.openServer(); err != nil {
 		return l, err
 	}
-	ca, caErr := os.ReadFile(h.etc("ca.pem"))
+	ca, caErr := os.ReadFile(h.caFile())
 	secret, err := h.readSecret(ctx, h.doc.Secrets.Operator)
 	var operator operatorKeys
 	_ = json.Unmarshal([]byte(secret.Value), &operator) // it may be missing

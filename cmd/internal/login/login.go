@@ -29,6 +29,8 @@ type Login struct {
 	Gateway string `json:",omitempty"` // URL
 	CA      string `json:",omitempty"` // PEM; "" means the system's CAs
 	Token   string `json:",omitempty"`
+
+	SystemCAs bool `json:",omitempty"` // the system's CAs are trusted beside CA
 }
 
 // Path returns the file of the saved login.
@@ -80,17 +82,22 @@ func (l Login) TLS() *tls.Config {
 	if l.CA == "" {
 		return nil
 	}
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM([]byte(l.CA)) // a damaged CA leaves the pool empty, so that nothing is trusted
-	return &tls.Config{RootCAs: roots}
+	cas, _ := pki.DecodeCerts("", []byte(l.CA)) // with a damaged CA, nothing is trusted
+	if l.SystemCAs {
+		return pki.TrustingSystemAnd(cas...)
+	}
+	return pki.Trusting(cas...)
 }
 
 // Client returns a client for short calls to the login's server.
 func (l Login) Client() (*client.Client, error) { return newClient(l.Address, l.Token, l.TLS()) }
 
 func newClient(address, token string, config *tls.Config) (*client.Client, error) {
-	transport := &http.Transport{TLSClientConfig: config, Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}
-	return client.New(address, token, &http.Client{Transport: transport, Timeout: 30 * time.Second})
+	return client.New(address, token, &http.Client{Transport: newTransport(config), Timeout: 30 * time.Second})
+}
+
+func newTransport(config *tls.Config) *http.Transport {
+	return &http.Transport{TLSClientConfig: config, Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}
 }
 
 // URL returns the URL of a server that is given as HOST, HOST:PORT or a URL. The defaults are HTTPS and port 7646.
@@ -128,7 +135,7 @@ func Discover(ctx context.Context, address, pin string) (*apitype.Region, error)
 	if err != nil {
 		return nil, err
 	}
-	certs, _ := pki.DecodeCerts("", []byte(claimed.CA)) // without a match, the error below applies
+	certs, _ := pki.DecodeCerts("", []byte(claimed.CA+claimed.BrowserCA)) // without a match, the error below applies
 	for _, cert := range certs {
 		if Pin(cert) != pin {
 			continue

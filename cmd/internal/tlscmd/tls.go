@@ -2,6 +2,7 @@
 package tlscmd
 
 import (
+	"crypto"
 	"errors"
 	"fmt"
 	"io"
@@ -155,7 +156,7 @@ on every server.`,
 				},
 				File{
 					CAFile, ca.CertPEM(), pki.ModeCert,
-					fmt.Sprintf("the CA of region %s; distribute it to all hosts and users", region),
+					fmt.Sprintf("the CA of region %s; distribute it to all hosts, but not to browsers", region),
 				},
 				File{NodeCAKeyFile, nodeKey, pki.ModeKey, "the node CA's key; for servers only"},
 				File{NodeCAFile, node.CertPEM(), pki.ModeCert, "the node CA; for servers"},
@@ -302,7 +303,7 @@ Agents obtain their certificates by enrolling; see "rxvision node intro".`,
 			if err != nil {
 				return err
 			}
-			chain, err := ca.Issue(id, names, key.Public(), time.Duration(days)*Day, time.Now())
+			chain, err := issue(ca, id, names, key.Public(), time.Duration(days)*Day)
 			if err != nil {
 				return err
 			}
@@ -329,6 +330,23 @@ Agents obtain their certificates by enrolling; see "rxvision node intro".`,
 	f.StringSliceVar(&ips, "additional-ip", nil, "additional IP address that HTTPS clients connect to; repeatable")
 	f.IntVar(&days, "days", 365, "lifetime of the certificate, in days; limited by the lifetime of the CA")
 	return cmd
+}
+
+// issue signs the contents of a certificate's file: the identity and, if it has names, what browsers need.
+func issue(
+	ca *pki.Authority, id pki.Identity, names pki.Names, pub crypto.PublicKey, life time.Duration,
+) ([][]byte, error) {
+	now := time.Now()
+	chain, err := ca.Issue(id, names, pub, life, now)
+	if err != nil || len(names.DNS)+len(names.IPs) == 0 {
+		return chain, err
+	}
+	// The names stay together, because a load balancer may verify a name without asking for it.
+	if chain, err = ca.AppendHTTPS(chain, now, names); err != nil || id.Role != pki.RoleServer {
+		return chain, err
+	}
+	browserCA, err := ca.BrowserCA(names)
+	return append(chain, browserCA), err
 }
 
 func chosenRole(server, gateway, client bool) (role pki.Role, err error) {

@@ -60,11 +60,9 @@ test.beforeAll(async () => {
   const nomad = await region.startNomad();
   const inNomad = (...args: string[]) =>
     region.run("env", "-C", `${root}/jobs/platform`, `NOMAD_ADDR=${nomad}`, "nomad", ...args);
+  const [, forBrowsers] = fs.readFileSync(`${region.dir}/s0.pem`, "utf8").split(/(?=-----BEGIN)/);
   const variables = {
-    cert_file: region.write(
-      "edge.pem",
-      ["s0.pem", "s0-key.pem"].map((f) => fs.readFileSync(`${region.dir}/${f}`)).join(""),
-    ),
+    cert_file: region.write("edge.pem", forBrowsers + fs.readFileSync(`${region.dir}/s0-key.pem`)),
     ca: fs.readFileSync(`${region.dir}/ca.pem`, "utf8"),
     origin: meter,
     origin_name: "server.global.rxvision",
@@ -98,15 +96,15 @@ test("the origin sends a model once for 100 downloads", async () => {
   expect(ratio).toBeLessThanOrEqual(1.1);
 });
 
-test("ranges, and a file larger than the cache", async ({ playwright }) => {
-  const client = await playwright.request.newContext({ ignoreHTTPSErrors: true });
+test("ranges, and a file larger than the cache", async () => {
   for (const [name, size, cached] of [
     ["small", MiB, true],
     ["large", 48 * MiB, false],
   ] as const) {
     const content = await push(name, size);
     const url = await sign(name);
-    expect((await client.head(url)).headers()["content-length"]).toBe(String(size));
+    const head = await region.run("curl", "-fsI", "--noproxy", "*", "--cacert", "ca.pem", url);
+    expect(head.toLowerCase()).toContain(`content-length: ${size}\r`);
     for (const hit of [false, cached]) {
       const part = await get(url, { Range: "bytes=900000-900099" });
       expect(part).toEqual({ status: 206, hit, body: content.subarray(900_000, 900_100) });

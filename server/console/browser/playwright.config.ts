@@ -1,4 +1,5 @@
 import { defineConfig } from "@playwright/test";
+import { browserHome } from "./region";
 
 export default defineConfig({
   outputDir: "../../../out/console/results",
@@ -7,7 +8,7 @@ export default defineConfig({
   timeout: 900_000,
   expect: { timeout: 60_000 },
   use: {
-    launchOptions: { executablePath: "/usr/bin/chromium", args: ["--ignore-certificate-errors"] },
+    launchOptions: { executablePath: "/usr/bin/chromium", env: { ...process.env, HOME: browserHome } },
     viewport: { width: 1280, height: 800 },
     locale: "en-GB",
     actionTimeout: 60_000,

@@ -1,8 +1,10 @@
 // Real regions for the browser to look at.
-import { type APIRequestContext, expect, request } from "@playwright/test";
-import { type ChildProcess, execFile, spawn } from "node:child_process";
+import { expect } from "@playwright/test";
+import { type ChildProcess, execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
+import http from "node:http";
+import https from "node:https";
 import net from "node:net";
 import os from "node:os";
 import path from "node:path";
@@ -11,6 +13,13 @@ import { promisify } from "node:util";
 export const root = path.resolve(import.meta.dirname, "../../..");
 export const rxvision = `${root}/out/bin/rxvision`;
 export const rxlab = `${root}/out/bin/rxlab`;
+
+/** Chromium's home directory, with the CAs that it trusts. */
+export const browserHome = fs.mkdtempSync(path.join(os.tmpdir(), "browser-"));
+const certutil = (...args: string[]) => execFileSync("certutil", ["-d", `sql:${browserHome}/.pki/nssdb`, ...args]);
+fs.mkdirSync(`${browserHome}/.pki/nssdb`, { recursive: true });
+certutil("-N", "--empty-password");
+process.on("exit", () => fs.rmSync(browserHome, { recursive: true, force: true }));
 
 /** Repeats a step until it succeeds. */
 export const eventually = (step: () => Promise<unknown>) => expect(step).toPass({ timeout: 120_000, intervals: [250] });
@@ -35,7 +44,6 @@ export class Region {
   token = "";
   env: Record<string, string> = {};
   private running = new Map<string, { child: ChildProcess; again: () => void }>();
-  private client?: APIRequestContext;
 
   constructor() {
     fs.chmodSync(this.dir, 0o755); // tasks run as other users
@@ -68,15 +76,18 @@ export class Region {
   restart = (name: string) => this.running.get(name)!.again();
 
   async api(method: string, route: string, data?: unknown) {
-    this.client ??= await request.newContext({ ignoreHTTPSErrors: true });
-    const response = await this.client.fetch(this.url + route, {
+    const raw = Buffer.isBuffer(data);
+    const request = (this.url.startsWith("https:") ? https : http).request(this.url + route, {
       method,
-      data,
-      headers: { "X-Nomad-Token": this.token },
+      headers: { "X-Nomad-Token": this.token, "Content-Type": `application/${raw ? "octet-stream" : "json"}` },
+      ca: this.env.NOMAD_CACERT && fs.readFileSync(this.env.NOMAD_CACERT),
+      agent: false,
+      signal: AbortSignal.timeout(60_000),
     });
-    const text = await response.text();
-    await response.dispose();
-    if (!response.ok()) throw new Error(`${method} ${route}: ${response.status()} ${text}`);
+    request.on("error", () => {}).end(raw ? data : JSON.stringify(data)); // a refusal may interrupt the upload
+    const [response] = (await once(request, "response")) as [http.IncomingMessage];
+    const text = Buffer.concat(await response.toArray()).toString();
+    if (response.statusCode! >= 300) throw new Error(`${method} ${route}: ${response.statusCode} ${text}`);
     return text ? JSON.parse(text) : undefined;
   }
 
@@ -187,6 +198,10 @@ export class Region {
     this.env.NOMAD_CACERT = `${this.dir}/ca.pem`;
     await eventually(() => this.api("GET", "/v1/status/leader"));
     await eventually(async () => (this.token = (await this.api("PUT", "/v1/acl/bootstrap")).SecretID));
+
+    // Import the CA as the guide says.
+    await this.run("env", `XDG_CONFIG_HOME=${this.dir}`, rxvision, "login", this.url);
+    certutil("-A", "-t", "C,,", "-n", this.dir, "-i", `${this.dir}/rxvision/ca.pem`);
     return { http, rpc };
   }
 
