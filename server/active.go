@@ -30,6 +30,7 @@ import (
 	"github.com/rxvision/rxvision/server/mlflow"
 	"github.com/rxvision/rxvision/server/ownership"
 	"github.com/rxvision/rxvision/server/registry"
+	"github.com/rxvision/rxvision/server/setupsync"
 )
 
 // leaveTimeout limits how long a server tries to leave its region during shutdown.
@@ -55,6 +56,7 @@ type active struct {
 	evaluations *evaluations.Service
 	nodes       *fleet.Server
 	sched       *scheduler.Scheduler
+	syncer      *setupsync.Syncer
 	meter       *cost.Meter
 	mlflow      *mlflow.Bridge     // nil if the region has no MLflow
 	history     *history.Service   // nil if there is no artifact store
@@ -148,7 +150,8 @@ func (a *active) assemble() (err error) {
 		Store: a.store, Utilization: a.nodes.Utilization, Tokens: a.nodes.TokensUsed, Interval: c.CostInterval,
 		Logger: a.log.With("part", "cost"), Registerer: a.metrics, Panics: a.panics,
 	})
-	a.store.SetQueryHandler(leaderQueryHandler(a.sched, a.shipper, a.store.ID()))
+	a.syncer = a.newSyncer()
+	a.store.SetQueryHandler(leaderQueryHandler(a.sched, a.shipper, a.syncer, a.store.ID()))
 	return nil
 }
 
@@ -216,6 +219,7 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	loop("locks", func(ctx context.Context) error {
 		return scheduler.ExpireLocks(ctx, a.store, a.log.With("part", "scheduler"))
 	})
+	loop("setup", a.syncer.Run)
 	loop("costs", a.meter.Run)
 	loop("checkpoints", func(ctx context.Context) error { return a.saves.Run(ctx, a.mayDelete) })
 	loop("evaluations", a.evaluations.Run)
@@ -362,6 +366,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		ACL:         api.ACL{BootstrapReset: bootstrapReset(resetFile, a.log)},
 		Registry:    a.metrics,
 	}
+	conf.ServerProblems = a.syncer.Problems
 	conf.CheckFiles = func(ctx context.Context) []error {
 		snap := a.store.State().Snapshot()
 		return []error{
@@ -384,7 +389,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		conf.Collector = recordingCollector{a}
 	}
 	if a.shipper != nil {
-		conf.Recovery = recoveryAPI{a.shipper, a.backup.Keys(), a.keeper, a.conf}
+		conf.Recovery = recoveryAPI{a.shipper, a.backup.Keys(), a.keeper, a.conf, a.syncer}
 	}
 	return conf
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/scheduler/capacity"
 	"github.com/rxvision/rxvision/server/api"
 	"github.com/rxvision/rxvision/server/fleet"
+	"github.com/rxvision/rxvision/server/setupsync"
 )
 
 // This file connects packages that do not import each other. Each adapter implements one package's interface in terms
@@ -91,15 +92,21 @@ func (p planner) ScalingStatus(ctx context.Context, id string) (*cluster.Scaling
 type leaderQuery struct {
 	cluster.JobKey
 	Policy   string          `json:",omitempty"`
+	Setup    json.RawMessage `json:",omitempty"`
 	Shipping json.RawMessage `json:",omitempty"`
 }
 
 // leaderQueryHandler returns a handler that serves a leaderQuery from in-memory state. The shipper may be nil.
-func leaderQueryHandler(sched *scheduler.Scheduler, shipper *recovery.Shipper, serverID string) raftstore.QueryHandler {
+func leaderQueryHandler(
+	sched *scheduler.Scheduler, shipper *recovery.Shipper, syncer *setupsync.Syncer, serverID string,
+) raftstore.QueryHandler {
 	return func(_ context.Context, request []byte) ([]byte, error) {
 		var q leaderQuery
 		if err := json.Unmarshal(request, &q); err != nil {
 			return nil, cluster.Errorf(cluster.CodeInvalid, "invalid leader query: %v", err)
+		}
+		if q.Setup != nil {
+			return syncer.Answer(q.Setup)
 		}
 		if q.Shipping != nil {
 			if shipper == nil {

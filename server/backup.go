@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/raftstore/recovery/asset"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/mlflow"
+	"github.com/rxvision/rxvision/server/setupsync"
 )
 
 const (
@@ -177,6 +178,7 @@ func (p *process) openBackup(ctx context.Context) error {
 		return fmt.Errorf("open the backup: %w", err)
 	}
 	p.onClose(func() { _ = bucket.Close() }) // it holds no unwritten data
+	p.bucket = bucket
 	p.backup = recovery.New(bucket, keys)
 	if keys.CanRecover() {
 		p.keks = append(p.keks, identity.Escrow(asset.RootKeys(p.backup)))
@@ -305,10 +307,14 @@ type recoveryAPI struct {
 	*recovery.Keys
 	keeper *asset.Keeper
 	conf   *Config
+	syncer *setupsync.Syncer // nil on a standby
 }
 
 func (r recoveryAPI) Status(ctx context.Context) any {
 	s := withAssets(r.role.Status(), r.keeper)
+	if r.syncer != nil {
+		s.Problems = append(s.Problems, r.syncer.Problems()...)
+	}
 	if r.conf.MLflow.URL != "" && r.conf.MLflow.Artifacts == "" {
 		s.Artifacts = "MLflow's files are not in the backup: set --mlflow-artifacts, unless their bucket outlives this site"
 	}

@@ -33,6 +33,7 @@ type Config struct {
 	Region     string
 	Datacenter string
 	DataDir    string // holds the Raft log, snapshots and, for a single server, the models
+	SetupFile  string // see package setupsync; "" for none
 
 	HTTP Address // the HTTP API
 	RPC  Address // for agents and gateways

@@ -56,8 +56,6 @@ func (a *active) consoleConfig() consoleapi.Config {
 	if c.MLflow.URL != "" {
 		_, conf.MLflowPort, _ = net.SplitHostPort(c.mlflowAddress())
 	}
-	if a.shipper != nil {
-		conf.BackupProblems = func() []string { return withAssets(a.shipper.Status(), a.keeper).Problems }
-	}
+	conf.BackupProblems = a.storageProblems
 	return conf
 }

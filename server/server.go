@@ -65,13 +65,13 @@ func Run(ctx context.Context, c Config) error {
 	p := newProcess(c)
 	defer p.close()
 	if err := p.open(ctx); err != nil {
-		return err
+		return c.withAdvice(err)
 	}
 
 	for {
 		again, err := p.runOnce(ctx)
 		if !again {
-			return err
+			return c.withAdvice(err)
 		}
 	}
 }
@@ -93,6 +93,7 @@ type process struct {
 	renewals     renewals
 	peers        bootstrap.Servers
 	backup       *recovery.Backup // nil if the server keeps no backup
+	bucket       *blob.Objects    // of the backup
 	mlflowFiles  *cloud.Bucket    // nil unless MLflow's artifacts are in the backup
 	member       *recovery.Member // nil if the server keeps no backup
 

@@ -75,7 +75,8 @@ func (s *instance) serveStandby(ctx context.Context) (*recovery.Activation, erro
 		return nil, err
 	}
 	handler := s.handler(api.Config{
-		Store: standby, Recovery: recoveryAPI{standby, s.backup.Keys(), keeper, s.conf}, Keyring: keyring, Registry: reg,
+		Store: standby, Recovery: recoveryAPI{standby, s.backup.Keys(), keeper, s.conf, nil}, Keyring: keyring,
+		Registry: reg,
 	})
 
 	ctx, stop := context.WithCancel(ctx)

@@ -79,6 +79,10 @@ SIGHUP reloads the CA file and the log level.`,
 				return err
 			}
 		}
+		if a.Enrollment.API != "" && !bootstrap.IsOwnAddress(c.Agent.Address) {
+			return fmt.Errorf("this host does not have the address %s: correct --task-addr, "+
+				"or repeat `rxvision agent join` with --advertise", c.Agent.Address)
+		}
 		if a.simulatedGPUs > 0 {
 			c.Agent.GPUs = gpu.NewSimulated(c.Agent.Name, a.simulatedGPUs, filepath.Join(c.Agent.DataDir, faultDir))
 		}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -13,12 +14,14 @@ import (
 
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cmd/internal/doctor"
+	"github.com/rxvision/rxvision/cmd/internal/firstboot"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/local"
 )
 
 func newDoctor() *cobra.Command {
 	var gpus bool
+	var host firstboot.Config
 	cmd := &cobra.Command{
 		Use:   "doctor [ROLE [-- FLAGS]]",
 		Short: "Check this host, and print the command that fixes each problem",
@@ -36,7 +39,7 @@ rates and a report for a bug tracker. On a host without NVIDIA's GPUs, it tests 
 		RunE: func(cmd *cobra.Command, args []string) error {
 			roles := [][]string{args}
 			if len(args) == 0 {
-				roles = enabledRoles()
+				roles = enabledRoles(host.Root)
 			}
 			report := &doctor.Report{Out: cmd.OutOrStdout(), TestGPUs: gpus}
 			if gpus && !slices.ContainsFunc(roles, func(role []string) bool { return role[0] == "agent" }) {
@@ -47,6 +50,7 @@ rates and a report for a bug tracker. On a host without NVIDIA's GPUs, it tests 
 					return err
 				}
 			}
+			report.RecoveryFiles(host.RecoveryFiles())
 			if report.Failed {
 				return cli.ExitCode(1)
 			}
@@ -54,14 +58,16 @@ rates and a report for a bug tracker. On a host without NVIDIA's GPUs, it tests 
 		},
 	}
 	cmd.Flags().BoolVar(&gpus, "gpu", false, "also serve a model on each free GPU; takes about a minute")
+	cmd.Flags().StringVar(&host.Root, "root", "/", "directory that contains etc/rxvision")
 	return cmd
 }
 
 // enabledRoles returns the command lines of the package's enabled services, or that of a default agent.
-func enabledRoles() (roles [][]string) {
+func enabledRoles(root string) (roles [][]string) {
 	for _, role := range []string{"server", "agent", "gateway"} {
-		if _, err := os.Lstat("/etc/systemd/system/multi-user.target.wants/rxvision-" + role + ".service"); err == nil {
-			roles = append(roles, []string{role, "--config", "/etc/rxvision/" + role})
+		link := filepath.Join(root, "etc/systemd/system/multi-user.target.wants/rxvision-"+role+".service")
+		if _, err := os.Lstat(link); err == nil {
+			roles = append(roles, []string{role, "--config", filepath.Join(root, "etc/rxvision", role)})
 		}
 	}
 	if roles == nil {

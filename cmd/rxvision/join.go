@@ -75,6 +75,22 @@ func (s *setupFlags) token(cmd *cobra.Command) (firstboot.Token, error) {
 	return firstboot.ParseToken(text)
 }
 
+// agentToken is like token, but a host that has joined before needs none. It gets no prompt for a new address.
+func (s *setupFlags) agentToken(cmd *cobra.Command, cfg firstboot.Config, address string) (firstboot.Token, error) {
+	old, oldAddress := cfg.AgentToken()
+	if oldAddress == "" || s.tokenFile+os.Getenv(joinTokenEnv) != "" {
+		return s.token(cmd)
+	}
+	if address != oldAddress && isInteractive(cmd) {
+		return old, nil
+	}
+	text, _ := readSecret(cmd, "join token (optional)", "", joinTokenEnv) // there may be none
+	if text == "" {
+		return old, cmd.Context().Err()
+	}
+	return firstboot.ParseToken(text)
+}
+
 // stepPrinter prints the steps of first-boot for a person.
 type stepPrinter struct{ out io.Writer }
 
@@ -108,8 +124,11 @@ func newServerInit() *cobra.Command {
 gateway. It logs you in, and prints the command that adds other hosts. The certificates renew themselves.
 
 Run it as root, after installing the package. Running it again is safe: it finishes an interrupted
-run, and applies --blobs and --names.`,
-		Example: "  rxvision server init\n  rxvision server init --blobs 's3://models?region=eu-west-1'",
+run, applies its flags, and moves the server if this host has a new address. The other servers
+then get this one's settings, including those in local.hcl.
+
+--backup also writes the recovery file for "rxvision server restore". Keep that file elsewhere.`,
+		Example: "  rxvision server init\n  rxvision server init --backup 's3://backup?region=eu-west-1'",
 		Args:    cobra.NoArgs,
 	}
 	f := cmd.Flags()
@@ -119,16 +138,17 @@ run, and applies --blobs and --names.`,
 	f.StringVar(&o.Blobs, "blobs", "",
 		"store of models that several servers can share: an s3://, gs:// or azblob:// URL, "+
 			"or file:///DIR?shared=true (default: a directory of this server)")
+	f.StringVar(&o.Backup, "backup", "",
+		"bucket or folder for a continuous backup: an s3://, gs://, azblob:// or file:// URL (default: none)")
+	f.StringVar(&o.Snapshot, "snapshot", "",
+		`archive from "rxvision snapshot save", for a host that has only a copy of the region's secrets (default: none)`)
 	f.BoolVar(&o.BlobsCopied, "blobs-copied", false, "confirm that the files of the previous store are in --blobs")
 	return s.command(cmd, func(ctx context.Context, cfg firstboot.Config, _ []string) error {
-		l, err := firstboot.Init(ctx, cfg, o)
+		r, err := firstboot.Init(ctx, cfg, o)
 		if err != nil {
 			return err
 		}
-		if err := awaitGateway(ctx, l); err != nil {
-			return err
-		}
-		return printNewRegion(ctx, cmd.OutOrStdout(), cfg, l)
+		return printRegion(ctx, cmd.OutOrStdout(), cfg, r)
 	})
 }
 
@@ -177,28 +197,73 @@ func awaitGateway(ctx context.Context, l login.Login) error {
 	})
 }
 
-// printNewRegion logs the user in, unless they are logged in elsewhere, and prints the next steps.
-func printNewRegion(ctx context.Context, out io.Writer, cfg firstboot.Config, l login.Login) error {
+// awaitBackup waits until the backup works, if there is one.
+func awaitBackup(ctx context.Context, cfg firstboot.Config, r firstboot.Result) error {
+	if r.Backup == "" {
+		return nil
+	}
+	if err := awaitReady(ctx, cfg.CheckBackup); err != nil {
+		return fmt.Errorf("this server runs, but the backup needs attention: %w", err)
+	}
+	return nil
+}
+
+// printRegion logs the user in, unless they are logged in elsewhere, and prints the next steps.
+func printRegion(ctx context.Context, out io.Writer, cfg firstboot.Config, r firstboot.Result) error {
+	l := r.Login
+	if err := awaitGateway(ctx, l); err != nil {
+		return err
+	}
 	fmt.Fprintf(out, `
 The region is up.
   console and API   %s/ui/
   inference API     %s, and gRPC on port 8081
+  backup            %s
+`, l.Address, l.Gateway, cmp.Or(r.Backup, "none"))
 
-Back up %[3]s now, and keep the copy secret. Without it, no backup of the region
-can be restored. Then move operator.json off this host: it holds the first token and the recovery key.
-The state and the models are in %[4]s; "rxvision snapshot save" saves the state.
-`, l.Address, l.Gateway, cfg.SecretsDir(), filepath.Join(cfg.Root, "var/lib/rxvision/server"))
+	if r.Backup == "" {
+		fmt.Fprint(out, `
+Everything would be lost with this host's disk. To keep a backup in a bucket or in file:///DIR, run:
+  rxvision server init --backup URL
+`)
+	}
+	if r.RecoveryFile != "" {
+		fmt.Fprintf(out, `
+Move the recovery file %s off this host, and keep it secret.
+If the servers are lost, copy it to an empty host, and run:
+  rxvision server restore %s
+`, r.RecoveryFile, filepath.Base(r.RecoveryFile))
+	}
+	if r.Moved {
+		fmt.Fprintf(out, `
+The server has a new address. Nodes follow by themselves if they know another server, or joined with
+a DNS name that now leads here. On each other node, run this as root; it needs no token:
+  rxvision agent join %s
+`, r.Join)
+	}
+	if err := printAccess(ctx, out, cfg, r); err != nil {
+		return err
+	}
+	return awaitBackup(ctx, cfg, r)
+}
 
+// printAccess saves the login, and prints the commands for other hosts.
+func printAccess(ctx context.Context, out io.Writer, cfg firstboot.Config, r firstboot.Result) error {
+	l := r.Login
 	saved, _ := login.Load() // a damaged login is replaced
-	if l.Token == "" {
+	sameRegion := saved.Address == l.Address || saved.CA == l.CA
+	if sameRegion && checkToken(ctx, l) != nil {
+		l.Token = saved.Token
+	}
+	if l.Token == "" || checkToken(ctx, l) != nil {
 		fmt.Fprintln(out, "\nTo add a node, log in and run: rxvision agent token")
 		return nil
 	}
-	if saved.Address == "" || saved.Address == l.Address {
+	if saved.Address == "" || sameRegion {
 		if _, err := l.Save(); err != nil {
 			return err
 		}
-		fmt.Fprintln(out, "This user is logged in with the first token.")
+		fmt.Fprintln(out, "\nThis user is logged in.")
 	}
 	api, err := l.Client()
 	if err != nil {
@@ -214,9 +279,13 @@ To add a node, run this as root on it, or on this host:
 It asks for this token, which is valid for an hour; "rxvision agent token" makes another:
   %s
 
-To work from another machine, run this there, and enter an ACL token such as the one in operator.json:
+To add a server, run this here:
+  rxvision server token
+
+To work from another machine, run this there, and enter an ACL token. The first one is in
+%[4]s/operator.json; move that file off this host.
   rxvision login %[1]s --ca-pin %[3]s
-`, joinAddress(api), token.Encode(), token.Pin)
+`, r.Join, token.Encode(), token.Pin, cfg.SecretsDir())
 	return nil
 }
 
@@ -224,7 +293,7 @@ To work from another machine, run this there, and enter an ACL token such as the
 func joinAddress(api *client.Client) string { return strings.TrimPrefix(api.Addr(), "https://") }
 
 func printToken(cmd *cobra.Command, c *connect.Flags, api *client.Client, t firstboot.Token, life time.Duration) error {
-	fmt.Fprintf(cmd.ErrOrStderr(), "Within %s, run `rxvision %s join %s` on the new host, and enter:\n",
+	fmt.Fprintf(cmd.ErrOrStderr(), "Within %s, run this on the new host:\n  rxvision %s join %s\nand enter:\n",
 		life, t.Role, joinAddress(api))
 	return c.Print(cmd, struct{ Token string }{t.Encode()}, "%s", t.Encode())
 }
@@ -311,28 +380,26 @@ Run it as root, after installing the package. Running it again is safe, and need
 		if err != nil {
 			return err
 		}
+		var r firstboot.Result
 		if cfg.Has(firstboot.RoleServer) {
 			if err = cfg.CheckRegionAt(ctx, address); err == nil {
-				_, err = firstboot.Init(ctx, cfg, o)
+				r, err = firstboot.Init(ctx, cfg, o)
 			}
 		} else {
 			var token firstboot.Token
 			if token, err = s.token(cmd); err == nil {
-				err = firstboot.JoinServer(ctx, cfg, address, token, o)
+				r, err = firstboot.JoinServer(ctx, cfg, address, token, o)
 			}
 		}
 		if err != nil {
 			return err
 		}
-		return printJoinedServer(ctx, cmd.OutOrStdout(), cfg)
+		return printJoinedServer(ctx, cmd.OutOrStdout(), cfg, r)
 	})
 }
 
-func printJoinedServer(ctx context.Context, out io.Writer, cfg firstboot.Config) error {
-	l, err := cfg.OperatorLogin(ctx)
-	if err != nil {
-		return err
-	}
+func printJoinedServer(ctx context.Context, out io.Writer, cfg firstboot.Config, r firstboot.Result) error {
+	l := r.Login
 	if err := awaitGateway(ctx, l); err != nil {
 		return err
 	}
@@ -350,7 +417,7 @@ func printJoinedServer(ctx context.Context, out io.Writer, cfg firstboot.Config)
 	if len(region.Servers)%2 == 0 {
 		fmt.Fprintln(out, "Add one more: an even number of servers tolerates no more failures than one fewer.")
 	}
-	return nil
+	return awaitBackup(ctx, cfg, r)
 }
 
 func newAgentJoin() *cobra.Command {
@@ -366,7 +433,8 @@ func newAgentJoin() *cobra.Command {
 "rxvision agent token". The token also tells this host which CA to trust. The command offers the CUDA
 runtime if the host has NVIDIA's driver, starts the agent, and checks the host as "rxvision doctor" does.
 
-Run it as root, after installing the package. Running it again is safe.`,
+Run it as root, after installing the package. Running it again is safe. A node needs no token to
+follow its server to a new address.`,
 		Example: "  rxvision agent join 10.0.0.1\n  rxvision agent join 10.0.0.1 --token-file token --cuda yes",
 		Args:    cobra.ExactArgs(1),
 	}
@@ -389,7 +457,7 @@ Run it as root, after installing the package. Running it again is safe.`,
 			return fmt.Errorf("the agent needs %s, which is in use: stop `rxvision dev`, or what else listens there",
 				local.DefaultAgentAddr)
 		}
-		token, err := s.token(cmd)
+		token, err := s.agentToken(cmd, cfg, address)
 		if err != nil {
 			return err
 		}
@@ -401,6 +469,13 @@ Run it as root, after installing the package. Running it again is safe.`,
 		}
 		return checkJoinedAgent(ctx, cmd, cfg)
 	})
+}
+
+// confirm asks a question on the terminal, and reports whether the answer is yes.
+func confirm(ctx context.Context, cmd *cobra.Command, question string) (bool, error) {
+	fmt.Fprint(cmd.ErrOrStderr(), question, " [y/N] ")
+	answer, err := prompt(ctx, func() ([]byte, error) { return bufio.NewReader(os.Stdin).ReadBytes('\n') })
+	return err == nil && strings.HasPrefix(strings.ToLower(string(answer)), "y"), err
 }
 
 // offerCUDA installs the CUDA runtime if the user wants it.
@@ -418,9 +493,8 @@ func offerCUDA(ctx context.Context, cmd *cobra.Command, choice string) error {
 			fmt.Fprintln(cmd.ErrOrStderr(), "this host has NVIDIA's driver: add --cuda yes to run ONNX models on its GPUs")
 			return nil
 		}
-		fmt.Fprint(cmd.ErrOrStderr(), "Install the CUDA runtime, under NVIDIA's licenses? It downloads 1.5 GiB. [y/N] ")
-		answer, err := prompt(ctx, func() ([]byte, error) { return bufio.NewReader(os.Stdin).ReadBytes('\n') })
-		if err != nil || !strings.HasPrefix(strings.ToLower(string(answer)), "y") {
+		yes, err := confirm(ctx, cmd, "Install the CUDA runtime, under NVIDIA's licenses? It downloads 1.5 GiB.")
+		if !yes {
 			return err
 		}
 	}

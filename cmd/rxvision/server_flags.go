@@ -16,6 +16,8 @@ import (
 func addServerFlags(f *pflag.FlagSet, c *server.Config) {
 	f.StringVar(&c.DataDir, "data-dir", c.DataDir,
 		"directory for the Raft log, snapshots and models")
+	f.StringVar(&c.SetupFile, "setup-file", "",
+		`encrypted settings from "rxvision server init", to pass on to the other servers and the backup (default: none)`)
 	f.StringVar(&c.Name, "name", c.Name, "server name")
 	f.StringVar(&c.Region, "region", c.Region, "region of this server")
 	f.StringVar(&c.Datacenter, "datacenter", c.Datacenter, "datacenter of this server")

@@ -59,6 +59,18 @@ func openFileBackend(u *url.URL) (*fileBackend, error) {
 	return &fileBackend{dir: dir}, nil
 }
 
+// CheckWritable returns an error if the bucket is a directory that this process cannot write to. It writes nothing.
+func (o *Objects) CheckWritable() error {
+	f, isDirectory := o.backend.(*fileBackend)
+	if !isDirectory {
+		return nil
+	}
+	if err := unix.Access(filepath.Join(f.dir, stagingDir), unix.W_OK); err != nil {
+		return fmt.Errorf("cannot write to %s; check its mount and its owner: %w", f.dir, err)
+	}
+	return nil
+}
+
 // inRoot opens the directory and calls op. All steps of op thus see the same directory, even if it is moved or
 // unmounted meanwhile.
 func (f *fileBackend) inRoot(op func(*os.Root) error) error {

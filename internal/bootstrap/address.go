@@ -54,6 +54,15 @@ func OwnAddress(ctx context.Context, peers []string) string {
 	return ""
 }
 
+// IsOwnAddress reports whether this host can listen on an IP address.
+func IsOwnAddress(ip string) bool {
+	if net.ParseIP(ip) == nil {
+		return false
+	}
+	probe, err := net.Listen("tcp", net.JoinHostPort(ip, "0"))
+	return err == nil && probe.Close() == nil
+}
+
 // IsPort reports whether s is a port number.
 func IsPort(s string) bool {
 	_, err := strconv.ParseUint(s, 10, 16)

@@ -57,6 +57,9 @@ var (
 	})
 )
 
+// ErrOtherKey means that none of the keys opens an object.
+var ErrOtherKey = errors.New("encrypted with another key")
+
 // DamageError reports that an object in the bucket is missing, truncated or altered.
 type DamageError struct {
 	Name   string // the object's key in the bucket
@@ -112,8 +115,8 @@ func (b *Backup) unseal(name string, object []byte) ([]byte, *key, error) {
 	}
 	k := b.keys.find([keyIDSize]byte(body))
 	if k == nil {
-		return nil, nil, fmt.Errorf("backup object %s is encrypted with another key (%x); add that key to the key file",
-			name, body[:keyIDSize])
+		return nil, nil, fmt.Errorf("backup object %s is %w (%x); add that key to the key file",
+			name, ErrOtherKey, body[:keyIDSize])
 	}
 	compressed, err := k.aead.Open(nil, nil, body[keyIDSize:], []byte(name))
 	if err != nil {

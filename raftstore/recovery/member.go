@@ -169,7 +169,8 @@ func (m *Member) Role(ctx context.Context, hasCluster bool) (Role, error) {
 		return RoleActive, nil
 	case !m.cfg.Joins:
 		return 0, fmt.Errorf("this server has no data, but the backup holds a region (epoch %d, site %s): "+
-			"replace --backup with --standby to recover it, or use an empty bucket for a new region",
+			"run `rxvision server restore FILE` or replace --backup with --standby to recover it, "+
+			"or use an empty bucket for a new region",
 			newest.Number, newest.Site)
 	}
 	m.log.Info("the backup holds a region, so this server only joins it; if all its servers are lost, use --standby",

@@ -99,6 +99,16 @@ func (s *Shipper) Status() Status {
 	return out
 }
 
+// HoldsBucket reports whether this server has seen that its cluster has the newest epoch. The error is the reason why
+// its last check failed.
+func (s *Shipper) HoldsBucket() (bool, error) {
+	fence := s.fence.state()
+	if shipped, _ := s.currentProgress(); fence.starting() && shipped == nil {
+		return false, nil
+	}
+	return fence.err == nil && fence.age != never && !fence.deposed, fence.err
+}
+
 // Status returns the standby's status.
 func (s *Standby) Status() Status {
 	v := s.view()

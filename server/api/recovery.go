@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"strings"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -18,17 +19,22 @@ type Recovery interface {
 }
 
 var errNoBackup = cluster.Errorf(cluster.CodeInvalid,
-	"this server keeps no backup, so everything would be lost with its site: start it with --backup or --standby")
+	"this server keeps no backup, so everything would be lost with its site: "+
+		"run `rxvision server init --backup URL`, or start it with --backup or --standby")
 
 func (s *Server) holdsBackupKey(r *request) bool {
 	return r.access.BackupKey && s.cfg.Recovery != nil && s.cfg.Recovery.Proves(acl.Secret(r.Header))
 }
 
 func (s *Server) recoveryStatus(r *request) (any, error) {
-	if s.cfg.Recovery == nil {
-		return nil, errNoBackup
+	if s.cfg.Recovery != nil {
+		return s.cfg.Recovery.Status(r.Context()), nil
 	}
-	return s.cfg.Recovery.Status(r.Context()), nil
+	problems := []string{errNoBackup.Error()}
+	if s.cfg.ServerProblems != nil {
+		problems = append(problems, s.cfg.ServerProblems()...)
+	}
+	return nil, cluster.Errorf(cluster.CodeInvalid, "%s", strings.Join(problems, "; "))
 }
 
 func (s *Server) promoteSite(r *request) (any, error) {

@@ -142,6 +142,8 @@ type Config struct {
 	Agents    Agents
 	Process   *diag.Process
 	Recovery  Recovery
+	// ServerProblems describes the servers that cannot use the store or the backup. It may be nil.
+	ServerProblems func() []string
 	// CheckFiles checks that the files of models and checkpoints exist, with one result for each kind. It may be nil.
 	CheckFiles func(context.Context) []error
 	BlobOwner  BlobOwner        // nil if the server has no blob store

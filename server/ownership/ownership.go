@@ -294,6 +294,12 @@ func (g *Guard) read(ctx context.Context) (c claim, revoked bool, err error) {
 	return c, string(id) == c.ID, err
 }
 
+// Owner returns the ID of the cluster that has claimed a store, or "". See Config.Claims for the argument.
+func Owner(ctx context.Context, claims *blob.Objects) (string, error) {
+	c, _, err := New(Config{Claims: claims}).read(ctx)
+	return c.Cluster, err
+}
+
 func (g *Guard) put(ctx context.Context, c claim) error {
 	data, err := json.Marshal(c)
 	if err != nil {

@@ -71,6 +71,14 @@ func (r *Report) Process(ctx context.Context, role Role) {
 	r.clock()
 }
 
+// RecoveryFiles warns of the recovery files that are on this host.
+func (r *Report) RecoveryFiles(paths []string) {
+	for _, path := range paths {
+		r.warn("recovery", "the recovery file "+path+" is still on this server, and would be lost with it",
+			"copy it to a safe place elsewhere, and then: rm "+path)
+	}
+}
+
 func (r *Report) port(ctx context.Context, flag, address string) {
 	_, port, err := net.SplitHostPort(address)
 	if err != nil {

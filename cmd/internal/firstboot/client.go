@@ -110,7 +110,9 @@ func (h *host) clientSettings() map[string]Value {
 		return s
 	}
 	s["datacenter"] = one(h.doc.Datacenter)
-	s["address"] = one(h.address)
+	if !h.byCommand || h.doc.Address != "" { // otherwise the agent finds its address at each start
+		s["address"] = one(h.address)
+	}
 	meta := slices.Clone(h.doc.Settings["meta"].Items)
 	if h.instance.ID != "" {
 		s["spot_provider"] = one(h.Cloud.Name())

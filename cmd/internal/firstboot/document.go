@@ -74,6 +74,8 @@ type Value struct {
 
 func one(text string) Value { return Value{Items: []string{text}} }
 
+func (v Value) text() string { return strings.Join(v.Items, "") }
+
 func list(items []string) Value { return Value{Items: items, List: true} }
 
 // MarshalJSON writes a string or a list of strings.
@@ -225,7 +227,7 @@ func (d *Document) neededSecrets() map[string]string {
 	return refs
 }
 
-func (d *Document) standby() bool { return strings.Join(d.Settings["standby"].Items, "") != "" }
+func (d *Document) standby() bool { return d.Settings["standby"].text() != "" }
 
 func (d *Document) usesConsul() bool {
 	return slices.ContainsFunc(d.Servers, func(s string) bool { return strings.HasPrefix(s, consulScheme) })

@@ -61,6 +61,10 @@ type host struct {
 	http     *http.Client      // trusts the region's CA; only servers have it
 	digests  map[string]string // of the files that writeServices wrote, by directory
 
+	byCommand bool             // the document is in documentDir
+	files     map[string]Value // the server's settings that name files from its setup
+	snapshot  string           // see ServerOptions.Snapshot
+
 	// Tests replace these.
 	now     func() time.Time
 	command func(ctx context.Context, name string, args ...string) (string, error)
@@ -69,17 +73,8 @@ type host struct {
 // Run configures this host and starts its services. It fails if the boot document is invalid. It retries and logs
 // all other failures until ctx is done.
 func Run(ctx context.Context, cfg Config) error {
-	found := false
-	for _, role := range []string{RoleServer, RoleGateway, RoleAgent} {
-		if cfg.Has(role) {
-			found = true
-			if err := cfg.newHost().runOwn(ctx, role); err != nil {
-				return err
-			}
-		}
-	}
-	if found {
-		return nil
+	if slices.ContainsFunc([]string{RoleServer, RoleGateway, RoleAgent}, cfg.Has) {
+		return cfg.newHost().maintain(ctx)
 	}
 	return cfg.newHost().run(ctx)
 }

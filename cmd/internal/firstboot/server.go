@@ -60,6 +60,11 @@ func (h *host) runServer(ctx context.Context) error {
 	if err := h.startPlatform(ctx); err != nil {
 		return err
 	}
+	if h.snapshot != "" {
+		if err := h.restoreSnapshot(ctx); err != nil {
+			return err
+		}
+	}
 	if keys, err = h.awaitTokens(ctx, keys, creates); err != nil {
 		return err
 	}
@@ -118,6 +123,7 @@ func (h *host) serverSettings() map[string]Value {
 		s["consul_register"] = one("true")
 	}
 	maps.Copy(s, h.platformSettings(RoleServer))
+	maps.Copy(s, h.files)
 	maps.Copy(s, h.doc.Settings)
 	return s
 }
@@ -179,15 +185,23 @@ type aclToken struct {
 	Policies   []string
 }
 
+// bootstrapACL makes a secret the region's first token, unless the region has one.
+func bootstrapACL(ctx context.Context, anonymous *client.Client, secret string) error {
+	request := map[string]string{"BootstrapSecret": secret}
+	err := anonymous.Call(ctx, http.MethodPut, []string{"acl", "bootstrap"}, nil, request, nil)
+	if hasCode(err, cluster.CodeInvalid) {
+		return nil
+	}
+	return err
+}
+
 // createTokens bootstraps access control with the stored token, and creates the tokens that the proposal lacks.
 func (h *host) createTokens(ctx context.Context, keys, proposal *regionKeys) error {
 	anonymous, err := h.client("")
 	if err != nil {
 		return err
 	}
-	request := map[string]string{"BootstrapSecret": keys.Operator.Token}
-	err = anonymous.Call(ctx, http.MethodPut, []string{"acl", "bootstrap"}, nil, request, nil)
-	if err != nil && !hasCode(err, cluster.CodeInvalid) { // invalid means that it is already done
+	if err := bootstrapACL(ctx, anonymous, keys.Operator.Token); err != nil {
 		return err
 	}
 	operator, err := h.client(keys.Operator.Token)
@@ -318,8 +332,8 @@ func (h *host) renewIntroduction(ctx context.Context, keys *regionKeys, s introS
 
 // isStandby reports whether the server is known to follow another site. The route fails on a server without a backup.
 func isStandby(ctx context.Context, c *client.Client) bool {
-	var status struct{ Standby bool }
-	return c.Call(ctx, http.MethodGet, []string{"operator", "recovery"}, nil, nil, &status) == nil && status.Standby
+	status, err := recoveryStatus(ctx, c)
+	return err == nil && status.Standby
 }
 
 // usable reports whether intro needs no renewal.

@@ -2,7 +2,9 @@ package firstboot
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
@@ -23,7 +25,12 @@ const (
 	modePublic  os.FileMode = 0o644
 )
 
-const renewTimer = "rxvision-renew.timer"
+const (
+	renewTimer   = "rxvision-renew.timer"
+	bootSettings = "10-boot.hcl"
+	// appliedSettings records the settings with which a service was last started.
+	appliedSettings = ".10-boot.applied"
+)
 
 // runCommand runs a program and returns its standard output.
 func runCommand(ctx context.Context, name string, args ...string) (string, error) {
@@ -40,6 +47,11 @@ func runCommand(ctx context.Context, name string, args ...string) (string, error
 func (h *host) systemctl(ctx context.Context, args ...string) error {
 	_, err := h.command(ctx, "systemctl", args...)
 	return err
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
 }
 
 func hasContents(path, text string) bool {
@@ -85,6 +97,26 @@ func formatSettings(settings map[string]Value) string {
 	return b.String()
 }
 
+// appliedText returns a text that changes when a service needs a restart. For a server from Init or JoinServer, that
+// includes changes to the files of its operator and to its keys, which the other servers get too.
+func (h *host) appliedText(service string, settings map[string]Value) string {
+	text := formatSettings(settings)
+	if service != RoleServer || !h.byCommand {
+		return text
+	}
+	before, after, _ := h.operatorSettings() // the server reports errors
+	sum := sha256.New()
+	fmt.Fprint(sum, before, after)
+	for _, name := range []string{"keyring_key_file", "backup_key_file"} {
+		key, _ := os.ReadFile(cmp.Or(after[name].text(), settings[name].text())) // likewise
+		sum.Write(key)
+	}
+	return fmt.Sprintf("%s# %x\n", text, sum.Sum(nil))
+}
+
+// requestRestart makes startService restart the service of the host's role.
+func (h *host) requestRestart() error { return os.RemoveAll(h.file(appliedSettings)) }
+
 // startService writes a service's settings, and enables and starts it. It restarts a running service only if the
 // settings have changed. It also starts the timer for renewals.
 func (h *host) startService(ctx context.Context, service string, settings map[string]Value) error {
@@ -92,11 +124,11 @@ func (h *host) startService(ctx context.Context, service string, settings map[st
 		return nil
 	}
 	unit := "rxvision-" + service + ".service"
-	text := formatSettings(settings)
+	text := h.appliedText(service, settings)
 	// The copy is written last, so that a run that is interrupted before the restart does not lose it.
-	applied := h.etc(service, ".10-boot.applied")
+	applied := h.etc(service, appliedSettings)
 	return h.retry(ctx, "start "+unit, func(ctx context.Context) error {
-		if err := writeFile(h.etc(service, "10-boot.hcl"), text, modePrivate); err != nil {
+		if err := writeFile(h.etc(service, bootSettings), formatSettings(settings), modePrivate); err != nil {
 			return err
 		}
 		verb := "restart"

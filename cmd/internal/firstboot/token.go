@@ -79,9 +79,8 @@ func NewAgentToken(ctx context.Context, api *client.Client, request *apitype.Int
 // An offer holds what a joining server needs. It waits in a variable, encrypted with the key in the token, because the
 // running servers must not know the root key.
 type offer struct {
-	Keys     string // the secret "server"
-	Names    []string
-	Settings map[string]Value
+	Keys string // the secret "server", for 0.3.0, whose setup has only names and settings
+	setup
 }
 
 // offerPrefix starts the name of an offer's variable, and of the policy and the ACL token that reach only it.
@@ -117,8 +116,8 @@ func removeExpiredOffers(ctx context.Context, api *client.Client) error {
 	return err
 }
 
-func (t Token) cipher() cipher.AEAD {
-	key := sha256.Sum256([]byte("key " + t.Key))
+func newCipher(secret string) cipher.AEAD {
+	key := sha256.Sum256([]byte("key " + secret))
 	block, _ := aes.NewCipher(key[:])              // the key has a valid size
 	aead, _ := cipher.NewGCMWithRandomNonce(block) // the block is AES
 	return aead
@@ -131,10 +130,11 @@ func NewServerToken(ctx context.Context, cfg Config, api *client.Client, life ti
 	if err := h.openServer(); err != nil {
 		return Token{}, err
 	}
-	keys, err := h.readSecret(ctx, h.doc.Secrets.Server)
+	unlock, err := h.lock(ctx)
 	if err != nil {
-		return Token{}, fmt.Errorf("run this command as root: %w", err)
+		return Token{}, err
 	}
+	defer unlock()
 	region, err := api.Region(ctx)
 	if err != nil {
 		return Token{}, err
@@ -142,15 +142,22 @@ func NewServerToken(ctx context.Context, cfg Config, api *client.Client, life ti
 	if err := h.checkSameRegion(region.CA); err != nil {
 		return Token{}, fmt.Errorf("%s is not a server of this host's region: log in to that one", api.Addr())
 	}
+	if h.hasReceived(ctx) {
+		return Token{}, errors.New("this server has not applied the region's settings: run `rxvision server init` first")
+	}
+	shared, err := h.publish(ctx, true)
+	if err != nil {
+		return Token{}, err
+	}
 	if !region.SharedStore {
-		return Token{}, ErrNoSharedStore
+		return Token{}, errNoSharedStore(shared.Settings["backup"].text())
 	}
 
 	t := Token{Role: RoleServer, Key: rand.Text()}
 	if t.Pin, err = PinOf(ctx, api); err != nil {
 		return Token{}, err
 	}
-	plain, err := json.Marshal(offer{Keys: keys.Value, Names: h.doc.Names, Settings: h.doc.sharedSettings()})
+	plain, err := json.Marshal(offer{Keys: string(shared.Secrets["server.json"]), setup: *shared})
 	if err != nil {
 		return Token{}, err
 	}
@@ -158,7 +165,7 @@ func NewServerToken(ctx context.Context, cfg Config, api *client.Client, life ti
 		return Token{}, err
 	}
 	name := t.offerName()
-	sealed := base64.StdEncoding.EncodeToString(t.cipher().Seal(nil, nil, plain, nil))
+	sealed := base64.StdEncoding.EncodeToString(newCipher(t.Key).Seal(nil, nil, plain, nil))
 	policy := map[string]string{
 		"Name": name, "Rules": fmt.Sprintf(offerPolicy, name),
 		"Description": "Expires at " + time.Now().Add(life).UTC().Format(time.RFC3339),
@@ -199,7 +206,7 @@ func fetchOffer(ctx context.Context, l login.Login, t Token) (o offer, spend fun
 		return o, nil, err
 	}
 	sealed, _ := base64.StdEncoding.DecodeString(stored.Items["offer"]) // Open rejects anything else
-	plain, err := t.cipher().Open(nil, nil, sealed, nil)
+	plain, err := newCipher(t.Key).Open(nil, nil, sealed, nil)
 	if err != nil || json.Unmarshal(plain, &o) != nil {
 		return o, nil, errSpent
 	}

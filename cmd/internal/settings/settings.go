@@ -108,6 +108,29 @@ func LoadConfig(cmd *cobra.Command) error {
 	return errors.Join(errs...)
 }
 
+// Read calls yield for each setting in a file, with underscores in its name.
+func Read(file string, yield func(name string, items []string, isList bool)) error {
+	settings, err := readConfig([]string{file})
+	if err != nil {
+		return err
+	}
+	for _, s := range settings {
+		values := []cty.Value{s.value}
+		isList := s.value.Type().IsTupleType()
+		if isList {
+			values = s.value.AsValueSlice()
+		}
+		items := make([]string, len(values))
+		for i, v := range values {
+			if items[i], err = text(v); err != nil {
+				return fmt.Errorf("%s: %w", s.at, err)
+			}
+		}
+		yield(strings.ReplaceAll(s.flag, "-", "_"), items, isList)
+	}
+	return nil
+}
+
 // readConfig reads the given files. For a directory, it reads the *.hcl files in lexical order.
 func readConfig(paths []string) (settings []setting, err error) {
 	var errs []error

@@ -132,6 +132,49 @@ func (k *Keeper) CheckpointObject(ctx context.Context, key string) ([]byte, erro
 	return k.cfg.Backup.Get(ctx, checkpointData+"/"+key)
 }
 
+// restoreCheckpoints copies the checkpoints and folders that the store lacks from the backup, so that a promoted site
+// has two copies again. It retries until it succeeds or ctx is done.
+func (k *Keeper) restoreCheckpoints(ctx context.Context) {
+	ctx, done := context.WithCancel(ctx)
+	defer done()
+	restored := map[string]bool{}
+	k.repeat(ctx, "restore checkpoints from the backup", maxRefreshInterval, func(ctx context.Context) (first error) {
+		snap := k.cfg.State().Snapshot()
+		for _, p := range partsOf(snap) {
+			if promoted := snap.Epoch(nil) > 1; promoted && !restored[p.id()] {
+				err := k.restorePart(ctx, p)
+				restored[p.id()] = err == nil
+				first = cmp.Or(first, err)
+			}
+		}
+		if first == nil {
+			done()
+		}
+		return first
+	})
+}
+
+// restorePart copies the objects of a part that the store lacks, if the backup has the part.
+func (k *Keeper) restorePart(ctx context.Context, p savedPart) error {
+	var objects []string
+	if err := k.cfg.Backup.GetJSON(ctx, checkpointIndex+"/"+p.id(), &objects); err != nil && !isNotFound(err) {
+		return err
+	}
+	for _, name := range objects {
+		_, err := k.cfg.Checkpoints.GetStart(ctx, name, 0)
+		if isNotFound(err) {
+			var data []byte
+			if data, err = k.CheckpointObject(ctx, name); err == nil {
+				err = k.cfg.Checkpoints.Create(ctx, name, data)
+			}
+		}
+		if err != nil && !errors.Is(err, blob.ErrExists) {
+			return fmt.Errorf("checkpoint %s: %w", p, err)
+		}
+	}
+	return nil
+}
+
 // DropLostCheckpoints deletes the records of checkpoints that neither the backup nor this site has, so that their jobs
 // can continue after a promotion. It retries until it succeeds or ctx is done.
 func (k *Keeper) DropLostCheckpoints(

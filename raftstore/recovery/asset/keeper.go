@@ -156,6 +156,7 @@ func (k *Keeper) Ship(ctx context.Context) error {
 		wg.Go(func() { k.repeat(ctx, "copy models to the backup", pollInterval, k.shipModels) })
 	}
 	if k.cfg.Checkpoints != nil {
+		wg.Go(func() { k.restoreCheckpoints(ctx) })
 		pruner := &checkpointPruner{keeper: k}
 		wg.Go(func() {
 			k.repeat(ctx, "copy checkpoints to the backup", retryInterval, func(ctx context.Context) error {
