@@ -18,8 +18,10 @@ const maxTransitions = 1000
 // watchDrains empties draining nodes. It migrates each group as fast as its migrate block allows. At the deadline, it
 // migrates all remaining allocations. It completes a drain once the node is empty.
 func (s *Scheduler) watchDrains(ctx context.Context) error {
+	addresses := map[string]string{}
 	return s.watchState(ctx, 0, func(snap *state.Snapshot, ws state.WatchSet) (next cluster.Time) {
 		d := scanDrains(snap, ws, now(), s.panics)
+		s.panics.Do("drains", "addresses", func() { d.scanAddresses(addresses) })
 		for _, n := range d.empty {
 			s.endDrain(ctx, n)
 		}
@@ -154,7 +156,7 @@ func (d *drain) migrate(n *cluster.Node, j *cluster.Job, a *cluster.Allocation) 
 		return
 	}
 	transition := cluster.DesiredTransition{Migrate: ptr(true)}
-	if j.Finite() && !n.DrainStrategy.Interrupted && !d.resumes(j, a) {
+	if j.Finite() && !d.resumes(j, a) && !n.DrainStrategy.Interrupted {
 		transition.Reschedule = ptr(false)
 	}
 	d.move[a.ID] = transition

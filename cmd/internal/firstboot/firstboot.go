@@ -61,9 +61,10 @@ type host struct {
 	http     *http.Client      // trusts the region's CA; only servers have it
 	digests  map[string]string // of the files that writeServices wrote, by directory
 
-	byCommand bool             // the document is in documentDir
-	files     map[string]Value // the server's settings that name files from its setup
-	snapshot  string           // see ServerOptions.Snapshot
+	byCommand  bool             // the document is in documentDir
+	files      map[string]Value // the server's settings that name files from its setup
+	newFolders []string         // created for the server by this command
+	snapshot   string           // see ServerOptions.Snapshot
 
 	// Tests replace these.
 	now     func() time.Time

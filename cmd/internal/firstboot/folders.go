@@ -57,7 +57,7 @@ func ownerOf(dir string) int {
 	if _, err := os.ReadDir(dir); errors.Is(err, fs.ErrPermission) { // NFS keeps root out
 		inner = dir
 	}
-	info, err := os.Stat(inner)
+	info, err := os.Lstat(inner)
 	if err != nil {
 		return 0
 	}
@@ -113,10 +113,7 @@ func (h *host) folderUser(ctx context.Context, dirs []string) (int, error) {
 }
 
 // createFolders creates the missing folders. It refuses one whose other files it would have to give to the server.
-func (h *host) createFolders(ctx context.Context, dirs []string) error {
-	if _, err := h.folderUser(ctx, dirs); err != nil {
-		return err
-	}
+func (h *host) createFolders(dirs []string) error {
 	defer syscall.Umask(syscall.Umask(0o022)) // the server must be able to enter the parents
 	for _, dir := range dirs {
 		foreign := !isEmpty(dir) && innerFolder(dir) == ""
@@ -127,6 +124,7 @@ func (h *host) createFolders(ctx context.Context, dirs []string) error {
 			return err
 		}
 	}
+	h.newFolders = dirs
 	return nil
 }
 
@@ -137,11 +135,16 @@ func (h *host) ownFolders(ctx context.Context, dirs []string) error {
 		return err
 	}
 	for _, dir := range dirs {
-		isNew := ownerOf(dir) == 0 && (isEmpty(dir) || innerFolder(dir) != "")
-		if !isNew {
+		// Any other empty folder may be the mount point of a file system that is missing.
+		isOurs := slices.Contains(h.newFolders, dir) || innerFolder(dir) != ""
+		if !isOurs || ownerOf(dir) != 0 {
 			continue
 		}
-		if _, err := h.command(ctx, "chown", "-R", strconv.Itoa(id), dir+"/."); err != nil {
+		_, err := h.command(ctx, "chown", "-R", strconv.Itoa(id), dir+"/.")
+		if err == nil {
+			err = os.Chmod(dir, 0o700) // a group's ID means something else on each host
+		}
+		if err != nil {
 			return fmt.Errorf("%w; give %s to the user ID %d on its file server, with mode 700", err, dir, id)
 		}
 	}

@@ -230,7 +230,8 @@ func (s *source) read(ctx context.Context, tmp string, acceptLoss bool) error {
 	if _, err := pki.DecodeAuthority([]byte(region.CA), []byte(region.CAKey)); err != nil {
 		return err
 	}
-	keys, err := recovery.ParseKeys([]byte(cmp.Or(string(s.Setup.Secrets[copyPrefix+"backup_key_file"]), region.BackupKey)))
+	backupKey := cmp.Or(string(s.Setup.Secrets[copyPrefix+"backup_key_file"]), region.BackupKey)
+	keys, err := recovery.ParseKeys([]byte(backupKey))
 	if err != nil {
 		return err
 	}
@@ -327,7 +328,7 @@ func (h *host) planStandby(ctx context.Context, src *source, backup string, o Re
 
 // startStandby writes the planned standby's files, and returns a client for it once it has loaded the backup.
 func (h *host) startStandby(ctx context.Context, src *source, o RestoreOptions) (*client.Client, error) {
-	if err := h.createFolders(ctx, foldersIn(h.doc.Settings)); err != nil {
+	if err := h.createFolders(foldersIn(h.doc.Settings)); err != nil {
 		return nil, err
 	}
 	secrets := maps.Clone(src.Setup.Secrets)

@@ -445,7 +445,7 @@ func serversAt(address string, region *apitype.Region) []string {
 func (c Config) AgentToken() (t Token, address string) {
 	h := c.newHost()
 	d, docErr := h.ownDocument(RoleAgent)
-	certs, caErr := pki.ReadCerts(h.etc("ca.pem"))
+	certs, caErr := pki.ReadCerts(h.caFile())
 	secret, err := os.ReadFile(h.etc(secretDir, "agent.token"))
 	if d == nil || errors.Join(docErr, caErr, err) != nil {
 		return t, ""

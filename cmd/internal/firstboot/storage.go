@@ -147,6 +147,9 @@ func (h *host) checkShared(ctx context.Context, chosen map[string]Value, secrets
 			return fmt.Errorf("this host cannot reach the store of models %s: %w", at, err)
 		}
 	}
+	if dir := folderOf(chosen["archive_url"].text()); dir != "" && !exists(dir) {
+		return fmt.Errorf("this host lacks %s, the folder in archive_url: mount it", dir)
+	}
 	_, err := h.folderUser(ctx, foldersIn(chosen))
 	return err
 }
@@ -225,7 +228,7 @@ func (h *host) chooseStorage(ctx context.Context, o ServerOptions) error {
 	}
 
 	chosen, _ := h.chosenSettings() // likewise
-	if err := h.createFolders(ctx, foldersIn(chosen)); err != nil {
+	if err := h.prepareFolders(ctx, chosen, o); err != nil {
 		return err
 	}
 	h.useCredentials(ctx, nil)
@@ -240,6 +243,26 @@ func (h *host) chooseStorage(ctx context.Context, o ServerOptions) error {
 		}
 	}
 	return h.saveCredentials(o.Backup, o.Blobs)
+}
+
+// prepareFolders creates the folders that are new to the region, or that the operator has named. The others must be
+// mounted.
+func (h *host) prepareFolders(ctx context.Context, chosen map[string]Value, o ServerOptions) error {
+	if _, err := h.folderUser(ctx, foldersIn(chosen)); err != nil {
+		return err
+	}
+	applied, err := h.readSetup(ctx, h.file(setupFile))
+	if err != nil {
+		return err
+	}
+	for name, flag := range map[string]string{"backup": o.Backup, "blobs": o.Blobs} {
+		at := chosen[name].text()
+		inUse := flag == "" && at == applied.Settings[name].text() && canProbe(chosen, name)
+		if dir := folderOf(at); inUse && dir != "" && innerFolder(dir) == "" {
+			return fmt.Errorf("%s: %w, or start an empty one with --%s", dir, errNotThere, name)
+		}
+	}
+	return h.createFolders(foldersIn(chosen))
 }
 
 // moveStore copies the store in the server's data directory to the chosen one. It leaves the server stopped if it

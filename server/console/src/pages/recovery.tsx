@@ -96,8 +96,8 @@ export function Recovery() {
     <Page title="Recovery">
       {none ? (
         <div className="card">
-          <Empty command="rxvision server --backup s3://BUCKET --backup-key-file FILE">
-            This region keeps no backup, so everything would be lost with its site. To keep one, start the servers with:
+          <Empty command="rxvision server init --backup URL">
+            This region keeps no backup, so everything would be lost with its site. To keep one, run this on a server:
           </Empty>
         </div>
       ) : (
