@@ -631,6 +631,7 @@ var (
 		KeyHash     string
 		TokenID     string
 		AbsentTime  int64
+		Revoked     bool
 		CreateTime  int64
 		CreateIndex uint64
 		ModifyIndex uint64
@@ -7979,6 +7980,9 @@ func appendEnrollment(b []byte, v *Enrollment) []byte {
 	if v.NodePool != "" {
 		n++
 	}
+	if v.Revoked {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendInt(append(b, "\xaa"+"AbsentTime"...), v.AbsentTime)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
@@ -7989,6 +7993,9 @@ func appendEnrollment(b []byte, v *Enrollment) []byte {
 	b = codec.AppendStr(append(b, "\xa8"+"NodeName"...), v.NodeName)
 	if v.NodePool != "" {
 		b = codec.AppendStr(append(b, "\xa8"+"NodePool"...), v.NodePool)
+	}
+	if v.Revoked {
+		b = codec.AppendBool(append(b, "\xa7"+"Revoked"...), v.Revoked)
 	}
 	b = codec.AppendStr(append(b, "\xa4"+"Role"...), v.Role)
 	b = codec.AppendStr(append(b, "\xa7"+"TokenID"...), v.TokenID)
@@ -8004,6 +8011,7 @@ var keysOfEnrollment = []string{
 	"Name",
 	"NodeName",
 	"NodePool",
+	"Revoked",
 	"Role",
 	"TokenID",
 }
@@ -8028,9 +8036,11 @@ func decodeEnrollment(d *codec.Decoder, v *Enrollment) {
 			v.NodeName = d.Str()
 		case 7: // NodePool
 			v.NodePool = d.Str()
-		case 8: // Role
+		case 8: // Revoked
+			v.Revoked = d.Bool()
+		case 9: // Role
 			v.Role = d.Str()
-		case 9: // TokenID
+		case 10: // TokenID
 			v.TokenID = d.Str()
 		default:
 			d.Skip()

@@ -10,9 +10,9 @@ const (
 	MaxIntroUses = MaxNodes
 	// MaxEnrollments limits nodes and gateways that hold certificates.
 	MaxEnrollments = 2 * MaxNodes
-	// EnrollmentRetention is how long a garbage-collected node stays enrolled, in nanoseconds: 30 days. Until then the
-	// node can rejoin without a new token.
-	EnrollmentRetention = 30 * 24 * 3600 * 1_000_000_000
+	// EnrollmentRetention is how long a garbage-collected node stays enrolled, in nanoseconds: 90 days. Until then the
+	// node can rejoin without a new token. A revocation is kept as long, and so outlasts every older token.
+	EnrollmentRetention = 3 * MaxIntroTTL
 )
 
 // Roles in which the holder of a token can enroll.
@@ -52,7 +52,9 @@ type Enrollment struct {
 	KeyHash  string // SHA-256 of the public key (SubjectPublicKeyInfo), 64 hex digits
 	TokenID  string // the token that was used
 	// AbsentTime is when the node was garbage collected, in Unix nanoseconds. It is reset to 0 if the node returns.
-	AbsentTime  int64
+	AbsentTime int64
+	// Revoked marks what remains of a revoked enrollment. Its key cannot use the tokens from before ModifyIndex.
+	Revoked     bool  `json:",omitempty"`
 	CreateTime  int64 // unix nanoseconds
 	CreateIndex uint64
 	ModifyIndex uint64

@@ -21,7 +21,7 @@ type Identity struct {
 // nodeGrace is how long a worker accepts its node's certificate after expiry. An agent cannot renew its certificate
 // while the servers are down. Without the grace period, workers would then reject the agent's health checks, and the
 // agent would consider them dead.
-const nodeGrace = pki.DefaultGrace
+const nodeGrace = pki.ShortGrace
 
 // Load reads the certificate. It returns the TLS configuration for Config.TLS, and the Material that the caller must
 // run to pick up renewals. The registerer may be nil.

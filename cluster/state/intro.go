@@ -3,6 +3,7 @@ package state
 import (
 	"cmp"
 	"regexp"
+	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -32,7 +33,8 @@ type UseIntroToken struct {
 	KeyHash    string
 }
 
-// DeleteIntroTokens deletes tokens and enrollments. The command is rejected if any of them is unknown.
+// DeleteIntroTokens deletes tokens and revokes enrollments. Revoking a node also deletes the token that it used. The
+// command is rejected if any of them is unknown.
 type DeleteIntroTokens struct {
 	Stamp
 	IDs         []string
@@ -79,8 +81,15 @@ func (s *Snapshot) IntroTokens(ws WatchSet, prefix string) []*cluster.IntroToken
 	return list[cluster.IntroToken](s.txn, ws, TableIntroTokens, "id_prefix", prefix)
 }
 
-// Enrollment returns the enrollment of a node or gateway.
+// Enrollment returns the enrollment of a node or gateway, unless it is revoked.
 func (s *Snapshot) Enrollment(ws WatchSet, k cluster.EnrollmentKey) *cluster.Enrollment {
+	if e := s.enrollmentRecord(ws, k); e != nil && !e.Revoked {
+		return e
+	}
+	return nil
+}
+
+func (s *Snapshot) enrollmentRecord(ws WatchSet, k cluster.EnrollmentKey) *cluster.Enrollment {
 	return first[cluster.Enrollment](s.txn, ws, TableEnrollments, "id", k.Role, k.Name)
 }
 
@@ -105,12 +114,14 @@ func (s *Snapshot) EnrolledAs(n *cluster.Node, keyHash string) *cluster.Error {
 	return nil
 }
 
-// Enrollments returns the enrollments of a role, or of all roles if role is "", sorted by role and name.
+// Enrollments returns the enrollments of a role, or of all roles if role is "", sorted by role and name. It omits
+// revoked ones.
 func (s *Snapshot) Enrollments(ws WatchSet, role string) []*cluster.Enrollment {
+	revoked := func(e *cluster.Enrollment) bool { return e.Revoked }
 	if role == "" {
-		return list[cluster.Enrollment](s.txn, ws, TableEnrollments, "id_prefix", "")
+		return slices.DeleteFunc(list[cluster.Enrollment](s.txn, ws, TableEnrollments, "id_prefix", ""), revoked)
 	}
-	return list[cluster.Enrollment](s.txn, ws, TableEnrollments, "id_prefix", role, "")
+	return slices.DeleteFunc(list[cluster.Enrollment](s.txn, ws, TableEnrollments, "id_prefix", role, ""), revoked)
 }
 
 // enrolledName matches names that are valid in a certificate.
@@ -189,6 +200,9 @@ func (t *tx) useIntroToken(c *UseIntroToken) *cluster.Error {
 	case k.NodeName != "" && k.NodeName != c.NodeName:
 		return cluster.Errorf(cluster.CodeForbidden,
 			"introduction token %s is for node %q, not %q", k.ID, k.NodeName, c.NodeName)
+	case t.revokedSince(c, k.CreateIndex):
+		return cluster.Errorf(cluster.CodeForbidden,
+			"%s %s was revoked or purged after introduction token %s was created: it needs a new token", c.Role, c.Name, k.ID)
 	}
 	old := t.Enrollment(nil, cluster.EnrollmentKey{Role: c.Role, Name: c.Name})
 	switch {
@@ -222,6 +236,15 @@ func (t *tx) useIntroToken(c *UseIntroToken) *cluster.Error {
 	return nil
 }
 
+// revokedSince reports whether the key that c enrolls was revoked after a log index.
+func (t *tx) revokedSince(c *UseIntroToken, index uint64) bool {
+	e := t.enrollmentRecord(nil, cluster.EnrollmentKey{Role: c.Role, Name: c.Name})
+	if e == nil || !e.Revoked {
+		return false
+	}
+	return e.KeyHash == c.KeyHash && e.ModifyIndex > index
+}
+
 func (t *tx) deleteIntroTokens(c *DeleteIntroTokens) *cluster.Error {
 	for _, id := range c.IDs {
 		k := t.IntroToken(nil, id)
@@ -235,15 +258,34 @@ func (t *tx) deleteIntroTokens(c *DeleteIntroTokens) *cluster.Error {
 		if e == nil {
 			return cluster.Errorf(cluster.CodeNotFound, "%.20s %.140q is not enrolled", key.Role, key.Name)
 		}
-		t.delete(TableEnrollments, e)
+		t.revoke(e)
+
+		// With its token, the host could return under a new ID and key.
+		dropsToken := e.Role == cluster.RoleNode && t.stamp.Rules >= fifthRules
+		if k := t.IntroToken(nil, e.TokenID); k != nil && dropsToken {
+			t.delete(TableIntroTokens, k)
+		}
 	}
 	return nil
 }
 
-// unenroll deletes a purged node's enrollment, which invalidates its certificates.
+// revoke ends an enrollment, and bars its key from the existing tokens. reapEnrollments deletes the record later.
+func (t *tx) revoke(old *cluster.Enrollment) {
+	if t.stamp.Rules < fifthRules {
+		t.delete(TableEnrollments, old)
+		return
+	}
+	e := *old
+	e.Revoked = true
+	e.AbsentTime = t.stamp.Time
+	e.ModifyIndex = t.index
+	t.put(TableEnrollments, &e)
+}
+
+// unenroll revokes a purged node's enrollment, which invalidates its certificates.
 func (t *tx) unenroll(nodeID string) {
 	if e := t.Enrollment(nil, cluster.EnrollmentKey{Role: cluster.RoleNode, Name: nodeID}); e != nil {
-		t.delete(TableEnrollments, e)
+		t.revoke(e)
 	}
 }
 
@@ -263,10 +305,18 @@ func (t *tx) markAbsent(nodeID string, at int64) {
 	t.put(TableEnrollments, &e)
 }
 
-// reapEnrollments deletes the enrollments of nodes that have been absent for EnrollmentRetention.
+// enrollmentRetention returns cluster.EnrollmentRetention under a version of the rules.
+func enrollmentRetention(rules uint64) int64 {
+	if rules < fifthRules {
+		return cluster.MaxIntroTTL
+	}
+	return cluster.EnrollmentRetention
+}
+
+// reapEnrollments deletes the enrollments that have been absent or revoked for EnrollmentRetention.
 func (t *tx) reapEnrollments() {
 	for i, e := range list[cluster.Enrollment](t.txn, nil, TableEnrollments, "absent_prefix", "") {
-		if i == maxReapedEnrollments || t.stamp.Time-e.AbsentTime < cluster.EnrollmentRetention {
+		if i == maxReapedEnrollments || t.stamp.Time-e.AbsentTime < enrollmentRetention(t.stamp.Rules) {
 			return
 		}
 		t.delete(TableEnrollments, e)

@@ -214,3 +214,46 @@ func randomIntro(h *harness, r *rand.Rand) Command {
 	}
 	return c
 }
+
+func TestRevokedNodeDoesNotReturn(t *testing.T) {
+	for _, how := range []string{"revoked", "purged"} {
+		t.Run(how, func(t *testing.T) {
+			h := newHarness(t)
+			create := func(secret byte) {
+				h.must(&CreateIntroToken{Token: h.intro(secret, func(k *cluster.IntroToken) {
+					k.Uses = 0
+					k.ExpiresTime = h.now + cluster.MaxIntroTTL
+				})})
+			}
+			node := testNode(h.id())
+			key := cluster.EnrollmentKey{Role: cluster.RoleNode, Name: node.ID}
+			create(1)
+			create(2)
+			h.must(enroll(1, node.ID, 1))
+			h.must(&RegisterNode{Node: node, KeyHash: testHash(1)})
+			if how == "revoked" {
+				h.must(&DeleteIntroTokens{Enrollments: []cluster.EnrollmentKey{key}})
+			} else {
+				h.must(&DeregisterNode{NodeID: node.ID})
+			}
+
+			// The node autoscaler purges nodes, whose successors share their token.
+			if res := h.do(enroll(1, "new-id", 2)); (res.Err == nil) != (how == "purged") {
+				t.Errorf("a new ID with the node's token: got the error %v, want one only after a revocation", res.Err)
+			}
+
+			for _, wait := range []int64{0, cluster.MaxIntroTTL / 2, cluster.EnrollmentRetention} {
+				h.now += wait
+				h.must(&Reap{})
+				for _, secret := range []byte{1, 2} {
+					if res := h.do(enroll(secret, node.ID, 1)); res.Err == nil {
+						t.Fatalf("the node returned with the old token %d after %s", secret, time.Duration(wait))
+					}
+				}
+			}
+			if e := h.Snapshot().enrollmentRecord(nil, key); e != nil {
+				t.Errorf("got %+v, want the revocation to be deleted", e)
+			}
+		})
+	}
+}

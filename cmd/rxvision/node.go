@@ -95,7 +95,7 @@ servers store only its hash. Pass it to an agent or gateway with --intro-token-f
 RXVISION_INTRO_TOKEN. Never put it on a command line, where all users of the host can read it.
 
 An agent uses the token to obtain its first certificate, which it then renews automatically.
-It needs a new token only if it is purged or stays offline for more than a week.
+It needs a new token only if it is purged or stays offline for more than 90 days.
 
 A node's ID is bound to its key. Enrolling the same ID with a different key requires a token
 created with --replace.`,
@@ -232,7 +232,8 @@ func newEnrolled() *cobra.Command {
 		Long: `Lists the enrolled nodes and gateways, and the token that each one used.
 
 After --revoke, the servers no longer accept or renew the certificate, and a node's session is
-closed immediately. Purging a node also revokes its enrollment.
+closed immediately. The host returns only with a token that you create afterward. Revoking a node also
+deletes the token that it joined with. Purging a node revokes its key, but keeps that token for others.
 
 Workers do not check for revocation. They accept a revoked gateway until its certificate
 expires, which takes at most three days.`,

@@ -21,9 +21,11 @@ const (
 	DefaultNodeLife    = 24 * time.Hour
 	DefaultGatewayLife = 72 * time.Hour
 	DefaultWorkerLife  = 72 * time.Hour
-	// DefaultGrace is how long after expiry a node certificate can still be renewed. A node that was off for a weekend
+	// DefaultGrace is how long after expiry a node certificate can still be renewed. A node that was off for a summer
 	// therefore rejoins automatically.
-	DefaultGrace = 7 * 24 * time.Hour
+	DefaultGrace = 90 * 24 * time.Hour
+	// ShortGrace replaces DefaultGrace in node pools that shorten the lifetime.
+	ShortGrace = 7 * 24 * time.Hour
 	// RenewServingAt is the fraction of the lifetime after which gateway and worker certificates are renewed.
 	RenewServingAt = 1. / 3
 )

@@ -140,7 +140,7 @@ func (s *Server) checkEnrolled(ctx context.Context, c caller) error {
 	}
 	if !isEnrolled() {
 		return status.Errorf(codes.PermissionDenied,
-			"%s is not enrolled with this key: it was purged or replaced; enroll it with a new introduction token",
+			"%s is not enrolled with this key: it was revoked, purged or replaced; enroll it with a new introduction token",
 			c.Identity)
 	}
 	return nil
@@ -202,8 +202,8 @@ func (s *Server) Enroll(ctx context.Context, req *pb.EnrollRequest) (*pb.Certifi
 	return &pb.Certificate{Chain: chain}, nil
 }
 
-// certificateLife returns the lifetime that node pools set for id's next certificate, or 0 for the default. A node's
-// pool is unknown until the node registers, so its first certificate gets the shortest lifetime of any pool.
+// certificateLife returns the lifetime that node pools set for id's next certificate, or 0 for the default. If neither
+// the node's record nor its token names the pool, it gets the shortest lifetime of any pool.
 func (s *Server) certificateLife(id pki.Identity) time.Duration {
 	if id.Role != pki.RoleNode {
 		return 0
@@ -214,6 +214,13 @@ func (s *Server) certificateLife(id pki.Identity) time.Duration {
 			return p.NodeIdentityTTL
 		}
 	}
+	e := snap.Enrollment(nil, cluster.EnrollmentKey{Role: cluster.RoleNode, Name: id.Name})
+	if e != nil && e.NodePool != "" {
+		if p := snap.NodePool(nil, e.NodePool); p != nil {
+			return p.NodeIdentityTTL
+		}
+	}
+
 	var shortest time.Duration
 	for _, p := range snap.NodePools(nil, "") {
 		if ttl := p.NodeIdentityTTL; ttl != 0 && ttl < cmp.Or(shortest, pki.DefaultNodeLife) {
@@ -265,7 +272,14 @@ func (s *Server) Renew(ctx context.Context, req *pb.RenewRequest) (*pb.Certifica
 	if err := s.checkEnrolled(ctx, c); err != nil {
 		return nil, err
 	}
-	chain, err := s.cfg.Issuer.Issue(id, pub, s.certificateLife(id))
+
+	life := s.certificateLife(id)
+	isShort := life != 0 && life < pki.DefaultNodeLife
+	if isShort && time.Since(certs[0].NotAfter) > pki.ShortGrace {
+		return nil, status.Errorf(codes.PermissionDenied, "the certificate of %s expired more than a week ago, and its "+
+			"node pool has a short node_identity_ttl: enroll it with a new token", id)
+	}
+	chain, err := s.cfg.Issuer.Issue(id, pub, life)
 	if err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}

@@ -47,9 +47,9 @@ func startSecure(t *testing.T, peers pki.Peers) *secure {
 	t.Helper()
 	dir := t.TempDir()
 	now := time.Now()
-	ca, err := pki.NewCA("global", 10*time.Hour, now.Add(-5*time.Hour)) // backdated, to sign expired certificates
+	ca, err := pki.NewCA("global", 200*day, now.Add(-100*day)) // backdated, to sign expired certificates
 	ok(t, err)
-	nodeCA, err := ca.NewNodeCA(10*time.Hour, now.Add(-5*time.Hour))
+	nodeCA, err := ca.NewNodeCA(200*day, now.Add(-100*day))
 	ok(t, err)
 	file := func(name string, content []byte) string {
 		path := filepath.Join(dir, name)
@@ -73,7 +73,7 @@ func startSecure(t *testing.T, peers pki.Peers) *secure {
 	ok(t, err)
 	issuer, err := pki.NewIssuer(pki.IssuerConfig{
 		Cert: file("node-ca.pem", nodeCA.CertPEM()), Key: file("node-ca-key.pem", text),
-		Material: material, Grace: time.Hour,
+		Material: material,
 	})
 	ok(t, err)
 
@@ -469,7 +469,7 @@ func TestRenewal(t *testing.T) {
 	}{
 		"no certificate": {&pb.RenewRequest{Csr: csr}, codes.Unauthenticated},
 		"expired for too long": {
-			&pb.RenewRequest{Csr: csr, Expired: late(2*time.Hour, s.nodeCA, id)}, codes.PermissionDenied,
+			&pb.RenewRequest{Csr: csr, Expired: late(91*day, s.nodeCA, id)}, codes.PermissionDenied,
 		},
 		"wrong key": {&pb.RenewRequest{Csr: foreign, Expired: chain}, codes.PermissionDenied},
 		"no CSR":    {&pb.RenewRequest{Expired: chain}, codes.InvalidArgument},
@@ -610,6 +610,44 @@ func TestHolderEnrollsAndRenews(t *testing.T) {
 	ok(t, again.Enroll(t.Context()))
 	if _, err := s.attachBy(conn, nodeA); err != nil { // the old connection works because the key is unchanged
 		t.Errorf("Attach after enrolling again: %v", err)
+	}
+}
+
+const day = 24 * time.Hour
+
+// TestNodeReturnsAfterMonths renews the certificates of nodes whose records have been collected.
+func TestNodeReturnsAfterMonths(t *testing.T) {
+	s := startSecure(t, everybody)
+	s.must(&state.UpsertNodePools{Pools: []*cluster.NodePool{{Name: "short", NodeIdentityTTL: time.Hour}}})
+	anonymous := pb.NewFleetClient(s.as(nil, nil))
+	for name, c := range map[string]struct {
+		pool      string
+		off, life time.Duration // a life of 0 means refused
+	}{
+		"default-90-days": {"default", 90 * day, pki.DefaultNodeLife},
+		"short-6-days":    {"short", 6 * day, time.Hour},
+		"short-8-days":    {"short", 8 * day, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			key, csr := newKey(t)
+			token := s.token(func(k *cluster.IntroToken) { k.NodePool = c.pool })
+			_, err := anonymous.Enroll(t.Context(), enrollment(token, cluster.RoleNode, name, csr))
+			ok(t, err)
+			id := pki.Identity{Role: pki.RoleNode, Region: "global", Name: name}
+			old, err := s.nodeCA.Issue(id, pki.Names{}, key.Public(), time.Hour, time.Now().Add(-c.off))
+			ok(t, err)
+
+			var life time.Duration
+			next, err := anonymous.Renew(t.Context(), &pb.RenewRequest{Csr: csr, Expired: old})
+			if err == nil {
+				certs, err := pki.ParseChain(next.Chain)
+				ok(t, err)
+				life = pki.Lifetime(certs[0])
+			}
+			if life != c.life {
+				t.Errorf("got the lifetime %v (error: %v), want %v", life, err, c.life)
+			}
+		})
 	}
 }
 

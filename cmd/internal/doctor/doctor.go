@@ -179,7 +179,7 @@ func (r *Report) certificates(role Role, now time.Time) {
 		{role.Flag("tls-cert"), role.Flag("tls-key"), "rxvision tls cert create --" + role.Name + " --name NAME"},
 		{role.Flag("node-ca-cert"), role.Flag("node-ca-key"), "rxvision tls node-ca create"},
 		{role.Flag("http-tls-cert"), role.Flag("http-tls-key"), "replace it, then: systemctl reload rxvision-" + role.Name},
-		{enrolled, "", "enroll again with a token from: rxvision node intro"},
+		{enrolled, "", "start the " + role.Name + ", which renews it; after 90 days, use a token from: rxvision node intro"},
 	} {
 		if c.file == "" {
 			continue
