@@ -353,6 +353,7 @@ func (a *Agent) createManager(host node.Host) {
 		Cores:        hook.NewCorePool(a.owned.cpus, a.numa),
 		Disk:         a.ledger,
 		Egress:       a.egressRules,
+		ProxyUsers:   cfg.ProxyUsers,
 		CSI:          a.csi,
 		Helpers:      a.drivers.Helpers(),
 		Checkpoint:   a.uplink.Checkpoint,

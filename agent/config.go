@@ -90,7 +90,9 @@ type Config struct {
 	PythonIndex *url.URL // the package index for rx_python; nil means PyPI
 	// ArtifactNetworks lists loopback, link-local or multicast networks that artifacts and images may come from.
 	ArtifactNetworks grant.List
-	ArtifactLimits   artifact.Limits
+	// ProxyUsers lists the namespaces whose tasks may use the proxy in the agent's environment, or *.
+	ProxyUsers     []string
+	ArtifactLimits artifact.Limits
 	// StopTasksOnExit stops all tasks when Run's context is canceled; the next agent starts them again. By default they
 	// keep running.
 	StopTasksOnExit bool

@@ -155,6 +155,8 @@ type Config struct {
 	// Certify obtains a model worker's certificate. If Certify is nil, the worker does not use TLS. The driver calls
 	// Certify after fetching the model, because a certificate obtained earlier could expire during the fetch.
 	Certify func(context.Context) (*TLSFiles, error)
+	// Proxy holds the variables for the relay to the agent's proxy. A batch worker gets these, and never the job's.
+	Proxy map[string]string
 
 	proxyAddress string // see StartProxy
 }

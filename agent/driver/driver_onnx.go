@@ -208,6 +208,9 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 func (d *Drivers) prepareBatch(c *Config, spec *proc.Spec) {
 	spec.Env = append(spec.Env, "TMPDIR="+c.Dir.Tmp(),
 		batch.EgressVariable+"="+filepath.Join(c.Dir.Secrets(), batch.EgressSocket))
+	for name, value := range c.Proxy {
+		spec.Env = append(spec.Env, name+"="+value)
+	}
 	if !slices.ContainsFunc(c.Mounts, func(m Mount) bool { return m.Target == MountCheckpoints }) {
 		return
 	}

@@ -46,7 +46,7 @@ func (r Rules) answer(ctx context.Context, conn net.Conn) {
 	}
 
 	to, err := netip.ParseAddrPort(strings.TrimSpace(line))
-	if err == nil {
+	if err == nil && to != r.OwnRelay {
 		err = r.mayFetchFrom(netip.AddrPortFrom(normalizeAddr(to.Addr()), to.Port()))
 	}
 	text := batch.EgressAllowed

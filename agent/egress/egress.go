@@ -58,6 +58,7 @@ type Rules struct {
 	Namespace string
 	Allowed   []netip.Prefix // the networks that the operator has allowed
 	Policy    Policy         // may be nil
+	OwnRelay  netip.AddrPort // the address of the task's relay, which Answer allows; may be zero
 }
 
 // A Policy returns an error if an address belongs to another tenant, who does not admit the namespace. local is true

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 // allowing returns the rules of the namespace shop.
@@ -93,5 +94,48 @@ func TestTaskAddressCannotLeadToHost(t *testing.T) {
 		if CheckDialer(&cluster.Allocation{}, "192.0.2.1", ip, Rules{}).Control("tcp", ip+":80", nil) == nil {
 			t.Errorf("a task that claims the address %s may check it", ip)
 		}
+	}
+}
+
+func TestRelayHidesThePasswordAndKeepsTheRules(t *testing.T) {
+	operator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/error" {
+			w.Header().Set("X-Squid-Error", "ERR_DNS_FAIL 0")
+		} else if r.Header.Get("Proxy-Authorization") != "Basic YTpi" {
+			w.WriteHeader(http.StatusForbidden)
+		}
+	}))
+	defer operator.Close()
+	p := NewProxy(Rules{}, 1<<20)
+	p.upstream = http.ProxyURL(&url.URL{
+		Scheme: "http", Host: operator.Listener.Addr().String(), User: url.UserPassword("a", "b"),
+	})
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	rxtest.Must(t, err)
+	go p.relay(t.Context(), l, "secret")
+
+	for name, c := range map[string]struct {
+		secret, method, url string
+		want                int
+	}{
+		"a download":             {"secret", "GET", "http://192.0.2.1", http.StatusOK},
+		"another task":           {"guess", "GET", "http://192.0.2.1", http.StatusProxyAuthRequired},
+		"an echo of the request": {"secret", "TRACE", "http://192.0.2.1", http.StatusMethodNotAllowed},
+		"the proxy's error page": {"secret", "GET", "http://192.0.2.1/error", http.StatusBadGateway},
+		"the proxy itself":       {"secret", "GET", operator.URL, http.StatusBadGateway},
+		"the metadata service":   {"secret", "GET", "http://169.254.169.254", http.StatusBadGateway},
+		"a name for the node":    {"secret", "GET", "http://a.localhost", http.StatusBadGateway},
+	} {
+		t.Run(name, func(t *testing.T) {
+			relay := &url.URL{Scheme: "http", Host: l.Addr().String(), User: url.UserPassword(relayUser, c.secret)}
+			request, err := http.NewRequestWithContext(t.Context(), c.method, c.url, nil)
+			rxtest.Must(t, err)
+			response, err := (&http.Transport{Proxy: http.ProxyURL(relay), DisableKeepAlives: true}).RoundTrip(request)
+			rxtest.Must(t, err)
+			defer response.Body.Close()
+			if response.StatusCode != c.want {
+				t.Errorf("got the status %d, want %d", response.StatusCode, c.want)
+			}
+		})
 	}
 }

@@ -14,12 +14,15 @@ import (
 	"net"
 	"net/http"
 	"net/http/httputil"
-	"net/netip"
 	"net/url"
 	"os"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/net/idna"
+	netproxy "golang.org/x/net/proxy"
 )
 
 // Limits of a Proxy.
@@ -27,6 +30,8 @@ const (
 	maxProxyConnections = 32
 	connectTimeout      = 30 * time.Second
 	maxProxyHeader      = 1 << 20 // bytes
+	// proxiedLookupTimeout is short, because a network with a proxy may not answer for outside names.
+	proxiedLookupTimeout = 2 * time.Second
 )
 
 // ErrTooLarge means that a Proxy has received more than its limit.
@@ -55,7 +60,7 @@ func NewTransport(r Rules) *http.Transport {
 	return &http.Transport{Proxy: p.route, DialContext: p.dial}
 }
 
-// Err returns the last error of an outgoing connection, or nil. Clients see only that the proxy failed.
+// Err returns the last error of an outgoing connection, or nil. Most clients report only that the proxy failed.
 func (p *Proxy) Err() error {
 	if p.left.Load() < 0 {
 		return ErrTooLarge
@@ -66,18 +71,33 @@ func (p *Proxy) Err() error {
 	return nil
 }
 
-// Serve handles connections until ctx is done. It then closes l and all connections.
-func (p *Proxy) Serve(ctx context.Context, l net.Listener) {
-	quiet := log.New(io.Discard, "", 0)
-	plain := &httputil.ReverseProxy{
+var quiet = log.New(io.Discard, "", 0)
+
+// forwarder returns the handler for requests without TLS.
+func (p *Proxy) forwarder() http.Handler {
+	return &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) { r.Out.URL.RawQuery = r.In.URL.RawQuery },
 		Transport: &http.Transport{
 			Proxy: p.route, DialContext: p.dial, DisableKeepAlives: true, DisableCompression: true,
 			MaxResponseHeaderBytes: maxProxyHeader,
 		},
-		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) { p.fail(w, err) },
-		ErrorLog:     quiet,
+		ModifyResponse: hideProxyError,
+		ErrorHandler:   func(w http.ResponseWriter, _ *http.Request, err error) { p.fail(w, err) },
+		ErrorLog:       quiet,
 	}
+}
+
+// hideProxyError rejects the error pages of the operator's proxy, which may quote the request with its password.
+func hideProxyError(r *http.Response) error {
+	if r.StatusCode == http.StatusProxyAuthRequired || r.Header.Get("X-Squid-Error") != "" {
+		return fmt.Errorf("the agent's HTTP_PROXY: status %d", r.StatusCode)
+	}
+	return nil
+}
+
+// Serve handles connections until ctx is done. It then closes l and all connections.
+func (p *Proxy) Serve(ctx context.Context, l net.Listener) {
+	plain := p.forwarder()
 	var open atomic.Int32
 	server := &http.Server{
 		ConnState: func(conn net.Conn, state http.ConnState) {
@@ -104,24 +124,56 @@ func (p *Proxy) Serve(ctx context.Context, l net.Listener) {
 
 func (p *Proxy) fail(w http.ResponseWriter, err error) {
 	p.failure.Store(&err)
-	w.WriteHeader(http.StatusBadGateway)
+	http.Error(w, err.Error(), http.StatusBadGateway)
 }
 
-// route returns the operator's proxy for a request, or nil. Filtering hostnames is up to that proxy.
+// route returns the operator's proxy for a request, or nil. That proxy resolves the host's name, so the rules apply to
+// the addresses that the name has here, if any.
 func (p *Proxy) route(r *http.Request) (*url.URL, error) {
+	target := hostPort(r.URL)
+	if p.isUpstream(target) {
+		return nil, fmt.Errorf("downloads may not come from the agent's proxy %s itself", target)
+	}
 	proxy, err := p.upstream(r)
 	if proxy == nil || err != nil {
 		return nil, err
 	}
-	if ip, err := netip.ParseAddr(r.URL.Hostname()); err == nil {
-		port, _ := net.LookupPort("tcp", cmp.Or(r.URL.Port(), r.URL.Scheme)) // the proxy rejects an invalid port
-		return proxy, p.rules.mayFetchFrom(netip.AddrPortFrom(normalizeAddr(ip), uint16(port)))
+
+	ctx, cancel := context.WithTimeout(r.Context(), proxiedLookupTimeout)
+	defer cancel()
+	addresses, err := ResolveRegistry(ctx, target)
+	if err != nil {
+		return nil, err
 	}
-	return proxy, nil
+	return proxy, p.rules.MayFetch(addresses)
+}
+
+// hostPort returns the address that net/http dials for a URL.
+func hostPort(u *url.URL) string {
+	host := u.Hostname()
+	if ascii, err := idna.Lookup.ToASCII(host); err == nil {
+		host = ascii
+	}
+	ports := map[string]string{"http": "80", "https": "443", "socks5": "1080", "socks5h": "1080"}
+	return net.JoinHostPort(host, cmp.Or(u.Port(), ports[u.Scheme]))
+}
+
+// isUpstream reports whether the operator's proxy has this address.
+func (p *Proxy) isUpstream(address string) bool {
+	for _, scheme := range schemes {
+		if proxy := upstreamFor(p.upstream, scheme); proxy != nil && strings.EqualFold(hostPort(proxy), address) {
+			return true
+		}
+	}
+	return false
 }
 
 func (p *Proxy) dial(ctx context.Context, _, address string) (net.Conn, error) {
-	conn, err := guardDialer(&net.Dialer{Timeout: connectTimeout}, p.rules.mayFetchFrom).DialContext(ctx, "tcp", address)
+	dialer := &net.Dialer{Timeout: connectTimeout}
+	if !p.isUpstream(address) { // the operator's proxy may be on loopback, and route refuses it as a target
+		dialer = guardDialer(dialer, p.rules.mayFetchFrom)
+	}
+	conn, err := dialer.DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, err
 	}
@@ -170,29 +222,58 @@ func (p *Proxy) tunnel(ctx context.Context, w http.ResponseWriter, r *http.Reque
 
 // connect opens a connection to address, directly or through the operator's proxy.
 func (p *Proxy) connect(ctx context.Context, address string) (net.Conn, error) {
-	proxy, err := p.route(&http.Request{URL: &url.URL{Scheme: "https", Host: address}})
+	proxy, err := p.route((&http.Request{URL: &url.URL{Scheme: "https", Host: address}}).WithContext(ctx))
 	if err != nil {
 		return nil, err
 	}
 	if proxy == nil {
 		return p.dial(ctx, "tcp", address)
 	}
-	port := proxy.Port()
-	if port == "" {
-		port = proxy.Scheme
-	}
-	conn, err := p.dial(ctx, "tcp", net.JoinHostPort(proxy.Hostname(), port))
+	conn, err := p.dial(ctx, "tcp", hostPort(proxy))
 	if err != nil {
 		return nil, err
 	}
-	if proxy.Scheme == "https" {
-		conn = tls.Client(conn, &tls.Config{ServerName: proxy.Hostname(), MinVersion: tls.VersionTLS12})
-	}
-	if err := Connect(conn, address, proxy.User); err != nil {
-		conn.Close()
+	if conn, err = through(ctx, conn, proxy, address); err != nil {
 		return nil, fmt.Errorf("the agent's HTTPS_PROXY: %w", err)
 	}
 	return conn, nil
+}
+
+// through turns a connection to a proxy into one to address. It closes conn if it fails.
+func through(ctx context.Context, conn net.Conn, proxy *url.URL, address string) (_ net.Conn, err error) {
+	if proxy.Scheme == "https" {
+		conn = tls.Client(conn, &tls.Config{ServerName: proxy.Hostname(), MinVersion: tls.VersionTLS12})
+	}
+	ctx, cancel := context.WithTimeout(ctx, 2*connectTimeout)
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
+	if socks, notSOCKS := netproxy.FromURL(proxy, dialed{conn}); notSOCKS == nil {
+		_, err = socks.Dial("tcp", address)
+	} else {
+		err = Connect(conn, address, proxy.User)
+	}
+	if err != nil {
+		conn.Close()
+		return nil, err
+	}
+	return conn, nil
+}
+
+// dialed is a dialer whose connection is open already.
+type dialed struct{ conn net.Conn }
+
+func (d dialed) Dial(_, _ string) (net.Conn, error) { return d.conn, nil }
+
+// Probe asks a proxy for a tunnel to the target, as a download would.
+func Probe(ctx context.Context, proxy, target *url.URL) error {
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", hostPort(proxy))
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	_, err = through(ctx, conn, proxy, hostPort(target))
+	return err
 }
 
 // Connect asks the HTTP proxy at the other end of conn for a tunnel to address. user may be nil.

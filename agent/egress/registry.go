@@ -26,7 +26,7 @@ func ResolveRegistry(ctx context.Context, registry string) (targets []netip.Addr
 	if u.Port() != "" {
 		port, err := strconv.ParseUint(u.Port(), 10, 16)
 		if err != nil {
-			return nil, fmt.Errorf("the registry %s has an invalid port", registry)
+			return nil, fmt.Errorf("the address %s has an invalid port", registry)
 		}
 		ports = []uint16{uint16(port)}
 	}
@@ -39,7 +39,7 @@ func ResolveRegistry(ctx context.Context, registry string) (targets []netip.Addr
 	defer cancel()
 	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 	if err != nil && !ordinaryName.MatchString(host) {
-		return nil, fmt.Errorf("the registry %s has neither a valid name nor an IP address", registry)
+		return nil, fmt.Errorf("the address %s has neither a valid name nor an IP address", registry)
 	}
 	for _, ip := range ips {
 		for _, port := range ports {

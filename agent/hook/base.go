@@ -93,6 +93,7 @@ type Services struct {
 	Downloader  *artifact.Downloader
 	Disk        *disk.Ledger
 	Egress      func(namespace string) egress.Rules
+	ProxyUsers  []string // the namespaces whose tasks may use the agent's proxy, or *
 	CSI         *csi.Manager
 	Cores       *CorePool
 	Sources     *source.Node

@@ -2,35 +2,28 @@ package hook
 
 import (
 	"context"
-	"crypto/rand"
 	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
 	"path/filepath"
-	"strconv"
 	"sync"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/tracking"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/proc"
-	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/lobby"
 )
 
 // mlflowHook serves MLflow to a task on its own loopback interface, if the region has MLflow. MLflow's
-// clients cannot use a Unix socket. Other tasks may reach that address, so each run of the task gets a secret.
+// clients cannot use a Unix socket.
 type mlflowHook struct {
 	base
 	state struct {
-		Port      int    // 0: the task has no address
-		Namespace string // path of the group's network namespace, or ""
-		Secret    string
-		RunID     string // of the job's run in MLflow, once this run of the task has opened it
+		loopback
+		RunID string // of the job's run in MLflow, once this run of the task has opened it
 	}
-
-	listener net.Listener // nil unless BeforeStart has opened it and nothing serves it yet
 
 	mu    sync.Mutex
 	relay *tracking.Relay // nil between runs
@@ -46,7 +39,7 @@ func (h *mlflowHook) report(format string, args ...any) {
 	h.task.Emit(driver.MessageEvent(driver.EventMLflow, fmt.Sprintf(format, args...)))
 }
 
-func (h *mlflowHook) BeforeStart(_ context.Context, c *driver.Config) (err error) {
+func (h *mlflowHook) BeforeStart(_ context.Context, c *driver.Config) error {
 	_, ownServer := c.Env.Get("MLFLOW_TRACKING_URI")
 	// A restarted agent may not have reached a server yet.
 	offered := h.state.Port != 0 || h.node.HasMLflow != nil && h.node.HasMLflow()
@@ -59,16 +52,13 @@ func (h *mlflowHook) BeforeStart(_ context.Context, c *driver.Config) (err error
 		return nil
 	}
 
-	if h.listener, err = h.node.ListenIn(c.Network.Namespace, "127.0.0.1:0"); err != nil {
+	if err := h.state.open(h.node, c); err != nil {
 		return retryable(driver.EventSetupFailure, "setup_error", fmt.Errorf("listen for calls to MLflow: %w", err))
 	}
-	h.state.Port = h.listener.Addr().(*net.TCPAddr).Port
-	h.state.Namespace = c.Network.Namespace
-	h.state.Secret = rand.Text()
 	h.state.RunID = ""
 	h.save(h.state)
 
-	c.Env.Add(map[string]string{"MLFLOW_TRACKING_URI": "http://" + h.listener.Addr().String()})
+	c.Env.Add(map[string]string{"MLFLOW_TRACKING_URI": "http://" + h.state.address().String()})
 	c.Env.AddSecrets(map[string]string{"MLFLOW_TRACKING_TOKEN": h.state.Secret})
 	c.Env.AddDefaults(map[string]string{
 		"MLFLOW_HTTP_REQUEST_BACKOFF_FACTOR":     "0", // the relay waits instead, because a stop can interrupt it
@@ -105,41 +95,20 @@ func (h *mlflowHook) current() *tracking.Relay {
 	return h.relay
 }
 
-// listen returns a listener in the network of the running task. The network of a container can be known only now.
-func (h *mlflowHook) listen(run driver.State) (net.Listener, error) {
-	namespace := h.state.Namespace
-	if c := run.Container; c.ID != "" {
-		first, err := proc.FindContained(c.ID, c.PID)
-		if err != nil {
-			return nil, err
-		}
-		namespace = first.NetworkNamespace()
-		h.closeListener()
-	}
-	if l := h.listener; l != nil {
-		h.listener = nil
-		return l, nil
-	}
-	return h.node.ListenIn(namespace, "127.0.0.1:"+strconv.Itoa(h.state.Port))
-}
-
 func (h *mlflowHook) WhileRunning(ctx context.Context, run driver.Handle) {
 	relay := h.current()
 	if relay == nil {
 		return
 	}
-	l, err := h.listen(run.State())
-	for tries := 0; err != nil; tries++ {
-		if !sleep.For(ctx, time.Second) {
-			return
-		}
-		if tries == 0 {
-			h.report("Cannot listen for calls to MLflow; retrying: %v", err)
-		}
-		l, err = h.listen(run.State())
+	l := h.state.await(ctx, h.node, run, func(err error) {
+		h.report("Cannot listen for calls to MLflow; retrying: %v", err)
+	})
+	if l == nil {
+		return
 	}
 
 	server := &http.Server{
+		Handler:           relay,
 		BaseContext:       func(net.Listener) context.Context { return ctx },
 		ReadHeaderTimeout: apiHeaderTimeout, IdleTimeout: apiIdleTimeout, MaxHeaderBytes: maxAPIHeader,
 		ErrorLog: slog.NewLogLogger(h.log.Handler(), slog.LevelDebug),
@@ -148,7 +117,7 @@ func (h *mlflowHook) WhileRunning(ctx context.Context, run driver.Handle) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { relay.Run(ctx) })
-	_ = relay.Serve(server, l, maxAPIConns) // closes the listener when ctx is done
+	_ = lobby.Serve(server, l, maxAPIConns) // closes the listener when ctx is done
 }
 
 func (h *mlflowHook) Drain() time.Time {
@@ -165,7 +134,7 @@ func (h *mlflowHook) BeforeKill(context.Context) {
 }
 
 func (h *mlflowHook) AfterExit() {
-	h.closeListener()
+	h.state.close()
 	if relay := h.current(); relay != nil {
 		relay.Finish()
 	}
@@ -177,12 +146,5 @@ func (h *mlflowHook) AfterExit() {
 func (h *mlflowHook) Close(finished bool) {
 	if relay := h.current(); relay != nil && finished {
 		relay.Abandon()
-	}
-}
-
-func (h *mlflowHook) closeListener() {
-	if h.listener != nil {
-		h.listener.Close()
-		h.listener = nil
 	}
 }

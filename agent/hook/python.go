@@ -10,8 +10,10 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 
 	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/pyenv"
 )
@@ -91,21 +93,40 @@ func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
 			for target, source := range s.Mounts {
 				setup.Mounts = append(setup.Mounts, driver.Mount{Source: source, Target: target})
 			}
-			return h.node.Drivers.RunSetup(ctx, c, setup)
+			return h.runSetup(ctx, c, setup)
 		},
 	}
+}
+
+// runSetup runs a step of an installation. It may run the tenant's code, so it reaches the agent's proxy by a relay.
+func (h *pythonHook) runSetup(ctx context.Context, c *driver.Config, setup driver.Setup) error {
+	if !hasProxy(c.Alloc) {
+		return h.node.Drivers.RunSetup(ctx, c, setup)
+	}
+	var relay loopback
+	if err := relay.open(h.node, c); err != nil {
+		return fmt.Errorf("listen for the installation's downloads: %w", err)
+	}
+	for name, value := range egress.RelayVariables(relay.listener.Addr(), relay.Secret) {
+		setup.Env = append(setup.Env, name+"="+value)
+	}
+
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	wg.Go(func() { h.node.Egress(c.Alloc.Namespace).Relay(ctx, relay.listener, relay.Secret) })
+	return h.node.Drivers.RunSetup(ctx, c, setup)
 }
 
 // installerVariables returns the agent's variables that an installation needs. Without isolation, it can read them all
 // anyway, and gets the settings of the agent's user. Otherwise, it gets none that holds a password.
 func installerVariables(isolated bool) (env []string) {
 	for _, variable := range os.Environ() {
-		name, value, _ := strings.Cut(variable, "=")
+		name, _, _ := strings.Cut(variable, "=")
 		switch strings.ToUpper(name) {
-		case "PATH", "LANG", "SSL_CERT_FILE", "SSL_CERT_DIR", "PIP_CERT", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY":
-			if !isolated || !strings.Contains(value, "@") {
-				env = append(env, variable)
-			}
+		case "PATH", "LANG", "SSL_CERT_FILE", "SSL_CERT_DIR", "PIP_CERT":
+			env = append(env, variable)
 		default:
 			if !isolated && (name == "HOME" || strings.HasPrefix(name, "UV_") || strings.HasPrefix(name, "PIP_")) {
 				env = append(env, variable)

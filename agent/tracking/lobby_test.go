@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/rxvision/rxvision/internal/lobby"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -15,9 +16,9 @@ func TestIdleStrangersBlockNobody(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	rxtest.Must(t, err)
 	relay := new(servers).relay(t.TempDir())
-	server := &http.Server{ReadHeaderTimeout: time.Hour}
+	server := &http.Server{Handler: relay, ReadHeaderTimeout: time.Hour}
 	defer server.Close()
-	go func() { _ = relay.Serve(server, l, 2) }()
+	go func() { _ = lobby.Serve(server, l, 2) }()
 
 	dial := func() net.Conn {
 		conn, err := net.Dial("tcp", l.Addr().String())
@@ -39,7 +40,7 @@ func TestIdleStrangersBlockNobody(t *testing.T) {
 
 	early := dial()
 	call(early)
-	for range 3 * maxStrangers {
+	for range 3 * lobby.MaxStrangers {
 		dial()
 	}
 	call(dial())

@@ -12,7 +12,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -24,6 +23,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/lobby"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -63,7 +63,6 @@ type Config struct {
 type Relay struct {
 	cfg    Config
 	spool  *spool
-	lobby  lobby
 	bodies *semaphore.Weighted // bytes of requests that may be in the agent's memory
 
 	stopping context.Context
@@ -108,9 +107,7 @@ func (r *Relay) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 			"this address belongs to one task: keep its MLFLOW_TRACKING_TOKEN, and set no user name or password")
 		return
 	}
-	if conn, ok := req.Context().Value(connKey{}).(net.Conn); ok {
-		r.lobby.leave(conn)
-	}
+	lobby.Admit(req)
 
 	size := bufferedBytes(req)
 	if size > 0 && r.bodies.Acquire(req.Context(), size) != nil {

@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/agent/daemon"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/gpu"
+	"github.com/rxvision/rxvision/agent/grant"
 	"github.com/rxvision/rxvision/agent/node"
 	"github.com/rxvision/rxvision/agent/pyenv"
 	"github.com/rxvision/rxvision/agent/volume"
@@ -189,6 +190,8 @@ func (a *agentFlags) addNetworkFlags(f *pflag.FlagSet) {
 	f.StringArrayVar(&a.hostNetworks, "host-network", nil, hostNetworkHelp)
 	addGrant(f, &c.ArtifactNetworks, "allow-artifact-network",
 		"loopback, link-local or multicast networks that artifacts and images may come from, such as 127.0.0.0/8")
+	f.StringSliceVar(&c.ProxyUsers, "allow-proxy", nil,
+		"namespaces whose tasks may use the agent's HTTPS_PROXY and HTTP_PROXY, or * for all (default: none)")
 	addGrant(f, &c.CheckNetworks, "allow-check-network",
 		"networks that service checks may reach in addition to their allocation's ports, such as 10.0.0.0/8")
 	a.networks.add(f)
@@ -241,6 +244,7 @@ func (a *agentFlags) parse() error {
 		errs = append(errs, fmt.Errorf("--task-users %q: want FIRST-LAST, two user IDs", a.users))
 	}
 	errs = append(errs, c.ArtifactNetworks.CheckNetworks("allow-artifact-network"),
+		grant.CheckNamespaces("allow-proxy", c.ProxyUsers),
 		c.CheckNetworks.CheckNetworks("allow-check-network"), driver.CheckHostUsers(c.HostUsers))
 
 	var err error

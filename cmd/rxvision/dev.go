@@ -201,7 +201,7 @@ func (c devConfig) children() []local.Child {
 		// address and path.
 		"--allow-artifact-network", "*=127.0.0.0/8,*=::1/128", "--allow-check-network", "*=0.0.0.0/0,*=::/0",
 		"--allow-volume-path", "*=/", "--allow-user", "*=*", "--allow-metadata", "*", "--allow-bridge-ports", "*",
-		"--container-allow", "*=unpinned-mounts", "--container-allow-network", "*=*",
+		"--container-allow", "*=unpinned-mounts", "--container-allow-network", "*=*", "--allow-proxy", "*",
 	}, common...)
 	node = append(node, c.agentArgs...)
 	for _, volume := range c.hostVolumes {

@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/importer"
 	"github.com/rxvision/rxvision/internal/cli"
+	"github.com/rxvision/rxvision/internal/direct"
 )
 
 const (
@@ -213,7 +214,7 @@ func (o *importFlags) sourceClient() (*client.Client, error) {
 // importClient returns a client that follows no redirects, which would pass the token on.
 func importClient(addr, token string, config *tls.Config) (*client.Client, error) {
 	return client.New(addr, token, &http.Client{
-		Transport:     &http.Transport{TLSClientConfig: config, Proxy: http.ProxyFromEnvironment},
+		Transport:     &http.Transport{TLSClientConfig: config, Proxy: direct.Prefer},
 		Timeout:       importRequestTimeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	})

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/consul/api"
+
+	"github.com/rxvision/rxvision/internal/direct"
 )
 
 const (
@@ -71,6 +73,8 @@ func newClient(c Config) (*client, error) {
 	if c.CAFile != "" || c.CertFile != "" || c.ServerName != "" {
 		cfg.Scheme = "https"
 	}
+	cfg.Transport = api.DefaultConfig().Transport
+	cfg.Transport.Proxy = direct.Prefer
 	inner, err := api.NewClient(cfg) // fills in the rest of cfg
 	if err != nil {
 		return nil, fmt.Errorf("invalid Consul settings: %w", err)

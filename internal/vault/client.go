@@ -18,6 +18,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -25,6 +26,7 @@ import (
 
 	"github.com/hashicorp/vault/api"
 
+	"github.com/rxvision/rxvision/internal/direct"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -97,6 +99,10 @@ func New(c Config) (*Client, error) {
 	tls := &api.TLSConfig{CACert: c.CAFile, ClientCert: c.CertFile, ClientKey: c.KeyFile, TLSServerName: c.ServerName}
 	if err := errors.Join(cfg.Error, cfg.ConfigureTLS(tls)); err != nil {
 		return nil, fmt.Errorf("invalid Vault settings: %w", err)
+	}
+	ownProxy := os.Getenv(api.EnvVaultProxyAddr)+os.Getenv(api.EnvHTTPProxy) != ""
+	if t, ok := cfg.HttpClient.Transport.(*http.Transport); ok && !ownProxy {
+		t.Proxy = direct.Prefer
 	}
 	inner, err := api.NewClient(cfg)
 	if err != nil {

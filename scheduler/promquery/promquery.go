@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/direct"
 )
 
 const (
@@ -29,6 +30,8 @@ type Client struct {
 	query string // URL of the instant query endpoint
 }
 
+var transport = direct.Transport()
+
 // New returns a client for the given URL, which may include a path and basic authentication credentials.
 func New(address string) (*Client, error) {
 	u, err := url.Parse(address)
@@ -36,7 +39,7 @@ func New(address string) (*Client, error) {
 	if !isHTTP || u.RawQuery != "" || u.Fragment != "" {
 		return nil, errors.New("want a URL such as http://prometheus:9090")
 	}
-	return &Client{http.Client{Timeout: timeout}, u.JoinPath("api/v1/query").String()}, nil
+	return &Client{http.Client{Transport: transport, Timeout: timeout}, u.JoinPath("api/v1/query").String()}, nil
 }
 
 // Query implements scheduler.Prometheus.

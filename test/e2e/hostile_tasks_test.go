@@ -192,6 +192,7 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 		name: "a batch worker that calls the node", covers: "egress",
 		elsewhere: "worker/offline TestBucketFollowsTheNodesRules",
 	},
+	{name: "the password of the node's proxy", elsewhere: "agent/egress TestRelayHidesThePasswordAndKeepsTheRules"},
 	{name: "another task's cores", covers: "cores", elsewhere: "agent TestReservedCores"},
 	{name: "another worker's name", covers: "certificate", elsewhere: "agent TestWorkerCertificates"},
 	{name: "a redirected probe", covers: "probe", elsewhere: "agent/hook TestWorkerRedirect"},

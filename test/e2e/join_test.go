@@ -82,6 +82,7 @@ func (h *newHost) try(line, input string) result {
 		"PATH=" + h.root + "/bin:" + os.Getenv("PATH"), "HOME=" + h.root, "PROGRAM=" + binary, "RXVISION_ROOT=" + h.root,
 		"RXVISION_ORT_LIBRARY=" + ortLibrary(h.t), "RXVISION_STOP_TASKS_ON_EXIT=true", "RXVISION_CGROUP=none",
 		"RXVISION_DOCKER_HOST=none", "RXVISION_PODMAN_HOST=none", "RXVISION_MIN_HEARTBEAT_TTL=5m", raceOptions,
+		"HTTPS_PROXY=http://127.0.0.1:1", // the region's own traffic must not use it
 	}
 	h.net.runOn(h.index, cmd)
 	out, _ := cmd.CombinedOutput() // the exit code tells

@@ -137,7 +137,7 @@ var rules = []rule{
 	{"agent/pyenv", []string{"dircache", "helper"}, "it sees the task's sandbox through a function"},
 	{"agent/hook", []string{
 		"artifact", "csi", "dataset", "dircache", "disk", "egress", "pyenv", "render", "source", "driver", "tracking",
-		"helper",
+		"grant", "helper",
 	}, "a hook sees its task through an interface"},
 	{"agent/discovery", []string{"egress", "grant", "driver"}, "it sees its allocation through an interface"},
 	{"agent/runner", []string{
@@ -238,7 +238,7 @@ var rules = []rule{
 // shared lists the packages that any package in internal may import.
 var shared = []string{
 	"internal/atomicfile", "internal/errtext", "internal/lru", "internal/protowalk", "internal/sleep",
-	"internal/telemetry/metric",
+	"internal/direct", "internal/telemetry/metric",
 }
 
 // stateMachine lists the packages that only servers need.

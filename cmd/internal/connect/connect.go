@@ -23,8 +23,11 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/login"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/cli/local"
+	"github.com/rxvision/rxvision/internal/direct"
 	"github.com/rxvision/rxvision/internal/pki"
 )
+
+var defaultTransport = direct.Transport()
 
 // Flags are the flags shared by all commands that call the HTTP API.
 type Flags struct {
@@ -79,11 +82,11 @@ func (c *Flags) ClientWith(token string) (*client.Client, error) {
 	if config == nil && c.ServerName != "" {
 		config = new(tls.Config) // trusts the system's CAs
 	}
-	var httpClient *http.Client
+	httpClient := &http.Client{Transport: defaultTransport}
 	if config != nil {
 		config.ServerName = c.ServerName
 		httpClient = &http.Client{Transport: &http.Transport{
-			TLSClientConfig: config, Proxy: http.ProxyFromEnvironment, ExpectContinueTimeout: time.Second,
+			TLSClientConfig: config, Proxy: direct.Prefer, ExpectContinueTimeout: time.Second,
 			IdleConnTimeout: 10 * time.Second, // close first: HAProxy does so after 20 s, which can fail a write
 		}}
 	}

@@ -66,6 +66,7 @@ func (r *Report) Process(ctx context.Context, role Role) {
 		r.port(ctx, flag, role.Flag(flag))
 	}
 	r.servers(ctx, strings.Trim(role.Flag("server"), "[]"))
+	r.proxy(ctx, role)
 	r.disk(role.Flag("data-dir"))
 	r.certificates(role, time.Now())
 	r.clock()
@@ -90,7 +91,7 @@ func (r *Report) port(ctx context.Context, flag, address string) {
 		r.ok("port", address+" is free")
 		return
 	}
-	switch program := listener(port); {
+	switch program, _ := listener(port); {
 	case !errors.Is(err, unix.EADDRINUSE):
 		r.fail("port", err, "set --"+flag+" to an address from: ip -brief address")
 	case program == "rxvision":
@@ -101,8 +102,9 @@ func (r *Report) port(ctx context.Context, flag, address string) {
 	}
 }
 
-// listener returns the name of the program that listens on a TCP port. Files that it may not read count as empty.
-func listener(port string) string {
+// listener returns the name of the program that listens on a TCP port, and its directory in /proc. Files that it may
+// not read count as empty.
+func listener(port string) (name, dir string) {
 	n, _ := strconv.Atoi(port)
 	sockets := map[string]bool{}
 	for _, table := range []string{"/proc/net/tcp", "/proc/net/tcp6"} {
@@ -119,14 +121,14 @@ func listener(port string) string {
 	for _, file := range files {
 		if target, _ := os.Readlink(file); sockets[target] {
 			if program, err := os.Readlink(filepath.Join(file, "../../exe")); err == nil {
-				return strings.TrimSuffix(filepath.Base(program), " (deleted)")
+				return strings.TrimSuffix(filepath.Base(program), " (deleted)"), filepath.Join(file, "../..")
 			}
 		}
 	}
-	return "another user's process"
+	return "another user's process", ""
 }
 
-// servers checks that each server with a fixed address accepts connections.
+// servers checks that each server with a fixed address accepts connections. Like the roles, it uses no proxy.
 func (r *Report) servers(ctx context.Context, list string) {
 	for address := range strings.SplitSeq(list, ",") {
 		if address == "" || strings.Contains(address, "://") {

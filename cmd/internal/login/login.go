@@ -20,6 +20,7 @@ import (
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/internal/direct"
 	"github.com/rxvision/rxvision/internal/pki"
 )
 
@@ -97,7 +98,7 @@ func newClient(address, token string, config *tls.Config) (*client.Client, error
 }
 
 func newTransport(config *tls.Config) *http.Transport {
-	return &http.Transport{TLSClientConfig: config, Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}
+	return &http.Transport{TLSClientConfig: config, Proxy: direct.Prefer, DisableKeepAlives: true}
 }
 
 // URL returns the URL of a server that is given as HOST, HOST:PORT or a URL. The defaults are HTTPS and port 7646.

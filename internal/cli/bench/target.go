@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/rxvision/rxvision/internal/direct"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
 	"github.com/rxvision/rxvision/internal/loadtest"
@@ -41,7 +42,7 @@ type Target struct {
 // Client returns a client for individual requests to the target's server.
 func (t Target) Client() *oip.Client {
 	transport := &http.Transport{
-		TLSClientConfig: t.TLS, Proxy: http.ProxyFromEnvironment, DisableCompression: true,
+		TLSClientConfig: t.TLS, Proxy: direct.Prefer, DisableCompression: true,
 		MaxIdleConnsPerHost: MaxIdleConnections,
 	}
 	client := &http.Client{Transport: withHeader{t.Header, transport}, CheckRedirect: origin.Stay}

@@ -17,10 +17,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/rxvision/rxvision/internal/sleep"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
+
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 const (
@@ -87,6 +88,7 @@ func (p *Pool) open(address string) (*Server, error) {
 			return nil, err
 		}
 		conn, err := grpc.NewClient("passthrough:///"+address, append([]grpc.DialOption{
+			grpc.WithNoProxy(), // HTTPS_PROXY is for downloads
 			grpc.WithIdleTimeout(idleTimeout),
 			grpc.WithConnectParams(grpc.ConnectParams{
 				Backoff:           backoff.Config{BaseDelay: minRedial, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxRedial},

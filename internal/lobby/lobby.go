@@ -1,4 +1,5 @@
-package tracking
+// Package lobby keeps strangers from taking the connections of a relay that every task on a node can reach.
+package lobby
 
 import (
 	"context"
@@ -12,30 +13,37 @@ import (
 )
 
 const (
-	// maxStrangers limits the connections that have not presented the secret. Any task on the node may open them.
-	maxStrangers = 128
+	// MaxStrangers limits the connections that have not presented the secret. Any task on the node may open them.
+	MaxStrangers = 128
 	// strangerGrace is how long a new connection is safe from being closed in favor of a newer one.
 	strangerGrace = 50 * time.Millisecond
 )
 
-// Serve runs server, whose handler and connection hooks it sets, until the server is closed. Connections without the
-// secret cannot take the maxConns places that are kept for those with it.
-func (r *Relay) Serve(server *http.Server, l net.Listener, maxConns int) error {
-	server.Handler = r
+// Serve runs server, whose connection hooks it sets, until the server is closed. Connections without the secret cannot
+// take the maxConns places that are kept for those with it.
+func Serve(server *http.Server, l net.Listener, maxConns int) error {
+	var waiting lobby
 	server.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
-		r.lobby.enter(conn)
-		return context.WithValue(ctx, connKey{}, conn)
+		waiting.enter(conn)
+		return context.WithValue(ctx, admitKey{}, func() { waiting.leave(conn) })
 	}
 	server.ConnState = func(conn net.Conn, state http.ConnState) {
 		if state == http.StateClosed {
-			r.lobby.leave(conn)
+			waiting.leave(conn)
 		}
 	}
-	return server.Serve(netutil.LimitListener(l, maxConns+maxStrangers))
+	return server.Serve(netutil.LimitListener(l, maxConns+MaxStrangers))
 }
 
-// connKey is the context key of a request's connection.
-type connKey struct{}
+// admitKey is the context key of the function that admits a request's connection.
+type admitKey struct{}
+
+// Admit records that a request's connection has presented the secret.
+func Admit(r *http.Request) {
+	if admit, ok := r.Context().Value(admitKey{}).(func()); ok {
+		admit()
+	}
+}
 
 // A lobby holds the connections that have not presented the secret, oldest first.
 type lobby struct {
@@ -52,7 +60,7 @@ type stranger struct {
 func (l *lobby) enter(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for len(l.strangers) >= maxStrangers {
+	for len(l.strangers) >= MaxStrangers {
 		oldest := l.strangers[0]
 		if time.Since(oldest.since) >= strangerGrace {
 			oldest.conn.Close()
