@@ -41,13 +41,17 @@ func (e *Env) training(g *cluster.TaskGroup, alloc *cluster.Allocation, task *cl
 	if !ok {
 		return
 	}
+	processes := max(len(Devices(alloc, task.Name)), 1)
 	address, port := master.Addr().String(), strconv.Itoa(int(master.Port()))
 	e.AddDefaults(map[string]string{
 		"MASTER_ADDR": address, "MASTER_PORT": port, "RANK": rank, "WORLD_SIZE": size, "NODE_RANK": rank,
-		"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1",
 		"PET_MASTER_ADDR": address, "PET_MASTER_PORT": port, "PET_NODE_RANK": rank, "PET_NNODES": size,
-		"PET_NPROC_PER_NODE": strconv.Itoa(max(len(Devices(alloc, task.Name)), 1)),
+		"PET_NPROC_PER_NODE": strconv.Itoa(processes),
 	})
+	// Lightning starts the processes for a node's other GPUs only if LOCAL_RANK is unset.
+	if processes == 1 {
+		e.AddDefaults(map[string]string{"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"})
+	}
 	if master.Addr().Is6() {
 		e.vars["PET_MASTER_ADDR"] = "[" + address + "]"
 	}

@@ -66,19 +66,57 @@ def pausing(*args, plain=print, **kwargs):
 builtins.print = pausing
 `
 
+// printFinalWeights makes a script print a hash of its weights after the eighth step.
+const printFinalWeights = `import hashlib
+from torch.optim.optimizer import register_optimizer_step_post_hook
+def print_weights(optimizer, *_):
+    weights = [p for group in optimizer.param_groups for p in group["params"]]
+    if optimizer.state[weights[0]]["step"] >= 8:
+        print("weights", hashlib.sha256(b"".join(p.detach().numpy().tobytes() for p in weights)).hexdigest())
+register_optimizer_step_post_hook(print_weights)
+`
+
+// finalWeights returns the last hash of printFinalWeights in an output.
+func finalWeights(t *testing.T, output string) string {
+	t.Helper()
+	all := regexp.MustCompile(`weights [0-9a-f]{64}`).FindAllString(output, -1)
+	if all == nil {
+		t.Fatalf("the script printed no weights:\n%s", output)
+	}
+	return all[len(all)-1]
+}
+
+// exampleCommand returns the shell commands that run a script of the guide as one rank. Only Hydra reads the argument.
+func exampleCommand(t *testing.T, tracking, run, script string) string {
+	return fmt.Sprintf(`export MLFLOW_TRACKING_URI=%s MLFLOW_RUN_ID=%s MLFLOW_DISABLE_TELEMETRY=true
+export MASTER_ADDR=127.0.0.1 MASTER_PORT=%s GLOO_SOCKET_IFNAME=lo OMP_NUM_THREADS=1
+export RANK=$RX_GANG_RANK WORLD_SIZE=$RX_GANG_SIZE LOCAL_RANK=0
+exec %s %s hydra.run.dir=$RX_CHECKPOINT_DIR/run`, tracking, run, strings.TrimPrefix(freeAddr(t), "127.0.0.1:"),
+		pinnedPython(), write(t, "train.py", printFinalWeights+script))
+}
+
+// runUninterrupted runs all ranks of an exampleCommand without the platform, and returns the output of rank 0.
+func runUninterrupted(t *testing.T, ranks int, command string) string {
+	return shellIn(t, t.TempDir(), fmt.Sprintf(`export RX_CHECKPOINT_DIR=$PWD RX_GANG_SIZE=%d
+for RX_GANG_RANK in $(seq 0 %d); do (%s) >output.$RX_GANG_RANK 2>&1 & done
+wait; cat output.0`, ranks, ranks-1, command))
+}
+
 // TestTrainingCheckpointExamples stops each script of the guide after its third step, and runs it again in new
-// allocations. Every step must run once on each rank, and the scripts must keep their MLflow runs.
+// allocations. Every step must run once on each rank, and the scripts must keep their MLflow runs. The final weights
+// must equal an uninterrupted run's exactly where the guide says so.
 func TestTrainingCheckpointExamples(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("training"))
 	guide, err := os.ReadFile(filepath.Join(root, "docs/jobs/keep-checkpoints.md"))
 	rxtest.Must(t, err)
 	examples := regexp.MustCompile("(?s)### ([^\n]+)\n.*?```python\n(.*?)```").FindAllStringSubmatch(string(guide), -1)
-	if len(examples) != 4 {
-		t.Fatalf("found %d examples, want 4", len(examples))
+	if len(examples) != 5 {
+		t.Fatalf("found %d examples, want 5", len(examples))
 	}
 	tracking := "sqlite:///" + filepath.Join(t.TempDir(), "mlflow.db")
 	runs := strings.Fields(runPinnedPython(t, `import sys, mlflow
-print(*(mlflow.MlflowClient(sys.argv[1]).create_run("0").info.run_id for _ in range(4)))`, tracking))
+print(*(mlflow.MlflowClient(sys.argv[1]).create_run("0").info.run_id for _ in range(6)))`, tracking))
+	uninterruptedRun := runs[5]
 
 	var ran []string
 	for i, example := range examples {
@@ -94,11 +132,7 @@ print(*(mlflow.MlflowClient(sys.argv[1]).create_run("0").info.run_id for _ in ra
     meta {
       rx_gang       = "true"
       rx_checkpoint = "true"
-    }`, ranks), fmt.Sprintf(`export MLFLOW_TRACKING_URI=%s MLFLOW_RUN_ID=%s MLFLOW_DISABLE_TELEMETRY=true
-export MASTER_ADDR=127.0.0.1 MASTER_PORT=%s GLOO_SOCKET_IFNAME=lo OMP_NUM_THREADS=1
-export RANK=$RX_GANG_RANK WORLD_SIZE=$RX_GANG_SIZE LOCAL_RANK=0
-exec %s %s >$NOMAD_TASK_DIR/output 2>&1`, tracking, runs[i], strings.TrimPrefix(freeAddr(t), "127.0.0.1:"),
-				pinnedPython(), write(t, "train.py", pauseAtStepThree+example[2])))
+    }`, ranks), exampleCommand(t, tracking, runs[i], pauseAtStepThree+example[2])+" >$NOMAD_TASK_DIR/output 2>&1")
 
 			var outputs []string
 			steps := func() (all []string) {
@@ -132,6 +166,16 @@ exec %s %s >$NOMAD_TASK_DIR/output 2>&1`, tracking, runs[i], strings.TrimPrefix(
 				t.Errorf("%d allocations ran %q, want %d to run %q", len(outputs), got, 2*ranks, want)
 			}
 			t.Log(p.rxvision(0, "checkpoint", "list").text)
+
+			var output strings.Builder
+			for _, path := range outputs {
+				output.WriteString(tail(path, 1<<20))
+			}
+			resumed := finalWeights(t, output.String())
+			plain := finalWeights(t, runUninterrupted(t, ranks, exampleCommand(t, tracking, uninterruptedRun, example[2])))
+			if exact := strings.Contains(string(guide), "| "+example[1]+" | Yes |"); (resumed == plain) != exact {
+				t.Errorf("got %s after resuming and %s without, want equal = %v", resumed, plain, exact)
+			}
 		})
 	}
 
@@ -140,9 +184,33 @@ client = mlflow.MlflowClient(sys.argv[1])
 runs = client.search_runs([e.experiment_id for e in client.search_experiments()])
 print(len(runs), all(len(client.get_metric_history(run, "loss")) >= 7 for run in sys.argv[2:]))`,
 		append([]string{tracking}, ran...)...)
-	if got != "4 True" {
-		t.Errorf("got %q as the number of runs and whether each has the losses of both attempts, want 4 True", got)
+	if got != "6 True" {
+		t.Errorf("got %q as the number of runs and whether each has the losses of both attempts, want 6 True", got)
 	}
+}
+
+// lightningOnFourDevices prints the sum of all ranks. CPUs stand in for the simulated GPUs.
+const lightningOnFourDevices = `import lightning, torch
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def training_step(self, batch, _):
+        print(f"rank {self.global_rank} sums {self.all_gather(self.global_rank).sum()}", flush=True)
+        return self.layer(batch).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters())
+trainer = lightning.Trainer(accelerator="cpu", devices=2, num_nodes=2, max_steps=1, enable_progress_bar=False)
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.rand(8, 4)))
+`
+
+func TestTrainingLightningStartsAllProcesses(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("training"))
+	p := newPlatform(t, "--simulate-gpus", "2x2", "--python", rxtest.Path("out/tools/python"))
+	p.start()
+	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http()}, "train.py", lightningOnFourDevices)
+	f.run(0, "run --nodes 2 --gpus 2 --memory 2000 -- python train.py").
+		has(t, "rank 0 sums 6", "rank 1 sums 6", "rank 2 sums 6", "rank 3 sums 6")
 }
 
 // benchCheckpoints writes three checkpoints of 1 GB. Between them, only a head or only LoRA adapters change, and the

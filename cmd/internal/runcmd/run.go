@@ -222,6 +222,11 @@ func (r *folderRun) readFlags() error {
 	if err := r.readJobFlags(); err != nil {
 		return err
 	}
+	needsLauncher := r.job.Nodes > 1 && r.job.MilliGPUs > 1000
+	if needsLauncher && strings.HasPrefix(filepath.Base(r.job.Command[0]), "python") {
+		r.out.Notice("the command runs once on each node: use torchrun, unless it starts a process for each GPU itself, " +
+			"as Lightning does")
+	}
 	if err := r.job.SetSweep(r.sweep); err != nil {
 		return fmt.Errorf("--sweep: %w", err)
 	}
