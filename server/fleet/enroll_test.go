@@ -603,7 +603,7 @@ func TestHolderEnrollsAndRenews(t *testing.T) {
 	}
 	s.must(&state.DeregisterNode{NodeID: nodeA})
 	_ = n.end()
-	if err := again.Enroll(t.Context()); err == nil || !strings.Contains(err.Error(), "used up") {
+	if err := again.Enroll(t.Context()); err == nil || !strings.Contains(err.Error(), "revoked or purged") {
 		t.Errorf("a purged node with its old token: %v", err)
 	}
 	secret = s.token(nil)
