@@ -381,7 +381,7 @@ Run it as root, after installing the package. Running it again is safe, and need
 			return err
 		}
 		var r firstboot.Result
-		if cfg.Has(firstboot.RoleServer) {
+		if cfg.IsMember() {
 			if err = cfg.CheckRegionAt(ctx, address); err == nil {
 				r, err = firstboot.Init(ctx, cfg, o)
 			}

@@ -45,6 +45,9 @@ type Status struct {
 	Verified uint64    `json:",omitempty"` // the last index at which the state's hash matched the source's
 }
 
+// NoSnapshot is in Status.Missing until the backup can be restored.
+const NoSnapshot = "the whole state: no snapshot has reached the backup yet"
+
 // lagLimit is the lag from which the status reports a problem.
 const lagLimit = 10 * time.Second
 
@@ -76,7 +79,7 @@ func (s *Shipper) Status() Status {
 	problem := func(format string, args ...any) { out.Problems = append(out.Problems, fmt.Sprintf(format, args...)) }
 	switch p, _ := s.currentProgress(); {
 	case p == nil && s.recorded().Shipped == 0:
-		out.Missing = []string{"the whole state: no snapshot has reached the backup yet"}
+		out.Missing = []string{NoSnapshot}
 	case lag.Entries > 0:
 		out.Missing = []string{fmt.Sprintf("the changes of the last %.1f s", lag.Seconds)}
 	}

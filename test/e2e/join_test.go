@@ -21,9 +21,9 @@ role=${unit#rxvision-} && role=${role%.service} && pid=$RXVISION_ROOT/$role.pid
 runs() { [ -s "$pid" ] && grep -qs . "/proc/$(cat "$pid")/cmdline"; }
 case $1:$role in
 is-active:*) runs ;;
-start:server | start:agent | start:gateway | restart:*)
-	if [ "$1" = restart ] && runs; then kill "$(cat "$pid")" && while runs; do sleep 0.1; done; fi
-	runs && exit
+start:server | start:agent | start:gateway | restart:* | stop:*)
+	if [ "$1" != start ] && runs; then kill "$(cat "$pid")" && while runs; do sleep 0.1; done; fi
+	if [ "$1" = stop ] || runs; then exit 0; fi
 	setsid "$PROGRAM" "$role" --config "$RXVISION_ROOT/etc/rxvision/$role" >>"$RXVISION_ROOT/$role.log" 2>&1 </dev/null &
 	echo $! >"$pid"
 	;;
@@ -168,12 +168,7 @@ func TestRegionFromPrintedCommands(t *testing.T) {
 	// Grow the region to three servers.
 	joinServer := strings.Replace(join, "agent", "server", 1)
 	node.run(1, joinServer, token).has(t, "need a store of models that they share")
-	shared := t.TempDir()
-	useShared := "server init --blobs file://" + shared + "?shared=true"
-	server.run(1, useShared, "").has(t, "--blobs-copied")
-	server.stop("server")
-	rxtest.Must(t, os.CopyFS(shared, os.DirFS(filepath.Join(server.root, "var/lib/rxvision/server/blobs"))))
-	server.run(0, useShared+" --blobs-copied", "")
+	server.run(0, "server init --blobs file://"+t.TempDir()+"?shared=true", "")
 	single := server.run(0, "server token", "").find(t, joinToken)
 	node.run(0, joinServer, single).has(t, "2 servers", "Add one more")
 	laptop.run(1, joinServer, single).has(t, "has been used")

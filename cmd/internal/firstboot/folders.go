@@ -37,7 +37,7 @@ func foldersIn(chosen map[string]Value) (dirs []string) {
 
 // isEmpty reports whether a directory is empty or missing.
 func isEmpty(dir string) bool {
-	entries, _ := os.ReadDir(dir) // see above
+	entries, _ := os.ReadDir(dir) // a missing one has no entries
 	return !slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return e.Name() != "lost+found" })
 }
 

@@ -190,7 +190,13 @@ func Restore(ctx context.Context, cfg Config, o RestoreOptions) (*Restored, erro
 }
 
 // hasState reports whether this host's server has Raft data.
-func (h *host) hasState() bool { return !isEmpty(filepath.Join(h.dataDir(), "raft")) }
+func (h *host) hasState() bool { return !isEmpty(filepath.Join(h.serverDir(), "raft")) }
+
+// serverDir returns the server's data directory, which an operator may have moved.
+func (h *host) serverDir() string {
+	_, overrides, _ := h.operatorSettings() // chosenSettings reports errors
+	return cmp.Or(overrides["data_dir"].text(), h.doc.Settings["data_dir"].text(), h.dataDir())
+}
 
 // checkEmpty fails if a restore would replace data. It sets h.doc to the server's document, or to a new one.
 func (h *host) checkEmpty() error {
@@ -204,7 +210,7 @@ func (h *host) checkEmpty() error {
 	h.doc = cmp.Or(d, &Document{Role: RoleServer})
 	if h.hasState() && !h.doc.standby() {
 		return fmt.Errorf("this host already has a server with data in %s: restore on an empty host, "+
-			"or stop rxvision-server and move that directory away", h.dataDir())
+			"or stop rxvision-server and move that directory away", h.serverDir())
 	}
 	return nil
 }
@@ -468,13 +474,7 @@ const snapshotDue = ".snapshot-due"
 func (h *host) checkState(ctx context.Context, snapshot string) error {
 	keys, err := h.readKeys(ctx)
 	established := err == nil && keys.Operator == nil
-	chosen, err := h.chosenSettings()
-	if err != nil {
-		return err
-	}
-	elsewhere := chosen["data_dir"].text() != "" && !isEmpty(filepath.Join(chosen["data_dir"].text(), "raft"))
-	empty := !h.hasState() && !elsewhere
-	lost := exists(h.etc(snapshotDue)) || (established && !h.doc.joins() && empty)
+	lost := exists(h.etc(snapshotDue)) || (established && !h.doc.joins() && !h.hasState())
 
 	switch {
 	case h.doc.standby():

@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/login"
 	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/pki"
+	"github.com/rxvision/rxvision/raftstore/recovery"
 )
 
 // The commands that set up a host by hand write one boot document for each role into documentDir, with secrets in
@@ -333,7 +334,7 @@ func (c Config) CheckBackup(ctx context.Context) error {
 		return err
 	case len(status.Problems) > 0:
 		return errors.New(strings.Join(status.Problems, "; "))
-	case status.Oldest.IsZero():
+	case status.Shipper == "" || slices.Contains(status.Missing, recovery.NoSnapshot):
 		return errors.New("it has no snapshot yet")
 	}
 	return nil
@@ -386,6 +387,17 @@ func (c Config) Runs(ctx context.Context, role string) bool {
 func (c Config) Has(role string) bool {
 	_, err := os.Stat(c.newHost().documentFile(role))
 	return err == nil
+}
+
+// IsMember reports whether this host's server belongs to its region, or is about to. A standby must join anew, and so
+// must a server that another site has replaced.
+func (c Config) IsMember() bool {
+	h := c.newHost()
+	if h.openServer() != nil {
+		return c.Has(RoleServer) // Init reports a damaged document
+	}
+	replaced, _ := filepath.Glob(filepath.Join(h.serverDir(), "raft.old-*")) // the pattern is valid
+	return h.hasState() || (h.doc.joins() && replaced == nil)
 }
 
 // AgentOptions holds the choices for an agent. Empty ones keep what an earlier run has chosen.
@@ -531,6 +543,16 @@ func JoinServer(ctx context.Context, cfg Config, address string, token Token, o 
 	}
 	r.Backup = chosen["backup"].text()
 	if r.Login, err = h.OperatorLogin(ctx); err != nil {
+		return r, err
+	}
+	err = h.retry(ctx, "join the other servers", func(ctx context.Context) error {
+		region, err := login.Discover(ctx, r.Login.Address, token.Pin)
+		if err == nil && len(region.Servers) < 2 {
+			return errors.New("this server is not a member yet")
+		}
+		return err
+	})
+	if err != nil {
 		return r, err
 	}
 	return r, h.runClients(ctx)

@@ -245,7 +245,7 @@ func (h *host) publish(ctx context.Context, withSettings bool) (*setup, error) {
 // hasReceived reports whether adopt has a setup to apply.
 func (h *host) hasReceived(ctx context.Context) bool {
 	old, oldErr := h.readSetup(ctx, h.file(setupFile))
-	s, err := h.readSetup(ctx, filepath.Join(h.dataDir(), setupsync.ReceivedFile))
+	s, err := h.readSetup(ctx, filepath.Join(h.serverDir(), setupsync.ReceivedFile))
 	return errors.Join(oldErr, err) == nil && s.version() > old.version()
 }
 
@@ -255,7 +255,7 @@ func (h *host) adopt(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s, err := h.readSetup(ctx, filepath.Join(h.dataDir(), setupsync.ReceivedFile))
+	s, err := h.readSetup(ctx, filepath.Join(h.serverDir(), setupsync.ReceivedFile))
 	if err != nil || s.version() <= old.version() {
 		return err
 	}

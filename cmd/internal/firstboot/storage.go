@@ -268,7 +268,7 @@ func (h *host) prepareFolders(ctx context.Context, chosen map[string]Value, o Se
 // moveStore copies the store in the server's data directory to the chosen one. It leaves the server stopped if it
 // succeeds, so that no later write is left behind.
 func (h *host) moveStore(ctx context.Context, chosen map[string]Value) error {
-	from, to := filepath.Join(h.dataDir(), "blobs"), chosen["blobs"].text()
+	from, to := filepath.Join(h.serverDir(), "blobs"), chosen["blobs"].text()
 	if !canProbe(chosen, "blobs") {
 		if isEmpty(from) {
 			return nil

@@ -39,6 +39,13 @@ func TestCheckpoints(t *testing.T) {
 		rank.Want("step-1=weights")
 	})
 
+	t.Run("a promoted site refills its store", func(t *testing.T) {
+		rxtest.Must(t, os.RemoveAll(filepath.Join(region.Bucket, region.Set().Key.Dir())))
+		region.MustApply(&state.StartEpoch{Epoch: 2, ClusterID: "promoted"})
+		k.restoreCheckpoints(ctx)
+		rxtest.Must(t, CheckCheckpointFiles(ctx, region.State().Snapshot(), region.Objects, nil))
+	})
+
 	t.Run("the drill notices damage", func(t *testing.T) {
 		if n, uncopied, err := VerifyCheckpoints(ctx, f.server, region.State().Snapshot()); n != 1 || err != nil {
 			t.Fatalf("verified %d checkpoints, lacking %q: %v", n, uncopied, err)
