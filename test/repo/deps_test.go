@@ -188,12 +188,12 @@ var rules = []rule{
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
 		"api", "api/consoleapi", "audit", "checkpoints", "cost", "evaluations", "fleet", "history", "identity", "jobspec",
-		"jobspec/evaluator", "logsearch", "mlflow", "ownership", "registry",
+		"jobspec/evaluator", "logsearch", "mlflow", "ownership", "registry", "setupsync",
 	}, "it wires its parts together"},
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},
 
 	{"cmd/internal/aws", []string{"internal/firstboot"}, "it implements interfaces that are independent of any cloud"},
-	{"cmd/internal/firstboot", []string{"internal/login internal/settings"}, "it sets up a host and parses no flags"},
+	{"cmd/internal/firstboot", []string{"internal/login", "internal/settings"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
 	{"cmd/internal/login", []string{"internal/show"}, "it saves a login, and parses no flags"},
 	{"cmd/internal/private", []string{"internal/login"}, "it checks paths, and uploads nothing"},
