@@ -148,10 +148,10 @@ print(*(mlflow.MlflowClient(sys.argv[1]).create_run("0").info.run_id for _ in ra
 				slices.Sort(all)
 				return all
 			}
-			p.nomad(0, "job", "run", "-detach", job)
+			p.rxvision(0, "job", "run", "--detach", job)
 			p.awaitSlowly("all ranks pause", func() bool { return len(steps()) == 3*ranks })
-			p.nomad(0, "job", "stop", "-detach", "train")
-			p.nomad(0, "job", "run", "-detach", job)
+			p.rxvision(0, "job", "stop", "--detach", "train")
+			p.rxvision(0, "job", "run", "--detach", job)
 			p.awaitSlowly("the job ends", func() bool {
 				var job struct{ Status string }
 				p.get("/v1/job/train", &job)
