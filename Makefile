@@ -77,7 +77,7 @@ packages = $(call $(1),$(shell go list -e $(WITHOUT_RACE)),$(shell go list -e $(
 TEST_PROGRAMS := nomad consul vault ort ocr clients $(addprefix out/tools/,victoria-logs golangci-lint licences)
 LONG_PARTS := $(addprefix test-,guides platform night-shift recovery soak race long-variants simulator planted-bug \
   buckets cuda terraform aws release image batch convert quality run embeddings llm reference site models training \
-  features console perf-analyzer triton) nomad-api-suite-extra
+  features hosts console perf-analyzer triton) nomad-api-suite-extra
 PARTS ?= $(LONG_PARTS)
 
 # The tests of agent and raftstore mostly wait, so they start first, and get a place of their own.
@@ -190,6 +190,10 @@ test-release: release #: install, run and upgrade the release
 	@$(call apt,release-test)
 	@tools/release/fixtures.sh out/release
 	@$(call long,Release$$)
+test-hosts: build ort #: three hosts with systemd through reboots, new addresses and the loss of their server
+	@$(call apt,hosts)
+	@tools/release/hosts.sh out/hosts
+	@$(call long,Hosts$$)
 test-image: build ort cuda otelcol out/tools/victoria-logs out/tools/packer #: build and boot the machine images; x86-64 only
 	@$(call apt,image)
 	@packer/base-disk.sh out/image/base

@@ -414,9 +414,11 @@ func (a *Agent) HTTPAddr() string {
 	return a.listener.Addr().String()
 }
 
-// Run recovers the tasks that a previous agent left running, serves until ctx is canceled, and closes the agent.
-// Tasks keep running afterwards unless Config.StopTasksOnExit is set.
-func (a *Agent) Run(ctx context.Context) error {
+// Run recovers the tasks that a previous agent left running, serves until stop is canceled, and closes the agent.
+// Tasks keep running afterwards, unless Config.StopTasksOnExit is set or the host is shutting down.
+func (a *Agent) Run(stop context.Context) error {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(stop)) // a drain needs the whole agent
+	defer cancel()
 	if err := a.allocs.Start(); err != nil {
 		return errors.Join(err, a.close())
 	}
@@ -460,8 +462,13 @@ func (a *Agent) Run(ctx context.Context) error {
 		wg.Go(func() { a.consul.Run(streaming) })
 	}
 
-	<-ctx.Done()
-	if a.cfg.StopTasksOnExit {
+	<-stop.Done()
+	shutdown := a.cfg.HostShuttingDown != nil && a.cfg.HostShuttingDown()
+	if shutdown {
+		a.drainForShutdown()
+	}
+	cancel()
+	if shutdown || a.cfg.StopTasksOnExit {
 		a.suspendAll()
 	} else {
 		a.uplink.AnnounceRestart(finalAckTimeout)

@@ -96,6 +96,9 @@ type Config struct {
 	// StopTasksOnExit stops all tasks when Run's context is canceled; the next agent starts them again. By default they
 	// keep running.
 	StopTasksOnExit bool
+	// HostShuttingDown is called when Run's context is canceled. If it reports true, the agent drains the node before it
+	// exits. It may be nil.
+	HostShuttingDown func() bool
 	// SpoolLogs copies the output of tasks to DataDir/spool, from where a log collector ships it.
 	SpoolLogs bool
 	// DisableRemoteExec rejects `alloc exec`. It does not affect script checks.

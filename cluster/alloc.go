@@ -82,6 +82,9 @@ type Allocation struct {
 	CreateTime       int64  // unix nanoseconds
 	ModifyTime       int64
 
+	// Cause is set by the servers when they stop the allocation, and otherwise by its node when it ends.
+	Cause Cause `json:",omitempty"`
+
 	packedStates  string `stored:"PackedStates"` // packed TaskStates; see Unpacked
 	packedMetrics string `stored:"PackedMetrics"`
 }
@@ -200,6 +203,7 @@ func (a *Allocation) ServingReady() bool { return a.Serving != nil && a.Serving.
 type RescheduleTracker struct {
 	Events         []*RescheduleEvent // at most MaxRescheduleEvents
 	LastReschedule string
+	Requeued       *Requeued `json:",omitempty"` // requeues add no events
 }
 
 // MaxRescheduleEvents limits RescheduleTracker.Events; the oldest are dropped first.
@@ -329,3 +333,11 @@ type Interruption struct {
 
 // InterruptedBy is the drain meta key that holds the reason for an interruption.
 const InterruptedBy = "rx_interruption"
+
+// ShutdownReason is the Interruption.Reason with which an agent drains a host that is shutting down.
+const ShutdownReason = "the host is shutting down"
+
+// ShuttingDown reports whether the node's agent has announced a shutdown, and the host has not booted since.
+func (n *Node) ShuttingDown() bool {
+	return n.Interruption != nil && n.Interruption.Reason == ShutdownReason
+}

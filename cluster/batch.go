@@ -47,7 +47,7 @@ func (j *Job) Tally(allocs []*Allocation) (t Tally) {
 		if complete && a.DesiredStatus == AllocDesiredRun {
 			t.Succeeded++
 		}
-		if !complete && !a.interrupted() {
+		if !complete && !a.interrupted() && !g.WillRequeue(a) {
 			t.Failed = append(t.Failed, a)
 		}
 	}

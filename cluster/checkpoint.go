@@ -116,6 +116,8 @@ type CheckpointSet struct {
 	Run uint64 `json:",omitempty"`
 	// Combined is the Revision at which the last state was stored.
 	Combined uint64 `json:",omitempty"`
+	// Started is when a task last started with the set.
+	Started Time `json:",omitempty"`
 }
 
 // CheckpointWriter is the state of one rank of the current attempt.
@@ -195,6 +197,9 @@ type StoredCheckpoint struct {
 	Work     string         `json:",omitempty"` // see Job.CheckpointWork; for a folder, its ID
 	JobIndex uint64         `json:",omitempty"` // JobModifyIndex of the submission that stored it
 	Savers   []int          `json:",omitempty"` // the ranks that took part in the last save of tensors
+
+	// Worked is positive in the last good state before a restart. It is how long the task had run until that state.
+	Worked time.Duration `json:",omitempty"`
 }
 
 // Size returns the bytes in the checkpoint's files, and how many of them had to be uploaded.

@@ -14,6 +14,36 @@ import (
 // MetaCheckpointContinue is the group meta key that sets CheckpointPolicy.Continue.
 const MetaCheckpointContinue = "rx_checkpoint_continue"
 
+// Group meta keys that control what is stored, and how a task learns of a restore. Patterns have the syntax of
+// path.Match, and are relative to the checkpoint directory.
+const (
+	MetaScratch    = "rx_scratch"     // patterns of paths that are never stored, separated by white space
+	MetaResumeArgs = "rx_resume_args" // a JSON array of arguments that are added after a restore
+	MetaResumeIf   = "rx_resume_if"   // the pattern of a path that must have been restored for that
+)
+
+// CheckpointPlaceholder stands for the path of the restored checkpoint in MetaResumeArgs.
+const CheckpointPlaceholder = "{checkpoint}"
+
+// Scratch returns the patterns in MetaScratch.
+func (g *TaskGroup) Scratch() []string { return strings.Fields(g.Meta[MetaScratch]) }
+
+// ResumeArgs returns the arguments in MetaResumeArgs, or nil if it is missing or malformed.
+func (g *TaskGroup) ResumeArgs() (args []string) {
+	if json.Unmarshal([]byte(g.Meta[MetaResumeArgs]), &args) != nil {
+		return nil
+	}
+	return args
+}
+
+// TunesRestore reports whether the group has MetaScratch or MetaResumeArgs. The receiver may be nil.
+func (g *TaskGroup) TunesRestore() bool {
+	return g != nil && (g.Meta[MetaScratch] != "" || g.Meta[MetaResumeArgs] != "")
+}
+
+// MaxOverfull limits the paths in CheckpointTree.Overfull.
+const MaxOverfull = 16
+
 // MaxCheckpointEntries limits the names in CheckpointTree.Entries.
 const MaxCheckpointEntries = 5
 
@@ -41,6 +71,10 @@ type CheckpointTree struct {
 	Sharded   bool     // the newest files are in a format to which every rank of a gang contributes
 	Entries   []string // the newest names at the top of the directory
 	Omitted   int      // number of the other names
+
+	// Overfull lists the folders that are left out, because they have too many files. An entry such as "*.jpg" stands
+	// for the files with that extension at the top of the directory.
+	Overfull []string `json:",omitempty"`
 }
 
 // ValidCheckpointPath reports whether path is below a checkpoint directory and is safe to print.
@@ -182,3 +216,14 @@ func (s *CheckpointSet) Lagging() (ranks []int) {
 
 // Label returns the text that names a checkpoint in messages.
 func (c *StoredCheckpoint) Label() string { return cmp.Or(c.Name, c.ID()) }
+
+// Overfull returns what any of the checkpoint's parts has left out; see CheckpointTree.
+func (c *StoredCheckpoint) Overfull() (paths []string) {
+	for _, p := range c.Parts {
+		if p.Tree != nil {
+			paths = append(paths, p.Tree.Overfull...)
+		}
+	}
+	slices.Sort(paths)
+	return slices.Compact(paths)
+}

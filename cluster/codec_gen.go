@@ -114,6 +114,7 @@ var (
 		FollowupEvalID     string
 		Keeps              string
 		PreemptedBy        string
+		Cause              Cause
 	}{})
 	_ = AllocatedCPU(struct{ CpuShares int64 }{})
 	_ = AllocatedDevice(struct {
@@ -198,6 +199,7 @@ var (
 		AllocModifyIndex      uint64
 		CreateTime            int64
 		ModifyTime            int64
+		Cause                 Cause
 		packedStates          string
 		packedMetrics         string
 	}{})
@@ -441,6 +443,7 @@ var (
 		ModifyIndex uint64
 		Run         uint64
 		Combined    uint64
+		Started     Time
 	}{})
 	_ = CheckpointTree(struct {
 		All       string
@@ -451,6 +454,7 @@ var (
 		Sharded   bool
 		Entries   []string
 		Omitted   int
+		Overfull  []string
 	}{})
 	_ = CheckpointWriter(struct {
 		AllocID   string
@@ -1114,6 +1118,7 @@ var (
 		UnhealthySince    Time
 		Links             []int
 		Draining          bool
+		TakenBy           string
 	}{})
 	_ = NodeDeviceLocality(struct {
 		PciBusID string
@@ -1275,6 +1280,10 @@ var (
 		Constraints []*Constraint
 		Affinities  []*Affinity
 	}{})
+	_ = Requeued(struct {
+		Times   int
+		Counted int
+	}{})
 	_ = RescheduleEvent(struct {
 		RescheduleTime int64
 		PrevAllocID    string
@@ -1292,6 +1301,7 @@ var (
 	_ = RescheduleTracker(struct {
 		Events         []*RescheduleEvent
 		LastReschedule string
+		Requeued       *Requeued
 	}{})
 	_ = Resources(struct {
 		CPU         int
@@ -1500,6 +1510,7 @@ var (
 		Work       string
 		JobIndex   uint64
 		Savers     []int
+		Worked     time.Duration
 	}{})
 	_ = Task(struct {
 		Name            string
@@ -2077,6 +2088,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendQuotaLimit(b, v), true
 	case *RequestedDevice:
 		return appendRequestedDevice(b, v), true
+	case *Requeued:
+		return appendRequeued(b, v), true
 	case *RescheduleEvent:
 		return appendRescheduleEvent(b, v), true
 	case *ReschedulePolicy:
@@ -2242,6 +2255,8 @@ func storeRecord(b []byte, v any) ([]byte, bool) {
 		return storePortMapping(b, v), true
 	case *PreemptedAlloc:
 		return storePreemptedAlloc(b, v), true
+	case *Requeued:
+		return storeRequeued(b, v), true
 	case *RescheduleEvent:
 		return storeRescheduleEvent(b, v), true
 	case *RescheduleTracker:
@@ -2569,6 +2584,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeQuotaLimit(d, v)
 	case *RequestedDevice:
 		decodeRequestedDevice(d, v)
+	case *Requeued:
+		decodeRequeued(d, v)
 	case *RescheduleEvent:
 		decodeRescheduleEvent(d, v)
 	case *ReschedulePolicy:
@@ -2986,6 +3003,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyQuotaLimit)
 	case *RequestedDevice:
 		return codec.CopyPtr(v, copyRequestedDevice)
+	case *Requeued:
+		return codec.CopyPtr(v, copyRequeued)
 	case *RescheduleEvent:
 		return codec.CopyPtr(v, copyRescheduleEvent)
 	case *ReschedulePolicy:
@@ -3765,11 +3784,17 @@ func appendAllocStop(b []byte, v *AllocStop) []byte {
 		return append(b, 0xc0)
 	}
 	n := 6
+	if v.Cause != "" {
+		n++
+	}
 	if v.PreemptedBy != "" {
 		n++
 	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
+	if v.Cause != "" {
+		b = codec.AppendStr(append(b, "\xa5"+"Cause"...), string(v.Cause))
+	}
 	b = codec.AppendStr(append(b, "\xac"+"ClientStatus"...), v.ClientStatus)
 	b = codec.AppendStr(append(b, "\xb2"+"DesiredDescription"...), v.DesiredDescription)
 	b = codec.AppendStr(append(b, "\xad"+"DesiredStatus"...), v.DesiredStatus)
@@ -3783,6 +3808,7 @@ func appendAllocStop(b []byte, v *AllocStop) []byte {
 
 var keysOfAllocStop = []string{
 	"AllocID",
+	"Cause",
 	"ClientStatus",
 	"DesiredDescription",
 	"DesiredStatus",
@@ -3797,17 +3823,19 @@ func decodeAllocStop(d *codec.Decoder, v *AllocStop) {
 		switch d.Field(keysOfAllocStop, &next) {
 		case 0: // AllocID
 			v.AllocID = d.Str()
-		case 1: // ClientStatus
+		case 1: // Cause
+			v.Cause = Cause(d.Str())
+		case 2: // ClientStatus
 			v.ClientStatus = d.Str()
-		case 2: // DesiredDescription
+		case 3: // DesiredDescription
 			v.DesiredDescription = d.Str()
-		case 3: // DesiredStatus
+		case 4: // DesiredStatus
 			v.DesiredStatus = d.Str()
-		case 4: // FollowupEvalID
+		case 5: // FollowupEvalID
 			v.FollowupEvalID = d.Str()
-		case 5: // Keeps
+		case 6: // Keeps
 			v.Keeps = d.Str()
-		case 6: // PreemptedBy
+		case 7: // PreemptedBy
 			v.PreemptedBy = d.Str()
 		default:
 			d.Skip()
@@ -3822,9 +3850,13 @@ func storeAllocStop(b []byte, v *AllocStop) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 7)
+	b, at, n := codec.BeginMap(b, 8)
 	if v.AllocID != "" {
 		b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
+		n++
+	}
+	if v.Cause != "" {
+		b = codec.AppendStr(append(b, "\xa5"+"Cause"...), string(v.Cause))
 		n++
 	}
 	if v.ClientStatus != "" {
@@ -4401,6 +4433,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	}
 	v = v.Unpacked()
 	n := 35
+	if v.Cause != "" {
+		n++
+	}
 	if len(v.Checkpoints) > 0 {
 		n++
 	}
@@ -4416,6 +4451,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xb0"+"AllocModifyIndex"...), v.AllocModifyIndex)
 	b = appendAllocatedResources(append(b, "\xb2"+"AllocatedResources"...), v.AllocatedResources)
+	if v.Cause != "" {
+		b = codec.AppendStr(append(b, "\xa5"+"Cause"...), string(v.Cause))
+	}
 	if len(v.Checkpoints) > 0 {
 		b = codec.AppendMap(append(b, "\xab"+"Checkpoints"...), v.Checkpoints, appendCheckpoint)
 	}
@@ -4467,6 +4505,7 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 var keysOfAllocation = []string{
 	"AllocModifyIndex",
 	"AllocatedResources",
+	"Cause",
 	"Checkpoints",
 	"ClientDescription",
 	"ClientStatus",
@@ -4516,83 +4555,85 @@ func decodeAllocation(d *codec.Decoder, v *Allocation) {
 			v.AllocModifyIndex = d.Uint()
 		case 1: // AllocatedResources
 			v.AllocatedResources = codec.DecodePtr(d, decodeAllocatedResources)
-		case 2: // Checkpoints
+		case 2: // Cause
+			v.Cause = Cause(d.Str())
+		case 3: // Checkpoints
 			v.Checkpoints = codec.DecodeMap(d, func(d *codec.Decoder, v **Checkpoint) { *v = codec.DecodePtr(d, decodeCheckpoint) })
-		case 3: // ClientDescription
+		case 4: // ClientDescription
 			v.ClientDescription = d.Str()
-		case 4: // ClientStatus
+		case 5: // ClientStatus
 			v.ClientStatus = d.Str()
-		case 5: // CreateIndex
+		case 6: // CreateIndex
 			v.CreateIndex = d.Uint()
-		case 6: // CreateTime
+		case 7: // CreateTime
 			v.CreateTime = d.Int()
-		case 7: // DeploymentID
+		case 8: // DeploymentID
 			v.DeploymentID = d.Str()
-		case 8: // DeploymentStatus
+		case 9: // DeploymentStatus
 			v.DeploymentStatus = codec.DecodePtr(d, decodeAllocDeploymentStatus)
-		case 9: // DesiredDescription
+		case 10: // DesiredDescription
 			v.DesiredDescription = d.Str()
-		case 10: // DesiredStatus
+		case 11: // DesiredStatus
 			v.DesiredStatus = d.Str()
-		case 11: // DesiredTransition
+		case 12: // DesiredTransition
 			decodeDesiredTransition(d, &v.DesiredTransition)
-		case 12: // Epoch
+		case 13: // Epoch
 			v.Epoch = d.Uint()
-		case 13: // EvalID
+		case 14: // EvalID
 			v.EvalID = d.Str()
-		case 14: // FollowupEvalID
+		case 15: // FollowupEvalID
 			v.FollowupEvalID = d.Str()
-		case 15: // GangMembers
+		case 16: // GangMembers
 			v.GangMembers = codec.DecodePtr(d, decodeGangMembers)
-		case 16: // ID
+		case 17: // ID
 			v.ID = d.Text()
-		case 17: // JobCreateIndex
+		case 18: // JobCreateIndex
 			v.JobCreateIndex = d.Uint()
-		case 18: // JobID
+		case 19: // JobID
 			v.JobID = d.Str()
-		case 19: // JobVersion
+		case 20: // JobVersion
 			v.JobVersion = d.Uint()
-		case 20: // Metrics
+		case 21: // Metrics
 			v.Metrics = codec.DecodePtr(d, decodeAllocMetric)
-		case 21: // ModifyIndex
+		case 22: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 22: // ModifyTime
+		case 23: // ModifyTime
 			v.ModifyTime = d.Int()
-		case 23: // Name
+		case 24: // Name
 			v.Name = d.Text()
-		case 24: // Namespace
+		case 25: // Namespace
 			v.Namespace = d.Str()
-		case 25: // NetworkStatus
+		case 26: // NetworkStatus
 			v.NetworkStatus = codec.DecodePtr(d, decodeNetworkStatus)
-		case 26: // NextAllocation
+		case 27: // NextAllocation
 			v.NextAllocation = d.Str()
-		case 27: // NodeID
+		case 28: // NodeID
 			v.NodeID = d.Str()
-		case 28: // NodeName
+		case 29: // NodeName
 			v.NodeName = d.Str()
-		case 29: // PackedMetrics
+		case 30: // PackedMetrics
 			v.packedMetrics = d.Packed(&packedMetricsShape, dictionary)
-		case 30: // PackedStates
+		case 31: // PackedStates
 			v.packedStates = d.Packed(&packedStatesShape, dictionary)
-		case 31: // PreemptedAllocations
+		case 32: // PreemptedAllocations
 			v.PreemptedAllocations = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 32: // PreemptedByAllocation
+		case 33: // PreemptedByAllocation
 			v.PreemptedByAllocation = d.Str()
-		case 33: // PreviousAllocation
+		case 34: // PreviousAllocation
 			v.PreviousAllocation = d.Str()
-		case 34: // RescheduleTracker
+		case 35: // RescheduleTracker
 			v.RescheduleTracker = codec.DecodePtr(d, decodeRescheduleTracker)
-		case 35: // Revision
+		case 36: // Revision
 			v.Revision = d.Uint()
-		case 36: // Serving
+		case 37: // Serving
 			v.Serving = codec.DecodePtr(d, decodeServing)
-		case 37: // StopBy
+		case 38: // StopBy
 			v.StopBy = Time(d.Int())
-		case 38: // TaskGroup
+		case 39: // TaskGroup
 			v.TaskGroup = d.Str()
-		case 39: // TaskStates
+		case 40: // TaskStates
 			v.TaskStates = codec.DecodeMap(d, func(d *codec.Decoder, v **TaskState) { *v = codec.DecodePtr(d, decodeTaskState) })
-		case 40: // UnknownSince
+		case 41: // UnknownSince
 			v.UnknownSince = Time(d.Int())
 		default:
 			d.Skip()
@@ -4618,13 +4659,17 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 41)
+	b, at, n := codec.BeginMap(b, 42)
 	if v.AllocModifyIndex != 0 {
 		b = codec.AppendUint(append(b, "\xb0"+"AllocModifyIndex"...), v.AllocModifyIndex)
 		n++
 	}
 	if v.AllocatedResources != nil {
 		b = storeAllocatedResources(append(b, "\xb2"+"AllocatedResources"...), v.AllocatedResources)
+		n++
+	}
+	if v.Cause != "" {
+		b = codec.AppendStr(append(b, "\xa5"+"Cause"...), string(v.Cause))
 		n++
 	}
 	if v.Checkpoints != nil {
@@ -6420,6 +6465,9 @@ func appendCheckpointSet(b []byte, v *CheckpointSet) []byte {
 	if v.Run != 0 {
 		n++
 	}
+	if v.Started != 0 {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xa7"+"Attempt"...), v.Attempt)
 	if v.Combined != 0 {
@@ -6431,6 +6479,9 @@ func appendCheckpointSet(b []byte, v *CheckpointSet) []byte {
 	b = codec.AppendUint(append(b, "\xa8"+"Revision"...), v.Revision)
 	if v.Run != 0 {
 		b = codec.AppendUint(append(b, "\xa3"+"Run"...), v.Run)
+	}
+	if v.Started != 0 {
+		b = codec.AppendInt(append(b, "\xa7"+"Started"...), int64(v.Started))
 	}
 	b = codec.AppendList(append(b, "\xa6"+"Stored"...), v.Stored, appendStoredCheckpoint)
 	b = codec.AppendList(append(b, "\xa7"+"Writers"...), v.Writers, func(b []byte, v CheckpointWriter) []byte { return appendCheckpointWriter(b, &v) })
@@ -6445,6 +6496,7 @@ var keysOfCheckpointSet = []string{
 	"Policy",
 	"Revision",
 	"Run",
+	"Started",
 	"Stored",
 	"Writers",
 }
@@ -6467,9 +6519,11 @@ func decodeCheckpointSet(d *codec.Decoder, v *CheckpointSet) {
 			v.Revision = d.Uint()
 		case 6: // Run
 			v.Run = d.Uint()
-		case 7: // Stored
+		case 7: // Started
+			v.Started = Time(d.Int())
+		case 8: // Stored
 			v.Stored = codec.DecodeBlock(d, decodeStoredCheckpoint)
-		case 8: // Writers
+		case 9: // Writers
 			v.Writers = codec.DecodeList(d, decodeCheckpointWriter)
 		default:
 			d.Skip()
@@ -6486,12 +6540,19 @@ func appendCheckpointTree(b []byte, v *CheckpointTree) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 8)
+	n := 8
+	if len(v.Overfull) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa3"+"All"...), v.All)
 	b = codec.AppendBool(append(b, "\xa9"+"Announced"...), v.Announced)
 	b = codec.AppendList(append(b, "\xa7"+"Entries"...), v.Entries, codec.AppendStr)
 	b = codec.AppendBool(append(b, "\xa6"+"Failed"...), v.Failed)
 	b = codec.AppendInt(append(b, "\xa7"+"Omitted"...), int64(v.Omitted))
+	if len(v.Overfull) > 0 {
+		b = codec.AppendList(append(b, "\xa8"+"Overfull"...), v.Overfull, codec.AppendStr)
+	}
 	b = codec.AppendStr(append(b, "\xa5"+"Saves"...), v.Saves)
 	b = codec.AppendBool(append(b, "\xa7"+"Sharded"...), v.Sharded)
 	b = codec.AppendStr(append(b, "\xa7"+"Tensors"...), v.Tensors)
@@ -6504,6 +6565,7 @@ var keysOfCheckpointTree = []string{
 	"Entries",
 	"Failed",
 	"Omitted",
+	"Overfull",
 	"Saves",
 	"Sharded",
 	"Tensors",
@@ -6523,11 +6585,13 @@ func decodeCheckpointTree(d *codec.Decoder, v *CheckpointTree) {
 			v.Failed = d.Bool()
 		case 4: // Omitted
 			v.Omitted = int(d.Int())
-		case 5: // Saves
+		case 5: // Overfull
+			v.Overfull = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 6: // Saves
 			v.Saves = d.Str()
-		case 6: // Sharded
+		case 7: // Sharded
 			v.Sharded = d.Bool()
-		case 7: // Tensors
+		case 8: // Tensors
 			v.Tensors = d.Str()
 		default:
 			d.Skip()
@@ -6537,6 +6601,7 @@ func decodeCheckpointTree(d *codec.Decoder, v *CheckpointTree) {
 
 func copyCheckpointTree(v *CheckpointTree) {
 	v.Entries = codec.CopyList(v.Entries, nil)
+	v.Overfull = codec.CopyList(v.Overfull, nil)
 }
 
 func appendCheckpointWriter(b []byte, v *CheckpointWriter) []byte {
@@ -11527,6 +11592,9 @@ func appendNodeDevice(b []byte, v *NodeDevice) []byte {
 	if len(v.Links) > 0 {
 		n++
 	}
+	if v.TakenBy != "" {
+		n++
+	}
 	if v.UnhealthySince != 0 {
 		n++
 	}
@@ -11541,6 +11609,9 @@ func appendNodeDevice(b []byte, v *NodeDevice) []byte {
 		b = codec.AppendList(append(b, "\xa5"+"Links"...), v.Links, func(b []byte, v int) []byte { return codec.AppendInt(b, int64(v)) })
 	}
 	b = appendNodeDeviceLocality(append(b, "\xa8"+"Locality"...), v.Locality)
+	if v.TakenBy != "" {
+		b = codec.AppendStr(append(b, "\xa7"+"TakenBy"...), v.TakenBy)
+	}
 	if v.UnhealthySince != 0 {
 		b = codec.AppendInt(append(b, "\xae"+"UnhealthySince"...), int64(v.UnhealthySince))
 	}
@@ -11554,6 +11625,7 @@ var keysOfNodeDevice = []string{
 	"ID",
 	"Links",
 	"Locality",
+	"TakenBy",
 	"UnhealthySince",
 }
 
@@ -11573,7 +11645,9 @@ func decodeNodeDevice(d *codec.Decoder, v *NodeDevice) {
 			v.Links = codec.DecodeList(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
 		case 5: // Locality
 			v.Locality = codec.DecodePtr(d, decodeNodeDeviceLocality)
-		case 6: // UnhealthySince
+		case 6: // TakenBy
+			v.TakenBy = d.Str()
+		case 7: // UnhealthySince
 			v.UnhealthySince = Time(d.Int())
 		default:
 			d.Skip()
@@ -13070,6 +13144,54 @@ func copyRequestedDevice(v *RequestedDevice) {
 	v.Constraints = codec.CopyList(v.Constraints, func(v **Constraint) { *v = codec.CopyPtr(*v, nil) })
 }
 
+func appendRequeued(b []byte, v *Requeued) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 2)
+	b = codec.AppendInt(append(b, "\xa7"+"Counted"...), int64(v.Counted))
+	b = codec.AppendInt(append(b, "\xa5"+"Times"...), int64(v.Times))
+	return b
+}
+
+var keysOfRequeued = []string{
+	"Counted",
+	"Times",
+}
+
+func decodeRequeued(d *codec.Decoder, v *Requeued) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfRequeued, &next) {
+		case 0: // Counted
+			v.Counted = int(d.Int())
+		case 1: // Times
+			v.Times = int(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyRequeued(v *Requeued) {
+}
+
+func storeRequeued(b []byte, v *Requeued) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b, at, n := codec.BeginMap(b, 2)
+	if v.Counted != 0 {
+		b = codec.AppendInt(append(b, "\xa7"+"Counted"...), int64(v.Counted))
+		n++
+	}
+	if v.Times != 0 {
+		b = codec.AppendInt(append(b, "\xa5"+"Times"...), int64(v.Times))
+		n++
+	}
+	return codec.EndMap(b, at, n)
+}
+
 func appendRescheduleEvent(b []byte, v *RescheduleEvent) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -13186,15 +13308,23 @@ func appendRescheduleTracker(b []byte, v *RescheduleTracker) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 2)
+	n := 2
+	if v.Requeued != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendList(append(b, "\xa6"+"Events"...), v.Events, appendRescheduleEvent)
 	b = codec.AppendStr(append(b, "\xae"+"LastReschedule"...), v.LastReschedule)
+	if v.Requeued != nil {
+		b = appendRequeued(append(b, "\xa8"+"Requeued"...), v.Requeued)
+	}
 	return b
 }
 
 var keysOfRescheduleTracker = []string{
 	"Events",
 	"LastReschedule",
+	"Requeued",
 }
 
 func decodeRescheduleTracker(d *codec.Decoder, v *RescheduleTracker) {
@@ -13205,6 +13335,8 @@ func decodeRescheduleTracker(d *codec.Decoder, v *RescheduleTracker) {
 			v.Events = codec.DecodeBlock(d, decodeRescheduleEvent)
 		case 1: // LastReschedule
 			v.LastReschedule = d.Str()
+		case 2: // Requeued
+			v.Requeued = codec.DecodePtr(d, decodeRequeued)
 		default:
 			d.Skip()
 		}
@@ -13213,19 +13345,24 @@ func decodeRescheduleTracker(d *codec.Decoder, v *RescheduleTracker) {
 
 func copyRescheduleTracker(v *RescheduleTracker) {
 	v.Events = codec.CopyList(v.Events, func(v **RescheduleEvent) { *v = codec.CopyPtr(*v, nil) })
+	v.Requeued = codec.CopyPtr(v.Requeued, nil)
 }
 
 func storeRescheduleTracker(b []byte, v *RescheduleTracker) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 2)
+	b, at, n := codec.BeginMap(b, 3)
 	if v.Events != nil {
 		b = codec.AppendList(append(b, "\xa6"+"Events"...), v.Events, storeRescheduleEvent)
 		n++
 	}
 	if v.LastReschedule != "" {
 		b = codec.AppendStr(append(b, "\xae"+"LastReschedule"...), v.LastReschedule)
+		n++
+	}
+	if v.Requeued != nil {
+		b = storeRequeued(append(b, "\xa8"+"Requeued"...), v.Requeued)
 		n++
 	}
 	return codec.EndMap(b, at, n)
@@ -14616,6 +14753,9 @@ func appendStoredCheckpoint(b []byte, v *StoredCheckpoint) []byte {
 	if v.Work != "" {
 		n++
 	}
+	if v.Worked != 0 {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xa7"+"Attempt"...), v.Attempt)
 	if v.JobIndex != 0 {
@@ -14639,6 +14779,9 @@ func appendStoredCheckpoint(b []byte, v *StoredCheckpoint) []byte {
 	if v.Work != "" {
 		b = codec.AppendStr(append(b, "\xa4"+"Work"...), v.Work)
 	}
+	if v.Worked != 0 {
+		b = codec.AppendInt(append(b, "\xa6"+"Worked"...), int64(v.Worked))
+	}
 	b = codec.AppendInt(append(b, "\xa7"+"Written"...), int64(v.Written))
 	return b
 }
@@ -14656,6 +14799,7 @@ var keysOfStoredCheckpoint = []string{
 	"Step",
 	"Stored",
 	"Work",
+	"Worked",
 	"Written",
 }
 
@@ -14687,7 +14831,9 @@ func decodeStoredCheckpoint(d *codec.Decoder, v *StoredCheckpoint) {
 			v.Stored = Time(d.Int())
 		case 11: // Work
 			v.Work = d.Str()
-		case 12: // Written
+		case 12: // Worked
+			v.Worked = time.Duration(d.Int())
+		case 13: // Written
 			v.Written = Time(d.Int())
 		default:
 			d.Skip()

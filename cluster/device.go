@@ -1,5 +1,7 @@
 package cluster
 
+import "slices"
+
 // Kinds of DeviceOrder, an operator's override of a device's health.
 const (
 	// DeviceCordon keeps new allocations off a device, regardless of its reported health.
@@ -106,4 +108,25 @@ func (n *Node) UnfitDevice(a *Allocation) (id, why string) {
 		return true
 	})
 	return id, why
+}
+
+// DeviceTaken describes a device with NodeDevice.TakenBy, without naming its users.
+const DeviceTaken = "in use outside rxvision"
+
+// WithoutOutsideUse returns the node as it would be if no process outside rxvision used its devices.
+func (n *Node) WithoutOutsideUse() *Node {
+	hasTaken := func(g *NodeDeviceResource) bool {
+		return slices.ContainsFunc(g.Instances, func(d *NodeDevice) bool { return d.TakenBy != "" })
+	}
+	if n.NodeResources == nil || !slices.ContainsFunc(n.NodeResources.Devices, hasTaken) {
+		return n
+	}
+
+	n = Clone(n)
+	for _, g := range n.NodeResources.Devices {
+		for _, d := range g.Instances {
+			d.TakenBy = ""
+		}
+	}
+	return n
 }

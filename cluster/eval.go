@@ -128,6 +128,8 @@ type AllocStop struct {
 	// PreemptedBy is set if the allocation is evicted to make room for another one. It is the ID that the other
 	// allocation will have once it is placed.
 	PreemptedBy string `json:",omitempty"`
+	// Cause applies unless the allocation has ended, or has been stopped before.
+	Cause Cause `json:",omitempty"`
 }
 
 // DeploymentStatusUpdate sets a deployment's status.

@@ -32,6 +32,7 @@ var features = []struct {
 	}},
 	{29, "batch in config", func(g *TaskGroup) bool { return g.anyTask((*Task).RunsBatch) }},
 	{30, "rx_worker", func(g *TaskGroup) bool { return g.anyTask((*Task).StartsWorkers) }},
+	{31, "rx_scratch or rx_resume_args", (*TaskGroup).TunesRestore},
 }
 
 // String returns the name of the feature.

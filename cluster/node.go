@@ -154,7 +154,12 @@ type NodeDevice struct {
 	Links []int `json:",omitempty"`
 	// Draining is true for an unhealthy device on which running allocations may finish.
 	Draining bool `json:",omitempty"`
+	// TakenBy names the processes outside rxvision that use the device, or is "". Only operators may see it.
+	TakenBy string `json:",omitempty"`
 }
+
+// Available reports whether the device may get new allocations.
+func (d *NodeDevice) Available() bool { return d.Healthy && d.TakenBy == "" }
 
 // NodeDeviceLocality is where the device sits on the host.
 type NodeDeviceLocality struct {

@@ -89,6 +89,7 @@ func (n *Node) checkDevices() error {
 				return fmt.Errorf("it lists device %.64q twice", d.ID)
 			}
 			seen[d.ID] = true
+			d.TakenBy = Printable(fmt.Sprintf("%.300s", d.TakenBy))
 		}
 	}
 	if len(seen) > maxNodeDevices {

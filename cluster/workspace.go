@@ -195,3 +195,6 @@ func (n *Namespace) MaxGPUIdle() time.Duration {
 
 // NotesDir is the directory in a workspace in which the agent notes what a resumed run must get again.
 const NotesDir = ".rxvision"
+
+// IgnoreFile is the file in a project that names what is not uploaded, with patterns as in .gitignore.
+const IgnoreFile = ".rxvisionignore"

@@ -142,6 +142,7 @@ const (
 	gpuAllocated = "allocated"
 	gpuFree      = "free"
 	gpuCordoned  = "cordoned"
+	gpuTaken     = "taken"
 	gpuUnhealthy = "unhealthy"
 	gpuOffline   = "offline"
 )
@@ -165,7 +166,7 @@ func (c *census) countNodes(snap *state.Snapshot) {
 		} {
 			c.add(metric.RegionNodes, 0, pool, status)
 		}
-		for _, status := range []string{gpuAllocated, gpuFree, gpuCordoned, gpuUnhealthy, gpuOffline} {
+		for _, status := range []string{gpuAllocated, gpuFree, gpuCordoned, gpuTaken, gpuUnhealthy, gpuOffline} {
 			c.add(metric.RegionGPUs, 0, pool, status)
 		}
 	}
@@ -219,6 +220,9 @@ func (c *census) countGPUs(snap *state.Snapshot, n *cluster.Node) {
 				states[gpuOffline]++
 			case !d.Healthy && !cordoned:
 				states[gpuUnhealthy]++
+			case d.TakenBy != "":
+				states[gpuAllocated] += allocated
+				states[gpuTaken] += 1 - allocated
 			case cordoned || !n.Ready():
 				states[gpuAllocated] += allocated
 				states[gpuCordoned] += 1 - allocated

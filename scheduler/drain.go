@@ -169,6 +169,9 @@ func (d *drain) migrate(n *cluster.Node, j *cluster.Job, a *cluster.Allocation) 
 // is enough.
 func (d *drain) resumes(j *cluster.Job, a *cluster.Allocation) bool {
 	g := j.Group(a.TaskGroup)
+	if g.Requeues() {
+		return true
+	}
 	if g != nil && g.Checkpoints != nil {
 		return true // it can still save when it is stopped
 	}

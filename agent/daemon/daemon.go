@@ -7,7 +7,10 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os/exec"
 	"path/filepath"
+	"strings"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -72,6 +75,7 @@ func Run(ctx context.Context, c Config) error {
 	conf := c.Agent
 	log := conf.Log
 	conf.Metrics = bootstrap.NewMetrics()
+	conf.HostShuttingDown = hostShuttingDown
 	conf.Region = c.Enrollment.Region
 	if dir, err := filepath.Abs(conf.DataDir); err == nil {
 		conf.DataDir = dir
@@ -134,6 +138,14 @@ func Run(ctx context.Context, c Config) error {
 	}
 	g.Go(func() error { return a.Run(ctx) })
 	return g.Wait()
+}
+
+// hostShuttingDown asks systemd why it stops the agent. It sends the same signal for a restart as for a reboot.
+func hostShuttingDown() bool {
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	state, _ := exec.CommandContext(ctx, "systemctl", "is-system-running").Output() // fails in all states but "running"
+	return strings.TrimSpace(string(state)) == "stopping"
 }
 
 // consulProcess describes an agent to Consul. Like its /health endpoint, it stays healthy without a server.

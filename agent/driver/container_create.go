@@ -105,6 +105,7 @@ func (b *containerBuilder) process() {
 	if cfg.Command != "" {
 		b.config.Cmd = append([]string{cfg.Command}, cfg.Args...)
 	}
+	b.config.Cmd = append(b.config.Cmd, b.task.ExtraArgs...)
 	if dir := cmp.Or(cfg.WorkDir, b.task.WorkDir); dir != "" {
 		b.config.WorkingDir = path.Join("/", dir)
 	}

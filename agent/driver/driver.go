@@ -11,6 +11,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/containerd/errdefs"
+
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/proc"
 )
@@ -45,6 +47,16 @@ func (t transient) Unwrap() error { return t.error }
 func Transient(err error) bool {
 	var t transient
 	return errors.As(err, &t)
+}
+
+// CauseOf classifies an error that has prevented a start. A missing or forbidden image is the job's fault, although the
+// restart policy applies to it, as in Nomad.
+func CauseOf(err error) cluster.Cause {
+	refused := errdefs.IsNotFound(err) || errdefs.IsUnauthorized(err) || errdefs.IsPermissionDenied(err)
+	if proc.IsHostFault(err) || (Transient(err) && !refused) {
+		return cluster.CauseSetup
+	}
+	return cluster.CauseInvalid
 }
 
 // Handle is one run of a task. Its methods may be called concurrently.
@@ -137,6 +149,7 @@ type Config struct {
 	Dir         Dir
 	Env         *Env
 	WorkDir     string            // the default working directory, as the task sees it; "" means the driver's
+	ExtraArgs   []string          // follow the arguments in the config block
 	Sandbox     Sandbox           // from Drivers.Admit
 	Owner       Owner             // user that the task runs as
 	Group       int               // the allocation's dedicated group; 0 if none

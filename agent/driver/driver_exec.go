@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/proc"
@@ -59,7 +60,7 @@ func (x *isolatedExec) start(c *Config, parse func() (commandConfig, error)) (Ha
 	if !c.Dir.Owns(cfg.WorkDir) && !within("/tmp", cfg.WorkDir) && !inWorkspace {
 		return nil, fmt.Errorf("config: work_dir %q is not in the directories of the task or its allocation", cfg.WorkDir)
 	}
-	spec := x.d.spec(c, cfg.Command, cfg.Args)
+	spec := x.d.spec(c, cfg.Command, slices.Concat(cfg.Args, c.ExtraArgs))
 	c.setIsolatedUser(&spec)
 	spec.Dir = cfg.WorkDir
 	spec.Isolation = x.d.isolation(c)

@@ -37,7 +37,7 @@ func (r *rawExec) Start(ctx context.Context, c *Config) (Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	spec := r.d.spec(c, cfg.Command, cfg.Args)
+	spec := r.d.spec(c, cfg.Command, slices.Concat(cfg.Args, c.ExtraArgs))
 	spec.Dir = cfg.WorkDir
 	spec.OOMScoreAdj = cfg.OOMScoreAdj
 	spec.Env = slices.DeleteFunc(spec.Env, func(variable string) bool {

@@ -31,7 +31,8 @@ const (
 	EventUnhealthy      = "Alloc Unhealthy"
 	EventDiskExceeded   = "Disk Resources Exceeded"
 	EventDevice         = "Device Unhealthy" // rxvision extension
-	EventDisplaced      = "Displaced"        // rxvision extension
+	EventInterrupted    = "Interrupted"
+	EventDisplaced      = "Displaced" // rxvision extension
 	EventTemplate       = "Template"
 	EventVault          = "Vault"
 	EventMLflow         = "MLflow" // rxvision extension

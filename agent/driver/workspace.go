@@ -279,7 +279,14 @@ func (d *Drivers) RunSetup(ctx context.Context, c *Config, s Setup) error {
 		return errors.Join(err, stopErr)
 	}
 	if !status.Success() {
-		return fmt.Errorf("it ended with %v; the task's standard error has the reason", status)
+		return SetupError{status}
 	}
 	return nil
+}
+
+// A SetupError is the exit of a Setup that has failed.
+type SetupError struct{ Exit Exit }
+
+func (e SetupError) Error() string {
+	return fmt.Sprintf("it ended with %v; the task's standard error has the reason", e.Exit)
 }

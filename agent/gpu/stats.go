@@ -25,6 +25,25 @@ type Stats struct {
 	Processes      []Process
 }
 
+// desktopMiB is the memory that a desktop, or a short test of the agent, may take without blocking a device.
+const desktopMiB = 1024
+
+// ForeignMiB returns how much memory is in use beyond the shares of allocations, which sum to heldMiB, and beyond what
+// the driver and a desktop need. The result may be negative.
+func (s Stats) ForeignMiB(heldMiB int64) int64 {
+	var foreign int64
+	if heldMiB == 0 { // the process of each share needs a context besides
+		foreign = -desktopMiB
+		for _, p := range s.Processes {
+			foreign += max(p.UsedMiB, 0)
+		}
+	}
+	if s.UsedMiB != nil && s.MemoryMiB != nil { // in a container, the host's processes are not listed
+		foreign = max(foreign, *s.UsedMiB-heldMiB-max(desktopMiB, *s.MemoryMiB/16))
+	}
+	return foreign
+}
+
 // Process is a compute process on a GPU. PID is in the host's namespace, so it can be matched to a task's process
 // tree.
 type Process struct {

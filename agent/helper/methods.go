@@ -69,6 +69,8 @@ type WorkDir struct {
 	Rank, Ranks  int
 	MaxBytes     int64
 	Code, Resume string
+	Scratch      []string
+	ResumeIf     string
 	Links        map[string]string
 	State        json.RawMessage `json:",omitempty"`
 	Attached
@@ -91,6 +93,7 @@ type Announcement struct {
 type Exit struct {
 	Succeeded bool // it exited with code 0, without being asked to
 	Stopped   bool // it was asked to stop, and exited by itself
+	Synced    bool // its files were written to the disk afterwards
 	At        time.Time
 	Announcement
 }
@@ -102,6 +105,10 @@ type Saved struct {
 	Checkpoint *cluster.Checkpoint
 	// Succeeded is the Exit.Succeeded of the first call of Finish, or nil before that.
 	Succeeded *bool
+
+	ResumePath string // after Restore: the relative path for cluster.MetaResumeArgs, or "" if they do not apply
+	HostFault  bool   // the call has failed because of the node
+	Partial    bool   // Finish has failed only because it left out an overfull folder
 }
 
 // A Project describes the files that decide what is installed. If it is Pinned, the pins are attached.

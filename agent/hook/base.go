@@ -70,11 +70,11 @@ type Control interface {
 	// Running returns the current process, or nil.
 	Running() driver.Handle
 	// FailExit fails a task whose process has exited, even if the task has been asked to stop.
-	FailExit(*cluster.TaskEvent)
+	FailExit(cluster.Cause, *cluster.TaskEvent)
 	// Kill asks the runner to stop the task permanently. It does not wait for the exit.
 	Kill()
 	// Fail is like Kill, but also records the event and marks the task as failed.
-	Fail(*cluster.TaskEvent)
+	Fail(cluster.Cause, *cluster.TaskEvent)
 	// Restart asks the runner to restart the current process, if any. The restart policy does not count the restart.
 	Restart(reason string)
 	// RestartUnhealthy stops the current run and counts it as a failure. The restart policy decides what happens next.
@@ -177,6 +177,7 @@ func (b base) save(state any, events ...*cluster.TaskEvent) {
 // A Failure explains why a hook prevented a start.
 type Failure struct {
 	Event     *cluster.TaskEvent
+	Cause     cluster.Cause
 	Retryable bool // the restart policy applies; otherwise the task fails permanently
 }
 
@@ -184,6 +185,6 @@ func (f *Failure) Error() string { return f.Event.Message }
 
 // retryable returns a BeforeStart error that is subject to the restart policy. The arguments describe the task event
 // that reports the error.
-func retryable(kind, key string, err error) error {
-	return &Failure{Event: driver.FailureEvent(kind, key, err), Retryable: true}
+func retryable(kind, key string, err error) *Failure {
+	return &Failure{Event: driver.FailureEvent(kind, key, err), Cause: cluster.CauseSetup, Retryable: true}
 }

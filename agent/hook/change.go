@@ -62,7 +62,7 @@ func (b base) runChangeScript(ctx context.Context, run driver.Handle, c change) 
 	}
 	event := driver.MessageEvent(driver.EventTemplate, fmt.Sprintf("%s: change_script %s %s", c.Reason, s.Command, text))
 	if s.FailOnError {
-		b.task.Fail(event)
+		b.task.Fail(cluster.CauseExit, event)
 	} else {
 		b.task.Emit(event)
 	}

@@ -1,6 +1,7 @@
 package hook
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -8,6 +9,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -92,7 +94,10 @@ func (h *checkpointDirHook) startReader(ctx context.Context) (*helper.Helper, er
 }
 
 func (h *checkpointDirHook) handOver(ctx context.Context, reader *helper.Helper, spec Spec, path string) (err error) {
-	dir := helper.WorkDir{MaxBytes: spec.Group.DiskLimit(), State: h.task.LoadState(h.name)}
+	dir := helper.WorkDir{
+		MaxBytes: spec.Group.DiskLimit(), State: h.task.LoadState(h.name),
+		Scratch: spec.Group.Scratch(), ResumeIf: spec.Group.Meta[cluster.MetaResumeIf],
+	}
 	_, dir.Rank, dir.Ranks = cluster.CheckpointKeyOf(spec.Alloc, spec.Group)
 	if dir.Attached, err = reader.OpenDir(path); err != nil {
 		return err
@@ -167,9 +172,12 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 		}
 		switch {
 		case err == nil:
+			h.addResumeArgs(c, saved)
 			h.show(saved)
 			return nil
-		case isPermanent(err), ended == helperAttempts:
+		case saved.HostFault, ended == helperAttempts:
+			return retryable(driver.EventSetupFailure, "setup_error", fmt.Errorf("cannot restore the checkpoints: %w", err))
+		case isPermanent(err):
 			return fmt.Errorf("cannot restore the checkpoints: %w", err)
 		case ctx.Err() == nil:
 			h.warn(fmt.Sprintf("Waiting to restore the checkpoints: %v", err))
@@ -177,6 +185,29 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 		if !sleep.For(ctx, pause) {
 			return ctx.Err()
 		}
+	}
+}
+
+// addResumeArgs extends the task's command if there is something to resume from. An event states the outcome, because
+// only the script can tell whether it continues its work.
+func (h *checkpointDirHook) addResumeArgs(c *driver.Config, restored helper.Saved) {
+	g := h.task.Spec().Group
+	args := g.ResumeArgs()
+	say := func(text string) { h.task.Emit(driver.MessageEvent(driver.EventCheckpoint, text)) }
+
+	switch path := restored.ResumePath; {
+	case args != nil && path != "":
+		if g.Workspace == nil { // otherwise it is the working directory, whose path is not final yet
+			path = h.taskPath(path)
+		}
+		for _, word := range args {
+			c.ExtraArgs = append(c.ExtraArgs, strings.ReplaceAll(word, cluster.CheckpointPlaceholder, path))
+		}
+		say(fmt.Sprintf("Files were restored, so these arguments are added: %.300s", strings.Join(c.ExtraArgs, " ")))
+	case args != nil && restored.Checkpoint != nil:
+		say("The restored files hold no checkpoint, so no arguments are added; see --resume-if")
+	case path != "" && g.Workspace != nil && !c.Task.RunsBatch():
+		say("Files were restored, and the command starts unchanged. If it loads them only with a flag, use --resume-args")
 	}
 }
 
@@ -221,7 +252,7 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 		case ctx.Err() != nil:
 		case cluster.CodeOf(err) == cluster.CodeForbidden:
 			err = fmt.Errorf("stopping, because no checkpoint of this allocation can be stored any more: %w", err)
-			h.task.Fail(driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err))
+			h.task.Fail(cluster.CauseNodeLost, driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err))
 			return
 		case err != nil:
 			h.warn(fmt.Sprintf("Cannot store the checkpoint directory; retrying: %v", err))
@@ -263,24 +294,37 @@ func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, st
 	if !h.applies() {
 		return nil
 	}
-	exit := exitOf(status, stopping())
+	exit := exitOf(status, stopping() || status.Shutdown)
 	if program, ok := h.programExit(status); ok {
 		exit = exitOf(program, true)
 	}
 	exit.At = status.Finished
+	exit.Synced = status.Synced
 	exit.Announcement = h.announcement()
 
 	saving, cancel := limitAfterStop(ctx, stopping)
 	defer cancel()
-	succeeded, err := h.finish(saving, exit, stopping)
+	saved, err := h.finish(saving, exit, stopping)
 	if err == nil || ctx.Err() != nil {
 		return ctx.Err()
 	}
 
-	err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.NotStoredText, err)
+	cause := cluster.CauseLimit
+	switch {
+	case cluster.CodeOf(err) == cluster.CodeForbidden:
+		cause = cluster.CauseNodeLost
+	case saved.HostFault:
+		cause = cluster.CauseHost
+	}
+	if saved.Partial {
+		err = fmt.Errorf("%w. It remains on the node for a week, and all other files are stored", err)
+	} else {
+		err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.NotStoredText, err)
+	}
+
 	event := driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err)
-	if succeeded {
-		h.task.FailExit(event)
+	if *saved.Succeeded {
+		h.task.FailExit(cause, event)
 	} else {
 		h.task.Emit(event)
 	}
@@ -307,23 +351,20 @@ func limitAfterStop(ctx context.Context, stopping func() bool) (context.Context,
 	}
 }
 
-// finish stores the last files, with retries. It also reports whether the run has succeeded, because an earlier agent
-// may have seen the exit before the request to stop.
-func (h *checkpointDirHook) finish(
-	ctx context.Context, exit helper.Exit, stopping func() bool,
-) (succeeded bool, _ error) {
-	succeeded = exit.Succeeded
+// finish stores the last files, with retries. The result always has Succeeded. That may differ from exit, because an
+// earlier agent may have seen the exit before the request to stop.
+func (h *checkpointDirHook) finish(ctx context.Context, exit helper.Exit, stopping func() bool) (helper.Saved, error) {
+	succeeded := &exit.Succeeded
 	var deadline time.Time
 	ended := 0
 	for pause := checkpointPoll; ; {
 		start := time.Now()
 		saved, err := ask(ctx, h.reader, helper.Finish, exit)
 		h.showNew(saved)
-		if saved.Succeeded != nil {
-			succeeded = *saved.Succeeded
-		}
+		succeeded = cmp.Or(saved.Succeeded, succeeded)
+		saved.Succeeded = succeeded
 		if err == nil || isPermanent(err) || ctx.Err() != nil {
-			return succeeded, err
+			return saved, err
 		}
 
 		failingSince := time.Now()
@@ -336,13 +377,13 @@ func (h *checkpointDirHook) finish(
 		}
 		late := !deadline.IsZero() && time.Now().After(deadline)
 		if late || ended == helperAttempts {
-			return succeeded, err
+			return saved, err
 		}
 
 		h.warn(fmt.Sprintf("The task has exited, and waits until its checkpoint directory is stored: %v", err))
 		pause = nextPause(pause, err)
 		if !sleep.For(ctx, pause) {
-			return succeeded, context.Cause(ctx)
+			return saved, context.Cause(ctx)
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/agent/dataset"
+	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
@@ -32,7 +33,11 @@ func (h *dataHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	}
 	for _, d := range w.Data {
 		if err := h.add(ctx, c, d); err != nil {
-			return retryable(driver.EventDownloadFailed, "download_error", fmt.Errorf("data %s: %w", d.Name, err))
+			failure := retryable(driver.EventDownloadFailed, "download_error", fmt.Errorf("data %s: %w", d.Name, err))
+			if isPermanent(err) {
+				failure.Cause = cluster.CauseInvalid
+			}
+			return failure
 		}
 	}
 	return nil
@@ -47,7 +52,8 @@ func (h *dataHook) add(ctx context.Context, c *driver.Config, d cluster.DataSour
 		if err == nil {
 			return c.AddData(ctx, d.Name, dir)
 		}
-		if isPermanent(err) || attempt == dataAttempts || ctx.Err() != nil {
+		futileHere := isPermanent(err) || errors.Is(err, dircache.ErrFull)
+		if futileHere || attempt == dataAttempts || ctx.Err() != nil {
 			return err
 		}
 		notice(fmt.Sprintf("is tried again: %v", err))

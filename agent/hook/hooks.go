@@ -135,7 +135,7 @@ func (c Chain) BeforeStart(ctx context.Context, config *driver.Config) *Failure 
 		if errors.As(err, &failure) {
 			return failure
 		}
-		return &Failure{Event: driver.FailureEvent(driver.EventSetupFailure, "setup_error", err)}
+		return &Failure{Event: driver.FailureEvent(driver.EventSetupFailure, "setup_error", err), Cause: driver.CauseOf(err)}
 	}
 	return nil
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/pyenv"
+	"github.com/rxvision/rxvision/cluster"
 )
 
 // pythonHook installs the packages of a task's workspace, and sets Python up for the working directory.
@@ -53,14 +54,14 @@ func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	isGang := spec.Group.Gang != nil && spec.Group.Count > 1
 	pins, err := in.Pins(ctx, isGang)
 	if err != nil {
-		return retryable(driver.EventSetupFailure, "setup_error", err)
+		return installFailure(err)
 	}
 	if err := writeNote(c, helper.PinsNote, pins); err != nil {
 		return err
 	}
 	env, err := in.Environment(ctx, pins)
 	if err != nil {
-		return retryable(driver.EventSetupFailure, "setup_error", err)
+		return installFailure(err)
 	}
 	h.keep(env)
 
@@ -75,6 +76,18 @@ func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 		c.Env.AddDefaults(map[string]string{"PYTHONPATH": c.WorkDir + "/src:" + c.WorkDir})
 	}
 	return nil
+}
+
+// installFailure converts the error of an installation for BeforeStart.
+func installFailure(err error) *Failure {
+	failure := retryable(driver.EventSetupFailure, "setup_error", err)
+	switch step, _ := errors.AsType[driver.SetupError](err); {
+	case step.Exit.Code == pyenv.ExitUnsatisfiable:
+		failure.Cause = cluster.CauseInvalid
+	case step.Exit.OOMKilled && !step.Exit.HostOOM:
+		failure.Cause = cluster.CauseLimit
+	}
+	return failure
 }
 
 func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {

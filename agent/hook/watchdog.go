@@ -74,7 +74,7 @@ func (h *watchdogHook) watchProgress(spec Spec, w *cluster.Watchdog) func(time.T
 		stuck = true
 		text := fmt.Sprintf("The task has had no output, saves or metrics for %s", w.StuckAfter)
 		if w.Restart {
-			h.task.Fail(driver.MessageEvent(cluster.EventStuck, fmt.Sprintf(
+			h.task.Fail(cluster.CauseLimit, driver.MessageEvent(cluster.EventStuck, fmt.Sprintf(
 				"%s. It is stopped, and replaced up to %d times", text, cluster.MaxStuckRestarts)))
 			return true
 		}
@@ -117,7 +117,7 @@ func (h *watchdogHook) watchGPUs(gpus []string, limit time.Duration) func(time.T
 		}
 		switch idle := now.Sub(since); {
 		case idle >= limit && warned:
-			h.task.Fail(driver.MessageEvent(cluster.EventIdleGPU, fmt.Sprintf(
+			h.task.Fail(cluster.CauseLimit, driver.MessageEvent(cluster.EventIdleGPU, fmt.Sprintf(
 				"The task is stopped, because it has not used its GPUs for %s, the namespace's %s",
 				limit, cluster.MetaMaxGPUIdle)))
 			return true

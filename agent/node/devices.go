@@ -14,6 +14,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/agent/store"
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -52,6 +53,10 @@ type DeviceUsers interface {
 	Holds(uuids []string) bool
 	// ReportFault reports a fault to the tasks that use the devices.
 	ReportFault(uuids []string, reason string)
+	// DeviceUse returns what the running tasks may use of each device.
+	DeviceUse() map[string]cluster.DeviceUsage
+	// PIDs returns the processes of all tasks.
+	PIDs() []int
 }
 
 // Devices tracks GPU faults across agent restarts and readmits devices that pass a self-test.
@@ -66,6 +71,7 @@ type Devices struct {
 
 	mu     sync.Mutex
 	warned map[string]bool
+	taken  map[string]string // see findTaken
 }
 
 // NewDevices restores the faults that a previous agent recorded.

@@ -145,7 +145,9 @@ func (m *Monitor) addGPUs(n *cluster.Node) {
 	_, memory, _ := n.Available()
 	inv.ShareHostMemory(memory)
 	for _, g := range inv.Groups() {
-		n.NodeResources.Devices = append(n.NodeResources.Devices, deviceGroup(g, m.cfg.NUMA))
+		group := deviceGroup(g, m.cfg.NUMA)
+		m.cfg.Devices.markTaken(group)
+		n.NodeResources.Devices = append(n.NodeResources.Devices, group)
 	}
 }
 

@@ -58,4 +58,17 @@ func (m *Monitor) addSpot(n *cluster.Node) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	n.Interruption = m.interruption
+	reclaimed := m.interruption != nil && m.interruption.At != 0 // the provider's deadline holds
+	if m.shutdown != nil && !reclaimed {
+		n.Interruption = m.shutdown
+	}
+}
+
+// AnnounceShutdown makes the servers drain the node, so that its tasks have exited by the given time. The notice is not
+// stored, so the next agent withdraws it.
+func (m *Monitor) AnnounceShutdown(by time.Time) {
+	m.mu.Lock()
+	m.shutdown = &cluster.Interruption{Reason: cluster.ShutdownReason, At: cluster.TimeOf(by)}
+	m.mu.Unlock()
+	m.Refresh()
 }

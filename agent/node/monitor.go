@@ -69,6 +69,7 @@ type Monitor struct {
 	mu           sync.Mutex
 	record       *cluster.Node
 	interruption *cluster.Interruption // nil if none is announced
+	shutdown     *cluster.Interruption // see AnnounceShutdown
 	low          string                // see LowDisk
 	consul       map[string]string     // see SetConsul
 	consulDown   bool
@@ -114,6 +115,7 @@ func (m *Monitor) Run(ctx context.Context, users DeviceUsers) {
 	m.cfg.Devices.changed = m.Refresh
 	wg.Go(func() { m.cfg.Devices.watch(ctx) })
 	wg.Go(func() { m.cfg.Devices.testDevices(ctx) })
+	wg.Go(func() { m.cfg.Devices.watchTaken(ctx) })
 	if m.cfg.Notices != nil {
 		wg.Go(func() { m.watchNotices(ctx) })
 	}

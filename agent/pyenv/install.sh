@@ -4,7 +4,7 @@
 # install.sh sync          creates the environment RX_ENV with the versions in uv.lock
 #
 # ARGS name the requirements, as for "uv pip install". They are in the working directory. RX_TOOLS is a directory that
-# is kept between calls.
+# is kept between calls. The exit code is 65 if no versions satisfy the requirements.
 set -eu
 exec >&2
 
@@ -34,7 +34,8 @@ resolve)
 		shift
 		[ "$word" = -r ] || set -- "$@" "$word"
 	done
-	"$uv" pip compile --quiet --python "$python" --no-header --no-annotate --output-file .rx-pins.txt "$@"
+	"$uv" pip compile --quiet --python "$python" --no-header --no-annotate --output-file .rx-pins.txt "$@" ||
+		exit $(($? == 1 ? 65 : 2)) # uv exits with 2 if it cannot reach the index
 	;;
 install)
 	"$uv" venv --quiet --allow-existing --python "$python" "$RX_ENV"

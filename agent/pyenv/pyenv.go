@@ -337,3 +337,6 @@ func usage(ctx context.Context, path string) int64 {
 	bytes, _ := dir.Usage(ctx) // files may vanish during the walk
 	return bytes
 }
+
+// ExitUnsatisfiable is the exit code of a Step that has found no versions for the requirements.
+const ExitUnsatisfiable = 65

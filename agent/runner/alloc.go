@@ -191,16 +191,16 @@ func (r *Alloc) setUp() bool {
 		return false
 	}
 	if len(r.tasks) == 0 {
-		r.fail("the servers sent no job version with this task group")
+		r.fail(cluster.CauseSetup, "the servers sent no job version with this task group")
 		return false
 	}
 	if low := r.env.Node.LowDisk(); low != "" && !r.prepared() {
-		r.fail("the node's disk is nearly full: " + low)
+		r.fail(cluster.CauseSetup, "the node's disk is nearly full: "+low)
 		return false
 	}
 	err := r.build()
 	if err != nil && !r.prepared() {
-		r.fail("failed to build allocation directory: " + err.Error())
+		r.fail(cluster.CauseSetup, "failed to build allocation directory: "+err.Error())
 		return false
 	}
 	// Tolerate the error, because the tasks may already be running. One of them may have caused the error by replacing
@@ -212,7 +212,7 @@ func (r *Alloc) setUp() bool {
 }
 
 // fail marks the allocation as failed before any of its tasks has started.
-func (r *Alloc) fail(text string) {
+func (r *Alloc) fail(cause cluster.Cause, text string) {
 	// If a previous agent had begun to set up a task, let the hooks clean up.
 	if !r.untouched() {
 		for _, t := range r.tasks {
@@ -229,6 +229,7 @@ func (r *Alloc) fail(text string) {
 		r.local.ClientStatus = cluster.AllocClientFailed
 		r.local.ClientDescription = text
 		r.local.Failure = text
+		r.local.Cause = cause
 		r.ended = true
 	})
 }

@@ -59,7 +59,7 @@ func (r *Alloc) awaitResources(ctx context.Context) bool {
 		select {
 		case <-other.done:
 		case <-timer.C:
-			r.fail(fmt.Sprintf("timed out after %s waiting for %s", limit, user))
+			r.fail(cluster.CauseBusy, fmt.Sprintf("timed out after %s waiting for %s", limit, user))
 			return false
 		case <-r.stop:
 		case <-r.env.suspend.Done():
@@ -98,7 +98,14 @@ func (r *Alloc) maxStopTime() time.Duration {
 // so that it is placed elsewhere, and returns false. A device without memory statistics is assumed to have enough
 // memory.
 func (r *Alloc) awaitMemory(ctx context.Context) bool {
-	end := time.Now().Add(memoryWait)
+	limit := memoryWait
+	r.mu.Lock()
+	if r.group().Requeues() { // it loses nothing by moving on
+		limit = stopMargin
+	}
+	r.mu.Unlock()
+
+	end := time.Now().Add(limit)
 	for reported := false; ; {
 		shortage := r.peers.memoryShortage(r)
 		if shortage == "" {
@@ -106,11 +113,11 @@ func (r *Alloc) awaitMemory(ctx context.Context) bool {
 		}
 		if !reported {
 			reported = true
-			r.log.Warn("waiting for device memory", "lack", shortage, "at_most", memoryWait)
+			r.log.Warn("waiting for device memory", "lack", shortage, "at_most", limit)
 			r.update(func() { r.addSetupEvent("Waiting for device memory: " + shortage) })
 		}
 		if time.Now().After(end) {
-			r.fail("device memory is in use by processes outside rxvision: " + shortage)
+			r.fail(cluster.CauseBusy, "device memory is in use by processes outside rxvision: "+shortage)
 			return false
 		}
 		select {

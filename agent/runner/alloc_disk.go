@@ -40,7 +40,7 @@ func (r *Alloc) confine(ctx context.Context, account *disk.Account) bool {
 	untilStop, cancel := r.untilStopped(ctx, cluster.DiskHandoverTimeout) // inherited files take time
 	defer cancel()
 	if err := account.Confine(untilStop, string(r.dir)); err != nil && !errors.Is(err, context.Canceled) {
-		r.fail(err.Error())
+		r.fail(cluster.CauseSetup, err.Error())
 		return false
 	}
 	return ctx.Err() == nil

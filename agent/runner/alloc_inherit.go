@@ -79,7 +79,7 @@ func (r *Alloc) inheritData(ctx context.Context) bool {
 // startEmpty removes partial data after a failed attempt, and reports whether to proceed.
 func (r *Alloc) startEmpty(previous string, cause error, stopped bool) bool {
 	if err := r.clearFiles(); err != nil {
-		r.fail("failed to remove the incomplete data of the previous allocation: " + err.Error())
+		r.fail(cluster.CauseSetup, "failed to remove the incomplete data of the previous allocation: "+err.Error())
 		return false
 	}
 	if stopped {

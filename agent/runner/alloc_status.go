@@ -121,6 +121,8 @@ func (r *Alloc) publish() {
 	}
 	if !a.ClientTerminal() {
 		a.Serving = r.serving()
+	} else {
+		a.Cause = r.cause()
 	}
 	r.env.Reporter.Report(a) // under mu, so that an older status cannot replace a newer one
 }

@@ -94,6 +94,32 @@ func (m *Manager) Suspend() {
 	}
 }
 
+// MaxStopTime returns the longest time that a running allocation may take to stop.
+func (m *Manager) MaxStopTime() (longest time.Duration) {
+	for _, r := range m.Active() {
+		r.mu.Lock()
+		if g := r.group(); g != nil {
+			longest = max(longest, g.MaxShutdownTime())
+		}
+		r.mu.Unlock()
+	}
+	return longest
+}
+
+// Remaining returns the number of allocations that have not ended, and how many of them are stopping.
+func (m *Manager) Remaining() (all, stopping int) {
+	for _, r := range m.All() {
+		if r.Ended() {
+			continue
+		}
+		all++
+		if r.stopState().requested {
+			stopping++
+		}
+	}
+	return all, stopping
+}
+
 // Close detaches from the tasks, which keep running. Apply must not be called afterwards.
 func (m *Manager) Close() {
 	m.cancel()

@@ -121,7 +121,7 @@ func (m *Manager) memoryShortage(r *Alloc) string {
 // allocations, in MiB.
 func deviceShortage(s gpu.Stats, use cluster.DeviceUsage, held int64) string {
 	total := *s.MemoryMiB
-	foreign := *s.UsedMiB - held - driverReserve(total)
+	foreign := s.ForeignMiB(held)
 	wants := use.MiB
 	if use.Whole > 0 {
 		wants = total
@@ -133,5 +133,22 @@ func deviceShortage(s gpu.Stats, use cluster.DeviceUsage, held int64) string {
 	return ""
 }
 
-// driverReserve returns how much device memory the driver itself may use, in MiB.
-func driverReserve(total int64) int64 { return max(1024, total/16) }
+// DeviceUse implements node.DeviceUsers. An allocation that has yet to start a task uses nothing.
+func (m *Manager) DeviceUse() map[string]cluster.DeviceUsage {
+	use := cluster.NewNodeUsage(&cluster.Node{})
+	for _, r := range m.Active() {
+		running := func(t *taskRunner) bool { return t.state().Run != nil }
+		if slices.ContainsFunc(slices.Collect(maps.Values(r.tasks)), running) {
+			use.Add(r.Desired())
+		}
+	}
+	return use.Devices
+}
+
+// PIDs implements node.DeviceUsers.
+func (m *Manager) PIDs() (pids []int) {
+	for _, r := range m.Active() {
+		pids = append(pids, r.footprint().PIDs...)
+	}
+	return pids
+}

@@ -35,6 +35,7 @@ type taskOwner interface {
 	User() int
 	spec(name string) hook.Spec
 	stopState() stopState
+	hostTrouble(ctx context.Context) cluster.Cause
 	setUpNetwork(ctx context.Context) (driver.Network, error)
 	// flushServices waits briefly until the registered services match the state of the tasks.
 	flushServices(ctx context.Context)
@@ -146,6 +147,45 @@ const (
 // reasonLost is the restart reason for a lost task. Such a restart bypasses the policy.
 const reasonLost = "Task was lost while the agent was down"
 
+// An ending describes how a run, or the attempt to start one, has ended.
+type ending struct {
+	stop   stopCause
+	result outcome
+	cause  cluster.Cause
+}
+
+// failedStart returns the ending of a run that never started.
+func failedStart(result outcome, cause cluster.Cause) ending { return ending{exited, result, cause} }
+
+// endingOf classifies the exit of a process, which a previous agent has started if recovered is set.
+func (t *taskRunner) endingOf(ctx context.Context, h driver.Handle, stop stopCause, recovered bool) ending {
+	exit := h.Exit()
+	end := ending{stop, succeeded, cluster.CauseExit}
+	if !exit.Success() || stop == unhealthy {
+		end.result = retryable
+	}
+	if stop != exited && !endedByShutdown(h.State(), exit) {
+		return end
+	}
+
+	spec := t.Spec()
+	end.cause = t.causeOfExit(ctx, h.State(), exit)
+	vanished := exit.Lost || end.cause == cluster.CauseShutdown
+	switch {
+	case stop != exited:
+		return end
+	case spec.Group.Requeues() && end.cause.Requeues(): // another node may be better, and a gang must start together
+		end.result = unrecoverable
+	case vanished && recovered:
+		end.stop = lost
+	case vanished:
+		end.result = retryable
+	case isFinalFailure(spec.Task, exit):
+		end.result = unrecoverable
+	}
+	return end
+}
+
 // run runs the task until it has finished permanently or ctx is canceled.
 func (t *taskRunner) run(ctx context.Context) {
 	defer close(t.done)
@@ -156,44 +196,35 @@ func (t *taskRunner) run(ctx context.Context) {
 	}
 	h, finished := t.recover(ctx)
 	for recovered := h != nil; !finished; recovered = false {
-		cause := exited
-		result := succeeded
+		end := ending{stop: exited, result: succeeded}
 		if h == nil && !t.awaitTurn(ctx) {
 			return // the next agent resumes waiting
 		}
 		if h == nil && t.kill.Err() == nil && !t.cutOff() {
-			if h, result = t.start(ctx); h == nil && (ctx.Err() != nil || t.env.suspend.Err() != nil) {
+			if h, end = t.start(ctx); h == nil && (ctx.Err() != nil || t.env.suspend.Err() != nil) {
 				return // the next agent starts the task
 			}
 		}
 		var last *cluster.TaskEvent
 		if h != nil {
-			if cause = t.watch(ctx, h); cause == detached {
+			stop := t.watch(ctx, h)
+			if stop == detached {
 				return
 			}
-			exit := h.Exit()
-			if !exit.Success() || cause == unhealthy {
-				result = retryable
-			}
-			if cause == exited && isFinalFailure(t.Spec().Task, exit) {
-				result = unrecoverable
-			}
-			if exit.Lost && recovered && cause == exited {
-				cause = lost
-			}
-			last = t.terminated(exit)
-			if !t.saveWork(ctx, exit, cause, result) {
+			end = t.endingOf(ctx, h, stop, recovered)
+			last = t.terminated(h.Exit())
+			if !t.saveWork(ctx, h.Exit(), end.stop, end.result) {
 				return // the next agent recovers the exit
 			}
 		}
 		t.hooks.AfterExit()
-		v := t.conclude(cause, result, last)
+		v := t.conclude(end, last)
 		t.variables.remove()
 		if h != nil {
 			_ = os.Remove(h.State().Identity.StatusFile) // a lost task has no status file
 			h = nil
 		}
-		finished = cause == suspended || !v.restart || !t.pause(ctx, v.delay)
+		finished = end.stop == suspended || !v.restart || !t.pause(ctx, v.delay)
 	}
 }
 
@@ -270,7 +301,8 @@ func (t *taskRunner) terminated(exit driver.Exit) *cluster.TaskEvent {
 
 // conclude decides whether to restart the task. It stores the decision and the exit event in one write, so an agent
 // crash cannot cause the exit to be lost or counted twice.
-func (t *taskRunner) conclude(cause stopCause, result outcome, last *cluster.TaskEvent) (v decision) {
+func (t *taskRunner) conclude(end ending, last *cluster.TaskEvent) (v decision) {
+	cause, result := end.stop, end.result
 	spec := t.Spec()
 	policy := cmp.Or(spec.Task.RestartPolicy, spec.Group.RestartPolicy)
 	overrun := t.owner.stopState().overLimit
@@ -288,6 +320,7 @@ func (t *taskRunner) conclude(cause stopCause, result outcome, last *cluster.Tas
 	}
 	now := time.Now()
 	random := rand.Float64()
+	requeues := spec.Group.Requeues() && !overrun
 	t.update(func(l *store.Task) {
 		s := l.State
 		l.Run = nil
@@ -318,8 +351,14 @@ func (t *taskRunner) conclude(cause stopCause, result outcome, last *cluster.Tas
 		if last != nil {
 			s.FinishedAt = cluster.Time(last.Time)
 		}
+		if !l.Failing {
+			l.Cause = end.cause
+		}
 		if v.reason != "" {
 			addEvent(s, notRestartingEvent(v))
+		}
+		if requeues && v.failed && l.Cause.Requeues() {
+			explainRequeue(l, spec.Alloc)
 		}
 	})
 	if v.restart {
@@ -402,7 +441,7 @@ func (t *taskRunner) recover(ctx context.Context) (h driver.Handle, finished boo
 }
 
 // start prepares and starts a run. On failure, it emits an event and returns a nil Handle with the kind of failure.
-func (t *taskRunner) start(ctx context.Context) (driver.Handle, outcome) {
+func (t *taskRunner) start(ctx context.Context) (driver.Handle, ending) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(t.env.suspend, cancel)()
@@ -410,32 +449,32 @@ func (t *taskRunner) start(ctx context.Context) (driver.Handle, outcome) {
 	if t.state().Storing {
 		err := errors.New("the task cannot run again in this allocation, because it has given up its devices")
 		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
-		return nil, unrecoverable
+		return nil, failedStart(unrecoverable, cluster.CauseSetup)
 	}
 
 	spec := t.Spec()
 	drv, err := t.env.Drivers.Get(spec.Task.Driver)
 	if err != nil {
 		t.Emit(driver.FailureEvent(driver.EventDriverFailure, "driver_error", err))
-		return nil, unrecoverable
+		return nil, failedStart(unrecoverable, cluster.CauseSetup)
 	}
 	sandbox, owner, err := t.env.Drivers.Admit(spec.Alloc.Namespace, spec.Group, spec.Task, t.owner.User())
 	if err != nil {
 		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
 		t.log.Warn("task is not admitted", "error", err)
-		return nil, unrecoverable
+		return nil, failedStart(unrecoverable, cluster.CauseInvalid)
 	}
 
 	network, err := t.owner.setUpNetwork(ctx)
 	if err != nil {
 		t.Emit(driver.FailureEvent(driver.EventSetupFailure, "setup_error", err))
-		return nil, retryable
+		return nil, failedStart(retryable, cluster.CauseSetup)
 	}
 	spec.Alloc = t.Spec().Alloc // now with its network; the task stays the one that was admitted
 	statusDir := t.env.statusDir(spec.Alloc.ID)
 	if err := os.MkdirAll(statusDir, 0o700); err != nil {
 		t.Emit(driver.FailureEvent(driver.EventDriverFailure, "driver_error", err))
-		return nil, retryable
+		return nil, failedStart(retryable, cluster.CauseSetup)
 	}
 	c := &driver.Config{
 		Job:         spec.Job,
@@ -454,14 +493,14 @@ func (t *taskRunner) start(ctx context.Context) (driver.Handle, outcome) {
 	c.Notice = func(text string) { t.Emit(c.Env.Redact(driver.MessageEvent(driver.EventDriver, text))) }
 	if failure := t.hooks.BeforeStart(ctx, c); failure != nil {
 		if ctx.Err() != nil { // the hook was interrupted
-			return nil, retryable
+			return nil, failedStart(retryable, cluster.CauseStop)
 		}
 		t.Emit(c.Env.Redact(failure.Event))
 		t.log.Warn("task did not start", "error", failure)
 		if failure.Retryable {
-			return nil, retryable
+			return nil, failedStart(retryable, failure.Cause)
 		}
-		return nil, unrecoverable
+		return nil, failedStart(unrecoverable, failure.Cause)
 	}
 	if !t.state().Prepared {
 		t.update(func(l *store.Task) { l.Prepared = true })
@@ -478,12 +517,12 @@ func (t *taskRunner) start(ctx context.Context) (driver.Handle, outcome) {
 			addEvent(l.State, event)
 		})
 		if driver.Transient(err) {
-			return nil, retryable
+			return nil, failedStart(retryable, driver.CauseOf(err))
 		}
-		return nil, unrecoverable
+		return nil, failedStart(unrecoverable, driver.CauseOf(err))
 	}
 	t.started(h)
-	return h, succeeded
+	return h, ending{}
 }
 
 // started records that the task is running.

@@ -21,7 +21,7 @@ func terminatedEvent(subject string, exit driver.Exit, crash string) *cluster.Ta
 	}
 	e := driver.NewEvent(driver.EventTerminated, "", "exit_code", strconv.Itoa(exit.Code),
 		"signal", strconv.Itoa(exit.Signal),
-		"oom_killed", strconv.FormatBool(exit.OOMKilled))
+		"oom_killed", strconv.FormatBool(exit.OOMKilled && !exit.HostOOM))
 	e.ExitCode = exit.Code
 	e.Signal = exit.Signal
 	if !exit.Finished.IsZero() {
@@ -45,6 +45,10 @@ func exitReason(subject string, exit driver.Exit) string {
 	switch {
 	case exit.Lost:
 		return subject + " was lost: its supervisor or container is gone, or the machine was restarted"
+	case exit.Shutdown:
+		return subject + " was stopped by its host"
+	case exit.HostOOM:
+		return subject + " was killed, because its host ran out of memory"
 	case exit.OOMKilled:
 		return subject + " was killed for exceeding its memory limit"
 	case exit.Signal != 0:

@@ -19,16 +19,22 @@ func (t *taskRunner) Dir() driver.Dir { return t.owner.Dir().Task(t.name) }
 func (t *taskRunner) Kill()           { t.requestKill(nil) }
 func (t *taskRunner) DisableRestart() { t.noRestart.Store(true) }
 
-func (t *taskRunner) Fail(e *cluster.TaskEvent) {
+func (t *taskRunner) Fail(cause cluster.Cause, e *cluster.TaskEvent) {
 	e.FailsTask = true
-	t.update(func(l *store.Task) { l.Failing = l.Failing || !l.Stopping })
+	t.update(func(l *store.Task) {
+		if !l.Stopping {
+			l.Failing = true
+			l.Cause = cause
+		}
+	})
 	t.requestKill(e)
 }
 
-func (t *taskRunner) FailExit(e *cluster.TaskEvent) {
+func (t *taskRunner) FailExit(cause cluster.Cause, e *cluster.TaskEvent) {
 	e.FailsTask = true
 	t.update(func(l *store.Task) {
 		l.Failing = true
+		l.Cause = cause
 		addEvent(l.State, e)
 	})
 	t.requestKill(nil)

@@ -75,6 +75,7 @@ type Alloc struct {
 	StartedEmpty      bool         `json:",omitempty"` // gave up on the previous allocation's data
 	DataGone          bool         `json:",omitempty"` // has no data to pass on to a replacement
 
+	Cause   cluster.Cause          `json:",omitempty"` // goes with Failure, unless the allocation is over a limit
 	Network *cluster.NetworkStatus `json:",omitempty"` // its latest network namespace; replaced, never modified
 }
 
@@ -95,6 +96,7 @@ type Task struct {
 	Storing  bool             `json:",omitempty"` // it has exited for good, and given up its devices to store its files
 	Unsaved  bool             `json:",omitempty"` // the files of its last run exist only on this node
 
+	Cause      cluster.Cause       `json:",omitempty"` // why it is failing, or why its last run has ended
 	Checkpoint *cluster.Checkpoint `json:",omitempty"` // latest reported checkpoint; replaced, never modified
 
 	Hooks map[string]json.RawMessage `json:",omitempty"` // private state of each hook, by name

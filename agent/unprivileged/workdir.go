@@ -14,14 +14,16 @@ import (
 	"github.com/rxvision/rxvision/agent/unprivileged/pyproject"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/checkpoint"
+	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/taskfs"
 	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // A workDir is the checkpoint directory of one task.
 type workDir struct {
-	agent *agent
-	dir   *taskfs.Dir
+	agent    *agent
+	dir      *taskfs.Dir
+	resumeIf string
 
 	mu     sync.Mutex // a canceled call may still run when the next one arrives
 	writer *checkpoint.Writer
@@ -47,7 +49,7 @@ func offerWorkDir(a *agent, boot string) {
 func openWorkDir(a *agent, boot string, in helper.WorkDir) (*workDir, error) {
 	c := checkpoint.Config{
 		Boot: boot, Servers: a, Rank: in.Rank, Ranks: in.Ranks, MaxBytes: in.MaxBytes, Settle: checkpoint.DefaultSettle,
-		Code: in.Code, Resume: in.Resume, Links: in.Links,
+		Code: in.Code, Resume: in.Resume, Links: in.Links, Scratch: in.Scratch,
 		Warn: a.warn, Progress: a.notice, Moved: func(int64) { a.progress() },
 		Save: func(s checkpoint.State) {
 			state, _ := json.Marshal(s) // cannot fail
@@ -63,7 +65,7 @@ func openWorkDir(a *agent, boot string, in helper.WorkDir) (*workDir, error) {
 		}
 	}
 	dir := taskfs.FromFile(in.Files[0])
-	return &workDir{agent: a, dir: dir, writer: checkpoint.NewWriter(dir, c)}, nil
+	return &workDir{agent: a, dir: dir, resumeIf: in.ResumeIf, writer: checkpoint.NewWriter(dir, c)}, nil
 }
 
 // permanent marks an error that another attempt would repeat.
@@ -73,12 +75,13 @@ func (w *workDir) restore(ctx context.Context, in helper.Ownership) (helper.Save
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	resumed, err := w.writer.Start(ctx, tree.Target{Perm: in.Perm, UID: in.UID, GID: in.GID})
+	saved := helper.Saved{HeadID: w.saved().HeadID, HostFault: proc.IsHostFault(err)}
 	if _, local := errors.AsType[*fs.PathError](err); local {
 		err = permanent(err)
 	}
 
-	saved := helper.Saved{HeadID: w.saved().HeadID}
 	if resumed != nil {
+		saved.ResumePath = w.writer.ResumePath(resumed.Path, w.resumeIf)
 		saved.Checkpoint = &cluster.Checkpoint{Step: resumed.Step, Time: resumed.Written, Path: resumed.Path}
 	}
 	return saved, err
@@ -95,12 +98,12 @@ func (w *workDir) sync(ctx context.Context, in helper.Announcement) (helper.Save
 }
 
 func (w *workDir) awaitPause(ctx context.Context, _ helper.None) (helper.None, error) {
-	checkpoint.AwaitPause(ctx, w.dir, checkpoint.DefaultSettle)
+	w.writer.AwaitPause(ctx)
 	return helper.None{}, nil
 }
 
 func (w *workDir) finish(ctx context.Context, in helper.Exit) (helper.Saved, error) {
-	exit := checkpoint.Exit{Outcome: checkpoint.Failed, At: in.At}
+	exit := checkpoint.Exit{Outcome: checkpoint.Failed, At: in.At, Synced: in.Synced}
 	if in.Succeeded {
 		exit.Outcome = checkpoint.Succeeded
 	} else if in.Stopped {
@@ -113,7 +116,11 @@ func (w *workDir) finish(ctx context.Context, in helper.Exit) (helper.Saved, err
 	if errors.Is(err, fs.ErrNotExist) {
 		err = permanent(err)
 	}
-	return w.saved(), err
+
+	saved := w.saved()
+	saved.HostFault = errors.Is(err, checkpoint.ErrRebooted)
+	saved.Partial = errors.As(err, new(checkpoint.OverfullError))
+	return saved, err
 }
 
 // saved describes the checkpoints. The caller must hold mu.

@@ -19,6 +19,8 @@ type JobResult struct {
 	ExitCode                     *int
 	Reason                       string `json:",omitempty"` // why a job has failed without running
 	Submitted, Started, Finished cluster.Time
+	// Cause is why the last attempt of a failed job has ended.
+	Cause cluster.Cause `json:",omitempty"`
 	// Expires is when the history deletes the job. It is set only if the result was read from the history.
 	Expires cluster.Time `json:",omitempty"`
 }

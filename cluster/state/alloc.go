@@ -1,13 +1,15 @@
 package state
 
 import (
+	"cmp"
+
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/internal/sorted"
 )
 
 // UpdateAllocs carries allocation updates from nodes. Only ID, NodeID, Epoch, ClientStatus, ClientDescription,
-// TaskStates, DeploymentStatus, Revision, Serving and Checkpoints are read. Each update is compared with the stored
-// allocation. It is ignored if its Epoch is older, its Revision is not newer, or its NodeID differs.
+// TaskStates, DeploymentStatus, Revision, Serving, Checkpoints and Cause are read. Each update is compared with the
+// stored allocation. It is ignored if its Epoch is older, its Revision is not newer, or its NodeID differs.
 type UpdateAllocs struct {
 	Stamp
 	// NodeID identifies the sender. Updates to other nodes' allocations are ignored. NodeID is "" if the proposer has
@@ -90,6 +92,9 @@ func (t *tx) stopAlloc(old *cluster.Allocation, s *cluster.AllocStop) {
 		a.DesiredStatus = s.DesiredStatus
 		a.DesiredDescription = s.DesiredDescription
 	}
+	if !old.Terminal() && t.stamp.Rules >= fifthRules {
+		a.Cause = s.Cause
+	}
 	if s.FollowupEvalID != "" {
 		a.FollowupEvalID = s.FollowupEvalID
 	}
@@ -127,6 +132,7 @@ func (t *tx) placeAlloc(a *cluster.Allocation, job *cluster.Job) {
 		a.Epoch = t.index
 		a.CreateTime = t.stamp.Time
 		a.Revision = 0
+		a.Cause = ""
 		a.ClientStatus = cluster.AllocClientPending
 		a.Serving = initialServing(job, a.TaskGroup)
 		a.NetworkStatus = nil
@@ -149,6 +155,7 @@ func (t *tx) placeAlloc(a *cluster.Allocation, job *cluster.Job) {
 		a.NetworkStatus = old.NetworkStatus
 		a.UnknownSince = old.UnknownSince
 		a.Checkpoints = old.Checkpoints
+		a.Cause = old.Cause
 		if old.Storing() && t.stamp.Rules >= fourthRules { // the plan may be older than the release of its devices
 			a.AllocatedResources = old.AllocatedResources
 		}
@@ -221,6 +228,14 @@ func (t *tx) updateAllocs(c *UpdateAllocs) {
 		}
 		if a.ClientTerminal() {
 			a.Serving = nil
+		}
+		if a.ClientTerminal() && t.stamp.Rules >= fifthRules {
+			a.Cause = cmp.Or(old.Cause, u.Cause)
+			// The gang was stopped when a peer noticed that this member was gone, before this node could say why.
+			if old.Cause == cluster.CauseGang && u.Cause == cluster.CauseShutdown {
+				a.Cause = u.Cause
+				failed = append(failed, a.JobKey())
+			}
 		}
 		if old.ClientStatus == cluster.AllocClientUnknown {
 			t.cancelDisconnectEval(&a)

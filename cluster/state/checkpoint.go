@@ -158,7 +158,10 @@ func (t *tx) reportCheckpoint(c *ReportCheckpoint) *cluster.Error {
 	}
 
 	if c.Report.Add != nil && t.stamp.Rules < fifthRules {
-		c.Report.Add.Held = 0 // older servers do not know the field
+		c.Report.Add.Held = 0 // older servers do not know these fields
+		if tree := c.Report.Add.Tree; tree != nil {
+			tree.Overfull = nil
+		}
 	}
 
 	job := t.JobVersion(nil, a.JobKey(), a.JobVersion)
@@ -180,6 +183,9 @@ func (t *tx) reportCheckpoint(c *ReportCheckpoint) *cluster.Error {
 			if storesStates {
 				startRun(set, job, g)
 			}
+		}
+		if t.stamp.Rules >= fifthRules {
+			markRestart(set, cluster.Time(t.stamp.Time))
 		}
 		set.Policy = *g.Checkpoints
 		set.Writers[rank] = cluster.CheckpointWriter{AllocID: a.ID}
@@ -435,7 +441,7 @@ func checkpointFootprint(set *cluster.CheckpointSet) Footprint {
 	for _, p := range set.Parts() {
 		size += partBytes + len(p.Name)*(1+len(p.Best))
 		if p.Tree != nil {
-			size += partBytes + len(strings.Join(p.Tree.Entries, ""))
+			size += partBytes + len(strings.Join(p.Tree.Entries, "")) + len(strings.Join(p.Tree.Overfull, ""))
 		}
 	}
 	for _, c := range set.Stored {

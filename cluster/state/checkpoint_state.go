@@ -1,7 +1,9 @@
 package state
 
 import (
+	"cmp"
 	"slices"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -14,9 +16,38 @@ func startRun(set *cluster.CheckpointSet, job *cluster.Job, g *cluster.TaskGroup
 	}
 }
 
+// markRestart marks the state that a starting task gets. The task may ignore that state, and save over its files.
+func markRestart(set *cluster.CheckpointSet, now cluster.Time) {
+	if head := set.Head(); head != nil && head.Worked == 0 {
+		marked := *head
+		marked.Worked = max(time.Duration(head.Stored-cmp.Or(set.Started, head.Stored)), 1)
+		set.Stored = slices.Clone(set.Stored)
+		set.Stored[slices.Index(set.Stored, head)] = &marked
+	}
+	set.Started = now
+}
+
+// beforeRestarts returns the marked states to keep: those of the first, the longest and the three latest attempts.
+func beforeRestarts(set *cluster.CheckpointSet) []*cluster.StoredCheckpoint {
+	const latest = 3
+	marked := slices.DeleteFunc(set.States(), func(c *cluster.StoredCheckpoint) bool { return c.Worked == 0 })
+	if len(marked) <= latest {
+		return marked
+	}
+
+	oldest := marked[len(marked)-1]
+	longest := slices.MaxFunc(marked, func(a, b *cluster.StoredCheckpoint) int { return cmp.Compare(a.Worked, b.Worked) })
+	return append(marked[:latest], oldest, longest)
+}
+
 func validTree(p *cluster.CheckpointPart) bool {
 	const maxText = 64
 	t := p.Tree
+	badPath := func(path string) bool { return !cluster.ValidCheckpointPath(path) }
+	if len(t.Overfull) > cluster.MaxOverfull || slices.ContainsFunc(t.Overfull, badPath) {
+		return false
+	}
+
 	badName := func(name string) bool { return !cluster.ValidCheckpointName(name) }
 	names := (p.Name == "" || cluster.ValidCheckpointPath(p.Name)) && !slices.ContainsFunc(t.Entries, badName)
 	return names && p.Manifest != "" && p.Best == nil && len(t.Entries) <= cluster.MaxCheckpointEntries &&
@@ -121,7 +152,7 @@ func leadPart(parts []cluster.CheckpointPart) cluster.CheckpointPart {
 }
 
 // trimStates limits the current run's good states, and its failed ones, to Policy.Keep each. A state in which only
-// logs have grown counts for nothing, and is kept only while it is the newest.
+// logs have grown counts for nothing, and is kept only while it is the newest. The states of beforeRestarts stay too.
 func trimStates(set *cluster.CheckpointSet) {
 	dropped := map[*cluster.StoredCheckpoint]bool{}
 	counts := map[bool]int{} // by whether the state is a failed one
@@ -138,6 +169,9 @@ func trimStates(set *cluster.CheckpointSet) {
 			dropped[c] = counts[failed] > set.Policy.Keep
 		}
 		newestGood = newestGood && failed
+	}
+	for _, c := range beforeRestarts(set) {
+		dropped[c] = false
 	}
 	set.Stored = slices.DeleteFunc(slices.Clone(set.Stored), func(c *cluster.StoredCheckpoint) bool { return dropped[c] })
 }

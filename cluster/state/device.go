@@ -155,7 +155,11 @@ func (t *tx) putNodeWithDevices(old, n *cluster.Node) {
 			default:
 				d.UnhealthySince = cluster.Time(t.stamp.Time)
 			}
+			t.takenEvent(n, was, d)
 			if was == nil || was.Healthy == d.Healthy && was.HealthDescription == d.HealthDescription {
+				continue
+			}
+			if was.Healthy && d.Healthy && was.TakenBy != d.TakenBy {
 				continue
 			}
 			details := map[string]string{"device": d.ID}
@@ -199,4 +203,15 @@ func (t *tx) putNodeWithDevices(old, n *cluster.Node) {
 		e.NodeID = n.ID
 		e.NodeModifyIndex = t.index
 	})
+}
+
+// takenEvent records when a device is taken or released by processes outside rxvision. The old record may be nil.
+func (t *tx) takenEvent(n *cluster.Node, old, d *cluster.NodeDevice) {
+	wasTaken := old != nil && old.TakenBy != ""
+	switch {
+	case !wasTaken && d.TakenBy != "":
+		t.nodeEvent(n, "Device "+d.ID+" is "+cluster.DeviceTaken+", by "+d.TakenBy, map[string]string{"device": d.ID})
+	case wasTaken && d.TakenBy == "":
+		t.nodeEvent(n, "Device "+d.ID+" is no longer "+cluster.DeviceTaken, map[string]string{"device": d.ID})
+	}
 }

@@ -3,6 +3,7 @@ package state
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -312,10 +313,17 @@ func (t *tx) updateEligibility(c *UpdateEligibility) *cluster.Error {
 		return cluster.Errorf(cluster.CodeConflict,
 			"can not set node's scheduling eligibility to eligible while it is draining")
 	}
-	if old.SchedulingEligibility == c.Eligibility {
+	outlastsNotice := c.Eligibility == cluster.NodeIneligible && ineligibleByNotice(old) && t.stamp.Rules >= fifthRules
+	if old.SchedulingEligibility == c.Eligibility && !outlastsNotice {
 		return nil
 	}
 	n := *old
+	if outlastsNotice {
+		last := *old.LastDrain
+		last.Meta = maps.Clone(last.Meta)
+		last.Meta[metaStaysIneligible] = "true"
+		n.LastDrain = &last
+	}
 	n.SchedulingEligibility = c.Eligibility
 	t.nodeEvent(&n, "Node marked as "+c.Eligibility+" for scheduling", nil)
 	t.putNode(&n)
@@ -427,14 +435,21 @@ func (t *tx) applyInterruption(old, n *cluster.Node) (drained bool) {
 	current := n.Interruption
 	switch {
 	case current != nil && (previous == nil || *previous != *current):
-		t.interrupt(n, current.Reason, current.At, nil)
+		meta := map[string]string{cluster.InterruptedBy: current.Reason}
+		byOperator := old.SchedulingEligibility == cluster.NodeIneligible && !ineligibleByNotice(old)
+		if byOperator && t.stamp.Rules >= fifthRules {
+			meta[metaStaysIneligible] = "true"
+		}
+		t.interrupt(n, current.Reason, current.At, meta)
 		return true
 	case current != nil || previous == nil:
 		return false // unchanged
 	case n.LastDrain == nil || n.LastDrain.Meta[cluster.InterruptedBy] == "":
 		return false // an operator has since started another drain; leave it alone
 	}
-	n.SchedulingEligibility = cluster.NodeEligible
+	if ineligibleByNotice(old) {
+		n.SchedulingEligibility = cluster.NodeEligible
+	}
 	if n.Drain {
 		n.Drain = false
 		n.DrainStrategy = nil
@@ -445,6 +460,17 @@ func (t *tx) applyInterruption(old, n *cluster.Node) (drained bool) {
 	}
 	t.nodeEvent(n, "Interruption notice withdrawn", nil)
 	return true
+}
+
+// metaStaysIneligible is set in the meta of an interruption's drain if an operator also keeps work off the node.
+const metaStaysIneligible = "rx_stays_ineligible"
+
+// ineligibleByNotice reports whether only its interruption notice keeps work off a node.
+func ineligibleByNotice(n *cluster.Node) bool {
+	if n.Interruption == nil || n.LastDrain == nil {
+		return false
+	}
+	return n.LastDrain.Meta[cluster.InterruptedBy] != "" && n.LastDrain.Meta[metaStaysIneligible] == ""
 }
 
 // dropNewFields removes the fields that servers with the given rules drop when they decode the node. Refusing the
@@ -466,6 +492,9 @@ func dropNewFields(n *cluster.Node, rules uint64) {
 			}
 			if rules < fourthRules {
 				d.Draining = false
+			}
+			if rules < fifthRules {
+				d.TakenBy = ""
 			}
 		}
 	}

@@ -40,6 +40,9 @@ func (s *Snapshot) AdmitReport(nodeID string, r *cluster.Allocation) (*cluster.A
 		ClientStatus: r.ClientStatus, ClientDescription: r.ClientDescription, TaskStates: r.TaskStates,
 		DeploymentStatus: r.DeploymentStatus, NetworkStatus: r.NetworkStatus, Checkpoints: r.Checkpoints,
 	}
+	if r.ClientTerminal() && r.Cause.Party() != "" { // a newer agent may know other causes
+		u.Cause = r.Cause
+	}
 	if job := s.JobOf(cmp.Or(known, u)); job != nil { // u names no job
 		g := job.Group(known.TaskGroup)
 		maps.DeleteFunc(u.TaskStates, func(task string, _ *cluster.TaskState) bool { return g.Task(task) == nil })

@@ -48,6 +48,11 @@ func minRules(c Command) uint64 {
 	case *RegisterServer, *RemoveServer:
 		return 0 // it must always be possible to upgrade or remove an outdated server
 	}
+	if c, ok := c.(*RegisterJob); ok && c.Job != nil {
+		if slices.ContainsFunc(c.Job.TaskGroups, (*cluster.TaskGroup).TunesRestore) {
+			return fifthRules
+		}
+	}
 	if needsFourthRules(c) {
 		return fourthRules
 	}

@@ -62,6 +62,9 @@ func newGPUList() *cobra.Command {
 				for _, d := range list {
 					health := "healthy"
 					order := "-"
+					if d.TakenBy != "" {
+						health = cluster.DeviceTaken + ", by " + d.TakenBy
+					}
 					if !d.Healthy {
 						health = d.HealthDescription
 					}

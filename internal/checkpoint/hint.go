@@ -10,12 +10,14 @@ import (
 	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // Names decide only which path a task is pointed to, never what is stored.
 var (
 	temporaryName = regexp.MustCompile(`(?i)^\.|^tmp|(^|[-_.])(tmp|temp|partial|incomplete)($|[-_.0-9])|\.(part|new)$`)
 	reportName    = regexp.MustCompile(`(?i)\.(log|out|err|txt|md|csv|tsv|jsonl|ya?ml|png|jpe?g|html)$|tfevents`)
+	logName       = regexp.MustCompile(`(?i)(^|[-_./])logs?($|[-_./])`)
 	lastName      = regexp.MustCompile(`(?i)(^|[-_.])(last|latest)($|[-_.])`)
 	stepName      = regexp.MustCompile(`(?i)(step|epoch|iter|checkpoint|ckpt)[-_=]?[0-9]`)
 	bestName      = regexp.MustCompile(`(?i)(^|[-_.])best($|[-_.])`)
@@ -95,4 +97,29 @@ func (t *listing) entries(skip func(*file) bool) (names []string, omitted int) {
 	names = slices.DeleteFunc(names, func(name string) bool { return !cluster.ValidCheckpointName(name) })
 	names = names[:min(len(names), cluster.MaxCheckpointEntries)]
 	return names, len(newest) - len(names)
+}
+
+// ResumePath returns the restored path that a script could load, or "". Call it right after Start. With a pattern, it
+// is the newest match. Otherwise it is the hint, or else the newest file that is no log or report.
+func (w *Writer) ResumePath(hint, pattern string) string {
+	if pattern == "" && w.listing.byPath[hint] != nil {
+		return hint
+	}
+
+	wanted := func(f *file) bool { return matches(pattern, f.Path) }
+	if pattern == "" {
+		wanted = func(f *file) bool {
+			isReport := reportName.MatchString(f.Path) && path.Ext(f.Path) != ".txt"
+			return f.Mode.IsRegular() && !isReport && !logName.MatchString(f.Path) && !temporaryName.MatchString(f.Path)
+		}
+	}
+	found := slices.DeleteFunc(slices.Clone(w.listing.files), func(f *file) bool {
+		return !wanted(f) || tree.IsNote(f.Path) || !cluster.ValidCheckpointPath(f.Path)
+	})
+	if len(found) == 0 {
+		return ""
+	}
+	return slices.MaxFunc(found, func(a, b *file) int {
+		return cmp.Or(cmp.Compare(a.Modified, b.Modified), cmp.Compare(stepOf(a.Path), stepOf(b.Path)))
+	}).Path
 }

@@ -2,6 +2,7 @@ package checkpoint
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -10,7 +11,6 @@ import (
 	"io"
 	"io/fs"
 	"path"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -45,12 +45,12 @@ type file struct {
 
 // A listing is a checkpoint directory, as seen at one time.
 type listing struct {
-	files   []*file // parents first
-	byPath  map[string]*file
-	size    int64    // bytes of data; holes do not count
-	saved   int64    // newest file.saved, or change of the top directory
-	skipped []string // files that cannot be stored, each with the reason
-	seeded  int      // number of files that were left out, because they are as their seed has them
+	files    []*file // parents first
+	byPath   map[string]*file
+	size     int64    // bytes of data; holes do not count
+	saved    int64    // newest file.saved, or change of the top directory
+	skipped  []string // files that cannot be stored, each with the reason
+	overfull []string // from the filter
 
 	unreadable []string             // paths of the skipped files that the Writer may not read
 	formats    map[tree.Stat]format // of the files that were read, so that hard links are read once
@@ -62,12 +62,12 @@ type seed map[string]string
 
 // scan reads a directory. The previous listing, which may be nil, shows which files are logs. An error with
 // cluster.CodeInvalid means that the directory cannot be stored as it is.
-func scan(dir *taskfs.Dir, previous *listing, given seed) (*listing, error) {
+func scan(dir *taskfs.Dir, previous *listing, only filter) (*listing, error) {
 	if previous == nil {
 		previous = new(listing)
 	}
-	t := &listing{byPath: map[string]*file{}, formats: map[tree.Stat]format{}}
-	if err := t.addDir(dir, "", previous, given); errors.Is(err, fs.ErrPermission) {
+	t := &listing{byPath: map[string]*file{}, formats: map[tree.Stat]format{}, overfull: only.overfull}
+	if err := t.addDir(dir, "", previous, only); errors.Is(err, fs.ErrPermission) {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "it is not readable: %v", err)
 	} else if err != nil {
 		return nil, err
@@ -80,12 +80,14 @@ func scan(dir *taskfs.Dir, previous *listing, given seed) (*listing, error) {
 	return t, nil
 }
 
-// AwaitPause waits until nothing but logs has changed in a directory for the time settle, or until ctx is done. It
-// returns at once if the directory cannot be read.
-func AwaitPause(ctx context.Context, dir *taskfs.Dir, settle time.Duration) {
+// AwaitPause waits until nothing but logs has changed for Config.Settle, or until ctx is done. It returns at once if
+// the directory cannot be read. It may be called concurrently with the other methods.
+func (w *Writer) AwaitPause(ctx context.Context) {
+	settle := w.Settle
+	only := cmp.Or(w.filter.Load(), &filter{scratch: w.Scratch})
 	var last *listing
 	for {
-		t, err := scan(dir, last, nil)
+		t, err := scan(w.dir, last, *only)
 		switch {
 		case errors.Is(err, tree.ErrChanged):
 		case err != nil, time.Since(time.Unix(0, t.saved)) >= settle+tree.ClockTick:
@@ -99,27 +101,17 @@ func AwaitPause(ctx context.Context, dir *taskfs.Dir, settle time.Duration) {
 	}
 }
 
-func (t *listing) addDir(dir *taskfs.Dir, prefix string, previous *listing, given seed) error {
-	infos, err := dir.ReadDir(tree.MaxFiles + 1 - len(t.files) + len(given) - t.seeded)
+func (t *listing) addDir(dir *taskfs.Dir, prefix string, previous *listing, only filter) error {
+	infos, err := only.list(dir, prefix)
 	if err != nil {
 		return err
 	}
-	slices.SortFunc(infos, func(a, b fs.FileInfo) int { return strings.Compare(a.Name(), b.Name()) })
 
-	for _, info := range infos {
-		if len(t.files)+len(t.skipped) >= tree.MaxFiles {
-			return cluster.Errorf(cluster.CodeInvalid,
-				"it has more than %d files: delete old checkpoints, and keep data sets elsewhere", tree.MaxFiles)
+	for i, info := range infos {
+		if len(t.files)+len(t.skipped)+len(infos[i:]) > tree.MaxFiles {
+			return errTooManyFiles
 		}
 		name := path.Join(prefix, info.Name())
-		if !info.IsDir() && !info.Mode().IsRegular() && info.Mode()&fs.ModeSymlink == 0 {
-			continue // sockets, pipes and devices hold no data
-		}
-		version, isGiven := given[name]
-		if isGiven && version == tree.StatOf(info).Version() {
-			t.seeded++
-			continue
-		}
 		f, err := t.look(dir, name, info, previous.byPath[name])
 		if t.skipUnreadable(name, err) {
 			continue
@@ -142,15 +134,15 @@ func (t *listing) addDir(dir *taskfs.Dir, prefix string, previous *listing, give
 		}
 		sub, err := dir.Sub(info.Name())
 		if err = tree.ChangedIfGone(name, err); err == nil {
-			err = errors.Join(t.addDir(sub, name, previous, given), sub.Close())
+			err = errors.Join(t.addDir(sub, name, previous, only), sub.Close())
 		}
 		if err != nil && !t.skipUnreadable(name, err) {
 			return err
 		}
+		_, isGiven := only.seed[name]
 		if last := len(t.files) - 1; isGiven && t.files[last] == f { // it has nothing new
 			t.files = t.files[:last]
 			delete(t.byPath, name)
-			t.seeded++
 		}
 	}
 	return nil
@@ -226,6 +218,9 @@ type versions struct{ All, Saves, Tensors string }
 func (t *listing) versions(announced Announcement, since int64) (v versions) {
 	all, saves := sha256.New(), sha256.New()
 	fmt.Fprintln(io.MultiWriter(all, saves), announced.Path, announced.Step)
+	for _, name := range t.overfull {
+		fmt.Fprintf(io.MultiWriter(all, saves), "without %q\n", name)
+	}
 	var tensors int64
 	for _, f := range t.files {
 		if f.Mode.IsDir() {

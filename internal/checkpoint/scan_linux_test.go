@@ -33,7 +33,7 @@ func TestUnreadableFilesAreSkipped(t *testing.T) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	_ = unix.Setfsuid(65534) // has no effect without root
-	got, err := scan(dir, nil, nil)
+	got, err := scan(dir, nil, filter{})
 	rxtest.Must(t, unix.Setfsuid(os.Getuid()))
 	rxtest.Must(t, err)
 

@@ -71,7 +71,7 @@ func TestLogsAreRecognizedByTheirGrowth(t *testing.T) {
 			var tr *listing
 			for _, text := range []string{c.before, c.after} {
 				rxtest.Must(t, os.WriteFile(filepath.Join(top, "f"), []byte(text), 0o600))
-				tr, err = scan(dir, tr, nil)
+				tr, err = scan(dir, tr, filter{})
 				rxtest.Must(t, err)
 			}
 			if got := tr.byPath["f"].Log; got != c.want {

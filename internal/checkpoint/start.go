@@ -24,7 +24,7 @@ type Resumed struct {
 // permanent.
 func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 	if w.State.Boot != "" && !w.State.Stored {
-		if err := w.Finish(ctx, Announcement{}, Exit{Failed, time.Now()}); err != nil {
+		if err := w.Finish(ctx, Announcement{}, Exit{Outcome: Failed, At: time.Now()}); err != nil {
 			return nil, fmt.Errorf("store the files of the previous run: %w", err)
 		}
 	}
@@ -48,6 +48,11 @@ func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 		w.Warn(fmt.Sprintf("Starting without the last files of the previous attempt, which may be half written. "+
 			"To get them: rxvision checkpoint get %s %s", w.set.Key.JobID, w.set.Stored[n-1].ID()))
 	}
+	if c != nil {
+		if err := w.dropPartial(c); err != nil {
+			return nil, err
+		}
+	}
 	if c == nil && w.Resume != "" {
 		if c, err = w.restoreEarlier(ctx, to); err != nil {
 			return nil, err
@@ -56,7 +61,7 @@ func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 	if err := w.plant(ctx, to); err != nil {
 		return nil, err
 	}
-	t, err := scan(w.dir, nil, w.seed)
+	t, err := w.scanWithinLimit()
 	if err != nil {
 		return nil, err
 	}
@@ -180,7 +185,7 @@ func (w *Writer) restore(
 			"checkpoint %s has %d MiB, but ephemeral_disk is %d MiB: raise its size", c.Label(), size>>20, w.MaxBytes>>20)
 	}
 
-	w.Progress(fmt.Sprintf("Restoring checkpoint %s (%.1f MiB)", c.Label(), float64(size)/(1<<20)))
+	w.Progress(fmt.Sprintf("Restoring the files of checkpoint %s (%.1f MiB)", c.ID(), float64(size)/(1<<20)))
 	_, err = to.Create(ctx, contents, notAfter)
 	return contents.Files, err
 }

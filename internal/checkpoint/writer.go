@@ -13,6 +13,7 @@ import (
 	"math"
 	"os"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -45,6 +46,7 @@ type State struct {
 	Announced Announcement `json:",omitzero"`  // the latest one, which may be from the restored state
 	Bases     []string     `json:",omitempty"` // manifests whose data is known to be intact
 	Open      bool         `json:",omitempty"` // the latest upload read files that were open for writing
+	Lost      []string     `json:",omitempty"` // what earlier attempts have left out as overfull
 
 	Exit   Exit `json:",omitzero"`
 	Synced bool `json:",omitempty"` // the files were flushed to the disk after the exit
@@ -58,6 +60,7 @@ type Config struct {
 	Rank, Ranks int
 	MaxBytes    int64         // of data in the directory
 	Settle      time.Duration // how long writes must have paused before a state is taken
+	Scratch     []string      // patterns of the paths that are never stored
 	State       State
 	Save        func(State) // stores the state durably
 	Warn        func(text string)
@@ -91,14 +94,19 @@ const (
 type Exit struct {
 	Outcome Outcome
 	At      time.Time
+	Synced  bool `json:",omitempty"` // the files were flushed to the disk afterwards
 }
+
+// ErrRebooted means that a task has succeeded, but its last files may not have reached the disk.
+var ErrRebooted = cluster.Errorf(cluster.CodeInvalid, "the node went down before they were stored")
 
 // A Writer keeps one rank's directory and its checkpoint set in step. It is not safe for concurrent use.
 type Writer struct {
 	Config
-	dir  *taskfs.Dir
-	set  *cluster.CheckpointSet // as last read
-	seed seed
+	dir    *taskfs.Dir
+	set    *cluster.CheckpointSet // as last read
+	seed   seed
+	filter atomic.Pointer[filter] // of the latest scan
 	progress
 }
 
@@ -108,6 +116,7 @@ type progress struct {
 	origins  map[string]origin // of the restored files, by path
 	manifest *tree.Manifest    // of the latest upload
 	uploaded time.Time
+	counted  time.Time // when the overfull folders were last looked at
 	restless bool      // the latest upload did not wait for small files to settle
 	dirty    time.Time // since when the directory has had saves that are not uploaded
 	lagging  time.Time // since when other ranks have waited for this rank's share of a save
@@ -168,7 +177,7 @@ func (w *Writer) scanAll() (*listing, error) {
 
 	const maxRounds = 8 // of closed directories inside each other
 	for round := 1; ; round++ {
-		t, err := scan(w.dir, w.listing, w.seed)
+		t, err := w.scanWithinLimit()
 		if err != nil || round == maxRounds {
 			return t, err
 		}
@@ -339,6 +348,7 @@ func (w *Writer) Finish(ctx context.Context, announced Announcement, exit Exit) 
 	}
 	if w.State.Exit.Outcome == "" {
 		w.State.Exit = exit
+		w.State.Synced = exit.Synced
 		w.Save(w.State)
 	}
 	err := w.finish(ctx, announced)
@@ -380,8 +390,16 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 		paused:     s.declared() || exit.At.Sub(time.Unix(0, s.saved)) >= w.Settle,
 	}.doubt()
 
-	complete := exit.Outcome == Succeeded && !rebooted && s.skipped == nil
-	report := cluster.CheckpointReport{Ended: true, Succeeded: complete}
+	var incomplete error
+	switch {
+	case rebooted:
+		incomplete = ErrRebooted
+	case s.skipped != nil:
+		incomplete = cluster.Errorf(cluster.CodeInvalid, "%s", s.skippedText())
+	default:
+		incomplete = w.checkOverfull(s.listing)
+	}
+	report := cluster.CheckpointReport{Ended: true, Succeeded: exit.Outcome == Succeeded && incomplete == nil}
 	needed := w.Ranks > 1 && w.set.Writers[w.Rank].Tree == nil // the others may yet save
 	if needed || s.versions.All != w.State.Uploaded.All {
 		err = w.upload(ctx, s, doubt != "", report)
@@ -395,8 +413,8 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 	if doubt != "" {
 		w.Warn("The last files are stored for download only, because " + doubt)
 	}
-	if exit.Outcome == Succeeded && !complete {
-		return cluster.Errorf(cluster.CodeInvalid, "%s", cmp.Or(doubt, s.skippedText()))
+	if exit.Outcome == Succeeded {
+		return incomplete
 	}
 	return nil
 }
@@ -467,6 +485,7 @@ func (w *Writer) upload(ctx context.Context, s *snapshot, failed bool, report cl
 func (w *Writer) annotate(part *cluster.CheckpointPart, s *snapshot, failed bool) {
 	t := &cluster.CheckpointTree{
 		Tensors: s.versions.Tensors, Failed: failed, Announced: s.announced.Path != "", Sharded: s.sharded,
+		Overfull: s.overfull,
 	}
 	if s.versions.All != w.State.Initial.All {
 		t.All = s.versions.All

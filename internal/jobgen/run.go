@@ -3,6 +3,7 @@ package jobgen
 import (
 	"cmp"
 	_ "embed"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -41,6 +42,10 @@ type Run struct {
 	SecretNames   []string // of the items to take from those; nil for all
 	Workspace     cluster.Workspace
 	Worker        string // NAME:VERSION of the model for which the command starts workers, if it does
+
+	// See cluster.MetaScratch and the keys beside it.
+	Scratch, ResumeArgs []string
+	ResumeIf            string
 
 	Nodes, MilliGPUs int
 	CPU, MemoryMiB   int // CPU in MHz
@@ -145,8 +150,21 @@ func (r *Run) Check() error {
 		return errors.New("--parallel needs --sweep, and a positive number")
 	case r.StuckAfter < 0 || (r.RestartStuck && r.StuckAfter == 0):
 		return errors.New("--stuck-after must be positive, or 0 without --restart-stuck")
+	case r.ResumeIf != "" && len(r.ResumeArgs) == 0:
+		return errors.New("--resume-if needs --resume-args")
+	case len(r.ResumeArgs) > 0 && dropsArguments(r.Command):
+		return errors.New(`the shell would ignore --resume-args: write sh -c 'COMMAND "$@"' sh`)
 	}
 	return nil
+}
+
+// dropsArguments reports whether a command has the form sh -c SCRIPT, in which the next word only names the shell.
+func dropsArguments(command []string) bool {
+	isShell := slices.Contains([]string{"sh", "bash", "dash", "zsh"}, path.Base(command[0]))
+	if !isShell || len(command) != 3 {
+		return false
+	}
+	return strings.HasPrefix(command[1], "-") && strings.HasSuffix(command[1], "c")
 }
 
 // runGroup is the data of one group in the template.
@@ -173,6 +191,8 @@ func (r *Run) group(name string, values map[string]string) runGroup {
 		g.Command = append(g.Command, literal(fill(word)))
 	}
 
+	r.addRestoreKeys(g.Meta, fill)
+
 	var data []string
 	for _, d := range r.Workspace.Data {
 		data = append(data, d.Name+"="+d.Source)
@@ -195,11 +215,33 @@ func (r *Run) group(name string, values map[string]string) runGroup {
 	return g
 }
 
+// addRestoreKeys sets the keys for scratch folders and for resuming. The function fill inserts a sweep's values.
+func (r *Run) addRestoreKeys(meta map[string]string, fill func(string) string) {
+	var scratch []string
+	for _, folder := range r.Scratch {
+		scratch = append(scratch, strings.ReplaceAll(path.Clean(fill(folder)), " ", "?"))
+	}
+	meta[cluster.MetaScratch] = strings.Join(scratch, " ")
+
+	var args []string
+	for _, word := range r.ResumeArgs {
+		args = append(args, fill(word))
+	}
+	if args != nil {
+		text, _ := json.Marshal(args) // cannot fail for strings
+		meta[cluster.MetaResumeArgs] = string(text)
+	}
+	if r.ResumeIf != "" {
+		meta[cluster.MetaResumeIf] = path.Clean(fill(r.ResumeIf))
+	}
+}
+
 func (r *Run) shard(i int) runGroup {
 	g := r.group(fmt.Sprintf("worker-%0*d", len(strconv.Itoa(r.Batch.Shards)), i+1), nil)
 	if !r.Batch.NeedsWorkDir() {
 		delete(g.Meta, "rx_checkpoint")
 	}
+	g.Meta[cluster.MetaRequeue] = "true" // the default only for a group with code
 	spec := *r.Batch
 	spec.Shard = i
 	g.Batch = spec.Block()

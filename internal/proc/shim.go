@@ -154,6 +154,8 @@ type shim struct {
 	logs    sync.WaitGroup
 	extra   extraCommands
 
+	terminated chan os.Signal // holds a value once this process has got SIGTERM
+
 	// Set only for spares: the pipes to the command's standard streams, and its initial isolation.
 	stdin, stdout, stderr *os.File
 	isolation             *Isolation
@@ -169,7 +171,7 @@ func (s *shim) launch(cfg shimConfig) (Identity, error) {
 	if err := joinV1(cfg.Spec.Cgroup, os.Getpid()); err != nil {
 		return Identity{}, err
 	}
-	sigs := notifySignals()
+	sigs := s.notifySignals()
 	null, err := unix.Open("/dev/null", unix.O_RDWR|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return Identity{}, fmt.Errorf("open /dev/null: %w", err)
@@ -243,7 +245,10 @@ func becomeReaper() error {
 }
 
 // notifySignals returns a channel that receives the signals to forward to the command.
-func notifySignals() <-chan os.Signal {
+func (s *shim) notifySignals() <-chan os.Signal {
+	s.terminated = make(chan os.Signal, 1)
+	signal.Notify(s.terminated, unix.SIGTERM)
+
 	sigs := make(chan os.Signal, 16)
 	signal.Notify(sigs, unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGUSR1, unix.SIGUSR2, unix.SIGWINCH)
 	return sigs
@@ -395,16 +400,35 @@ func (s *shim) supervise() int {
 		status.Signal = int(ws.Signal())
 	}
 	if s.spec.Cgroup != "" {
-		n, err := readKey(filepath.Join(s.spec.Cgroup, leafTask, "memory.events"), "oom_kill")
+		events := filepath.Join(s.spec.Cgroup, leafTask, "memory.events")
+		n, err := readKey(events, "oom_kill")
 		survived := s.spec.Limits.KillOne && status.Signal != int(syscall.SIGKILL)
 		status.OOMKilled = err == nil && n > 0 && !survived
+		atOwnLimit, err := readKey(events, "oom")
+		status.HostOOM = status.OOMKilled && err == nil && atOwnLimit == 0
 	}
 	within(reapTimeout, s.killOrphans)
 	within(drainTimeout, s.logs.Wait)
+
+	signal.Stop(s.terminated) // also waits for a signal that is being delivered
+	status.Shutdown = len(s.terminated) > 0
 	if WriteJSON(s.spec.StatusFile, status) != nil && status.appendTo(fdIdentity) != nil {
 		return 1 // waiters will report the status as Lost
 	}
+	if status.Shutdown && syncFileSystem(s.spec.Stdout.Dir) == nil {
+		status.Synced = true
+		_ = WriteJSON(s.spec.StatusFile, status) // otherwise the first status holds
+	}
 	return 0
+}
+
+func syncFileSystem(dir string) error {
+	fd, err := unix.Open(dir, unix.O_DIRECTORY|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	defer unix.Close(fd)
+	return unix.Syncfs(fd)
 }
 
 // exitCode returns a process's exit code, or 128 plus the number of the signal that killed it.

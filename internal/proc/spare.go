@@ -199,7 +199,7 @@ func (s *shim) setRlimits() error {
 
 // dispatch sends a spare its assignment and starts supervising it.
 func (s *shim) dispatch(cred *credential) (Identity, error) {
-	sigs := notifySignals()
+	sigs := s.notifySignals()
 	if err := errors.Join(s.copyLog(s.spec.Stdout, s.stdout), s.copyLog(s.spec.Stderr, s.stderr)); err != nil {
 		return Identity{}, err
 	}

@@ -32,6 +32,15 @@ type Identity struct {
 	ExecSocket string `json:"exec_socket,omitempty"` // set if the supervisor accepts extra commands
 }
 
+// BootID returns the ID of the kernel's current run, or "" if it is unknown.
+func BootID() string {
+	id, _ := bootID()
+	return id
+}
+
+// Rebooted reports whether the host is known to have booted since the tree started.
+func (id Identity) Rebooted() bool { return id.BootID != "" && id.BootID != BootID() }
+
 // ExitStatus describes how a command exited.
 type ExitStatus struct {
 	Code      int       `json:"code"`   // exit code; 128+Signal if killed by a signal; -1 if Lost
@@ -40,6 +49,14 @@ type ExitStatus struct {
 	Lost      bool      `json:"lost,omitempty"` // the supervisor was killed, so the actual status is unknown
 	Started   time.Time `json:"started"`
 	Finished  time.Time `json:"finished"` // if Lost, the time of detection
+
+	// HostOOM is set with OOMKilled if the command was within its own limit.
+	HostOOM bool `json:"host_oom,omitempty"`
+	// Shutdown is set if the supervisor itself got SIGTERM, as all processes do when their host shuts down. The exit code
+	// is then only the command's reaction to that signal.
+	Shutdown bool `json:"shutdown,omitempty"`
+	// Synced is set with Shutdown once the file system with the command's logs has been written to its disk.
+	Synced bool `json:"synced,omitempty"`
 }
 
 // Success reports whether the command exited normally with code 0.
@@ -50,6 +67,8 @@ func (s ExitStatus) String() string {
 	switch {
 	case s.Lost:
 		return "lost: its supervisor was killed"
+	case s.HostOOM:
+		return fmt.Sprintf("exit code %d, killed because the host ran out of memory", s.Code)
 	case s.OOMKilled:
 		return fmt.Sprintf("exit code %d, killed for exceeding its memory limit", s.Code)
 	case s.Signal != 0:

@@ -53,7 +53,7 @@ func (p *planner) shrink() {
 			case n == nil || n.Status != cluster.NodeStatusReady:
 			case p.Removals[n.ID] != nil:
 				p.continueRemoval(in)
-			case n.Busy || n.Drain:
+			case n.Busy || n.Drain || n.ShuttingDown():
 			case n.Interruption != nil && !n.Ready(): // already drained, but the cloud may never take it back
 				p.Removals[n.ID] = &Removal{Reason: "the node was interrupted", Terminated: true}
 				p.continueRemoval(in)

@@ -42,7 +42,7 @@ func (p *planner) chooseTemplate(g *group) {
 
 // successor returns n without its identity and its passing troubles.
 func successor(n *cluster.Node) *cluster.Node {
-	next := *n
+	next := *n.WithoutOutsideUse()
 	next.Attributes = maps.Clone(n.Attributes)
 	maps.DeleteFunc(next.Attributes, func(name, _ string) bool {
 		return strings.HasPrefix(name, "unique.") || name == cluster.AttrLowDisk || name == cluster.AttrConsulDown

@@ -311,7 +311,11 @@ func (p explainer) groupWaits(g *group) (out []*cluster.Wait) {
 		for _, l := range g.Delayed {
 			at = min(at, l.At)
 		}
-		out = append(out, &cluster.Wait{Kind: cluster.WaitDelay, Group: g.Name, Until: at, Why: DescDelayed})
+		why := DescDelayed
+		if cause := p.reconciler.RequeueCause(g.Delayed[0].Alloc); cause != "" {
+			why = "requeued, because " + cause.Reason()
+		}
+		out = append(out, &cluster.Wait{Kind: cluster.WaitDelay, Group: g.Name, Until: at, Why: why})
 	}
 	var leave []*cluster.Victim
 	seen := map[string]bool{}
@@ -433,17 +437,20 @@ func notReady(n *cluster.Node) string {
 	return ""
 }
 
-// addUnfitDevices finds the unhealthy or cordoned devices on h that match the demand, and adds them to s.
+// addUnfitDevices finds the unhealthy, cordoned or taken devices on h that match the demand, and adds them to s.
 func (p explainer) addUnfitDevices(s *cluster.GroupStatus, d *demand, h *host) {
 	for _, g := range h.node.NodeResources.Devices {
 		if !slices.ContainsFunc(d.devices, func(a device.Request) bool { return a.Matches(g, d.matcher) }) {
 			continue
 		}
 		for _, x := range g.Instances {
-			if x.Healthy {
+			if x.Available() {
 				continue
 			}
 			u := &cluster.UnfitDevice{NodeID: h.node.ID, NodeName: h.node.Name, DeviceID: x.ID, Why: x.HealthDescription}
+			if x.Healthy {
+				u.Why = cluster.DeviceTaken
+			}
 			if o := h.node.DeviceOrders[x.ID]; o != nil && o.Order == cluster.DeviceCordon {
 				u.Order = o.Order
 				u.Why = o.Reason

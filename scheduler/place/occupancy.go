@@ -67,7 +67,7 @@ func newOccupant(h *host, a *cluster.Allocation, job *cluster.Job) occupant {
 	at := 0
 	for _, g := range h.node.NodeResources.Devices {
 		for _, d := range g.Instances {
-			if !d.Healthy {
+			if !d.Available() {
 				continue
 			}
 			if use, holds := o.usage.Devices[d.ID]; holds {

@@ -342,7 +342,7 @@ func (p *planner) rollBack() {
 	plan.Place = kept
 	plan.Stop = slices.DeleteFunc(plan.Stop, func(s *cluster.AllocStop) bool {
 		return replaced[s.AllocID] &&
-			(s.DesiredDescription == reconcile.DescUpdating || s.DesiredDescription == reconcile.DescRescheduled)
+			(s.DesiredDescription == reconcile.DescUpdating || reconcile.ReplacesFailure(s.DesiredDescription))
 	})
 }
 

@@ -210,6 +210,7 @@ func (p *planner) evict(g *group, a *cluster.Allocation, by string) {
 		p.changed(h)
 	}
 	p.result.Plan.Stop = append(p.result.Plan.Stop, &cluster.AllocStop{
+		Cause:   cluster.CausePreemption,
 		AllocID: a.ID, DesiredStatus: cluster.AllocDesiredEvict, DesiredDescription: descPreempted + by, PreemptedBy: by,
 	})
 	preempted := &cluster.PreemptedAlloc{ID: a.ID, Namespace: a.Namespace, JobID: a.JobID, TaskGroup: a.TaskGroup}

@@ -38,7 +38,7 @@ func (p *planner) stays(o *occupant) bool {
 }
 
 // fitsBeside reports whether n allocations of g would fit at once if each host ran only the allocations that staying
-// returns for it. A gang with a required topology must fit in one domain.
+// returns for it, and nothing outside rxvision. A gang with a required topology must fit in one domain.
 func (p *planner) fitsBeside(
 	g *cluster.TaskGroup, search *search, n int, staying func(*host) []*cluster.Allocation,
 ) bool {
@@ -60,7 +60,10 @@ func (p *planner) fitsBeside(
 		for _, a := range staying(h) {
 			usage.Add(a)
 		}
-		if fit[domain] += search.countFits(h.with(usage), n); fit[domain] >= n {
+		later := h.with(usage)
+		later.node = h.node.WithoutOutsideUse()
+		fit[domain] += search.countFits(later, n)
+		if fit[domain] >= n {
 			return true
 		}
 	}

@@ -25,6 +25,7 @@ type allocStub struct {
 	DesiredTransition     cluster.DesiredTransition
 	ClientStatus          string
 	ClientDescription     string
+	Cause                 cluster.Cause `json:",omitempty"`
 	TaskStates            map[string]*cluster.TaskState
 	DeploymentStatus      *cluster.AllocDeploymentStatus
 	FollowupEvalID        string
@@ -52,7 +53,7 @@ func stubOfAlloc(snap *state.Snapshot, a *cluster.Allocation, f allocFields) *al
 		RescheduleTracker: a.RescheduleTracker, PreemptedAllocations: a.PreemptedAllocations,
 		PreemptedByAllocation: a.PreemptedByAllocation,
 		CreateIndex:           a.CreateIndex, ModifyIndex: a.ModifyIndex, CreateTime: a.CreateTime,
-		ModifyTime: a.ModifyTime,
+		ModifyTime: a.ModifyTime, Cause: a.Cause,
 	}
 	if f.states {
 		stub.TaskStates = a.Unpacked().TaskStates

@@ -37,8 +37,8 @@ func (s *Server) listDevices(r *request) (any, error) {
 			for _, d := range g.Instances {
 				list = append(list, &apitype.Device{
 					ID: d.ID, Group: g.ID(), Healthy: d.Healthy, HealthDescription: d.HealthDescription,
-					UnhealthySince: d.UnhealthySince,
-					Order:          n.DeviceOrders[d.ID], Allocations: holders[d.ID],
+					UnhealthySince: d.UnhealthySince, TakenBy: d.TakenBy,
+					Order: n.DeviceOrders[d.ID], Allocations: holders[d.ID],
 				})
 			}
 		}

@@ -19,6 +19,7 @@ const (
 	gpuUsed   = "used"
 	gpuShared = "shared"
 	gpuIdle   = "idle"   // allocated, but not computing
+	gpuTaken  = "taken"  // in use outside rxvision
 	gpuBroken = "broken" // unhealthy, cordoned, or on a node that does not respond
 )
 
@@ -36,7 +37,7 @@ type NodeRow struct {
 	Cloud                      string // the cloud group that runs the node, if any
 	Spot                       bool
 	GPUModel                   string
-	GPUs                       string // a letter for each GPU: free, used, shared, idle or broken
+	GPUs                       string // a letter for each GPU: free, used, shared, idle, taken or broken
 	Allocs                     int
 
 	text string
@@ -155,6 +156,8 @@ func (v *Views) gpuState(n *cluster.Node, d *cluster.NodeDevice, h *holding) str
 	switch {
 	case !d.Healthy || cordoned(n, d) || n.Silent():
 		return gpuBroken
+	case d.TakenBy != "":
+		return gpuTaken
 	case !allocated:
 		return gpuFree
 	case v.idle(n.ID, d.ID):
@@ -279,6 +282,9 @@ func (v *Views) NodePage(snap *state.Snapshot, caller *acl.ACL, n *cluster.Node)
 		gpu := GPU{
 			ID: d.ID, Model: model, State: v.gpuState(n, d, h), Problem: n.Unfit(d.ID), Cordoned: cordoned(n, d),
 			Holders: holders[d.ID],
+		}
+		if d.TakenBy != "" && gpu.Problem == "" {
+			gpu.Problem = cluster.DeviceTaken + ", by " + d.TakenBy
 		}
 		if v.utilization != nil {
 			if percent, known := v.utilization(n.ID, d.ID, time.Now().Add(-sampleStep)); known {

@@ -52,6 +52,9 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 		Namespace: j.Namespace, ID: j.ID, Type: j.Type, Priority: j.Priority, Submitted: cluster.Time(j.SubmitTime),
 	}
 	run.Result, run.ExitCode = outcome(j, allocs)
+	if run.Result == apitype.ResultFailed {
+		run.Cause = j.Tally(allocs).Failed[0].Cause
+	}
 	if notRun != "" {
 		run.Result, run.ExitCode, run.Reason = apitype.ResultFailed, nil, notRun
 	}
@@ -73,7 +76,7 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 			ID: a.ID, Namespace: a.Namespace, Name: a.Name, NodeID: a.NodeID, NodeName: a.NodeName, JobID: a.JobID,
 			JobVersion: a.JobVersion, TaskGroup: a.TaskGroup, DesiredStatus: a.DesiredStatus, ClientStatus: a.ClientStatus,
 			TaskStates: taskStates(a), CreateIndex: a.CreateIndex, CreateTime: a.CreateTime,
-			ModifyTime: a.ModifyTime,
+			ModifyTime: a.ModifyTime, Cause: a.Cause,
 		})
 	}
 	return run

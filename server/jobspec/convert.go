@@ -205,6 +205,9 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 	defer c.checkCheckpointTask(g, path) // needs the tasks
 	g.Workspace = c.workspace(g, join(path, "meta"))
 	defer c.checkWorkspaceTask(g, join(path, "meta"))
+	if g.Meta[cluster.MetaRequeue] == "true" && out.PerNode() {
+		c.errorf(join(path, "meta."+cluster.MetaRequeue), "the allocations of a %s job never move to another node", out.Type)
+	}
 	g.Watchdog = c.watchdog(g, join(path, "meta"))
 	g.Preempt = c.preempt(g.Meta, join(path, "meta"))
 	g.MaxRunDuration = c.metaDuration(g.Meta, "rx_max_run_duration", join(path, "meta"), cluster.MaxRunLimit)

@@ -54,6 +54,10 @@ var metaKeys = map[string]level{
 	cluster.MetaData:              levelGroup,
 	cluster.MetaPython:            levelGroup,
 	cluster.MetaResume:            levelGroup,
+	cluster.MetaResumeArgs:        levelGroup,
+	cluster.MetaResumeIf:          levelGroup,
+	cluster.MetaScratch:           levelGroup,
+	cluster.MetaRequeue:           levelGroup,
 	cluster.MetaStuckAfter:        levelGroup,
 	cluster.MetaStuckRestart:      levelGroup,
 	"rx_gang":                     levelGroup, // "true": place all of the group's allocations or none; see gang.go
@@ -123,7 +127,7 @@ func (c *checker) meta(in map[string]string, path string, at level) map[string]s
 			c.errorf(join(path, key), "unknown key %s%s%s", quote(key), errtext.DidYouMean(key, names), known(names))
 		case !belongs.covers(at):
 			c.errorf(join(path, key), "belongs in the meta block of the %s, not of the %s", belongs, at)
-		case key == cluster.MetaCPUFallback && in[key] != "true" && in[key] != "false":
+		case (key == cluster.MetaCPUFallback || key == cluster.MetaRequeue) && in[key] != "true" && in[key] != "false":
 			c.errorf(join(path, key), "unknown value %s; known: true, false", quote(in[key]))
 		case key == cluster.MetaSpot && !slices.Contains(spotValues, in[key]):
 			c.errorf(join(path, key), "unknown value %s%s%s",

@@ -34,3 +34,13 @@ compile() {
 	GOGC=${GOGC:-400} GOMEMLIMIT=${GOMEMLIMIT:-3GiB} \
 		for_arch "$1" go build -ldflags="-w -X $cli.Version=$2 -X $cli.commit=$3" -o "$4" ./cmd/rxvision
 }
+
+# minimal_debian DIR [PACKAGE…] installs a Debian with systemd in DIR, unless that exists.
+minimal_debian() {
+	[ ! -d "$1" ] || return 0
+	echo "release: installing a minimal Debian"
+	rm -rf "$1.new"
+	mmdebstrap --quiet --variant=apt --include="systemd systemd-sysv curl iproute2 procps ${*:2}" \
+		"$(source /etc/os-release && echo "$VERSION_CODENAME")" "$1.new"
+	mv "$1.new" "$1"
+}

@@ -10,13 +10,7 @@ source "$(dirname "$0")/common.sh"
 [ "$(id -u)" = 0 ] || die "the tests of a release need root"
 cache=$(realpath "$1-cache")
 
-if [ ! -d "$cache/debian" ]; then
-	echo "release: installing a minimal Debian"
-	rm -rf "$cache/debian.new"
-	mmdebstrap --quiet --variant=apt --include=systemd,systemd-sysv,curl,iproute2,procps \
-		"$(source /etc/os-release && echo "$VERSION_CODENAME")" "$cache/debian.new"
-	mv "$cache/debian.new" "$cache/debian"
-fi
+minimal_debian "$cache/debian"
 
 version=$("$tools/release/version.sh")
 previous=$(awk -v now="${version%%-*}" '$1 == "##" && $2 != "Unreleased" && $2 != now { print $2; exit }' CHANGELOG.md)

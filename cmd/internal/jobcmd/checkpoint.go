@@ -77,7 +77,7 @@ func newCheckpointList() *cobra.Command {
 		Short: "List the stored checkpoints, oldest first",
 		Long: `Each checkpoint is a state of the whole directory. PATH is its RX_CHECKPOINT_PATH, and HOLDS has the
 newest names in it. UPLOADED is the data that earlier checkpoints did not have. No run resumes from a state of the
-kind "failed".`,
+kind "failed". A kind with "+restart" marks the last state of an earlier attempt.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			_, list, err := flags.find(cmd.Context(), args)
@@ -91,8 +91,12 @@ kind "failed".`,
 			fmt.Fprintln(w, "ID\tJOB\tGROUP\tKIND\tPATH\tSTEP\tSIZE\tUPLOADED\tSTORED (UTC)\tHOLDS")
 			for _, c := range list {
 				size, uploaded := c.Size()
+				kind := cmp.Or(c.Kind, "entry")
+				if c.Worked > 0 {
+					kind += "+restart"
+				}
 				fmt.Fprintf(w, "%s\t%s\t%s[%d]\t%s\t%s\t%d\t%.1f MiB\t%.1f MiB\t%s\t%s\n",
-					c.ID, cluster.Printable(c.JobID), cluster.Printable(c.Group), c.Index, cmp.Or(c.Kind, "entry"),
+					c.ID, cluster.Printable(c.JobID), cluster.Printable(c.Group), c.Index, kind,
 					cmp.Or(c.Name, "-"), c.Step, float64(size)/(1<<20), float64(uploaded)/(1<<20),
 					show.Time(int64(c.Stored)), holdings(&c.StoredCheckpoint))
 			}

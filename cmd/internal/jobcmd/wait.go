@@ -222,8 +222,12 @@ func ResultText(r *apitype.JobResult) string {
 		return "was stopped"
 	case r.Reason != "":
 		return "was " + r.Reason
+	case r.Cause.Party() == cluster.PartyPlatform:
+		return "has failed, because " + r.Cause.Reason()
 	case r.ExitCode != nil:
 		return fmt.Sprintf("has failed with exit code %d", *r.ExitCode)
+	case r.Cause == cluster.CauseLimit:
+		return "has failed, because " + r.Cause.Reason()
 	}
 	return "has failed"
 }

@@ -23,7 +23,7 @@ import (
 )
 
 // IgnoreFile has patterns as in .gitignore. They override all other rules.
-const IgnoreFile = ".rxvisionignore"
+const IgnoreFile = cluster.IgnoreFile
 
 // ResultsDir is the folder into which results are downloaded by default.
 const ResultsDir = "rxvision-results"

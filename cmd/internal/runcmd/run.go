@@ -20,6 +20,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kballard/go-shellquote"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
@@ -44,6 +45,7 @@ type folderRun struct {
 	job                        jobgen.Run
 	dir, gpus                  string
 	requirements, resume       string
+	resumeArgs                 string
 	data, env, sweep, portList []string
 	printJob, detach, queue    bool
 
@@ -83,6 +85,11 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 	f.StringArrayVar(&r.data, "data", nil,
 		"data to appear as a folder, as [NAME=]SOURCE: a local folder, s3://BUCKET/PREFIX or job/RUN; repeatable")
 	f.StringVar(&r.resume, "resume", "", "earlier run, or RUN/ITEM of a sweep, whose files this one starts with")
+	f.StringVar(&r.resumeArgs, "resume-args", "",
+		`arguments to add when files were restored, such as "--resume {checkpoint}"`)
+	f.StringVar(&r.job.ResumeIf, "resume-if", "",
+		`path that must be restored for --resume-args, such as "runs/*/last.pt" (default: any file but logs and reports)`)
+	f.StringArrayVar(&r.job.Scratch, "scratch", nil, "folder that is never stored, such as an unpacked data set; repeatable")
 	f.StringVar(&r.gpus, "gpus", "0", "GPUs on each node, or a share of one such as 0.5")
 	f.IntVar(&r.job.Nodes, "nodes", 1, "copies of the command that start together, with PyTorch's variables for ranks")
 	f.IntVar(&r.job.CPU, "cpu", 500, "CPU to reserve on each node, in MHz; the command may use more")
@@ -215,7 +222,7 @@ func (r *folderRun) readJobFlags() error {
 	return nil
 }
 
-func (r *folderRun) readFlags() error {
+func (r *folderRun) readFlags() (err error) {
 	if strings.TrimSpace(r.job.Command[0]) == "" {
 		return errors.New("the command is empty")
 	}
@@ -229,6 +236,9 @@ func (r *folderRun) readFlags() error {
 	}
 	if err := r.job.SetSweep(r.sweep); err != nil {
 		return fmt.Errorf("--sweep: %w", err)
+	}
+	if r.job.ResumeArgs, err = shellquote.Split(r.resumeArgs); err != nil {
+		return fmt.Errorf("--resume-args %q: %w", r.resumeArgs, err)
 	}
 	if r.resume != "" {
 		r.job.Workspace.Resume = cluster.JobPrefix + r.resume

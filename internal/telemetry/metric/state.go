@@ -18,8 +18,9 @@ var (
 	NodeSilence = gauge(Leader, "rxvision_node_silent_seconds", Seconds,
 		"Time since a silent node's grace period ended. Drained nodes are left out.", silentNode, nodeID, nodePool)
 	RegionGPUs = gauge(Leader, "rxvision_gpus", GPUs,
-		"GPUs by state; the states add up to the total. Unused GPUs of ineligible nodes count as cordoned.",
-		nodePool, oneOf("state", "allocated", "free", "cordoned", "unhealthy", "offline"))
+		"GPUs by state; the states add up to the total. Unused GPUs of ineligible nodes count as cordoned, "+
+			"and those in use outside rxvision as taken.",
+		nodePool, oneOf("state", "allocated", "free", "cordoned", "taken", "unhealthy", "offline"))
 	RegionJobs = gauge(Leader, "rxvision_jobs", Count, "Jobs by status, until they are garbage collected.",
 		namespace, oneOf("status", "pending", "running", "dead"))
 	RegionAllocations = gauge(Leader, "rxvision_allocations", Count,

@@ -17,12 +17,12 @@ type Capacity struct {
 	TotalMiB int64
 }
 
-// AppendFree appends the free capacity of each healthy device of n to out.
+// AppendFree appends the free capacity of each available device of n to out.
 func AppendFree(out []Capacity, n *cluster.Node, use *cluster.NodeUsage) []Capacity {
 	for i, g := range n.NodeResources.Devices {
 		memory := g.MemoryMiB()
 		for k, d := range g.Instances {
-			if !d.Healthy {
+			if !d.Available() {
 				continue
 			}
 			r := Capacity{ID: d.ID, Group: int32(i), index: int32(k), TotalMiB: memory}

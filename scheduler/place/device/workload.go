@@ -100,7 +100,7 @@ func (w *Workload) Prices(nodes []*cluster.Node, reach [][]uint64) [][]int64 {
 	total := int64(0)
 	healthy := func(g *cluster.NodeDeviceResource) (n int64) {
 		for _, d := range g.Instances {
-			if d.Healthy {
+			if d.Available() {
 				n++
 			}
 		}

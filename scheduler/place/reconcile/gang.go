@@ -61,7 +61,7 @@ func (r *Reconciler) reconcileGang(g *Group, holding []*cluster.Allocation, stat
 			g.Counts.DestructiveUpdate++
 			w.Moves = true
 		case states[i] == failed: // its reschedule was delayed
-			g.stop(a, DescRescheduled)
+			g.stop(a, r.descFailure(a))
 			g.Counts.Ignore--
 		case states[i] == running, states[i] == disconnected:
 			g.stop(a, descGang)
@@ -76,7 +76,7 @@ func (r *Reconciler) reconcileGang(g *Group, holding []*cluster.Allocation, stat
 	g.Wants = g.Wants[:0]
 	for _, w := range wants {
 		if event && w.Prev != nil {
-			w.rescheduled = r.rescheduleEvent(w.Prev)
+			r.countFailure(&w)
 		}
 		g.Wants = append(g.Wants, w)
 	}
@@ -87,7 +87,8 @@ func (r *Reconciler) reconcileGang(g *Group, holding []*cluster.Allocation, stat
 }
 
 // lostPeer reports whether a failed member of a gang with checkpoints has lost a peer together with its node. Members
-// notice that before the servers do, and their failure is then not their own.
+// notice that before the servers do, and their failure is then not their own. If the gang requeues, the same holds for
+// a peer that is preempted or moved.
 func (r *Reconciler) lostPeer(g *Group, a *cluster.Allocation) bool {
 	if g.Spec.Gang == nil || g.Spec.Checkpoints == nil {
 		return false
@@ -95,6 +96,10 @@ func (r *Reconciler) lostPeer(g *Group, a *cluster.Allocation) bool {
 	return slices.ContainsFunc(r.in.Allocs, func(peer *cluster.Allocation) bool {
 		if peer.TaskGroup != a.TaskGroup || peer.CreateIndex != a.CreateIndex {
 			return false
+		}
+		taken := peer.DesiredStatus == cluster.AllocDesiredEvict || r.stateOf(peer) == moving
+		if taken && g.Spec.Requeues() {
+			return true
 		}
 		return peer.ClientStatus == cluster.AllocClientLost || (!peer.ClientTerminal() && r.gone(peer))
 	})

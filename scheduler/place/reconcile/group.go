@@ -15,6 +15,8 @@ const (
 	descDrained     = "alloc is stopped since its node is draining, and will not be replaced"
 	descLost        = "alloc is lost since its node is down"
 	DescRescheduled = "alloc was rescheduled because it failed"
+	DescRequeued    = "alloc was requeued because of the platform"
+	descShutdown    = "alloc is being migrated since its host is shutting down"
 	descUnfit       = "alloc is being moved off an unhealthy device"
 	descReconnected = "alloc not needed due to disconnected client reconnect"
 	descGang        = "alloc is stopped since its gang is restarting"
@@ -76,7 +78,8 @@ type Want struct {
 	diskFrom *cluster.Allocation
 
 	prevOffline bool                     // Prev is disconnected
-	rescheduled *cluster.RescheduleEvent // added to the tracker on placement
+	rescheduled *cluster.RescheduleEvent // added to the tracker on placement, unless requeued is set
+	requeued    *cluster.Requeued
 }
 
 // Predecessor returns the allocation that the new one follows, or nil.
@@ -103,7 +106,16 @@ func (w Want) Tracker(now cluster.Time) *cluster.RescheduleTracker {
 	if w.Stop == DescUpdating || w.Prev.DesiredDescription == DescUpdating {
 		return nil
 	}
-	return track(w.Prev, w.rescheduled, now)
+	if w.requeued != nil {
+		return &cluster.RescheduleTracker{Events: events(w.Prev), LastReschedule: "ok", Requeued: w.requeued}
+	}
+
+	tracker := track(w.Prev, w.rescheduled, now)
+	if tracker != nil && tracker.Requeued != nil {
+		tracker = new(*tracker)
+		tracker.Requeued = new(w.Prev.RequeuedAfter(""))
+	}
+	return tracker
 }
 
 // Stop is an allocation that must stop regardless of what else the plan does.
@@ -119,7 +131,10 @@ type Timer struct {
 }
 
 func stopOf(a *cluster.Allocation, description string) *cluster.AllocStop {
-	return &cluster.AllocStop{AllocID: a.ID, DesiredStatus: cluster.AllocDesiredStop, DesiredDescription: description}
+	return &cluster.AllocStop{
+		AllocID: a.ID, DesiredStatus: cluster.AllocDesiredStop, DesiredDescription: description,
+		Cause: stopCauses[description],
+	}
 }
 
 func (g *Group) stop(a *cluster.Allocation, description string) {

@@ -178,8 +178,8 @@ func (r *Reconciler) reconcileGroup(g *Group, allocs []*cluster.Allocation) {
 		w.diskFrom = disks[w.Name]
 		if prev := left[w.Name]; prev != nil {
 			w.Prev = prev
-			if prev.DesiredDescription == DescRescheduled {
-				w.rescheduled = r.rescheduleEvent(prev)
+			if ReplacesFailure(prev.DesiredDescription) {
+				r.countFailure(&w)
 			}
 		}
 		g.Wants = append(g.Wants, w)
@@ -286,7 +286,7 @@ func (r *Reconciler) keep(g *Group, h named) {
 	case moving:
 		g.Counts.Migrate++
 		if set(a.DesiredTransition.Migrate) {
-			g.stop(a, descMigrating)
+			r.migrate(g, a)
 		} else {
 			g.stop(a, descUnfit)
 		}
@@ -331,7 +331,9 @@ func (r *Reconciler) keepFailed(g *Group, a *cluster.Allocation) {
 		g.Stuck = g.Stuck || r.inActiveDeployment(a)
 		g.Counts.Ignore++
 	case at <= r.in.Now || a.FollowupEvalID == r.in.EvalID || set(a.DesiredTransition.Reschedule):
-		g.Wants = append(g.Wants, Want{Name: a.Name, Prev: a, Stop: DescRescheduled, rescheduled: r.rescheduleEvent(a)})
+		w := Want{Name: a.Name, Prev: a, Stop: r.descFailure(a)}
+		r.countFailure(&w)
+		g.Wants = append(g.Wants, w)
 	default:
 		g.Counts.Ignore++
 		g.Delayed = append(g.Delayed, Timer{a, at})
@@ -348,6 +350,9 @@ func (r *Reconciler) nextTry(g *Group, a *cluster.Allocation) (cluster.Time, boo
 		return 0, false
 	case r.lostPeer(g, a), restartsStuck(g.Spec, a):
 		return r.in.Now, true
+	}
+	if failure := r.requeuedFor(a); failure != nil {
+		return requeueTime(failure), true
 	}
 	return nextReschedule(g.Spec.ReschedulePolicy, a)
 }

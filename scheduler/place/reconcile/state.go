@@ -146,7 +146,7 @@ func (r *Reconciler) lostAt(g *cluster.TaskGroup, a *cluster.Allocation) cluster
 // needsReplacement reports whether an allocation stopped with this description should be replaced.
 func needsReplacement(description string) bool {
 	switch description {
-	case DescUpdating, descMigrating, DescRescheduled, descLost, descGang, descUnfit:
+	case DescUpdating, descMigrating, descShutdown, DescRescheduled, DescRequeued, descLost, descGang, descUnfit:
 		return true
 	}
 	return false

@@ -139,7 +139,7 @@ export function Traffic({ model = "" }: { model?: string }) {
 }
 
 // The states of a GPU, by their letter.
-const gpuStates: Record<string, string> = { u: "used", s: "shared", i: "idle", f: "free", b: "broken" };
+const gpuStates: Record<string, string> = { u: "used", s: "shared", i: "idle", f: "free", t: "taken", b: "broken" };
 
 function tally(letters: string): [state: string, n: number][] {
   return Object.entries(gpuStates).map(([letter, state]) => [state, letters.split(letter).length - 1]);

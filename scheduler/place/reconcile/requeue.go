@@ -1,0 +1,87 @@
+package reconcile
+
+import "github.com/rxvision/rxvision/cluster"
+
+// requeuedFor returns the allocation whose failure requeues a, or nil if a is not requeued. In a gang, that may be
+// another member, because the others fail as soon as they miss it.
+func (r *Reconciler) requeuedFor(a *cluster.Allocation) *cluster.Allocation {
+	g := r.in.Job.Group(a.TaskGroup)
+	if !g.Requeues() {
+		return nil
+	}
+	if g.Gang == nil {
+		if g.WillRequeue(a) {
+			return a
+		}
+		return nil
+	}
+
+	for _, member := range r.in.Allocs {
+		together := member.TaskGroup == a.TaskGroup && member.CreateIndex == a.CreateIndex
+		if together && g.WillRequeue(member) {
+			return member
+		}
+	}
+	return nil
+}
+
+// RequeueCause returns why a failed allocation is requeued, or "" if it is not.
+func (r *Reconciler) RequeueCause(a *cluster.Allocation) cluster.Cause {
+	if failure := r.requeuedFor(a); failure != nil {
+		return failure.Cause
+	}
+	return ""
+}
+
+// requeueTime returns the end of the backoff after a failure. A node's clock cannot postpone it.
+func requeueTime(a *cluster.Allocation) cluster.Time {
+	return min(failedAt(a), cluster.Time(a.ModifyTime)).Add(a.RequeuedAfter(a.Cause).Delay())
+}
+
+// countFailure records in w that it follows a failure. A requeue uses none of the reschedule policy's attempts.
+func (r *Reconciler) countFailure(w *Want) {
+	w.rescheduled = r.rescheduleEvent(w.Prev)
+	if failure := r.requeuedFor(w.Prev); failure != nil {
+		w.requeued = new(failure.RequeuedAfter(failure.Cause))
+	}
+}
+
+// descFailure returns the description with which a failed allocation is replaced.
+func (r *Reconciler) descFailure(a *cluster.Allocation) string {
+	if r.requeuedFor(a) != nil {
+		return DescRequeued
+	}
+	return DescRescheduled
+}
+
+// ReplacesFailure reports whether a description is that of a failed allocation that is replaced.
+func ReplacesFailure(description string) bool {
+	return description == DescRescheduled || description == DescRequeued
+}
+
+// stopCauses maps the descriptions of stops to their causes.
+var stopCauses = map[string]cluster.Cause{
+	descNotNeeded:   cluster.CauseStop,
+	DescUpdating:    cluster.CauseStop,
+	DescRescheduled: cluster.CauseStop, // a failed allocation has its cause already
+	descMigrating:   cluster.CauseDrain,
+	descDrained:     cluster.CauseDrain,
+	descLost:        cluster.CauseNodeLost,
+	descReconnected: cluster.CauseNodeLost,
+	descUnfit:       cluster.CauseDevice,
+	descGang:        cluster.CauseGang,
+	descGangFailed:  cluster.CauseGang,
+}
+
+// migrate stops an allocation that is marked for migration.
+func (r *Reconciler) migrate(g *Group, a *cluster.Allocation) {
+	order := stopOf(a, descMigrating)
+	switch n := r.cluster.Node(a.NodeID); {
+	case n != nil && n.ShuttingDown():
+		order.DesiredDescription = descShutdown
+		order.Cause = cluster.CauseShutdown
+	case n != nil && !n.Drain: // `nomad alloc stop`
+		order.Cause = cluster.CauseStop
+	}
+	g.Stops = append(g.Stops, Stop{a, order})
+}
