@@ -341,3 +341,14 @@ const ShutdownReason = "the host is shutting down"
 func (n *Node) ShuttingDown() bool {
 	return n.Interruption != nil && n.Interruption.Reason == ShutdownReason
 }
+
+// StaysIneligible is set in the meta of an interruption's drain if an operator also keeps work off the node.
+const StaysIneligible = "rx_stays_ineligible"
+
+// IneligibleByNotice reports whether only its interruption notice keeps work off the node.
+func (n *Node) IneligibleByNotice() bool {
+	if n.Interruption == nil || n.LastDrain == nil {
+		return false
+	}
+	return n.LastDrain.Meta[InterruptedBy] != "" && n.LastDrain.Meta[StaysIneligible] == ""
+}

@@ -194,6 +194,9 @@ func nodeStatus(n *cluster.Node) string {
 // retired reports whether an operator, the node autoscaler or a spot notice has taken n out of service with a drain.
 // Such a node is expected to fall silent.
 func retired(n *cluster.Node) bool {
+	if n.ShuttingDown() && n.IneligibleByNotice() {
+		return false // it is expected back
+	}
 	return n.SchedulingEligibility == cluster.NodeIneligible && n.LastDrain != nil && n.LastDrain.Status != "canceled"
 }
 

@@ -313,7 +313,7 @@ func (t *tx) updateEligibility(c *UpdateEligibility) *cluster.Error {
 		return cluster.Errorf(cluster.CodeConflict,
 			"can not set node's scheduling eligibility to eligible while it is draining")
 	}
-	outlastsNotice := c.Eligibility == cluster.NodeIneligible && ineligibleByNotice(old) && t.stamp.Rules >= fifthRules
+	outlastsNotice := c.Eligibility == cluster.NodeIneligible && old.IneligibleByNotice() && t.stamp.Rules >= fifthRules
 	if old.SchedulingEligibility == c.Eligibility && !outlastsNotice {
 		return nil
 	}
@@ -321,7 +321,7 @@ func (t *tx) updateEligibility(c *UpdateEligibility) *cluster.Error {
 	if outlastsNotice {
 		last := *old.LastDrain
 		last.Meta = maps.Clone(last.Meta)
-		last.Meta[metaStaysIneligible] = "true"
+		last.Meta[cluster.StaysIneligible] = "true"
 		n.LastDrain = &last
 	}
 	n.SchedulingEligibility = c.Eligibility
@@ -436,9 +436,9 @@ func (t *tx) applyInterruption(old, n *cluster.Node) (drained bool) {
 	switch {
 	case current != nil && (previous == nil || *previous != *current):
 		meta := map[string]string{cluster.InterruptedBy: current.Reason}
-		byOperator := old.SchedulingEligibility == cluster.NodeIneligible && !ineligibleByNotice(old)
+		byOperator := old.SchedulingEligibility == cluster.NodeIneligible && !old.IneligibleByNotice()
 		if byOperator && t.stamp.Rules >= fifthRules {
-			meta[metaStaysIneligible] = "true"
+			meta[cluster.StaysIneligible] = "true"
 		}
 		t.interrupt(n, current.Reason, current.At, meta)
 		return true
@@ -447,7 +447,7 @@ func (t *tx) applyInterruption(old, n *cluster.Node) (drained bool) {
 	case n.LastDrain == nil || n.LastDrain.Meta[cluster.InterruptedBy] == "":
 		return false // an operator has since started another drain; leave it alone
 	}
-	if ineligibleByNotice(old) {
+	if old.IneligibleByNotice() {
 		n.SchedulingEligibility = cluster.NodeEligible
 	}
 	if n.Drain {
@@ -460,17 +460,6 @@ func (t *tx) applyInterruption(old, n *cluster.Node) (drained bool) {
 	}
 	t.nodeEvent(n, "Interruption notice withdrawn", nil)
 	return true
-}
-
-// metaStaysIneligible is set in the meta of an interruption's drain if an operator also keeps work off the node.
-const metaStaysIneligible = "rx_stays_ineligible"
-
-// ineligibleByNotice reports whether only its interruption notice keeps work off a node.
-func ineligibleByNotice(n *cluster.Node) bool {
-	if n.Interruption == nil || n.LastDrain == nil {
-		return false
-	}
-	return n.LastDrain.Meta[cluster.InterruptedBy] != "" && n.LastDrain.Meta[metaStaysIneligible] == ""
 }
 
 // dropNewFields removes the fields that servers with the given rules drop when they decode the node. Refusing the

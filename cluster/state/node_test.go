@@ -183,11 +183,11 @@ func TestStaleNodeReports(t *testing.T) {
 }
 
 func TestOlderRulesDropNodeFields(t *testing.T) {
-	for rules := uint64(firstRules); rules <= fourthRules; rules++ {
+	for rules := uint64(firstRules); rules <= fifthRules; rules++ {
 		n := testNode("node-0001")
 		n.NodeResources.Cpu.NUMACores = []int{2, 2}
 		n.NodeResources.Devices = []*cluster.NodeDeviceResource{{Instances: []*cluster.NodeDevice{
-			{ID: "GPU-0", Locality: &cluster.NodeDeviceLocality{NUMANode: new(1)}, Draining: true},
+			{ID: "GPU-0", Locality: &cluster.NodeDeviceLocality{NUMANode: new(1)}, Draining: true, TakenBy: "ada"},
 		}}}
 		s := NewState()
 		if _, err := s.Apply(1, encodeCommand(&RegisterNode{Node: n}, rules)); err != nil {
@@ -198,7 +198,7 @@ func TestOlderRulesDropNodeFields(t *testing.T) {
 		if kept := rules >= secondRules; (r.Cpu.NUMACores != nil) != kept || (d.Locality.NUMANode != nil) != kept {
 			t.Errorf("rules %d stored %+v", rules, r)
 		}
-		if d.Draining != (rules >= fourthRules) {
+		if d.Draining != (rules >= fourthRules) || (d.TakenBy != "") != (rules >= fifthRules) {
 			t.Errorf("rules %d stored %+v", rules, d)
 		}
 	}

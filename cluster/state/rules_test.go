@@ -136,7 +136,7 @@ func TestNewFieldsNeedNewRules(t *testing.T) {
 				walk(c, value, path+"."+f.Name)
 				continue
 			}
-			if f.Name == "Draining" {
+			if f.Name == "Draining" || f.Name == "TakenBy" {
 				continue // see TestOlderRulesDropNodeFields
 			}
 			setNonZero(value)

@@ -181,7 +181,8 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 	badValues("group", "rx_checkpoint = true", `rx_checkpoint_continue rx_checkpoint_interval rx_checkpoint_keep
 		rx_checkpoint_retention rx_min_runtime rx_movable rx_preempt_grace rx_preempt_signal rx_preemptible rx_stuck_after
 		rx_stuck_restart rx_gang rx_topology rx_topology_required rx_canary_header rx_canary_max_difference
-		rx_canary_max_errors rx_canary_max_latency rx_canary_shadow rx_canary_steps`),
+		rx_canary_max_errors rx_canary_max_latency rx_canary_shadow rx_canary_steps
+		rx_requeue rx_resume_args rx_resume_if rx_scratch`),
 	badValues("task", `rx_model = "m"`, `rx_model_drain rx_model_health rx_model_paths rx_model_port rx_model_protocol
 		rx_model_queue_timeout rx_model_slots rx_model_timeout`),
 

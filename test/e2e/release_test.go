@@ -323,6 +323,15 @@ func (sh *guideShell) checkTasks(want string) {
 
 // bootDebian boots a minimal Debian with systemd, and returns a root shell in the directory with the release.
 func bootDebian(t *testing.T) *guideShell {
+	cache := releaseDir + "-cache"
+	sh, _ := bootSystemd(t, cache+"/debian", t.TempDir(), "--private-network",
+		"--bind-ro", releaseDir+":/release", "--bind-ro", cache+"/previous.deb:/previous.deb")
+	sh.expect("cd /release")
+	return sh
+}
+
+// bootSystemd runs testdata/boot.sh, and returns a root shell. The machine ends with the returned command.
+func bootSystemd(t *testing.T, debian, disk string, options ...string) (*guideShell, *exec.Cmd) {
 	scripts, err := os.MkdirTemp("/var/tmp", "rxvision-") // systemd empties /tmp when it boots
 	if err != nil {
 		t.Fatal(err)
@@ -336,10 +345,9 @@ func bootDebian(t *testing.T) *guideShell {
 			t.Errorf("remove the cgroup: %v: %s", err, out)
 		}
 	})
-	cache := releaseDir + "-cache"
 	boot := exec.CommandContext(t.Context(), "sh", "-ec", `echo $$ >"$0/cgroup.procs"; exec unshare --cgroup "$@"`, cgroup,
-		"bash", filepath.Join(root, "test/e2e/testdata/boot.sh"), cache+"/debian", t.TempDir(),
-		"--bind", scripts, "--bind-ro", releaseDir+":/release", "--bind-ro", cache+"/previous.deb:/previous.deb")
+		"bash", filepath.Join(root, "test/e2e/testdata/boot.sh"), debian, disk, "--bind", scripts)
+	boot.Args = append(boot.Args, options...)
 	boot.SysProcAttr = &syscall.SysProcAttr{
 		Cloneflags: syscall.CLONE_NEWNS | syscall.CLONE_NEWPID, Pdeathsig: syscall.SIGKILL,
 	}
@@ -361,6 +369,5 @@ func bootDebian(t *testing.T) *guideShell {
 	cmd.Env = []string{"PATH=/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root", "DEBIAN_FRONTEND=noninteractive"}
 	sh := startGuideShell(t, cmd, scripts)
 	sh.await("systemctl is-active multi-user.target")
-	sh.expect("cd /release")
-	return sh
+	return sh, boot
 }

@@ -154,6 +154,7 @@ func TestRunUnderDev(t *testing.T) {
 	for name, scenario := range map[string]func(*testing.T, *folder){
 		"results": runResults, "bad input": runBadInput, "sweep": runSweep, "after": runAfter, "data": runLocalData,
 		"stuck": runStuck, "doubtful files": runDoubtfulFiles, "detach": runDetached, "git": runPlantingGit,
+		"resume arguments": runResumeArgs,
 	} {
 		t.Run(name, func(t *testing.T) { scenario(t, newFolder(t, env)) })
 	}
@@ -332,6 +333,18 @@ func runDoubtfulFiles(t *testing.T, f *folder) {
 	f.run(1, small+"--name typo --nodes 2 --resume gang -- false").lacks(t, "download only")
 	f.run(1, small+"--name unnamed -- sh -c", `echo >model; echo >"$(printf '\377')"`)
 	f.run(1, "job download unnamed").has(t, "the last files are missing")
+}
+
+func runResumeArgs(t *testing.T, f *folder) {
+	f.write("train.sh", `echo "got $#: $*."; ls; mkdir unpacked; echo 1 >unpacked/photo; echo 1 >last.pt`)
+	command := []string{"--scratch", "./unpacked/", "--resume-args", "--from {checkpoint} '${a} b'", "sh", "train.sh"}
+	f.run(0, small+"--name flagged", command...).has(t, "got 0: .")
+
+	again := f.run(0, small+"--resume flagged", command...)
+	again.has(t, "Files were restored", "got 3: --from last.pt ${a} b.")
+	again.lacks(t, "unpacked")
+	f.run(1, small+"--resume-args --resume -- sh -c true").has(t, "the shell would ignore")
+	f.run(1, small+"--scratch ../up -- true").has(t, "not a path inside")
 }
 
 func runStuck(t *testing.T, f *folder) {
