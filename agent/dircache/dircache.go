@@ -35,7 +35,7 @@ var ErrFull = errors.New("does not fit on the node")
 
 // A Cache holds entries up to a total size, of which one tenant may take three quarters. It is safe for concurrent use.
 type Cache struct {
-	// Reserve is what entries must leave free on the disk. Set it before the first use.
+	// Reserve holds the space that entries must leave free on the disk. Set it before the first use.
 	Reserve disk.Amount
 
 	root  string

@@ -20,7 +20,7 @@ const (
 	questionTimeout = 5 * time.Second
 )
 
-// Answer tells a batch worker where it may connect, one question at a time; see batch.EgressVariable. The worker's data
+// Answer replies to a batch worker that asks where it may connect; see batch.EgressVariable. The worker's data
 // does not pass through the agent. Answer closes l and returns when ctx is done.
 func (r Rules) Answer(ctx context.Context, l net.Listener) {
 	defer l.Close()

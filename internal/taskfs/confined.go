@@ -25,7 +25,7 @@ func EnterDescriptors() error {
 // FromFile returns the handle of an open directory, which it takes over.
 func FromFile(f *os.File) *Dir { return &Dir{f} }
 
-// OpenToOwner gives the owner all rights to the directory itself.
+// OpenToOwner grants the owner all rights to the directory itself.
 func (d *Dir) OpenToOwner() error {
 	info, err := d.f.Stat()
 	if err != nil || info.Mode()&0o700 == 0o700 {
