@@ -195,7 +195,7 @@ func (u *upstream) dial(ctx context.Context, key string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	alloc, address, _ := strings.Cut(key, " ")
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	conn, err := dialReplica(ctx, address)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", errUnreachable, err)
 	}

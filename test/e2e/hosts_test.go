@@ -219,7 +219,7 @@ func (l *hostLab) newAnswers() string {
 
 func (l *hostLab) wantNoFailedAnswer() {
 	if strings.Contains(l.newAnswers(), "failed") {
-		l.t.Errorf("planned work has cost requests: %s", l.answers())
+		l.t.Errorf("requests have failed: %s", l.answers())
 	}
 }
 
@@ -263,6 +263,8 @@ func (l *hostLab) cutPower() {
 	h.cutPower()
 	l.server.await("rxvision job explain train | xargs -d '\\n' | tr -s ' '", "in use outside rxvision")
 	other.expect("! pgrep -f " + labTraining)
+	l.server.await("n=$(wc -l </srv/shared/load.log) && sleep 1 && (($(wc -l </srv/shared/load.log) > n))")
+	l.wantNoFailedAnswer() // the request that was on its way has been retried while the host is still off
 
 	other.useGPU(300)
 	other.await("pgrep -f " + labTraining)

@@ -1,0 +1,50 @@
+package gateway
+
+import (
+	"context"
+	"net"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// deadPeerCheck is the time between two looks at a connection, and between its keep-alive probes.
+	deadPeerCheck = 2 * time.Second
+	// maxRetransmits is how often unacknowledged data is sent again. On a local network, that takes six seconds.
+	maxRetransmits = 5
+)
+
+// dialReplica returns a connection that breaks within ten seconds if the replica's host loses power. Its request can then
+// be retried before it times out. TCP_USER_TIMEOUT would also break the connections to servers that are slow to read.
+func dialReplica(ctx context.Context, address string) (net.Conn, error) {
+	dialer := net.Dialer{
+		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 2 * deadPeerCheck, Interval: deadPeerCheck, Count: 3},
+	}
+	conn, err := dialer.DialContext(ctx, "tcp", address)
+	if err == nil {
+		watchRetransmits(conn.(*net.TCPConn))
+	}
+	return conn, err
+}
+
+// watchRetransmits closes conn once its peer stops acknowledging data. Keep-alive probes pause while there is such data.
+func watchRetransmits(conn *net.TCPConn) {
+	time.AfterFunc(deadPeerCheck, func() {
+		raw, err := conn.SyscallConn()
+		if err != nil {
+			return
+		}
+		dead := false
+		err = raw.Control(func(fd uintptr) {
+			info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
+			dead = err == nil && info.Retransmits >= maxRetransmits
+		})
+
+		if dead {
+			conn.Close()
+		} else if err == nil { // otherwise it is closed already
+			watchRetransmits(conn)
+		}
+	})
+}
