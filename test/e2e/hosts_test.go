@@ -343,6 +343,7 @@ func (l *hostLab) finish() {
 
 	s := l.server
 	s.expect("rxvision job wait train", "has succeeded")
+	s.expect("rxvision job status train", "because its host shut down")
 	s.expect("rxvision job download train -o train && rxvision job download calm -o calm")
 	s.expect("cmp train/weights.txt calm/weights.txt")
 	s.await("rxvision recovery status")
