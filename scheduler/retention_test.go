@@ -417,7 +417,9 @@ func TestLineageOutlivesItsJob(t *testing.T) {
 // after EnrollmentRetention, even if there is nothing else to collect.
 func TestEnrollmentsOfAbsentNodes(t *testing.T) {
 	rxtest.Require(t, rxtest.NoRace) // too slow with it
-	inWorld(t, func(w *world) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{newMemStore(t), t}
+		stop := startScheduler(t, w.memStore, Config{})
 		hash := func(n int) string { return fmt.Sprintf("%064x", n) }
 		w.must(&state.CreateIntroToken{Token: &cluster.IntroToken{
 			ID: uuid.NewString(), SecretHash: hash(1), Role: cluster.RoleNode, ExpiresTime: int64(now().Add(time.Hour)),
@@ -442,7 +444,11 @@ func TestEnrollmentsOfAbsentNodes(t *testing.T) {
 		if got := enrolled(); got != "[gone here never]" {
 			t.Errorf("after two days %s are enrolled", got)
 		}
+
+		stop() // its timers would make three months slow
 		time.Sleep(cluster.EnrollmentRetention)
+		defer startScheduler(t, w.memStore, Config{})()
+		time.Sleep(24 * time.Hour)
 		if got := enrolled(); got != "[here]" {
 			t.Errorf("after EnrollmentRetention %s are enrolled", got)
 		}

@@ -88,10 +88,15 @@ func TestIntroTokens(t *testing.T) {
 	if err := c.DeleteEnrollment(t.Context(), "node", gpuNode); cluster.CodeOf(err) != cluster.CodeNotFound {
 		t.Errorf("unexpected result of a repeated delete: %v", err)
 	}
-	if err := c.DeleteIntroToken(t.Context(), created.ID); err != nil {
-		t.Error(err)
-	}
 	if err := c.DeleteIntroToken(t.Context(), created.ID); cluster.CodeOf(err) != cluster.CodeNotFound {
-		t.Errorf("unexpected result of a repeated delete: %v", err)
+		t.Errorf("deleting the token of the revoked node returned %v, want it to be gone already", err)
+	}
+
+	unused, err := c.CreateIntroToken(t.Context(), new(apitype.IntroRequest))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := c.DeleteIntroToken(t.Context(), unused.ID); err != nil {
+		t.Error(err)
 	}
 }

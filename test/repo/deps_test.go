@@ -326,9 +326,10 @@ var fences = []fence{
 		"os/exec",
 		// The download process, which proc starts, runs git. Commands, but not servers, run PostgreSQL's programs.
 		// First boot runs systemctl and formats a volume. The dev command installs MLflow with pip. A run asks git.
+		// An agent that is stopping asks systemctl why, which must work on a full disk.
 		[]string{
 			"internal/proc", "agent/unprivileged/download", "raftstore/recovery/asset", "cmd/internal/firstboot",
-			"internal/inference/photo", "internal/cli/local", "cmd/internal/project",
+			"internal/inference/photo", "internal/cli/local", "cmd/internal/project", "agent/daemon",
 		},
 		"only proc starts process trees, so that each can be limited, recovered and stopped",
 	},

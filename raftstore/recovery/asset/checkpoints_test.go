@@ -89,17 +89,18 @@ func TestLostCheckpoints(t *testing.T) {
 			region := checkpointtest.New(t, 1)
 			k := New(Config{Backup: f.server, State: region.State, Checkpoints: region.Objects, Logger: slog.Default()})
 			region.Backup = k.CheckpointObject
+			rank := region.Place()[0]
+			rank.Start()
 			save := func(names string) {
 				for name := range strings.FieldsSeq(names) {
-					rank := region.Place()[0]
-					rank.Start()
 					rank.Save(name, name)
-					rank.Exit()
+					rank.Sync()
 				}
 			}
 			save(c.copied)
 			rxtest.Must(t, k.shipCheckpoints(t.Context()))
 			save(c.lost)
+			rank.Exit()
 			stored := len(region.Set().Stored)
 			k.DropLostCheckpoints(t.Context(), region.Apply)
 			if got := len(region.Set().Stored); got != stored {
