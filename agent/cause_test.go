@@ -67,6 +67,22 @@ func TestExitAtShutdownIsNoSuccess(t *testing.T) {
 	s.wantFailure(t, cluster.CauseShutdown)
 }
 
+func TestGangMemberDoesNotRestartAlone(t *testing.T) {
+	s := newFleetServer(t)
+	cfg := testConfig(t, s)
+	cfg.StopTasksOnExit = true // as at a shutdown without servers
+	a := startAgent(t, cfg)
+	j, alloc := requeuing(t, `trap 'exit 0' TERM; echo up; while :; do sleep 0.05; done`)
+	j.TaskGroups[0].Gang = new(cluster.Gang)
+	j.TaskGroups[0].Count = 2
+	s.run(j, alloc)
+	waitLog(t, s, "t", "up\n")
+	a.stop()
+
+	startAgent(t, cfg)
+	s.wantFailure(t, cluster.CauseShutdown)
+}
+
 func TestShutdownDrainsTheNode(t *testing.T) {
 	s := newFleetServer(t)
 	cfg := testConfig(t, s)

@@ -118,6 +118,8 @@ type CheckpointSet struct {
 	Combined uint64 `json:",omitempty"`
 	// Started is when a task last started with the set.
 	Started Time `json:",omitempty"`
+	// Timeline is set only in the copy that a node receives. It changes when the servers are restored.
+	Timeline string `json:",omitempty"`
 }
 
 // CheckpointWriter is the state of one rank of the current attempt.

@@ -73,7 +73,7 @@ type CheckpointTree struct {
 	Omitted   int      // number of the other names
 
 	// Overfull lists the folders that are left out, because they have too many files. An entry such as "*.jpg" stands
-	// for the files with that extension at the top of the directory.
+	// for the files with that extension at the top of the directory, and "*/*" for all larger folders there.
 	Overfull []string `json:",omitempty"`
 }
 

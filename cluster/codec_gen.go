@@ -444,6 +444,7 @@ var (
 		Run         uint64
 		Combined    uint64
 		Started     Time
+		Timeline    string
 	}{})
 	_ = CheckpointTree(struct {
 		All       string
@@ -6468,6 +6469,9 @@ func appendCheckpointSet(b []byte, v *CheckpointSet) []byte {
 	if v.Started != 0 {
 		n++
 	}
+	if v.Timeline != "" {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xa7"+"Attempt"...), v.Attempt)
 	if v.Combined != 0 {
@@ -6484,6 +6488,9 @@ func appendCheckpointSet(b []byte, v *CheckpointSet) []byte {
 		b = codec.AppendInt(append(b, "\xa7"+"Started"...), int64(v.Started))
 	}
 	b = codec.AppendList(append(b, "\xa6"+"Stored"...), v.Stored, appendStoredCheckpoint)
+	if v.Timeline != "" {
+		b = codec.AppendStr(append(b, "\xa8"+"Timeline"...), v.Timeline)
+	}
 	b = codec.AppendList(append(b, "\xa7"+"Writers"...), v.Writers, func(b []byte, v CheckpointWriter) []byte { return appendCheckpointWriter(b, &v) })
 	return b
 }
@@ -6498,6 +6505,7 @@ var keysOfCheckpointSet = []string{
 	"Run",
 	"Started",
 	"Stored",
+	"Timeline",
 	"Writers",
 }
 
@@ -6523,7 +6531,9 @@ func decodeCheckpointSet(d *codec.Decoder, v *CheckpointSet) {
 			v.Started = Time(d.Int())
 		case 8: // Stored
 			v.Stored = codec.DecodeBlock(d, decodeStoredCheckpoint)
-		case 9: // Writers
+		case 9: // Timeline
+			v.Timeline = d.Str()
+		case 10: // Writers
 			v.Writers = codec.DecodeList(d, decodeCheckpointWriter)
 		default:
 			d.Skip()

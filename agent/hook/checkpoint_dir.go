@@ -317,7 +317,7 @@ func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, st
 		cause = cluster.CauseHost
 	}
 	if saved.Partial {
-		err = fmt.Errorf("%w. It remains on the node for a week, and all other files are stored", err)
+		err = fmt.Errorf("%w. It remains on the node for a week, and the other files are stored", err)
 	} else {
 		err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.NotStoredText, err)
 	}

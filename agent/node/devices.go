@@ -65,6 +65,8 @@ type Devices struct {
 	faults deviceFaults
 	faulty chan struct{} // signals that faults changed; capacity 1
 
+	tooFull sync.Map // by UUID; see NoteShortage
+
 	// Set by Monitor.Run.
 	users   DeviceUsers
 	changed func() // called after a device's health has changed

@@ -52,25 +52,36 @@ func (d *Devices) findTaken() map[string]string {
 	taken := map[string]string{}
 	for id, s := range stats {
 		whole := before[id].Whole+after[id].Whole > 0
-		if !whole && s.ForeignMiB(max(before[id].MiB, after[id].MiB)) > 0 {
-			taken[id] = describeOthers(s.Processes, ours())
+		shares := max(before[id].MiB, after[id].MiB)
+		if whole || s.ForeignMiB(shares) <= 0 {
+			d.tooFull.Delete(id)
+			continue
+		}
+
+		// A task beyond its share blocks the device only once another task has found no room on it.
+		others := slices.DeleteFunc(slices.Clone(s.Processes), func(p gpu.Process) bool {
+			return slices.Contains(ours(), p.PID)
+		})
+		_, tooFull := d.tooFull.Load(id)
+		if shares == 0 || (gpu.Stats{Processes: others}).ForeignMiB(0) > 0 {
+			taken[id] = describeProcesses(others)
+		} else if tooFull {
+			taken[id] = "a task beyond its share, or " + describeProcesses(others)
 		}
 	}
 	return taken
 }
 
-// describeOthers names a few processes that are not among ours. It leaves out their arguments, which may be secret, and
-// their memory, which would change the node's record all the time.
-func describeOthers(processes []gpu.Process, ours []int) string {
+// NoteShortage records that an allocation lacks memory on a device.
+func (d *Devices) NoteShortage(id string) { d.tooFull.Store(id, true) }
+
+// describeProcesses names a few processes. It leaves out their arguments, which may be secret, and their memory, which
+// would change the node's record all the time.
+func describeProcesses(processes []gpu.Process) string {
 	const most = 3
 	var pids []int
 	for _, p := range processes {
-		if !slices.Contains(ours, p.PID) {
-			pids = append(pids, p.PID)
-		}
-	}
-	if pids == nil && len(processes) > 0 {
-		return "a task beyond its share, or a process that the driver does not list"
+		pids = append(pids, p.PID)
 	}
 
 	slices.Sort(pids)

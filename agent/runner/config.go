@@ -55,6 +55,7 @@ type Node interface {
 type GPUs interface {
 	Stats() map[string]gpu.Stats
 	MemoryInUse() []gpu.Stats
+	NoteShortage(id string)
 }
 
 // A Reporter sends the status of allocations to the servers. See uplink.Client.

@@ -157,9 +157,16 @@ type ending struct {
 // failedStart returns the ending of a run that never started.
 func failedStart(result outcome, cause cluster.Cause) ending { return ending{exited, result, cause} }
 
+// exitOf returns the exit of a process, with what an earlier agent has noted about it.
+func (t *taskRunner) exitOf(h driver.Handle) driver.Exit {
+	exit := h.Exit()
+	exit.Shutdown = exit.Shutdown || t.state().LeftGang
+	return exit
+}
+
 // endingOf classifies the exit of a process, which a previous agent has started if recovered is set.
 func (t *taskRunner) endingOf(ctx context.Context, h driver.Handle, stop stopCause, recovered bool) ending {
-	exit := h.Exit()
+	exit := t.exitOf(h)
 	end := ending{stop, succeeded, cluster.CauseExit}
 	if !exit.Success() || stop == unhealthy {
 		end.result = retryable
@@ -213,8 +220,11 @@ func (t *taskRunner) run(ctx context.Context) {
 			}
 			end = t.endingOf(ctx, h, stop, recovered)
 			last = t.terminated(h.Exit())
-			if !t.saveWork(ctx, h.Exit(), end.stop, end.result) {
+			if !t.saveWork(ctx, t.exitOf(h), end.stop, end.result) {
 				return // the next agent recovers the exit
+			}
+			if stop == suspended && t.state().LeftGang {
+				return // the next agent stores the rest of its files, and reports the shutdown
 			}
 		}
 		t.hooks.AfterExit()
@@ -564,6 +574,9 @@ func (t *taskRunner) watch(ctx context.Context, h driver.Handle) (cause stopCaus
 		cause = killed
 	case <-t.env.suspend.Done():
 		cause = suspended
+		if g := t.Spec().Group; g.Requeues() && g.Gang != nil && g.Count > 1 { // it cannot restart alone
+			t.update(func(l *store.Task) { l.LeftGang = true })
+		}
 	case request = <-t.restart:
 		cause = restarted
 	case request = <-t.unhealthy:

@@ -96,6 +96,7 @@ type Task struct {
 	Storing  bool             `json:",omitempty"` // it has exited for good, and given up its devices to store its files
 	Unsaved  bool             `json:",omitempty"` // the files of its last run exist only on this node
 
+	LeftGang   bool                `json:",omitempty"` // it was stopped with its agent, while its peers may have run on
 	Cause      cluster.Cause       `json:",omitempty"` // why it is failing, or why its last run has ended
 	Checkpoint *cluster.Checkpoint `json:",omitempty"` // latest reported checkpoint; replaced, never modified
 

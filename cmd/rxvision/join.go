@@ -234,6 +234,10 @@ If the servers are lost, copy it to an empty host, and run:
   rxvision server restore %s
 `, r.RecoveryFile, filepath.Base(r.RecoveryFile))
 	}
+	if r.RecoveryFile != "" && l.Token == "" {
+		fmt.Fprintln(out, "warning: that file has no token, so you will need your own after a restore. "+
+			"To include one, run `rxvision login` here, and repeat this command.")
+	}
 	if r.Moved {
 		fmt.Fprintf(out, `
 The server has a new address. Nodes follow by themselves if they know another server, or joined with

@@ -9,9 +9,10 @@ import (
 
 // These times are multiples of Config.Settle.
 const (
-	restlessAfter = 10 // until small files that keep changing no longer delay a state
-	logInterval   = 60 // between states in which only logs have grown
-	lagPatience   = 60 // until a rank that took part in the previous save is taken to skip this one
+	restlessAfter  = 10 // until small files that keep changing no longer delay a state
+	rereadInterval = 20 // between two checks whether the servers were restored
+	logInterval    = 60 // between states in which only logs have grown
+	lagPatience    = 60 // until a rank that took part in the previous save is taken to skip this one
 )
 
 // An observation compares the directory of a running task with its latest upload.

@@ -17,7 +17,7 @@ import (
 var (
 	temporaryName = regexp.MustCompile(`(?i)^\.|^tmp|(^|[-_.])(tmp|temp|partial|incomplete)($|[-_.0-9])|\.(part|new)$`)
 	reportName    = regexp.MustCompile(`(?i)\.(log|out|err|txt|md|csv|tsv|jsonl|ya?ml|png|jpe?g|html)$|tfevents`)
-	logName       = regexp.MustCompile(`(?i)(^|[-_./])logs?($|[-_./])`)
+	setupName     = regexp.MustCompile(`(?i)(^|[-_.])(logs?|config|args|h?params|opts?|settings)($|[-_.])|\.t?gz$`)
 	lastName      = regexp.MustCompile(`(?i)(^|[-_.])(last|latest)($|[-_.])`)
 	stepName      = regexp.MustCompile(`(?i)(step|epoch|iter|checkpoint|ckpt)[-_=]?[0-9]`)
 	bestName      = regexp.MustCompile(`(?i)(^|[-_.])best($|[-_.])`)
@@ -100,18 +100,15 @@ func (t *listing) entries(skip func(*file) bool) (names []string, omitted int) {
 }
 
 // ResumePath returns the restored path that a script could load, or "". Call it right after Start. With a pattern, it
-// is the newest match. Otherwise it is the hint, or else the newest file that is no log or report.
+// is the newest match. Otherwise it is the hint, or else the newest file that may be a checkpoint.
 func (w *Writer) ResumePath(hint, pattern string) string {
-	if pattern == "" && w.listing.byPath[hint] != nil {
+	if pattern == "" && w.State.Announced.Path != "" {
 		return hint
 	}
 
-	wanted := func(f *file) bool { return matches(pattern, f.Path) }
-	if pattern == "" {
-		wanted = func(f *file) bool {
-			isReport := reportName.MatchString(f.Path) && path.Ext(f.Path) != ".txt"
-			return f.Mode.IsRegular() && !isReport && !logName.MatchString(f.Path) && !temporaryName.MatchString(f.Path)
-		}
+	wanted := mayBeCheckpoint
+	if pattern != "" {
+		wanted = func(f *file) bool { return matches(pattern, f.Path) }
 	}
 	found := slices.DeleteFunc(slices.Clone(w.listing.files), func(f *file) bool {
 		return !wanted(f) || tree.IsNote(f.Path) || !cluster.ValidCheckpointPath(f.Path)
@@ -119,7 +116,19 @@ func (w *Writer) ResumePath(hint, pattern string) string {
 	if len(found) == 0 {
 		return ""
 	}
+	if pattern == "" && slices.ContainsFunc(found, func(f *file) bool { return within(hint, f.Path) }) {
+		return hint
+	}
 	return slices.MaxFunc(found, func(a, b *file) int {
 		return cmp.Or(cmp.Compare(a.Modified, b.Modified), cmp.Compare(stepOf(a.Path), stepOf(b.Path)))
 	}).Path
+}
+
+// mayBeCheckpoint reports whether a file is more than what a script writes or downloads before it starts to train.
+func mayBeCheckpoint(f *file) bool {
+	if !f.Mode.IsRegular() || slices.ContainsFunc(strings.Split(f.Path, "/"), temporaryName.MatchString) {
+		return false
+	}
+	isReport := reportName.MatchString(f.Path) && path.Ext(f.Path) != ".txt"
+	return f.format.holdsTensors() || (!isReport && !setupName.MatchString(path.Base(f.Path)))
 }

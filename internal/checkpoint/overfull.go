@@ -25,9 +25,14 @@ const (
 	maxTopEntries = 10 * tree.MaxFiles
 	// fewFiles is the most that a folder has beside an overfull subfolder, if the two count as separate things.
 	fewFiles = 1000
+	// smallFolder is the most that a subfolder of an overfull one may have and still be stored.
+	smallFolder = 20
 	// recountAfter is the time until an overfull folder is counted again, as a multiple of Config.Settle.
 	recountAfter = 60
 )
+
+// allFolders stands for the folders at the top that are not small. They are left out if no few of them are to blame.
+const allFolders = "*/*"
 
 var errTooManyFiles = cluster.Errorf(cluster.CodeInvalid,
 	"it has more than %d files: delete old checkpoints, and put data sets in a scratch folder", tree.MaxFiles)
@@ -36,8 +41,12 @@ var errTooManyFiles = cluster.Errorf(cluster.CodeInvalid,
 type OverfullError struct{ Path string }
 
 func (e OverfullError) Error() string {
-	return fmt.Sprintf("%.200q is not stored, because it takes the directory beyond %d files. If the script can do "+
-		"without it, use --scratch or %s. Otherwise, pack it into archives", e.Path, tree.MaxFiles, cluster.MetaScratch)
+	what := fmt.Sprintf("%.200q", e.Path)
+	if e.Path == allFolders {
+		what = fmt.Sprintf("each folder with more than %d files", smallFolder)
+	}
+	return fmt.Sprintf("%s is not stored, because it took the directory beyond %d files. If the script can do "+
+		"without it, use --scratch or %s. Otherwise, pack it into archives", what, tree.MaxFiles, cluster.MetaScratch)
 }
 
 // Unwrap marks the error as permanent.
@@ -73,15 +82,27 @@ func (f filter) omits(name string, info fs.FileInfo) bool {
 	}
 
 	isScratch := slices.ContainsFunc(f.scratch, func(pattern string) bool { return matches(pattern, name) })
-	return (isScratch && !tree.IsNote(name)) || slices.Contains(f.overfull, unitOf(name, info))
+	return (isScratch && !tree.IsNote(name)) || (!info.IsDir() && slices.Contains(f.overfull, unitOf(name, info)))
 }
 
 // list returns the entries that a state would have of the folder at prefix, sorted by name.
 func (f filter) list(dir *taskfs.Dir, prefix string) ([]fs.FileInfo, error) {
-	limit := 2*tree.MaxFiles + len(f.seed)
-	if prefix == "" {
-		limit = maxTopEntries
+	if slices.Contains(f.overfull, prefix) {
+		return f.besideBulk(dir, prefix), nil
 	}
+	if prefix != "" {
+		return f.read(dir, prefix, 2*tree.MaxFiles+len(f.seed))
+	}
+
+	infos, err := f.read(dir, "", maxTopEntries)
+	if slices.Contains(f.overfull, allFolders) {
+		infos = slices.DeleteFunc(infos, func(info fs.FileInfo) bool { return isBulky(dir, info) })
+	}
+	return infos, err
+}
+
+// read returns the entries of a folder that f does not omit, sorted by name. It fails if there are limit names or more.
+func (f filter) read(dir *taskfs.Dir, prefix string, limit int) ([]fs.FileInfo, error) {
 	if names, err := dir.Names(limit); err != nil || len(names) == limit {
 		return nil, cmp.Or(err, error(errTooManyFiles))
 	}
@@ -90,6 +111,40 @@ func (f filter) list(dir *taskfs.Dir, prefix string) ([]fs.FileInfo, error) {
 	infos = slices.DeleteFunc(infos, func(info fs.FileInfo) bool { return f.omits(path.Join(prefix, info.Name()), info) })
 	slices.SortFunc(infos, func(a, b fs.FileInfo) int { return strings.Compare(a.Name(), b.Name()) })
 	return infos, err
+}
+
+// besideBulk returns the files and small subfolders of an overfull folder, if they are few. A model may be among them.
+func (f filter) besideBulk(dir *taskfs.Dir, prefix string) []fs.FileInfo {
+	infos, _ := f.read(dir, prefix, fewFiles) // otherwise it has none
+	infos = slices.DeleteFunc(infos, func(info fs.FileInfo) bool { return isBulky(dir, info) })
+	if len(infos) > fewFiles/smallFolder {
+		infos = slices.DeleteFunc(infos, fs.FileInfo.IsDir)
+	}
+	return infos
+}
+
+// isBulky reports whether an entry of dir is a folder with more than smallFolder files, at any depth.
+func isBulky(dir *taskfs.Dir, info fs.FileInfo) bool {
+	return !tree.IsNote(info.Name()) && spend(dir, info, smallFolder) < 0
+}
+
+// spend subtracts the files below an entry of dir from a budget, until that is negative.
+func spend(dir *taskfs.Dir, info fs.FileInfo, budget int) int {
+	if !info.IsDir() || budget < 0 {
+		return budget
+	}
+	sub, err := dir.Sub(info.Name())
+	if err != nil {
+		return budget // the scan reports it
+	}
+	defer sub.Close()
+
+	infos, _ := sub.ReadDir(budget + 1) // likewise
+	budget -= len(infos)
+	for _, child := range infos {
+		budget = spend(sub, child, budget)
+	}
+	return budget
 }
 
 // A census describes the size of a folder.
@@ -137,7 +192,7 @@ func (f filter) count(dir *taskfs.Dir, name string, info fs.FileInfo) census {
 	return c
 }
 
-// fullest returns what to leave out next, or "" if nothing needs to go or can be named.
+// fullest returns what to leave out next.
 func (f filter) fullest(dir *taskfs.Dir) string {
 	infos, _ := f.list(dir, "") // the scan has reported the error
 	sizes := map[string]int{}
@@ -152,9 +207,9 @@ func (f filter) fullest(dir *taskfs.Dir) string {
 		}
 	}
 
-	fullest := ""
+	fullest := allFolders
 	for _, name := range slices.Sorted(maps.Keys(sizes)) {
-		if sizes[name] > max(sizes[fullest], fewFiles) {
+		if sizes[name] > max(sizes[fullest], 2*fewFiles) {
 			fullest = name
 		}
 	}
@@ -182,7 +237,10 @@ func (w *Writer) scanWithinLimit() (*listing, error) {
 		}
 
 		fullest := f.fullest(w.dir)
-		if fullest == "" {
+		if len(f.overfull) == cluster.MaxOverfull-1 {
+			fullest = allFolders
+		}
+		if slices.Contains(f.overfull, fullest) {
 			return nil, err
 		}
 		f.overfull = append(slices.Clone(f.overfull), fullest)
@@ -213,7 +271,7 @@ func (w *Writer) excused(name string) bool {
 
 	for ; name != "."; name = path.Dir(name) {
 		isScratch := slices.ContainsFunc(w.Scratch, func(pattern string) bool { return matches(pattern, name) })
-		if isScratch || ignored.MatchPath(name, true) {
+		if isScratch || ignored.MatchPath(name, true) || ignored.MatchPath(name+"/*", false) {
 			return true
 		}
 	}
@@ -231,33 +289,73 @@ func (w *Writer) checkOverfull(t *listing) error {
 }
 
 // dropPartial removes the folders that were found overfull in the restored state c or later. An older state, or another
-// rank, may have had a part of them. They stay out of all further states, which could only have another part.
+// rank, may have had a part of them. They stay overfull for this run, whose states could only have another part.
 func (w *Writer) dropPartial(c *cluster.StoredCheckpoint) error {
-	var lost []string
-	for _, later := range w.set.Stored[slices.Index(w.set.Stored, c):] {
-		if later.Run == c.Run {
-			lost = append(lost, later.Overfull()...)
-		}
-	}
-	if lost == nil {
+	if c == nil {
 		return nil
 	}
-	slices.Sort(lost)
-	lost = slices.Compact(lost)
-	w.State.Lost = slices.Clone(lost[:min(len(lost), cluster.MaxOverfull)])
+	lost := c.Overfull()
+	if i := slices.Index(w.set.Stored, c); i >= 0 { // otherwise it is from another job
+		for _, later := range w.set.Stored[i+1:] {
+			if later.Run == c.Run {
+				lost = append(lost, later.Overfull()...)
+			}
+		}
+		lost = slices.Compact(slices.Sorted(slices.Values(lost)))
+		w.State.Lost = slices.Clone(lost[:min(len(lost), cluster.MaxOverfull)])
+	}
+	if len(lost) == 0 {
+		return nil
+	}
 
+	doomed := slices.DeleteFunc(slices.Clone(lost), func(name string) bool {
+		return slices.Contains(c.Overfull(), name) && holdsCheckpoint(c, name)
+	})
 	top, err := w.dir.ReadDir(maxTopEntries)
 	if err != nil {
 		return err
 	}
 	for _, info := range top {
-		if slices.Contains(w.State.Lost, unitOf(info.Name(), info)) {
-			lost = append(lost, info.Name())
+		looseFile := !info.IsDir() && slices.Contains(lost, unitOf(info.Name(), info))
+		if looseFile || (slices.Contains(lost, allFolders) && isBulky(w.dir, info)) {
+			doomed = append(doomed, info.Name())
 		}
 	}
-	for _, name := range lost {
+	for _, name := range doomed {
 		if err := w.dir.RemoveAll(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
+		}
+	}
+	return nil
+}
+
+// within reports whether name is a folder, or lies in it.
+func within(folder, name string) bool { return strings.HasPrefix(name+"/", folder+"/") }
+
+// holdsCheckpoint reports whether the path that c would be resumed from may be in a folder.
+func holdsCheckpoint(c *cluster.StoredCheckpoint, folder string) bool {
+	if hasTensors := len(c.Savers) > 0; hasTensors {
+		return within(folder, c.Name) || within(c.Name, folder)
+	}
+	name := path.Base(c.Name) // a mere number may be that of a class
+	return within(folder, c.Name) && (lastName.MatchString(name) || stepName.MatchString(name))
+}
+
+// dropExcused removes the excluded folders around the overfull ones, unless they have the checkpoint or code. A marker
+// in them would make the script skip its download. It needs the ignore file, which comes with the code.
+func (w *Writer) dropExcused(c *cluster.StoredCheckpoint) error {
+	if c == nil {
+		return nil
+	}
+	for _, name := range slices.Concat(w.State.Lost, c.Overfull()) {
+		for name = path.Dir(name); name != "." && w.excused(name); name = path.Dir(name) {
+			_, hasCode := w.seed[name]
+			if hasCode || within(name, c.Name) || within(c.Name, name) {
+				break
+			}
+			if err := w.dir.RemoveAll(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
+				return err
+			}
 		}
 	}
 	return nil

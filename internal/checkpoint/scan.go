@@ -11,6 +11,7 @@ import (
 	"io"
 	"io/fs"
 	"path"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -140,7 +141,8 @@ func (t *listing) addDir(dir *taskfs.Dir, prefix string, previous *listing, only
 			return err
 		}
 		_, isGiven := only.seed[name]
-		if last := len(t.files) - 1; isGiven && t.files[last] == f { // it has nothing new
+		optional := isGiven || slices.Contains(only.overfull, name)
+		if last := len(t.files) - 1; optional && t.files[last] == f { // it has nothing new
 			t.files = t.files[:last]
 			delete(t.byPath, name)
 		}

@@ -31,9 +31,9 @@ func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 	if err := w.report(ctx, &cluster.CheckpointReport{Open: true}, nil); err != nil {
 		return nil, err
 	}
-	w.State = State{}
+	w.State = State{Timeline: w.set.Timeline}
 	w.Save(w.State)
-	w.progress = progress{}
+	w.progress = progress{reread: time.Now()}
 	if err := w.clear(); err != nil {
 		return nil, err
 	}
@@ -48,17 +48,18 @@ func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 		w.Warn(fmt.Sprintf("Starting without the last files of the previous attempt, which may be half written. "+
 			"To get them: rxvision checkpoint get %s %s", w.set.Key.JobID, w.set.Stored[n-1].ID()))
 	}
-	if c != nil {
-		if err := w.dropPartial(c); err != nil {
-			return nil, err
-		}
-	}
 	if c == nil && w.Resume != "" {
 		if c, err = w.restoreEarlier(ctx, to); err != nil {
 			return nil, err
 		}
 	}
+	if err := w.dropPartial(c); err != nil {
+		return nil, err
+	}
 	if err := w.plant(ctx, to); err != nil {
+		return nil, err
+	}
+	if err := w.dropExcused(c); err != nil {
 		return nil, err
 	}
 	t, err := w.scanWithinLimit()

@@ -48,6 +48,9 @@ type State struct {
 	Open      bool         `json:",omitempty"` // the latest upload read files that were open for writing
 	Lost      []string     `json:",omitempty"` // what earlier attempts have left out as overfull
 
+	Timeline string `json:",omitempty"` // of the servers that got the uploads
+	Restores int    `json:",omitempty"` // how often that has changed
+
 	Exit   Exit `json:",omitzero"`
 	Synced bool `json:",omitempty"` // the files were flushed to the disk after the exit
 	Stored bool `json:",omitempty"` // the servers have the files as the exit left them
@@ -116,6 +119,7 @@ type progress struct {
 	origins  map[string]origin // of the restored files, by path
 	manifest *tree.Manifest    // of the latest upload
 	uploaded time.Time
+	reread   time.Time // when the set was last read in full
 	counted  time.Time // when the overfull folders were last looked at
 	restless bool      // the latest upload did not wait for small files to settle
 	dirty    time.Time // since when the directory has had saves that are not uploaded
@@ -154,6 +158,30 @@ func (w *Writer) report(ctx context.Context, r *cluster.CheckpointReport, manife
 		w.set = set
 	}
 	return err
+}
+
+// readSet reads the whole set, because restored servers may have another one with the same ModifyIndex.
+func (w *Writer) readSet(ctx context.Context) error {
+	w.reread = time.Now()
+	set, err := w.Servers.Report(ctx, nil, nil, nil)
+	if err == nil {
+		w.set = set
+	}
+	return err
+}
+
+// noteRestore makes the whole directory new again if the servers have been restored. Their backup may lack any upload,
+// even one that their state lists.
+func (w *Writer) noteRestore() {
+	if w.set.Timeline == "" || w.set.Timeline == w.State.Timeline {
+		return
+	}
+	if w.State.Timeline != "" {
+		w.State.Restores++
+		w.State.Bases = nil
+	}
+	w.State.Timeline = w.set.Timeline
+	w.Save(w.State)
 }
 
 // A snapshot is a listing together with what the Writer has concluded about it.
@@ -214,6 +242,10 @@ func (w *Writer) snapshot(announced Announcement) (*snapshot, error) {
 		s.announced = w.State.Announced
 	}
 	s.versions = t.versions(s.announced, w.State.Started)
+	if n := w.State.Restores; n > 0 {
+		s.versions.All += fmt.Sprint("/", n)
+		s.versions.Saves += fmt.Sprint("/", n)
+	}
 	return s, nil
 }
 
@@ -228,6 +260,11 @@ func (w *Writer) Sync(ctx context.Context, announced Announcement) error {
 			return err
 		}
 	}
+	if time.Since(w.reread) >= rereadInterval*w.Settle {
+		_ = w.readSet(ctx) // an outage matters only when there is something to store
+	}
+	w.noteRestore()
+
 	s, err := w.snapshot(announced)
 	if errors.Is(err, tree.ErrChanged) {
 		return nil
@@ -365,9 +402,11 @@ func (w *Writer) Finish(ctx context.Context, announced Announcement, exit Exit) 
 }
 
 func (w *Writer) finish(ctx context.Context, announced Announcement) error {
-	if err := w.report(ctx, nil, nil); err != nil {
+	if err := w.readSet(ctx); err != nil {
 		return err
 	}
+	w.noteRestore()
+
 	s, err := w.snapshot(announced)
 	if err == nil && w.State.Open && w.State.Exit.Outcome != Failed {
 		if err = w.touchOpenFiles(s); err == nil {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/tree"
@@ -25,6 +26,19 @@ func TestEarlierAttemptIsKept(t *testing.T) {
 		k.Sync()
 	}
 	r.WantStored("step-9000 step-2 step-3")
+}
+
+func TestFilesAreStoredAgainAfterARestore(t *testing.T) {
+	r, ranks := start(t, 1)
+	r.MustApply(&state.StartEpoch{ClusterID: "first", Epoch: 1})
+	k := ranks[0]
+	k.Write("last", "9000")
+	settle(ranks)
+
+	rxtest.Must(t, os.RemoveAll(filepath.Join(r.Bucket, r.Set().Key.Dir())))
+	r.MustApply(&state.StartEpoch{ClusterID: "second", Epoch: 2})
+	k.Exit()
+	next(r)[0].Want("last=9000")
 }
 
 func TestSaveDuringShutdown(t *testing.T) {
@@ -51,7 +65,7 @@ func TestResumePath(t *testing.T) {
 	}{
 		"a checkpoint":     {[]string{"runs/last.pt", "train.log"}, "", "runs/last.pt"},
 		"a text":           {[]string{"step.txt"}, "", "step.txt"},
-		"nothing to load":  {[]string{"args.yaml", "log.txt", ".rxvision/home"}, "", ""},
+		"nothing to load":  {[]string{"args.yaml", "log.txt", "out/config.json", ".rxvision/home"}, "", ""},
 		"the newest match": {[]string{"b/w.bin", "a/w.bin", "last.pt"}, "*/w.bin", "a/w.bin"},
 		"no match":         {[]string{"config.json"}, "*.pt", ""},
 	} {
@@ -111,6 +125,37 @@ func TestOverfullFolder(t *testing.T) {
 			next(r)[0].Want("runs/model=x")
 		})
 	}
+
+	t.Run("the checkpoint lies in it", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		k := ranks[0]
+		unpack(t, k, "runs/train", tree.MaxFiles/2)
+		unpack(t, k, "runs/val", tree.MaxFiles/2)
+		k.Write("runs/weights/last.pt", "x")
+		k.Exit()
+		next(r)[0].Want("runs/weights/last.pt=x")
+	})
+
+	t.Run("no few folders are to blame", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		k := ranks[0]
+		for class := range 40 {
+			unpack(t, k, fmt.Sprint("class", class), 800)
+		}
+		k.Write("runs/model", "x")
+		wantText(t, k.Finish(checkpoint.Succeeded), "each folder with more than 20 files")
+		next(r)[0].Want("runs/model=x")
+	})
+
+	t.Run("a marker goes with the data", func(t *testing.T) {
+		r, ranks := start(t, 1)
+		k := ranks[0]
+		k.Write(cluster.IgnoreFile, "data/*")
+		unpack(t, k, "data/images", tree.MaxFiles)
+		k.Write("data/.done", "")
+		k.Exit()
+		next(r)[0].Want(".rxvisionignore=data/*")
+	})
 
 	t.Run("half of it is never restored", func(t *testing.T) {
 		r, ranks := start(t, 1)

@@ -131,7 +131,9 @@ func (s *Service) Serve(ctx context.Context, a *cluster.Allocation, req *pb.Chec
 	if set.ModifyIndex == req.Known {
 		return nil, nil
 	}
-	return cluster.Marshal(set), nil
+	sent := *set
+	sent.Timeline = snap.Timeline(nil)
+	return cluster.Marshal(&sent), nil
 }
 
 // transfer runs one request to the bucket. A failure has cluster.CodeUnavailable. Its text becomes a task event, so it

@@ -33,6 +33,8 @@ const (
 	recoveryName   = "recovery.json"
 	// restoredFrom holds the path of the recovery file from which this host was restored.
 	restoredFrom = ".restored-from"
+	// movedObject is the key under which a former backup holds the setup that names its successor.
+	movedObject = "setup/moved"
 	// silence is the time without a write to the backup after which a site counts as stopped. An idle one writes every
 	// ten seconds.
 	silence = 15 * time.Second
@@ -146,6 +148,10 @@ func Restore(ctx context.Context, cfg Config, o RestoreOptions) (*Restored, erro
 	if err := src.read(ctx, tmp, o.AcceptLoss); err != nil {
 		return nil, fmt.Errorf("%s cannot restore the backup %s: %w", o.File, at, err)
 	}
+	if next := src.successor(ctx); next != "" && o.Backup == "" {
+		return nil, fmt.Errorf("the region's backup has moved since %s was written: add --backup '%s', or for the "+
+			"older state, --backup '%s'", o.File, next, at)
+	}
 	h.Logger.Info("step done", "step", "read the backup")
 	if err := h.planStandby(ctx, src, at, o); err != nil {
 		return nil, err
@@ -252,6 +258,37 @@ func (s *source) read(ctx context.Context, tmp string, acceptLoss bool) error {
 			damage, s.replica.Position().Time.Format(time.RFC3339))
 	}
 	return nil
+}
+
+// noteMove leaves the new setup in a former backup, so that an old recovery file does not restore it unnoticed.
+func (h *host) noteMove(ctx context.Context, from, to string) {
+	if from == "" || from == to {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	sealed, err := os.ReadFile(h.file(setupFile))
+	if err != nil {
+		return
+	}
+	bucket, err := openExisting(ctx, from)
+	if err != nil {
+		return // a backup is often moved because it is gone
+	}
+	defer bucket.Close()
+	if bucket.Put(ctx, movedObject, sealed) == nil {
+		h.Logger.Info("step done", "step", "note the move in the former backup")
+	}
+}
+
+// successor returns the URL to which the backup has moved, or "".
+func (s *source) successor(ctx context.Context) string {
+	sealed, _ := s.bucket.Get(ctx, movedObject) // most backups have not moved
+	next, err := openSetup(sealed, s.Setup.Secrets[setupKeyFile])
+	if err != nil || next.version() < s.Setup.version() {
+		return ""
+	}
+	return next.Settings["backup"].text()
 }
 
 // signOfLife describes why the old site seems to be alive, or returns "".
@@ -410,7 +447,7 @@ func (s *source) describe(ctx context.Context, r *Restored, store string) {
 	var last string
 	end := r.Position
 	err := s.backup.Changes(ctx, end.Time.Add(-time.Hour), end.Time, func(c recovery.Change) error {
-		if !c.Routine && c.Index <= end.Index {
+		if !c.Routine && c.Kind != "StartEpoch" && c.Index <= end.Index {
 			last = strings.TrimSpace(c.Kind+" "+cluster.Printable(c.Subject)) + " at " + c.Time.UTC().Format(time.RFC3339)
 		}
 		return nil
@@ -481,7 +518,8 @@ func (h *host) checkState(ctx context.Context, snapshot string) error {
 		return errors.New("this host is a standby: `rxvision server restore FILE` makes it the active server")
 	case snapshot == "" && lost:
 		return errors.New("this host has the keys of a region, but not its state: run `rxvision server restore FILE` " +
-			"with the recovery file, or without a backup, `rxvision server init --snapshot FILE`")
+			"with the recovery file, or without a backup, `rxvision server init --snapshot FILE`. " +
+			"If the region runs elsewhere, use `rxvision server join`")
 	case snapshot == "":
 		return nil
 	case !lost || !exists(h.etc(secretDir, operatorFile)):

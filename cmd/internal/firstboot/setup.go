@@ -219,6 +219,7 @@ func (h *host) startRegion(ctx context.Context, newFile bool) (r Result, err err
 	r.Backup = s.Settings["backup"].text()
 	if isNew := newFile || r.Backup != old.Settings["backup"].text(); isNew && r.Backup != "" {
 		r.RecoveryFile = h.etc(recoveryName)
+		h.noteMove(ctx, old.Settings["backup"].text(), r.Backup)
 		if err := h.writeRecoveryFile(s, r.Login.Token); err != nil {
 			return r, err
 		}

@@ -220,6 +220,9 @@ func (h *host) chooseStorage(ctx context.Context, o ServerOptions) error {
 		}
 		h.doc.Settings[name] = one(value)
 	}
+	if strings.HasPrefix(filepath.Clean(folderOf(o.Backup))+"/", h.serverDir()+"/") {
+		return fmt.Errorf("--backup: it would be lost with the server's data in %s: choose another disk", h.serverDir())
+	}
 	from := old["blobs"].text()
 	moves := o.Blobs != "" && o.Blobs != from && !o.BlobsCopied
 	if moves && from != "" {

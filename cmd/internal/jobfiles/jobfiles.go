@@ -65,7 +65,7 @@ func Download(cmd *cobra.Command, api *client.Client, c apitype.Checkpoint, outp
 		fmt.Fprintln(cmd.ErrOrStderr(), "The task ended during a save, so some of these files may be half written.")
 	}
 	for _, path := range c.Overfull() {
-		fmt.Fprintf(cmd.ErrOrStderr(), "%q was not stored, because it had too many files.\n", path)
+		fmt.Fprintf(cmd.ErrOrStderr(), "%q is missing or incomplete, because it had too many files.\n", path)
 	}
 	source := func(ctx context.Context, name string) ([]byte, error) {
 		return api.CheckpointObject(ctx, c.Namespace, c.ID, name)
