@@ -15,8 +15,8 @@ const (
 	maxRetransmits = 5
 )
 
-// dialReplica returns a connection that breaks within ten seconds if the replica's host loses power. Its request can then
-// be retried before it times out. TCP_USER_TIMEOUT would also break the connections to servers that are slow to read.
+// dialReplica returns a connection that breaks within ten seconds if the replica's host loses power. Its request is
+// retried before it times out. TCP_USER_TIMEOUT would also break the connections to servers that are slow to read.
 func dialReplica(ctx context.Context, address string) (net.Conn, error) {
 	dialer := net.Dialer{
 		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 2 * deadPeerCheck, Interval: deadPeerCheck, Count: 3},
@@ -28,7 +28,7 @@ func dialReplica(ctx context.Context, address string) (net.Conn, error) {
 	return conn, err
 }
 
-// watchRetransmits closes conn once its peer stops acknowledging data. Keep-alive probes pause while there is such data.
+// watchRetransmits closes conn once its peer stops acknowledging data. Keep-alive probes pause meanwhile.
 func watchRetransmits(conn *net.TCPConn) {
 	time.AfterFunc(deadPeerCheck, func() {
 		raw, err := conn.SyscallConn()

@@ -135,6 +135,21 @@ func TestTakenGPU(t *testing.T) {
 	})
 }
 
+func TestRunWaitsForTheOnlyNodeToBoot(t *testing.T) {
+	inWorld(t, func(w *world) {
+		w.node("n1", 1)
+		w.changeNode("n1", func(n *cluster.Node) {
+			n.Interruption = &cluster.Interruption{Reason: cluster.ShutdownReason, At: now().Add(time.Minute)}
+		})
+		for count, want := range map[uint64]bool{1: false, 2: true} {
+			w.run(service("run", 1, asRun, gpus(count)))
+			if got := w.explainRun().Groups[0].Start.Never; got != want {
+				t.Errorf("with %d GPUs, Never is %t, want %t", count, got, want)
+			}
+		}
+	})
+}
+
 func TestShutdownIsADrain(t *testing.T) {
 	for _, disabled := range []string{"never", "before", "during"} {
 		t.Run("an operator disables the node: "+disabled, func(t *testing.T) {

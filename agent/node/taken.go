@@ -58,11 +58,12 @@ func (d *Devices) findTaken() map[string]string {
 			continue
 		}
 
-		// A task beyond its share blocks the device only once another task has found no room on it.
+		// A task beyond its share blocks the device only while a task that was refused there would not fit.
 		others := slices.DeleteFunc(slices.Clone(s.Processes), func(p gpu.Process) bool {
 			return slices.Contains(ours(), p.PID)
 		})
-		_, tooFull := d.tooFull.Load(id)
+		most, refused := d.tooFull.Load(id)
+		tooFull := refused && s.UsedMiB != nil && *s.UsedMiB > most.(int64)
 		if shares == 0 || (gpu.Stats{Processes: others}).ForeignMiB(0) > 0 {
 			taken[id] = describeProcesses(others)
 		} else if tooFull {
@@ -72,8 +73,8 @@ func (d *Devices) findTaken() map[string]string {
 	return taken
 }
 
-// NoteShortage records that an allocation lacks memory on a device.
-func (d *Devices) NoteShortage(id string) { d.tooFull.Store(id, true) }
+// NoteShortage records that an allocation lacks memory on a device, until at most usedMiB are in use.
+func (d *Devices) NoteShortage(id string, usedMiB int64) { d.tooFull.Store(id, usedMiB) }
 
 // describeProcesses names a few processes. It leaves out their arguments, which may be secret, and their memory, which
 // would change the node's record all the time.

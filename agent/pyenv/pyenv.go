@@ -208,6 +208,9 @@ func (in *Installer) step(ctx context.Context, name string, pins []byte, env *di
 		}
 		defer stop()
 		s.Env = append(s.Env, "UV_DEFAULT_INDEX="+address, "PIP_INDEX_URL="+address)
+		if in.Index.Scheme == "http" { // pip would ignore it
+			s.Env = append(s.Env, "PIP_TRUSTED_HOST="+in.Index.Host)
+		}
 	}
 
 	err = in.runWithinLimits(ctx, s, tools, env)

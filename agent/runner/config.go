@@ -55,7 +55,7 @@ type Node interface {
 type GPUs interface {
 	Stats() map[string]gpu.Stats
 	MemoryInUse() []gpu.Stats
-	NoteShortage(id string)
+	NoteShortage(id string, usedMiB int64)
 }
 
 // A Reporter sends the status of allocations to the servers. See uplink.Client.

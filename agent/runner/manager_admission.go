@@ -110,7 +110,7 @@ func (m *Manager) memoryShortage(r *Alloc) string {
 		use, requested := mine.Devices[s.UUID]
 		if requested && s.UsedMiB != nil && s.MemoryMiB != nil {
 			if shortage := deviceShortage(s, use, others.Devices[s.UUID].MiB); shortage != "" {
-				m.env.GPUs.NoteShortage(s.UUID)
+				m.env.GPUs.NoteShortage(s.UUID, *s.MemoryMiB-use.MiB)
 				return shortage
 			}
 		}

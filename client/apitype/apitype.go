@@ -117,7 +117,7 @@ type Device struct {
 	Healthy           bool   // whether allocations may be placed on it
 	HealthDescription string
 	UnhealthySince    cluster.Time
-	TakenBy           string               `json:",omitempty"` // the processes outside rxvision that keep new allocations off it
+	TakenBy           string               `json:",omitempty"` // its users outside rxvision
 	Order             *cluster.DeviceOrder // the operator's override, or nil
 	// Allocations lists the IDs of the allocations on the device. An allocation that the caller may not see appears as
 	// "".

@@ -17,7 +17,9 @@ import (
 var (
 	temporaryName = regexp.MustCompile(`(?i)^\.|^tmp|(^|[-_.])(tmp|temp|partial|incomplete)($|[-_.0-9])|\.(part|new)$`)
 	reportName    = regexp.MustCompile(`(?i)\.(log|out|err|txt|md|csv|tsv|jsonl|ya?ml|png|jpe?g|html)$|tfevents`)
-	setupName     = regexp.MustCompile(`(?i)(^|[-_.])(logs?|config|args|h?params|opts?|settings)($|[-_.])|\.t?gz$`)
+	logName       = regexp.MustCompile(`(?i)(^|[-_./])logs?([-_./].*\.txt|\.txt|$)`)
+	setupName     = regexp.MustCompile(`(?i)(config|args|params|opts?|settings)\.(json|txt|toml|ini|py)$|\.t(ar\.)?gz$`)
+	modelName     = regexp.MustCompile(`(?i)model|weights|checkpoint|ckpt`)
 	lastName      = regexp.MustCompile(`(?i)(^|[-_.])(last|latest)($|[-_.])`)
 	stepName      = regexp.MustCompile(`(?i)(step|epoch|iter|checkpoint|ckpt)[-_=]?[0-9]`)
 	bestName      = regexp.MustCompile(`(?i)(^|[-_.])best($|[-_.])`)
@@ -130,5 +132,6 @@ func mayBeCheckpoint(f *file) bool {
 		return false
 	}
 	isReport := reportName.MatchString(f.Path) && path.Ext(f.Path) != ".txt"
-	return f.format.holdsTensors() || (!isReport && !setupName.MatchString(path.Base(f.Path)))
+	isSetup := logName.MatchString(f.Path) || setupName.MatchString(f.Path)
+	return f.format.holdsTensors() || (!isReport && !isSetup)
 }

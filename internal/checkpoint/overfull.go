@@ -309,7 +309,7 @@ func (w *Writer) dropPartial(c *cluster.StoredCheckpoint) error {
 	}
 
 	doomed := slices.DeleteFunc(slices.Clone(lost), func(name string) bool {
-		return slices.Contains(c.Overfull(), name) && holdsCheckpoint(c, name)
+		return slices.Contains(c.Overfull(), name) && w.holdsCheckpoint(c, name)
 	})
 	top, err := w.dir.ReadDir(maxTopEntries)
 	if err != nil {
@@ -333,12 +333,23 @@ func (w *Writer) dropPartial(c *cluster.StoredCheckpoint) error {
 func within(folder, name string) bool { return strings.HasPrefix(name+"/", folder+"/") }
 
 // holdsCheckpoint reports whether the path that c would be resumed from may be in a folder.
-func holdsCheckpoint(c *cluster.StoredCheckpoint, folder string) bool {
-	if hasTensors := len(c.Savers) > 0; hasTensors {
-		return within(folder, c.Name) || within(c.Name, folder)
+func (w *Writer) holdsCheckpoint(c *cluster.StoredCheckpoint, folder string) bool {
+	if !within(folder, c.Name) && !within(c.Name, folder) {
+		return false
 	}
-	name := path.Base(c.Name) // a mere number may be that of a class
-	return within(folder, c.Name) && (lastName.MatchString(name) || stepName.MatchString(name))
+	if hasTensors := len(c.Savers) > 0; hasTensors {
+		return true
+	}
+
+	sub, err := w.dir.Sub(folder)
+	if err != nil {
+		return false
+	}
+	defer sub.Close()
+	names, _ := sub.Names(fewFiles) // it has just been restored
+	return slices.ContainsFunc(append(names, path.Base(c.Name)), func(name string) bool {
+		return lastName.MatchString(name) || stepName.MatchString(name) || modelName.MatchString(name)
+	})
 }
 
 // dropExcused removes the excluded folders around the overfull ones, unless they have the checkpoint or code. A marker

@@ -51,7 +51,7 @@ func (p explainer) startOf(g *group, s *cluster.GroupStatus, search *search) *cl
 		n = len(g.Wants)
 	}
 	if !p.fitsBeside(g.Spec, search, n, func(*host) []*cluster.Allocation { return nil }) {
-		return &cluster.Start{Never: true}
+		return &cluster.Start{Never: !p.awaitsBoot(search.demand)}
 	}
 	slots, _ := p.forecastGroup(g, n, nil)
 	if slots == nil {
@@ -91,6 +91,14 @@ func (p explainer) startOf(g *group, s *cluster.GroupStatus, search *search) *cl
 	})
 	start.Because, _ = truncate(start.Because)
 	return start
+}
+
+// awaitsBoot reports whether a node that suits the demand is away for a reboot.
+func (p explainer) awaitsBoot(d *demand) bool {
+	return slices.ContainsFunc(p.reader.Nodes(nil, ""), func(n *cluster.Node) bool {
+		rebooting := n.ShuttingDown() && n.IneligibleByNotice()
+		return rebooting && n.InPool(nodePool(p.job.NodePool)) && d.filterInDetail(n) == ""
+	})
 }
 
 // unknownStart returns an estimate with no start time. As the cause, it lists the jobs that hold resources without a

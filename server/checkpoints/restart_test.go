@@ -64,8 +64,10 @@ func TestResumePath(t *testing.T) {
 		pattern, want string
 	}{
 		"a checkpoint":     {[]string{"runs/last.pt", "train.log"}, "", "runs/last.pt"},
+		"other formats":    {[]string{"params.msgpack"}, "", "params.msgpack"},
+		"a compressed one": {[]string{"state.pkl.gz"}, "", "state.pkl.gz"},
 		"a text":           {[]string{"step.txt"}, "", "step.txt"},
-		"nothing to load":  {[]string{"args.yaml", "log.txt", "out/config.json", ".rxvision/home"}, "", ""},
+		"nothing to load":  {[]string{"args.yaml", "log.txt", "logs/train.txt", "out/config.json", ".rxvision/home"}, "", ""},
 		"the newest match": {[]string{"b/w.bin", "a/w.bin", "last.pt"}, "*/w.bin", "a/w.bin"},
 		"no match":         {[]string{"config.json"}, "*.pt", ""},
 	} {
@@ -131,9 +133,9 @@ func TestOverfullFolder(t *testing.T) {
 		k := ranks[0]
 		unpack(t, k, "runs/train", tree.MaxFiles/2)
 		unpack(t, k, "runs/val", tree.MaxFiles/2)
-		k.Write("runs/weights/last.pt", "x")
+		k.Write("runs/weights/a.json", "x")
 		k.Exit()
-		next(r)[0].Want("runs/weights/last.pt=x")
+		next(r)[0].Want("runs/weights/a.json=x")
 	})
 
 	t.Run("no few folders are to blame", func(t *testing.T) {

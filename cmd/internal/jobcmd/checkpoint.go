@@ -92,7 +92,7 @@ kind "failed". A kind with "+restart" marks the last state of an earlier attempt
 			for _, c := range list {
 				size, uploaded := c.Size()
 				kind := cmp.Or(c.Kind, "entry")
-				if c.Worked > 0 {
+				if c.Worked > 0 && c.Kind != cluster.KindFinal {
 					kind += "+restart"
 				}
 				fmt.Fprintf(w, "%s\t%s\t%s[%d]\t%s\t%s\t%d\t%.1f MiB\t%.1f MiB\t%s\t%s\n",

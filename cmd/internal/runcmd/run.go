@@ -89,7 +89,8 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 		`arguments to add when files were restored, such as "--resume {checkpoint}"`)
 	f.StringVar(&r.job.ResumeIf, "resume-if", "",
 		`path that must be restored for --resume-args, such as "runs/*/last.pt" (default: any file but logs and reports)`)
-	f.StringArrayVar(&r.job.Scratch, "scratch", nil, "folder that is never stored, such as an unpacked data set; repeatable")
+	f.StringArrayVar(&r.job.Scratch, "scratch", nil,
+		"folder that is never stored, such as an unpacked data set; repeatable")
 	f.StringVar(&r.gpus, "gpus", "0", "GPUs on each node, or a share of one such as 0.5")
 	f.IntVar(&r.job.Nodes, "nodes", 1, "copies of the command that start together, with PyTorch's variables for ranks")
 	f.IntVar(&r.job.CPU, "cpu", 500, "CPU to reserve on each node, in MHz; the command may use more")
