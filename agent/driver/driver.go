@@ -113,8 +113,15 @@ type State struct {
 	// Comparison names the file that records that the worker's answers have matched the CPU's; see RecordComparison.
 	Comparison string `json:",omitempty"`
 
+	BootID     string         `json:",omitempty"` // containers: they have no Identity of a process
 	StopSignal syscall.Signal `json:",omitempty"` // replaces the driver's default stop signal
 	Container  ContainerState `json:",omitzero"`
+}
+
+// Rebooted reports whether the host is known to have booted since the task started.
+func (s State) Rebooted() bool {
+	boot := cmp.Or(s.Identity.BootID, s.BootID)
+	return boot != "" && boot != proc.BootID()
 }
 
 // Network returns the task's own network, or nil if the task uses the node's address.

@@ -204,7 +204,7 @@ func (x *containerDriver) addNomadLabels(labels map[string]string, c *Config) {
 func (x *containerDriver) newState(c *Config, cfg *containerconfig.Config, image *engine.Image) State {
 	s := c.state(x.name)
 	s.Identity.StatusFile = c.StatusFile
-	s.Identity.BootID = proc.BootID()
+	s.BootID = proc.BootID()
 	s.StopSignal = imageSignal(image.StopSignal)
 	s.Container = ContainerState{
 		Name: containerName(s.AllocID, s.Task, x.d.opts.SharedHost),

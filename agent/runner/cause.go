@@ -49,7 +49,7 @@ func (r *Alloc) cause() cluster.Cause {
 func endedByShutdown(run driver.State, exit driver.Exit) bool {
 	const firstSignalCode = 129
 	killed := exit.Lost || (exit.Code >= firstSignalCode && !exit.OOMKilled)
-	return exit.Shutdown || (killed && run.Identity.Rebooted())
+	return exit.Shutdown || (killed && run.Rebooted())
 }
 
 // causeOfExit returns why a run has ended that the agent did not stop.

@@ -324,10 +324,16 @@ func (id Identity) killLeftovers() {
 	}
 	all, _ := allStats()
 	for _, st := range all {
-		if st.session == id.TaskPID && st.start >= id.TaskStart {
+		if id.inSession(st) {
 			_ = unix.Kill(st.pid, unix.SIGKILL)
 		}
 	}
+}
+
+// inSession reports whether a process belongs to the command's session. An Identity without a command has none:
+// session 0 holds processes of the host.
+func (id Identity) inSession(st procStat) bool {
+	return id.TaskPID > 0 && st.session == id.TaskPID && st.start >= id.TaskStart
 }
 
 // watch waits for the supervisor to exit. It polls the pidfd through Go's network poller, so it does not block an OS

@@ -16,8 +16,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/rxvision/rxvision/internal/rxtest"
 	"golang.org/x/sys/unix"
+
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestExitStatus(t *testing.T) {
@@ -573,4 +574,10 @@ func TestSupervisorCost(t *testing.T) {
 		}
 	}
 	t.Logf("start took %v", took)
+}
+
+func TestIdentityWithoutCommandHasNoLeftovers(t *testing.T) {
+	if (Identity{}).inSession(procStat{pid: 7, start: 1}) {
+		t.Error("a process of the host's session 0 would be killed")
+	}
 }

@@ -38,9 +38,6 @@ func BootID() string {
 	return id
 }
 
-// Rebooted reports whether the host is known to have booted since the tree started.
-func (id Identity) Rebooted() bool { return id.BootID != "" && id.BootID != BootID() }
-
 // ExitStatus describes how a command exited.
 type ExitStatus struct {
 	Code      int       `json:"code"`   // exit code; 128+Signal if killed by a signal; -1 if Lost
