@@ -60,6 +60,7 @@ func TestDataOfFirstReleaseIsRefused(t *testing.T) {
 	rxtest.Await(t, "the server has registered", func() bool { return s.State().Snapshot().Rules() != 0 })
 	self := *s.State().Snapshot().Server(nil, string(s.id))
 	self.Rules = 1
+	self.Left = true // otherwise the running server would correct its record
 	mustApply(t, s, &state.RegisterServer{Server: &self})
 	rxtest.Must(t, s.Snapshot())
 	archive, err := s.SaveArchive(t.Context())
