@@ -10,7 +10,7 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// asRun gives a job the policies of `rxvision run`.
+// asRun sets the policies of `rxvision run`.
 func asRun(j *cluster.Job) {
 	batch(j)
 	j.TaskGroups[0].ReschedulePolicy = new(cluster.ReschedulePolicy)

@@ -164,7 +164,7 @@ func (h *host) ownFolders(ctx context.Context, dirs []string) error {
 // hiddenFolder matches the directories that the server's sandbox replaces.
 var hiddenFolder = regexp.MustCompile(`^/(home|root|tmp|var/tmp)/`)
 
-// allowStorage gives the server's service its folders, and the credentials of its buckets.
+// allowStorage writes the systemd drop-in with the server's folders and the credentials of its buckets.
 func (h *host) allowStorage(ctx context.Context) error {
 	chosen, err := h.chosenSettings()
 	if err != nil {
