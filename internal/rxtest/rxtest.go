@@ -3,7 +3,6 @@ package rxtest
 import (
 	"os"
 	"path/filepath"
-	"runtime"
 	"strconv"
 	"testing"
 	"time"
@@ -73,8 +72,20 @@ func SeedOr(tb testing.TB, fallback uint64) uint64 {
 	return seed
 }
 
+// checkout is the root of the module. `go test` starts a test below it.
+var checkout = findCheckout()
+
+func findCheckout() string {
+	dir, _ := os.Getwd() // without it, paths are relative
+	for ; dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
+		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
+			break
+		}
+	}
+	return dir
+}
+
 // Path returns the absolute path of a file, given its path in the checkout.
 func Path(name string) string {
-	_, source, _, _ := runtime.Caller(0)
-	return filepath.Join(filepath.Dir(source), "../..", name)
+	return filepath.Join(checkout, name)
 }
