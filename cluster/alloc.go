@@ -22,9 +22,6 @@ const (
 // AllocUnknownDescription is the ClientDescription of an unknown allocation.
 const AllocUnknownDescription = "alloc is unknown since its node is disconnected"
 
-// AllocStoringDescription is the ClientDescription with which a node gives up the devices of a group's CheckpointTask.
-const AllocStoringDescription = "The task has exited; storing its files"
-
 // Task states as Nomad's API names them.
 const (
 	TaskStatePending = "pending"
@@ -84,6 +81,11 @@ type Allocation struct {
 
 	// Cause is set by the servers when they stop the allocation, and otherwise by its node when it ends.
 	Cause Cause `json:",omitempty"`
+	// DesiredReason and ClientReason are the codes of the two descriptions. Read them with StopReason and Storing.
+	DesiredReason Reason `json:",omitempty"`
+	ClientReason  Reason `json:",omitempty"`
+	// Progress is what the group's LeadTask has reported last, or nil.
+	Progress *Progress `json:",omitempty"`
 
 	packedStates  string `stored:"PackedStates"` // packed TaskStates; see Unpacked
 	packedMetrics string `stored:"PackedMetrics"`
@@ -115,7 +117,7 @@ func (a *Allocation) Occupies() bool { return !a.ClientTerminal() }
 
 // Storing reports whether the allocation's work has ended, and it only waits until its files are stored.
 func (a *Allocation) Storing() bool {
-	return a.ClientStatus == AllocClientRunning && a.ClientDescription == AllocStoringDescription
+	return a.ClientStatus == AllocClientRunning && a.ClientReason.Or(a.ClientDescription) == ReasonStoring
 }
 
 // Serving is the endpoint at which gateways reach an allocation's model.
@@ -304,9 +306,6 @@ type NodeScore struct {
 // opt in to such nodes; see MetaSpot.
 const AttrSpot = "rx.spot"
 
-// MetaSpot is the group or job meta key that controls placement on spot nodes. The default is SpotNever.
-const MetaSpot = "rx_spot"
-
 // The values of MetaSpot.
 const (
 	SpotNever   = "never"
@@ -328,18 +327,16 @@ func (j *Job) Spot(g *TaskGroup) string {
 // the node.
 type Interruption struct {
 	Reason string
-	At     Time // when the node will be reclaimed; 0 if the notice is only a warning
+	At     Time   // when the node will be reclaimed; 0 if the notice is only a warning
+	Code   Reason `json:",omitempty"`
 }
 
 // InterruptedBy is the drain meta key that holds the reason for an interruption.
 const InterruptedBy = "rx_interruption"
 
-// ShutdownReason is the Interruption.Reason with which an agent drains a host that is shutting down.
-const ShutdownReason = "the host is shutting down"
-
 // ShuttingDown reports whether the node's agent has announced a shutdown, and the host has not booted since.
 func (n *Node) ShuttingDown() bool {
-	return n.Interruption != nil && n.Interruption.Reason == ShutdownReason
+	return n.Interruption != nil && n.Interruption.Code.Or(n.Interruption.Reason) == ReasonShutdown
 }
 
 // StaysIneligible is set in the meta of an interruption's drain if an operator also keeps work off the node.

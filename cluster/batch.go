@@ -2,14 +2,8 @@ package cluster
 
 import "strconv"
 
-// MetaAfter is the job meta key that sets Job.After.
-const MetaAfter = "rx_after"
-
 // MaxAfter limits Job.After.
 const MaxAfter = 32
-
-// DescAfterFailed starts the description of the evaluation that has ended a job because of its Job.After.
-const DescAfterFailed = "not run, because "
 
 // GroupLimit returns how many groups of a batch job may run at a time, or 0 if there is no limit.
 func (j *Job) GroupLimit() int {

@@ -67,9 +67,6 @@ func (c Cause) Counted() bool { return c == CauseSetup || c == CauseHost }
 // Requeues reports whether c is a reason to run the work again. A gang's other members follow the member that ended.
 func (c Cause) Requeues() bool { return c.Party() == PartyPlatform && c != CauseGang }
 
-// MetaRequeue is the group meta key behind TaskGroup.Requeues.
-const MetaRequeue = "rx_requeue"
-
 // MaxCountedFailures is the number of attempts in a row that may end with a counted cause.
 const MaxCountedFailures = 5
 

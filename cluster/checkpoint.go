@@ -26,9 +26,6 @@ const (
 	MaxPendingParts     = 16  // per rank; the oldest is dropped first
 )
 
-// MetaMaxCheckpointGB is the namespace meta key that limits the size of its checkpoints, in GiB.
-const MetaMaxCheckpointGB = "rx_max_checkpoint_gb"
-
 // DefaultMaxCheckpointGB is the default of MetaMaxCheckpointGB.
 const DefaultMaxCheckpointGB = 1024
 
@@ -51,6 +48,11 @@ func (g *TaskGroup) CheckpointTask() *Task {
 	if g.Checkpoints == nil {
 		return nil
 	}
+	return g.LeadTask()
+}
+
+// LeadTask returns the group's leader, or else its only main task, or nil.
+func (g *TaskGroup) LeadTask() *Task {
 	var main []*Task
 	for _, t := range g.Tasks {
 		if t.Leader {

@@ -11,17 +11,6 @@ import (
 	"strings"
 )
 
-// MetaCheckpointContinue is the group meta key that sets CheckpointPolicy.Continue.
-const MetaCheckpointContinue = "rx_checkpoint_continue"
-
-// Group meta keys that control what is stored, and how a task learns of a restore. Patterns have the syntax of
-// path.Match, and are relative to the checkpoint directory.
-const (
-	MetaScratch    = "rx_scratch"     // patterns of paths that are never stored, separated by white space
-	MetaResumeArgs = "rx_resume_args" // a JSON array of arguments that are added after a restore
-	MetaResumeIf   = "rx_resume_if"   // the pattern of a path that must have been restored for that
-)
-
 // CheckpointPlaceholder stands for the path of the restored checkpoint in MetaResumeArgs.
 const CheckpointPlaceholder = "{checkpoint}"
 
@@ -93,7 +82,7 @@ func (j *Job) CheckpointWork(g *TaskGroup) string {
 	}
 	addMap := func(name string, m map[string]string) {
 		for _, key := range slices.Sorted(maps.Keys(m)) {
-			if name != "meta" || !strings.HasPrefix(key, "rx_") {
+			if name != "meta" || !strings.HasPrefix(key, MetaPrefix) {
 				add(name, key, m[key])
 			}
 		}

@@ -84,9 +84,5 @@ func (j *Job) Launches() bool {
 	return j.Periodic != nil && j.Periodic.Enabled && !j.Stop && !j.Parameterized()
 }
 
-// MetaMaxParallel is the meta key that limits how many children of a parameterized job run concurrently, or how
-// many groups of another batch job. The others wait. By default there is no limit.
-const MetaMaxParallel = "rx_max_parallel"
-
 // MaxParallel limits the value of MetaMaxParallel.
 const MaxParallel = 100_000

@@ -110,6 +110,7 @@ var (
 		AllocID            string
 		DesiredStatus      string
 		DesiredDescription string
+		DesiredReason      Reason
 		ClientStatus       string
 		FollowupEvalID     string
 		Keeps              string
@@ -200,6 +201,9 @@ var (
 		CreateTime            int64
 		ModifyTime            int64
 		Cause                 Cause
+		DesiredReason         Reason
+		ClientReason          Reason
+		Progress              *Progress
 		packedStates          string
 		packedMetrics         string
 	}{})
@@ -539,6 +543,7 @@ var (
 	_ = DataSource(struct {
 		Name   string
 		Source string
+		Path   string
 	}{})
 	_ = Deployment(struct {
 		ID                 string
@@ -552,6 +557,7 @@ var (
 		TaskGroups         map[string]*DeploymentState
 		Status             string
 		StatusDescription  string
+		StatusReason       Reason
 		CreateIndex        uint64
 		ModifyIndex        uint64
 		CreateTime         int64
@@ -575,6 +581,7 @@ var (
 		DeploymentID      string
 		Status            string
 		StatusDescription string
+		StatusReason      Reason
 	}{})
 	_ = DesiredTransition(struct {
 		Migrate         *bool
@@ -667,6 +674,7 @@ var (
 		DeploymentID      string
 		Status            string
 		StatusDescription string
+		StatusReason      Reason
 		Wait              time.Duration
 		WaitUntil         Time
 		NextEval          string
@@ -801,6 +809,7 @@ var (
 	_ = Interruption(struct {
 		Reason string
 		At     Time
+		Code   Reason
 	}{})
 	_ = IntroToken(struct {
 		ID          string
@@ -905,6 +914,7 @@ var (
 		Version uint64
 		MLflow  MLflowVersion
 		Problem string
+		Waiting string
 	}{})
 	_ = LogConfig(struct {
 		MaxFiles      int
@@ -1256,6 +1266,12 @@ var (
 		SysBatchSchedulerEnabled bool
 		BatchSchedulerEnabled    bool
 		ServiceSchedulerEnabled  bool
+	}{})
+	_ = Progress(struct {
+		Done    int64
+		Total   int64
+		Failed  int64
+		PerHour int64
 	}{})
 	_ = Quota(struct {
 		Name        string
@@ -2081,6 +2097,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendPreemptedAlloc(b, v), true
 	case *PreemptionConfig:
 		return appendPreemptionConfig(b, v), true
+	case *Progress:
+		return appendProgress(b, v), true
 	case *Quota:
 		return appendQuota(b, v), true
 	case *QuotaDevice:
@@ -2256,6 +2274,8 @@ func storeRecord(b []byte, v any) ([]byte, bool) {
 		return storePortMapping(b, v), true
 	case *PreemptedAlloc:
 		return storePreemptedAlloc(b, v), true
+	case *Progress:
+		return storeProgress(b, v), true
 	case *Requeued:
 		return storeRequeued(b, v), true
 	case *RescheduleEvent:
@@ -2577,6 +2597,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodePreemptedAlloc(d, v)
 	case *PreemptionConfig:
 		decodePreemptionConfig(d, v)
+	case *Progress:
+		decodeProgress(d, v)
 	case *Quota:
 		decodeQuota(d, v)
 	case *QuotaDevice:
@@ -2996,6 +3018,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyPreemptedAlloc)
 	case *PreemptionConfig:
 		return codec.CopyPtr(v, copyPreemptionConfig)
+	case *Progress:
+		return codec.CopyPtr(v, copyProgress)
 	case *Quota:
 		return codec.CopyPtr(v, copyQuota)
 	case *QuotaDevice:
@@ -3788,6 +3812,9 @@ func appendAllocStop(b []byte, v *AllocStop) []byte {
 	if v.Cause != "" {
 		n++
 	}
+	if v.DesiredReason != "" {
+		n++
+	}
 	if v.PreemptedBy != "" {
 		n++
 	}
@@ -3798,6 +3825,9 @@ func appendAllocStop(b []byte, v *AllocStop) []byte {
 	}
 	b = codec.AppendStr(append(b, "\xac"+"ClientStatus"...), v.ClientStatus)
 	b = codec.AppendStr(append(b, "\xb2"+"DesiredDescription"...), v.DesiredDescription)
+	if v.DesiredReason != "" {
+		b = codec.AppendStr(append(b, "\xad"+"DesiredReason"...), string(v.DesiredReason))
+	}
 	b = codec.AppendStr(append(b, "\xad"+"DesiredStatus"...), v.DesiredStatus)
 	b = codec.AppendStr(append(b, "\xae"+"FollowupEvalID"...), v.FollowupEvalID)
 	b = codec.AppendStr(append(b, "\xa5"+"Keeps"...), v.Keeps)
@@ -3812,6 +3842,7 @@ var keysOfAllocStop = []string{
 	"Cause",
 	"ClientStatus",
 	"DesiredDescription",
+	"DesiredReason",
 	"DesiredStatus",
 	"FollowupEvalID",
 	"Keeps",
@@ -3830,13 +3861,15 @@ func decodeAllocStop(d *codec.Decoder, v *AllocStop) {
 			v.ClientStatus = d.Str()
 		case 3: // DesiredDescription
 			v.DesiredDescription = d.Str()
-		case 4: // DesiredStatus
+		case 4: // DesiredReason
+			v.DesiredReason = Reason(d.Str())
+		case 5: // DesiredStatus
 			v.DesiredStatus = d.Str()
-		case 5: // FollowupEvalID
+		case 6: // FollowupEvalID
 			v.FollowupEvalID = d.Str()
-		case 6: // Keeps
+		case 7: // Keeps
 			v.Keeps = d.Str()
-		case 7: // PreemptedBy
+		case 8: // PreemptedBy
 			v.PreemptedBy = d.Str()
 		default:
 			d.Skip()
@@ -3851,7 +3884,7 @@ func storeAllocStop(b []byte, v *AllocStop) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 8)
+	b, at, n := codec.BeginMap(b, 9)
 	if v.AllocID != "" {
 		b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
 		n++
@@ -3866,6 +3899,10 @@ func storeAllocStop(b []byte, v *AllocStop) []byte {
 	}
 	if v.DesiredDescription != "" {
 		b = codec.AppendStr(append(b, "\xb2"+"DesiredDescription"...), v.DesiredDescription)
+		n++
+	}
+	if v.DesiredReason != "" {
+		b = codec.AppendStr(append(b, "\xad"+"DesiredReason"...), string(v.DesiredReason))
 		n++
 	}
 	if v.DesiredStatus != "" {
@@ -4440,10 +4477,19 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	if len(v.Checkpoints) > 0 {
 		n++
 	}
+	if v.ClientReason != "" {
+		n++
+	}
+	if v.DesiredReason != "" {
+		n++
+	}
 	if v.GangMembers != nil {
 		n++
 	}
 	if v.NetworkStatus != nil {
+		n++
+	}
+	if v.Progress != nil {
 		n++
 	}
 	if v.StopBy != 0 {
@@ -4459,12 +4505,18 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 		b = codec.AppendMap(append(b, "\xab"+"Checkpoints"...), v.Checkpoints, appendCheckpoint)
 	}
 	b = codec.AppendStr(append(b, "\xb1"+"ClientDescription"...), v.ClientDescription)
+	if v.ClientReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"ClientReason"...), string(v.ClientReason))
+	}
 	b = codec.AppendStr(append(b, "\xac"+"ClientStatus"...), v.ClientStatus)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
 	b = codec.AppendStr(append(b, "\xac"+"DeploymentID"...), v.DeploymentID)
 	b = appendAllocDeploymentStatus(append(b, "\xb0"+"DeploymentStatus"...), v.DeploymentStatus)
 	b = codec.AppendStr(append(b, "\xb2"+"DesiredDescription"...), v.DesiredDescription)
+	if v.DesiredReason != "" {
+		b = codec.AppendStr(append(b, "\xad"+"DesiredReason"...), string(v.DesiredReason))
+	}
 	b = codec.AppendStr(append(b, "\xad"+"DesiredStatus"...), v.DesiredStatus)
 	b = appendDesiredTransition(append(b, "\xb1"+"DesiredTransition"...), &v.DesiredTransition)
 	b = codec.AppendUint(append(b, "\xa5"+"Epoch"...), v.Epoch)
@@ -4491,6 +4543,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	b = codec.AppendList(append(b, "\xb4"+"PreemptedAllocations"...), v.PreemptedAllocations, codec.AppendStr)
 	b = codec.AppendStr(append(b, "\xb5"+"PreemptedByAllocation"...), v.PreemptedByAllocation)
 	b = codec.AppendStr(append(b, "\xb2"+"PreviousAllocation"...), v.PreviousAllocation)
+	if v.Progress != nil {
+		b = appendProgress(append(b, "\xa8"+"Progress"...), v.Progress)
+	}
 	b = appendRescheduleTracker(append(b, "\xb1"+"RescheduleTracker"...), v.RescheduleTracker)
 	b = codec.AppendUint(append(b, "\xa8"+"Revision"...), v.Revision)
 	b = appendServing(append(b, "\xa7"+"Serving"...), v.Serving)
@@ -4509,12 +4564,14 @@ var keysOfAllocation = []string{
 	"Cause",
 	"Checkpoints",
 	"ClientDescription",
+	"ClientReason",
 	"ClientStatus",
 	"CreateIndex",
 	"CreateTime",
 	"DeploymentID",
 	"DeploymentStatus",
 	"DesiredDescription",
+	"DesiredReason",
 	"DesiredStatus",
 	"DesiredTransition",
 	"Epoch",
@@ -4539,6 +4596,7 @@ var keysOfAllocation = []string{
 	"PreemptedAllocations",
 	"PreemptedByAllocation",
 	"PreviousAllocation",
+	"Progress",
 	"RescheduleTracker",
 	"Revision",
 	"Serving",
@@ -4562,79 +4620,85 @@ func decodeAllocation(d *codec.Decoder, v *Allocation) {
 			v.Checkpoints = codec.DecodeMap(d, func(d *codec.Decoder, v **Checkpoint) { *v = codec.DecodePtr(d, decodeCheckpoint) })
 		case 4: // ClientDescription
 			v.ClientDescription = d.Str()
-		case 5: // ClientStatus
+		case 5: // ClientReason
+			v.ClientReason = Reason(d.Str())
+		case 6: // ClientStatus
 			v.ClientStatus = d.Str()
-		case 6: // CreateIndex
+		case 7: // CreateIndex
 			v.CreateIndex = d.Uint()
-		case 7: // CreateTime
+		case 8: // CreateTime
 			v.CreateTime = d.Int()
-		case 8: // DeploymentID
+		case 9: // DeploymentID
 			v.DeploymentID = d.Str()
-		case 9: // DeploymentStatus
+		case 10: // DeploymentStatus
 			v.DeploymentStatus = codec.DecodePtr(d, decodeAllocDeploymentStatus)
-		case 10: // DesiredDescription
+		case 11: // DesiredDescription
 			v.DesiredDescription = d.Str()
-		case 11: // DesiredStatus
+		case 12: // DesiredReason
+			v.DesiredReason = Reason(d.Str())
+		case 13: // DesiredStatus
 			v.DesiredStatus = d.Str()
-		case 12: // DesiredTransition
+		case 14: // DesiredTransition
 			decodeDesiredTransition(d, &v.DesiredTransition)
-		case 13: // Epoch
+		case 15: // Epoch
 			v.Epoch = d.Uint()
-		case 14: // EvalID
+		case 16: // EvalID
 			v.EvalID = d.Str()
-		case 15: // FollowupEvalID
+		case 17: // FollowupEvalID
 			v.FollowupEvalID = d.Str()
-		case 16: // GangMembers
+		case 18: // GangMembers
 			v.GangMembers = codec.DecodePtr(d, decodeGangMembers)
-		case 17: // ID
+		case 19: // ID
 			v.ID = d.Text()
-		case 18: // JobCreateIndex
+		case 20: // JobCreateIndex
 			v.JobCreateIndex = d.Uint()
-		case 19: // JobID
+		case 21: // JobID
 			v.JobID = d.Str()
-		case 20: // JobVersion
+		case 22: // JobVersion
 			v.JobVersion = d.Uint()
-		case 21: // Metrics
+		case 23: // Metrics
 			v.Metrics = codec.DecodePtr(d, decodeAllocMetric)
-		case 22: // ModifyIndex
+		case 24: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 23: // ModifyTime
+		case 25: // ModifyTime
 			v.ModifyTime = d.Int()
-		case 24: // Name
+		case 26: // Name
 			v.Name = d.Text()
-		case 25: // Namespace
+		case 27: // Namespace
 			v.Namespace = d.Str()
-		case 26: // NetworkStatus
+		case 28: // NetworkStatus
 			v.NetworkStatus = codec.DecodePtr(d, decodeNetworkStatus)
-		case 27: // NextAllocation
+		case 29: // NextAllocation
 			v.NextAllocation = d.Str()
-		case 28: // NodeID
+		case 30: // NodeID
 			v.NodeID = d.Str()
-		case 29: // NodeName
+		case 31: // NodeName
 			v.NodeName = d.Str()
-		case 30: // PackedMetrics
+		case 32: // PackedMetrics
 			v.packedMetrics = d.Packed(&packedMetricsShape, dictionary)
-		case 31: // PackedStates
+		case 33: // PackedStates
 			v.packedStates = d.Packed(&packedStatesShape, dictionary)
-		case 32: // PreemptedAllocations
+		case 34: // PreemptedAllocations
 			v.PreemptedAllocations = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 33: // PreemptedByAllocation
+		case 35: // PreemptedByAllocation
 			v.PreemptedByAllocation = d.Str()
-		case 34: // PreviousAllocation
+		case 36: // PreviousAllocation
 			v.PreviousAllocation = d.Str()
-		case 35: // RescheduleTracker
+		case 37: // Progress
+			v.Progress = codec.DecodePtr(d, decodeProgress)
+		case 38: // RescheduleTracker
 			v.RescheduleTracker = codec.DecodePtr(d, decodeRescheduleTracker)
-		case 36: // Revision
+		case 39: // Revision
 			v.Revision = d.Uint()
-		case 37: // Serving
+		case 40: // Serving
 			v.Serving = codec.DecodePtr(d, decodeServing)
-		case 38: // StopBy
+		case 41: // StopBy
 			v.StopBy = Time(d.Int())
-		case 39: // TaskGroup
+		case 42: // TaskGroup
 			v.TaskGroup = d.Str()
-		case 40: // TaskStates
+		case 43: // TaskStates
 			v.TaskStates = codec.DecodeMap(d, func(d *codec.Decoder, v **TaskState) { *v = codec.DecodePtr(d, decodeTaskState) })
-		case 41: // UnknownSince
+		case 44: // UnknownSince
 			v.UnknownSince = Time(d.Int())
 		default:
 			d.Skip()
@@ -4651,6 +4715,7 @@ func copyAllocation(v *Allocation) {
 	v.Metrics = codec.CopyPtr(v.Metrics, copyAllocMetric)
 	v.NetworkStatus = codec.CopyPtr(v.NetworkStatus, copyNetworkStatus)
 	v.PreemptedAllocations = codec.CopyList(v.PreemptedAllocations, nil)
+	v.Progress = codec.CopyPtr(v.Progress, nil)
 	v.RescheduleTracker = codec.CopyPtr(v.RescheduleTracker, copyRescheduleTracker)
 	v.Serving = codec.CopyPtr(v.Serving, nil)
 	v.TaskStates = codec.CopyMap(v.TaskStates, func(v **TaskState) { *v = codec.CopyPtr(*v, copyTaskState) })
@@ -4660,7 +4725,7 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 42)
+	b, at, n := codec.BeginMap(b, 45)
 	if v.AllocModifyIndex != 0 {
 		b = codec.AppendUint(append(b, "\xb0"+"AllocModifyIndex"...), v.AllocModifyIndex)
 		n++
@@ -4679,6 +4744,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	}
 	if v.ClientDescription != "" {
 		b = codec.AppendStr(append(b, "\xb1"+"ClientDescription"...), v.ClientDescription)
+		n++
+	}
+	if v.ClientReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"ClientReason"...), string(v.ClientReason))
 		n++
 	}
 	if v.ClientStatus != "" {
@@ -4703,6 +4772,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	}
 	if v.DesiredDescription != "" {
 		b = codec.AppendStr(append(b, "\xb2"+"DesiredDescription"...), v.DesiredDescription)
+		n++
+	}
+	if v.DesiredReason != "" {
+		b = codec.AppendStr(append(b, "\xad"+"DesiredReason"...), string(v.DesiredReason))
 		n++
 	}
 	if v.DesiredStatus != "" {
@@ -4799,6 +4872,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	}
 	if v.PreviousAllocation != "" {
 		b = codec.AppendStr(append(b, "\xb2"+"PreviousAllocation"...), v.PreviousAllocation)
+		n++
+	}
+	if v.Progress != nil {
+		b = storeProgress(append(b, "\xa8"+"Progress"...), v.Progress)
 		n++
 	}
 	if v.RescheduleTracker != nil {
@@ -7241,14 +7318,22 @@ func appendDataSource(b []byte, v *DataSource) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 2)
+	n := 2
+	if v.Path != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	if v.Path != "" {
+		b = codec.AppendStr(append(b, "\xa4"+"Path"...), v.Path)
+	}
 	b = codec.AppendStr(append(b, "\xa6"+"Source"...), v.Source)
 	return b
 }
 
 var keysOfDataSource = []string{
 	"Name",
+	"Path",
 	"Source",
 }
 
@@ -7258,7 +7343,9 @@ func decodeDataSource(d *codec.Decoder, v *DataSource) {
 		switch d.Field(keysOfDataSource, &next) {
 		case 0: // Name
 			v.Name = d.Str()
-		case 1: // Source
+		case 1: // Path
+			v.Path = d.Str()
+		case 2: // Source
 			v.Source = d.Text()
 		default:
 			d.Skip()
@@ -7273,7 +7360,11 @@ func appendDeployment(b []byte, v *Deployment) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 15)
+	n := 15
+	if v.StatusReason != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
 	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
@@ -7288,6 +7379,9 @@ func appendDeployment(b []byte, v *Deployment) []byte {
 	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
 	b = codec.AppendStr(append(b, "\xa6"+"Status"...), v.Status)
 	b = codec.AppendStr(append(b, "\xb1"+"StatusDescription"...), v.StatusDescription)
+	if v.StatusReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"StatusReason"...), string(v.StatusReason))
+	}
 	b = codec.AppendMap(append(b, "\xaa"+"TaskGroups"...), v.TaskGroups, appendDeploymentState)
 	return b
 }
@@ -7307,6 +7401,7 @@ var keysOfDeployment = []string{
 	"Namespace",
 	"Status",
 	"StatusDescription",
+	"StatusReason",
 	"TaskGroups",
 }
 
@@ -7342,7 +7437,9 @@ func decodeDeployment(d *codec.Decoder, v *Deployment) {
 			v.Status = d.Str()
 		case 13: // StatusDescription
 			v.StatusDescription = d.Str()
-		case 14: // TaskGroups
+		case 14: // StatusReason
+			v.StatusReason = Reason(d.Str())
+		case 15: // TaskGroups
 			v.TaskGroups = codec.DecodeMap(d, func(d *codec.Decoder, v **DeploymentState) { *v = codec.DecodePtr(d, decodeDeploymentState) })
 		default:
 			d.Skip()
@@ -7358,7 +7455,7 @@ func storeDeployment(b []byte, v *Deployment) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 15)
+	b, at, n := codec.BeginMap(b, 16)
 	if v.CreateIndex != 0 {
 		b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 		n++
@@ -7413,6 +7510,10 @@ func storeDeployment(b []byte, v *Deployment) []byte {
 	}
 	if v.StatusDescription != "" {
 		b = codec.AppendStr(append(b, "\xb1"+"StatusDescription"...), v.StatusDescription)
+		n++
+	}
+	if v.StatusReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"StatusReason"...), string(v.StatusReason))
 		n++
 	}
 	if v.TaskGroups != nil {
@@ -7562,10 +7663,17 @@ func appendDeploymentStatusUpdate(b []byte, v *DeploymentStatusUpdate) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 3)
+	n := 3
+	if v.StatusReason != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xac"+"DeploymentID"...), v.DeploymentID)
 	b = codec.AppendStr(append(b, "\xa6"+"Status"...), v.Status)
 	b = codec.AppendStr(append(b, "\xb1"+"StatusDescription"...), v.StatusDescription)
+	if v.StatusReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"StatusReason"...), string(v.StatusReason))
+	}
 	return b
 }
 
@@ -7573,6 +7681,7 @@ var keysOfDeploymentStatusUpdate = []string{
 	"DeploymentID",
 	"Status",
 	"StatusDescription",
+	"StatusReason",
 }
 
 func decodeDeploymentStatusUpdate(d *codec.Decoder, v *DeploymentStatusUpdate) {
@@ -7585,6 +7694,8 @@ func decodeDeploymentStatusUpdate(d *codec.Decoder, v *DeploymentStatusUpdate) {
 			v.Status = d.Str()
 		case 2: // StatusDescription
 			v.StatusDescription = d.Str()
+		case 3: // StatusReason
+			v.StatusReason = Reason(d.Str())
 		default:
 			d.Skip()
 		}
@@ -7598,7 +7709,7 @@ func storeDeploymentStatusUpdate(b []byte, v *DeploymentStatusUpdate) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 3)
+	b, at, n := codec.BeginMap(b, 4)
 	if v.DeploymentID != "" {
 		b = codec.AppendStr(append(b, "\xac"+"DeploymentID"...), v.DeploymentID)
 		n++
@@ -7609,6 +7720,10 @@ func storeDeploymentStatusUpdate(b []byte, v *DeploymentStatusUpdate) []byte {
 	}
 	if v.StatusDescription != "" {
 		b = codec.AppendStr(append(b, "\xb1"+"StatusDescription"...), v.StatusDescription)
+		n++
+	}
+	if v.StatusReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"StatusReason"...), string(v.StatusReason))
 		n++
 	}
 	return codec.EndMap(b, at, n)
@@ -8237,6 +8352,9 @@ func appendEvaluation(b []byte, v *Evaluation) []byte {
 	if v.QuotaLimitReached != "" {
 		n++
 	}
+	if v.StatusReason != "" {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xab"+"BlockedEval"...), v.BlockedEval)
 	if len(v.Claims) > 0 {
@@ -8265,6 +8383,9 @@ func appendEvaluation(b []byte, v *Evaluation) []byte {
 	b = codec.AppendUint(append(b, "\xad"+"SnapshotIndex"...), v.SnapshotIndex)
 	b = codec.AppendStr(append(b, "\xa6"+"Status"...), v.Status)
 	b = codec.AppendStr(append(b, "\xb1"+"StatusDescription"...), v.StatusDescription)
+	if v.StatusReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"StatusReason"...), string(v.StatusReason))
+	}
 	b = codec.AppendStr(append(b, "\xab"+"TriggeredBy"...), v.TriggeredBy)
 	b = codec.AppendStr(append(b, "\xa4"+"Type"...), v.Type)
 	b = codec.AppendInt(append(b, "\xa4"+"Wait"...), int64(v.Wait))
@@ -8296,6 +8417,7 @@ var keysOfEvaluation = []string{
 	"SnapshotIndex",
 	"Status",
 	"StatusDescription",
+	"StatusReason",
 	"TriggeredBy",
 	"Type",
 	"Wait",
@@ -8354,13 +8476,15 @@ func decodeEvaluation(d *codec.Decoder, v *Evaluation) {
 			v.Status = d.Str()
 		case 22: // StatusDescription
 			v.StatusDescription = d.Str()
-		case 23: // TriggeredBy
+		case 23: // StatusReason
+			v.StatusReason = Reason(d.Str())
+		case 24: // TriggeredBy
 			v.TriggeredBy = d.Str()
-		case 24: // Type
+		case 25: // Type
 			v.Type = d.Str()
-		case 25: // Wait
+		case 26: // Wait
 			v.Wait = time.Duration(d.Int())
-		case 26: // WaitUntil
+		case 27: // WaitUntil
 			v.WaitUntil = Time(d.Int())
 		default:
 			d.Skip()
@@ -8379,7 +8503,7 @@ func storeEvaluation(b []byte, v *Evaluation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 27)
+	b, at, n := codec.BeginMap(b, 28)
 	if v.BlockedEval != "" {
 		b = codec.AppendStr(append(b, "\xab"+"BlockedEval"...), v.BlockedEval)
 		n++
@@ -8470,6 +8594,10 @@ func storeEvaluation(b []byte, v *Evaluation) []byte {
 	}
 	if v.StatusDescription != "" {
 		b = codec.AppendStr(append(b, "\xb1"+"StatusDescription"...), v.StatusDescription)
+		n++
+	}
+	if v.StatusReason != "" {
+		b = codec.AppendStr(append(b, "\xac"+"StatusReason"...), string(v.StatusReason))
 		n++
 	}
 	if v.TriggeredBy != "" {
@@ -9381,14 +9509,22 @@ func appendInterruption(b []byte, v *Interruption) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 2)
+	n := 2
+	if v.Code != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendInt(append(b, "\xa2"+"At"...), int64(v.At))
+	if v.Code != "" {
+		b = codec.AppendStr(append(b, "\xa4"+"Code"...), string(v.Code))
+	}
 	b = codec.AppendStr(append(b, "\xa6"+"Reason"...), v.Reason)
 	return b
 }
 
 var keysOfInterruption = []string{
 	"At",
+	"Code",
 	"Reason",
 }
 
@@ -9398,7 +9534,9 @@ func decodeInterruption(d *codec.Decoder, v *Interruption) {
 		switch d.Field(keysOfInterruption, &next) {
 		case 0: // At
 			v.At = Time(d.Int())
-		case 1: // Reason
+		case 1: // Code
+			v.Code = Reason(d.Str())
+		case 2: // Reason
 			v.Reason = d.Str()
 		default:
 			d.Skip()
@@ -10069,10 +10207,17 @@ func appendLinkedAlias(b []byte, v *LinkedAlias) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 3)
+	n := 3
+	if v.Waiting != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = appendMLflowVersion(append(b, "\xa6"+"MLflow"...), &v.MLflow)
 	b = codec.AppendStr(append(b, "\xa7"+"Problem"...), v.Problem)
 	b = codec.AppendUint(append(b, "\xa7"+"Version"...), v.Version)
+	if v.Waiting != "" {
+		b = codec.AppendStr(append(b, "\xa7"+"Waiting"...), v.Waiting)
+	}
 	return b
 }
 
@@ -10080,6 +10225,7 @@ var keysOfLinkedAlias = []string{
 	"MLflow",
 	"Problem",
 	"Version",
+	"Waiting",
 }
 
 func decodeLinkedAlias(d *codec.Decoder, v *LinkedAlias) {
@@ -10092,6 +10238,8 @@ func decodeLinkedAlias(d *codec.Decoder, v *LinkedAlias) {
 			v.Problem = d.Str()
 		case 2: // Version
 			v.Version = d.Uint()
+		case 3: // Waiting
+			v.Waiting = d.Str()
 		default:
 			d.Skip()
 		}
@@ -12979,6 +13127,70 @@ func decodePreemptionConfig(d *codec.Decoder, v *PreemptionConfig) {
 }
 
 func copyPreemptionConfig(v *PreemptionConfig) {
+}
+
+func appendProgress(b []byte, v *Progress) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendInt(append(b, "\xa4"+"Done"...), v.Done)
+	b = codec.AppendInt(append(b, "\xa6"+"Failed"...), v.Failed)
+	b = codec.AppendInt(append(b, "\xa7"+"PerHour"...), v.PerHour)
+	b = codec.AppendInt(append(b, "\xa5"+"Total"...), v.Total)
+	return b
+}
+
+var keysOfProgress = []string{
+	"Done",
+	"Failed",
+	"PerHour",
+	"Total",
+}
+
+func decodeProgress(d *codec.Decoder, v *Progress) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfProgress, &next) {
+		case 0: // Done
+			v.Done = d.Int()
+		case 1: // Failed
+			v.Failed = d.Int()
+		case 2: // PerHour
+			v.PerHour = d.Int()
+		case 3: // Total
+			v.Total = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyProgress(v *Progress) {
+}
+
+func storeProgress(b []byte, v *Progress) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b, at, n := codec.BeginMap(b, 4)
+	if v.Done != 0 {
+		b = codec.AppendInt(append(b, "\xa4"+"Done"...), v.Done)
+		n++
+	}
+	if v.Failed != 0 {
+		b = codec.AppendInt(append(b, "\xa6"+"Failed"...), v.Failed)
+		n++
+	}
+	if v.PerHour != 0 {
+		b = codec.AppendInt(append(b, "\xa7"+"PerHour"...), v.PerHour)
+		n++
+	}
+	if v.Total != 0 {
+		b = codec.AppendInt(append(b, "\xa5"+"Total"...), v.Total)
+		n++
+	}
+	return codec.EndMap(b, at, n)
 }
 
 func appendQuota(b []byte, v *Quota) []byte {

@@ -8,10 +8,6 @@ import (
 	"strings"
 )
 
-// MetaConsulServices is the namespace meta key with which operators assign names in Consul. It holds comma-separated
-// patterns. A name that matches belongs to exactly the namespaces that list it.
-const MetaConsulServices = "rx_consul_services"
-
 // Limits on names in Consul.
 const (
 	MaxConsulNames     = 10_000 // claimed by one namespace

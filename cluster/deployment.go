@@ -19,7 +19,6 @@ const (
 	DeploymentDescNewerJob         = "Cancelled due to newer version of job"
 	DeploymentDescFailedAllocs     = "Failed due to unhealthy allocations"
 	DeploymentDescProgressDeadline = "Failed due to progress deadline"
-	DeploymentDescFailedByUser     = "Deployment marked as failed"
 	DeploymentDescPaused           = "Deployment is paused"
 	DeploymentDescNeedsPromotion   = "Deployment is running but requires manual promotion"
 	DeploymentDescAutoPromotion    = "Deployment is running pending automatic promotion"
@@ -38,6 +37,7 @@ type Deployment struct {
 	TaskGroups         map[string]*DeploymentState
 	Status             string
 	StatusDescription  string
+	StatusReason       Reason `json:",omitempty"`
 	CreateIndex        uint64
 	ModifyIndex        uint64
 	CreateTime         int64
@@ -57,6 +57,20 @@ func (d *Deployment) Active() bool {
 func (g *DeploymentState) Unpromoted() bool {
 	wantsCanaries := g != nil && g.DesiredCanaries > 0 && !g.Promoted
 	return wantsCanaries && (len(g.PlacedCanaries) > 0 || g.HealthyAllocs < g.DesiredTotal)
+}
+
+// AwaitsPromotion reports whether the deployment runs no canary analysis, and waits until a user promotes it.
+func (d *Deployment) AwaitsPromotion() (manual bool) {
+	for _, g := range d.TaskGroups { // order does not matter
+		if !g.Unpromoted() {
+			continue
+		}
+		if g.Trial != nil {
+			return false
+		}
+		manual = manual || !g.AutoPromote
+	}
+	return manual && d.Status == DeploymentRunning
 }
 
 // RunningDescription returns the status description of a running deployment, including the state of its canaries.

@@ -43,6 +43,7 @@ type Evaluation struct {
 	DeploymentID      string
 	Status            string
 	StatusDescription string
+	StatusReason      Reason `json:",omitempty"`
 	Wait              time.Duration
 	WaitUntil         Time
 	NextEval          string
@@ -120,6 +121,7 @@ type AllocStop struct {
 	AllocID            string
 	DesiredStatus      string // stop or evict; if empty, only ClientStatus or FollowupEvalID changes
 	DesiredDescription string
+	DesiredReason      Reason `json:",omitempty"`
 	ClientStatus       string // lost or unknown when the node is gone, else empty
 	FollowupEvalID     string
 	// Keeps is set when a node reconnects and both an original allocation and its replacement are running. AllocID
@@ -137,6 +139,7 @@ type DeploymentStatusUpdate struct {
 	DeploymentID      string
 	Status            string
 	StatusDescription string
+	StatusReason      Reason `json:",omitempty"`
 }
 
 // Coalescible reports whether e can be completed by the plan for another evaluation of the same job. Every plan

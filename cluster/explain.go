@@ -98,8 +98,20 @@ type NodeCounts struct {
 	Free        int            `json:",omitempty"` // have capacity for one more allocation
 }
 
+// A Filter is the code of a NodeReason.
+type Filter string
+
+// The values of Filter.
+const (
+	FilterMissingDrivers Filter = "missing-drivers"
+	FilterMissingDevices Filter = "missing-devices"
+	FilterDistinct       Filter = "distinct" // distinct_hosts or distinct_property
+	FilterOther          Filter = "other"
+)
+
 // NodeReason is a reason why some nodes were filtered out.
 type NodeReason struct {
+	Code     Filter `json:",omitempty"`
 	Reason   string // in Nomad's wording
 	Nodes    int
 	Examples []string `json:",omitempty"` // node names
@@ -165,14 +177,14 @@ func (h *Holder) Join(o *Holder) {
 
 // Reasons why an allocation cannot be preempted.
 const (
-	ObstaclePriority   = "priority"       // its job's priority is not low enough
-	ObstacleNever      = "rx_preemptible" // rx_preemptible is false
-	ObstacleMinRuntime = "rx_min_runtime" // its minimum runtime has not elapsed
-	ObstacleSystem     = "system"         // it runs on every node
-	ObstacleEnding     = "ending"         // it is already stopping
-	ObstacleOwn        = "own"            // it belongs to the same job
-	ObstacleSwitch     = "switch"         // preemption is off for the job type; see Obstacle.What
-	ObstacleAllAtOnce  = "all_at_once"    // all_at_once jobs never preempt
+	ObstaclePriority   = "priority"      // its job's priority is not low enough
+	ObstacleNever      = MetaPreemptible // rx_preemptible is false
+	ObstacleMinRuntime = MetaMinRuntime  // its minimum runtime has not elapsed
+	ObstacleSystem     = "system"        // it runs on every node
+	ObstacleEnding     = "ending"        // it is already stopping
+	ObstacleOwn        = "own"           // it belongs to the same job
+	ObstacleSwitch     = "switch"        // preemption is off for the job type; see Obstacle.What
+	ObstacleAllAtOnce  = "all_at_once"   // all_at_once jobs never preempt
 )
 
 // Obstacle is a reason why some allocations cannot be preempted.

@@ -23,7 +23,7 @@ var features = []struct {
 	name     string // shown to operators when a node is filtered out
 	required func(*TaskGroup) bool
 }{
-	{26, "rx_checkpoint", func(g *TaskGroup) bool { return g.Checkpoints != nil }},
+	{26, MetaCheckpoint, func(g *TaskGroup) bool { return g.Checkpoints != nil }},
 	{27, "rx_model_protocol http", func(g *TaskGroup) bool {
 		return g.anyTask(func(t *Task) bool { return t.Server != nil && t.Server.Protocol == ProtocolHTTP })
 	}},
@@ -31,8 +31,9 @@ var features = []struct {
 		return g.Workspace != nil || g.Watchdog != nil
 	}},
 	{29, "batch in config", func(g *TaskGroup) bool { return g.anyTask((*Task).RunsBatch) }},
-	{30, "rx_worker", func(g *TaskGroup) bool { return g.anyTask((*Task).StartsWorkers) }},
+	{30, MetaWorker, func(g *TaskGroup) bool { return g.anyTask((*Task).StartsWorkers) }},
 	{31, "rx_scratch or rx_resume_args", (*TaskGroup).TunesRestore},
+	{32, "a path in " + MetaData, (*TaskGroup).SelectsData},
 }
 
 // String returns the name of the feature.

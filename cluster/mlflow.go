@@ -35,6 +35,7 @@ type LinkedAlias struct {
 	Version uint64        // 0: the model lacks the alias
 	MLflow  MLflowVersion // the zero value: the registered model lacks the alias
 	Problem string        // why the last change was refused or undone; "" if it was not
+	Waiting string        `json:",omitempty"` // see Awaited
 }
 
 // MLflowVersion identifies a version in MLflow. Its number is not enough, because MLflow reuses numbers after a restore

@@ -78,8 +78,5 @@ func (t *Task) RunsBatch() bool {
 // Serves reports whether the task is a replica of a model.
 func (t *Task) Serves() bool { return t.Model != nil && !t.RunsBatch() && !t.StartsWorkers() }
 
-// MetaWorker is the task meta key with the model that a command gets, together with the node's worker program.
-const MetaWorker = "rx_worker"
-
 // StartsWorkers reports whether the task's command starts workers of its own, which get no requests from gateways.
 func (t *Task) StartsWorkers() bool { return t.Meta[MetaWorker] != "" }

@@ -9,13 +9,6 @@ const (
 	ProtocolHTTP   = "http"   // a plain HTTP service
 )
 
-// Keys in the meta block of a task with a ModelServer, which nodes and gateways read as they are.
-const (
-	MetaModelPaths        = "rx_model_paths"
-	MetaModelTimeout      = "rx_model_timeout"
-	MetaModelQueueTimeout = "rx_model_queue_timeout"
-)
-
 // MaxServerSlots limits ModelServer.Slots.
 const MaxServerSlots = 4096
 

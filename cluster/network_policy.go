@@ -8,12 +8,6 @@ import (
 	"strings"
 )
 
-// Namespace meta keys for the network policy.
-const (
-	MetaNetwork      = "rx_network"       // NetworkOpen (the default) or NetworkClosed
-	MetaNetworkAllow = "rx_network_allow" // comma-separated namespaces that may connect to a closed namespace
-)
-
 // Values of MetaNetwork.
 const (
 	NetworkOpen   = "open"

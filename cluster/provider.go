@@ -14,9 +14,6 @@ const AttrProvider = "rx.provider."
 // ProviderUntested is the value of an AttrProvider attribute until the agent has tried the provider.
 const ProviderUntested = "untested"
 
-// MetaCPUFallback is the group or job meta key that lets a model with a GPU run on the CPU if its provider fails.
-const MetaCPUFallback = "rx_cpu_fallback"
-
 // CPUFallback reports whether MetaCPUFallback is "true" for the group.
 func (j *Job) CPUFallback(g *TaskGroup) bool {
 	return cmp.Or(g.Meta[MetaCPUFallback], j.Meta[MetaCPUFallback]) == "true"

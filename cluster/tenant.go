@@ -22,27 +22,6 @@ const (
 	MaxDeadJobs = 10_000
 )
 
-// Namespace meta keys that rxvision interprets.
-const (
-	MetaCohort        = "rx_cohort"         // group of namespaces that lend each other unused quota
-	MetaBorrowPercent = "rx_borrow_percent" // borrowing limit, in percent of the quota; default: unlimited
-	MetaLendPercent   = "rx_lend_percent"   // lending limit, in percent of the quota; default: 100
-	MetaMaxPriority   = "rx_max_priority"   // highest job priority, 1 to 100; default: 100
-	MetaMaxJobs       = "rx_max_jobs"       // jobs in the state; default: DefaultMaxJobs
-	MetaMaxStateMB    = "rx_max_state_mb"   // MiB of records in the state; default: DefaultMaxStateMB
-	MetaMaxModelGB    = "rx_max_model_gb"   // GiB of the files of its models; default: DefaultMaxModelGB
-
-	// MetaCSIExternalIDs lists the volumes and snapshots at CSI providers that the namespace's users may name. It holds
-	// comma-separated patterns of the form PLUGIN:ID.
-	MetaCSIExternalIDs = "rx_csi_external_ids"
-	// MetaCSIOptions lists the parameters, context entries, secrets and mount flags that the namespace's users may pass
-	// to CSI plugins. It holds comma-separated patterns of the form PLUGIN:KEY or PLUGIN:KEY=VALUE.
-	MetaCSIOptions = "rx_csi_options"
-	// MetaAllowCanaryQuery is "true" if the namespace's jobs may query the servers' Prometheus, which holds the series
-	// of all tenants.
-	MetaAllowCanaryQuery = "rx_allow_canary_query"
-)
-
 // Default limits on what a namespace keeps in the state. By default, the region keeps up to 100,000 finished jobs.
 const (
 	DefaultMaxJobs    = 200_000
@@ -176,31 +155,23 @@ func (n *Namespace) Problems() (problems []string) {
 	if grouped && n.Quota == "" {
 		report("meta.%s: a namespace in a cohort needs a quota", MetaCohort)
 	}
-	for _, p := range []struct {
-		key   string
-		limit int64
-	}{{MetaBorrowPercent, MaxBorrowPercent}, {MetaLendPercent, 100}} {
-		text, found := n.Meta[p.key]
-		if !found {
-			continue
-		}
-		if v, err := strconv.ParseInt(text, 10, 64); err != nil || v < 0 || v > p.limit {
-			report("meta.%s: %q is not a percentage from 0 to %d", p.key, text, p.limit)
-		}
-		if !grouped {
-			report("meta.%s: requires %s", p.key, MetaCohort)
+	for _, key := range MetaKeys {
+		if value, found := n.Meta[key.Name]; found && key.Level == LevelNamespace {
+			if err := key.Type.Check(value); err != nil {
+				report("meta.%s: %v", key.Name, err)
+			}
 		}
 	}
-	if text, found := n.Meta[MetaMaxPriority]; found {
-		if v, err := strconv.Atoi(text); err != nil || v < 1 || v > MaxPriority {
-			report("meta.%s: %q is not a priority from 1 to %d", MetaMaxPriority, text, MaxPriority)
+	for _, key := range []string{MetaBorrowPercent, MetaLendPercent} {
+		if _, found := n.Meta[key]; found && !grouped {
+			report("meta.%s: requires %s", key, MetaCohort)
 		}
 	}
 	if c := n.Capabilities; c != nil && len(c.EnabledTaskDrivers)+len(c.DisabledTaskDrivers) > MaxTenantList {
 		report("capabilities name more than %d task drivers", MaxTenantList)
 	}
 	n.checkNetworkSettings(report)
-	n.checkLimitsAndPatterns(report)
+	n.checkPatterns(report)
 	n.checkConsulPatterns(report)
 	n.checkCSIPatterns(report)
 	if p := n.NodePoolConfiguration; p != nil {
@@ -222,27 +193,15 @@ func (n *Namespace) Problems() (problems []string) {
 	return problems
 }
 
-// checkLimitsAndPatterns reports the faults in the namespace's limits on state, and in the names that it may use in
+// checkPatterns reports the faults in the namespace's limits on state, and in the names that it may use in
 // other systems.
-func (n *Namespace) checkLimitsAndPatterns(report func(format string, args ...any)) {
-	for _, key := range []string{MetaMaxJobs, MetaMaxStateMB, MetaMaxCheckpointGB, MetaMaxModelGB} {
-		text, found := n.Meta[key]
-		if v, err := strconv.Atoi(text); found && (err != nil || v < 1 || v > maxStateLimit) {
-			report("meta.%s: %q is not a number from 1 to %d", key, text, maxStateLimit)
-		}
-	}
-	if text, found := n.Meta[MetaMaxGPUIdle]; found && n.MaxGPUIdle() <= 0 {
-		report("meta.%s: %q is not a positive duration, such as 2h", MetaMaxGPUIdle, text)
-	}
+func (n *Namespace) checkPatterns(report func(format string, args ...any)) {
 	for _, key := range []string{MetaConsulServices, MetaCSIExternalIDs, MetaCSIOptions} {
 		for _, glob := range splitList(n.Meta[key]) {
 			if _, err := path.Match(glob, ""); err != nil {
 				report("meta.%s: invalid glob pattern %q", key, glob)
 			}
 		}
-	}
-	if text, found := n.Meta[MetaAllowCanaryQuery]; found && text != "true" && text != "false" {
-		report(`meta.%s: is %q; use "true" or "false"`, MetaAllowCanaryQuery, text)
 	}
 }
 

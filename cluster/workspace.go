@@ -9,19 +9,6 @@ import (
 	"time"
 )
 
-// Group meta keys that set a Workspace and a Watchdog.
-const (
-	MetaCode         = "rx_code"
-	MetaData         = "rx_data"
-	MetaPython       = "rx_python"
-	MetaResume       = "rx_resume"
-	MetaStuckAfter   = "rx_stuck_after"
-	MetaStuckRestart = "rx_stuck_restart"
-)
-
-// MetaMaxGPUIdle is the namespace meta key that sets Watchdog.MaxGPUIdle.
-const MetaMaxGPUIdle = "rx_max_gpu_idle"
-
 // Limits of a Workspace, and of the folders that users upload.
 const (
 	MaxDataSources    = 16
@@ -29,9 +16,6 @@ const (
 	MaxFolderParts    = 256
 	MaxFolderVersions = 100 // the older ones are deleted, unless an unfinished job uses them
 )
-
-// NotStoredText starts the message of the event with which an agent gives up a task's last files.
-const NotStoredText = "the checkpoint directory is not stored"
 
 // DataDirName is the name of the directory with a task's data. It is next to the checkpoint directory.
 const DataDirName = "rx-data"
@@ -77,20 +61,12 @@ func (j *Job) Untrusted() *Job {
 // A DataSource appears as a folder in the working directory.
 type DataSource struct {
 	Name   string
-	Source string // a stored tree or the URL of a bucket's prefix, optionally followed by "#LABEL"
+	Source string // a Location that is not local, optionally followed by "#LABEL"
+	// Path is the folder or file to take from a stored tree, or "". The servers move it here from the submitted Source.
+	Path string `json:",omitempty"`
 }
 
-// Prefixes of the references to stored trees.
-const (
-	FolderPrefix = "folder/"
-	JobPrefix    = "job/"
-)
-
-var (
-	folderName       = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,99}$`)
-	checkpointSuffix = regexp.MustCompile(`^(.+)@([0-9a-f]{16})$`)
-	folderRef        = regexp.MustCompile(`^(folder/[A-Za-z0-9][A-Za-z0-9_.-]{0,99})@([0-9a-f]{16})$`)
-)
+var folderName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,99}$`)
 
 // ValidFolderName reports whether name can be that of an uploaded folder or of a DataSource.
 func ValidFolderName(name string) bool { return folderName.MatchString(name) }
@@ -98,24 +74,6 @@ func ValidFolderName(name string) bool { return folderName.MatchString(name) }
 // FolderKey returns the key of the set that holds the versions of an uploaded folder. No group has an empty name.
 func FolderKey(namespace, name string) CheckpointKey {
 	return CheckpointKey{Namespace: namespace, JobID: FolderPrefix + name}
-}
-
-// ParseFolderRef splits "folder/NAME@ID" into the JobID of the folder's set and the ID of the version.
-func ParseFolderRef(ref string) (set, id string, ok bool) {
-	m := folderRef.FindStringSubmatch(ref)
-	if m == nil {
-		return "", "", false
-	}
-	return m[1], m[2], true
-}
-
-// ParseJobRef splits "job/NAME" or "job/NAME@ID". The name is a job's ID, which may be followed by a group.
-func ParseJobRef(ref string) (name, checkpoint string) {
-	name = strings.TrimPrefix(ref, JobPrefix)
-	if m := checkpointSuffix.FindStringSubmatch(name); m != nil {
-		return m[1], m[2]
-	}
-	return name, ""
 }
 
 // Location returns the source without its label.
@@ -132,10 +90,19 @@ func (d DataSource) InBucket() bool {
 // CacheKey returns the entry in AttrCachedModels of the nodes that have some version of the data.
 func (d DataSource) CacheKey(namespace string) string {
 	location := d.Location()
-	if set, _, ok := ParseFolderRef(location); ok {
-		location = set
+	if l, _ := ParseLocation(location); l.Kind == LocationFolder {
+		location = FolderPrefix + l.Name
+	}
+	if d.Path != "" {
+		location += " " + d.Path
 	}
 	return CacheKey(fmt.Sprintf("%x", sha256.Sum256([]byte(namespace+" "+location))))
+}
+
+// SelectsData reports whether the group takes only a part of a stored tree. The receiver may be nil.
+func (g *TaskGroup) SelectsData() bool {
+	hasPath := func(d DataSource) bool { return d.Path != "" }
+	return g != nil && g.Workspace != nil && slices.ContainsFunc(g.Workspace.Data, hasPath)
 }
 
 // Inputs returns the references to the stored trees that w needs. The receiver may be nil.

@@ -298,7 +298,7 @@ func failedDeployment(snap *state.Snapshot, j *cluster.Job) *cluster.Deployment 
 		return nil
 	}
 	current := d.JobCreateIndex == j.CreateIndex && d.JobVersion == j.Version
-	if !current || strings.HasPrefix(d.StatusDescription, cluster.DeploymentDescFailedByUser) {
+	if !current || d.Reason() == cluster.ReasonFailedByUser {
 		return nil
 	}
 	return d

@@ -3,7 +3,6 @@ package scheduler
 import (
 	"cmp"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -111,7 +110,7 @@ func (t *waitTracker) start(snap *state.Snapshot, e *cluster.Evaluation) cluster
 	}
 	replaced := map[uint64]*cluster.Evaluation{} // by the log index of the replacement
 	for _, old := range snap.EvalsByJob(nil, e.JobKey()) {
-		if old.Status == cluster.EvalStatusFailed || old.StatusDescription == place.DescNewerEval {
+		if old.Status == cluster.EvalStatusFailed || old.Reason() == cluster.ReasonSuperseded {
 			replaced[old.ModifyIndex] = old
 		}
 	}
@@ -130,18 +129,16 @@ func (t *waitTracker) start(snap *state.Snapshot, e *cluster.Evaluation) cluster
 
 // causeOf returns the cause for which an open evaluation waits. It never returns causeGang.
 func causeOf(e *cluster.Evaluation, paused bool) string {
-	parallel, _, _ := strings.Cut(place.DescParallel, "%")
-	switch {
+	switch reason := e.Reason(); {
 	case e.Status == cluster.EvalStatusPending && paused:
 		return causePaused
 	case e.Status == cluster.EvalStatusPending && e.TriggeredBy == cluster.TriggerFailedFollowUp:
 		return causeFailed
 	case e.Status == cluster.EvalStatusPending:
 		return causeEvaluation
-	case strings.HasPrefix(e.StatusDescription, parallel), strings.HasPrefix(e.StatusDescription, place.DescGroups),
-		strings.HasPrefix(e.StatusDescription, place.DescAfter):
+	case reason == cluster.ReasonChildLimit, reason == cluster.ReasonGroupLimit, reason == cluster.ReasonAfter:
 		return causeParallel
-	case strings.HasPrefix(e.StatusDescription, place.DescPaused):
+	case reason == cluster.ReasonPaused:
 		return causeHold
 	case e.QuotaLimitReached != "":
 		return causeQuota

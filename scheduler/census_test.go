@@ -270,7 +270,7 @@ func TestCensusOfDeployments(t *testing.T) {
 			Update: &cluster.DeploymentStatusUpdate{DeploymentID: d.ID, Status: cluster.DeploymentPaused},
 		})
 		w.wantSeries(metric.DeploymentWait, "default web paused")
-		w.must(failDeploymentCommand(d, cluster.DeploymentDescFailedByUser, uuid.NewString))
+		w.must(failDeploymentCommand(d, cluster.ReasonFailedByUser.Text(), uuid.NewString))
 		w.wantSeries(metric.DeploymentWait)
 	})
 }

@@ -291,7 +291,7 @@ func TestChildrenWait(t *testing.T) {
 				withReason := 0
 				for _, e := range snap.OpenEvals(nil) {
 					if e.Status == cluster.EvalStatusBlocked &&
-						e.StatusDescription == fmt.Sprintf(place.DescParallel, "p", 2, 2) {
+						e.StatusDescription == `waiting for other children of job "p": 2 running, limit 2 (rx_max_parallel)` {
 						withReason++
 					}
 				}

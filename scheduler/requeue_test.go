@@ -139,7 +139,7 @@ func TestRunWaitsForTheOnlyNodeToBoot(t *testing.T) {
 	inWorld(t, func(w *world) {
 		w.node("n1", 1)
 		w.changeNode("n1", func(n *cluster.Node) {
-			n.Interruption = &cluster.Interruption{Reason: cluster.ShutdownReason, At: now().Add(time.Minute)}
+			n.Interruption = &cluster.Interruption{Code: cluster.ReasonShutdown, Reason: "reboot", At: now().Add(time.Minute)}
 		})
 		for count, want := range map[uint64]bool{1: false, 2: true} {
 			w.run(service("run", 1, asRun, gpus(count)))
@@ -166,7 +166,7 @@ func TestShutdownIsADrain(t *testing.T) {
 
 				disable("before")
 				w.changeNode("n1", func(n *cluster.Node) {
-					n.Interruption = &cluster.Interruption{Reason: cluster.ShutdownReason, At: now().Add(time.Minute)}
+					n.Interruption = &cluster.Interruption{Code: cluster.ReasonShutdown, Reason: "reboot", At: now().Add(time.Minute)}
 				})
 				snap := w.agents()
 				if next := w.wantLive(snap, "run", 1)[0]; next.NodeID != "n2" {

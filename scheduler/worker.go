@@ -366,6 +366,7 @@ func failEvalCommand(old *cluster.Evaluation, why string, now cluster.Time, newI
 	}
 	e.Status = cluster.EvalStatusFailed
 	e.StatusDescription = why
+	e.StatusReason = ""
 	e.NextEval = next.ID
 	return &state.UpdateEvals{Evals: []*cluster.Evaluation{&e, next}}
 }

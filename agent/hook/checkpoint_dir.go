@@ -319,10 +319,13 @@ func (h *checkpointDirHook) SaveWork(ctx context.Context, status driver.Exit, st
 	if saved.Partial {
 		err = fmt.Errorf("%w. It remains on the node for a week, and the other files are stored", err)
 	} else {
-		err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.NotStoredText, err)
+		err = fmt.Errorf("%s, and remains on the node for a week: %w", cluster.ReasonNotStored.Text(), err)
 	}
 
 	event := driver.FailureEvent(driver.EventCheckpoint, "checkpoint_error", err)
+	if !saved.Partial {
+		event.Details[cluster.DetailReason] = string(cluster.ReasonNotStored)
+	}
 	if *saved.Succeeded {
 		h.task.FailExit(cause, event)
 	} else {

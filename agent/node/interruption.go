@@ -68,7 +68,9 @@ func (m *Monitor) addSpot(n *cluster.Node) {
 // stored, so the next agent withdraws it.
 func (m *Monitor) AnnounceShutdown(by time.Time) {
 	m.mu.Lock()
-	m.shutdown = &cluster.Interruption{Reason: cluster.ShutdownReason, At: cluster.TimeOf(by)}
+	m.shutdown = &cluster.Interruption{
+		Code: cluster.ReasonShutdown, Reason: cluster.ReasonShutdown.Text(), At: cluster.TimeOf(by),
+	}
 	m.mu.Unlock()
 	m.Refresh()
 }

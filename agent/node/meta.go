@@ -23,7 +23,7 @@ var metaKey = regexp.MustCompile(`^[\pL_][\pL\pN_-]*(\.[\pL_][\pL\pN_-]*)*$`)
 // reservedMeta lists the prefixes of keys that only the agent's configuration may set. The keys under "connect." select
 // the image and settings of proxies that run inside other users' allocations. The last two keys tell the node
 // autoscaler which instance to terminate.
-var reservedMeta = []string{"rx_", "rx.", "connect.", "cloud.instance", "cloud.group"}
+var reservedMeta = []string{cluster.MetaPrefix, "rx.", "connect.", "cloud.instance", "cloud.group"}
 
 // Meta is a node's metadata in the format of /v1/client/metadata.
 type Meta struct {

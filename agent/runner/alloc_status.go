@@ -14,9 +14,8 @@ const (
 	describeRunning  = "Tasks are running"
 	describeComplete = "All tasks have completed"
 	describeFailed   = "Failed tasks"
-	describeCutOff   = "Stopped because the node lost contact with the servers"          // not in Nomad
-	describeStopped  = "Stopped before it finished"                                      // not in Nomad
-	describeIdle     = "A lifecycle task ended the group, but the job must keep running" // not in Nomad
+	describeCutOff   = "Stopped because the node lost contact with the servers" // not in Nomad
+	describeStopped  = "Stopped before it finished"                             // not in Nomad
 )
 
 func (r *Alloc) terminal() bool {
@@ -60,11 +59,14 @@ func (r *Alloc) deriveStatus() {
 		}
 	}
 	l := r.local
+	wasIdle := l.ClientReason.Or(l.ClientDescription) == cluster.ReasonIdle
+	l.ClientReason = ""
 	switch {
 	case len(l.Tasks) == 0:
 	case storing:
 		l.ClientStatus = cluster.AllocClientRunning
-		l.ClientDescription = cluster.AllocStoringDescription
+		l.ClientReason = cluster.ReasonStoring
+		l.ClientDescription = l.ClientReason.Text()
 	case running:
 		l.ClientStatus = cluster.AllocClientRunning
 		l.ClientDescription = describeRunning
@@ -86,11 +88,12 @@ func (r *Alloc) deriveStatus() {
 	case l.Interrupted: // the exit code says nothing: some training libraries exit with 0 after a signal
 		l.ClientStatus = cluster.AllocClientFailed
 		l.ClientDescription = describeStopped
-	case l.ClientDescription == describeIdle, r.endsOnItsOwn():
+	case wasIdle, r.endsOnItsOwn():
 		// Report a failure, so that the reschedule policy applies. If the status were complete, the servers would
 		// replace the allocation immediately. The replacement would complete too, causing a tight loop.
 		l.ClientStatus = cluster.AllocClientFailed
-		l.ClientDescription = describeIdle
+		l.ClientReason = cluster.ReasonIdle
+		l.ClientDescription = l.ClientReason.Text()
 	default:
 		l.ClientStatus = cluster.AllocClientComplete
 		l.ClientDescription = describeComplete
@@ -104,7 +107,7 @@ func (r *Alloc) publish() {
 	defer r.mu.Unlock()
 	a := &cluster.Allocation{
 		ID: r.id, Namespace: r.alloc.Namespace, JobID: r.alloc.JobID, NodeID: r.alloc.NodeID, Epoch: r.alloc.Epoch,
-		ClientStatus: r.local.ClientStatus, ClientDescription: r.local.ClientDescription,
+		ClientStatus: r.local.ClientStatus, ClientDescription: r.local.ClientDescription, ClientReason: r.local.ClientReason,
 		TaskStates: make(map[string]*cluster.TaskState, len(r.local.Tasks)), Checkpoints: r.checkpoints(),
 		NetworkStatus: r.local.Network,
 	}

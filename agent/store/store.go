@@ -75,6 +75,8 @@ type Alloc struct {
 	StartedEmpty      bool         `json:",omitempty"` // gave up on the previous allocation's data
 	DataGone          bool         `json:",omitempty"` // has no data to pass on to a replacement
 
+	ClientReason cluster.Reason `json:",omitempty"` // the code of ClientDescription
+
 	Cause   cluster.Cause          `json:",omitempty"` // goes with Failure, unless the allocation is over a limit
 	Network *cluster.NetworkStatus `json:",omitempty"` // its latest network namespace; replaced, never modified
 }

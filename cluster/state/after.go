@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -53,7 +52,7 @@ func (s *Snapshot) NotRun(j *cluster.Job) string {
 			last = e
 		}
 	}
-	if !strings.HasPrefix(last.StatusDescription, cluster.DescAfterFailed) {
+	if last.Reason() != cluster.ReasonAfterFailed {
 		return ""
 	}
 	return last.StatusDescription

@@ -7,9 +7,8 @@ import (
 	"github.com/rxvision/rxvision/cluster/internal/sorted"
 )
 
-// UpdateAllocs carries allocation updates from nodes. Only ID, NodeID, Epoch, ClientStatus, ClientDescription,
-// TaskStates, DeploymentStatus, Revision, Serving, Checkpoints and Cause are read. Each update is compared with the
-// stored allocation. It is ignored if its Epoch is older, its Revision is not newer, or its NodeID differs.
+// UpdateAllocs carries allocation updates from nodes, with the fields that AdmitReport keeps. Each update is compared
+// with the stored allocation. It is ignored if its Epoch is older, its Revision is not newer, or its NodeID differs.
 type UpdateAllocs struct {
 	Stamp
 	// NodeID identifies the sender. Updates to other nodes' allocations are ignored. NodeID is "" if the proposer has
@@ -91,6 +90,7 @@ func (t *tx) stopAlloc(old *cluster.Allocation, s *cluster.AllocStop) {
 	if s.DesiredStatus != "" {
 		a.DesiredStatus = s.DesiredStatus
 		a.DesiredDescription = s.DesiredDescription
+		a.DesiredReason = sinceFifth(t, s.DesiredReason)
 	}
 	if !old.Terminal() && t.stamp.Rules >= fifthRules {
 		a.Cause = s.Cause
@@ -109,6 +109,7 @@ func (t *tx) stopAlloc(old *cluster.Allocation, s *cluster.AllocStop) {
 		}
 		a.ClientStatus = cluster.AllocClientUnknown
 		a.ClientDescription = cluster.AllocUnknownDescription
+		a.ClientReason = ""
 	case s.ClientStatus != "":
 		a.ClientStatus = s.ClientStatus
 		a.Serving = nil
@@ -150,6 +151,8 @@ func (t *tx) placeAlloc(a *cluster.Allocation, job *cluster.Job) {
 		a.Revision = old.Revision
 		a.ClientStatus = old.ClientStatus
 		a.ClientDescription = old.ClientDescription
+		a.ClientReason = old.ClientReason
+		a.Progress = old.Progress
 		a.CopyTaskStates(old)
 		a.Serving = old.Serving
 		a.NetworkStatus = old.NetworkStatus
@@ -164,6 +167,7 @@ func (t *tx) placeAlloc(a *cluster.Allocation, job *cluster.Job) {
 		if old.PreemptedByAllocation != "" {
 			a.DesiredStatus = old.DesiredStatus
 			a.DesiredDescription = old.DesiredDescription
+			a.DesiredReason = old.DesiredReason
 			a.PreemptedByAllocation = old.PreemptedByAllocation
 		}
 	}
@@ -213,6 +217,8 @@ func (t *tx) updateAllocs(c *UpdateAllocs) {
 		a := *old
 		a.ClientStatus = u.ClientStatus
 		a.ClientDescription = u.ClientDescription
+		a.ClientReason = sinceFifth(t, u.ClientReason)
+		a.Progress = sinceFifth(t, u.Progress)
 		a.UnknownSince = 0
 		if u.Revision != 0 {
 			a.Revision = u.Revision

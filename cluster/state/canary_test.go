@@ -245,13 +245,13 @@ func TestAutoRevert(t *testing.T) {
 	fail := func(c *rollout) Result {
 		return c.must(&UpdateDeployment{
 			Update: &cluster.DeploymentStatusUpdate{
-				DeploymentID: c.d, Status: cluster.DeploymentFailed, StatusDescription: cluster.DeploymentDescFailedByUser,
+				DeploymentID: c.d, Status: cluster.DeploymentFailed, StatusDescription: cluster.ReasonFailedByUser.Text(),
 			}, EvalID: c.id(),
 		})
 	}
 	c := newRollout(t, 2, 1, revert)
 	res := fail(c)
-	c.wantStatus(cluster.DeploymentFailed, cluster.DeploymentDescFailedByUser+" - rolling back to job version 0")
+	c.wantStatus(cluster.DeploymentFailed, cluster.ReasonFailedByUser.Text()+" - rolling back to job version 0")
 	j := c.Snapshot().Job(nil, c.key)
 	if j.Version != 2 ||
 		j.Stable ||
@@ -270,7 +270,7 @@ func TestAutoRevert(t *testing.T) {
 		t.Errorf("reverted again: %+v", res)
 	}
 	c.wantStatus(cluster.DeploymentFailed,
-		cluster.DeploymentDescFailedByUser+
+		cluster.ReasonFailedByUser.Text()+
 			" - not rolling back to stable job version 0 as current job has same specification")
 	if j := c.Snapshot().Job(nil, c.key); j.Version != 2 {
 		t.Errorf("got job version %d, want 2", j.Version)
@@ -287,7 +287,7 @@ func TestAutoRevert(t *testing.T) {
 	c = newRollout(t, 1, 1, revert)
 	c.must(&RegisterJob{Job: c.version("v3", 1, 1, revert), EvalID: c.id()})
 	fail(c)
-	c.wantStatus(cluster.DeploymentFailed, cluster.DeploymentDescFailedByUser)
+	c.wantStatus(cluster.DeploymentFailed, cluster.ReasonFailedByUser.Text())
 	c.wantRejected(&PromoteDeployment{DeploymentID: c.d}, "can't promote terminal deployment")
 }
 

@@ -105,6 +105,7 @@ func (t *tx) setDeploymentStatus(u *cluster.DeploymentStatusUpdate) (reverted *u
 	d := *old
 	d.Status = u.Status
 	d.StatusDescription = u.StatusDescription
+	d.StatusReason = sinceFifth(t, u.StatusReason)
 	switch {
 	case d.Status == cluster.DeploymentFailed:
 		var outcome string

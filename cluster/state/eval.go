@@ -85,6 +85,7 @@ func (t *tx) putEvals(evals []*cluster.Evaluation) {
 	for _, e := range evals {
 		c := *e
 		e = &c
+		e.StatusReason = sinceFifth(t, e.StatusReason)
 		e.CreateIndex = t.index
 		e.ModifyIndex = t.index
 		e.ModifyTime = t.stamp.Time

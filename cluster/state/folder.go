@@ -82,11 +82,73 @@ func (s *Snapshot) JobCheckpointSets(k cluster.JobKey) []*cluster.CheckpointSet 
 	return list[cluster.CheckpointSet](s.txn, nil, TableCheckpoints, "id_prefix", k.Namespace, k.ID, "")
 }
 
+// Locate parses a source of data, and separates the path in job/RUN/ITEM/PATH. RUN is the longest start that is the ID
+// of a job. The next element is an ITEM if that job has such a group.
+func (s *Snapshot) Locate(namespace, source string) (cluster.Location, error) {
+	l, err := cluster.ParseLocation(source)
+	if err != nil || l.Kind != cluster.LocationJob {
+		return l, err
+	}
+	if len(l.Name) > cluster.MaxCheckpointPath {
+		return l, fmt.Errorf("%.100q has more than %d bytes: use a shorter path", source, cluster.MaxCheckpointPath)
+	}
+
+	for end := len(l.Name); end > 0; end = strings.LastIndexByte(l.Name[:end], '/') {
+		key := cluster.JobKey{Namespace: namespace, ID: l.Name[:end]}
+		job, sets := s.Job(nil, key), s.JobCheckpointSets(key)
+		if job == nil && sets == nil {
+			continue
+		}
+
+		item, _, _ := strings.Cut(strings.TrimPrefix(l.Name[end:], "/"), "/")
+		hasFiles := slices.ContainsFunc(sets, func(set *cluster.CheckpointSet) bool { return set.Key.Group == item })
+		isGroup := hasFiles || (job != nil && job.Group(item) != nil)
+		if item != "" && isGroup {
+			return l.SplitName(key.ID + "/" + item)
+		}
+		return l.SplitName(key.ID)
+	}
+	return l, nil
+}
+
+// PinData moves the path in each stored source of a submitted job's data to cluster.DataSource.Path. Jobs that appear
+// later then cannot change its meaning.
+func (s *Snapshot) PinData(j *cluster.Job) error {
+	for _, g := range j.TaskGroups {
+		for i, d := range cmp.Or(g.Workspace, new(cluster.Workspace)).Data {
+			l, err := s.Locate(j.Namespace, d.Location())
+			if err != nil {
+				return cluster.Errorf(cluster.CodeInvalid, "data %s: %v", d.Name, err)
+			}
+			if l.Stored() && l.Root() != d.Location() {
+				label := strings.TrimPrefix(d.Source, d.Location())
+				g.Workspace.Data[i] = cluster.DataSource{Name: d.Name, Source: l.Root() + label, Path: l.Path}
+			}
+		}
+	}
+	return nil
+}
+
+// Data is like Input for a source of data as a user wrote it, which may have a path. It returns the whole tree.
+func (s *Snapshot) Data(namespace, source string) (cluster.CheckpointKey, *cluster.StoredCheckpoint, error) {
+	if l, err := s.Locate(namespace, source); err == nil && l.Stored() {
+		source = l.Root()
+	}
+	return s.Input(namespace, source)
+}
+
 // Input resolves a reference of a cluster.Workspace. The error has cluster.CodeNotFound if there are no such files, and
 // cluster.CodeInvalid if the reference is ambiguous.
 func (s *Snapshot) Input(namespace, ref string) (cluster.CheckpointKey, *cluster.StoredCheckpoint, error) {
-	if name, id, ok := cluster.ParseFolderRef(ref); ok {
-		key := cluster.CheckpointKey{Namespace: namespace, JobID: name}
+	l, err := cluster.ParseLocation(ref)
+	if err != nil || !l.Stored() || l.Path != "" {
+		return cluster.CheckpointKey{}, nil, cluster.Errorf(cluster.CodeNotFound,
+			"%.200q is neither an uploaded folder nor the files of a job", ref)
+	}
+
+	name, id := l.Name, l.Version
+	if l.Kind == cluster.LocationFolder {
+		key := cluster.FolderKey(namespace, name)
 		if set := s.CheckpointSet(key); set != nil {
 			if i := slices.IndexFunc(set.Stored, func(c *cluster.StoredCheckpoint) bool { return c.ID() == id }); i >= 0 {
 				return key, set.Stored[i], nil
@@ -96,7 +158,6 @@ func (s *Snapshot) Input(namespace, ref string) (cluster.CheckpointKey, *cluster
 			"namespace %q has no %s: upload it again, with `rxvision run --print`", namespace, ref)
 	}
 
-	name, id := cluster.ParseJobRef(ref)
 	sets := s.JobCheckpointSets(cluster.JobKey{Namespace: namespace, ID: name})
 	if slash := strings.LastIndexByte(name, '/'); sets == nil && slash > 0 {
 		sets = slices.DeleteFunc(s.JobCheckpointSets(cluster.JobKey{Namespace: namespace, ID: name[:slash]}),

@@ -36,3 +36,38 @@ func TestPutFolder(t *testing.T) {
 		}
 	}
 }
+
+func TestPinData(t *testing.T) {
+	const id = "@0123456789abcdef"
+	h := newHarness(t)
+	for _, name := range []string{"train", "train/child"} {
+		j := testJob(name, 1)
+		j.TaskGroups[0].Name = "item"
+		h.must(&RegisterJob{Job: j})
+	}
+
+	for source, want := range map[string]cluster.DataSource{
+		"job/train/":                  {Source: "job/train"},
+		"job/train/item":              {Source: "job/train/item"},
+		"job/train/out/my%20photos#2": {Source: "job/train#2", Path: "out/my photos"},
+		"job/train/item/item":         {Source: "job/train/item", Path: "item"},
+		"job/train/child/out":         {Source: "job/train/child", Path: "out"},
+		"job/train/out" + id:          {Source: "job/train" + id, Path: "out"},
+		"job/train" + id + "/item":    {Source: "job/train" + id, Path: "item"},
+		"job/unknown/out":             {Source: "job/unknown/out"},
+		"s3://b/out":                  {Source: "s3://b/out"},
+		"job/train/%2E%2E/other":      {},
+	} {
+		t.Run(source, func(t *testing.T) {
+			data := []cluster.DataSource{{Source: source}}
+			j := testJob("next", 1)
+			j.TaskGroups[0].Workspace = &cluster.Workspace{Data: data}
+			if err := h.Snapshot().PinData(j); (err != nil) != (want.Source == "") {
+				t.Fatalf("got the error %v, want %+v", err, want)
+			}
+			if want.Source != "" && data[0] != want {
+				t.Errorf("got %+v, want %+v", data[0], want)
+			}
+		})
+	}
+}

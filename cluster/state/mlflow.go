@@ -111,6 +111,10 @@ func (t *tx) putModelLink(c *PutModelLink) *cluster.Error {
 		l.CreateIndex = old.CreateIndex
 	}
 	l.ModifyIndex = t.index
+	for name, alias := range l.Aliases { // order does not matter
+		alias.Waiting = sinceFifth(t, alias.Waiting)
+		l.Aliases[name] = alias
+	}
 	t.put(TableModelLinks, &l)
 	if c.Import != nil {
 		if rejected := t.addImport(l.Model, c.ImportVersion, c.Import); rejected != nil {

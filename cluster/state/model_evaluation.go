@@ -238,7 +238,7 @@ func (s *Snapshot) checkRequirement(m *cluster.Model, move *cluster.AliasMove) *
 func (s *Snapshot) RequiredData(c *cluster.StoredCheckpoint) string {
 	for _, m := range s.Models(nil) {
 		for _, r := range m.Requirements { // order does not matter
-			if _, data, err := s.Input(m.Owner(), r.Spec.Data); err == nil && data == c {
+			if _, data, err := s.Data(m.Owner(), r.Spec.Data); err == nil && data == c {
 				return m.Name
 			}
 		}

@@ -465,6 +465,9 @@ func (t *tx) applyInterruption(old, n *cluster.Node) (drained bool) {
 // dropNewFields removes the fields that servers with the given rules drop when they decode the node. Refusing the
 // registration instead would keep upgraded agents out until all servers are upgraded.
 func dropNewFields(n *cluster.Node, rules uint64) {
+	if rules < fifthRules && n.Interruption != nil {
+		n.Interruption.Code = ""
+	}
 	if rules < secondRules {
 		n.NodeResources.Cpu.NUMACores = nil
 	}

@@ -186,6 +186,7 @@ func TestOlderRulesDropNodeFields(t *testing.T) {
 	for rules := uint64(firstRules); rules <= fifthRules; rules++ {
 		n := testNode("node-0001")
 		n.NodeResources.Cpu.NUMACores = []int{2, 2}
+		n.Interruption = &cluster.Interruption{Code: cluster.ReasonShutdown}
 		n.NodeResources.Devices = []*cluster.NodeDeviceResource{{Instances: []*cluster.NodeDevice{
 			{ID: "GPU-0", Locality: &cluster.NodeDeviceLocality{NUMANode: new(1)}, Draining: true, TakenBy: "ada"},
 		}}}
@@ -197,6 +198,9 @@ func TestOlderRulesDropNodeFields(t *testing.T) {
 		d := r.Devices[0].Instances[0]
 		if kept := rules >= secondRules; (r.Cpu.NUMACores != nil) != kept || (d.Locality.NUMANode != nil) != kept {
 			t.Errorf("rules %d stored %+v", rules, r)
+		}
+		if got := s.Snapshot().Node(nil, n.ID).Interruption; (got.Code != "") != (rules >= fifthRules) {
+			t.Errorf("rules %d stored %+v", rules, got)
 		}
 		if d.Draining != (rules >= fourthRules) || (d.TakenBy != "") != (rules >= fifthRules) {
 			t.Errorf("rules %d stored %+v", rules, d)

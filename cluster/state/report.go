@@ -43,6 +43,12 @@ func (s *Snapshot) AdmitReport(nodeID string, r *cluster.Allocation) (*cluster.A
 	if r.ClientTerminal() && r.Cause.Party() != "" { // a newer agent may know other causes
 		u.Cause = r.Cause
 	}
+	if r.ClientReason.Text() != "" {
+		u.ClientReason = r.ClientReason
+	}
+	if r.Progress != nil && r.Progress.Valid() {
+		u.Progress = r.Progress
+	}
 	if job := s.JobOf(cmp.Or(known, u)); job != nil { // u names no job
 		g := job.Group(known.TaskGroup)
 		maps.DeleteFunc(u.TaskStates, func(task string, _ *cluster.TaskState) bool { return g.Task(task) == nil })

@@ -44,19 +44,32 @@ const (
 
 // minRules returns the oldest version of the rules that can apply c.
 func minRules(c Command) uint64 {
-	switch c.(type) {
+	var job *cluster.Job
+	switch c := c.(type) {
 	case *RegisterServer, *RemoveServer:
 		return 0 // it must always be possible to upgrade or remove an outdated server
+	case *RegisterJob:
+		job = c.Job
+	case *StartModelEvaluation:
+		job = c.Job
 	}
-	if c, ok := c.(*RegisterJob); ok && c.Job != nil {
-		if slices.ContainsFunc(c.Job.TaskGroups, (*cluster.TaskGroup).TunesRestore) {
-			return fifthRules
-		}
+
+	needsFifth := func(g *cluster.TaskGroup) bool { return g.TunesRestore() || g.SelectsData() }
+	if job != nil && slices.ContainsFunc(job.TaskGroups, needsFifth) {
+		return fifthRules
 	}
 	if needsFourthRules(c) {
 		return fourthRules
 	}
 	return OldestRules
+}
+
+// sinceFifth returns the value of a field that older servers drop when they decode a command, or else its zero value.
+func sinceFifth[T any](t *tx, value T) (stored T) {
+	if t.stamp.Rules >= fifthRules {
+		return value
+	}
+	return stored
 }
 
 // needsFourthRules reports whether a server with only thirdRules does not know c, or would ignore a part of it.

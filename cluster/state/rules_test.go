@@ -136,7 +136,7 @@ func TestNewFieldsNeedNewRules(t *testing.T) {
 				walk(c, value, path+"."+f.Name)
 				continue
 			}
-			if f.Name == "Draining" || f.Name == "TakenBy" {
+			if f.Name == "Draining" || f.Name == "TakenBy" || path+"."+f.Name == "Node.Interruption.Code" {
 				continue // see TestOlderRulesDropNodeFields
 			}
 			setNonZero(value)

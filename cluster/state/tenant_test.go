@@ -70,7 +70,7 @@ func TestNamespaces(t *testing.T) {
 	h.rejected(&UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "*"}}}, `invalid name "*"`)
 	h.rejected(&UpsertNamespaces{
 		Namespaces: []*cluster.Namespace{{Name: "team", Meta: map[string]string{cluster.MetaLendPercent: "101"}}},
-	}, "0 to 100")
+	}, "between 0 and 100")
 	h.must(&UpsertQuotas{Quotas: []*cluster.Quota{gpuQuota("q", 1)}})
 	h.must(&UpsertNamespaces{Namespaces: []*cluster.Namespace{{
 		Name: "team", Quota: "q", Capabilities: &cluster.NamespaceCapabilities{DisabledTaskDrivers: []string{"exec"}},
@@ -587,7 +587,7 @@ func TestMaxPriority(t *testing.T) {
 		}
 	}
 	for _, bad := range []string{"0", "101", "high", ""} {
-		h.rejected(limit(bad), "is not a priority from 1 to 100")
+		h.rejected(limit(bad), "must be a number between 1 and 100")
 	}
 	job := func(id string, priority int) *cluster.Job {
 		j := testJob(id, 1)

@@ -21,7 +21,6 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/metric"
 	"github.com/rxvision/rxvision/server/api"
-	"github.com/rxvision/rxvision/server/jobspec"
 )
 
 var update = flag.Bool("update", false, "rewrite the pages in docs/reference")
@@ -173,14 +172,9 @@ func mdRow(cells ...string) string { return "| " + strings.Join(cells, " | ") + 
 
 // Keys returns a table row for every rx_* key.
 func (r *reference) Keys() (rows []string) {
-	blocks := jobspec.MetaKeys()
-	blocks[cluster.InterruptedBy] = "set by rxvision"
-	blocks[cluster.DrainMetaMove] = "set by rxvision"
-
-	keys := slices.Sorted(maps.Keys(blocks))
-	texts := r.descriptions("keys", keys)
-	for _, key := range keys {
-		rows = append(rows, mdRow(mdCode(key), blocks[key], texts[key]))
+	byName := func(a, b cluster.MetaKey) int { return cmp.Compare(a.Name, b.Name) }
+	for _, key := range slices.SortedFunc(slices.Values(cluster.MetaKeys), byName) {
+		rows = append(rows, mdRow(mdCode(key.Name), string(key.Level), key.Type.Name, key.Default, key.Help))
 	}
 	return rows
 }

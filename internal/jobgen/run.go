@@ -176,7 +176,7 @@ type runGroup struct {
 }
 
 func (r *Run) group(name string, values map[string]string) runGroup {
-	g := runGroup{Name: name, Meta: map[string]string{"rx_checkpoint": "true"}, Env: map[string]string{}}
+	g := runGroup{Name: name, Meta: map[string]string{cluster.MetaCheckpoint: "true"}, Env: map[string]string{}}
 	var pairs []string
 	for name, value := range values {
 		g.Meta[name] = value
@@ -203,7 +203,7 @@ func (r *Run) group(name string, values map[string]string) runGroup {
 	g.Meta[cluster.MetaData] = strings.Join(data, " ")
 	isTorchrun := r.Batch == nil && path.Base(r.Command[0]) == "torchrun" // it also needs a free port on one node
 	if r.Nodes > 1 || isTorchrun {
-		g.Meta["rx_gang"] = "true"
+		g.Meta[cluster.MetaGang] = "true"
 	}
 	if r.StuckAfter > 0 {
 		g.Meta[cluster.MetaStuckAfter] = r.StuckAfter.String()
@@ -239,7 +239,7 @@ func (r *Run) addRestoreKeys(meta map[string]string, fill func(string) string) {
 func (r *Run) shard(i int) runGroup {
 	g := r.group(fmt.Sprintf("worker-%0*d", len(strconv.Itoa(r.Batch.Shards)), i+1), nil)
 	if !r.Batch.NeedsWorkDir() {
-		delete(g.Meta, "rx_checkpoint")
+		delete(g.Meta, cluster.MetaCheckpoint)
 	}
 	g.Meta[cluster.MetaRequeue] = "true" // the default only for a group with code
 	spec := *r.Batch
@@ -256,7 +256,7 @@ func (r *Run) HCL() string {
 	meta := map[string]string{cluster.MetaAfter: strings.Join(r.After, " ")}
 	maps.Copy(meta, r.Meta)
 	if r.Spot {
-		meta["rx_spot"] = "allow"
+		meta[cluster.MetaSpot] = "allow"
 	}
 	if r.Parallel > 0 {
 		meta[cluster.MetaMaxParallel] = strconv.Itoa(r.Parallel)

@@ -16,8 +16,6 @@ const (
 	DescQueued    = "created to place remaining allocations"
 	DescDelayed   = "created for delayed rescheduling"
 	DescStopFirst = "created to place allocations once those they replace have ended"
-	DescNewerEval = "cancelled: a newer evaluation of the job was processed"
-	DescPaused    = "replacements are paused: " // followed by the reason
 	DescAwaited   = "created to mark allocations lost if they remain unknown"
 
 	descAfterFailure = "created because the deployment failed"
@@ -49,39 +47,40 @@ func (p *planner) finish() {
 		e.DeploymentID = p.deployment.ID
 	}
 	e.Status = cluster.EvalStatusComplete
-	e.StatusDescription = ""
+	note{}.writeTo(&e)
 	e.Claims = nil
 	evals := []*cluster.Evaluation{&e}
 	blocked := &e
 	trigger := cluster.TriggerQueuedAllocs
-	description := DescQueued
+	why := note{text: DescQueued}
 	switch {
-	case p.failure != "":
-		e.StatusDescription = p.failure
-	case p.waitReason != "" && p.hasQueued():
-		description = p.waitReason
-		e.StatusDescription = description
+	case p.failure.reason != "":
+		p.failure.writeTo(&e)
+	case p.wait.reason != "" && p.hasQueued():
+		why = p.wait
+		why.writeTo(&e)
 	case p.reconciler.Paused() != nil:
-		description = DescPaused + p.pauseReason()
-		e.StatusDescription = description
+		why = notef(cluster.ReasonPaused, "%s", p.pauseReason())
+		why.writeTo(&e)
 	case p.deferred:
 		trigger = cluster.TriggerRollingUpdate
-		description = DescStopFirst
+		why.text = DescStopFirst
 	case len(p.claims) > 0:
-		description = DescClaims
+		why.text = DescClaims
 	case p.requeued && len(r.Failed) == 0:
-		description = DescRequeued
+		why.text = DescRequeued
 	}
 	awaitsStops := p.deferred || p.requeued || len(p.claims) > 0
-	onHold := p.reconciler.Paused() != nil || p.waitReason != "" && p.hasQueued()
+	onHold := p.reconciler.Paused() != nil || p.wait.reason != "" && p.hasQueued()
 	switch {
 	case len(r.Failed) == 0 && !awaitsStops && !onHold:
 	case p.in.Eval.Status == cluster.EvalStatusBlocked:
 		e.Status = cluster.EvalStatusBlocked
-		e.StatusDescription = description
+		why.writeTo(&e)
 		e.Claims = p.claims
 	default:
-		blocked = p.newEval(trigger, description)
+		blocked = p.newEval(trigger, why.text)
+		blocked.StatusReason = why.reason
 		blocked.Status = cluster.EvalStatusBlocked
 		blocked.FailedTGAllocs = e.FailedTGAllocs
 		blocked.QueuedAllocations = e.QueuedAllocations
@@ -103,7 +102,7 @@ func (p *planner) finish() {
 		case other.Status == cluster.EvalStatusBlocked:
 			c := *other
 			c.Status = cluster.EvalStatusCanceled
-			c.StatusDescription = DescNewerEval
+			notef(cluster.ReasonSuperseded, "").writeTo(&c)
 			evals = append(evals, &c)
 		case other.Coalescible() && other.Priority <= e.Priority && len(r.Plan.Answers) < state.MaxCoalescedEvals:
 			r.Plan.Answers = append(r.Plan.Answers, other.ID)

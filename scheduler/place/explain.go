@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/scheduler/place/device"
@@ -280,12 +279,12 @@ func (p explainer) jobWaits() (out []*cluster.Wait) {
 	if p.reconciler.Paused() != nil {
 		out = append(out, &cluster.Wait{Kind: cluster.WaitHold, Why: p.pauseReason()})
 	}
-	if p.waitReason != "" && p.hasQueued() {
+	if p.wait.reason != "" && p.hasQueued() {
 		kind := cluster.WaitChildren
-		if strings.HasPrefix(p.waitReason, DescAfter) {
+		if p.wait.reason == cluster.ReasonAfter {
 			kind = cluster.WaitAfter
 		}
-		out = append(out, &cluster.Wait{Kind: kind, Why: p.waitReason})
+		out = append(out, &cluster.Wait{Kind: kind, Why: p.wait.text})
 	}
 	if p.quota != "" {
 		out = append(out, &cluster.Wait{Kind: cluster.WaitQuota, Why: p.quota})
@@ -370,11 +369,11 @@ func (p explainer) countNodes(s *cluster.GroupStatus, search *search) {
 	c := &cluster.NodeCounts{Total: len(p.hosts), NotReady: map[string]int{}}
 	s.Nodes = c
 	filters := map[string]*cluster.NodeReason{}
-	countFiltered := func(reason string, h *host) {
+	countFiltered := func(code cluster.Filter, reason string, h *host) {
 		c.Filtered++
 		f := filters[reason]
 		if f == nil {
-			f = &cluster.NodeReason{Reason: reason}
+			f = &cluster.NodeReason{Code: code, Reason: reason}
 			filters[reason] = f
 		}
 		f.Nodes++
@@ -391,13 +390,14 @@ func (p explainer) countNodes(s *cluster.GroupStatus, search *search) {
 		case !cluster.InDatacenters(p.job.Datacenters, n.Datacenter):
 			c.OtherCenter++
 		case search.at[i] < 0:
-			countFiltered(search.demand.filterInDetail(n), h)
+			code, reason := search.demand.filterInDetail(n)
+			countFiltered(code, reason, h)
 		default:
 			switch r := p.counts.rejection(search, s.Name, i); {
 			case r == rejectedHosts:
-				countFiltered(operandDistinctHosts, h)
+				countFiltered(cluster.FilterDistinct, operandDistinctHosts, h)
 			case r != admitted:
-				countFiltered(operandDistinctProperty, h)
+				countFiltered(cluster.FilterDistinct, operandDistinctProperty, h)
 			case search.list[search.at[i]].exhausted != "":
 				c.Full++
 			default:

@@ -97,7 +97,7 @@ func (p explainer) startOf(g *group, s *cluster.GroupStatus, search *search) *cl
 func (p explainer) awaitsBoot(d *demand) bool {
 	return slices.ContainsFunc(p.reader.Nodes(nil, ""), func(n *cluster.Node) bool {
 		rebooting := n.ShuttingDown() && n.IneligibleByNotice()
-		return rebooting && n.InPool(nodePool(p.job.NodePool)) && d.filterInDetail(n) == ""
+		return rebooting && n.InPool(nodePool(p.job.NodePool)) && d.filter(n) == ""
 	})
 }
 

@@ -27,7 +27,7 @@ type searchKey struct {
 func (f *filler) fill(w reconcile.Want) {
 	p := f.planner
 	g := f.group
-	if p.waitReason != "" || p.full() {
+	if p.wait.reason != "" || p.full() {
 		p.result.Queued[g.Name]++
 		return
 	}
@@ -96,7 +96,7 @@ func (f *filler) fillUnnamed() {
 	p := f.planner
 	g := f.group
 	for n, i := range g.Unnamed {
-		if f.stuck || p.waitReason != "" || p.full() {
+		if f.stuck || p.wait.reason != "" || p.full() {
 			left := len(g.Unnamed) - n
 			p.result.Queued[g.Name] += left
 			if f.stuck {

@@ -60,8 +60,8 @@ func (v *View) forecast(in Input) Forecast {
 	p.applyReservations(in, 0)
 	p.loadDeployment()
 	groups := p.reconcile()
-	if wait, failure := p.checkTurn(); wait+failure != "" {
-		return Forecast{Why: wait + failure}
+	if wait, failure := p.checkTurn(); wait.text+failure.text != "" {
+		return Forecast{Why: wait.text + failure.text}
 	}
 	f := Forecast{Why: WhyNothing}
 	f.Known = in.Job.AllAtOnce

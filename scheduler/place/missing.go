@@ -48,7 +48,7 @@ func (d *demand) missingDevice(n *cluster.Node) *device.Request {
 
 // filterInDetail is like filter, but if the reason is a missing device or driver, it also explains what the node lacks.
 // Tenants read these reasons without any right to read nodes, so they must not show the host's directories.
-func (d *demand) filterInDetail(n *cluster.Node) string {
+func (d *demand) filterInDetail(n *cluster.Node) (cluster.Filter, string) {
 	reason := d.filter(n)
 	if reason == filterDrivers {
 		driver := d.missingDriver(n)
@@ -56,10 +56,11 @@ func (d *demand) filterInDetail(n *cluster.Node) string {
 		if info := n.Drivers[driver]; info != nil {
 			cause = cmp.Or(errtext.HideDirs(info.HealthDescription), "the node reports it as unusable")
 		}
-		return fmt.Sprintf("%s: %q: %.*s", reason, driver, maxCauseLength, cluster.Printable(cause))
+		return cluster.FilterMissingDrivers,
+			fmt.Sprintf("%s: %q: %.*s", reason, driver, maxCauseLength, cluster.Printable(cause))
 	}
 	if reason != filterDevices {
-		return reason
+		return cluster.FilterOther, reason
 	}
 	missing := d.missingDevice(n)
 	cause := missing.Missing(n, d.matcher)
@@ -69,7 +70,7 @@ func (d *demand) filterInDetail(n *cluster.Node) string {
 			break
 		}
 	}
-	return fmt.Sprintf("%s: %.*s", reason, maxCauseLength, cause)
+	return cluster.FilterMissingDevices, fmt.Sprintf("%s: %.*s", reason, maxCauseLength, cause)
 }
 
 // explainMissing replaces the counts of missing devices and drivers in m with one node count for each cause.
@@ -91,7 +92,8 @@ func (c *candidates) explainMissing(m *cluster.AllocMetric) {
 func (c *candidates) countCauses() map[string]int {
 	nodes := map[string]int{}
 	for _, n := range c.lacking {
-		nodes[c.demand.filterInDetail(n)]++
+		_, reason := c.demand.filterInDetail(n)
+		nodes[reason]++
 	}
 	causes := slices.SortedFunc(maps.Keys(nodes), func(a, b string) int {
 		return cmp.Or(cmp.Compare(nodes[b], nodes[a]), cmp.Compare(a, b))

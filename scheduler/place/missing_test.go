@@ -19,7 +19,11 @@ func TestReasonsHideTheHostsDirectories(t *testing.T) {
 	d := newDemand(&cluster.Job{}, &cluster.TaskGroup{Networks: []*cluster.NetworkResource{{Mode: cluster.NetworkBridge}}})
 	d.drivers = []string{"docker"}
 	d.providers = []string{"cuda"}
-	for _, got := range []string{d.filterInDetail(n), d.missingProvider(n), d.missingNetwork(n)} {
+	code, detail := d.filterInDetail(n)
+	if code != cluster.FilterMissingDrivers {
+		t.Errorf("got the code %q", code)
+	}
+	for _, got := range []string{detail, d.missingProvider(n), d.missingNetwork(n)} {
 		if want := ": stat .../file: no such file"; !strings.HasSuffix(got, want) {
 			t.Errorf("got %q, want it to end in %q", got, want)
 		}

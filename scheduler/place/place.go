@@ -51,8 +51,8 @@ type planner struct {
 	bounded    bool
 	abandoned  bool   // in.Canceled returned true
 	quota      string // name of the quota that blocked a placement, or ""
-	waitReason string // why the job or the current group may not start yet; see turn.go
-	failure    string // why the job can never start
+	wait       note   // why the job or the current group may not start yet; see turn.go
+	failure    note   // why the job can never start
 	followups  []*cluster.Evaluation
 	result     *Result
 }
@@ -72,7 +72,7 @@ func (v *View) runPlanner(in Input) *planner {
 		groups = p.reconcile()
 	}
 	p.groups = groups
-	p.waitReason, p.failure = p.checkTurn()
+	p.wait, p.failure = p.checkTurn()
 	p.newDeployment(groups)
 	p.planGroups(groups)
 	p.preemptForUnplaced()
@@ -153,14 +153,14 @@ func (p *planner) planGroup(g *group) {
 	g.Counts.Place += uint64(len(g.Unnamed))
 	lacking := len(g.Wants)
 	for _, a := range g.Destructive[:limit] {
-		g.Wants = append(g.Wants, reconcile.Want{Name: a.Name, Prev: a, Stop: reconcile.DescUpdating})
+		g.Wants = append(g.Wants, reconcile.Want{Name: a.Name, Prev: a, Stop: cluster.ReasonUpdating})
 	}
 	p.result.Queued[g.Name] = 0
 	if len(g.Wants) == 0 {
 		return
 	}
 	if g.Spec.Gang != nil {
-		if p.waitReason != "" || p.full() { // a gang is never split across plans
+		if p.wait.reason != "" || p.full() { // a gang is never split across plans
 			p.result.Queued[g.Name] = len(g.Wants)
 			return
 		}
@@ -342,7 +342,7 @@ func (p *planner) rollBack() {
 	plan.Place = kept
 	plan.Stop = slices.DeleteFunc(plan.Stop, func(s *cluster.AllocStop) bool {
 		return replaced[s.AllocID] &&
-			(s.DesiredDescription == reconcile.DescUpdating || reconcile.ReplacesFailure(s.DesiredDescription))
+			(s.DesiredReason == cluster.ReasonUpdating || reconcile.ReplacesFailure(s.DesiredReason))
 	})
 }
 

@@ -59,7 +59,7 @@ func (p *planner) planSystem(g *group) {
 			continue
 		}
 		g.Counts.DestructiveUpdate++
-		w := reconcile.Want{Name: a.Name, Prev: a, Stop: reconcile.DescUpdating, Node: p.byID[a.NodeID].node}
+		w := reconcile.Want{Name: a.Name, Prev: a, Stop: cluster.ReasonUpdating, Node: p.byID[a.NodeID].node}
 		g.Wants = append(g.Wants, w)
 		if start(w) {
 			batch.room--
@@ -112,7 +112,7 @@ func (p *planner) preemptOnNodes(crowded []unplaced, batch *updateBatch) (rest [
 	for _, m := range crowded {
 		size := (len(p.claims)+len(pr.claims))*placeBytes + (len(p.evictions)+len(pr.victimIDs))*stopBytes
 		hasRoom := len(pr.claims) < maxClaims && size < maxClaimBytes && !p.canceled()
-		isUpdate := m.wants[0].Stop == reconcile.DescUpdating
+		isUpdate := m.wants[0].Stop == cluster.ReasonUpdating
 		hasRoom = hasRoom && (!isUpdate || batch.hasRoom())
 		if !hasRoom || p.excessOfClaims(m.group, len(pr.claims)+1) != nil || !pr.claimCheapest(m.wants[0]) {
 			rest = append(rest, m)
@@ -189,7 +189,7 @@ func (p *planner) currentBatch(g *group) *updateBatch {
 
 // stoppingForUpdate reports whether an allocation was stopped for an update and has not exited yet.
 func stoppingForUpdate(a *cluster.Allocation) bool {
-	return a.ServerTerminal() && !a.ClientTerminal() && a.DesiredDescription == reconcile.DescUpdating
+	return a.ServerTerminal() && !a.ClientTerminal() && a.StopReason() == cluster.ReasonUpdating
 }
 
 func earlier(a, b cluster.Time) cluster.Time {

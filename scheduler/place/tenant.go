@@ -1,16 +1,11 @@
 package place
 
 import (
-	"fmt"
-
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/scheduler/place/device"
 	"github.com/rxvision/rxvision/scheduler/place/reconcile"
 )
-
-// DescParallel describes the evaluation of a child job that is waiting for its siblings.
-const DescParallel = "waiting for other children of job %q: %d running, limit %d (" + cluster.MetaMaxParallel + ")"
 
 // tenants tracks namespace usage, including this view's placements.
 type tenants struct {
@@ -132,17 +127,18 @@ func (p *planner) holdBack(g *group, search *search, w reconcile.Want, e *excess
 	p.result.Failed[g.Name] = &metric
 }
 
-// checkParallelLimit returns a status description if the job must wait for its siblings, and otherwise "".
-func (p *planner) checkParallelLimit() string {
+// checkParallelLimit returns a note if the job must wait for its siblings.
+func (p *planner) checkParallelLimit() note {
 	if p.job == nil || p.job.Stop {
-		return ""
+		return note{}
 	}
 	limit, running := p.reader.ParallelChildren(p.job)
 	parent := cluster.JobKey{Namespace: p.job.Namespace, ID: p.job.ParentID}
 	if running += p.tenants.started[parent]; limit == 0 || running < limit {
-		return ""
+		return note{}
 	}
-	return fmt.Sprintf(DescParallel, parent.ID, running, limit)
+	return notef(cluster.ReasonChildLimit, "%q: %d running, limit %d (%s)",
+		parent.ID, running, limit, cluster.MetaMaxParallel)
 }
 
 // hasQueued reports whether the job has unplaced allocations.

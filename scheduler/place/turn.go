@@ -8,24 +8,34 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// The beginnings of the descriptions of evaluations that wait for their turn. See also DescParallel.
-const (
-	DescAfter  = "waiting for the success of job "
-	DescGroups = "waiting for other groups of the job"
-)
+// A note explains the status of an evaluation.
+type note struct {
+	reason cluster.Reason
+	text   string
+}
 
-// checkTurn returns why the job must wait for other jobs, or why it can never start. At most one result is not "".
-func (p *planner) checkTurn() (wait, failure string) {
+// notef returns a note whose text is that of the reason, followed by details.
+func notef(reason cluster.Reason, format string, args ...any) note {
+	return note{reason, reason.Text() + fmt.Sprintf(format, args...)}
+}
+
+func (n note) writeTo(e *cluster.Evaluation) {
+	e.StatusReason = n.reason
+	e.StatusDescription = n.text
+}
+
+// checkTurn returns why the job must wait for other jobs, or why it can never start. At most one result is set.
+func (p *planner) checkTurn() (wait, failure note) {
 	if p.job == nil || p.job.Stop || p.job.After == nil || slices.ContainsFunc(p.allocs, p.reconciler.Current) {
-		return p.checkParallelLimit(), ""
+		return p.checkParallelLimit(), note{}
 	}
 	switch id, failure := p.reader.Prerequisites(p.job); {
 	case failure != "":
-		return "", cluster.DescAfterFailed + failure
+		return note{}, notef(cluster.ReasonAfterFailed, "%s", failure)
 	case id != "":
-		return fmt.Sprintf("%s%q (%s)", DescAfter, id, cluster.MetaAfter), ""
+		return notef(cluster.ReasonAfter, "%q (%s)", id, cluster.MetaAfter), note{}
 	}
-	return "", ""
+	return note{}, note{}
 }
 
 // planGroups plans each group. Beyond the job's limit on parallel groups, the later ones wait.
@@ -41,22 +51,22 @@ func (p *planner) planGroups(groups []*group) {
 		}
 	}
 
-	jobWait, groupWait := p.waitReason, ""
+	jobWait, groupWait := p.wait, note{}
 	for _, g := range groups {
-		if p.failure != "" {
+		if p.failure.reason != "" {
 			g.Wants = nil
 			g.Unnamed = nil
 		}
-		p.waitReason = jobWait
+		p.wait = jobWait
 		switch starts := len(g.Wants) > 0 && !running[g.Name]; {
 		case starts && limit > 0 && len(running) >= limit:
-			groupWait = fmt.Sprintf("%s: limit %d (%s)", DescGroups, limit, cluster.MetaMaxParallel)
-			p.waitReason = cmp.Or(jobWait, groupWait)
+			groupWait = notef(cluster.ReasonGroupLimit, ": limit %d (%s)", limit, cluster.MetaMaxParallel)
+			p.wait = cmp.Or(jobWait, groupWait)
 		case starts:
 			running[g.Name] = true
 		}
 		p.planGroup(g)
 		p.result.Annotations.DesiredTGUpdates[g.Name] = &g.Counts
 	}
-	p.waitReason = cmp.Or(jobWait, groupWait)
+	p.wait = cmp.Or(jobWait, groupWait)
 }

@@ -25,7 +25,10 @@ type allocStub struct {
 	DesiredTransition     cluster.DesiredTransition
 	ClientStatus          string
 	ClientDescription     string
-	Cause                 cluster.Cause `json:",omitempty"`
+	Cause                 cluster.Cause     `json:",omitempty"`
+	DesiredReason         cluster.Reason    `json:",omitempty"`
+	ClientReason          cluster.Reason    `json:",omitempty"`
+	Progress              *cluster.Progress `json:",omitempty"`
 	TaskStates            map[string]*cluster.TaskState
 	DeploymentStatus      *cluster.AllocDeploymentStatus
 	FollowupEvalID        string
@@ -54,6 +57,7 @@ func stubOfAlloc(snap *state.Snapshot, a *cluster.Allocation, f allocFields) *al
 		PreemptedByAllocation: a.PreemptedByAllocation,
 		CreateIndex:           a.CreateIndex, ModifyIndex: a.ModifyIndex, CreateTime: a.CreateTime,
 		ModifyTime: a.ModifyTime, Cause: a.Cause,
+		DesiredReason: a.StopReason(), ClientReason: a.ClientReason.Or(a.ClientDescription), Progress: a.Progress,
 	}
 	if f.states {
 		stub.TaskStates = a.Unpacked().TaskStates

@@ -95,6 +95,9 @@ func (s *Server) updateDeployment(
 	cmd := &state.UpdateDeployment{Update: &cluster.DeploymentStatusUpdate{
 		DeploymentID: d.ID, Status: status, StatusDescription: description,
 	}}
+	if status == cluster.DeploymentFailed {
+		cmd.Update.StatusReason = cluster.ReasonFailedByUser
+	}
 	if evaluate {
 		cmd.EvalID = uuid.NewString()
 	}
@@ -121,7 +124,7 @@ func (s *Server) failDeployment(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return s.updateDeployment(r, d, cluster.DeploymentFailed, cluster.DeploymentDescFailedByUser, true)
+	return s.updateDeployment(r, d, cluster.DeploymentFailed, cluster.ReasonFailedByUser.Text(), true)
 }
 
 func (s *Server) pauseDeployment(r *request) (any, error) {

@@ -24,14 +24,14 @@ func (r *request) unknownModels(snap *state.Snapshot, in *api.Job) (problems job
 			if t == nil {
 				continue
 			}
-			key := "meta." + jobspec.MetaModel
-			name := t.Meta[jobspec.MetaModel]
+			key := "meta." + cluster.MetaModel
+			name := t.Meta[cluster.MetaModel]
 			if t.Driver == jobspec.DriverONNX {
 				key = "config.model"
 				name, _ = t.Config["model"].(string)
 			}
 			ref, err := jobspec.ParseModelRef(name)
-			if err != nil || t.Config["ensemble_scheduling"] != nil || t.Meta[jobspec.MetaModelSource] != "" {
+			if err != nil || t.Config["ensemble_scheduling"] != nil || t.Meta[cluster.MetaModelSource] != "" {
 				continue // jobspec reports invalid references, and the others are registered with the job
 			}
 			if !r.may(acl.ModelServe, "", ref.Name) {
@@ -84,7 +84,7 @@ func reachableVersions(snap *state.Snapshot, t *cluster.Task) []*cluster.ModelVe
 			return []*cluster.ModelVersion{v}
 		}
 	}
-	if jobspec.Graph(t) != nil || t.Meta[jobspec.MetaModelSource] != "" {
+	if jobspec.Graph(t) != nil || t.Meta[cluster.MetaModelSource] != "" {
 		return nil // inlineEnsembles checks the version that the job defines
 	}
 	return snap.ModelVersions(nil, ref.Name)
@@ -99,7 +99,7 @@ func (s *Server) inlineEnsembles(r *request, j *cluster.Job) ([]*registry.Ensemb
 	for _, g := range j.TaskGroups {
 		for _, t := range g.Tasks {
 			config := jobspec.Graph(t)
-			source := t.Meta[jobspec.MetaModelSource]
+			source := t.Meta[cluster.MetaModelSource]
 			if config == nil && source == "" {
 				continue
 			}
@@ -115,7 +115,7 @@ func (s *Server) inlineEnsembles(r *request, j *cluster.Job) ([]*registry.Ensemb
 			var e *registry.Ensemble
 			var err error
 			if source != "" {
-				path = fmt.Sprintf("group.%s.task.%s.meta.%s", g.Name, t.Name, jobspec.MetaModelSource)
+				path = fmt.Sprintf("group.%s.task.%s.meta.%s", g.Name, t.Name, cluster.MetaModelSource)
 				if r.may(acl.ModelPush, "", t.Model.Name) && hasPushedVersion(snap, t.Model.Name) {
 					return nil, nil, cluster.Errorf(cluster.CodeInvalid,
 						"%s: model %q has pushed weights: remove this key to serve them, or choose another name",

@@ -83,7 +83,7 @@ func TestCommandLineTenants(t *testing.T) {
 	c.run("namespace inspect team", `"Quota": "team"`)
 
 	c.file("prio.hcl", "name = \"prio\"\nmeta {\n  rx_max_priority = \"101\"\n}\n")
-	c.fails(1, "namespace apply prio.hcl", `meta.rx_max_priority: "101" is not a priority from 1 to 100`)
+	c.fails(1, "namespace apply prio.hcl", `meta.rx_max_priority: "101" must be a number between 1 and 100`)
 	c.file("prio.hcl", "name = \"prio\"\nmeta {\n  rx_max_priority = \"40\"\n}\n")
 	c.run("namespace apply prio.hcl")
 	c.file("prio-job.hcl", strings.Replace(teamJob, `"team"`, "\"prio\"\n  priority = 41", 1))

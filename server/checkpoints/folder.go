@@ -174,7 +174,7 @@ func inputsInUse(snap *state.Snapshot) map[*cluster.StoredCheckpoint]bool {
 	used := map[*cluster.StoredCheckpoint]bool{}
 	use := func(namespace string, refs ...string) {
 		for _, ref := range refs {
-			if _, c, err := snap.Input(namespace, ref); err == nil {
+			if _, c, err := snap.Data(namespace, ref); err == nil {
 				used[c] = true
 			}
 		}

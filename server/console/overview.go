@@ -98,7 +98,7 @@ func (n *namespaceJobs) add(j *JobRow) {
 }
 
 func rolloutProblems(d *cluster.Deployment) []Note {
-	if d.Status != cluster.DeploymentPaused && d.StatusDescription != cluster.DeploymentDescNeedsPromotion {
+	if d.Status != cluster.DeploymentPaused && !d.AwaitsPromotion() {
 		return nil
 	}
 	return []Note{{Link: jobLink(d.Namespace, d.JobID), Text: d.StatusDescription, Time: cluster.Time(d.ModifyTime)}}

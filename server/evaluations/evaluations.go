@@ -80,7 +80,7 @@ func (s *Service) Plan(
 		return nil, cluster.Errorf(cluster.CodeInvalid, "there is no node pool %q: see `nomad node pool list`", spec.NodePool)
 	}
 	if data := (cluster.DataSource{Source: spec.Data}); !data.InBucket() {
-		if _, _, err := snap.Input(m.Owner(), spec.Data); err != nil {
+		if _, _, err := snap.Data(m.Owner(), spec.Data); err != nil {
 			return nil, cluster.Errorf(cluster.CodeInvalid, "the data is not stored: %v", err)
 		}
 	}

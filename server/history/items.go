@@ -26,7 +26,7 @@ func Items(snap *state.Snapshot, j *cluster.Job) []apitype.JobItem {
 		item.Group = g.Name
 		item.Values = maps.Clone(g.Meta)
 		maps.DeleteFunc(item.Values, func(key, _ string) bool {
-			return strings.HasPrefix(key, "rx_") || key == apitype.MetaSucceeded
+			return strings.HasPrefix(key, cluster.MetaPrefix) || key == apitype.MetaSucceeded
 		})
 		item.Status, item.ExitCode = groupStatus(j, g, byGroup[g.Name])
 	}

@@ -19,7 +19,7 @@ const (
 )
 
 // affinities checks the affinity blocks of a job, group, task or device.
-func (c *checker) affinities(in []*api.Affinity, path string, at level) []*cluster.Affinity {
+func (c *checker) affinities(in []*api.Affinity, path string, at cluster.Level) []*cluster.Affinity {
 	var out []*cluster.Affinity
 	list := nonNil(in)
 	for i, a := range list {
@@ -110,6 +110,6 @@ func (c *checker) property(target, path, use string) {
 		c.warnf(join(path, "attribute"), "%s is a literal, which is the same on all nodes; example: ${meta.rack}",
 			quote(target))
 	default:
-		c.target(target, join(path, "attribute"), levelGroup)
+		c.target(target, join(path, "attribute"), cluster.LevelGroup)
 	}
 }

@@ -59,22 +59,22 @@ func (c *checker) canaryAnalysis(job *cluster.Job, g *cluster.TaskGroup, path st
 	t := &cluster.CanaryAnalysis{}
 	for _, key := range sortedKeys(in) {
 		text, at := in[key], at(key)
-		switch key {
-		case "header":
+		switch cluster.MetaCanary + key {
+		case cluster.MetaCanaryHeader:
 			t.Header, t.HeaderValue = c.header(text, at)
-		case "max_difference":
+		case cluster.MetaCanaryMaxDifference:
 			t.MaxDifferent = c.percent(text, at, 1, 1)
-		case "max_errors":
+		case cluster.MetaCanaryMaxErrors:
 			t.MaxErrors = c.percent(text, at, 1, 1)
-		case "max_latency":
+		case cluster.MetaCanaryMaxLatency:
 			t.MaxSlow, t.SlowAfter = c.maxLatency(text, at)
-		case "query":
+		case cluster.MetaCanaryQuery:
 			if t.Query = strings.TrimSpace(text); t.Query == "" || len(t.Query) > maxCanaryQuery {
 				c.errorf(at, "is %d bytes long; a query must be 1 to %d bytes", len(t.Query), maxCanaryQuery)
 			}
-		case "shadow":
+		case cluster.MetaCanaryShadow:
 			t.Shadow = c.percent(text, at, oneThousandth, 1) / oneThousandth
-		case "steps":
+		case cluster.MetaCanarySteps:
 			t.Steps = c.canarySteps(text, at)
 		}
 	}

@@ -132,7 +132,7 @@ var targets = []string{
 var deviceTargets = []string{"device.model", "device.vendor", "device.type", "device.ids", "device.attr."}
 
 // constraints checks the constraint blocks of a job, group, task or device.
-func (c *checker) constraints(in []*api.Constraint, path string, at level) []*cluster.Constraint {
+func (c *checker) constraints(in []*api.Constraint, path string, at cluster.Level) []*cluster.Constraint {
 	var out []*cluster.Constraint
 	list := nonNil(in)
 	properties := 0
@@ -172,9 +172,9 @@ func isDistinct(operand string) bool {
 var versionPart = regexp.MustCompile(
 	`^(=|!=|>|<|>=|<=|~>)?\s*v?\d{1,18}(\.\d{1,18}){0,15}(-[0-9A-Za-z~-]+(\.[0-9A-Za-z~-]+)*)?(\+[0-9A-Za-z.~-]+)?$`)
 
-func (c *checker) constraint(k *cluster.Constraint, path string, at level) {
+func (c *checker) constraint(k *cluster.Constraint, path string, at cluster.Level) {
 	value := join(path, "value")
-	if isDistinct(k.Operand) && (at == levelTask || at == levelDevice) {
+	if isDistinct(k.Operand) && (at == cluster.LevelTask || at == levelDevice) {
 		c.errorf(join(path, "operator"), "%s belongs in the job or a group, not in a %s", k.Operand, at)
 	}
 	switch k.Operand {
@@ -250,7 +250,7 @@ func (c *checker) comparison(k *cluster.Constraint, path string, allowed []strin
 	}
 }
 
-func (c *checker) target(target, path string, at level) {
+func (c *checker) target(target, path string, at cluster.Level) {
 	name, ok := strings.CutPrefix(target, "${")
 	if !ok {
 		return // a literal

@@ -3,7 +3,6 @@ package jobspec
 import (
 	"cmp"
 	"path/filepath"
-	"strconv"
 	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -11,10 +10,10 @@ import (
 
 // checkpoints parses the checkpoint settings in a group's meta block. It returns nil if the group has not opted in.
 func (c *checker) checkpoints(job *cluster.Job, g *cluster.TaskGroup, path string) *cluster.CheckpointPolicy {
-	if enabled, _ := c.metaBool(g.Meta, "rx_checkpoint", path); !enabled {
+	if !metaBool(g.Meta, cluster.MetaCheckpoint) {
 		for _, key := range []string{
-			cluster.MetaCheckpointContinue, "rx_checkpoint_interval", "rx_checkpoint_keep", "rx_checkpoint_retention",
-			cluster.MetaResumeArgs, cluster.MetaResumeIf, cluster.MetaScratch,
+			cluster.MetaCheckpointContinue, cluster.MetaCheckpointInterval, cluster.MetaCheckpointKeep,
+			cluster.MetaCheckpointRetention, cluster.MetaResumeArgs, cluster.MetaResumeIf, cluster.MetaScratch,
 		} {
 			if _, has := g.Meta[key]; has {
 				c.errorf(join(path, key), "has no effect without rx_checkpoint = \"true\"")
@@ -23,7 +22,7 @@ func (c *checker) checkpoints(job *cluster.Job, g *cluster.TaskGroup, path strin
 		return nil
 	}
 
-	at := join(path, "rx_checkpoint")
+	at := join(path, cluster.MetaCheckpoint)
 	if job.PerNode() {
 		c.errorf(at, "jobs of type %s cannot have checkpoints: their allocations never move to another node", job.Type)
 	}
@@ -32,18 +31,11 @@ func (c *checker) checkpoints(job *cluster.Job, g *cluster.TaskGroup, path strin
 	}
 
 	p := &cluster.CheckpointPolicy{
-		Keep:      cluster.DefaultCheckpointKeep,
-		Retention: cmp.Or(c.metaDuration(g.Meta, "rx_checkpoint_retention", path, 0), cluster.DefaultCheckpointRetention),
-		Interval:  cmp.Or(c.metaDuration(g.Meta, "rx_checkpoint_interval", path, 0), cluster.DefaultCheckpointInterval),
+		Keep:      cmp.Or(metaInt(g.Meta, cluster.MetaCheckpointKeep), cluster.DefaultCheckpointKeep),
+		Retention: cmp.Or(metaDuration(g.Meta, cluster.MetaCheckpointRetention), cluster.DefaultCheckpointRetention),
+		Interval:  cmp.Or(metaDuration(g.Meta, cluster.MetaCheckpointInterval), cluster.DefaultCheckpointInterval),
 	}
-	p.Continue, _ = c.metaBool(g.Meta, cluster.MetaCheckpointContinue, path)
-	if text, has := g.Meta["rx_checkpoint_keep"]; has {
-		var err error
-		if p.Keep, err = strconv.Atoi(text); err != nil || p.Keep < 1 || p.Keep > cluster.MaxCheckpointKeep {
-			c.errorf(join(path, "rx_checkpoint_keep"), "%s must be a number between 1 and %d",
-				quote(text), cluster.MaxCheckpointKeep)
-		}
-	}
+	p.Continue = metaBool(g.Meta, cluster.MetaCheckpointContinue)
 	c.checkRestore(g, path)
 	return p
 }
@@ -83,7 +75,7 @@ func (c *checker) checkCheckpointTask(g *cluster.TaskGroup, path string) {
 	if g.Checkpoints == nil || len(g.Tasks) == 0 {
 		return
 	}
-	at := join(path, "meta.rx_checkpoint")
+	at := join(path, "meta."+cluster.MetaCheckpoint)
 	switch t := g.CheckpointTask(); {
 	case t == nil:
 		c.errorf(at, "only one task gets the checkpoint directory: set leader = true in the task that saves")

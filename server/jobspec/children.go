@@ -109,8 +109,8 @@ func (c *checker) dispatchMeta(keys []string, path, list string, seen map[string
 		switch other := seen[key]; {
 		case key == "" || hasControl(key):
 			c.errorf(at, "%s is not a valid meta key", quote(key))
-		case strings.HasPrefix(key, metaPrefix):
-			c.errorf(at, "%s cannot be set at dispatch: the prefix %s is reserved for rxvision", quote(key), metaPrefix)
+		case strings.HasPrefix(key, cluster.MetaPrefix):
+			c.errorf(at, "%s cannot be set at dispatch: the prefix %s is reserved for rxvision", quote(key), cluster.MetaPrefix)
 		case other != "" && other != list:
 			c.errorf(at, "%s is already listed in %s", quote(key), other)
 		}

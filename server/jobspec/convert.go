@@ -93,7 +93,7 @@ func (c *checker) job(in *api.Job) *cluster.Job {
 		AllAtOnce:   or(in.AllAtOnce, false),
 		Datacenters: slices.Clone(in.Datacenters),
 		NodePool:    or(in.NodePool, ""),
-		Meta:        c.meta(in.Meta, "meta", levelJob),
+		Meta:        c.meta(in.Meta, "meta", cluster.LevelJob),
 	}
 	if out.Region == "" || out.Region == DefaultRegion { // as in Nomad, "global" means the local region
 		out.Region = cmp.Or(c.options.Region, DefaultRegion)
@@ -115,8 +115,8 @@ func (c *checker) job(in *api.Job) *cluster.Job {
 	out.ParameterizedJob = c.parameterized(out.Type, in.ParameterizedJob)
 	c.checkMaxParallel(out)
 	out.After = c.after(out)
-	out.Constraints = c.constraints(in.Constraints, "", levelJob)
-	out.Affinities = c.affinities(in.Affinities, "", levelJob)
+	out.Constraints = c.constraints(in.Constraints, "", cluster.LevelJob)
+	out.Affinities = c.affinities(in.Affinities, "", cluster.LevelJob)
 	out.Spreads = c.spreads(in.Spreads, "")
 	if out.AllAtOnce && out.PerNode() {
 		c.warnf("all_at_once", "has no effect in a job of type %s, which is placed on each node independently", out.Type)
@@ -165,14 +165,14 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 	g := &cluster.TaskGroup{
 		Name:             or(in.Name, ""),
 		Count:            groupCount(in),
-		Constraints:      c.constraints(in.Constraints, path, levelGroup),
+		Constraints:      c.constraints(in.Constraints, path, cluster.LevelGroup),
 		RestartPolicy:    c.restart(longRunning, in.RestartPolicy, nil, join(path, "restart")),
 		ReschedulePolicy: c.reschedule(out.Type, job.Reschedule, in.ReschedulePolicy, join(path, "reschedule")),
 		EphemeralDisk:    c.disk(in.EphemeralDisk, join(path, "ephemeral_disk")),
-		Networks:         c.networks(in.Networks, path, levelGroup),
-		Meta:             c.meta(in.Meta, join(path, "meta"), levelGroup),
+		Networks:         c.networks(in.Networks, path, cluster.LevelGroup),
+		Meta:             c.meta(in.Meta, join(path, "meta"), cluster.LevelGroup),
 		ShutdownDelay:    in.ShutdownDelay,
-		Affinities:       c.affinities(in.Affinities, path, levelGroup),
+		Affinities:       c.affinities(in.Affinities, path, cluster.LevelGroup),
 		Spreads:          c.spreads(in.Spreads, path),
 	}
 	g.Constraints = c.consul(in.Consul, g.Constraints, path)
@@ -210,7 +210,7 @@ func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path 
 	}
 	g.Watchdog = c.watchdog(g, join(path, "meta"))
 	g.Preempt = c.preempt(g.Meta, join(path, "meta"))
-	g.MaxRunDuration = c.metaDuration(g.Meta, "rx_max_run_duration", join(path, "meta"), cluster.MaxRunLimit)
+	g.MaxRunDuration = metaDuration(g.Meta, cluster.MetaMaxRunDuration)
 	g.Volumes = c.volumes(out, g, in, path)
 
 	tasks := nonNil(in.Tasks)
@@ -292,11 +292,11 @@ func (c *checker) task(
 		User:          in.User,
 		Kind:          in.Kind,
 		Env:           c.env(in.Env, join(path, "env")),
-		Constraints:   c.constraints(in.Constraints, path, levelTask),
-		Affinities:    c.affinities(in.Affinities, path, levelTask),
+		Constraints:   c.constraints(in.Constraints, path, cluster.LevelTask),
+		Affinities:    c.affinities(in.Affinities, path, cluster.LevelTask),
 		Resources:     c.resources(in.Resources, join(path, "resources")),
 		RestartPolicy: copyOf(g.RestartPolicy),
-		Meta:          c.meta(in.Meta, join(path, "meta"), levelTask),
+		Meta:          c.meta(in.Meta, join(path, "meta"), cluster.LevelTask),
 		KillTimeout:   or(in.KillTimeout, 5*time.Second),
 		KillSignal:    c.signal(in.KillSignal, join(path, "kill_signal")),
 		LogConfig:     c.logs(in.LogConfig, join(path, "logs")),
@@ -657,7 +657,7 @@ func (c *checker) resources(in *api.Resources, path string) *cluster.Resources {
 	r.SecretsMB = c.secretsSize(in.SecretsMB, r, join(path, "secrets"))
 	c.deprecated(or(in.IOPS, 0) != 0, join(path, "iops"))
 	c.deprecated(or(in.DiskMB, 0) != 0, join(path, "disk"))
-	r.Networks = c.networks(in.Networks, path, levelTask)
+	r.Networks = c.networks(in.Networks, path, cluster.LevelTask)
 	return r
 }
 

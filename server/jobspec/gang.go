@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/hashicorp/nomad/api"
 
@@ -21,11 +20,11 @@ const topologyNode = "node"
 
 // gang parses the gang settings in a group's meta block. It returns nil if the group is not a gang.
 func (c *checker) gang(job *cluster.Job, g *cluster.TaskGroup, path string) *cluster.Gang {
-	enabled, _ := c.metaBool(g.Meta, "rx_gang", path)
-	required, _ := c.metaBool(g.Meta, "rx_topology_required", path)
-	topology, has := g.Meta["rx_topology"]
+	enabled := metaBool(g.Meta, cluster.MetaGang)
+	required := metaBool(g.Meta, cluster.MetaTopologyRequired)
+	topology, has := g.Meta[cluster.MetaTopology]
 	if !enabled {
-		for _, key := range []string{"rx_topology", "rx_topology_required"} {
+		for _, key := range []string{cluster.MetaTopology, cluster.MetaTopologyRequired} {
 			if _, has := g.Meta[key]; has {
 				c.errorf(join(path, key), "has no effect without rx_gang = \"true\"")
 			}
@@ -34,26 +33,28 @@ func (c *checker) gang(job *cluster.Job, g *cluster.TaskGroup, path string) *clu
 	}
 	gang := &cluster.Gang{Required: required}
 	if has {
-		gang.Topology = c.topology(topology, join(path, "rx_topology"))
+		gang.Topology = c.topology(topology, join(path, cluster.MetaTopology))
 	} else if required {
-		c.errorf(join(path, "rx_topology_required"),
+		c.errorf(join(path, cluster.MetaTopologyRequired),
 			"requires rx_topology, which lists the node attributes that members must share")
 	}
+
+	at := join(path, cluster.MetaGang)
 	if g.Count > cluster.MaxGang {
-		c.errorf(join(path, "rx_gang"), "the group has %d allocations; a gang can have at most %d",
+		c.errorf(at, "the group has %d allocations; a gang can have at most %d",
 			g.Count, cluster.MaxGang)
 	}
 	if job.PerNode() {
-		c.errorf(join(path, "rx_gang"), "jobs of type %s cannot have gangs: they run once on every eligible node", job.Type)
+		c.errorf(at, "jobs of type %s cannot have gangs: they run once on every eligible node", job.Type)
 	}
 	if g.Disconnect != nil {
-		c.errorf(join(path, "rx_gang"), "a gang cannot have a disconnect block: all members restart when a node is lost")
+		c.errorf(at, "a gang cannot have a disconnect block: all members restart when a node is lost")
 	}
 	if g.Update != nil && g.Update.Canary > 0 {
-		c.errorf(join(path, "rx_gang"), "a gang cannot have canaries: its members are replaced together")
+		c.errorf(at, "a gang cannot have canaries: its members are replaced together")
 	}
 	if job.AllAtOnce {
-		c.errorf(join(path, "rx_gang"), "a job with a gang cannot set all_at_once: gangs are already placed atomically")
+		c.errorf(at, "a job with a gang cannot set all_at_once: gangs are already placed atomically")
 	}
 	return gang
 }
@@ -159,59 +160,25 @@ func isTarget(name string) bool {
 // preempt parses the preemption settings in a group's meta block. It returns nil if there are none.
 func (c *checker) preempt(meta map[string]string, path string) *cluster.PreemptPolicy {
 	var p cluster.PreemptPolicy
-	if preemptible, set := c.metaBool(meta, "rx_preemptible", path); set {
+	if preemptible, err := strconv.ParseBool(meta[cluster.MetaPreemptible]); err == nil {
 		p.Never = !preemptible
 		p.Reclaim = preemptible
 	}
-	p.Move, _ = c.metaBool(meta, "rx_movable", path)
+	p.Move = metaBool(meta, cluster.MetaMovable)
 	if p.Move && p.Never {
-		c.errorf(join(path, "rx_movable"),
+		c.errorf(join(path, cluster.MetaMovable),
 			"contradicts rx_preemptible = \"false\": non-preemptible allocations are never moved")
 	}
-	p.MinRuntime = c.metaDuration(meta, "rx_min_runtime", path, 0)
-	p.Grace = c.metaDuration(meta, "rx_preempt_grace", path, cluster.MaxPreemptGrace)
-	if s, has := meta["rx_preempt_signal"]; has {
+	p.MinRuntime = metaDuration(meta, cluster.MetaMinRuntime)
+	p.Grace = metaDuration(meta, cluster.MetaPreemptGrace)
+	if s, has := meta[cluster.MetaPreemptSignal]; has {
 		if s == "" {
-			c.errorf(join(path, "rx_preempt_signal"), "is empty; use a signal such as SIGUSR1")
+			c.errorf(join(path, cluster.MetaPreemptSignal), "is empty; use a signal such as SIGUSR1")
 		}
-		p.Signal = c.signal(s, join(path, "rx_preempt_signal"))
+		p.Signal = c.signal(s, join(path, cluster.MetaPreemptSignal))
 	}
 	if p == (cluster.PreemptPolicy{}) {
 		return nil
 	}
 	return &p
-}
-
-// metaBool parses a boolean meta value.
-func (c *checker) metaBool(meta map[string]string, key, path string) (is, set bool) {
-	v, set := meta[key]
-	if !set {
-		return false, false
-	}
-	is, err := strconv.ParseBool(v)
-	if err != nil {
-		c.errorf(join(path, key), "is %s; it must be true or false", quote(v))
-	}
-	return is, err == nil
-}
-
-// metaDuration parses a meta value as a positive duration that does not exceed the given limit. A limit of 0 means no
-// limit.
-func (c *checker) metaDuration(meta map[string]string, key, path string, limit time.Duration) time.Duration {
-	v, has := meta[key]
-	if !has {
-		return 0
-	}
-	d, err := time.ParseDuration(v)
-	switch {
-	case err != nil:
-		c.errorf(join(path, key), "%s is not a valid duration; examples: 30s, 5m", quote(v))
-	case d <= 0:
-		c.errorf(join(path, key), "is %v; it must be positive", d)
-	case limit > 0 && d > limit:
-		c.errorf(join(path, key), "is %v; the maximum is %v", d, limit)
-	default:
-		return d
-	}
-	return 0
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"encoding/json"
 	"net/url"
-	"strconv"
 	"strings"
 	"time"
 	"unicode"
@@ -13,29 +12,21 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/route"
 )
 
-// Keys in the meta block of a task that serves a model with its own server.
-const (
-	MetaModel       = "rx_model"
-	MetaModelSource = "rx_model_source"
-)
-
 const (
 	defaultServerDrain = 5 * time.Minute
-	maxServerDrain     = time.Hour
-	maxServerTimeout   = time.Hour
 	maxServerText      = 1024 // bytes in a name, a path or a source
 )
 
 // modelServer parses the rx_model keys of a task, and sets its Model and Server.
 func (c *checker) modelServer(t *cluster.Task, path string) {
 	path = join(path, "meta")
-	ref, serves := t.Meta[MetaModel]
+	ref, serves := t.Meta[cluster.MetaModel]
 	for _, key := range sortedKeys(t.Meta) {
 		value := t.Meta[key]
 		switch {
-		case metaKeys[key] != levelTask || !strings.HasPrefix(key, MetaModel+"_"):
+		case metaKeys[key].Level != cluster.LevelTask || !strings.HasPrefix(key, cluster.MetaModel+"_"):
 		case !serves:
-			c.errorf(join(path, key), "has no effect without %s", MetaModel)
+			c.errorf(join(path, key), "has no effect without %s", cluster.MetaModel)
 		case value == "" || len(value) > maxServerText || strings.ContainsFunc(value, unicode.IsControl):
 			c.errorf(join(path, key), "must be one line of 1 to %d bytes", maxServerText)
 		case hasReference(value):
@@ -50,28 +41,31 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 		return
 	}
 	if t.Driver == DriverONNX {
-		c.errorf(join(path, MetaModel), "is for tasks with their own server: the onnx driver takes model in its config")
+		c.errorf(join(path, cluster.MetaModel),
+			"is for tasks with their own server: the onnx driver takes model in its config")
 		return
 	}
 	model, err := ParseModelRef(ref)
 	if err != nil {
-		c.errorf(join(path, MetaModel), "%v", err)
+		c.errorf(join(path, cluster.MetaModel), "%v", err)
 		return
 	}
-	if t.Meta[MetaModelSource] != "" && (model.Alias != "" || model.Version != 0) {
-		c.errorf(join(path, MetaModel), "%s: expected a name without a version or alias, because %s registers a version",
-			quote(ref), MetaModelSource)
+	if t.Meta[cluster.MetaModelSource] != "" && (model.Alias != "" || model.Version != 0) {
+		c.errorf(join(path, cluster.MetaModel),
+			"%s: expected a name without a version or alias, because %s registers a version",
+			quote(ref), cluster.MetaModelSource)
 	}
 
 	s := &cluster.ModelServer{
-		Protocol: t.Meta["rx_model_protocol"],
-		Port:     cmp.Or(t.Meta["rx_model_port"], defaultServingPort),
-		Name:     cmp.Or(t.Meta["rx_model_name"], model.Name),
-		Health:   t.Meta["rx_model_health"],
-		Drain:    cmp.Or(c.metaDuration(t.Meta, "rx_model_drain", path, maxServerDrain), defaultServerDrain),
+		Protocol: t.Meta[cluster.MetaModelProtocol],
+		Port:     cmp.Or(t.Meta[cluster.MetaModelPort], defaultServingPort),
+		Name:     cmp.Or(t.Meta[cluster.MetaModelName], model.Name),
+		Health:   t.Meta[cluster.MetaModelHealth],
+		Slots:    metaInt(t.Meta, cluster.MetaModelSlots),
+		Drain:    cmp.Or(metaDuration(t.Meta, cluster.MetaModelDrain), defaultServerDrain),
 	}
 	if _, err := url.ParseRequestURI(s.Health); s.Health != "" && (err != nil || s.Health[0] != '/') {
-		c.errorf(join(path, "rx_model_health"), "%s is not a path such as /health", quote(s.Health))
+		c.errorf(join(path, cluster.MetaModelHealth), "%s is not a path such as /health", quote(s.Health))
 	}
 	switch s.Protocol {
 	case cluster.ProtocolOIP:
@@ -79,17 +73,11 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 	case cluster.ProtocolOpenAI, cluster.ProtocolHTTP:
 		s.Health = cmp.Or(s.Health, "/health")
 	default:
-		c.errorf(join(path, "rx_model_protocol"),
+		c.errorf(join(path, cluster.MetaModelProtocol),
 			`is %s: use "openai" for the OpenAI API, "oip" for the Open Inference Protocol, or "http" for a plain service`,
 			quote(s.Protocol))
 	}
 	c.checkRelayKeys(t.Meta, s.Protocol, path)
-	if text, has := t.Meta["rx_model_slots"]; has {
-		if s.Slots, err = strconv.Atoi(text); err != nil || s.Slots < 1 || s.Slots > cluster.MaxServerSlots {
-			c.errorf(join(path, "rx_model_slots"), "%s must be a number between 1 and %d",
-				quote(text), cluster.MaxServerSlots)
-		}
-	}
 	t.Model = model
 	t.Server = s
 }
@@ -100,8 +88,8 @@ func (c *checker) workerModel(t *cluster.Task, path string) {
 	switch {
 	case err != nil:
 		c.errorf(path, "%v", err)
-	case t.Meta[MetaModel] != "":
-		c.errorf(path, "cannot be combined with %s: a task has one model", MetaModel)
+	case t.Meta[cluster.MetaModel] != "":
+		c.errorf(path, "cannot be combined with %s: a task has one model", cluster.MetaModel)
 	case t.Driver != DriverExec && t.Driver != DriverRawExec:
 		c.errorf(path, "needs the driver exec or raw_exec, which can run the node's worker program")
 	case model.Version == 0:
@@ -114,7 +102,7 @@ func (c *checker) workerModel(t *cluster.Task, path string) {
 // checkRelayKeys checks the keys that only some protocols have.
 func (c *checker) checkRelayKeys(meta map[string]string, protocol, path string) {
 	for _, key := range []string{cluster.MetaModelTimeout, cluster.MetaModelQueueTimeout} {
-		if c.metaDuration(meta, key, path, maxServerTimeout) > 0 && protocol == cluster.ProtocolOIP {
+		if metaDuration(meta, key) > 0 && protocol == cluster.ProtocolOIP {
 			c.errorf(join(path, key), `has no effect with "oip": set the gateway's --timeout, or a timeout in each request`)
 		}
 	}
@@ -144,7 +132,7 @@ func (c *checker) checkModelServer(g *cluster.TaskGroup, path string) {
 		if t.Server == nil {
 			continue
 		}
-		at := join(path, "task."+t.Name+".meta."+MetaModel)
+		at := join(path, "task."+t.Name+".meta."+cluster.MetaModel)
 		for _, other := range g.Tasks {
 			if other != t && other.Model != nil {
 				c.errorf(at, "task %s serves a model too: move one of them to another group", quote(other.Name))

@@ -13,7 +13,7 @@ import (
 )
 
 // networks merges the network blocks of a group, or of a task's resources, into one.
-func (c *checker) networks(in []*api.NetworkResource, path string, owner level) []*cluster.NetworkResource {
+func (c *checker) networks(in []*api.NetworkResource, path string, owner cluster.Level) []*cluster.NetworkResource {
 	list := nonNil(in)
 	if len(list) == 0 {
 		return nil
@@ -21,7 +21,7 @@ func (c *checker) networks(in []*api.NetworkResource, path string, owner level) 
 	out := &cluster.NetworkResource{Mode: cluster.NetworkHost}
 	for i, n := range list {
 		at := element(join(path, "network"), i, len(list))
-		if owner == levelTask {
+		if owner == cluster.LevelTask {
 			c.warnf(at, "is deprecated; move the ports to the group's network block")
 		}
 		c.networkSettings(out, n, at, owner)
@@ -40,18 +40,20 @@ func (c *checker) networks(in []*api.NetworkResource, path string, owner level) 
 			}
 		}
 	}
-	if owner == levelTask && len(out.ReservedPorts)+len(out.DynamicPorts) == 0 {
+	if owner == cluster.LevelTask && len(out.ReservedPorts)+len(out.DynamicPorts) == 0 {
 		return nil
 	}
 	return []*cluster.NetworkResource{out}
 }
 
 // networkSettings merges all fields but the ports into out.
-func (c *checker) networkSettings(out *cluster.NetworkResource, in *api.NetworkResource, path string, owner level) {
+func (c *checker) networkSettings(
+	out *cluster.NetworkResource, in *api.NetworkResource, path string, owner cluster.Level,
+) {
 	c.warnUnused(path, "in a job, as in Nomad",
 		map[string]bool{"device": in.Device != "", "cidr": in.CIDR != "", "ip": in.IP != ""})
 	private := in.Mode != "" && in.Mode != cluster.NetworkHost
-	if owner == levelTask {
+	if owner == cluster.LevelTask {
 		c.warnUnused(path, "in a task, as in Nomad",
 			map[string]bool{"mode": private, "hostname": in.Hostname != "", "dns": in.DNS != nil, "cni": in.CNI != nil})
 		return
@@ -147,7 +149,7 @@ func (c *checker) port(in api.Port, path string) cluster.Port {
 	if at := join(path, "host_network"); len(p.HostNetwork) > maxName || hasControl(p.HostNetwork) {
 		c.errorf(at, "must be at most %d bytes long, without control characters", maxName)
 	} else {
-		c.target(p.HostNetwork, at, levelGroup)
+		c.target(p.HostNetwork, at, cluster.LevelGroup)
 	}
 	return p
 }

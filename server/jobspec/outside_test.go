@@ -11,6 +11,7 @@ import (
 
 	"github.com/hashicorp/nomad/api"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/containerconfig"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -75,7 +76,7 @@ func jobFields() map[string]bool {
 		add(DriverONNX, key)
 	}
 	for key, at := range metaKeys {
-		if at != levelNamespace {
+		if at.Level != cluster.LevelNamespace {
 			add("meta", key)
 		}
 	}

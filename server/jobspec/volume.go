@@ -160,7 +160,7 @@ func (c *checker) volumeMounts(g *cluster.TaskGroup, in *api.Task, path string) 
 // VolumeConstraints validates and converts the constraints that select the node for a dynamic host volume.
 func VolumeConstraints(in []*api.Constraint) ([]*cluster.Constraint, Problems) {
 	c := &checker{}
-	out := c.constraints(in, "", levelGroup)
+	out := c.constraints(in, "", cluster.LevelGroup)
 	for _, k := range out {
 		if isDistinct(k.Operand) {
 			c.errorf("constraint.operator", "%s applies only to jobs", k.Operand)

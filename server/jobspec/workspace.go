@@ -27,11 +27,11 @@ func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace 
 		Code: g.Meta[cluster.MetaCode], Python: g.Meta[cluster.MetaPython], Resume: g.Meta[cluster.MetaResume],
 		Data: c.dataSources(g.Meta[cluster.MetaData], join(at, cluster.MetaData)),
 	}
-	if _, _, ok := cluster.ParseFolderRef(w.Code); w.Code != "" && !ok {
+	if w.Code != "" && !isTree(w.Code, cluster.LocationFolder) {
 		c.errorf(join(at, cluster.MetaCode), "%s is not folder/NAME@ID: `rxvision run --print` uploads a folder and "+
 			"prints that", quote(w.Code))
 	}
-	if w.Resume != "" && !isJobRef(w.Resume) {
+	if w.Resume != "" && !isTree(w.Resume, cluster.LocationJob) {
 		c.errorf(join(at, cluster.MetaResume), "%s is neither job/ID nor job/ID/GROUP", quote(w.Resume))
 	}
 
@@ -47,9 +47,10 @@ func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace 
 	return w
 }
 
-func isJobRef(ref string) bool {
-	id, ok := strings.CutPrefix(ref, cluster.JobPrefix)
-	return ok && id != "" && cluster.Printable(id) == id
+// isTree reports whether ref names a whole stored tree of the given kind.
+func isTree(ref string, kind cluster.LocationKind) bool {
+	l, err := cluster.ParseLocation(ref)
+	return err == nil && l.Kind == kind && l.Path == ""
 }
 
 // dataSources parses a list of NAME=SOURCE, separated by white space.
@@ -62,20 +63,15 @@ func (c *checker) dataSources(list, at string) (sources []cluster.DataSource) {
 	for _, entry := range entries {
 		var d cluster.DataSource
 		d.Name, d.Source, _ = strings.Cut(entry, "=")
-		location := d.Location()
-		_, _, isFolder := cluster.ParseFolderRef(location)
-		isBucket := slices.ContainsFunc([]string{"s3://", "s3::https://", "s3::http://"}, func(scheme string) bool {
-			return strings.HasPrefix(location, scheme)
-		})
+		l, err := cluster.ParseLocation(d.Location())
 		switch {
 		case !cluster.ValidFolderName(d.Name):
 			c.errorf(at, "%s is not a name for data: use letters, digits, dots, dashes and underscores", quote(d.Name))
 		case slices.ContainsFunc(sources, func(other cluster.DataSource) bool { return other.Name == d.Name }):
 			c.errorf(at, "names %s twice", quote(d.Name))
-		case isBucket && strings.Contains(location, "?"): // not quoted, because it may hold a secret
-			c.errorf(at, "the bucket of %s has options: set AWS_REGION and the credentials in the task's environment",
-				quote(d.Name))
-		case !isFolder && !isBucket && !isJobRef(location):
+		case err != nil:
+			c.errorf(at, "the source of %s: %v", quote(d.Name), err)
+		case l.Kind == cluster.LocationLocal:
 			c.errorf(at, "the source of %s is none of folder/NAME@ID, job/ID, s3://BUCKET/PREFIX and "+
 				"s3::https://HOST/BUCKET/PREFIX", quote(d.Name))
 		}
@@ -106,8 +102,8 @@ func (c *checker) checkWorkspaceTask(g *cluster.TaskGroup, at string) {
 // watchdog parses the limits on stuck work in a group's meta block. It returns nil if there are none.
 func (c *checker) watchdog(g *cluster.TaskGroup, at string) *cluster.Watchdog {
 	var w cluster.Watchdog
-	w.StuckAfter = c.metaDuration(g.Meta, cluster.MetaStuckAfter, at, 0)
-	w.Restart, _ = c.metaBool(g.Meta, cluster.MetaStuckRestart, at)
+	w.StuckAfter = metaDuration(g.Meta, cluster.MetaStuckAfter)
+	w.Restart = metaBool(g.Meta, cluster.MetaStuckRestart)
 	if _, has := g.Meta[cluster.MetaStuckAfter]; w.Restart && !has {
 		c.errorf(join(at, cluster.MetaStuckRestart), "has no effect without %s", cluster.MetaStuckAfter)
 	}

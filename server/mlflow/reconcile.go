@@ -10,7 +10,6 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
@@ -125,8 +124,9 @@ func (b *Bridge) reconcileAlias(
 		return err
 	case s.local != last.Version:
 		return s.writeBack(ctx, undone(snap, s.link.Model, alias, last.Version))
-	case strings.HasSuffix(last.Problem, waitsText): // the request was withdrawn
+	case last.Awaited() != "": // the request was withdrawn
 		last.Problem = ""
+		last.Waiting = ""
 		return s.save(ctx, new(state.PutModelLink), last)
 	}
 	return nil
@@ -238,19 +238,20 @@ func (s *aliasSync) request(ctx context.Context, registered registeredModel, las
 	return refusalOf(err)
 }
 
-// waitsText ends the problem of an alias whose request waits.
-const waitsText = " waits for an evaluation"
-
 // await starts the evaluations that a request waits for. Their end changes the model, so the request is then repeated.
 // The link records the wait, so that a failed evaluation is repeated only for a new request.
 func (s *aliasSync) await(ctx context.Context, version uint64, last cluster.LinkedAlias) error {
-	waits := "MLflow's version " + s.remote.Version + waitsText
-	err := s.cfg.Await(ctx, s.link.Model, s.alias, version, last.Problem != waits)
+	isNew := last.Awaited() != s.remote.Version
+	err := s.cfg.Await(ctx, s.link.Model, s.alias, version, isNew)
 	if cluster.CodeOf(err) != cluster.CodePending {
 		return refusalOf(err)
 	}
 	s.tag(ctx, s.remote.Version, tagResult, "waiting: "+err.Error())
-	last.Problem = waits
+	if !isNew {
+		return nil
+	}
+	last.Waiting = s.remote.Version
+	last.Problem = "MLflow's version " + last.Waiting + " waits for an evaluation"
 	return s.save(ctx, new(state.PutModelLink), last)
 }
 

@@ -314,7 +314,7 @@ func (u *user) deployment(snap *state.Snapshot) state.Command {
 	}
 	d := pick(w, ds)
 	update := &cluster.DeploymentStatusUpdate{
-		DeploymentID: d.ID, Status: cluster.DeploymentFailed, StatusDescription: cluster.DeploymentDescFailedByUser,
+		DeploymentID: d.ID, Status: cluster.DeploymentFailed, StatusDescription: cluster.ReasonFailedByUser.Text(),
 	}
 	switch w.rnd.IntN(3) {
 	case 0:

@@ -177,7 +177,7 @@ func PrintWaits(w io.Writer, allocs []*client.AllocationStub) {
 		if a.DesiredStatus != cluster.AllocDesiredRun {
 			doing = "stopping"
 		}
-		if a.ClientDescription == cluster.AllocStoringDescription {
+		if a.ClientDescription == cluster.ReasonStoring.Text() {
 			doing = "storing its files"
 		}
 		ending := a.ClientStatus == cluster.AllocClientRunning && doing != "starting"

@@ -174,7 +174,7 @@ func CheckStored(warnings io.Writer, allocs []*client.AllocationStub, group stri
 		running = running || a.ClientStatus == cluster.AllocClientRunning || a.ClientStatus == cluster.AllocClientPending
 		for _, s := range a.TaskStates {
 			for _, e := range cmp.Or(s, new(nomad.TaskState)).Events {
-				if strings.HasPrefix(e.DisplayMessage, cluster.NotStoredText) {
+				if cluster.EventReason(e.Details, e.DisplayMessage) == cluster.ReasonNotStored {
 					err = fmt.Errorf("the last files are missing, because %s. See `nomad alloc fs %s %s`",
 						cli.Escape(e.DisplayMessage), show.ShortID(a.ID), cluster.CheckpointDirName)
 				}

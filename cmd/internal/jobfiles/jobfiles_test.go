@@ -82,7 +82,7 @@ func TestCheckStored(t *testing.T) {
 			},
 		}
 	}
-	lost := alloc(1, cluster.AllocClientFailed, cluster.NotStoredText+"\x1b")
+	lost := alloc(1, cluster.AllocClientFailed, cluster.ReasonNotStored.Text()+"\x1b")
 	complete := alloc(2, cluster.AllocClientComplete, "")
 	running := alloc(2, cluster.AllocClientRunning, "")
 
@@ -93,7 +93,7 @@ func TestCheckStored(t *testing.T) {
 	}{
 		{
 			name: "not stored", allocs: []*client.AllocationStub{lost},
-			wantErr: "the last files are missing, because " + cluster.NotStoredText +
+			wantErr: "the last files are missing, because " + cluster.ReasonNotStored.Text() +
 				"\\x1b. See `nomad alloc fs 0a1b2c3d checkpoints`",
 		},
 		{name: "not stored in another group", group: "b", allocs: []*client.AllocationStub{lost}},

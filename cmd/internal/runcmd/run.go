@@ -416,7 +416,7 @@ func unfitNodes(x *cluster.Explanation) int {
 	}
 	n := 1
 	for _, f := range x.Groups[0].Filters {
-		if strings.HasPrefix(f.Reason, "missing drivers") {
+		if f.Code == cluster.FilterMissingDrivers {
 			n += f.Nodes
 		}
 	}
@@ -433,7 +433,8 @@ func (r *folderRun) checkStored(ctx context.Context) error {
 	}
 
 	for _, ref := range r.job.Workspace.Inputs() {
-		name, id := cluster.ParseJobRef(ref)
+		l, _ := cluster.ParseLocation(ref)
+		name, id := l.Name, l.Version
 		job, group, _ := strings.Cut(name, "/")
 		if id != "" || job == "" {
 			continue

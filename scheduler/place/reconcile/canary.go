@@ -100,7 +100,7 @@ func (r *Reconciler) reconcileCanaries(g *Group, t *canarySet, others []*cluster
 			continue
 		}
 		w := Want{Name: name, Prev: prev}
-		if prev.DesiredDescription == DescRescheduled {
+		if prev.StopReason() == cluster.ReasonRescheduled {
 			w.rescheduled = r.rescheduleEvent(prev)
 		}
 		g.Wants = append(g.Wants, w)

@@ -57,14 +57,14 @@ func (r *Reconciler) reconcileGang(g *Group, holding []*cluster.Allocation, stat
 		switch updated := slices.Contains(g.Destructive, a); {
 		case wanted: // lost, moving or failed; already handled
 		case updated:
-			g.stop(a, DescUpdating)
+			g.stop(a, cluster.ReasonUpdating)
 			g.Counts.DestructiveUpdate++
 			w.Moves = true
 		case states[i] == failed: // its reschedule was delayed
-			g.stop(a, r.descFailure(a))
+			g.stop(a, r.failureReason(a))
 			g.Counts.Ignore--
 		case states[i] == running, states[i] == disconnected:
-			g.stop(a, descGang)
+			g.stop(a, cluster.ReasonGangRestart)
 			if !slices.Contains(g.InPlace, a) {
 				g.Counts.Ignore--
 			}
@@ -137,7 +137,7 @@ func (r *Reconciler) stopMembers(g *Group, holding []*cluster.Allocation, states
 				g.Counts.Ignore--
 			}
 			g.Counts.Stop++
-			g.stop(a, descGangFailed)
+			g.stop(a, cluster.ReasonGangFailed)
 		}
 	}
 	g.Wants = nil

@@ -7,22 +7,6 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// Descriptions of an allocation's desired status, in Nomad's wording where it has one.
-const (
-	descNotNeeded   = "alloc not needed due to job update"
-	DescUpdating    = "alloc is being updated due to job update"
-	descMigrating   = "alloc is being migrated"
-	descDrained     = "alloc is stopped since its node is draining, and will not be replaced"
-	descLost        = "alloc is lost since its node is down"
-	DescRescheduled = "alloc was rescheduled because it failed"
-	DescRequeued    = "alloc was requeued because of the platform"
-	descShutdown    = "alloc is being migrated since its host is shutting down"
-	descUnfit       = "alloc is being moved off an unhealthy device"
-	descReconnected = "alloc not needed due to disconnected client reconnect"
-	descGang        = "alloc is stopped since its gang is restarting"
-	descGangFailed  = "alloc is stopped since its gang has failed"
-)
-
 // A Group lists the changes that one task group needs. The caller owns it and may modify it.
 type Group struct {
 	Name string
@@ -69,7 +53,7 @@ func (g *Group) AllocName(jobID string, i int) string {
 type Want struct {
 	Name   string
 	Prev   *cluster.Allocation // the allocation it replaces, if any
-	Stop   string              // if not empty, Prev is stopped with this description once a node is found
+	Stop   cluster.Reason      // if not empty, Prev is stopped for this reason once a node is found
 	Node   *cluster.Node       // system jobs only: the node it must run on
 	Moves  bool                // already counted as a migration or a gang update
 	Canary bool                // runs beside the allocation of the same name
@@ -103,7 +87,7 @@ func (w Want) FailedNodes() []string {
 
 // Tracker returns the reschedule history that the new allocation inherits from w.Prev. An update clears the history.
 func (w Want) Tracker(now cluster.Time) *cluster.RescheduleTracker {
-	if w.Stop == DescUpdating || w.Prev.DesiredDescription == DescUpdating {
+	if w.Stop == cluster.ReasonUpdating || w.Prev.StopReason() == cluster.ReasonUpdating {
 		return nil
 	}
 	if w.requeued != nil {
@@ -130,23 +114,24 @@ type Timer struct {
 	At    cluster.Time
 }
 
-func stopOf(a *cluster.Allocation, description string) *cluster.AllocStop {
+func stopOf(a *cluster.Allocation, why cluster.Reason) *cluster.AllocStop {
 	return &cluster.AllocStop{
-		AllocID: a.ID, DesiredStatus: cluster.AllocDesiredStop, DesiredDescription: description,
-		Cause: stopCauses[description],
+		AllocID: a.ID, DesiredStatus: cluster.AllocDesiredStop, DesiredReason: why, DesiredDescription: why.Text(),
+		Cause: stopCauses[why],
 	}
 }
 
-func (g *Group) stop(a *cluster.Allocation, description string) {
-	g.Stops = append(g.Stops, Stop{a, stopOf(a, description)})
+func (g *Group) stop(a *cluster.Allocation, why cluster.Reason) {
+	g.Stops = append(g.Stops, Stop{a, stopOf(a, why)})
 }
 
 // markLost stops an allocation whose node is gone. If it was already stopping, it keeps its original description.
 func (g *Group) markLost(a *cluster.Allocation) {
-	s := stopOf(a, descLost)
+	s := stopOf(a, cluster.ReasonLost)
 	if a.ServerTerminal() {
 		s.DesiredStatus = a.DesiredStatus
 		s.DesiredDescription = a.DesiredDescription
+		s.DesiredReason = a.DesiredReason
 	}
 	s.ClientStatus = cluster.AllocClientLost
 	g.Stops = append(g.Stops, Stop{a, s})

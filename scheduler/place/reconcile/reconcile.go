@@ -98,7 +98,7 @@ func (r *Reconciler) stopGroup(g *Group, allocs []*cluster.Allocation) {
 			g.markLost(a)
 		case !a.ServerTerminal():
 			g.Counts.Stop++
-			g.stop(a, descNotNeeded)
+			g.stop(a, cluster.ReasonNotNeeded)
 		}
 	}
 }
@@ -178,7 +178,7 @@ func (r *Reconciler) reconcileGroup(g *Group, allocs []*cluster.Allocation) {
 		w.diskFrom = disks[w.Name]
 		if prev := left[w.Name]; prev != nil {
 			w.Prev = prev
-			if ReplacesFailure(prev.DesiredDescription) {
+			if ReplacesFailure(prev.StopReason()) {
 				r.countFailure(&w)
 			}
 		}
@@ -255,17 +255,17 @@ func (r *Reconciler) drop(g *Group, h named, holder *cluster.Allocation) {
 			g.markLost(h.Allocation)
 		} else {
 			g.Counts.Stop++
-			g.stop(h.Allocation, descNotNeeded)
+			g.stop(h.Allocation, cluster.ReasonNotNeeded)
 		}
 	default:
 		if h.ClientTerminal() {
 			return
 		}
 		g.Counts.Stop++
-		order := stopOf(h.Allocation, descNotNeeded)
+		order := stopOf(h.Allocation, cluster.ReasonNotNeeded)
 		liveHolder := holder != nil && !holder.ClientTerminal()
 		if liveHolder && (h.NextAllocation != "" || holder.NextAllocation != "") {
-			order.DesiredDescription = descReconnected
+			order = stopOf(h.Allocation, cluster.ReasonReconnected)
 			order.Keeps = holder.ID
 		}
 		g.Stops = append(g.Stops, Stop{h.Allocation, order})
@@ -288,7 +288,7 @@ func (r *Reconciler) keep(g *Group, h named) {
 		if set(a.DesiredTransition.Migrate) {
 			r.migrate(g, a)
 		} else {
-			g.stop(a, descUnfit)
+			g.stop(a, cluster.ReasonUnfitDevice)
 		}
 		g.Wants = append(g.Wants, Want{Name: a.Name, Prev: a, Moves: true})
 	case held:
@@ -319,7 +319,7 @@ func (r *Reconciler) stopDrained(g *Group, a *cluster.Allocation) {
 		g.markLost(a)
 	default:
 		g.Counts.Stop++
-		g.stop(a, descDrained)
+		g.stop(a, cluster.ReasonDrained)
 	}
 }
 
@@ -331,7 +331,7 @@ func (r *Reconciler) keepFailed(g *Group, a *cluster.Allocation) {
 		g.Stuck = g.Stuck || r.inActiveDeployment(a)
 		g.Counts.Ignore++
 	case at <= r.in.Now || a.FollowupEvalID == r.in.EvalID || set(a.DesiredTransition.Reschedule):
-		w := Want{Name: a.Name, Prev: a, Stop: r.descFailure(a)}
+		w := Want{Name: a.Name, Prev: a, Stop: r.failureReason(a)}
 		r.countFailure(&w)
 		g.Wants = append(g.Wants, w)
 	default:

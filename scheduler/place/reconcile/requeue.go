@@ -46,40 +46,40 @@ func (r *Reconciler) countFailure(w *Want) {
 	}
 }
 
-// descFailure returns the description with which a failed allocation is replaced.
-func (r *Reconciler) descFailure(a *cluster.Allocation) string {
+// failureReason returns the reason with which a failed allocation is replaced.
+func (r *Reconciler) failureReason(a *cluster.Allocation) cluster.Reason {
 	if r.requeuedFor(a) != nil {
-		return DescRequeued
+		return cluster.ReasonRequeued
 	}
-	return DescRescheduled
+	return cluster.ReasonRescheduled
 }
 
-// ReplacesFailure reports whether a description is that of a failed allocation that is replaced.
-func ReplacesFailure(description string) bool {
-	return description == DescRescheduled || description == DescRequeued
+// ReplacesFailure reports whether a reason is that of a failed allocation that is replaced.
+func ReplacesFailure(reason cluster.Reason) bool {
+	return reason == cluster.ReasonRescheduled || reason == cluster.ReasonRequeued
 }
 
-// stopCauses maps the descriptions of stops to their causes.
-var stopCauses = map[string]cluster.Cause{
-	descNotNeeded:   cluster.CauseStop,
-	DescUpdating:    cluster.CauseStop,
-	DescRescheduled: cluster.CauseStop, // a failed allocation has its cause already
-	descMigrating:   cluster.CauseDrain,
-	descDrained:     cluster.CauseDrain,
-	descLost:        cluster.CauseNodeLost,
-	descReconnected: cluster.CauseNodeLost,
-	descUnfit:       cluster.CauseDevice,
-	descGang:        cluster.CauseGang,
-	descGangFailed:  cluster.CauseGang,
+// stopCauses maps the reasons of stops to their causes.
+var stopCauses = map[cluster.Reason]cluster.Cause{
+	cluster.ReasonNotNeeded:   cluster.CauseStop,
+	cluster.ReasonUpdating:    cluster.CauseStop,
+	cluster.ReasonRescheduled: cluster.CauseStop, // a failed allocation has its cause already
+	cluster.ReasonMigrating:   cluster.CauseDrain,
+	cluster.ReasonDrained:     cluster.CauseDrain,
+	cluster.ReasonLost:        cluster.CauseNodeLost,
+	cluster.ReasonReconnected: cluster.CauseStop,
+	cluster.ReasonLeavingHost: cluster.CauseShutdown,
+	cluster.ReasonUnfitDevice: cluster.CauseDevice,
+	cluster.ReasonGangRestart: cluster.CauseGang,
+	cluster.ReasonGangFailed:  cluster.CauseGang,
 }
 
 // migrate stops an allocation that is marked for migration.
 func (r *Reconciler) migrate(g *Group, a *cluster.Allocation) {
-	order := stopOf(a, descMigrating)
+	order := stopOf(a, cluster.ReasonMigrating)
 	switch n := r.cluster.Node(a.NodeID); {
 	case n != nil && n.ShuttingDown():
-		order.DesiredDescription = descShutdown
-		order.Cause = cluster.CauseShutdown
+		order = stopOf(a, cluster.ReasonLeavingHost)
 	case n != nil && !n.Drain: // `nomad alloc stop`
 		order.Cause = cluster.CauseStop
 	}

@@ -64,7 +64,7 @@ func (r *Reconciler) stateOf(a *cluster.Allocation) state {
 // AwaitsReplacement reports whether a plan has stopped or evicted an allocation of j, and left its replacement to a
 // later plan.
 func AwaitsReplacement(a *cluster.Allocation, j *cluster.Job) bool {
-	leavesGap := needsReplacement(a.DesiredDescription) || a.DesiredStatus == cluster.AllocDesiredEvict
+	leavesGap := needsReplacement(a.StopReason()) || a.DesiredStatus == cluster.AllocDesiredEvict
 	return a.ServerTerminal() && leavesGap && a.NextAllocation == "" && a.JobCreateIndex == j.CreateIndex
 }
 
@@ -143,10 +143,11 @@ func (r *Reconciler) lostAt(g *cluster.TaskGroup, a *cluster.Allocation) cluster
 	return a.UnknownSince.Add(after)
 }
 
-// needsReplacement reports whether an allocation stopped with this description should be replaced.
-func needsReplacement(description string) bool {
-	switch description {
-	case DescUpdating, descMigrating, descShutdown, DescRescheduled, DescRequeued, descLost, descGang, descUnfit:
+// needsReplacement reports whether an allocation stopped with this reason should be replaced.
+func needsReplacement(reason cluster.Reason) bool {
+	switch reason {
+	case cluster.ReasonUpdating, cluster.ReasonMigrating, cluster.ReasonLeavingHost, cluster.ReasonRescheduled,
+		cluster.ReasonRequeued, cluster.ReasonLost, cluster.ReasonGangRestart, cluster.ReasonUnfitDevice:
 		return true
 	}
 	return false

@@ -96,9 +96,9 @@ func (r *Reconciler) keepOnNode(g *Group, eligible NodeSet, h named) bool {
 		} else {
 			g.Counts.Stop++
 		}
-		why := descMigrating
+		why := cluster.ReasonMigrating
 		if r.onUnfit(a) {
-			why = descUnfit
+			why = cluster.ReasonUnfitDevice
 		}
 		g.stop(a, why)
 		return false
@@ -110,7 +110,7 @@ func (r *Reconciler) keepOnNode(g *Group, eligible NodeSet, h named) bool {
 		}
 	case failed:
 		if set(a.DesiredTransition.ForceReschedule) && eligible.Contains(a.NodeID) {
-			g.stop(a, DescRescheduled)
+			g.stop(a, cluster.ReasonRescheduled)
 			return false
 		}
 	case running:
@@ -129,7 +129,7 @@ func (r *Reconciler) keepRunning(g *Group, eligible NodeSet, a *cluster.Allocati
 	switch {
 	case ready && !admitted && !r.canStay(g, a):
 		g.Counts.Stop++
-		g.stop(a, descNotNeeded)
+		g.stop(a, cluster.ReasonNotNeeded)
 		return false
 	case !ready || r.Current(a):
 		g.Counts.Ignore++
