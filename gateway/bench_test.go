@@ -6,6 +6,8 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"runtime"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -32,8 +34,10 @@ func BenchmarkInfer(b *testing.B) {
 		c.AccessLog = null
 	})
 	answer := []byte(`{"model_name":"m","outputs":[]}`)
+	var served atomic.Int64
 	s := &http1.Server{Match: func(string, string) bool { return true }, Handler: func(x *http1.Exchange) {
 		if _, err := x.ReadBody(nil, 1<<20, nil); err == nil {
+			served.Add(1)
 			x.SetHeader("Content-Type", "application/json")
 			_ = x.Respond(http.StatusOK, answer)
 		}
@@ -53,12 +57,19 @@ func BenchmarkInfer(b *testing.B) {
 	}
 	for _, clients := range []int{1, 32} {
 		b.Run(map[int]string{1: "1", 32: "32"}[clients], func(b *testing.B) {
+			var before, after runtime.MemStats
+			runtime.ReadMemStats(&before)
+			served.Store(0)
 			result, err := loadtest.Closed(b.Context(), loadtest.HTTP(target, nil, http.Header{"X-Nomad-Token": {"good"}},
 				make([]byte, 3136)), clients, 100*time.Millisecond, 2*time.Second)
 			if err != nil {
 				b.Fatal(err)
 			}
+
+			runtime.ReadMemStats(&after)
 			b.ReportMetric(result.Rate, "requests/s")
+			b.ReportMetric(float64(after.Mallocs-before.Mallocs)/float64(served.Load()), "allocs/request")
+			b.ReportMetric(float64(after.TotalAlloc-before.TotalAlloc)/float64(served.Load()), "B/request")
 		})
 	}
 }

@@ -51,7 +51,7 @@ func TestResponseCache(t *testing.T) {
 	<-entered
 	close(leave)
 	wg.Wait()
-	if _, _, h := send("a", "7.0"); h.Get(cacheHeader) != cacheStatus[cacheHit] || calls.Load() != 1 {
+	if _, _, h := send("a", "7.0"); h.Get(cacheHeader) != cacheHit || calls.Load() != 1 {
 		t.Errorf("got cache status %q after %d model runs, want a hit after 1 run", h.Get(cacheHeader), calls.Load())
 	}
 	conn, err := grpc.NewClient(front.Addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -69,7 +69,7 @@ func TestResponseCache(t *testing.T) {
 		t.Errorf("over gRPC: %v (%v) after %d runs", y, err, calls.Load())
 	}
 	_, body, h := send("b", "8")
-	if h.Get(cacheHeader) != cacheStatus[cacheMiss] || !strings.Contains(body, "[100,8]") || calls.Load() != 2 {
+	if h.Get(cacheHeader) != cacheMiss || !strings.Contains(body, "[100,8]") || calls.Load() != 2 {
 		t.Errorf("another input: %q %s", h.Get(cacheHeader), body)
 	}
 	r.send(routesFor(nil, addr)) // disables caching

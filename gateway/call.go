@@ -2,111 +2,130 @@ package gateway
 
 import (
 	"context"
-	"log/slog"
-	"net/http"
 	"time"
 
-	"github.com/rxvision/rxvision/gateway/canary"
-	"github.com/rxvision/rxvision/gateway/fill"
+	"github.com/rxvision/rxvision/gateway/admission"
+	"github.com/rxvision/rxvision/gateway/attempt"
+	"github.com/rxvision/rxvision/gateway/mirror"
+	"github.com/rxvision/rxvision/gateway/observe"
+	"github.com/rxvision/rxvision/gateway/queue"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/share"
+	"github.com/rxvision/rxvision/gateway/wire"
+	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
-	"github.com/rxvision/rxvision/internal/inference/openai"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 )
 
-// call is the protocol-independent state of one request, including the fields for its access log line.
+// call holds what a client has asked for, and what each stage has returned. No stage can see it.
 type call struct {
 	ctx          context.Context
+	timeout      time.Duration // the gateway's limit on ctx; 0 if the call has a stream
 	startedAt    time.Time
 	route        *route.Route
 	method, path string
 	part         string // see route.Match
 	client       string // remote address, or the address that a trusted proxy reported
-	caller       string // identity of the token; empty for anonymous callers
 	model        string
-	project      string          // of Feast, if the call reads features
-	target       *routing.Model  // nil if the model is unknown
-	ref          string          // version or alias; empty means the newest served version
-	rollout      *canary.Rollout // assigned rollout, or nil
-	drawn        bool            // the model has rollouts, and no header chose one
-	requestID    string          // set if the call is traced
-	span         *tracing.Span   // nil if not traced
+	ref          string // version or alias; empty means the newest served version
+	ids          tracing.IDs
+	stream       *clientStream // see needsStream
+	in, out      *[]byte       // pooled request and response buffers
 
-	priority     uint64        // 1 is the highest; 0 means none
-	queueTimeout time.Duration // 0 means no separate limit on queueing
-	sequence     string        // sequence ID, if any
-	suspect      *suspect      // set if the request may have crashed a replica
-	usage        *clientUsage
-	cache        string // Cache-Status value; empty if the cache was not used
-	recorded     bool   // the recorder has sampled the call
-
-	features  *fill.Values      // nil until they have been read
-	filledFor *routing.Features // the features in the last attempt, or nil
-
-	// These describe the latest attempt.
-	version      uint64
-	rolloutID    string // set if a canary responded
-	alloc        string
-	namespace    string // of the replica
-	attempts     int
-	replica      *routing.Replica // set while the call adds to its load
-	replicaSince time.Time
-
-	// These concern relayed calls.
-	stream   *clientStream
-	limits   limits
-	watchdog *watchdog
-	affinity uint64          // ranks the replicas
-	request  *openai.Request // nil unless the body names the model
-	reply    *openai.Reply   // set once an answer has begun
-	tokens   openai.Usage
-	final    bool // the client should not repeat the request
-
-	reservation
-	in, out *[]byte // request and response buffers
+	grant       admission.Grant
+	reservation admission.Reservation
+	features    features
+	ticket      queue.Ticket
+	attempts    attempt.Result
+	result      observe.Result
 }
 
-// isRelayed reports whether replicas get a route's requests as they are, and not as tensors. Those can take long, so
-// net/http serves them, and their time limits start again with each sign of progress.
-func isRelayed(r *route.Route) bool { return r.NamesModelInBody() || r.Codec == route.Opaque }
-
-func (c *call) relayed() bool { return c.stream != nil }
-
-// traced reports whether the call gets a request ID and a span.
-func (c *call) traced() bool { return c.route.Infers() || c.route.Name == route.Features }
-
-// ids returns the IDs for log lines about the call.
-func (c *call) ids() tracing.IDs { return tracing.IDs{Request: c.requestID, Span: c.span} }
-
-// level returns the level of the call's access log line.
-func (c *call) level(status int, err error) slog.Level {
-	switch {
-	case err == nil && c.route.Name == route.Ready:
-		return slog.LevelDebug // load balancers ask several times a second
-	case c.traced() && status >= http.StatusInternalServerError:
-		return slog.LevelError
+// begin starts a call.
+func (g *Gateway) begin(ctx context.Context, m route.Match) *call {
+	return &call{
+		ctx: ctx, timeout: g.cfg.Timeout, startedAt: time.Now(),
+		route: m.Route, model: m.Model, ref: m.Version, part: m.Part,
+		reservation: g.capacity.For(share.Tenant{}),
 	}
-	return slog.LevelInfo
 }
 
-// trace ends the call's span.
-func (c *call) trace(status int, err error) {
-	if c.span == nil {
-		return
+// applyTimeout limits the call's context by the value of its timeout header, if any.
+func (c *call) applyTimeout(header string) (context.CancelFunc, error) {
+	if header == "" {
+		return func() {}, nil
 	}
-	if status < http.StatusInternalServerError { // client errors do not fail the span
-		err = nil
+	limit, ok := oip.ParseTimeout(header)
+	if !ok {
+		return nil, oip.Errorf(400, "%s: expected up to 8 digits and one of H, M, S, m, u, n, got %q",
+			oip.HeaderTimeout, errtext.Clip(header))
 	}
-	if c.request != nil {
-		c.span.End(err, slog.Int("http.response.status_code", status), slog.String("rxvision.model", errtext.Clip(c.model)),
-			slog.Uint64("rxvision.version", c.version), slog.String("rxvision.alloc", c.alloc),
-			slog.String("rxvision.trial", c.rolloutID), slog.Int64("gen_ai.usage.input_tokens", c.tokens.Prompt),
-			slog.Int64("gen_ai.usage.output_tokens", c.tokens.Completion)) //nolint:sloglint // OpenTelemetry's name
-		return
+	// Do not use WithTimeoutCause here. The gateway's own timeouts have a custom cause, and package attempt recognizes
+	// a client's timeout by the lack of one.
+	ctx, cancel := context.WithTimeout(c.ctx, limit)
+	c.ctx = ctx
+	return cancel, nil
+}
+
+func (c *call) forAdmission() admission.Request {
+	return admission.Request{Route: c.route, Model: c.model, Ref: c.ref, Client: c.client, Arrived: c.startedAt}
+}
+
+func (c *call) forQueue(p queue.Policy) queue.Request {
+	return queue.Request{
+		Policy: p, Model: c.model, Ref: c.ref, Rollout: c.grant.Rollout, Tenant: c.grant.Tenant, Arrived: c.startedAt,
+		Slots: &stateOf(c.grant.Model).slots,
 	}
-	c.span.End(err, slog.Int("http.response.status_code", status), slog.String("rxvision.model", errtext.Clip(c.model)),
-		slog.Uint64("rxvision.version", c.version),
-		slog.String("rxvision.alloc", c.alloc), slog.String("rxvision.trial", c.rolloutID),
-		slog.String("rxvision.cache", c.cache))
+}
+
+func (c *call) forMirror(p mirror.Policy, message wire.Request) *mirror.Request {
+	return &mirror.Request{
+		Policy: p, Model: c.grant.Model, Tenant: c.grant.Tenant, Message: message, Features: c.features.values, IDs: c.ids,
+	}
+}
+
+// admit admits a call whose model is known.
+func (g *Gateway) admit(c *call, header admission.Header) (err error) {
+	if c.route.Needs == nil {
+		return nil
+	}
+	if observe.Traced(c.route) {
+		c.ids.Span = g.cfg.Tracer.Start(c.route.Name, c.startedAt, header(tracing.Parent), header(tracing.State))
+		c.ids.Span.SetRequest(c.ids.Request)
+	}
+
+	if c.grant, err = g.admitter.Admit(c.ctx, c.forAdmission(), header); err != nil {
+		return err
+	}
+	return c.reservation.ChargeTo(c.grant.Tenant)
+}
+
+// visibleModels admits a call that lists models, and returns those for which its caller has one of the capabilities.
+func (g *Gateway) visibleModels(c *call, header admission.Header, anyOf ...acl.Capability) ([]*routing.Model, error) {
+	models, grant, err := g.admitter.VisibleModels(c.ctx, c.forAdmission(), header, anyOf...)
+	c.grant = grant
+	return models, err
+}
+
+// finish counts and logs a completed call.
+func (g *Gateway) finish(c *call, status int, err error) {
+	g.admitter.Leave(&c.grant)
+	c.result.Status = status
+	c.result.Err = err
+	g.observer.Finish(c.ctx, &observe.Request{
+		Arrived: c.startedAt, Route: c.route, Method: c.method, Path: c.path, Client: c.client,
+		Model: c.model, Target: c.grant.Model, IDs: c.ids,
+	}, &c.result)
+}
+
+// free releases the memory of a finished call. It also releases anything else that the call still holds, such as its
+// in-flight slot after a panic.
+func (g *Gateway) free(c *call) {
+	c.reservation.Release()
+	g.admitter.Leave(&c.grant)
+	wire.PutBuffer(c.in)
+	wire.PutBuffer(c.out)
+	c.in = nil
+	c.out = nil
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/mirror"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -467,9 +468,10 @@ func TestShadowsAreBounded(t *testing.T) {
 	r.send(canaryRoutes(&pb.Trial{Id: "a", Version: 2, Incumbent: 1, Shadow: 200}, nil, nil))
 	awaitRoutes(t, g, rolloutReady(0, 0))
 	v := g.router.Table().Models["m"].Versions[1]
-	huge := encodedRequest{body: [][]byte{make([]byte, mirror.MaxBytes)}}
+	huge := &mirror.Request{Policy: mirror.Policy{Compare: true}}
+	huge.Message.Body = [][]byte{make([]byte, mirror.MaxBytes)}
 	for range 1000 {
-		g.shadows.add(&call{}, huge, &replicaResponse{Reply: &http1.Reply{Status: http.StatusOK}, version: v})
+		g.mirror.Add(huge, &wire.Response{Reply: &http1.Reply{Status: http.StatusOK}, Version: v})
 	}
 	if got := outcomesOf(t, g, "rxvision_gateway_shadow_requests_total")["dropped"]; got != 200 {
 		t.Errorf("got %v dropped requests, want 200", got)

@@ -22,10 +22,10 @@ import (
 const (
 	DefaultMaxBody     = 64 << 20         // bytes per request or response
 	DefaultMaxBodies   = 1 << 30          // total bytes of all bodies; further requests get 429
-	DefaultMaxInFlight = 4096             // concurrent requests; see gate for what happens to further ones
+	DefaultMaxInFlight = 4096             // concurrent requests; further ones get 429, unless they have a priority
 	DefaultMaxHeld     = 2048             // requests waiting for a replica; further ones get 503
 	DefaultHold        = 10 * time.Second // how long to wait for a replica if none is starting
-	DefaultTimeout     = 60 * time.Second // per request; for a relayed call, between signs of progress
+	DefaultTimeout     = 60 * time.Second // per request; for OpenAI and HTTP services, between signs of progress
 	DefaultStreamDrain = 5 * time.Minute  // for open streams at shutdown
 
 	headerTimeout = 10 * time.Second
@@ -40,9 +40,6 @@ const (
 func bodiesLimit(maxBody, memoryLimit int64) int64 {
 	return max(min(DefaultMaxBodies, memoryLimit/2), 2*maxBody)
 }
-
-// bodySetting names the flag that limits body size, for use in error messages.
-const bodySetting = "--max-body-bytes on the gateway"
 
 // Config configures a Gateway. Limits left at zero take their defaults.
 type Config struct {
@@ -63,7 +60,7 @@ type Config struct {
 	// DrainDelay is how long the gateway keeps serving after it was told to stop. Readiness checks fail during that
 	// time, so that a load balancer can take the gateway out of rotation.
 	DrainDelay time.Duration
-	// StreamDrain limits how long a stopping gateway waits for relayed calls.
+	// StreamDrain limits how long a stopping gateway waits for requests of the OpenAI API and to HTTP services.
 	StreamDrain time.Duration
 	// TrustedProxies lists the networks whose X-Forwarded-For header is taken as the client's address.
 	TrustedProxies []netip.Prefix

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"strconv"
 
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/route"
@@ -61,7 +62,12 @@ func (e *encoded) deliver(to responder) (int, error) {
 // responseHeaders lists the headers that clients get with a worker's tensors.
 var responseHeaders = []string{"Content-Type", oip.HeaderLength, "Retry-After"}
 
-func (a *replicaResponse) deliver(to responder) (int, error) {
+// tensorAnswer is a worker's response, which the client gets unchanged.
+type tensorAnswer struct{ *wire.Response }
+
+func asTensors(a *wire.Response, err error) (answer, error) { return tensorAnswer{a}, err }
+
+func (a tensorAnswer) deliver(to responder) (int, error) {
 	for _, name := range responseHeaders {
 		if v := a.Header(name); v != "" {
 			to.SetHeader(name, v)
@@ -72,7 +78,7 @@ func (a *replicaResponse) deliver(to responder) (int, error) {
 	}
 	err := to.Respond(a.Status, a.Body)
 	if a.Status >= http.StatusBadRequest {
-		err = a.asError()
+		err = a.AsError()
 	}
 	return a.Status, err
 }
@@ -91,7 +97,7 @@ type failure struct {
 }
 
 func (g *Gateway) failure(c *call, err error) *failure {
-	f := &failure{call: c, retryAfter: retryAfter(err)}
+	f := &failure{call: c, retryAfter: wire.RetryAfter(err)}
 	f.status, f.err = g.clientError(c, err)
 	return f
 }
@@ -101,18 +107,18 @@ func (g *Gateway) failure(c *call, err error) *failure {
 func (f *failure) deliver(to responder) (int, error) {
 	c := f.call
 	body := errorBody(c.route, f.status, f.err.Error())
-	if r, ok := errors.AsType[*rejection](f.err); ok {
-		body = r.body
+	if r, ok := errors.AsType[*wire.Rejection](f.err); ok {
+		body = r.Body
 	}
-	if c.relayed() && c.stream.streaming {
-		_ = c.stream.writeEvents(openai.FailureEvent(c.route, body))
+	if s, ok := to.(*clientStream); ok && s.streaming {
+		_ = s.writeEvents(openai.FailureEvent(c.route, body))
 		return f.status, withoutPrompt(f.err)
 	}
 
 	if f.retryAfter != "" {
 		to.SetHeader("Retry-After", f.retryAfter)
 	}
-	if c.final {
+	if c.attempts.Final {
 		to.SetHeader("X-Should-Retry", "false") // OpenAI's clients would try twice more
 	}
 	to.SetHeader("Content-Type", "application/json")

@@ -24,20 +24,20 @@ func (*Gateway) serveLive(_ *http1.Exchange, c *call) (answer, error) {
 }
 
 func (g *Gateway) serveReady(*http1.Exchange, *call) (answer, error) {
-	return jsonAnswer{oip.ReadyResponse{Ready: true}}, g.checkReady()
+	return jsonAnswer{oip.ReadyResponse{Ready: true}}, g.Ready()
 }
 
 func (g *Gateway) serveModels(x *http1.Exchange, c *call) (answer, error) {
-	models, err := g.admitter.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
+	models, err := g.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
 	return jsonAnswer{listModels(models)}, err
 }
 
 func (g *Gateway) serveIndex(x *http1.Exchange, c *call) (answer, error) {
-	models, err := g.admitter.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
+	models, err := g.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
 	if err != nil {
 		return nil, err
 	}
-	body, err := x.ReadBody(nil, maxMetadataBytes, c.reserve)
+	body, err := x.ReadBody(nil, maxMetadataBytes, c.reservation.Reserve)
 	if oip.StatusOf(err) != 0 {
 		return nil, err
 	}

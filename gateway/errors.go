@@ -4,46 +4,25 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"net/http"
-	"strconv"
 	"time"
 
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 )
-
-// retryAfterError is an error that tells the client when to try again.
-type retryAfterError struct {
-	error
-	after time.Duration
-}
-
-func (e *retryAfterError) Unwrap() error { return e.error }
-
-// retryAfter returns the Retry-After value for err in seconds, or "" if retrying will not help.
-func retryAfter(err error) string {
-	var l *retryAfterError
-	if errors.As(err, &l) {
-		return strconv.Itoa(int(math.Ceil(l.after.Seconds())))
-	}
-	if status := oip.StatusOf(err); status == http.StatusTooManyRequests || status == http.StatusServiceUnavailable {
-		return "1"
-	}
-	return ""
-}
 
 // clientError returns the HTTP status and the error to send to the client for err.
 func (g *Gateway) clientError(c *call, err error) (int, error) {
 	status := oip.StatusOf(err)
 	switch {
-	case c.relayed() && errors.Is(context.Cause(c.ctx), errShuttingDown):
+	case errors.Is(context.Cause(c.ctx), errShuttingDown):
 		return http.StatusServiceUnavailable, errShuttingDown
-	case errors.Is(err, errClientGone):
+	case errors.Is(err, wire.ErrClientGone):
 		return 499, err
 	case errors.Is(err, context.DeadlineExceeded):
 		limit := g.cfg.Timeout
 		by := "the gateway's --timeout"
-		if end, ok := c.ctx.Deadline(); ok && (end.Sub(c.startedAt) < limit || c.relayed()) {
+		if end, ok := c.ctx.Deadline(); ok && (end.Sub(c.startedAt) < limit || c.timeout == 0) {
 			limit = end.Sub(c.startedAt).Round(time.Millisecond)
 			by = "the request's " + oip.HeaderTimeout
 		}

@@ -3,7 +3,6 @@ package gateway
 import (
 	"cmp"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -25,7 +24,6 @@ import (
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	oippb "github.com/rxvision/rxvision/internal/inference/oip/pb"
-	"github.com/rxvision/rxvision/internal/lru"
 )
 
 // TestRequestErrors checks the status and exact message of each request error.
@@ -188,27 +186,7 @@ func TestRPCErrors(t *testing.T) {
 	}
 }
 
-// TestLimitsAreNamed checks the errors for overload and unavailability. Errors caused by a limit must name the limit
-// and its flag.
-func TestLimitsAreNamed(t *testing.T) {
-	now := time.Now()
-	one := clientLimiter{inFlight: 1, all: lru.New[string, *clientUsage](1)}
-	rate := clientLimiter{rate: 0.5, burst: 1, all: lru.New[string, *clientUsage](1)}
-	for _, l := range []*clientLimiter{&one, &rate} {
-		if _, err := l.enter("a", now); err != nil {
-			t.Fatal(err)
-		}
-	}
-	held := newHoldQueue(2, 0)
-	for range 2 {
-		held.enter(new(holdTicket), &call{model: "m"})
-	}
-	full := newCapacity(Config{MaxBodies: 1 << 20, MaxInFlight: 1})
-	full.gate.taken = 1
-	enter := func(c *call) error {
-		c.capacity = full
-		return c.enter()
-	}
+func TestUnavailabilityIsExplained(t *testing.T) {
 	conn, err := grpc.NewClient("127.0.0.1:1", grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)
@@ -224,25 +202,6 @@ func TestLimitsAreNamed(t *testing.T) {
 		err  error
 		want string
 	}{
-		{one.peek("a", now), "client in-flight limit of 1 reached (the gateway's --client-in-flight)"},
-		{
-			rate.peek("a", now),
-			"client rate limit of 0.5 requests per second exceeded (the gateway's --client-rate); retry in 2s",
-		},
-		{
-			full.holdMessage(2 << 20),
-			"gateway request memory limit of 1 MiB reached: 0 bytes in use, 2097152 more needed; retry later",
-		},
-		{enter(&call{ctx: t.Context()}), "in-flight limit of 1 reached (the gateway's --max-in-flight); retry later"},
-		{
-			enter(&call{ctx: t.Context(), priority: 1, queueTimeout: time.Millisecond}),
-			`request timed out in the queue after 1ms (its "timeout" parameter): ` +
-				`in-flight limit of 1 reached (the gateway's --max-in-flight)`,
-		},
-		{
-			held.wait(&call{}, &holdTicket{}, nil, errors.New("why"), routing.ReplicaPossible),
-			"why; limit of 2 requests waiting for a replica reached (the gateway's --max-held)",
-		},
 		{
 			missing(routing.Version{Ready: make([]*routing.Replica, 2)}),
 			`model "m": none of its 2 replicas is responding; retry later`,

@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"net/http"
@@ -10,7 +11,9 @@ import (
 
 	"github.com/rxvision/rxvision/gateway/feast"
 	"github.com/rxvision/rxvision/gateway/fill"
+	"github.com/rxvision/rxvision/gateway/mirror"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -31,19 +34,19 @@ func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil {
 		return nil, g.concealed(c, x.Header, name, nil, err)
 	}
-	c.project = project.Name
+	c.result.Project = project.Name
 
 	if x.ContentLength() > feast.MaxRequestBytes {
 		return nil, oip.TooLarge(x.ContentLength(), feast.MaxRequestBytes, "")
 	}
-	body, err := c.readBody(x)
+	body, err := g.readBody(x, c)
 	if err != nil {
 		return nil, err
 	}
 	// a slow reader keeps only its request and its response in memory
-	kept := c.bytes.Load()
-	defer func() { _ = c.reserve(kept - c.bytes.Load()) }() // releasing cannot fail
-	reserve := c.reserveForFeatures
+	kept := c.reservation.Bytes()
+	defer func() { _ = c.reservation.Reserve(kept - c.reservation.Bytes()) }() // releasing cannot fail
+	reserve := c.reservation.ReserveForFeatures
 	request, err := feast.ParseRequest(body, x.Header, reserve)
 	if err != nil {
 		return nil, err
@@ -64,17 +67,17 @@ func (g *Gateway) onlineFeatures(x *http1.Exchange, c *call) (answer, error) {
 		return nil, err
 	}
 
-	result, err := plan.Read(c.span.NewContext(c.ctx), request.Entities, reserve)
+	result, err := plan.Read(c.ids.Span.NewContext(c.ctx), request.Entities, reserve)
 	if err != nil {
 		return nil, err
 	}
-	c.out = buffers.Get().(*[]byte)
+	c.out = wire.GetBuffer()
 	reserved := 0
 	*c.out, err = plan.AppendResponse((*c.out)[:0], request, result, func(size int) error {
 		if int64(size) > g.cfg.MaxBody {
 			return oip.Errorf(http.StatusRequestEntityTooLarge,
 				"the features exceed the limit of %d bytes for a response: split the request, or raise %s",
-				g.cfg.MaxBody, bodySetting)
+				g.cfg.MaxBody, wire.BodySetting)
 		}
 		more := size - reserved
 		reserved = size
@@ -156,28 +159,45 @@ func (g *Gateway) featureUsers() map[[2]string][]string {
 	return users
 }
 
-// fillAttempt returns an attempt's request with the features that its replica takes, if any, instead of entity keys.
-func (p *pipeline) fillAttempt(c *call, at attempt) (filled encodedRequest, err error) {
-	f := at.version.FeaturesOf(at.replica)
-	if c.filledFor = f; f == nil || c.relayed() {
-		c.filledFor = nil
-		return at.caller, nil
+// features holds what a call has read from the feature store.
+type features struct {
+	values *fill.Values      // nil until they have been read
+	sent   *routing.Features // the features in the last attempt, or nil
+}
+
+// featuresFor returns the features that a replica takes with a message, or nil. Only tensors hold entity keys.
+func featuresFor(message wire.Request, v *routing.Version, e *routing.Replica) *routing.Features {
+	if message.Protocol != wire.Tensors {
+		return nil
 	}
-	if length, err := oip.ParseHeaderLength(at.caller.encoding()); err == nil { // a gRPC message has no JSON
-		if err := c.reserveTensors(at.caller.body[0], length); err != nil {
+	return v.FeaturesOf(e)
+}
+
+// fillAttempt returns a message with the features that a replica takes, if any, instead of entity keys.
+func (g *Gateway) fillAttempt(
+	c *call, p policy, message wire.Request, v *routing.Version, e *routing.Replica,
+) (filled wire.Request, err error) {
+	f := featuresFor(message, v, e)
+	c.features.sent = f
+	if f == nil {
+		return message, nil
+	}
+
+	if length, err := oip.ParseHeaderLength(message.Encoding()); err == nil { // a gRPC message has no JSON
+		if err := c.reservation.ReserveTensors(message.Body[0], length); err != nil {
 			return filled, err
 		}
 	}
-	r, err := at.caller.decode()
+	r, err := message.Decode()
 	if err == nil {
-		r, err = p.fill(c, f, r)
+		r, err = g.fill(c, p, f, r)
 	}
 	if err == nil {
-		return encodeBinary(r)
+		return wire.EncodeBinary(r)
 	}
-	if at.version.Rollout != nil && c.ctx.Err() == nil && !isTemporary(err) {
+	if v.Rollout != nil && c.ctx.Err() == nil && !isTemporary(err) {
 		reply := &http1.Reply{Status: oip.StatusOf(err), Body: []byte(err.Error())}
-		p.shadows.addRejected(c, at.caller, &replicaResponse{Reply: reply, version: at.version})
+		g.mirror.AddRejected(c.forMirror(p.mirror, message), &wire.Response{Reply: reply, Version: v})
 	}
 	return filled, err
 }
@@ -189,22 +209,47 @@ func isTemporary(err error) bool {
 }
 
 // fill returns a copy of r with the features of f instead of the entity keys. It reads the store once per call.
-func (p *pipeline) fill(c *call, f *routing.Features, r *oip.Request) (*oip.Request, error) {
-	reserve := c.reserveForFeatures
-	if c.features.Serves(f) {
-		return c.features.Fill(f, r, reserve)
+func (g *Gateway) fill(c *call, p policy, f *routing.Features, r *oip.Request) (*oip.Request, error) {
+	reserve := c.reservation.ReserveForFeatures
+	if c.features.values.Serves(f) {
+		return c.features.values.Fill(f, r, reserve)
 	}
 
 	// Requests that wait for a slow store must not take the in-flight slots of other models.
-	hadSlot := c.hasSlot
-	c.leave()
-	values, err := fill.Read(c.span.NewContext(c.ctx), p.features, f, r, reserve)
+	hadSlot := c.reservation.Leave()
+	values, err := fill.Read(c.ids.Span.NewContext(c.ctx), g.cfg.Features, f, r, reserve)
 	if err == nil && hadSlot {
-		err = c.enter()
+		err = c.reservation.Enter(c.ctx, p.priority, p.queue.Timeout)
 	}
 	if err != nil {
 		return nil, err
 	}
-	c.features = values
+	c.features.values = values
 	return values.Fill(f, r, reserve)
+}
+
+// fillCopy returns the message of a replay with the features of f, unless f is nil. If they are those that the original
+// request read, both get the same values.
+func (g *Gateway) fillCopy(
+	ctx context.Context, r *mirror.Request, f *routing.Features, reserve func(int64) error,
+) (filled wire.Request, err error) {
+	if f == nil {
+		return r.Message, nil
+	}
+
+	values := r.Features
+	decoded, err := r.Message.Decode()
+	if err == nil && !values.Serves(f) {
+		values, err = fill.Read(ctx, g.cfg.Features, f, decoded, reserve)
+	}
+	if err == nil {
+		decoded, err = values.Fill(f, decoded, reserve)
+	}
+	if err == nil {
+		filled, err = wire.EncodeBinary(decoded)
+	}
+	if err != nil && isTemporary(err) {
+		err = wire.ErrNotStarted
+	}
+	return filled, err
 }

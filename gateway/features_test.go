@@ -126,7 +126,7 @@ func TestOnlineFeatures(t *testing.T) {
 
 	srv.stop()
 	tracer.Close()
-	if n := g.capacity.memory.used(); n != 0 {
+	if n := g.capacity.MemoryUsed(); n != 0 {
 		t.Errorf("%d bytes are still reserved", n)
 	}
 	var names []string

@@ -17,6 +17,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/feast"
 	"github.com/rxvision/rxvision/gateway/feast/feasttest"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -62,7 +63,7 @@ func giveFeatures(v *pb.VersionRoute, f *cluster.TaskFeatures, width int64, orde
 // returnsInputs is a worker whose outputs are its inputs.
 func returnsInputs(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
-	request, err := oip.DecodeRequestAs(body, bodyEncoding(r.Header.Get))
+	request, err := oip.DecodeRequestAs(body, (&wire.Response{Fields: r.Header}).Encoding())
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
@@ -205,7 +206,7 @@ func TestFill(t *testing.T) {
 	}
 
 	t.Run("raw body", func(t *testing.T) {
-		_, err := encodedRequest{header: []http1.Field{{Name: oip.HeaderLength, Value: "0"}}}.decode()
+		_, err := wire.Request{Header: []http1.Field{{Name: oip.HeaderLength, Value: "0"}}}.Decode()
 		const want = "the model takes entity keys, so it needs named inputs: remove the header " +
 			"Inference-Header-Content-Length: 0"
 		if err == nil || err.Error() != want {

@@ -1,8 +1,6 @@
 package gateway
 
 import (
-	"context"
-	"io"
 	"log/slog"
 	"runtime/debug"
 	"sync/atomic"
@@ -11,12 +9,15 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/rxvision/rxvision/gateway/admission"
+	"github.com/rxvision/rxvision/gateway/attempt"
 	"github.com/rxvision/rxvision/gateway/cache"
 	"github.com/rxvision/rxvision/gateway/mirror"
+	"github.com/rxvision/rxvision/gateway/observe"
+	"github.com/rxvision/rxvision/gateway/queue"
 	"github.com/rxvision/rxvision/gateway/record"
 	"github.com/rxvision/rxvision/gateway/routing"
-	"github.com/rxvision/rxvision/internal/inference/route"
-	"github.com/rxvision/rxvision/internal/lru"
+	"github.com/rxvision/rxvision/internal/telemetry/metric"
 )
 
 // Gateway serves inference requests. Start it with Run.
@@ -25,30 +26,36 @@ type Gateway struct {
 	log *slog.Logger
 
 	stopping atomic.Bool  // set once Run has been told to stop
-	relaying atomic.Int64 // relayed calls in progress
+	streams  atomic.Int64 // calls in progress that have a clientStream
 
-	// Admission.
-	admitter *admitter
-	capacity *capacity
-	queries  queryLimiter
-
-	// Forwarding.
-	pipeline *pipeline
 	router   *routing.Router
 	outliers *routing.OutlierDetector
-	cache    *cache.Cache
-	retrier  *retrier
-	held     *holdQueue
-	upstream *upstream
+	queries  queryLimiter
 
-	// Observation.
-	access        *accessLog
-	records       *record.Recorder
-	shadows       *shadower
-	reporter      *reporter
-	unknownModels *counts // requests that name no known model
-	totals        []prometheus.Collector
+	// The stages, in the order in which a request passes them.
+	admitter *admission.Admitter
+	capacity *admission.Capacity
+	cache    *cache.Cache
+	queue    *queue.Queue
+	attempts *attempt.Client
+	records  *record.Recorder
+	mirror   *mirror.Mirror
+	observer *observe.Observer
 }
+
+// modelState holds what the stages keep for one model. It is the value of routing.Model.State.
+type modelState struct {
+	slots   queue.Slots
+	retries attempt.Budget
+	counts  *observe.Counts
+}
+
+func newModelState() any { return &modelState{counts: observe.NewCounts()} }
+
+func stateOf(m *routing.Model) *modelState { return m.State.(*modelState) }
+
+// Counts implements observe.ModelState.
+func (s *modelState) Counts() *observe.Counts { return s.counts }
 
 // New returns a gateway initialized with the routes saved on disk, if any.
 func New(cfg Config) (*Gateway, error) {
@@ -60,24 +67,21 @@ func New(cfg Config) (*Gateway, error) {
 	setDefault(&cfg.Timeout, DefaultTimeout)
 	setDefault(&cfg.StreamDrain, DefaultStreamDrain)
 	setDefault(&cfg.ClientBurst, max(1, int(cfg.ClientRate)))
-	r, err := routing.NewRouter(cfg.RoutesFile, newCounts)
+	r, err := routing.NewRouter(cfg.RoutesFile, newModelState)
 	if err != nil {
 		return nil, err
 	}
-	if cfg.AccessLog == nil {
-		cfg.AccessLog = io.Discard
-	}
+
 	g := &Gateway{
-		cfg: cfg, log: cfg.Logger, access: newAccessLog(cfg.AccessLog), router: r,
-		outliers:      routing.NewOutlierDetector(cfg.Logger),
-		unknownModels: newCounts().(*counts),
-		capacity:      newCapacity(cfg),
-		held:          newHoldQueue(cfg.MaxHeld, cfg.Hold),
-		queries:       queryLimiter{all: semaphore.NewWeighted(maxQueries)},
-		admitter: &admitter{authorizer: cfg.Authorizer, router: r, tracer: cfg.Tracer, clients: &clientLimiter{
-			rate: cfg.ClientRate, burst: cfg.ClientBurst, inFlight: cfg.ClientInFlight, perMinute: cfg.ClientTokens,
-			all: lru.New[string, *clientUsage](maxClients),
-		}},
+		cfg: cfg, log: cfg.Logger, router: r,
+		outliers: routing.NewOutlierDetector(cfg.Logger),
+		queries:  queryLimiter{all: semaphore.NewWeighted(maxQueries)},
+		admitter: admission.New(admission.Config{
+			Authorizer: cfg.Authorizer, Table: r.Table,
+			Rate: cfg.ClientRate, Burst: cfg.ClientBurst, InFlight: cfg.ClientInFlight, TokensPerMinute: cfg.ClientTokens,
+		}),
+		capacity: admission.NewCapacity(cfg.MaxInFlight, cfg.MaxBodies),
+		queue:    queue.New(r.Table, cfg.MaxHeld, cfg.Hold),
 	}
 	g.records, err = record.New(record.Config{
 		To: cfg.RecordTo, Credentials: cfg.RecordCredentials, Share: cfg.RecordShare, Gateway: cfg.Name,
@@ -90,41 +94,16 @@ func New(cfg Config) (*Gateway, error) {
 		cfg.Cache = cache.NewMemory(cache.DefaultMemoryBytes)
 	}
 	g.cache = cache.New(cfg.Cache, cfg.Logger)
-	g.upstream = newUpstream(cfg, g.outliers)
-	g.retrier = newRetrier(cfg, r, g.upstream, g.held)
-	g.shadows = &shadower{
-		upstream: g.upstream, projects: cfg.Features, timeout: cfg.Timeout, log: cfg.Logger,
-		queue: mirror.NewQueue(), capacity: g.capacity,
-	}
-	g.pipeline = &pipeline{
-		router: r, cache: g.cache, retrier: g.retrier, records: g.records, shadows: g.shadows, features: cfg.Features,
-		timeout: cfg.Timeout,
-	}
-	g.reporter = &reporter{name: cfg.Name, servers: cfg.Servers, router: r, held: g.held, log: cfg.Logger}
-	g.describe()
-	return g, cfg.Registry.Register(g)
-}
-
-// begin starts a call.
-func (g *Gateway) begin(ctx context.Context, m route.Match) *call {
-	c := &call{ctx: ctx, startedAt: time.Now(), route: m.Route, model: m.Model, ref: m.Version, part: m.Part}
-	c.capacity = g.capacity
-	return c
-}
-
-// free releases the memory of a finished call. It also releases anything else that the call still holds, such as its
-// in-flight slot after a panic.
-func (g *Gateway) free(c *call) {
-	c.watchdog.stop()
-	c.releaseReplica()
-	c.release()
-	g.retrier.release(c)
-	g.admitter.clients.leave(c.usage)
-	c.usage = nil
-	putBuffer(c.in)
-	putBuffer(c.out)
-	c.in = nil
-	c.out = nil
+	g.attempts = attempt.NewClient(attempt.Config{
+		WorkerTLS: cfg.WorkerTLS, MaxBody: cfg.MaxBody, MaxHeader: maxHeader, MaxIdle: cfg.MaxInFlight,
+		HedgeAfter: cfg.HedgeAfter, Outliers: g.outliers, Logger: cfg.Logger,
+	})
+	g.mirror = mirror.New(g.replay, cfg.Timeout, cfg.Logger)
+	g.observer = observe.New(observe.Config{
+		Name: cfg.Name, Servers: cfg.Servers, Table: r.Table, Queue: g.queue, Totals: g.totals(),
+		Logger: cfg.Logger, AccessLog: cfg.AccessLog,
+	})
+	return g, cfg.Registry.Register(g.observer)
 }
 
 // setDefault sets *v to a default if it is zero.
@@ -132,4 +111,28 @@ func setDefault[T int | int64 | time.Duration](v *T, fallback T) {
 	if *v == 0 {
 		*v = fallback
 	}
+}
+
+// totals returns the metrics that cover the whole gateway.
+func (g *Gateway) totals() []prometheus.Collector {
+	count := func(c metric.Counter, load func() int64, labels ...string) prometheus.Collector {
+		return c.Func(func() float64 { return float64(load()) }, labels...)
+	}
+	all := []prometheus.Collector{
+		metric.GatewayInFlight.Func(func() float64 { return float64(g.capacity.InFlight()) }),
+		metric.GatewayHeld.Func(func() float64 { return float64(g.queue.Len()) }),
+		count(metric.GatewayRetries, g.attempts.Retries.Load),
+		count(metric.GatewayHedges, g.attempts.Hedges.Load),
+		count(metric.GatewayCacheFailures, g.cache.Failures),
+		count(metric.GatewayRecordsLost, g.records.Lost),
+		g.records,
+	}
+	if g.cfg.Features != nil {
+		all = append(all, g.cfg.Features)
+	}
+	for reason := range g.outliers.Ejections() {
+		ejections := func() int64 { return g.outliers.Ejections()[reason] }
+		all = append(all, count(metric.GatewayEjections, ejections, reason))
+	}
+	return all
 }

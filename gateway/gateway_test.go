@@ -257,7 +257,7 @@ func TestRequestWaitsForAReplica(t *testing.T) {
 		resp.Body.Close()
 		first <- resp.Status
 	}()
-	for g.held.len() == 0 {
+	for g.queue.Len() == 0 {
 		time.Sleep(time.Millisecond)
 	}
 	if code, body, h := post(t, srv.URL+"/v2/models/m/infer", []byte("x")); code != 503 ||
@@ -456,7 +456,7 @@ func TestStartsFromSavedRoutesWithAllServersDown(t *testing.T) {
 	r.send(routesFor(nil, addr))
 	awaitRoutes(t, g, ready(1))
 	for { // routes are saved shortly after they are applied
-		if again, err := routing.NewRouter(file, newCounts); err == nil && ready(1)(again.Table()) {
+		if again, err := routing.NewRouter(file, newModelState); err == nil && ready(1)(again.Table()) {
 			break
 		}
 		time.Sleep(time.Millisecond)

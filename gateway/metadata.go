@@ -16,11 +16,13 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/gateway/attempt"
 	"github.com/rxvision/rxvision/gateway/fill"
+	"github.com/rxvision/rxvision/gateway/queue"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/inference/oip"
-	"github.com/rxvision/rxvision/internal/transport/http1"
 )
 
 // Limits on metadata queries to replicas.
@@ -63,11 +65,9 @@ func (g *Gateway) queryReplica(ctx context.Context, e *routing.Replica, path str
 	defer release()
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	reply, err := g.upstream.client.Do(ctx, &http1.Call{
-		Key: e.Key, Host: e.Address, Method: http.MethodGet, Path: path, MaxResponse: maxQueryBytes,
-	})
+	reply, err := g.attempts.Get(ctx, e, path, maxQueryBytes)
 	if err == nil && reply.Status != http.StatusOK {
-		return (&replicaResponse{Reply: reply}).asError()
+		return (&wire.Response{Reply: reply}).AsError()
 	}
 	if err == nil {
 		err = json.Unmarshal(reply.Body, into)
@@ -104,8 +104,8 @@ func (g *Gateway) describedByServer(c *call, v *routing.Version) (m oip.ModelMet
 // askAnyReplica fetches the JSON below the model's path from a replica. If the model is scaled to zero, the call wakes
 // the model and waits for a replica. Waking is worthwhile because clients usually send inferences right afterwards.
 func (g *Gateway) askAnyReplica(c *call, suffix string) (text json.RawMessage, err error) {
-	var ticket holdTicket
-	defer g.held.leave(&ticket)
+	ticket := g.queue.Ticket(c.forQueue(queue.Policy{}))
+	defer ticket.Close()
 	for {
 		t := g.router.Table()
 		hosts, steps, missing := t.Hosts(c.model, c.ref)
@@ -129,7 +129,7 @@ func (g *Gateway) askAnyReplica(c *call, suffix string) (text json.RawMessage, e
 		slices.SortStableFunc(hosts, func(a, b routing.Host) int {
 			return cmp.Compare(ejectionRank(a, now), ejectionRank(b, now))
 		})
-		for _, h := range hosts[:min(len(hosts), maxAttempts)] {
+		for _, h := range hosts[:min(len(hosts), attempt.Max)] {
 			err = g.queryReplica(c.ctx, h.Replica, h.Path+suffix, &text)
 			if err == nil && h.Features != nil && suffix != "" {
 				return fill.ConfigWithKeys(h.Features, text)
@@ -138,7 +138,7 @@ func (g *Gateway) askAnyReplica(c *call, suffix string) (text json.RawMessage, e
 				return text, err
 			}
 		}
-		if err := g.held.wait(c, &ticket, t, err, outlook); err != nil {
+		if err := ticket.Hold(c.ctx, t, err, outlook); err != nil {
 			return nil, err
 		}
 	}
@@ -168,7 +168,7 @@ func (g *Gateway) statistics(c *call, header func(name string) string) (s oip.St
 			return s, why
 		}
 	} else {
-		models, err := g.admitter.visibleModels(c, header, acl.ModelRead)
+		models, err := g.visibleModels(c, header, acl.ModelRead)
 		if err != nil {
 			return s, err
 		}
@@ -301,8 +301,8 @@ var extensions = []string{
 	"binary_tensor_data", "classification", "schedule_policy", "model_configuration", "model_repository", "statistics",
 }
 
-// checkReady returns an error if the gateway cannot serve inferences yet.
-func (g *Gateway) checkReady() error {
+// Ready returns an error if the gateway cannot serve inferences, as /v2/health/ready does.
+func (g *Gateway) Ready() error {
 	if g.stopping.Load() {
 		return errStopping
 	}
@@ -319,12 +319,12 @@ func (g *Gateway) checkReady() error {
 
 // metadata returns the version that would serve c, along with its metadata.
 func (g *Gateway) metadata(c *call) (m oip.ModelMetadata, v *routing.Version, err error) {
-	versions, missing := g.router.Table().Candidates(c.model, c.ref, c.rollout)
+	versions, missing := g.router.Table().Candidates(c.model, c.ref, c.grant.Rollout)
 	if missing != nil {
 		return m, nil, missing
 	}
 	v = routing.Preferred(versions)
-	c.version = v.Number
+	c.result.Version = v.Number
 	m = v.Metadata
 	if v.Described != nil {
 		if m, err = g.describedByServer(c, v); err != nil {
@@ -344,7 +344,7 @@ func (g *Gateway) metadata(c *call) (m oip.ModelMetadata, v *routing.Version, er
 
 // modelReady returns an error if the model has no usable replica.
 func (g *Gateway) modelReady(c *call) error {
-	versions, missing := g.router.Table().Candidates(c.model, c.ref, c.rollout)
+	versions, missing := g.router.Table().Candidates(c.model, c.ref, c.grant.Rollout)
 	if missing != nil {
 		return missing
 	}
@@ -353,6 +353,6 @@ func (g *Gateway) modelReady(c *call) error {
 		why, _ := routing.Unavailable(c.model, c.ref, versions)
 		return why
 	}
-	c.version = v.Number
+	c.result.Version = v.Number
 	return nil
 }

@@ -260,7 +260,7 @@ func TestConfigurationWakes(t *testing.T) {
 		b, _ := io.ReadAll(resp.Body)
 		response <- string(b)
 	}()
-	for len(g.reporter.waiting(false)) == 0 { // this is how the servers learn of the demand
+	for len(g.observer.Waiting(false)) == 0 { // this is how the servers learn of the demand
 		time.Sleep(time.Millisecond)
 	}
 	r.send(routesFor(nil, "127.0.0.1:1")) // a dead replica

@@ -5,10 +5,11 @@ import (
 	"net/http"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/wire"
+	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/route"
@@ -18,90 +19,113 @@ import (
 // openAI is the adapter for the routes whose body names the model. Until it has read that, the caller is admitted only
 // to some model.
 func (g *Gateway) openAI(x *http1.Exchange, c *call) (_ answer, err error) {
-	if c.request, err = readRequest(x, c); err != nil {
+	r, err := g.readOpenAI(x, c)
+	if err != nil {
 		return nil, err
 	}
-	c.model = c.request.Model
+	c.model = r.Model
 	if i := strings.IndexAny(c.model, "@:"); i > 0 {
 		c.model, c.ref = c.model[:i], c.model[i+1:]
 	}
 	c.model = cluster.RegistryName(c.model)
-	if err := g.admitter.admit(c, x.Header); err != nil {
+	if err := g.admit(c, x.Header); err != nil {
 		return nil, err
 	}
-	if err := g.admitter.clients.checkTokens(c.usage, c.tenant.name, time.Now()); err != nil {
+	if err := g.admitter.CheckTokens(c.grant); err != nil {
 		return nil, err
 	}
-	if err := g.pipeline.prepare(c); err != nil {
+	p, err := g.openAIPolicy(c, r)
+	if err != nil {
 		return nil, err
 	}
 
-	defer func() { g.chargeTokens(c, err) }()
-	a, err := g.pipeline.relay(c, encodeRelayed(c.request))
+	body, err := g.respondOpenAI(c, p, r)
+	reply := c.attempts.Reply
+	defer func() { g.chargeTokens(c, r, reply, err) }()
 	switch {
 	case err != nil:
 		return nil, err
-	case c.request.Stream:
+	case r.Stream:
 		return streamed{}, nil
-	case c.reply != nil: // it has assembled the answer
-		return &encoded{head: a.body}, nil
+	case reply != nil: // it has assembled the answer
+		return &encoded{head: body}, nil
 	}
-	if err := c.reserve(int64(len(a.body))); err != nil { // renaming the model makes a copy
+
+	if err := c.reservation.Reserve(int64(len(body))); err != nil { // renaming the model makes a copy
 		return nil, err
 	}
-	c.reply = openai.NewReply(c.request)
-	if a.body = c.reply.Whole(a.body); c.route.Codec == route.JSON { // a transcription may be plain text
+	reply = openai.NewReply(r)
+	a := &foreignAnswer{status: http.StatusOK, body: reply.Whole(body)}
+	if c.route.Codec == route.JSON {
 		a.contentType = "application/json"
+	} else if response := c.attempts.Response; response != nil { // a transcription may be plain text
+		a.contentType = response.Header("Content-Type")
 	}
 	return a, nil
 }
 
-func readRequest(x *http1.Exchange, c *call) (*openai.Request, error) {
-	body, err := c.readBody(x)
+func (g *Gateway) readOpenAI(x *http1.Exchange, c *call) (*openai.Request, error) {
+	tenant, err := g.admitter.PrecheckAnyModel(c.ctx, c.forAdmission(), x.Header)
+	if err != nil {
+		return nil, err
+	}
+	c.reservation = g.capacity.For(tenant)
+
+	// A long call should not be charged for a large pooled buffer, and net/http may still read the body after the call.
+	body, err := g.readInto(new([]byte), x, c)
 	if err != nil {
 		return nil, err
 	}
 	if c.route.Codec == route.JSON {
 		return openai.ParseRequest(c.route, body)
 	}
-	if err := c.reserve(int64(len(body))); err != nil {
+	if err := c.reservation.Reserve(int64(len(body))); err != nil {
 		return nil, err
 	}
 	return openai.ParseForm(c.route, x.Header("Content-Type"), body)
 }
 
-// encodeRelayed returns the request for a replica, which sees none of the client's headers.
-func encodeRelayed(r *openai.Request) encodedRequest {
+// runOpenAI sends r to a replica, which sees none of the client's headers, and returns the body of the answer.
+func (g *Gateway) runOpenAI(c *call, p policy, r *openai.Request) ([]byte, error) {
 	accept := "application/json" // the node's proxy then keeps the slot of an abandoned request
 	if r.Events {
 		accept = "text/event-stream"
 	}
-	return encodedRequest{
-		header: []http1.Field{{Name: "Content-Type", Value: r.ContentType}, {Name: "Accept", Value: accept}},
-		body:   [][]byte{nil, r.Rest},
-		relay:  &relay{method: http.MethodPost, path: r.Route.Pattern, head: r.Head},
+	a, err := g.forward(c, p, unchanged(wire.Request{
+		Protocol: wire.OpenAI, Method: http.MethodPost, Path: r.Route.Pattern,
+		Header: []http1.Field{{Name: "Content-Type", Value: r.ContentType}, {Name: "Accept", Value: accept}},
+		Head:   r.Head, Body: [][]byte{nil, r.Rest},
+	}))
+	if err != nil {
+		return nil, err
 	}
+	if a.Status != http.StatusOK {
+		return nil, wire.NewRejection(a.Status, a.Body)
+	}
+	return a.Body, nil
 }
 
-// rejection is an error response of a model's server.
-type rejection struct {
-	error
-	body []byte // in OpenAI's format
-}
-
-func (r *rejection) Unwrap() error { return r.error }
-
-func newRejection(status int, body []byte) *rejection {
-	if status < http.StatusBadRequest {
-		status = http.StatusInternalServerError
+// chargeTokens counts the tokens of a call that has ended with err, for the metrics, the costs and the rate limit.
+func (g *Gateway) chargeTokens(c *call, r *openai.Request, reply *openai.Reply, err error) {
+	interrupted := c.ctx.Err() != nil || oip.StatusOf(err) == http.StatusGatewayTimeout
+	switch {
+	case c.result.Attempts == 0: // refused, or answered from the cache
+		return
+	case reply != nil:
+		c.result.Tokens = reply.Usage()
+	case interrupted: // the server has worked on the prompt
+		c.result.Tokens.Prompt = r.EstimatePrompt()
+	default:
+		return
 	}
-	message, body := openai.ReadFailure(status, body)
-	return &rejection{oip.Errorf(status, "%s", message), body}
+	g.admitter.SpendTokens(c.grant, c.result.Tokens.Prompt+c.result.Tokens.Completion)
+	account := pb.TokenAccount{Namespace: c.attempts.Replica.Namespace, Model: c.model, Client: c.grant.Caller}
+	stateOf(c.grant.Model).counts.AddTokens(account, c.result.Tokens)
 }
 
 // withoutPrompt returns an error that is safe to log. The message of a model's server may quote the prompt.
 func withoutPrompt(err error) error {
-	if r := (*rejection)(nil); errors.As(err, &r) {
+	if r := (*wire.Rejection)(nil); errors.As(err, &r) {
 		return oip.Errorf(oip.StatusOf(err), "the model's server reported an error")
 	}
 	return err

@@ -7,13 +7,17 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+
 	"github.com/rxvision/rxvision/gateway/auth"
 	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -187,9 +191,9 @@ func TestOpenAIQueueAndCancellation(t *testing.T) {
 			chat(ctx, srv, first)
 			rxtest.Await(t, "the first generation", func() bool { return started.Load() == 1 })
 			second := chat(t.Context(), srv, `{"model":"m","user":"second"}`)
-			rxtest.Await(t, "one waiting request", func() bool { return g.held.len() == 1 })
+			rxtest.Await(t, "one waiting request", func() bool { return g.queue.Len() == 1 })
 			third := chat(t.Context(), srv, `{"model":"m","user":"third"}`)
-			rxtest.Await(t, "two waiting requests", func() bool { return g.held.len() == 2 })
+			rxtest.Await(t, "two waiting requests", func() bool { return g.queue.Len() == 2 })
 			wantText(t, joined(chat(t.Context(), srv, chatWhole)),
 				`all slots of model \"m\" are taken, and the queue is full (the gateway's --max-held); retry later`)
 
@@ -345,11 +349,10 @@ func TestOpenAIAccess(t *testing.T) {
 	wantText(t, call("other", openai.PathChat, chatWhole), "401", "ACL token not found; use an ACL token as the API key")
 	wantText(t, call("key", openai.PathChat, `{"model":"x"}`), "403")
 	wantText(t, call("key", openai.PathChat, chatWhole), "200 OK")
-	ledger := &countsOf(g.router.Table().Models["m"]).tokens
 	rxtest.Await(t, "alice's account", func() bool {
-		ledger.mu.Lock()
-		defer ledger.mu.Unlock()
-		return ledger.accounts[pb.TokenAccount{Namespace: "team", Model: "m", Client: "alice"}] != nil
+		scrape := httptest.NewRecorder()
+		promhttp.HandlerFor(g.cfg.Registry, promhttp.HandlerOpts{}).ServeHTTP(scrape, httptest.NewRequest("GET", "/", nil))
+		return strings.Contains(scrape.Body.String(), `tokens_total{client="alice",model="m",namespace="team"`)
 	})
 
 	worker, _ := fakeWorker(t, func(w http.ResponseWriter, r *http.Request) {
@@ -366,7 +369,7 @@ func TestOpenAIAccess(t *testing.T) {
 func TestOpenAIErrorsOmitPrompts(t *testing.T) {
 	_, syntax := openai.ParseRequest(route.Named(route.Chat), []byte(`{"model":"m","prompt":"private",}`))
 	_, list := openai.ParseRequest(route.Named(route.Chat), []byte(`["private"]`))
-	rejected := newRejection(http.StatusBadRequest, []byte(`{"detail":"private"}`))
+	rejected := wire.NewRejection(http.StatusBadRequest, []byte(`{"detail":"private"}`))
 	for want, err := range map[string]error{
 		"invalid JSON at byte 33": syntax, "expected a JSON object": list, "the model's server reported an error": rejected,
 	} {

@@ -1,15 +1,12 @@
 package gateway
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/rxvision/rxvision/gateway/routing"
@@ -17,84 +14,15 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/route"
-	"github.com/rxvision/rxvision/internal/lru"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
-
-func TestSharesLeaveRoomForOthers(t *testing.T) {
-	s := shares{limit: 100}
-	fill := func(name string) (held int64) {
-		for s.take(tenant{name, true}, 1, 0) == nil {
-			held++
-		}
-		return held
-	}
-	if got := fmt.Sprint(fill("a"), fill("b"), fill("c"), fill("d")); got != "75 18 1 1" {
-		t.Errorf("four tenants got %s, want 75 18 1 1", got)
-	}
-
-	s = shares{limit: 100}
-	if err := s.take(tenant{"a", true}, 94, 0); err != nil {
-		t.Errorf("a tenant's only request: %v", err)
-	}
-	if err := s.take(tenant{"b", true}, 6, 0); !errors.Is(err, errOverShare) {
-		t.Errorf("got %v, want the rest to be kept for small requests", err)
-	}
-	if err := s.take(tenant{"b", false}, 7, 0); !errors.Is(err, errOverLimit) {
-		t.Errorf("got %v, want the limit to hold", err)
-	}
-}
-
-func TestOneNamespaceCannotTakeEverything(t *testing.T) {
-	all := newCapacity(Config{MaxBodies: 4 << 20, MaxInFlight: 4})
-	begin := func(namespace string) *call {
-		c := &call{ctx: t.Context()}
-		c.capacity = all
-		c.tenant = tenant{namespace, true}
-		return c
-	}
-	for range 3 {
-		c := begin("greedy")
-		rxtest.Must(t, errors.Join(c.reserve(1<<20), c.enter()))
-	}
-
-	wantText(t, fmt.Sprint(begin("greedy").reserve(1<<20)),
-		"this namespace's share of the gateway's 4 MiB for requests is in use; retry later")
-	wantText(t, fmt.Sprint(begin("greedy").enter()),
-		"this namespace's share of the in-flight limit of 4 is in use (the gateway's --max-in-flight); retry later")
-	c := begin("other")
-	rxtest.Must(t, errors.Join(c.reserve(1<<19), c.enter()))
-}
-
-func TestProgressHasAnEnd(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := &call{ctx: t.Context(), model: "m", stream: new(clientStream), limits: limits{silence: time.Minute}}
-		ctx := c.watch()
-		for ctx.Err() == nil {
-			c.watchdog.progress()
-			time.Sleep(time.Second)
-		}
-		wantText(t, c.watchdog.explain(context.Cause(ctx)).Error(), `the answer of model "m" took more than 1h0m0s`)
-	})
-}
-
-func TestFalseUsageLocksOutOfOneTenant(t *testing.T) {
-	l := clientLimiter{perMinute: 100, all: lru.New[string, *clientUsage](1)}
-	usage, err := l.enter("alice", time.Now())
-	rxtest.Must(t, err)
-	l.spendTokens(usage, "liar", 1<<32)
-	if l.checkTokens(usage, "liar", time.Now()) == nil {
-		t.Error("the tokens were not charged")
-	}
-	rxtest.Must(t, l.checkTokens(usage, "other", time.Now()))
-}
 
 func TestQueueRefusesEarly(t *testing.T) {
 	g, srv, _ := startLLM(t, nil, pauses(nil))
 	<-chat(t.Context(), srv, chatStream)
-	countsOf(g.router.Table().Models["m"]).slots.answered(DefaultTimeout)
+	stateOf(g.router.Table().Models["m"]).slots.Answered(DefaultTimeout)
 	chat(t.Context(), srv, chatStream)
-	rxtest.Await(t, "one waiting request", func() bool { return g.held.len() == 1 })
+	rxtest.Await(t, "one waiting request", func() bool { return g.queue.Len() == 1 })
 
 	status, body, header := post(t, srv.URL+openai.PathChat, []byte(chatWhole))
 	wantText(t, fmt.Sprint(status, " ", header.Get("Retry-After"), body), "429 60",
@@ -214,5 +142,13 @@ func TestWorkersLearnTheTimeLimit(t *testing.T) {
 	tr.want(200)
 	if got, _ := oip.ParseTimeout(<-received); got.Round(time.Hour) != time.Hour {
 		t.Errorf("the worker got the limit %s, want about an hour", got)
+	}
+}
+
+func TestBodiesLimit(t *testing.T) {
+	for memory, want := range map[int64]int64{1 << 62: 1 << 30, 400 << 20: 200 << 20, 100 << 20: 128 << 20} {
+		if got := bodiesLimit(DefaultMaxBody, memory); got != want {
+			t.Errorf("with GOMEMLIMIT=%d: got %d bytes, want %d", memory, got, want)
+		}
 	}
 }

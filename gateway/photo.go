@@ -11,12 +11,12 @@ import (
 // photo serves POST /v1/models/NAME/TASK. It passes the file on unread: a gateway holds every tenant's traffic, so a
 // replica decodes it.
 func (g *Gateway) photo(x *http1.Exchange, c *call) (answer, error) {
-	if _, err := c.readBody(x); err != nil {
+	if _, err := g.readBody(x, c); err != nil {
 		return nil, err
 	}
 	var keys []oip.Tensor
 	var keyNames []string
-	if versions, missing := g.router.Table().Candidates(c.model, c.ref, c.rollout); missing == nil {
+	if versions, missing := g.router.Table().Candidates(c.model, c.ref, c.grant.Rollout); missing == nil {
 		if f := routing.Preferred(versions).Features; f != nil {
 			var err error
 			if keys, err = fill.QueryKeys(f, x.Query()); err != nil {
@@ -33,7 +33,7 @@ func (g *Gateway) photo(x *http1.Exchange, c *call) (answer, error) {
 	}
 	request.Inputs = append(request.Inputs, keys...)
 
-	response, err := g.pipeline.respond(c, request)
+	response, err := g.respond(c, request)
 	if err != nil {
 		return nil, err
 	}

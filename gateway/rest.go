@@ -1,13 +1,20 @@
 package gateway
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
+	"net/netip"
+	"os"
+	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"github.com/rxvision/rxvision/gateway/observe"
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -48,7 +55,7 @@ func (g *Gateway) serveMetrics(w http.ResponseWriter, r *http.Request) {
 // A handler serves an admitted call.
 type handler func(*Gateway, *http1.Exchange, *call) (answer, error)
 
-// adapters holds the handlers of the routes that run a model. They translate for the pipeline, and do nothing else.
+// adapters holds the handlers of the routes that run a model. They translate a request and choose its policy.
 var adapters = map[route.Codec]handler{
 	route.Tensors: (*Gateway).infer,
 	route.Predict: (*Gateway).predict,
@@ -98,15 +105,16 @@ func (g *Gateway) serve(x *http1.Exchange) {
 	c.method = x.Method()
 	c.path = x.Path()
 	c.client = g.clientAddress(x.RemoteAddr(), x.Header)
-	if c.traced() {
-		c.requestID = tracing.RequestID(x.Header(tracing.RequestHeader))
-		x.SetHeader(tracing.RequestHeader, c.requestID)
+	if observe.Traced(c.route) {
+		c.ids.Request = tracing.RequestID(x.Header(tracing.RequestHeader))
+		x.SetHeader(tracing.RequestHeader, c.ids.Request)
 	}
 	var to responder = x
-	if isRelayed(c.route) {
-		g.relaying.Add(1)
-		defer g.relaying.Add(-1)
+	if needsStream(c.route) {
+		g.streams.Add(1)
+		defer g.streams.Add(-1)
 		c.stream = newClientStream(x, g.cfg.Timeout)
+		c.timeout = 0
 		to = c.stream
 	}
 
@@ -116,7 +124,7 @@ func (g *Gateway) serve(x *http1.Exchange) {
 		defer cancel()
 		a, err = g.handle(x, c)
 	}
-	c.leave() // free the in-flight slot first, because the client may read the response slowly
+	c.reservation.Leave() // free the in-flight slot first, because the client may read the response slowly
 	if err != nil {
 		a = g.failure(c, err)
 	}
@@ -148,12 +156,10 @@ func (g *Gateway) find(x *http1.Exchange) (route.Match, bool) {
 
 // handle admits and runs a call.
 func (g *Gateway) handle(x *http1.Exchange, c *call) (answer, error) {
-	admit := g.admitter.admit
-	if c.route.NamesModelInBody() {
-		admit = g.admitter.admitBody
-	}
-	if err := admit(c, x.Header); err != nil {
-		return nil, err
+	if !c.route.NamesModelInBody() { // otherwise the adapter admits the call
+		if err := g.admit(c, x.Header); err != nil {
+			return nil, err
+		}
 	}
 	if c.route.Infers() {
 		return adapters[c.route.Codec](g, x, c)
@@ -163,11 +169,11 @@ func (g *Gateway) handle(x *http1.Exchange, c *call) (answer, error) {
 
 // describeAnswer sets the headers that tell where an answer comes from.
 func (c *call) describeAnswer(to responder) {
-	if c.cache != "" {
-		to.SetHeader(cacheHeader, c.cache)
+	if c.result.Cache != "" {
+		to.SetHeader(cacheHeader, c.result.Cache)
 	}
-	if c.version != 0 && c.route.Infers() {
-		to.SetHeader(oip.HeaderModelVersion, strconv.FormatUint(c.version, 10))
+	if c.result.Version != 0 && c.route.Infers() {
+		to.SetHeader(oip.HeaderModelVersion, strconv.FormatUint(c.result.Version, 10))
 	}
 }
 
@@ -176,7 +182,7 @@ var requestHeaders = []string{"Content-Type", oip.HeaderLength}
 
 // infer forwards a request unchanged, unless it is cacheable or has options for the gateway.
 func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
-	body, err := c.readBody(x)
+	body, err := g.readBody(x, c)
 	if err != nil {
 		return nil, err
 	}
@@ -186,9 +192,9 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
 	}
 	// A length of 0 means that the body is raw tensor data. Only the worker can decode such a request, so it bypasses
 	// the cache.
-	cached := g.pipeline.cachedVersion(c) != nil && length != 0
+	cached := g.cachedVersion(c) != nil && length != 0
 	if cached || mayHaveOptions(body, length) {
-		if err := c.reserveTensors(body, length); err != nil {
+		if err := c.reservation.ReserveTensors(body, length); err != nil {
 			return nil, err
 		}
 		r, err := oip.DecodeRequest(body, length)
@@ -196,15 +202,14 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
 			return nil, err
 		}
 		if cached {
-			response, err := g.pipeline.respond(c, r)
+			response, err := g.respond(c, r)
 			if err != nil {
 				return nil, err
 			}
 			head, tail, err := response.Encode(nil, r)
 			return &encoded{head, tail}, err
 		}
-		c.readOptions(r)
-		return g.pipeline.forward(c, c.binary(r))
+		return asTensors(g.forward(c, tensorPolicy(c, r), c.binary(r)))
 	}
 	var fields [4]http1.Field
 	head := fields[:0]
@@ -216,12 +221,13 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
 	if length == 0 { // the header selects the format of the response to a raw request
 		head = append(head, http1.Field{Name: "Accept", Value: x.Header("Accept")})
 	}
-	return g.pipeline.forward(c, encodedRequest{header: head, body: [][]byte{body}}.composer())
+	message := wire.Request{Header: head, Body: [][]byte{body}}
+	return asTensors(g.forward(c, tensorPolicy(c, &oip.Request{}), unchanged(message)))
 }
 
 // predict serves a KServe V1 inference.
 func (g *Gateway) predict(x *http1.Exchange, c *call) (answer, error) {
-	body, err := c.readBody(x)
+	body, err := g.readBody(x, c)
 	if err != nil {
 		return nil, err
 	}
@@ -229,17 +235,71 @@ func (g *Gateway) predict(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := c.reserveTensors(body, -1); err != nil {
+	if err := c.reservation.ReserveTensors(body, -1); err != nil {
 		return nil, err
 	}
 	r, err := oip.DecodePredict(body, m.Inputs)
 	if err != nil {
 		return nil, err
 	}
-	response, err := g.pipeline.respond(c, r)
+	response, err := g.respond(c, r)
 	if err != nil {
 		return nil, err
 	}
 	text, err := response.EncodePredictions()
 	return &encoded{head: text}, err
+}
+
+// clientAddress returns the address of the client behind a connection from remote. If remote is a trusted proxy, that
+// is the last address in X-Forwarded-For. Earlier ones were chosen by the client.
+func (g *Gateway) clientAddress(remote string, header func(name string) string) string {
+	if len(g.cfg.TrustedProxies) == 0 {
+		return remote
+	}
+	peer, err := netip.ParseAddrPort(remote)
+	contains := func(p netip.Prefix) bool { return p.Contains(peer.Addr().Unmap()) }
+	if err != nil || !slices.ContainsFunc(g.cfg.TrustedProxies, contains) {
+		return remote
+	}
+	list := header("X-Forwarded-For")
+	client, err := netip.ParseAddr(strings.TrimSpace(list[strings.LastIndexByte(list, ',')+1:]))
+	if err != nil {
+		return remote
+	}
+	return client.Unmap().WithZone("").String()
+}
+
+// readBody is like readInto with a pooled buffer, which the call keeps until it is freed.
+func (g *Gateway) readBody(x *http1.Exchange, c *call) ([]byte, error) {
+	c.in = wire.GetBuffer()
+	return g.readInto(c.in, x, c)
+}
+
+// readInto reads the request body. It runs before the request takes an in-flight slot, so that a slow sender cannot
+// block other clients. Memory is reserved as bytes arrive, regardless of Content-Length.
+func (g *Gateway) readInto(buffer *[]byte, x *http1.Exchange, c *call) ([]byte, error) {
+	limit := g.cfg.MaxBody
+	if x.ContentLength() > limit {
+		return nil, oip.TooLarge(x.ContentLength(), limit, wire.BodySetting)
+	}
+	if err := c.reservation.Reserve(int64(cap(*buffer))); err != nil {
+		return nil, err
+	}
+	b, err := x.ReadBody(*buffer, limit, c.reservation.Reserve)
+	*buffer = b
+	var big *http.MaxBytesError
+	switch {
+	case err == nil, oip.StatusOf(err) != 0:
+		return b, err
+	case errors.As(err, &big):
+		return nil, oip.TooLarge(x.ContentLength(), big.Limit, wire.BodySetting)
+	case errors.Is(err, http1.ErrUnsupportedEncoding):
+		return nil, oip.Errorf(415, "%s", err)
+	case errors.Is(err, http1.ErrDecompress):
+		return nil, oip.Errorf(400, "%s", err)
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return nil, oip.Errorf(408, "the body was not received within %s (the gateway's --timeout): got %d bytes",
+			g.cfg.Timeout, len(b))
+	}
+	return nil, oip.Errorf(400, "the body ended early, after %d bytes", len(b))
 }

@@ -3,7 +3,6 @@ package gateway
 import (
 	"io"
 	"net/http"
-	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -12,28 +11,6 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
-
-// TestRetriesAreBudgeted checks that retries add little load when every replica drops its connections.
-func TestRetriesAreBudgeted(t *testing.T) {
-	r := startRegion(t)
-	g, srv := startGateway(t, r, nil)
-	breaking := func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
-	one, first := fakeWorker(t, breaking)
-	two, second := fakeWorker(t, breaking)
-	three, third := fakeWorker(t, breaking)
-	r.send(routesFor(nil, one, two, three))
-	awaitRoutes(t, g, ready(3))
-	countsOf(g.router.Table().Models["m"]).retries.spent.Store(retryBurst - 10_000)
-	const n = 300
-	for i := range n {
-		if code, _, _ := post(t, srv.URL+"/v2/models/m/infer", []byte(strconv.Itoa(i))); code != 502 && code != 503 {
-			t.Fatal(code)
-		}
-	}
-	if calls := first.Load() + second.Load() + third.Load(); calls > n+10+n*retryShare/1000+1 {
-		t.Errorf("workers got %d calls for %d requests, which exceeds the retry budget", calls, n)
-	}
-}
 
 // TestHedge checks that a second replica responds when the first hangs, and that the first attempt is canceled.
 func TestHedge(t *testing.T) {
@@ -58,7 +35,7 @@ func TestHedge(t *testing.T) {
 	for ended.Load() != startedAt.Load() {
 		time.Sleep(time.Millisecond)
 	}
-	if g.retrier.hedges.Load() == 0 {
+	if g.attempts.Hedges.Load() == 0 {
 		t.Error("no hedge was counted")
 	}
 }
@@ -95,7 +72,7 @@ func TestRetrySubtractsElapsedTimeOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, err := oip.DecodeRequest(request.body[0], len(request.body[0]))
+		r, err := oip.DecodeRequest(request.Body[0], len(request.Body[0]))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -202,7 +202,7 @@ func TestSettingsOnAllRoutes(t *testing.T) {
 			if t.want(429).Get("Retry-After") == "" {
 				t.Error("the refusal has no Retry-After")
 			}
-			rxtest.Await(t, "all memory to be free", func() bool { return t.gateway.capacity.memory.used() == 0 })
+			rxtest.Await(t, "all memory to be free", func() bool { return t.gateway.capacity.MemoryUsed() == 0 })
 		}},
 		"access": {nil, func(t *trial) {
 			t.start(routesFor(nil, t.replica(servesAll)), func(c *Config) { c.Authorizer = onlyModel("other") })

@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"github.com/rxvision/rxvision/gateway/admission"
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -30,10 +32,10 @@ const (
 // rpcServer returns the gRPC server for connections handed over by http1.
 func (g *Gateway) rpcServer() *grpcserver.Server {
 	s := grpcserver.New(grpcserver.Config{
-		Codec: oip.Codec(), MaxMessage: int(min(g.cfg.MaxBody, math.MaxInt32)), MessageSetting: bodySetting,
+		Codec: oip.Codec(), MaxMessage: int(min(g.cfg.MaxBody, math.MaxInt32)), MessageSetting: wire.BodySetting,
 		MaxStreams: maxStreams, MaxHeader: maxHeader,
 		MessageTimeout: g.cfg.Timeout, CallTimeout: g.cfg.Timeout, IdleTimeout: idleTimeout, Admit: g.precheck,
-		Hold: g.capacity.holdMessage, ErrorLog: g.log,
+		Hold: g.capacity.HoldMessage, ErrorLog: g.log,
 	})
 	r := &metadataService{Settings: g.settings(), gateway: g}
 	oip.RegisterServer(s, inferService{g}, r)
@@ -45,7 +47,6 @@ func (g *Gateway) rpcServer() *grpcserver.Server {
 // precheck applies authorization and client limits to a large message before it is read in full. It charges the
 // message to the namespace of its model.
 func (g *Gateway) precheck(ctx context.Context, method string, size int, start []byte) (grpcserver.Holder, error) {
-	c := &call{ctx: ctx, route: inferRoute, client: g.clientOf(ctx)}
 	if method != pb.GRPCInferenceService_ModelInfer_FullMethodName &&
 		method != pb.GRPCInferenceService_ModelStreamInfer_FullMethodName {
 		if size > maxMetadataBytes {
@@ -54,19 +55,16 @@ func (g *Gateway) precheck(ctx context.Context, method string, size int, start [
 		}
 		return nil, nil
 	}
-	if c.model = oip.CalledModel(start); c.model == "" {
+	model := oip.CalledModel(start)
+	if model == "" {
 		return nil, oip.Errorf(400,
 			"expected model_name as the first field of a message of %d bytes: it is not among the first %d", size, len(start))
 	}
-	identity, err := g.admitter.identify(c, c.model, headerOf(ctx))
-	if err == nil {
-		err = g.admitter.clients.peek(identity, time.Now())
-	}
-	memory := &reservation{capacity: g.capacity, tenant: g.admitter.callerAsTenant(identity)}
-	if table := g.router.Table(); table.Models[c.model] != nil {
-		memory.tenant = tenant{table.Models[c.model].Tenant, table.Shared}
-	}
-	return memory.reserve, err
+
+	request := admission.Request{Route: inferRoute, Model: model, Client: g.clientOf(ctx), Arrived: time.Now()}
+	tenant, err := g.admitter.Precheck(ctx, request, headerOf(ctx))
+	memory := g.capacity.For(tenant)
+	return memory.Reserve, err
 }
 
 func (g *Gateway) clientOf(ctx context.Context) string {
@@ -116,11 +114,11 @@ func rpcCall[T any](g *Gateway, c *call, f func(*call) (T, error)) (T, error) {
 		c.ctx, cancel = context.WithTimeoutCause(ctx, g.cfg.Timeout, http1.ErrRequestTimeout)
 		defer cancel()
 	}
-	err := g.admitter.admit(c, headerOf(ctx))
+	err := g.admit(c, headerOf(ctx))
 	var out T
 	if err == nil {
 		out, err = f(c)
-		c.leave()
+		c.reservation.Leave()
 	}
 	status := http.StatusOK
 	if err != nil {
@@ -134,15 +132,15 @@ func rpcCall[T any](g *Gateway, c *call, f func(*call) (T, error)) (T, error) {
 // ModelInfer implements oip.InferServer.
 func (g inferService) ModelInfer(ctx context.Context, in *oip.InferCall) (response *oip.Response, err error) {
 	c := g.beginRPC(ctx, route.Infer, in.Model, in.Version)
-	c.requestID = tracing.RPCRequestID(ctx, oip.IsStream(ctx), in.ID)
+	c.ids.Request = tracing.RPCRequestID(ctx, oip.IsStream(ctx), in.ID)
 	defer func() {
 		if response == nil { // also covers panics
 			g.free(c)
 		}
 	}()
 	response, err = rpcCall(g.Gateway, c, func(c *call) (*oip.Response, error) { return g.inferRPC(c, in) })
-	if c.cache != "" {
-		_ = grpc.SetHeader(ctx, metadata.Pairs(cacheHeader, c.cache)) // fails on a stream after the first response
+	if c.result.Cache != "" {
+		_ = grpc.SetHeader(ctx, metadata.Pairs(cacheHeader, c.result.Cache)) // fails on a stream after the first response
 	}
 	if err != nil {
 		return nil, err
@@ -153,19 +151,19 @@ func (g inferService) ModelInfer(ctx context.Context, in *oip.InferCall) (respon
 
 // inferRPC forwards the request and the response unchanged, unless the request is cacheable or has a queue timeout.
 func (g *Gateway) inferRPC(c *call, in *oip.InferCall) (*oip.Response, error) {
-	if in.Request.Timeout() > 0 || g.pipeline.cachedVersion(c) != nil {
-		return g.pipeline.respond(c, &in.Request)
+	if in.Request.Timeout() > 0 || g.cachedVersion(c) != nil {
+		return g.respond(c, &in.Request)
 	}
-	c.readOptions(&in.Request)
-	a, err := g.pipeline.forward(c, encodedRequest{header: messageHeader, body: in.Parts()}.composer())
+	message := wire.Request{Header: messageHeader, Body: in.Parts()}
+	a, err := g.forward(c, tensorPolicy(c, &in.Request), unchanged(message))
 	if err != nil {
 		return nil, err
 	}
 	if a.Status != http.StatusOK {
-		return nil, a.asError()
+		return nil, a.AsError()
 	}
-	if bodyEncoding(a.Header) != oip.ContentProtobuf {
-		return a.decode()
+	if a.Encoding() != oip.ContentProtobuf {
+		return a.Decode()
 	}
 	return &oip.Response{Message: a.Body}, nil
 }
@@ -180,7 +178,7 @@ func (r *metadataService) ServerLive(ctx context.Context, _ *pb.ServerLiveReques
 
 func (r *metadataService) ServerReady(ctx context.Context, _ *pb.ServerReadyRequest) (*pb.ServerReadyResponse, error) {
 	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Ready, "", ""), func(*call) (*pb.ServerReadyResponse, error) {
-		return &pb.ServerReadyResponse{Ready: r.gateway.checkReady() == nil}, nil
+		return &pb.ServerReadyResponse{Ready: r.gateway.Ready() == nil}, nil
 	})
 }
 
@@ -249,7 +247,7 @@ func (r *metadataService) RepositoryIndex(
 ) (*pb.RepositoryIndexResponse, error) {
 	c := r.gateway.beginRPC(ctx, route.Index, "", "")
 	return rpcCall(r.gateway, c, func(c *call) (*pb.RepositoryIndexResponse, error) {
-		models, err := r.gateway.admitter.visibleModels(c, headerOf(ctx), acl.ModelRead, acl.ModelInfer)
+		models, err := r.gateway.visibleModels(c, headerOf(ctx), acl.ModelRead, acl.ModelInfer)
 		if err != nil {
 			return nil, err
 		}
@@ -278,7 +276,7 @@ func (r *metadataService) Check(
 	if q.Service != "" && q.Service != pb.GRPCInferenceService_ServiceDesc.ServiceName {
 		return nil, oip.Errorf(404, "unknown service %q; use ModelReady to check a model", errtext.Clip(q.Service))
 	}
-	if r.gateway.checkReady() != nil {
+	if r.gateway.Ready() != nil {
 		return &grpc_health_v1.HealthCheckResponse{Status: grpc_health_v1.HealthCheckResponse_NOT_SERVING}, nil
 	}
 	return &grpc_health_v1.HealthCheckResponse{Status: grpc_health_v1.HealthCheckResponse_SERVING}, nil

@@ -364,7 +364,7 @@ func TestHostileClients(t *testing.T) {
 	}
 	end()
 	<-done
-	for g.capacity.memory.used() != 0 { // wait for the gateway to notice the disconnects
+	for g.capacity.MemoryUsed() != 0 { // wait for the gateway to notice the disconnects
 		time.Sleep(time.Millisecond)
 	}
 }

@@ -25,16 +25,14 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	defer g.cfg.Features.Close()
 	defer background.Wait()
 	defer stopBackground()
-	defer g.reporter.reportTokens(backgroundCtx)
+	defer g.observer.ReportTokens(backgroundCtx)
 	background.Go(func() { g.router.Run(backgroundCtx, g.cfg.Servers, g.cfg.Name, g.log) })
-	background.Go(func() { g.reporter.run(backgroundCtx) })
+	background.Go(func() { g.observer.Run(backgroundCtx) })
 	background.Go(func() { g.outliers.Run(backgroundCtx, g.router) })
-	background.Go(func() { g.access.run(backgroundCtx) })
 	background.Go(func() { g.records.Run(backgroundCtx) })
 	background.Go(func() { g.cfg.Features.Run(backgroundCtx) })
-	defer g.upstream.client.Close()
-	defer g.shadows.queue.Close()
-	defer g.upstream.streams.CloseIdleConnections()
+	defer g.attempts.Close()
+	defer g.mirror.Close()
 	if store, ok := g.cfg.Cache.(io.Closer); ok {
 		defer store.Close()
 	}
@@ -82,7 +80,7 @@ func (g *Gateway) Run(ctx context.Context, web, rpc net.Listener) error {
 	return err
 }
 
-// awaitDrain waits for drainTimeout, calls stopRPC, and then waits for the relayed calls. It returns early
+// awaitDrain waits for drainTimeout, calls stopRPC, and then waits for the streams. It returns early
 // when ctx is done.
 func (g *Gateway) awaitDrain(ctx context.Context, stopRPC func()) {
 	wait := func(d time.Duration) {
@@ -93,11 +91,11 @@ func (g *Gateway) awaitDrain(ctx context.Context, stopRPC func()) {
 	}
 	wait(drainTimeout)
 	stopRPC()
-	if n := g.relaying.Load(); n > 0 && ctx.Err() == nil {
+	if n := g.streams.Load(); n > 0 && ctx.Err() == nil {
 		g.log.Info("waiting for open streams", "streams", n, "limit", g.cfg.StreamDrain)
 	}
-	for g.relaying.Load() > 0 && ctx.Err() == nil {
-		wait(pollInterval)
+	for g.streams.Load() > 0 && ctx.Err() == nil {
+		wait(200 * time.Millisecond)
 	}
 }
 
@@ -107,11 +105,11 @@ var errStopping = oip.Errorf(503, "the gateway is shutting down")
 // errShuttingDown cancels requests that outlast the drain.
 var errShuttingDown = errors.New("request aborted: the gateway is shutting down")
 
-// httpServer returns a server that uses the http1 fast path for everything except metrics and relayed calls.
+// httpServer returns a server that uses the http1 fast path for everything except metrics and streams.
 func (g *Gateway) httpServer() *http1.Server {
 	return &http1.Server{
-		Match:   func(_, path string) bool { return path != metricsPath && !isRelayedPath(path) },
-		Handler: g.serve, Fallback: g.fallbackHandler(), Streams: isRelayedPath,
+		Match:   func(_, path string) bool { return path != metricsPath && !pathNeedsStream(path) },
+		Handler: g.serve, Fallback: g.fallbackHandler(), Streams: pathNeedsStream,
 		TLS: g.cfg.TLS, ErrorLog: g.log,
 		HeaderTimeout: headerTimeout, BodyTimeout: g.cfg.Timeout, RequestTimeout: g.cfg.Timeout, IdleTimeout: idleTimeout,
 		WriteTimeout: g.cfg.Timeout, // a client that stops reading must not pin the response forever
@@ -119,7 +117,7 @@ func (g *Gateway) httpServer() *http1.Server {
 	}
 }
 
-func isRelayedPath(path string) bool {
+func pathNeedsStream(path string) bool {
 	m, found := route.Find(path)
-	return found && isRelayed(m.Route)
+	return found && needsStream(m.Route)
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 )
@@ -17,22 +18,23 @@ func (g *Gateway) service(x *http1.Exchange, c *call) (answer, error) {
 	if strings.ContainsFunc(query, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return nil, oip.Errorf(http.StatusBadRequest, "the query has characters that need percent-encoding")
 	}
-	if err := g.pipeline.prepare(c); err != nil {
+	p, err := g.servicePolicy(c)
+	if err != nil {
 		return nil, err
 	}
-	body, err := c.readBody(x)
+	body, err := g.readInto(new([]byte), x, c) // a long call should not be charged for a large pooled buffer
 	if err != nil {
 		return nil, err
 	}
 
 	target := url.URL{Path: "/v1/models/" + c.model + "/http/" + c.part, RawQuery: query}
-	request := encodedRequest{body: [][]byte{body}, relay: &relay{method: c.method, path: target.String(), opaque: true}}
+	request := wire.Request{Protocol: wire.Opaque, Method: c.method, Path: target.String(), Body: [][]byte{body}}
 	for _, name := range []string{"Content-Type", "Accept"} { // nothing else, and thus no credentials
 		if value := x.Header(name); value != "" {
-			request.header = append(request.header, http1.Field{Name: name, Value: value})
+			request.Header = append(request.Header, http1.Field{Name: name, Value: value})
 		}
 	}
-	a, err := g.pipeline.forward(c, request.composer())
+	a, err := g.forward(c, p, unchanged(request))
 	if err != nil {
 		return nil, err
 	}

@@ -21,7 +21,7 @@ func (g *Gateway) settings() *oip.Settings {
 
 // serveSettings serves an admitted REST call to oip.Settings. The call needs no token, so its body must be small.
 func (g *Gateway) serveSettings(x *http1.Exchange, c *call) (answer, error) {
-	body, err := x.ReadBody(nil, maxMetadataBytes, c.reserve)
+	body, err := x.ReadBody(nil, maxMetadataBytes, c.reservation.Reserve)
 	if err != nil && oip.StatusOf(err) == 0 {
 		err = oip.Errorf(http.StatusBadRequest, "expected settings of at most %d bytes: %v", maxMetadataBytes, err)
 	}

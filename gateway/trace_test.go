@@ -60,7 +60,7 @@ func TestTrace(t *testing.T) {
 		if resp.StatusCode != 200 {
 			t.Fatalf("%d %s", resp.StatusCode, b)
 		}
-		attempts = int(g.retrier.retries.Load()) + 1
+		attempts = int(g.attempts.Retries.Load()) + 1
 	}
 	front.stop()
 	stop()

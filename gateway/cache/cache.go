@@ -4,14 +4,10 @@ package cache
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
-
-	"github.com/rxvision/rxvision/internal/inference/oip"
 )
 
 // Store holds encoded responses. Get returns nil for a missing key. A store may drop entries or fail at any time.
@@ -39,8 +35,8 @@ func New(store Store, log *slog.Logger) *Cache {
 func (c *Cache) Failures() int64 { return c.failures.Load() }
 
 // Loader computes a missing response and reports whether it may be stored. If shared is true, other requests may be
-// waiting for the result, so the loader should finish even if its own client leaves.
-type Loader func(shared bool) (r *oip.Response, keep bool, err error)
+// waiting for the result, so the loader should finish even if its own client leaves. The cache keeps the value.
+type Loader func(shared bool) (value []byte, keep bool, err error)
 
 // flight is a load in progress.
 type flight struct {
@@ -49,21 +45,20 @@ type flight struct {
 	err   error
 }
 
-// Get returns the response for key. If the store has no readable entry, Get calls the loader. The result counts as a
-// hit if the loader was not called. The tensors of the response are shared and must not be modified.
-func (c *Cache) Get(ctx context.Context, key string, load Loader) (r *oip.Response, hit bool, err error) {
+// Get passes the value for key to read, which may keep it but must not modify it. If the store has no entry, or read
+// rejects it, Get calls the loader. The result counts as a hit if the loader was not called.
+func (c *Cache) Get(ctx context.Context, key string, load Loader, read func([]byte) error) (hit bool, err error) {
 	value, err := c.store.Get(context.WithoutCancel(ctx), key)
 	if err == nil && value != nil {
-		if r, err = unpack(value); err == nil {
-			return r, true, nil
+		if err = read(value); err == nil {
+			return true, nil
 		}
 	}
 	c.failed(err)
 	if value, hit, err = c.coalesce(ctx, key, load); err != nil {
-		return nil, false, err
+		return false, err
 	}
-	r, err = unpack(value)
-	return r, hit, err
+	return hit, read(value)
 }
 
 // coalesce starts loading key, or waits for the result if another request is already loading it.
@@ -97,13 +92,9 @@ func (c *Cache) coalesce(ctx context.Context, key string, load Loader) (value []
 	return f.value, false, f.err
 }
 
-// fill loads, encodes and stores a response.
+// fill loads and stores a response.
 func (c *Cache) fill(ctx context.Context, key string, load Loader, shared bool) ([]byte, error) {
-	r, keep, err := load(shared)
-	if err != nil {
-		return nil, err
-	}
-	value, err := pack(r)
+	value, keep, err := load(shared)
 	if err == nil && keep {
 		c.failed(c.store.Put(context.WithoutCancel(ctx), key, value))
 	}
@@ -119,22 +110,4 @@ func (c *Cache) failed(err error) {
 			c.log.Warn("response cache failed; forwarding to the model", "error", err)
 		}
 	}
-}
-
-// pack encodes a response in the binary format, prefixed with the 4-byte length of the JSON header.
-func pack(r *oip.Response) ([]byte, error) {
-	head, tail, err := r.Encode(make([]byte, 4), &oip.Request{BinaryOutput: true})
-	if err != nil {
-		return nil, err
-	}
-	binary.LittleEndian.PutUint32(head, uint32(len(head)-4))
-	return slices.Concat(append([][]byte{head}, tail...)...), nil
-}
-
-// unpack reverses pack. The tensors alias b.
-func unpack(b []byte) (*oip.Response, error) {
-	if len(b) < 4 || int64(binary.LittleEndian.Uint32(b)) > int64(len(b)-4) {
-		return nil, errors.New("corrupt response cache entry")
-	}
-	return oip.DecodeResponse(b[4:], int(binary.LittleEndian.Uint32(b)))
 }

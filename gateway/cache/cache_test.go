@@ -21,22 +21,39 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // be corrupt.
 func TestFailuresAreNotShared(t *testing.T) {
 	s := New(NewMemory(1<<20), slog.New(slog.DiscardHandler))
-	good := func(bool) (*oip.Response, bool, error) {
+	good := func(bool) ([]byte, bool, error) {
 		y := oip.FromFloat32("y", []int64{1}, []float32{1})
-		return &oip.Response{ModelName: "m", Outputs: []oip.Tensor{y}}, true, nil
+		entry, err := PackTensors(&oip.Response{ModelName: "m", Outputs: []oip.Tensor{y}})
+		return entry, true, err
+	}
+	get := func(key string) (r *oip.Response, hit bool, err error) {
+		hit, err = s.Get(t.Context(), key, good, func(entry []byte) (err error) {
+			r, err = UnpackTensors(entry)
+			return err
+		})
+		return r, hit, err
 	}
 	f := &flight{done: make(chan struct{}), err: context.DeadlineExceeded}
 	close(f.done)
 	s.flights["k"] = f
-	if r, hit, err := s.Get(t.Context(), "k", good); err != nil || hit || r.ModelName != "m" {
+	if r, hit, err := get("k"); err != nil || hit || r.ModelName != "m" {
 		t.Errorf("after a failed shared load: Get = %+v, %t, %v", r, hit, err)
 	}
 	if err := s.store.Put(t.Context(), "torn", []byte("\x01\x00\x00\x00{")); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []bool{false, true} {
-		if r, hit, err := s.Get(t.Context(), "torn", good); err != nil || hit != want || r.ModelName != "m" {
+		if r, hit, err := get("torn"); err != nil || hit != want || r.ModelName != "m" {
 			t.Errorf("corrupt entry: Get = %+v, %t, %v", r, hit, err)
+		}
+	}
+}
+
+func TestTornBody(t *testing.T) {
+	entry := PackBody([]byte("text"))
+	for size := range len(entry) {
+		if body, err := UnpackBody(entry[:size]); err == nil {
+			t.Errorf("%d bytes: got %q, want an error", size, body)
 		}
 	}
 }

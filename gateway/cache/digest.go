@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"encoding/json"
+	"fmt"
 	"slices"
 	"strconv"
 
@@ -38,6 +39,11 @@ func Digest(r *oip.Request) string {
 		number(int64(o.Classes))
 	}
 	return hex.EncodeToString(h.Sum(nil))
+}
+
+// DigestBody is like Digest for a body that is sent to a route as it is. It never equals a result of Digest.
+func DigestBody(route string, body []byte) string {
+	return fmt.Sprintf("%s/%x", route, sha256.Sum256(body))
 }
 
 func parameters(write func([]byte), all map[string]any) {

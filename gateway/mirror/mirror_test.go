@@ -7,8 +7,8 @@ import (
 	"testing/synctest"
 )
 
-// fill adds replays that wait for a channel until the queue refuses one. It returns how many it has added.
-func fill(q *Queue, tenant string, bytes int64, release <-chan struct{}, finished *atomic.Int64) (added int) {
+// fillUp adds replays that wait for a channel until the queue refuses one. It returns how many it has added.
+func fillUp(q *Queue, tenant string, bytes int64, release <-chan struct{}, finished *atomic.Int64) (added int) {
 	replay := func(ctx context.Context) {
 		select {
 		case <-release:
@@ -36,13 +36,13 @@ func TestSlowTenantBlocksNoOther(t *testing.T) {
 				q := NewQueue()
 				defer q.Close()
 				var finished atomic.Int64
-				if got := fill(q, "slow", c.bytes, nil, &finished); got != c.slow {
+				if got := fillUp(q, "slow", c.bytes, nil, &finished); got != c.slow {
 					t.Errorf("the first tenant added %d replays, want %d", got, c.slow)
 				}
 
 				for round := 1; round <= 2; round++ { // finished replays make room
 					release := make(chan struct{})
-					fill(q, "other", c.bytes, release, &finished)
+					fillUp(q, "other", c.bytes, release, &finished)
 					close(release)
 					synctest.Wait()
 					if got := int(finished.Load()); got != round*c.other {

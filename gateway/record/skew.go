@@ -73,8 +73,14 @@ func readSkew(ctx context.Context, bucket *cloud.Bucket) (map[string]skewReport,
 	return reports, nil
 }
 
-// CollectSkew sends the metrics of the newest skew reports.
-func (r *Recorder) CollectSkew(ch chan<- prometheus.Metric) {
+// Describe implements prometheus.Collector.
+func (r *Recorder) Describe(out chan<- *prometheus.Desc) {
+	out <- metric.GatewaySkewTime.Desc()
+	out <- metric.GatewaySkewValues.Desc()
+}
+
+// Collect sends the metrics of the newest skew reports.
+func (r *Recorder) Collect(ch chan<- prometheus.Metric) {
 	reports := r.skew.Load()
 	if reports == nil {
 		return

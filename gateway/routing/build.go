@@ -22,14 +22,14 @@ import (
 func (r *Router) buildModel(route *pb.ModelRoute, live map[string]*Replica) (*Model, error) {
 	old := r.Table().Models[route.Name]
 	if old == nil {
-		old = &Model{Metrics: r.newMetrics(), CanaryMetrics: new(canary.Metrics)}
+		old = &Model{State: r.newState(), CanaryMetrics: new(canary.Metrics)}
 	}
 	m := &Model{
 		Name:          route.Name,
 		aliases:       route.Aliases,
 		Rollouts:      canary.Update(old.Rollouts, route.Trials, old.CanaryMetrics),
 		CanaryMetrics: old.CanaryMetrics,
-		Metrics:       old.Metrics,
+		State:         old.State,
 	}
 	for _, rollout := range m.Rollouts {
 		m.Canaries = append(m.Canaries, &Version{Number: rollout.Version, Rollout: rollout})

@@ -36,13 +36,13 @@ type Router struct {
 	routes  map[string]*pb.ModelRoute
 	reuse   map[string]*Replica // by allocation and address
 
-	newMetrics func() any
+	newState func() any
 }
 
 // NewRouter returns a router with the routes saved in file, if any. An empty name disables saving.
-// The router calls newMetrics to initialize Model.Metrics when it first sees a model.
-func NewRouter(file string, newMetrics func() any) (*Router, error) {
-	r := &Router{file: file, newMetrics: newMetrics, routes: map[string]*pb.ModelRoute{}}
+// The router calls newState to initialize Model.State when it first sees a model.
+func NewRouter(file string, newState func() any) (*Router, error) {
+	r := &Router{file: file, newState: newState, routes: map[string]*pb.ModelRoute{}}
 	r.current.Store(&Table{changed: make(chan struct{})})
 	if file == "" {
 		return r, nil

@@ -45,7 +45,7 @@ type Model struct {
 
 	// These survive route updates for as long as the model exists.
 	CanaryMetrics *canary.Metrics
-	Metrics       any // owned by the caller; see NewRouter
+	State         any // owned by the caller; see NewRouter
 }
 
 // Version is a model version and its replicas. The canaries of a rollout form a Version of their own, so that

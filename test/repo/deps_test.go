@@ -151,8 +151,15 @@ var rules = []rule{
 
 	{"gateway/routing", []string{"canary"}, "it chooses replicas but never talks to them"},
 	{"gateway/fill", []string{"feast", "routing"}, "it turns keys into tensors but never sends them"},
+	{"gateway/wire", []string{"routing"}, "it describes messages but never sends them"},
+	{"gateway/admission", []string{"auth", "canary", "routing", "share", "wire"}, stageWhy},
+	{"gateway/queue", []string{"canary", "routing", "share", "wire"}, stageWhy},
+	{"gateway/attempt", []string{"canary", "routing", "wire"}, stageWhy},
+	{"gateway/mirror", []string{"canary", "fill", "routing", "share", "wire"}, stageWhy},
+	{"gateway/observe", []string{"canary", "routing"}, stageWhy},
 	{"gateway", []string{
-		"auth", "cache", "canary", "feast", "fill", "mirror", "record", "routing",
+		"admission", "attempt", "auth", "cache", "feast", "fill", "mirror", "observe", "queue", "record", "routing",
+		"share", "wire",
 	}, "inference must not depend on the leader or on worker internals"},
 	{"gateway/daemon", []string{
 		"auth", "cache", "feast", "gateway", "routing",
@@ -234,6 +241,8 @@ var rules = []rule{
 
 	{"test/rxlab", []string{"sim", "swarm"}, "it simulates and measures every part; nothing imports it"},
 }
+
+const stageWhy = "a stage knows only its own input, and neither another stage nor package gateway"
 
 // shared lists the packages that any package in internal may import.
 var shared = []string{
