@@ -87,10 +87,11 @@ test: ## run the quick tests; needs no root and installs nothing
 	@$(call go_test,quick,$(if $(filter ./...,$(PKG)),./agent ./raftstore) $(PKG))
 deps: ## install what the other tiers need: lists the Debian packages, enables no service; requires root
 	@echo "deps: Debian packages: $(call debs,test platform)"
-	@echo "deps: programs in out/: $(notdir $(TEST_PROGRAMS))"
+	@echo "deps: programs in out/: $(notdir $(TEST_PROGRAMS)) checks"
 	@$(MAKE) -j2 debian $(TEST_PROGRAMS)
+	@$(MAKE) checks
 test-integration: build ort ## run lint, the race detector, and tests with real peers; requires root and make deps
-	@$(MAKE) -j2 --keep-going integration-with-race integration-without-race lint nomad-api-suite || \
+	@$(MAKE) -j2 --keep-going integration-with-race integration-without-race lint test-python nomad-api-suite || \
 	  { sed -sn '/not listed/p; /^=== Failed/,/^DONE/p' out/integration-*.log; exit 1; }
 integration-with-race integration-without-race: PARALLEL = $$(nproc)
 integration-with-race:
@@ -101,7 +102,8 @@ integration-without-race:
 test-long: ## run or resume the slow tests, for hours; PARTS selects; requires root and make deps
 	@tools/test-long.sh '$(PARTS)' $(LONG_PARTS)
 # The linter's cache holds absolute paths, so checkouts must not share it.
-lint: out/tools/golangci-lint out/tools/licences ## check the style, and that `make licences` has run
+lint: out/tools/golangci-lint out/tools/licences checks ## check the style, and that `make licences` has run
+	out/tools/checks/bin/ruff check
 	GOLANGCI_LINT_CACHE=$(CURDIR)/out/lint-cache GOGC=400 GOMEMLIMIT=3GiB nice $< run $(PKG)
 	out/tools/licences ./cmd/rxvision | diff THIRD_PARTY.md - # update with make licences
 fmt: out/tools/golangci-lint ## format the code
@@ -211,6 +213,8 @@ test-gpu: build ort resnet18 ## on a GPU host: run doctor --gpu, and compare rea
 	@export RXVISION_ORT_LIBRARY=$(abspath $(GPU_RUNTIME))/libonnxruntime.so.1; status=0; \
 	  $(RX) doctor --gpu agent || status=1; \
 	  $(call go_test,long/cuda,-run '^Test(GPUAnswers|RealGPU)$$' ./agent/gpu ./test/e2e) || status=1; exit $$status
+test-python: checks #: the unit tests of the programs in internal/jobgen that need no PyTorch
+	for file in quality/test_program.py convert/test_files.py; do out/tools/checks/bin/python -B internal/jobgen/$$file -b; done
 test-quiet-hour: build ort #: normal load must cause no alert for QUIET_FOR (1h)
 	@$(call long,QuietHour$$,-timeout 0 ./test/e2e -quiet.duration $(or $(QUIET_FOR),1h))
 nomad-api-suite: build #: the core tests of Nomad's Go client; RUN=REGEX selects
@@ -340,6 +344,8 @@ clients: debian #: tritonclient and kserve
 	@tools/peers/clients/get.sh out/clients
 cuda: build #: the CUDA runtime with stubs (4 GB); x86-64 only
 	@tools/cuda/get.sh $(RX) out/cuda
+checks: #: ruff, schemathesis and the libraries of test-python (600 MB)
+	@$(call pip,tools/python/checks.txt,checks)
 python: #: PyTorch, MLflow and other libraries (7 GB)
 	@$(call pip,tools/python/requirements.txt,python)
 llm: python #: llama.cpp and small language models (1.4 GB)

@@ -130,7 +130,8 @@ def main():
         served = np.array(predict(patients.patient_id.tolist())[1]["outputs"][0]["data"])
         if not np.allclose(served, expected, atol=0.01):
             sys.exit(f"the answers differ from scikit-learn's by up to {abs(served - expected).max()}")
-        print(f"Served {len(served)} patients by their ID. All answers equal scikit-learn's; the first is {served[0]:.1f}.")
+        print(f"Served {len(served)} patients by their ID. "
+              f"All answers equal scikit-learn's; the first is {served[0]:.1f}.")
         print("An unknown patient gets", *predict([9999]))
 
         if started and sys.stdin.isatty():

@@ -59,7 +59,8 @@ def write_config():
     keys = ["input_size", "interpolation", "crop_pct", "crop_mode", "mean", "std"]
     classes = timm.data.ImageNetInfo()
     names = [classes.index_to_description(i).split(",")[0] for i in range(1000)]
-    config = {"num_classes": 1000, "pretrained_cfg": {k: published["pretrained_cfg"][k] for k in keys}, "label_names": names}
+    config = {"num_classes": 1000, "pretrained_cfg": {k: published["pretrained_cfg"][k] for k in keys},
+              "label_names": names}
     (HERE / "config.json").write_text(json.dumps(config) + "\n")
 
 

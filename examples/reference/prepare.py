@@ -1,4 +1,4 @@
-"""prepare.py PHOTOS DATA writes the training and test sets, Feast's source and the pretrained weights to the folder DATA.
+"""prepare.py PHOTOS DATA writes the training and test sets, Feast's source and the pretrained weights into DATA.
 
 PHOTOS has more than 40 photos, and a labels.csv with the columns file, class (from 0) and label. The weights come from
 the Hugging Face Hub. The sellers are made up: each one mostly lists one kind of product.

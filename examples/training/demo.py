@@ -100,7 +100,8 @@ def start_training(name):
 
 def attempts(job):
     """Returns the allocations of a job's rank 0, oldest first."""
-    return sorted((a for a in api(f"/job/{job}/allocations") if a["Name"].endswith("[0]")), key=lambda a: a["CreateIndex"])
+    return sorted((a for a in api(f"/job/{job}/allocations") if a["Name"].endswith("[0]")),
+                  key=lambda a: a["CreateIndex"])
 
 
 def printed(alloc, pattern, stream="stdout"):

@@ -13,7 +13,7 @@ import boto3
 from botocore.exceptions import ClientError
 from moto.server import ThreadedMotoServer
 
-import gaps
+import gaps  # noqa: F401 (importing it patches the simulator)
 
 
 logging.getLogger("werkzeug").setLevel(logging.ERROR)

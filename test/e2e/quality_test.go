@@ -41,11 +41,6 @@ func TestCommandStartsWorkers(t *testing.T) {
 // qualityData returns a path in the data that tools/models/quality.py has written.
 func qualityData(name string) string { return rxtest.Path("out/models/quality/" + name) }
 
-func TestQualityProgram(t *testing.T) {
-	rxtest.Require(t, rxtest.Part("quality"))
-	newFolder(t, nil).with(pinnedPython()).run(0, "-B", rxtest.Path("internal/jobgen/quality/test_program.py"))
-}
-
 // TestQualityOfRealModels compares the scores with those of the Python libraries, and optimizes ResNet-50.
 func TestQualityOfRealModels(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("quality"))

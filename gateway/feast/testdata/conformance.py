@@ -202,7 +202,10 @@ def main(rxvision, seed="1", rows="1000", only=None):
     with p.Servers() as servers:
         redis, postgres = servers.redis(), servers.postgres()
         versioned = {"enable_online_feature_view_versioning": True}
-        file = lambda name: {"path": f"{servers.folder}/{name}/registry.db"}
+
+        def file(name):
+            return {"path": f"{servers.folder}/{name}/registry.db"}
+
         for name, registry, online, settings in [
             ("redis", p.sql_registry(postgres) | versioned, p.redis_store(redis), {}),
             ("postgres", file("postgres-project") | versioned, p.postgres_store(postgres), {}),

@@ -23,7 +23,10 @@ with p.Servers() as servers:
     store, _ = p.create(folder, {"path": f"{folder}/registry.db"}, p.redis_store(port), ROWS, seed=1)
     shutil.copy(f"{folder}/registry.db", here)
     client = redis.Redis(port=port)
-    encode = lambda b: base64.b64encode(b).decode()
+
+    def encode(b):
+        return base64.b64encode(b).decode()
+
     with open(f"{here}/redis.json", "w") as f:
         hashes = [[encode(key)] + [encode(b) for item in sorted(client.hgetall(key).items()) for b in item]
                   for key in sorted(client.keys())]
@@ -43,4 +46,4 @@ with p.Servers() as servers:
     dump = subprocess.check_output([f"{servers.bin}/pg_dump", "-h", "127.0.0.1", "-p", str(port), "-U", "postgres",
                                     "--inserts", "--no-owner", "--exclude-table=feature_view_version_history"])
     with open(f"{here}/postgres.sql.gz", "wb") as f:
-        f.write(gzip.compress(b"".join(l for l in dump.splitlines(True) if not l.startswith(b"\\")), mtime=0))
+        f.write(gzip.compress(b"".join(row for row in dump.splitlines(True) if not row.startswith(b"\\")), mtime=0))

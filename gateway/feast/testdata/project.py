@@ -26,7 +26,7 @@ warnings.simplefilter("ignore")
 import pyarrow as pa
 import pyarrow.parquet as pq
 import yaml
-from feast import Entity, FeatureService, FeatureStore, FeatureView, Field, FileSource, RequestSource, ValueType
+from feast import Entity, FeatureService, FeatureStore, FeatureView, Field, FileSource, RequestSource
 from feast import types as t
 from feast.data_format import ParquetFormat
 from feast.on_demand_feature_view import on_demand_feature_view

@@ -14,10 +14,10 @@ from PIL import Image
 
 sys.path.insert(0, str(Path(__file__).with_name("program")))
 
-import dataset  # noqa: E402
-import optimize  # noqa: E402
-import scores  # noqa: E402
-from serving import Failure, Refusal  # noqa: E402
+import dataset
+import optimize
+import scores
+from serving import Failure, Refusal
 
 
 def photo(width=40, height=20, orientation=1):
@@ -129,23 +129,27 @@ class ProgramTest(unittest.TestCase):
             self.read({**files, "valid/labels/a.txt": "1 5 5 10 10"}, model("detect"))
 
     def test_object_pairs(self):
-        truth = [{"name": "dog", "bbox": [0, 0, 10, 10], "iscrowd": 0}, {"name": "cat", "bbox": [50, 0, 9, 9], "iscrowd": 0}]
+        truth = [{"name": "dog", "bbox": [0, 0, 10, 10], "iscrowd": 0},
+                 {"name": "cat", "bbox": [50, 0, 9, 9], "iscrowd": 0}]
         answer = [found("cat", [0, 0, 10, 10]), found("dog", [20, 20, 30, 30]), found("cat", [50, 0, 59, 9], 0.1)]
         self.assertEqual(scores.pair_objects(truth, answer), [("dog", "cat"), ("", "dog"), ("cat", "")])
 
     def test_digest_covers_names_and_contents(self):
-        digests = [self.data(files).digest() for files in ({"a/x": "1"}, {"a/x": "1", ".b": ""}, {"b/x": "1"}, {"a/x": "2"})]
+        digests = [self.data(files).digest()
+                   for files in ({"a/x": "1"}, {"a/x": "1", ".b": ""}, {"b/x": "1"}, {"a/x": "2"})]
         self.assertEqual([digests.index(d) for d in digests], [0, 0, 2, 3])
 
     def test_neighbors_and_not_cosines_decide(self):
         rng = np.random.default_rng(0)
         original = 10 + rng.normal(size=(200, 16))
         self.assertEqual(scores.agreement("embed", list(original), list(2 * original)).mean(), 1)
-        self.assertLess(scores.agreement("embed", list(original), list(original + rng.normal(size=(200, 16)))).mean(), 0.5)
+        self.assertLess(scores.agreement("embed", list(original), list(original + rng.normal(size=(200, 16)))).mean(),
+                        0.5)
 
     def test_choice(self):
         def choose(count, *candidates):
-            comparison = SimpleNamespace(metric="accuracy", value=0.9, floor=0.89, allowed=0.01, needed=100, count=count)
+            comparison = SimpleNamespace(metric="accuracy", value=0.9, floor=0.89, allowed=0.01, needed=100,
+                                         count=count)
             best, text = optimize.choose(optimize.Candidate("original", alone=10), list(candidates), comparison)
             return best and best.name, text
 
@@ -153,7 +157,8 @@ class ProgramTest(unittest.TestCase):
         self.assertEqual(choose(100, optimize.Candidate("bad", value=0.7, alone=30), good)[0], "good")
         self.assertEqual(choose(100, optimize.Candidate("slow", value=0.9, alone=10))[0], None)
         self.assertEqual(choose(99, good)[0], None)
-        self.assertIn("too small to tell", choose(100, optimize.Candidate("unsure", value=0.9, margin=0.03, alone=20))[1])
+        self.assertIn("too small to tell",
+                      choose(100, optimize.Candidate("unsure", value=0.9, margin=0.03, alone=20))[1])
 
 
 if __name__ == "__main__":

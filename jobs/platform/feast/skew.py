@@ -63,7 +63,8 @@ def sample_rows(records, project):
             continue
         kept = rows[record["service"]]
         for i in range(len(next(iter(record["values"].values())))):
-            keys, values = ({name: column[i] for name, column in record[part].items()} for part in ("entities", "values"))
+            keys, values = ({name: column[i] for name, column in record[part].items()}
+                            for part in ("entities", "values"))
             seen[record["service"]] += 1
             if len(kept) < MAX_ROWS:
                 kept.append((record["time"], keys, values))
@@ -140,7 +141,8 @@ def main():
     parser.add_argument("--repo", default=".", help="directory of feature_store.yaml")
     parser.add_argument("--records", required=True, help="the gateways' --record-to")
     parser.add_argument("--hours", type=float, default=24, help="age of the oldest records to compare (default: 24)")
-    parser.add_argument("--examples", type=int, default=0, help="differences to print for each feature, with keys and values")
+    parser.add_argument("--examples", type=int, default=0,
+                        help="differences to print for each feature, with keys and values")
     args = parser.parse_args()
 
     store = FeatureStore(args.repo)
@@ -161,7 +163,8 @@ def main():
             traceback.print_exc()
             failed.append(name)
 
-    features = {name: {kind: counts[name][kind] for kind in ("compared", "different", *KINDS)} for name in sorted(counts)}
+    features = {name: {kind: counts[name][kind] for kind in ("compared", "different", *KINDS)}
+                for name in sorted(counts)}
     if features:
         print(pd.DataFrame.from_dict(features, orient="index").to_string())
     elif failed:

@@ -1,7 +1,14 @@
 """Writes the checkpoints in this directory with the real libraries: out/tools/python/bin/python generate.py."""
-import os, pathlib, shutil, tempfile
+import os
+import pathlib
+import shutil
+import tempfile
 
-import lightning, safetensors.torch, torch, torch.distributed.checkpoint as dcp, transformers
+import lightning
+import safetensors.torch
+import torch
+import torch.distributed.checkpoint as dcp
+import transformers
 
 here = pathlib.Path(__file__).parent.resolve()
 os.chdir(tempfile.mkdtemp())

@@ -150,7 +150,8 @@ class Data:
         rows, columns = self._table(table)
         column = next((name for name in wanted if name in columns), None)
         if column is None:
-            raise Refusal(f"{table} has no column {some(wanted)}, only {some(columns)}: name that of the photos with --columns")
+            raise Refusal(f"{table} has no column {some(wanted)}, only {some(columns)}: "
+                          "name that of the photos with --columns")
         sources = feature_columns(worker, table, columns)
         items = []
         for key, row, label in rows:
@@ -185,7 +186,8 @@ class Data:
         if worker.takes == "texts":
             return [Item(key, row.get(wanted[0]), label) for key, row, label in rows]
         types = [spec["datatype"] for spec in worker.inputs] * len(wanted)
-        return [Item(key, [typed(row.get(name), t) for name, t in zip(wanted, types)], label) for key, row, label in rows]
+        return [Item(key, [typed(row.get(name), t) for name, t in zip(wanted, types)], label)
+                for key, row, label in rows]
 
     def _table(self, table):
         """Returns the key, the values and the class of each row, and the names of the columns."""
@@ -240,7 +242,8 @@ class Data:
         for a in document["annotations"]:
             image, category = str(a["image_id"]), str(a["category_id"])
             if image not in items or category not in names:
-                raise Refusal(f"{source} has an annotation of image {image} and category {category}, but lacks one of them")
+                raise Refusal(f"{source} has an annotation of image {image} and category {category}, "
+                              "but lacks one of them")
             items[image].truth.append({
                 "name": names[category], "bbox": [float(v) for v in a["bbox"]], "iscrowd": int(a.get("iscrowd", 0)),
                 "segmentation": a.get("segmentation") or None,
@@ -320,7 +323,8 @@ def yolo_object(file, line, names, size, has_keypoints):
         values = values[:4]
     is_valid = len(values) >= 4 and len(values) % 2 == 0 and all(-0.01 <= v <= 1.01 for v in values)
     if number not in names or not is_valid:
-        raise Refusal(f"{file}: expected one of {len(names)} classes and a box or polygon from 0 to 1, got {line!r:.80}")
+        raise Refusal(f"{file}: expected one of {len(names)} classes and a box or polygon from 0 to 1, "
+                      f"got {line!r:.80}")
 
     xs, ys = [v * width for v in values[::2]], [v * height for v in values[1::2]]
     if len(values) == 4:
@@ -437,8 +441,8 @@ def rename_classes(data, items, worker):
     elif worker.labels:
         matches = match_classes(renamed.values(), worker.labels)
         if unknown := sorted(set(renamed.values()) - set(matches)):
-            raise Refusal(f"the model has no class {some(unknown)}; it has {some(worker.labels)}. Classes are matched by "
-                          "name, never by position: rename them, or map them with --class-names")
+            raise Refusal(f"the model has no class {some(unknown)}; it has {some(worker.labels)}. "
+                          "Classes are matched by name, never by position: rename them, or map them with --class-names")
         renamed = {name: matches[new] for name, new in renamed.items()}
     if changed := [f"{name} = {new}" for name, new in renamed.items() if name != new]:
         print("classes that have another name in the model:", some(changed))

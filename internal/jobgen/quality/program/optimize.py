@@ -1,4 +1,4 @@
-"""Finds the fastest int8 version of a model that is as good. Writes result.json, and the model to the folder optimized."""
+"""Finds the fastest int8 version of a model that is as good. Writes result.json, and the model to optimized/."""
 
 import contextlib
 import dataclasses
@@ -25,7 +25,7 @@ from serving import CLIENTS, OBJECT_TASKS, Failure, Refusal, Worker
 COMPARED_TASKS = ("classify", "zero-shot", "detect", "segment", "embed")
 MAX_CALIBRATION, MAX_COMPARED, MIN_INPUTS = 64, 10_000, 8
 MIN_SPEEDUP = 1.1
-# Of ten neighbors, the last is often nearly tied with the next. A good MiniLM keeps 0.89, and one with the defaults 0.8.
+# Of ten neighbors, the last is often nearly tied with the next. A good MiniLM keeps 0.89, one with the defaults 0.8.
 AGREEMENT = {"class": 0.9, "objects": 0.9, "neighbors": 0.85}
 ROUNDS, ROUND_SECONDS = 4, 1.0
 FOLDS = 10
@@ -116,7 +116,7 @@ def model_file(repository, name):
 
 
 def copy_settings(source, target):
-    """Copies a model's folder without its weights, and without samples of exact answers. Returns the ONNX file's path."""
+    """Copies a model's folder without its weights or samples of exact answers. Returns the ONNX file's path."""
     model = onnx.load(source, load_external_data=False)
     weights = {entry.value for t in model.graph.initializer for entry in t.external_data if entry.key == "location"}
     left_out = {source.name, "manifest.json", *(Path(name).name for name in weights)}
@@ -142,8 +142,9 @@ def calibration_tensors(worker, items):
 def rate(worker, items, clients):
     """Returns the requests per second that some clients get in one round."""
     def send(inputs):
-        return sum(1 for _ in itertools.takewhile(lambda item: worker.answer(item) is not None and time.monotonic() < end,
-                                                  itertools.cycle(inputs))) + 1
+        answered = itertools.takewhile(lambda item: worker.answer(item) is not None and time.monotonic() < end,
+                                       itertools.cycle(inputs))
+        return sum(1 for _ in answered) + 1
 
     start = time.monotonic()
     end = start + ROUND_SECONDS
@@ -193,11 +194,12 @@ def choose(original, candidates, comparison):
         return None, (f"the data is too small to tell: {comparison.count} inputs were compared, "
                       f"but a loss of {comparison.allowed:.3g} needs at least {comparison.needed}")
     if not good:
-        return None, f"no recipe is at least {MIN_SPEEDUP} times as fast and keeps {comparison.metric} at {comparison.floor:.4f}"
+        return None, (f"no recipe is at least {MIN_SPEEDUP} times as fast "
+                      f"and keeps {comparison.metric} at {comparison.floor:.4f}")
 
     best = max(good, key=lambda c: c.alone)
-    text = (f"int8 ({best.name}), {best.alone / original.alone:.2f} times as fast; {comparison.metric} {best.value:.4f} "
-            f"against {comparison.value:.4f} on {comparison.count} inputs")
+    text = (f"int8 ({best.name}), {best.alone / original.alone:.2f} times as fast; "
+            f"{comparison.metric} {best.value:.4f} against {comparison.value:.4f} on {comparison.count} inputs")
     if best.value - best.margin < comparison.floor:
         text += (f". The data is too small to tell for sure: on other inputs, it may be as low as "
                  f"{best.value - best.margin:.4f} (95 % confidence)")
@@ -227,7 +229,8 @@ def optimize(settings, stack):
     items = read_items(dataset.Data(settings), original.worker)
     reserved = min(MAX_CALIBRATION, len(items) // 5) if calibrates else 0
     calibration, compared = items[:reserved], items[reserved:][:MAX_COMPARED]
-    print(f"of {len(items)} inputs, {len(calibration)} are for calibration, and {len(compared)} others for the comparison")
+    print(f"of {len(items)} inputs, {len(calibration)} are for calibration, "
+          f"and {len(compared)} others for the comparison")
     comparison = Comparison(original.worker, compared, settings)
     original.value = comparison.value
 

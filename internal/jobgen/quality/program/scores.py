@@ -52,7 +52,8 @@ def check_answers(worker, items, answers):
     elif not worker.labels and items[0].truth is not None:
         given, wanted = {answer[0] for _, answer in answered if answer}, set(class_names(items))
         if given - wanted and wanted - given:  # the model does not state its classes, so only its answers show them
-            raise Refusal(f"the model answers {some(sorted(given - wanted))}, but never {some(sorted(wanted - given))}: "
+            raise Refusal(f"the model answers {some(sorted(given - wanted))}, "
+                          f"but never {some(sorted(wanted - given))}: "
                           "push the model with --labels, or map the names with --class-names")
 
 
@@ -71,7 +72,8 @@ def score_classes(items, answers):
     found = {"accuracy": metrics.accuracy_score(truth, best), "balanced_accuracy": recall.mean(), "macro_f1": f1.mean()}
     if any(len(answer) == 5 for answer in answers):
         found["top5_accuracy"] = np.mean([t in answer for t, answer in zip(truth, answers)])
-    classes = [{"Name": name, "Count": int(counts[i]), "Metrics": {"precision": precision[i], "recall": recall[i], "f1": f1[i]}}
+    classes = [{"Name": name, "Count": int(counts[i]),
+                "Metrics": {"precision": precision[i], "recall": recall[i], "f1": f1[i]}}
                for i, name in enumerate(names)]
     return Score("accuracy", found, classes)
 
@@ -82,7 +84,7 @@ def coco_box(found):
 
 
 def score_objects(items, answers, answers_have_masks):
-    """Returns COCO's mAP. pycocotools silently miscounts with large, repeated or zero IDs, so all are numbered from 1."""
+    """Returns COCO's mAP. pycocotools silently miscounts with large, repeated or zero IDs, so all are renumbered."""
     ids = {name: i for i, name in enumerate(class_names(items), 1)}
     images, annotations, found = [], [], []
     for image, (item, answer) in enumerate(zip(items, answers), 1):
@@ -99,7 +101,8 @@ def score_objects(items, answers, answers_have_masks):
     with_mask = sum(a["segmentation"] is not None for a in annotations)
     if answers_have_masks and with_mask:
         if with_mask < len(annotations):
-            raise Refusal(f"only {with_mask} of {len(annotations)} labeled objects have a mask: give one to all or to none")
+            raise Refusal(f"only {with_mask} of {len(annotations)} labeled objects have a mask: "
+                          "give one to all or to none")
         results = [{**ids, "segmentation": dict(o["mask"])} for ids, o in found]
         precisions["mask_map"] = coco_precision(truth, results, "segm")
 

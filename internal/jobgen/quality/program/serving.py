@@ -177,7 +177,8 @@ class Worker:
         """Sends a photo and further inputs in the Open Inference Protocol. Returns what _call does."""
         photo = item.read()
         content = len(photo).to_bytes(4, "little") + photo
-        image = {"name": "rxvision.image", "datatype": "BYTES", "shape": [1], "parameters": {"binary_data_size": len(content)}}
+        image = {"name": "rxvision.image", "datatype": "BYTES", "shape": [1],
+                 "parameters": {"binary_data_size": len(content)}}
         header = json.dumps({"inputs": [image, *inputs], "outputs": [output], "parameters": parameters}).encode()
         return self._call("POST", f"/v2/models/{self.name}/infer", header + content,
                           {"Inference-Header-Content-Length": str(len(header))})
@@ -198,7 +199,7 @@ class Worker:
             values = [values]
         instance = {}
         for spec, value in zip(self.inputs, values):
-            is_column = len(spec["shape"]) == 2 and not isinstance(value, list)  # as converters from scikit-learn declare it
+            is_column = len(spec["shape"]) == 2 and not isinstance(value, list)  # as in exports from scikit-learn
             instance[spec["name"]] = [value] if is_column else value
 
         prediction = self._post(f"/v1/models/{self.name}:predict", {"instances": [instance]})["predictions"][0]

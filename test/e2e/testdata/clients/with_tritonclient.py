@@ -25,9 +25,9 @@ def fails(statuses, text, call):
         raise AssertionError(f"succeeded, want {statuses} with {text!r}")
 
 
-def inputs(api, options={}, **arrays):
+def inputs(api, options=None, **arrays):
     return [
-        api.InferInput(name, a.shape, np_to_triton_dtype(a.dtype)).set_data_from_numpy(a, **options)
+        api.InferInput(name, a.shape, np_to_triton_dtype(a.dtype)).set_data_from_numpy(a, **(options or {}))
         for name, a in arrays.items()
     ]
 

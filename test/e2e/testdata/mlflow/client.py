@@ -11,7 +11,6 @@ import traceback
 
 import mlflow
 import numpy as np
-import onnx
 from onnx import TensorProto, helper, numpy_helper
 
 
