@@ -18,6 +18,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/unprivileged"
+	"github.com/rxvision/rxvision/agent/unprivileged/download"
 	"github.com/rxvision/rxvision/internal/interpolate"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -29,7 +30,8 @@ func TestMain(m *testing.M) {
 	proc.Main()
 	interpolate.Main()
 	render.Main()
-	unprivileged.Main()
+	download.Main()
+	unprivileged.Main(download.OpenBucket)
 	if len(os.Args) > 1 {
 		switch os.Args[1] {
 		case "worker":

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/rxvision/rxvision/internal/blob"
+	_ "github.com/rxvision/rxvision/internal/blob/s3store" // registers s3://
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 )

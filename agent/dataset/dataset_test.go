@@ -18,13 +18,14 @@ import (
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/unprivileged"
+	"github.com/rxvision/rxvision/agent/unprivileged/download"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestMain(m *testing.M) {
 	proc.Main()
-	unprivileged.Main()
+	unprivileged.Main(download.OpenBucket)
 	os.Exit(m.Run())
 }
 
@@ -111,7 +112,7 @@ func TestFetch(t *testing.T) {
 			h, err := pool.Start(helper.Options{Network: &http.Transport{DialContext: new(net.Dialer).DialContext}})
 			rxtest.Must(t, err)
 			defer h.Close()
-			source := helper.DataSource{Location: "s3://data", InBucket: true, Env: map[string]string{
+			source := helper.DataSource{Location: "s3://data", Env: map[string]string{
 				"AWS_ENDPOINT_URL": server.URL, "AWS_ACCESS_KEY_ID": step.key, "AWS_SECRET_ACCESS_KEY": "secret",
 			}}
 			if strings.HasPrefix(step.name, "resumed") {

@@ -342,7 +342,7 @@ func allowedForWorker(name string) bool {
 func (d *Drivers) workerEnv(c *Config, env []string) (out, ignored []string) {
 	for _, kv := range env {
 		name, _, _ := strings.Cut(kv, "=")
-		if allowedForWorker(name) || (c != nil && c.Task.RunsBatch() && slices.Contains(batch.Variables, name)) {
+		if allowedForWorker(name) || (c != nil && c.Task.RunsBatch() && slices.Contains(cluster.BucketVariables, name)) {
 			out = append(out, kv)
 		} else if c != nil && c.Task.Env[name] != "" {
 			ignored = append(ignored, name)

@@ -22,7 +22,7 @@ import (
 // TestMain lets the test binary double as a fake model server when its first argument is "worker".
 func TestMain(m *testing.M) {
 	proc.Main()
-	unprivileged.Main()
+	unprivileged.Main(nil)
 	interpolate.Main()
 	if len(os.Args) > 1 && os.Args[1] == "worker" {
 		args := os.Args[1:]

@@ -34,7 +34,7 @@ import (
 
 func TestMain(m *testing.M) {
 	proc.Main()
-	unprivileged.Main()
+	unprivileged.Main(nil)
 	goleak.VerifyTestMain(m)
 }
 

@@ -152,16 +152,10 @@ const (
 // exactly those files.
 type DataSource struct {
 	Location string
-	InBucket bool
-	Env      map[string]string // the task's BucketVariables
+	Path     string            // see cluster.DataSource
+	Env      map[string]string // the task's cluster.BucketVariables
 	Label    string
 	Attached
-}
-
-// BucketVariables lists the variables with which a task names its bucket's server and credentials.
-var BucketVariables = []string{
-	"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION",
-	"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3",
 }
 
 // A DataVersion identifies the contents of a source.

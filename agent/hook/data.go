@@ -110,13 +110,16 @@ func (h *dataHook) fetch(
 }
 
 func dataSource(d cluster.DataSource, env *driver.Env) helper.DataSource {
-	source := helper.DataSource{Location: d.Location(), InBucket: d.InBucket(), Label: d.Source}
+	source := helper.DataSource{Location: d.Location(), Path: d.Path, Label: d.Source}
 	if strings.HasPrefix(d.Source, cluster.FolderPrefix) { // each upload has another reference
 		source.Label = cluster.FolderPrefix + strings.TrimPrefix(d.Source, d.Location())
 	}
+	if d.Path != "" {
+		source.Label += " " + d.Path
+	}
 	if d.InBucket() {
 		source.Env = map[string]string{}
-		for _, name := range helper.BucketVariables {
+		for _, name := range cluster.BucketVariables {
 			source.Env[name], _ = env.Get(name)
 		}
 	}

@@ -28,6 +28,7 @@ import (
 	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/agent/unprivileged"
+	"github.com/rxvision/rxvision/agent/unprivileged/download"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/proc"
@@ -37,7 +38,8 @@ import (
 func TestMain(m *testing.M) {
 	proc.Main()
 	render.Main()
-	unprivileged.Main()
+	download.Main()
+	unprivileged.Main(nil)
 	goleak.VerifyTestMain(m)
 }
 

@@ -3,19 +3,23 @@ package unprivileged
 import (
 	"context"
 	"io"
+	"net/http"
 	"strings"
 
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/unprivileged/data"
-	"github.com/rxvision/rxvision/agent/unprivileged/download"
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
-func offerData(a *agent) {
+// BucketOpener is the type of download.OpenBucket.
+type BucketOpener func(cluster.Location, map[string]string, *http.Transport, func()) (data.Source, error)
+
+func offerData(a *agent, openBucket BucketOpener) {
 	helper.ListData.Handle(a.Conn, func(ctx context.Context, in helper.DataSource) (out helper.DataVersion, err error) {
 		defer in.Close()
 		v := &data.Version{Label: in.Label, Notice: a.notice, Link: a.link}
-		if v.Source, err = openSource(a, in); err != nil {
+		if v.Source, err = openSource(a, in, openBucket); err != nil {
 			return out, permanent(err)
 		}
 		if out.Pinned, err = v.List(ctx, optionalFile(in.Attached, 0)); err != nil {
@@ -27,11 +31,15 @@ func offerData(a *agent) {
 	})
 }
 
-func openSource(a *agent, in helper.DataSource) (data.Source, error) {
-	if in.InBucket {
-		return download.OpenBucket(in.Location, in.Env, a.Transport(), a.progress)
+func openSource(a *agent, in helper.DataSource, openBucket BucketOpener) (data.Source, error) {
+	l, err := cluster.ParseLocation(in.Location)
+	switch {
+	case err != nil:
+		return nil, err
+	case l.Kind == cluster.LocationS3:
+		return openBucket(l, in.Env, a.Transport(), a.progress)
 	}
-	return data.Stored(a, in.Location), nil
+	return data.Stored(a, in.Location, in.Path), nil
 }
 
 func offerVersion(a *agent, v *data.Version) {

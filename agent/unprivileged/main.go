@@ -11,7 +11,6 @@ import (
 	"os"
 
 	"github.com/rxvision/rxvision/agent/helper"
-	"github.com/rxvision/rxvision/agent/unprivileged/download"
 	"github.com/rxvision/rxvision/agent/unprivileged/imagefile"
 	"github.com/rxvision/rxvision/agent/unprivileged/index"
 	"github.com/rxvision/rxvision/cluster"
@@ -19,14 +18,14 @@ import (
 	"github.com/rxvision/rxvision/internal/proc"
 )
 
-// Main runs and exits if the agent has started this process as a helper, or to download an artifact. Otherwise it
-// returns immediately. A program with an agent must call it right after proc.Main.
-func Main() {
-	download.Main()
+// Main runs and exits if the agent has started this process as a helper. Otherwise it returns immediately. A program
+// with an agent must call it, and download.Main, right after proc.Main. A test that reads no bucket passes nil, and
+// thus links no cloud's SDK.
+func Main(openBucket BucketOpener) {
 	if len(os.Args) < 2 || os.Args[1] != helper.Arg {
 		return
 	}
-	if err := serve(); err != nil {
+	if err := serve(openBucket); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
@@ -34,7 +33,7 @@ func Main() {
 }
 
 // serve answers the agent's calls until the connection ends.
-func serve() error {
+func serve(openBucket BucketOpener) error {
 	// These files are out of reach afterward.
 	boot, err := checkpoint.BootID()
 	if err != nil {
@@ -50,7 +49,7 @@ func serve() error {
 
 	a := &agent{Conn: helper.NewConn(socket)}
 	offerWorkDir(a, boot)
-	offerData(a)
+	offerData(a, openBucket)
 	helper.ParseAnnouncement.Handle(a.Conn, func(_ context.Context, in helper.Attached) (cluster.Checkpoint, error) {
 		return parseAnnouncement(in.Data)
 	})

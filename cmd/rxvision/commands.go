@@ -7,6 +7,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/unprivileged"
+	"github.com/rxvision/rxvision/agent/unprivileged/download"
 	"github.com/rxvision/rxvision/cmd/internal/infercmd"
 	"github.com/rxvision/rxvision/cmd/internal/jobcmd"
 	"github.com/rxvision/rxvision/cmd/internal/modelcmd"
@@ -14,6 +15,9 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/runcmd"
 	"github.com/rxvision/rxvision/cmd/internal/settings"
 	"github.com/rxvision/rxvision/cmd/internal/tlscmd"
+	_ "github.com/rxvision/rxvision/internal/blob/azurestore" // registers azblob://
+	_ "github.com/rxvision/rxvision/internal/blob/gcsstore"   // registers gs://
+	_ "github.com/rxvision/rxvision/internal/blob/s3store"    // registers s3://
 	"github.com/rxvision/rxvision/internal/interpolate"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/server/jobspec/evaluator"
@@ -21,11 +25,13 @@ import (
 
 // runAsChild returns only if this process is not a helper that another one has started.
 func runAsChild() {
-	proc.Main()         // never returns if this process is a task supervisor
-	unprivileged.Main() // never returns if this process reads a tenant's files or servers for an agent
-	evaluator.Main()    // never returns if this process is a job file evaluator
-	interpolate.Main()  // never returns if this process evaluates the expressions of a task
-	render.Main()       // never returns if this process is a template renderer
+	proc.Main()        // never returns if this process is a task supervisor
+	download.Main()    // never returns if this process downloads an artifact
+	evaluator.Main()   // never returns if this process is a job file evaluator
+	interpolate.Main() // never returns if this process evaluates the expressions of a task
+	render.Main()      // never returns if this process is a template renderer
+
+	unprivileged.Main(download.OpenBucket) // never returns if this process is an agent's helper
 }
 
 func addCommands(root *cobra.Command) {

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/rxvision/rxvision/gateway/feast/feasttest"
+	_ "github.com/rxvision/rxvision/internal/blob/s3store" // registers s3://
 	"github.com/rxvision/rxvision/internal/protowalk"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )

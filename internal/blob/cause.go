@@ -9,8 +9,6 @@ import (
 	"net/http"
 	"slices"
 	"syscall"
-
-	"github.com/aws/smithy-go"
 )
 
 // A Cause classifies the failure of a request to a bucket by its remedy.
@@ -33,7 +31,7 @@ var (
 // CauseOf classifies an error of Objects.
 func CauseOf(err error) Cause {
 	var code string
-	if api, ok := errors.AsType[smithy.APIError](err); ok {
+	if api, ok := errors.AsType[codeError](err); ok {
 		code = api.ErrorCode()
 	}
 	status := 0
@@ -61,11 +59,8 @@ type statusError interface {
 	HTTPStatusCode() int
 }
 
-// responseError is an error response from Azure.
-type responseError struct {
+// A codeError is an error response from S3.
+type codeError interface {
 	error
-	status int
+	ErrorCode() string
 }
-
-// HTTPStatusCode implements statusError.
-func (e responseError) HTTPStatusCode() int { return e.status }

@@ -13,7 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"gocloud.dev/blob/azureblob"
 	"gocloud.dev/blob/fileblob"
 	"gocloud.dev/blob/memblob"
 )
@@ -30,7 +29,7 @@ type Objects struct {
 	// BeforeWrite is like Store.BeforeWrite.
 	BeforeWrite WriteCheck
 
-	backend backend
+	backend Backend
 	name    string // the URL without parameters, for errors
 	prefix  string // empty, or ends with a slash
 }
@@ -44,19 +43,24 @@ type Object struct {
 	ETag    string    // only from Page
 }
 
-// backend implements Objects for one URL scheme. Keys are valid and include the prefix.
-type backend interface {
-	// open returns an object's contents and size. It returns ErrNotFound only if the bucket exists and the key does not.
-	open(ctx context.Context, key string) (io.ReadCloser, int64, error)
-	// put writes an object. If exclusive is set and the key exists, it returns ErrExists.
-	put(ctx context.Context, key string, data []byte, exclusive bool) error
-	// upload writes an object of any size. If r fails, the key keeps its old contents.
-	upload(ctx context.Context, key string, r io.Reader) error
-	// remove deletes an object. For a missing key, it returns nil or ErrNotFound.
-	remove(ctx context.Context, key string) error
-	// list returns the children of dir, which is empty or ends with a slash, in any order.
-	list(ctx context.Context, dir string) ([]Object, error)
-	close() error
+// A Backend implements Objects for one URL scheme. Keys are valid and include the prefix.
+type Backend interface {
+	// Open returns an object's contents and size. It returns ErrNotFound only if the bucket exists and the key does not.
+	Open(ctx context.Context, key string) (io.ReadCloser, int64, error)
+	// Put writes an object. If exclusive is set and the key exists, it returns ErrExists.
+	Put(ctx context.Context, key string, data []byte, exclusive bool) error
+	// Upload writes an object of any size. If r fails, the key keeps its old contents.
+	Upload(ctx context.Context, key string, r io.Reader) error
+	// Remove deletes an object. For a missing key, it returns nil or ErrNotFound.
+	Remove(ctx context.Context, key string) error
+	// List returns the children of dir, which is empty or ends with a slash, in any order.
+	List(ctx context.Context, dir string) ([]Object, error)
+	Close() error
+}
+
+// A pager is a Backend that supports Objects.Page.
+type pager interface {
+	Page(ctx context.Context, prefix, after string) (objects []Object, more bool, _ error)
 }
 
 // OpenObjects opens the bucket at rawURL. It accepts the URLs of OpenBucket, but the parameter
@@ -68,12 +72,9 @@ func OpenObjects(ctx context.Context, rawURL string, creds Credentials) (*Object
 	if err != nil {
 		return nil, err
 	}
-	o := &Objects{name: bucketName(u)}
-	if prefix := strings.Trim(cutPrefixParameter(u), "/"); prefix != "" {
-		if err := checkKey(prefix); err != nil {
-			return nil, fmt.Errorf("bucket %s: prefix: %w", o.name, err)
-		}
-		o.prefix = prefix + "/"
+	o, err := NewObjects(nil, bucketName(u), cutPrefixParameter(u))
+	if err != nil {
+		return nil, err
 	}
 	if o.backend, err = openBackend(ctx, u, creds); err != nil {
 		return nil, fmt.Errorf("bucket %s: %w", o.name, redact(wrapNoSpace(err)))
@@ -81,23 +82,30 @@ func OpenObjects(ctx context.Context, rawURL string, creds Credentials) (*Object
 	return o, nil
 }
 
-func openBackend(ctx context.Context, u *url.URL, creds Credentials) (backend, error) {
+// NewObjects returns the objects in a directory of a backend, or all for "". The name appears in errors.
+func NewObjects(b Backend, name, dir string) (*Objects, error) {
+	o := &Objects{backend: b, name: name}
+	if dir = strings.Trim(dir, "/"); dir != "" {
+		if err := checkKey(dir); err != nil {
+			return nil, fmt.Errorf("bucket %s: prefix: %w", name, err)
+		}
+		o.prefix = dir + "/"
+	}
+	return o, nil
+}
+
+func openBackend(ctx context.Context, u *url.URL, creds Credentials) (Backend, error) {
 	switch {
 	case u.Scheme == fileblob.Scheme && creds == nil:
 		return openFileBackend(u)
 	case u.Scheme == memblob.Scheme && creds == nil:
-		return &memBackend{objects: map[string]memObject{}}, checkParameters(u)
+		return &memBackend{objects: map[string]memObject{}}, CheckParameters(u)
 	}
 	bucket, err := openDriver(ctx, u, creds)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
-	case u.Scheme == gcsScheme:
-		return &cloudBackend{bucket: bucket, convert: convertGCSError}, nil
-	case u.Scheme == azureblob.Scheme:
-		return &cloudBackend{bucket: bucket, convert: convertAzureError}, nil
 	}
-	return newS3Backend(bucket, u)
+	return providers[u.Scheme].Backend(bucket, u)
 }
 
 func checkKey(key string) error {
@@ -111,7 +119,7 @@ func checkKey(key string) error {
 }
 
 // Close releases the connections to the bucket.
-func (o *Objects) Close() error { return o.backend.close() }
+func (o *Objects) Close() error { return o.backend.Close() }
 
 // do checks key and ctx, calls op with the full key, and adds the operation to any error.
 func (o *Objects) do(ctx context.Context, verb, key string, op func(fullKey string) error) error {
@@ -140,7 +148,7 @@ func (o *Objects) Get(ctx context.Context, key string) ([]byte, error) {
 func (o *Objects) GetInto(ctx context.Context, key string, buffer []byte) ([]byte, error) {
 	var data []byte
 	err := o.do(ctx, "get", key, func(key string) error {
-		body, size, err := o.backend.open(ctx, key)
+		body, size, err := o.backend.Open(ctx, key)
 		if err != nil {
 			return err
 		}
@@ -154,7 +162,7 @@ func (o *Objects) GetInto(ctx context.Context, key string, buffer []byte) ([]byt
 // GetStart is like Get, but returns at most the first n bytes, and reads little more.
 func (o *Objects) GetStart(ctx context.Context, key string, n int64) (data []byte, _ error) {
 	err := o.do(ctx, "get", key, func(key string) error {
-		body, size, err := o.backend.open(ctx, key)
+		body, size, err := o.backend.Open(ctx, key)
 		if err != nil {
 			return err
 		}
@@ -168,7 +176,7 @@ func (o *Objects) GetStart(ctx context.Context, key string, n int64) (data []byt
 // Download is like Get, but streams an object of any size to w.
 func (o *Objects) Download(ctx context.Context, key string, w io.Writer) error {
 	return o.do(ctx, "get", key, func(key string) error {
-		body, size, err := o.backend.open(ctx, key)
+		body, size, err := o.backend.Open(ctx, key)
 		if err != nil {
 			return err
 		}
@@ -209,7 +217,7 @@ func (o *Objects) write(ctx context.Context, verb, key string, op func(fullKey s
 
 // Put writes an object, replacing any that has the same key.
 func (o *Objects) Put(ctx context.Context, key string, data []byte) error {
-	return o.write(ctx, "put", key, func(key string) error { return o.backend.put(ctx, key, data, false) })
+	return o.write(ctx, "put", key, func(key string) error { return o.backend.Put(ctx, key, data, false) })
 }
 
 // Create writes an object, or returns ErrExists if the key exists. Of many concurrent writers, exactly one succeeds.
@@ -217,14 +225,14 @@ func (o *Objects) Put(ctx context.Context, key string, data []byte) error {
 // Create never repeats its request, so ErrExists means that another call wrote the object. That may be an earlier
 // call that returned an error: a caller that retries should compare the contents with its own.
 func (o *Objects) Create(ctx context.Context, key string, data []byte) error {
-	return o.write(ctx, "create", key, func(key string) error { return o.backend.put(ctx, key, data, true) })
+	return o.write(ctx, "create", key, func(key string) error { return o.backend.Put(ctx, key, data, true) })
 }
 
 // Upload is like Put, but streams an object of any size from r. If r fails, nothing is written.
 func (o *Objects) Upload(ctx context.Context, key string, r io.Reader) error {
 	return o.write(ctx, "upload", key, func(key string) error {
 		source := &uploadSource{r: contextReader{ctx, r}}
-		err := o.backend.upload(ctx, key, source)
+		err := o.backend.Upload(ctx, key, source)
 		return cmp.Or(source.err, err)
 	})
 }
@@ -248,7 +256,7 @@ func (s *uploadSource) Read(p []byte) (int, error) {
 // Delete removes an object. A missing key is not an error.
 func (o *Objects) Delete(ctx context.Context, key string) error {
 	return o.do(ctx, "delete", key, func(key string) error {
-		if err := o.backend.remove(ctx, key); !errors.Is(err, ErrNotFound) {
+		if err := o.backend.Remove(ctx, key); !errors.Is(err, ErrNotFound) {
 			return err
 		}
 		return nil
@@ -265,7 +273,7 @@ func (o *Objects) List(ctx context.Context, dir string) ([]Object, error) {
 	}
 	var objects []Object
 	if err == nil {
-		objects, err = o.backend.list(ctx, o.prefix+dir)
+		objects, err = o.backend.List(ctx, o.prefix+dir)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("list /%s%s in %s: %w", o.prefix, dir, o.name, redact(err))
@@ -281,8 +289,8 @@ func (o *Objects) List(ctx context.Context, dir string) ([]Object, error) {
 // Their names are entire keys. Only S3 supports it.
 func (o *Objects) Page(ctx context.Context, after string) (objects []Object, more bool, err error) {
 	err = errors.ErrUnsupported
-	if b, ok := o.backend.(*s3Backend); ok {
-		objects, more, err = b.page(ctx, o.prefix, after)
+	if b, ok := o.backend.(pager); ok {
+		objects, more, err = b.Page(ctx, o.prefix, after)
 	}
 	if err != nil {
 		return nil, false, fmt.Errorf("list /%s in %s: %w", o.prefix, o.name, redact(err))
@@ -290,7 +298,7 @@ func (o *Objects) Page(ctx context.Context, after string) (objects []Object, mor
 	return objects, more, nil
 }
 
-// childName returns the name that a listing of dir shows for a key or a common prefix.
-func childName(dir, key string) string {
+// ChildName returns the name that a listing of dir shows for a key or a common prefix.
+func ChildName(dir, key string) string {
 	return strings.TrimSuffix(strings.TrimPrefix(key, dir), "/")
 }

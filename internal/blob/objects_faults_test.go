@@ -1,6 +1,7 @@
 package blob
 
 import (
+	"context"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
@@ -9,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -19,8 +21,6 @@ import (
 	"syscall"
 	"testing"
 	"time"
-
-	"gocloud.dev/blob"
 
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 )
@@ -150,7 +150,7 @@ func scripted(t *testing.T, scheme, parameters string, respond http.HandlerFunc)
 		url, _, _ = strings.Cut(s3test.Start(t, "bucket"), "endpoint=")
 		url += "endpoint=" + server.URL
 	case "gs": // as in production, so that the client makes no allowance for emulators
-		return gcsObjects(newGCSBucket("bucket", server.URL)), requests
+		replaceGoogle(t, server)
 	case "azblob":
 		t.Setenv("AZURE_STORAGE_KEY", "")
 		t.Setenv("AZURE_STORAGE_SAS_TOKEN", "sv=2021-12-02&sig="+s3test.Secret)
@@ -161,8 +161,39 @@ func scripted(t *testing.T, scheme, parameters string, respond http.HandlerFunc)
 	return openObjects(t, url+parameters), requests
 }
 
-func gcsObjects(b *gcsBucket) *Objects {
-	return &Objects{backend: &cloudBackend{bucket: blob.NewBucket(b), convert: convertGCSError}}
+var accountKey = sync.OnceValues(func() (*rsa.PrivateKey, error) { return rsa.GenerateKey(rand.Reader, 2048) })
+
+// replaceGoogle sends the requests for Google's storage to a server. It sets up a service account, and counts how often
+// its key is exchanged for a token.
+func replaceGoogle(t *testing.T, storage *httptest.Server) (exchanges *atomic.Int32) {
+	exchanges = new(atomic.Int32)
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.FormValue("assertion") != "" {
+			exchanges.Add(1)
+			fmt.Fprint(w, `{"access_token": "granted", "token_type": "Bearer", "expires_in": 3600}`)
+		}
+	}))
+	t.Cleanup(server.Close)
+
+	key, err := accountKey()
+	wantError(t, err, nil)
+	block := &pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)}
+	account, err := json.Marshal(map[string]string{
+		"type": "service_account", "client_email": "test@example.com", "token_uri": server.URL + "/token",
+		"private_key": string(pem.EncodeToMemory(block)),
+	})
+	wantError(t, err, nil)
+	file := filepath.Join(t.TempDir(), "account.json")
+	wantError(t, os.WriteFile(file, account, 0o600), nil)
+	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", file)
+
+	t.Setenv("STORAGE_EMULATOR_HOST", "")
+	usual := http.DefaultTransport
+	t.Cleanup(func() { http.DefaultTransport = usual })
+	http.DefaultTransport = &http.Transport{DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", storage.Listener.Addr().String())
+	}}
+	return exchanges
 }
 
 // answer responds with a status and an error code, in the forms of all three services.
@@ -240,7 +271,7 @@ func TestServiceResponses(t *testing.T) {
 			t.Run(scheme+"/"+name, func(t *testing.T) {
 				o, requests := scripted(t, scheme, "", respond)
 				wantAllToFail(t, o)
-				if n := requests.Load(); n > 5*requestAttempts {
+				if n := requests.Load(); n > 5*RequestAttempts {
 					t.Errorf("sent %d requests for 5 operations", n)
 				}
 			})
@@ -261,12 +292,8 @@ func TestS3Encryption(t *testing.T) {
 
 // TestGoogleCredentials checks that a gs:// bucket exchanges a service account key for a token, and reuses the token.
 func TestGoogleCredentials(t *testing.T) {
-	var exchanges atomic.Int32
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch {
-		case r.URL.Path == "/token" && r.FormValue("assertion") != "":
-			exchanges.Add(1)
-			fmt.Fprint(w, `{"access_token": "granted", "token_type": "Bearer", "expires_in": 3600}`)
 		case r.Header.Get("Authorization") != "Bearer granted":
 			w.WriteHeader(http.StatusUnauthorized)
 		case r.FormValue("pageToken") == "":
@@ -276,21 +303,8 @@ func TestGoogleCredentials(t *testing.T) {
 		}
 	}))
 	defer server.Close()
-	key, err := rsa.GenerateKey(rand.Reader, 2048)
-	wantError(t, err, nil)
-	block := &pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)}
-	account, err := json.Marshal(map[string]string{
-		"type": "service_account", "client_email": "test@example.com", "token_uri": server.URL + "/token",
-		"private_key": string(pem.EncodeToMemory(block)),
-	})
-	wantError(t, err, nil)
-	file := filepath.Join(t.TempDir(), "account.json")
-	wantError(t, os.WriteFile(file, account, 0o600), nil)
-	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", file)
-
-	b := newGCSBucket("bucket", server.URL)
-	wantError(t, b.useDefaultCredentials(t.Context()), nil)
-	wantListing(t, gcsObjects(b), "", "a:7 b/")
+	exchanges := replaceGoogle(t, server)
+	wantListing(t, openObjects(t, "gs://bucket"), "", "a:7 b/")
 	if n := exchanges.Load(); n != 1 {
 		t.Errorf("requested %d tokens, want 1", n)
 	}

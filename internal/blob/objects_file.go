@@ -40,7 +40,7 @@ func openFileBackend(u *url.URL) (*fileBackend, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := checkParameters(u); err != nil {
+	if err := CheckParameters(u); err != nil {
 		return nil, err
 	}
 	staging := filepath.Join(dir, stagingDir)
@@ -91,7 +91,7 @@ func isMissing(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)
 }
 
-func (f *fileBackend) open(_ context.Context, key string) (io.ReadCloser, int64, error) {
+func (f *fileBackend) Open(_ context.Context, key string) (io.ReadCloser, int64, error) {
 	var file *os.File
 	var info fs.FileInfo
 	err := f.inRoot(func(root *os.Root) (err error) {
@@ -110,11 +110,11 @@ func (f *fileBackend) open(_ context.Context, key string) (io.ReadCloser, int64,
 	return file, info.Size(), nil
 }
 
-func (f *fileBackend) put(_ context.Context, key string, data []byte, exclusive bool) error {
+func (f *fileBackend) Put(_ context.Context, key string, data []byte, exclusive bool) error {
 	return f.write(key, bytes.NewReader(data), exclusive)
 }
 
-func (f *fileBackend) upload(_ context.Context, key string, r io.Reader) error {
+func (f *fileBackend) Upload(_ context.Context, key string, r io.Reader) error {
 	return f.write(key, r, false)
 }
 
@@ -193,7 +193,7 @@ func syncParents(root *os.Root, key string) error {
 	return nil
 }
 
-func (f *fileBackend) remove(_ context.Context, key string) error {
+func (f *fileBackend) Remove(_ context.Context, key string) error {
 	return f.inRoot(func(root *os.Root) error {
 		err := unlink(root, key, 0)
 		if isMissing(err) || errors.Is(err, syscall.EISDIR) {
@@ -221,7 +221,7 @@ func unlink(root *os.Root, name string, flags int) error {
 	return unix.Unlinkat(int(parent.Fd()), path.Base(name), flags)
 }
 
-func (f *fileBackend) list(_ context.Context, dir string) (objects []Object, err error) {
+func (f *fileBackend) List(_ context.Context, dir string) (objects []Object, err error) {
 	err = f.inRoot(func(root *os.Root) error {
 		objects, err = readObjects(root, path.Clean(dir), false)
 		return err
@@ -268,4 +268,4 @@ func readObjects(root *os.Root, dir string, firstOnly bool) ([]Object, error) {
 	return objects, nil
 }
 
-func (f *fileBackend) close() error { return nil }
+func (f *fileBackend) Close() error { return nil }

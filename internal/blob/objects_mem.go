@@ -20,7 +20,7 @@ type memObject struct {
 	modTime time.Time
 }
 
-func (m *memBackend) open(_ context.Context, key string) (io.ReadCloser, int64, error) {
+func (m *memBackend) Open(_ context.Context, key string) (io.ReadCloser, int64, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	o, ok := m.objects[key]
@@ -30,7 +30,7 @@ func (m *memBackend) open(_ context.Context, key string) (io.ReadCloser, int64, 
 	return io.NopCloser(bytes.NewReader(o.data)), int64(len(o.data)), nil
 }
 
-func (m *memBackend) put(_ context.Context, key string, data []byte, exclusive bool) error {
+func (m *memBackend) Put(_ context.Context, key string, data []byte, exclusive bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if _, ok := m.objects[key]; ok && exclusive {
@@ -40,22 +40,22 @@ func (m *memBackend) put(_ context.Context, key string, data []byte, exclusive b
 	return nil
 }
 
-func (m *memBackend) upload(ctx context.Context, key string, r io.Reader) error {
+func (m *memBackend) Upload(ctx context.Context, key string, r io.Reader) error {
 	data, err := io.ReadAll(r)
 	if err != nil {
 		return err
 	}
-	return m.put(ctx, key, data, false)
+	return m.Put(ctx, key, data, false)
 }
 
-func (m *memBackend) remove(_ context.Context, key string) error {
+func (m *memBackend) Remove(_ context.Context, key string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(m.objects, key)
 	return nil
 }
 
-func (m *memBackend) list(_ context.Context, dir string) ([]Object, error) {
+func (m *memBackend) List(_ context.Context, dir string) ([]Object, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	var objects []Object
@@ -73,4 +73,4 @@ func (m *memBackend) list(_ context.Context, dir string) ([]Object, error) {
 	return objects, nil
 }
 
-func (m *memBackend) close() error { return nil }
+func (m *memBackend) Close() error { return nil }

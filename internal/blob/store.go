@@ -186,7 +186,7 @@ func (s *Store) put(
 // would end at 50 GB. Fewer of the larger parts are in memory at once.
 func uploadOptions(size int64) *blob.WriterOptions {
 	const maxParts, minPart = 9000, 4 << 20
-	o := &blob.WriterOptions{ContentType: contentType}
+	o := &blob.WriterOptions{ContentType: ContentType}
 	if part := size/maxParts + 1; part > minPart {
 		o.BufferSize = int(max(part, 4*minPart))
 		o.MaxConcurrency = 2

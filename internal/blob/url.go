@@ -11,11 +11,22 @@ import (
 	"strings"
 
 	"gocloud.dev/blob"
-	"gocloud.dev/blob/azureblob"
 	"gocloud.dev/blob/fileblob"
 	"gocloud.dev/blob/memblob"
-	"gocloud.dev/blob/s3blob"
 )
+
+// A Provider opens the buckets of one cloud. Each has a package below this one, which a program imports to register it.
+type Provider struct {
+	// Open opens a URL that has no prefix.
+	Open func(context.Context, *url.URL, Credentials) (*blob.Bucket, error)
+	// Backend takes over a result of Open.
+	Backend func(*blob.Bucket, *url.URL) (Backend, error)
+}
+
+var providers = map[string]Provider{}
+
+// Register sets the provider for a URL scheme. Only an init function may call it.
+func Register(scheme string, p Provider) { providers[scheme] = p }
 
 // OpenBucket opens the bucket at one of these URLs, which all accept a "prefix" parameter:
 //   - "file:///PATH"
@@ -54,12 +65,9 @@ func openDriver(ctx context.Context, u *url.URL, creds Credentials) (*blob.Bucke
 		return new(fileblob.URLOpener).OpenBucketURL(ctx, u)
 	case memblob.Scheme:
 		return new(memblob.URLOpener).OpenBucketURL(ctx, u)
-	case s3blob.Scheme:
-		return s3Opener{creds}.OpenBucketURL(ctx, u)
-	case gcsScheme:
-		return openGCS(ctx, u)
-	case azureblob.Scheme:
-		return openAzure(ctx, u)
+	}
+	if p, ok := providers[u.Scheme]; ok {
+		return p.Open(ctx, u, creds)
 	}
 	return nil, fmt.Errorf("unknown scheme %q: use file, s3, gs or azblob", u.Scheme)
 }
@@ -76,7 +84,7 @@ func parseURL(rawURL string) (*url.URL, error) {
 		return nil, fmt.Errorf("bucket %s: the URL has credentials, which every user on this machine can read: "+
 			"use the environment instead, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", u.Host)
 	}
-	if !slices.Contains([]string{s3blob.Scheme, gcsScheme, azureblob.Scheme}, u.Scheme) {
+	if _, inCloud := providers[u.Scheme]; !inCloud {
 		return u, nil
 	}
 	if u.Host == "" || strings.Trim(u.Path, "/") != "" { // the drivers would ignore a path
@@ -97,8 +105,8 @@ func cutPrefixParameter(u *url.URL) string {
 	return prefix
 }
 
-// checkParameters returns an error if u has a parameter that is not allowed. The error omits the value.
-func checkParameters(u *url.URL, allowed ...string) error {
+// CheckParameters returns an error if u has a parameter that is not allowed. The error omits the value.
+func CheckParameters(u *url.URL, allowed ...string) error {
 	for name := range u.Query() {
 		if !slices.Contains(allowed, name) {
 			return fmt.Errorf("unknown parameter %q: %s URLs accept %s", name, u.Scheme,

@@ -8,7 +8,9 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"io"
+	"path"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -29,6 +31,27 @@ func (c *Contents) Size() (size int64) {
 		}
 	}
 	return size
+}
+
+// Select keeps only what is in a folder, with paths relative to it. Given a regular file, it keeps that under its base
+// name. It reports whether there is such a folder or file, and follows no links.
+func (c *Contents) Select(name string) (found bool) {
+	var kept []StoredFile
+	for _, f := range c.Files {
+		switch inside, ok := strings.CutPrefix(f.Path, name+"/"); {
+		case ok:
+			f.Path = inside
+			kept = append(kept, f)
+		case f.Path == name && f.Dir:
+			found = true
+		case f.Path == name && f.Link == "":
+			f.Path = path.Base(name)
+			c.Files = []StoredFile{f}
+			return true
+		}
+	}
+	c.Files = kept
+	return found || kept != nil
 }
 
 // Conflicts returns the paths to which several ranks have written different contents. Only one version is listed.

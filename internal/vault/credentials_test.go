@@ -22,6 +22,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/cache"
 	"github.com/rxvision/rxvision/gateway/cache/redistest"
 	"github.com/rxvision/rxvision/internal/blob"
+	_ "github.com/rxvision/rxvision/internal/blob/s3store" // registers s3://
 	"github.com/rxvision/rxvision/internal/blob/s3test"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/vault/vaulttest"

@@ -35,6 +35,9 @@ func (s *Server) pinInputs(r *request, j *cluster.Job) (problems jobspec.Problem
 		return nil, nil
 	}
 
+	if err := snap.PinData(j); err != nil {
+		return jobspec.Problems{{Path: "job", Text: err.Error()}}, nil
+	}
 	for _, id := range slices.Clone(j.After) {
 		problem, err := s.checkAfter(r, snap, j, id)
 		if err != nil {

@@ -118,6 +118,9 @@ func (s *Service) Start(
 		return nil, err
 	}
 	job, err := s.Parse(plan.HCL)
+	if err == nil {
+		err = s.Store.State().Snapshot().PinData(job)
+	}
 	if err != nil {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "the evaluation's job is invalid: %v", err)
 	}

@@ -292,6 +292,8 @@ func runAfter(t *testing.T, f *folder) {
 
 	f.run(0, small+"--detach --name prepare -- sh -c", "sleep 1; echo prepared >table")
 	f.run(0, small+"--after prepare --data in=job/prepare -- cat in/table").has(t, "prepared\n")
+	f.run(0, small+"--data in=job/prepare/table -- cat in/table").has(t, "prepared\n")
+	f.run(1, small+"--data in=job/prepare/chair -- true").has(t, `job/prepare has no folder or file "chair"`)
 }
 
 func runLocalData(t *testing.T, f *folder) {

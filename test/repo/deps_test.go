@@ -46,7 +46,7 @@ var rules = []rule{
 	{"internal/tree", []string{"bufpool", "taskfs", "tensorfile"}, "it stores files, and never decides when"},
 	{"internal/checkpoint", []string{"taskfs", "tensorfile", "tree"}, "it sees the servers through an interface"},
 	{"internal/jobgen", []string{"inference/batch", "inference/modelconfig"}, "it writes job files and submits none"},
-	{"internal/jobgen/quality", []string{"inference/batch", "jobgen"}, "it writes job files and submits none"},
+	{"internal/jobgen/quality", []string{"jobgen"}, "it writes job files and submits none"},
 	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},
 	{"internal/proc", []string{"seccomp", "taskfs"}, "it manages processes regardless of what they run"},
 	{"internal/transport/http1", []string{
@@ -66,7 +66,9 @@ var rules = []rule{
 	{"internal/inference/hub", []string{
 		"inference/modelconfig", "inference/modeldir", "inference/onnxfile", "origin",
 	}, "it downloads files and is independent of the registry"},
-	{"internal/blob", []string{"origin"}, "it stores bytes, whatever they mean"},
+	{"internal/blob/azurestore", []string{"blob"}, "it stores bytes, whatever they mean"},
+	{"internal/blob/gcsstore", []string{"blob", "origin"}, "it stores bytes, whatever they mean"},
+	{"internal/blob/s3store", []string{"blob"}, "it stores bytes, whatever they mean"},
 	{"internal/fleet/dial", []string{"pki"}, "it chooses a server and is independent of the protocol"},
 	{"internal/inference/route", []string{"acl", "inference/vision"}, "it lists the routes and serves none"},
 	{"internal/inference/openai", []string{
@@ -127,10 +129,12 @@ var rules = []rule{
 	{"agent/render", []string{"source"}, "it executes one template and is independent of tasks"},
 	{"agent/dataset", []string{"dircache", "helper"}, "it fills the cache and is independent of tasks"},
 	{"agent/unprivileged", []string{
-		"helper", "unprivileged/data", "unprivileged/download", "unprivileged/index", "unprivileged/pyproject",
+		"helper", "unprivileged/data", "unprivileged/index", "unprivileged/pyproject",
 		"unprivileged/imagefile",
 	}, "it knows the agent only by its protocol"},
-	{"agent/unprivileged/download", []string{"artifact", "egress"}, "it knows the agent only by its protocol"},
+	{"agent/unprivileged/download", []string{
+		"artifact", "egress", "unprivileged/data",
+	}, "it knows the agent only by its protocol"},
 	{"agent/unprivileged/pyproject", []string{"helper"}, "it knows the agent only by its protocol"},
 	{"agent/unprivileged/imagefile", []string{"helper"}, "it knows the agent only by its protocol"},
 	{"agent/engine", []string{"helper"}, "it talks to an engine and is independent of tasks"},
@@ -280,6 +284,8 @@ type fence struct {
 	why string
 }
 
+const sdkWhy = "the tests of every importer would link a cloud's SDK"
+
 var fences = []fence{
 	{"github.com/hashicorp/raft", []string{
 		"raftstore", "raftstore/logstore", "raftstore/snapshot", "raftstore/transport",
@@ -314,8 +320,18 @@ var fences = []fence{
 	{"github.com/hashicorp/vault", []string{"internal/vault"}, "the platform runs without Vault"},
 	{"github.com/hashicorp/consul-template", []string{"agent/render"}, "templates run only in a limited process"},
 	{"github.com/aws", []string{
-		"cmd/internal/aws", "internal/blob", "agent/unprivileged/download",
+		"cmd/internal/aws", "internal/blob/s3store", "agent/unprivileged/download",
 	}, "the platform runs without AWS"},
+	{"github.com/Azure", []string{"internal/blob/azurestore"}, sdkWhy},
+	{"gocloud.dev/blob/azureblob", []string{"internal/blob/azurestore"}, sdkWhy},
+	{"gocloud.dev/blob/s3blob", []string{"internal/blob/s3store"}, sdkWhy},
+	{"golang.org/x/oauth2/google", []string{"internal/blob/gcsstore"}, sdkWhy},
+	{module + "internal/blob/azurestore", []string{"cmd/rxvision"}, sdkWhy},
+	{module + "internal/blob/gcsstore", []string{"cmd/rxvision"}, sdkWhy},
+	{module + "internal/blob/s3store", []string{"cmd/rxvision", "agent/unprivileged/download", "worker/offline"}, sdkWhy},
+	{module + "agent/unprivileged/download", []string{"cmd/rxvision"}, sdkWhy},
+	{module + "cmd/internal/aws", []string{"cmd/rxvision"}, sdkWhy},
+	{module + "worker/offline", []string{"cmd/rxvision"}, sdkWhy},
 	{"github.com/parquet-go", []string{"worker/offline"}, "only a worker's sandbox parses a tenant's tables"},
 	{"github.com/jackc", []string{"gateway/feast"}, "the platform keeps its own state in Raft"},
 	{"go.opentelemetry.io", []string{"internal/telemetry/tracing"}, "only one package exports traces"},
@@ -528,6 +544,9 @@ func TestPurePackages(t *testing.T) {
 			}
 		}
 		for _, p := range f.imports() {
+			if f.pkg == "cluster" && p == "net/url" {
+				continue // for the escapes in a Location, which are only text
+			}
 			for _, lib := range impureLibs {
 				if p == lib || strings.HasPrefix(p, lib+"/") {
 					t.Errorf("%s imports %s: %s", f.path, p, pureWhy)

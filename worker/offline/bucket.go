@@ -7,11 +7,12 @@ import (
 	"fmt"
 	"net/url"
 	"os"
-	"path/filepath"
 	"sync/atomic"
 	"time"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/blob/s3store"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -32,40 +33,20 @@ type bucket struct {
 	lastNotice atomic.Int64 // Unix seconds
 }
 
-// taskKeys are the task's own credentials. Those of the node, which AWS's library would look for, are never used.
-type taskKeys struct{}
-
-func (taskKeys) AccessKey(context.Context) (id, secret, sessionToken string, err error) {
-	return os.Getenv("AWS_ACCESS_KEY_ID"), os.Getenv("AWS_SECRET_ACCESS_KEY"), os.Getenv("AWS_SESSION_TOKEN"), nil
+func openBucket(ctx context.Context, l cluster.Location, waiting func(error)) (*bucket, error) {
+	objects, err := openObjects(ctx, l)
+	return &bucket{Objects: objects, waiting: waiting}, err
 }
 
-func openBucket(ctx context.Context, l batch.Location, waiting func(error)) (*bucket, error) {
-	var creds blob.Credentials
-	dir, err := filepath.Abs(l.Path)
-	u := url.URL{Scheme: "file", Path: dir}
-	if l.Bucket != "" {
-		query := url.Values{
-			"prefix": {l.Path}, "region": {cmp.Or(os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"), "us-east-1")},
-		}
-		if endpoint := cmp.Or(l.Endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL")); endpoint != "" {
-			query.Set("endpoint", endpoint)
-			query.Set("use_path_style", "true")
-		}
-		if os.Getenv("AWS_ACCESS_KEY_ID") == "" {
-			query.Set("anonymous", "true")
-		} else {
-			creds = taskKeys{}
-		}
-		u = url.URL{Scheme: "s3", Host: l.Bucket, RawQuery: query.Encode()}
-	} else if err != nil {
+func openObjects(ctx context.Context, l cluster.Location) (*blob.Objects, error) {
+	if l.Kind == cluster.LocationLocal {
+		return blob.OpenObjects(ctx, (&url.URL{Scheme: "file", Host: ".", Path: "/" + l.Path}).String(), nil)
+	}
+	folder, err := s3store.Open(l, os.Getenv, agentSocket(os.Getenv(batch.EgressVariable)).transport())
+	if err != nil {
 		return nil, err
 	}
-
-	if socket := os.Getenv(batch.EgressVariable); socket != "" {
-		ctx = blob.WithS3Client(ctx, agentSocket(socket).client())
-	}
-	objects, err := blob.OpenObjects(ctx, u.String(), creds)
-	return &bucket{Objects: objects, waiting: waiting}, err
+	return folder.Objects(ctx)
 }
 
 // errOutage marks the error of a bucket that has been unreachable for too long.

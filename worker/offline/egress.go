@@ -28,21 +28,21 @@ var errForbidden = errors.New("the node does not allow the bucket's address")
 // An agentSocket is the path at which the node's agent decides on connections; see batch.EgressVariable.
 type agentSocket string
 
-// client returns a client that asks before each connection, after name resolution. It follows no redirects.
-func (s agentSocket) client() *http.Client {
+// transport returns a transport that asks before each connection, after name resolution. Without an agent, s is "".
+func (s agentSocket) transport() *http.Transport {
+	transport := http.DefaultTransport.(*http.Transport).Clone()
+	transport.MaxIdleConnsPerHost = gpuParallel
+	if s == "" {
+		return transport
+	}
+
 	dialer := &net.Dialer{Timeout: connectTimeout}
 	dialer.ControlContext = func(ctx context.Context, _, address string, _ syscall.RawConn) error {
 		return s.ask(ctx, address)
 	}
-
-	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.DialContext = dialer.DialContext
 	transport.Proxy = s.route
-	transport.MaxIdleConnsPerHost = gpuParallel
-	return &http.Client{
-		Transport:     transport,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}
+	return transport
 }
 
 // route returns the operator's proxy for a request, or nil. Filtering hostnames is up to that proxy.

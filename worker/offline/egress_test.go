@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/rxvision/rxvision/agent/egress"
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
@@ -36,7 +37,9 @@ func TestBucketFollowsTheNodesRules(t *testing.T) {
 	go egress.Rules{Allowed: []netip.Prefix{netip.MustParsePrefix("127.0.0.2/32")}}.Answer(t.Context(), socket)
 
 	get := func(endpoint, key string) error {
-		b, err := openBucket(t.Context(), batch.Location{Bucket: "bucket", Endpoint: endpoint}, func(err error) {
+		b, err := openBucket(t.Context(), cluster.Location{
+			Kind: cluster.LocationS3, Name: "bucket", Endpoint: endpoint,
+		}, func(err error) {
 			t.Fatalf("the worker waits after: %v", err)
 		})
 		rxtest.Must(t, err)

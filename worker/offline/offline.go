@@ -47,7 +47,8 @@ type Config struct {
 	Parallel       int         // requests at a time
 	Progress       io.Writer
 
-	partRows int // for tests; 0 lets the task decide
+	partRows int  // for tests; 0 lets the task decide
+	literal  bool // see keepOldMeaning
 }
 
 type runner struct {
@@ -68,7 +69,10 @@ func Run(ctx context.Context, c Config) (err error) {
 		return err
 	}
 	r.partRows = cmp.Or(r.partRows, r.model.partRows)
-	source, err := openSource(ctx, c.Input, r.model, r.waiting)
+	if err := r.keepOldMeaning(ctx); err != nil {
+		return err
+	}
+	source, err := openSource(ctx, r.Input, r.model, r.waiting)
 	if err != nil {
 		return err
 	}

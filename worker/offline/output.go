@@ -212,12 +212,56 @@ func (o *output) check(ctx context.Context, b *bucket) error {
 	return nil
 }
 
-func (o *output) compareSettings(ctx context.Context, b *bucket) error {
-	var got map[string]string
-	stored, err := b.get(ctx, batch.SettingsFile)
+func (b *bucket) settings(ctx context.Context) (settings map[string]string, _ error) {
+	text, err := b.get(ctx, batch.SettingsFile)
 	if err == nil {
-		err = json.Unmarshal(stored, &got)
+		err = json.Unmarshal(text, &settings)
 	}
+	return settings, err
+}
+
+// escapesKey is in the settings of the outputs that were begun after 0.3.0.
+const escapesKey = "escapes"
+
+// keepOldMeaning lets a run continue an output of 0.3.0, for which "%20" in a bucket's prefix was no escape.
+func (r *runner) keepOldMeaning(ctx context.Context) error {
+	literally := func(text string) string {
+		if !batch.InBucket(text) {
+			return text
+		}
+		return strings.ReplaceAll(text, "%", "%25")
+	}
+	if !strings.Contains(r.Input+r.Output, "%") {
+		return nil
+	}
+
+	l, _ := batch.Locate(literally(cmp.Or(r.Previous, r.Output))) // the spec is checked
+	b, err := openBucket(ctx, l, r.waiting)
+	if err != nil {
+		return err
+	}
+	defer b.Close()
+	old, err := b.settings(ctx)
+	if errors.Is(err, blob.ErrNotFound) || blob.CauseOf(err) == blob.CauseDenied {
+		return nil
+	}
+	if err != nil || old[escapesKey] != "" {
+		return err
+	}
+
+	r.literal = true
+	r.Output = literally(r.Output)
+	r.Previous = literally(r.Previous)
+	oldInput, _ := batch.Locate(literally(old["input"]))
+	if text := strings.TrimRight(r.Input, "/"); text == old["input"] || text == oldInput.String() {
+		r.Source = cmp.Or(r.Source, old["input"])
+		r.Input = oldInput.String() + strings.TrimPrefix(r.Input, text)
+	}
+	return nil
+}
+
+func (o *output) compareSettings(ctx context.Context, b *bucket) error {
+	got, err := b.settings(ctx)
 	if err != nil {
 		return fmt.Errorf("read the settings of the output: %w", err)
 	}
@@ -237,7 +281,11 @@ func (o *output) claim(ctx context.Context) error {
 	if o.claimed {
 		return nil
 	}
-	text, _ := json.MarshalIndent(o.settings, "", "  ") // cannot fail
+	settings := maps.Clone(o.settings)
+	if !o.literal {
+		settings[escapesKey] = "decoded"
+	}
+	text, _ := json.MarshalIndent(settings, "", "  ") // cannot fail
 	err := o.to.retry(ctx, func(ctx context.Context) error { return o.to.Create(ctx, batch.SettingsFile, text) })
 	if errors.Is(err, blob.ErrExists) {
 		err = o.compareSettings(ctx, o.to)

@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"unicode/utf8"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 )
@@ -54,7 +55,7 @@ func openSource(ctx context.Context, location string, m *model, waiting func(err
 	if batch.TableFormat(l.Path) != "" && !strings.HasSuffix(location, "/") {
 		l.Path, s.only = path.Split(l.Path)
 	}
-	if l.Bucket == "" {
+	if l.Kind == cluster.LocationLocal {
 		s.root, err = os.OpenRoot(path.Clean(l.Path))
 	} else {
 		s.bucket, err = openBucket(ctx, l, waiting)

@@ -293,21 +293,27 @@ func decode(listing io.Reader, label string) map[string]string {
 	return versions
 }
 
-// Stored returns the Source for an input of an allocation's workspace.
-func Stored(servers tree.Inputs, ref string) Source {
-	return &stored{servers: servers, ref: ref}
+// Stored returns the Source for an input of an allocation's workspace. Unless part is "", it has only that folder or
+// file.
+func Stored(servers tree.Inputs, ref, part string) Source {
+	return &stored{servers: servers, ref: ref, part: part}
 }
 
 type stored struct {
 	*tree.Contents
-	servers tree.Inputs
-	ref     string
+	servers   tree.Inputs
+	ref, part string
 }
 
 func (s *stored) Items(ctx context.Context) (items []tree.Item, err error) {
 	if s.Contents, err = tree.ReadInput(ctx, s.servers, s.ref); err != nil {
 		return nil, err
 	}
+	if s.part != "" && !s.Select(s.part) {
+		return nil, cluster.Errorf(cluster.CodeInvalid,
+			"%s has no folder or file %.200q: check the path with `rxvision job download`", s.ref, s.part)
+	}
+
 	isNote := func(item tree.Item) bool { return tree.IsNote(item.Path) }
 	return slices.DeleteFunc(s.Contents.Items(), isNote), nil
 }

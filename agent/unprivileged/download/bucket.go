@@ -20,7 +20,9 @@ import (
 	"github.com/aws/smithy-go"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/rxvision/rxvision/agent/unprivileged/data"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/blob/s3store"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/tree"
 )
@@ -36,10 +38,9 @@ const (
 	stallTimeout = time.Minute
 )
 
-// A Bucket reads the objects below a prefix, as the data of a task. It uses only the credentials that it is given.
-type Bucket struct {
-	*object
-	client  *s3.Client
+// A bucket reads the objects below a prefix, as the data of a task. It uses only the credentials that it is given.
+type bucket struct {
+	*s3store.Folder
 	objects []listed
 }
 
@@ -49,56 +50,35 @@ type listed struct {
 	modified time.Time
 }
 
-// OpenBucket returns the Bucket for a source such as s3://BUCKET/PREFIX. Of the task's variables in env, it reads those
-// that AWS's tools read. It takes over the transport, and calls progress for each response.
-func OpenBucket(location string, env map[string]string, transport *http.Transport, progress func()) (*Bucket, error) {
-	u, err := url.Parse(strings.TrimPrefix(location, "s3::"))
-	if err != nil {
-		return nil, errors.New("the source is not a valid URL: percent-encode special characters")
-	}
-	if u.Scheme == "s3" { // unlike in an artifact's source, the host is always the bucket
-		endpoint := cmp.Or(env["AWS_ENDPOINT_URL_S3"], env["AWS_ENDPOINT_URL"], "https://s3.amazonaws.com")
-		server, err := url.Parse(endpoint)
-		if err != nil || server.Host == "" {
-			return nil, errors.New("AWS_ENDPOINT_URL is not a URL")
-		}
-		u = &url.URL{Scheme: server.Scheme, Host: server.Host, Path: "/" + u.Host + u.Path}
-	}
-	u.RawQuery = url.Values{
-		"region": {cmp.Or(env["AWS_REGION"], env["AWS_DEFAULT_REGION"])}, "aws_access_key_id": {env["AWS_ACCESS_KEY_ID"]},
-		"aws_access_key_secret": {env["AWS_SECRET_ACCESS_KEY"]}, "aws_access_token": {env["AWS_SESSION_TOKEN"]},
-	}.Encode()
-
-	b := new(Bucket)
+// OpenBucket returns the objects at a location, given the task's variables. It takes over the transport, and calls
+// progress for each response.
+func OpenBucket(
+	l cluster.Location, env map[string]string, transport *http.Transport, progress func(),
+) (data.Source, error) {
 	transport.DisableCompression = true
 	transport.ResponseHeaderTimeout = stallTimeout
-	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	getter := s3Getter{client: &http.Client{Transport: boundedTransport{transport, progress}, CheckRedirect: noRedirects}}
-	if b.object, err = getter.locate(u); err != nil {
-		return nil, err
-	}
-	b.client = s3.New(b.options)
-	return b, nil
+	folder, err := s3store.Open(l, func(name string) string { return env[name] }, boundedTransport{transport, progress})
+	return &bucket{Folder: folder}, err
 }
 
 // Origin returns a text that identifies the server, the bucket and the prefix.
-func (b *Bucket) Origin() string {
-	return fmt.Sprintf("%s %s %s", aws.ToString(b.options.BaseEndpoint), b.bucket, b.prefix())
+func (b *bucket) Origin() string {
+	return fmt.Sprintf("%s %s %s", aws.ToString(b.Client.Options().BaseEndpoint), b.Bucket, b.Prefix)
 }
 
 // Items lists the objects. An error with cluster.CodeInvalid is permanent.
-func (b *Bucket) Items(ctx context.Context) (items []tree.Item, _ error) {
+func (b *bucket) Items(ctx context.Context) (items []tree.Item, _ error) {
 	b.objects = nil
-	input := &s3.ListObjectsV2Input{Bucket: &b.bucket, Prefix: aws.String(b.prefix())}
+	input := &s3.ListObjectsV2Input{Bucket: &b.Bucket, Prefix: aws.String(b.Prefix)}
 	const maxPages = cluster.MaxDataFiles / 10
-	pages := s3.NewListObjectsV2Paginator(b.client, input)
+	pages := s3.NewListObjectsV2Paginator(b.Client, input)
 	for n := 0; pages.HasMorePages() && len(items) <= cluster.MaxDataFiles; n++ {
 		page, err := pages.NextPage(ctx)
 		if err != nil || n == maxPages {
 			return nil, bucketError("list the objects", cmp.Or(err, errors.New("the list does not end")))
 		}
 		for _, o := range page.Contents {
-			name := strings.TrimPrefix(aws.ToString(o.Key), b.prefix())
+			name := strings.TrimPrefix(aws.ToString(o.Key), b.Prefix)
 			if name == "" || strings.HasSuffix(name, "/") { // the marker of a folder
 				continue
 			}
@@ -123,7 +103,7 @@ func (b *Bucket) Items(ctx context.Context) (items []tree.Item, _ error) {
 
 // CheckAccess asks the server whether the credentials may read those objects of the last list for which wanted returns
 // true.
-func (b *Bucket) CheckAccess(ctx context.Context, wanted func(path string) bool) error {
+func (b *bucket) CheckAccess(ctx context.Context, wanted func(path string) bool) error {
 	g, running := errgroup.WithContext(ctx)
 	g.SetLimit(parallelObjects)
 	for _, o := range b.objects {
@@ -131,7 +111,7 @@ func (b *Bucket) CheckAccess(ctx context.Context, wanted func(path string) bool)
 			continue
 		}
 		g.Go(func() error {
-			if _, err := b.client.HeadObject(running, &s3.HeadObjectInput{Bucket: &b.bucket, Key: b.keyOf(o)}); err != nil {
+			if _, err := b.Client.HeadObject(running, &s3.HeadObjectInput{Bucket: &b.Bucket, Key: b.keyOf(o)}); err != nil {
 				return bucketError(fmt.Sprintf("read %.300q", o.Path), err)
 			}
 			return nil
@@ -157,10 +137,10 @@ func newListed(name, etag string, size int64, modified time.Time) listed {
 	}
 }
 
-func (b *Bucket) keyOf(o listed) *string { return aws.String(b.prefix() + o.Path) }
+func (b *bucket) keyOf(o listed) *string { return aws.String(b.Prefix + o.Path) }
 
 // Write downloads those objects of the last list for which wanted returns true.
-func (b *Bucket) Write(ctx context.Context, to tree.Target, wanted func(path string) bool) error {
+func (b *bucket) Write(ctx context.Context, to tree.Target, wanted func(path string) bool) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(parallelObjects)
 	parent := "."
@@ -188,9 +168,9 @@ func (b *Bucket) Write(ctx context.Context, to tree.Target, wanted func(path str
 	return cmp.Or(g.Wait(), stopped)
 }
 
-func (b *Bucket) download(ctx context.Context, to tree.Target, o listed) error {
+func (b *bucket) download(ctx context.Context, to tree.Target, o listed) error {
 	what := fmt.Sprintf("read %.300q", o.Path)
-	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.bucket, Key: b.keyOf(o)})
+	out, err := b.Client.GetObject(ctx, &s3.GetObjectInput{Bucket: &b.Bucket, Key: b.keyOf(o)})
 	if err != nil {
 		return bucketError(what, err)
 	}

@@ -354,8 +354,8 @@ func TestS3(t *testing.T) {
 	for key, data := range map[string][]byte{
 		"v1/a": []byte("1"), "v1/d/b": []byte("2"), "v10/c": []byte("3"), "v2.tar": tarOf(t, "x=4"),
 	} {
-		_, err := s3.New(o.options).PutObject(t.Context(),
-			&s3.PutObjectInput{Bucket: &o.bucket, Key: &key, Body: bytes.NewReader(data)})
+		_, err := o.Client.PutObject(t.Context(),
+			&s3.PutObjectInput{Bucket: &o.Bucket, Key: &key, Body: bytes.NewReader(data)})
 		rxtest.Must(t, err)
 	}
 	from := func(key string) Request { return Request{Source: source + key, Options: login} }
@@ -391,11 +391,11 @@ func TestS3Addresses(t *testing.T) {
 	} {
 		src, err := artifact.ParseSource(source, nil)
 		rxtest.Must(t, err)
-		o, err := new(s3Getter).locate(src.URL)
+		o, err := (&s3Getter{client: http.DefaultClient}).locate(src.URL)
 		rxtest.Must(t, err)
-		got := o.bucket + " " + o.key + " " + o.options.Region
-		if o.options.BaseEndpoint != nil {
-			got += " " + *o.options.BaseEndpoint
+		got := o.Bucket + " " + o.key + " " + o.Client.Options().Region
+		if o.Client.Options().BaseEndpoint != nil {
+			got += " " + *o.Client.Options().BaseEndpoint
 		}
 		if src.Getter != artifact.GetterS3 || got != want {
 			t.Errorf("%s: got %s %q, want s3 %q", source, src.Getter, got, want)

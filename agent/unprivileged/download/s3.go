@@ -1,7 +1,6 @@
 package download
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,7 +8,6 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -18,6 +16,8 @@ import (
 	getter "github.com/hashicorp/go-getter/v2"
 
 	"github.com/rxvision/rxvision/agent/artifact"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/blob/s3store"
 )
 
 // s3Getter downloads an object, or all objects with a prefix. It replaces go-getter's, which needs a second AWS SDK.
@@ -27,64 +27,52 @@ type s3Getter struct {
 	limits artifact.Limits
 }
 
-// s3Host matches Amazon's endpoints. The groups are the bucket and the region, and either may be empty.
-var s3Host = regexp.MustCompile(`^(?:(.+)\.)?s3(?:[.-]([a-z0-9-]+))?\.amazonaws\.com(?:\.cn)?$`)
-
 // An object is the location of an object, or a prefix.
 type object struct {
-	bucket, key, version string
-	options              s3.Options
+	*s3store.Folder
+	key, version string
 }
 
+// s3Options maps the variables of a bucket to the options of an artifact.
+var s3Options = map[string]string{
+	"AWS_REGION": "region", "AWS_ACCESS_KEY_ID": "aws_access_key_id", "AWS_SECRET_ACCESS_KEY": "aws_access_key_secret",
+	"AWS_SESSION_TOKEN": "aws_access_token",
+}
+
+// locate opens a source in Nomad's syntax. Unlike in a cluster.Location, the host after s3:// may be the server.
 func (g *s3Getter) locate(u *url.URL) (*object, error) {
-	query := u.Query()
-	o := &object{key: strings.TrimPrefix(u.Path, "/"), version: query.Get("version"), options: s3.Options{
-		HTTPClient: g.client, Region: query.Get("region"), Credentials: aws.AnonymousCredentials{},
-		ResponseChecksumValidation: aws.ResponseChecksumValidationWhenRequired,
-	}}
-	switch m := s3Host.FindStringSubmatch(u.Host); {
-	case m != nil:
-		o.bucket = m[1]
-		o.options.Region = cmp.Or(m[2], o.options.Region)
-	case u.Scheme == "s3" && !strings.ContainsAny(u.Host, ".:"):
-		o.bucket = u.Host
-	default:
-		o.options.BaseEndpoint = aws.String(strings.Replace(u.Scheme, "s3", "https", 1) + "://" + u.Host)
-		o.options.UsePathStyle = true
+	l := cluster.Location{Kind: cluster.LocationS3, Name: u.Host, Path: strings.TrimPrefix(u.Path, "/")}
+	if u.Scheme != "s3" || strings.ContainsAny(u.Host, ".:") {
+		l.Endpoint = strings.Replace(u.Scheme, "s3", "https", 1) + "://" + u.Host
+		l.Name, _, _ = cluster.ParseAmazonHost(u.Host)
 	}
-	o.options.Region = cmp.Or(o.options.Region, "us-east-1")
-	if o.bucket == "" {
-		o.bucket, o.key, _ = strings.Cut(o.key, "/")
+	if l.Name == "" {
+		l.Name, l.Path, _ = strings.Cut(l.Path, "/")
 	}
-	if o.bucket == "" {
+	if l.Name == "" {
 		return nil, errors.New("the source names no bucket: use s3::https://HOST/BUCKET/KEY")
 	}
-	if id := query.Get("aws_access_key_id"); id != "" {
-		o.options.Credentials = aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
-			return aws.Credentials{
-				AccessKeyID: id, SecretAccessKey: query.Get("aws_access_key_secret"),
-				SessionToken: query.Get("aws_access_token"),
-			}, nil
-		})
-	}
-	return o, nil
-}
 
-// prefix returns the start of the keys below o.
-func (o *object) prefix() string { return strings.TrimPrefix(strings.TrimSuffix(o.key, "/")+"/", "/") }
+	query := u.Query()
+	folder, err := s3store.Open(l, func(name string) string { return query.Get(s3Options[name]) }, g.client.Transport)
+	if err != nil {
+		return nil, err
+	}
+	folder.Client = s3.New(folder.Client.Options(), func(o *s3.Options) { o.HTTPClient = g.client }) // it may redirect
+	return &object{Folder: folder, key: l.Path, version: query.Get("version")}, nil
+}
 
 // Mode treats the source as a directory if there is no such object, but there are objects below it.
 func (g *s3Getter) Mode(ctx context.Context, u *url.URL) (getter.Mode, error) {
 	o, err := g.locate(u)
-	if err != nil || o.key == o.prefix() {
+	if err != nil || o.key == o.Prefix {
 		return getter.ModeDir, err
 	}
-	client := s3.New(o.options)
-	if _, err := client.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &o.bucket, Key: &o.key}); err == nil {
+	if _, err := o.Client.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &o.Bucket, Key: &o.key}); err == nil {
 		return getter.ModeFile, nil
 	}
-	list, err := client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{
-		Bucket: &o.bucket, Prefix: aws.String(o.prefix()), MaxKeys: aws.Int32(1),
+	list, err := o.Client.ListObjectsV2(ctx, &s3.ListObjectsV2Input{
+		Bucket: &o.Bucket, Prefix: aws.String(o.Prefix), MaxKeys: aws.Int32(1),
 	})
 	if err == nil && len(list.Contents) > 0 {
 		return getter.ModeDir, nil
@@ -106,8 +94,8 @@ func (g *s3Getter) Get(ctx context.Context, req *getter.Request) error {
 		return err
 	}
 	b := &budget{Limits: g.limits}
-	input := &s3.ListObjectsV2Input{Bucket: &o.bucket, Prefix: aws.String(o.prefix())}
-	for pages := s3.NewListObjectsV2Paginator(s3.New(o.options), input); pages.HasMorePages(); {
+	input := &s3.ListObjectsV2Input{Bucket: &o.Bucket, Prefix: aws.String(o.Prefix)}
+	for pages := s3.NewListObjectsV2Paginator(o.Client, input); pages.HasMorePages(); {
 		page, err := pages.NextPage(ctx)
 		if err != nil {
 			return s3Error(err)
@@ -117,7 +105,7 @@ func (g *s3Getter) Get(ctx context.Context, req *getter.Request) error {
 			if strings.HasSuffix(key, "/") {
 				continue
 			}
-			if err := o.save(ctx, b, key, req.Dst, strings.TrimPrefix(key, o.prefix())); err != nil {
+			if err := o.save(ctx, b, key, req.Dst, strings.TrimPrefix(key, o.Prefix)); err != nil {
 				return err
 			}
 		}
@@ -138,11 +126,11 @@ func (o *object) save(ctx context.Context, b *budget, key, dir, name string) err
 		return err
 	}
 	defer root.Close()
-	input := &s3.GetObjectInput{Bucket: &o.bucket, Key: &key}
+	input := &s3.GetObjectInput{Bucket: &o.Bucket, Key: &key}
 	if o.version != "" {
 		input.VersionId = &o.version
 	}
-	out, err := s3.New(o.options).GetObject(ctx, input)
+	out, err := o.Client.GetObject(ctx, input)
 	if err != nil {
 		return s3Error(err)
 	}

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/errtext"
 )
 
@@ -139,38 +140,16 @@ func InBucket(location string) bool {
 	return strings.Contains(location, "://") || strings.HasPrefix(location, "s3:")
 }
 
-// A Location is a place in a bucket, or else a relative path.
-type Location struct {
-	Endpoint string // empty for the one in the environment
-	Bucket   string
-	Path     string // without slashes at its ends
-}
-
-// Locate parses a location.
-func Locate(text string) (l Location, err error) {
-	if !InBucket(text) {
-		if !filepath.IsLocal(text) {
-			return l, fmt.Errorf("expected s3://BUCKET/PREFIX or a path in the working directory, got %q", errtext.Clip(text))
-		}
-		return Location{Path: path.Clean(text)}, nil
+// Locate parses a location of a Spec. Stored trees reach a task as folders, so "job/a" is a path here.
+func Locate(text string) (cluster.Location, error) {
+	if InBucket(text) {
+		return cluster.ParseLocation(text)
 	}
-
-	rest, plain := strings.CutPrefix(text, "s3://")
-	if !plain {
-		scheme, after, _ := strings.Cut(text, "://")
-		var host string
-		host, rest, _ = strings.Cut(after, "/")
-		if (scheme != "s3::http" && scheme != "s3::https") || strings.Contains(host, "@") {
-			rest = ""
-		}
-		l.Endpoint = strings.TrimPrefix(scheme, "s3::") + "://" + host
+	if !filepath.IsLocal(text) {
+		return cluster.Location{}, fmt.Errorf("expected s3://BUCKET/PREFIX or a path in the working directory, got %q",
+			errtext.Clip(text))
 	}
-	l.Bucket, l.Path, _ = strings.Cut(rest, "/")
-	l.Path = strings.Trim(l.Path, "/")
-	if l.Bucket == "" || strings.ContainsAny(l.Bucket, "@:?#") || strings.Contains(l.Path, "?") {
-		return l, errors.New("expected s3://BUCKET/PREFIX or s3::https://HOST/BUCKET/PREFIX, without credentials")
-	}
-	return l, nil
+	return cluster.ParseLocation("./" + text)
 }
 
 // TableFormat returns the format that a file's extension stands for, or "" if it is no table.
@@ -181,9 +160,3 @@ func TableFormat(name string) string {
 
 // ImageExtensions lists the files of a folder that are taken for photos.
 var ImageExtensions = strings.Fields(".jpg .jpeg .jfif .png .webp .tif .tiff .avif .heic .heif .gif .bmp")
-
-// Variables lists the environment variables with which a task reaches its buckets.
-var Variables = []string{
-	"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION",
-	"AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3",
-}

@@ -8,12 +8,13 @@ import (
 
 func TestLocate(t *testing.T) {
 	for text, want := range map[string]string{
-		"s3://b/photos of 2026/":      "{ b photos of 2026}",
-		"s3::https://host:9/b":        "{https://host:9 b }",
-		"input/./a.jsonl":             "{  input/a.jsonl}",
+		"s3://b/photos of 2026/":      "s3://b/photos%20of%202026",
+		"s3::https://host:9/b":        "s3::https://host:9/b",
+		"input/./a.jsonl":             "input/a.jsonl",
+		"job/a":                       "./job/a",
 		"../model":                    "a path in the working directory",
 		"/etc":                        "a path in the working directory",
-		"gs://b/photos":               "expected s3://",
+		"gs://b/photos":               "s3://BUCKET/PREFIX",
 		"s3::https://me:pw@host/b":    "without credentials",
 		"s3://b/p?aws_access_key_id=": "without credentials",
 	} {

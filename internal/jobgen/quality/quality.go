@@ -16,7 +16,6 @@ import (
 	"unicode"
 
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/jobgen"
 )
 
@@ -126,7 +125,7 @@ func Job(v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *cluster.Optim
 		Workspace: cluster.Workspace{
 			Python: "requirements-" + script + ".txt", Data: []cluster.DataSource{{Name: DataDir, Source: spec.Data}},
 		},
-		Secrets: spec.Secrets, SecretNames: batch.Variables, NodePool: spec.NodePool, Spot: spec.Spot,
+		Secrets: spec.Secrets, SecretNames: cluster.BucketVariables, NodePool: spec.NodePool, Spot: spec.Spot,
 		Nodes: 1, CPU: 500, MemoryMiB: cmp.Or(s.MemoryMiB, memory), StuckAfter: time.Hour,
 	}
 }

@@ -1,4 +1,4 @@
-package blob
+package s3store
 
 import (
 	"bytes"
@@ -15,28 +15,22 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/aws/smithy-go"
-	"gocloud.dev/blob"
-)
+	cloud "gocloud.dev/blob"
 
-const (
-	// requestAttempts and requestBackoff cover a connection that the server has closed. Callers handle outages.
-	requestAttempts = 2
-	requestBackoff  = 50 * time.Millisecond
-
-	contentType = "application/octet-stream"
+	"github.com/rxvision/rxvision/internal/blob"
 )
 
 // s3Backend calls the SDK directly, because gocloud does not distinguish a missing bucket from a missing key.
 type s3Backend struct {
 	client  *s3.Client
 	name    *string
-	uploads *blob.Bucket // for multipart uploads, with the SDK's usual retries
+	uploads *cloud.Bucket // for multipart uploads, with the SDK's usual retries
 
 	encryption types.ServerSideEncryption // from the URL parameter "ssetype"
 	kmsKey     *string                    // from "kmskeyid"
 }
 
-func newS3Backend(bucket *blob.Bucket, u *url.URL) (*s3Backend, error) {
+func newS3Backend(bucket *cloud.Bucket, u *url.URL) (blob.Backend, error) {
 	var client *s3.Client
 	if !bucket.As(&client) {
 		return nil, errors.Join(errors.New("the S3 driver does not expose its client"), bucket.Close())
@@ -44,8 +38,8 @@ func newS3Backend(bucket *blob.Bucket, u *url.URL) (*s3Backend, error) {
 	options := client.Options()
 	options.RetryMaxAttempts = 0
 	options.Retryer = retry.NewStandard(func(o *retry.StandardOptions) {
-		o.MaxAttempts = requestAttempts
-		o.Backoff = retry.BackoffDelayerFunc(func(int, error) (time.Duration, error) { return requestBackoff, nil })
+		o.MaxAttempts = blob.RequestAttempts
+		o.Backoff = retry.BackoffDelayerFunc(func(int, error) (time.Duration, error) { return blob.RequestBackoff, nil })
 		o.RateLimiter = ratelimit.None
 	})
 	b := &s3Backend{client: s3.New(options), name: &u.Host, uploads: bucket}
@@ -66,15 +60,15 @@ func convertS3Error(err error) error {
 	if api, ok := errors.AsType[smithy.APIError](err); ok {
 		switch api.ErrorCode() {
 		case "NoSuchKey":
-			return ErrNotFound
+			return blob.ErrNotFound
 		case "PreconditionFailed":
-			return ErrExists
+			return blob.ErrExists
 		}
 	}
 	return err
 }
 
-func (b *s3Backend) open(ctx context.Context, key string) (io.ReadCloser, int64, error) {
+func (b *s3Backend) Open(ctx context.Context, key string) (io.ReadCloser, int64, error) {
 	out, err := b.client.GetObject(ctx, &s3.GetObjectInput{Bucket: b.name, Key: &key})
 	if err != nil {
 		return nil, 0, convertS3Error(err)
@@ -82,9 +76,9 @@ func (b *s3Backend) open(ctx context.Context, key string) (io.ReadCloser, int64,
 	return out.Body, aws.ToInt64(out.ContentLength), nil
 }
 
-func (b *s3Backend) put(ctx context.Context, key string, data []byte, exclusive bool) error {
+func (b *s3Backend) Put(ctx context.Context, key string, data []byte, exclusive bool) error {
 	in := &s3.PutObjectInput{
-		Bucket: b.name, Key: &key, Body: bytes.NewReader(data), ContentType: aws.String(contentType),
+		Bucket: b.name, Key: &key, Body: bytes.NewReader(data), ContentType: aws.String(blob.ContentType),
 		ServerSideEncryption: b.encryption, SSEKMSKeyId: b.kmsKey,
 	}
 	var options []func(*s3.Options)
@@ -96,17 +90,17 @@ func (b *s3Backend) put(ctx context.Context, key string, data []byte, exclusive 
 	return convertS3Error(err)
 }
 
-func (b *s3Backend) upload(ctx context.Context, key string, r io.Reader) error {
-	return b.uploads.Upload(ctx, key, r, &blob.WriterOptions{ContentType: contentType})
+func (b *s3Backend) Upload(ctx context.Context, key string, r io.Reader) error {
+	return b.uploads.Upload(ctx, key, r, &cloud.WriterOptions{ContentType: blob.ContentType})
 }
 
-func (b *s3Backend) remove(ctx context.Context, key string) error {
+func (b *s3Backend) Remove(ctx context.Context, key string) error {
 	_, err := b.client.DeleteObject(ctx, &s3.DeleteObjectInput{Bucket: b.name, Key: &key})
 	return convertS3Error(err)
 }
 
-func (b *s3Backend) list(ctx context.Context, dir string) ([]Object, error) {
-	var objects []Object
+func (b *s3Backend) List(ctx context.Context, dir string) ([]blob.Object, error) {
+	var objects []blob.Object
 	in := &s3.ListObjectsV2Input{Bucket: b.name, Prefix: &dir, Delimiter: aws.String("/")}
 	for pages := s3.NewListObjectsV2Paginator(b.client, in); pages.HasMorePages(); {
 		page, err := pages.NextPage(ctx)
@@ -114,11 +108,11 @@ func (b *s3Backend) list(ctx context.Context, dir string) ([]Object, error) {
 			return nil, err
 		}
 		for _, p := range page.CommonPrefixes {
-			objects = append(objects, Object{Name: childName(dir, aws.ToString(p.Prefix)), Dir: true})
+			objects = append(objects, blob.Object{Name: blob.ChildName(dir, aws.ToString(p.Prefix)), Dir: true})
 		}
 		for _, o := range page.Contents {
-			objects = append(objects, Object{
-				Name:    childName(dir, aws.ToString(o.Key)),
+			objects = append(objects, blob.Object{
+				Name:    blob.ChildName(dir, aws.ToString(o.Key)),
 				Size:    aws.ToInt64(o.Size),
 				ModTime: aws.ToTime(o.LastModified),
 			})
@@ -127,7 +121,7 @@ func (b *s3Backend) list(ctx context.Context, dir string) ([]Object, error) {
 	return objects, nil
 }
 
-func (b *s3Backend) page(ctx context.Context, prefix, after string) (objects []Object, more bool, _ error) {
+func (b *s3Backend) Page(ctx context.Context, prefix, after string) (objects []blob.Object, more bool, _ error) {
 	in := &s3.ListObjectsV2Input{Bucket: b.name, Prefix: &prefix}
 	if after != "" {
 		in.StartAfter = aws.String(prefix + after)
@@ -138,7 +132,7 @@ func (b *s3Backend) page(ctx context.Context, prefix, after string) (objects []O
 			return nil, false, err
 		}
 		for _, o := range page.Contents {
-			objects = append(objects, Object{
+			objects = append(objects, blob.Object{
 				Name: strings.TrimPrefix(aws.ToString(o.Key), prefix), Size: aws.ToInt64(o.Size),
 				ModTime: aws.ToTime(o.LastModified), ETag: aws.ToString(o.ETag),
 			})
@@ -149,4 +143,4 @@ func (b *s3Backend) page(ctx context.Context, prefix, after string) (objects []O
 	}
 }
 
-func (b *s3Backend) close() error { return b.uploads.Close() }
+func (b *s3Backend) Close() error { return b.uploads.Close() }

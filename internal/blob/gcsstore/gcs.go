@@ -1,4 +1,5 @@
-package blob
+// Package gcsstore registers gs:// with package blob, for Google Cloud Storage.
+package gcsstore
 
 import (
 	"bytes"
@@ -16,12 +17,13 @@ import (
 	"sync"
 	"time"
 
-	"gocloud.dev/blob"
+	cloud "gocloud.dev/blob"
 	"gocloud.dev/blob/driver"
 	"gocloud.dev/gcerrors"
 	"golang.org/x/oauth2"
 	"golang.org/x/oauth2/google"
 
+	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/origin"
 )
 
@@ -35,8 +37,16 @@ const (
 	gcsMaxJSONSize  = 16 << 20 // bytes; a page of a listing has at most 1,000 entries
 )
 
+func init() {
+	backend := func(bucket *cloud.Bucket, _ *url.URL) (blob.Backend, error) {
+		neverRetries := func(ctx context.Context, _ int32) context.Context { return ctx }
+		return blob.DriverBackend(bucket, convertGCSError, neverRetries), nil
+	}
+	blob.Register(gcsScheme, blob.Provider{Open: openGCS, Backend: backend})
+}
+
 // gcsBucket is a gocloud driver for the JSON API of Google Cloud Storage. It implements only what this program uses,
-// and never retries. DESIGN.md explains why it replaces gocloud's driver.
+// and never retries. ../DESIGN.md explains why it replaces gocloud's driver.
 type gcsBucket struct {
 	name      string
 	endpoint  string
@@ -47,8 +57,8 @@ type gcsBucket struct {
 
 // openGCS opens a gs:// URL with Application Default Credentials. Like Google's libraries, it uses the emulator at
 // STORAGE_EMULATOR_HOST instead if that variable is set.
-func openGCS(ctx context.Context, u *url.URL) (*blob.Bucket, error) {
-	if err := checkParameters(u); err != nil {
+func openGCS(ctx context.Context, u *url.URL, _ blob.Credentials) (*cloud.Bucket, error) {
+	if err := blob.CheckParameters(u); err != nil {
 		return nil, err
 	}
 	host := os.Getenv("STORAGE_EMULATOR_HOST")
@@ -57,14 +67,14 @@ func openGCS(ctx context.Context, u *url.URL) (*blob.Bucket, error) {
 		if err := b.useDefaultCredentials(ctx); err != nil {
 			return nil, err
 		}
-		return blob.NewBucket(b), nil
+		return cloud.NewBucket(b), nil
 	}
 	if !strings.Contains(host, "://") {
 		host = "http://" + host
 	}
 	b := newGCSBucket(u.Host, strings.TrimSuffix(host, "/"))
 	b.emulated = true
-	return blob.NewBucket(b), nil
+	return cloud.NewBucket(b), nil
 }
 
 func newGCSBucket(name, endpoint string) *gcsBucket {
@@ -94,7 +104,7 @@ type gcsError struct {
 
 func (e *gcsError) Error() string { return fmt.Sprintf("status %d: %s", e.status, e.message) }
 
-// HTTPStatusCode implements statusError.
+// HTTPStatusCode returns the status, for blob.CauseOf.
 func (e *gcsError) HTTPStatusCode() int { return e.status }
 
 // convertGCSError converts the two answers that callers depend on.
@@ -102,16 +112,16 @@ func convertGCSError(err error) error {
 	e, ok := errors.AsType[*gcsError](err)
 	switch {
 	case ok && e.noKey:
-		return ErrNotFound
+		return blob.ErrNotFound
 	case ok && e.status == http.StatusPreconditionFailed:
-		return ErrExists
+		return blob.ErrExists
 	}
 	return err
 }
 
 // ErrorCode implements driver.Bucket.
 func (*gcsBucket) ErrorCode(err error) gcerrors.ErrorCode {
-	if errors.Is(convertGCSError(err), ErrNotFound) {
+	if errors.Is(convertGCSError(err), blob.ErrNotFound) {
 		return gcerrors.NotFound
 	}
 	return gcerrors.Unknown

@@ -1,4 +1,5 @@
-package blob
+// Package azurestore registers azblob:// with package blob, for Azure Blob Storage.
+package azurestore
 
 import (
 	"context"
@@ -10,14 +11,23 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore/policy"
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/bloberror"
-	"gocloud.dev/blob"
+	cloud "gocloud.dev/blob"
 	"gocloud.dev/blob/azureblob"
+
+	"github.com/rxvision/rxvision/internal/blob"
 )
 
+func init() {
+	backend := func(bucket *cloud.Bucket, _ *url.URL) (blob.Backend, error) {
+		return blob.DriverBackend(bucket, convertAzureError, withAzureAttempts), nil
+	}
+	blob.Register(azureblob.Scheme, blob.Provider{Open: openAzure, Backend: backend})
+}
+
 // openAzure opens an azblob:// URL with the settings in the environment.
-func openAzure(ctx context.Context, u *url.URL) (*blob.Bucket, error) {
+func openAzure(ctx context.Context, u *url.URL, _ blob.Credentials) (*cloud.Bucket, error) {
 	// The environment selects the endpoint, so that a URL cannot send a SAS token elsewhere.
-	if err := checkParameters(u, "storage_account"); err != nil {
+	if err := blob.CheckParameters(u, "storage_account"); err != nil {
 		return nil, err
 	}
 	opener := azureblob.URLOpener{
@@ -31,7 +41,9 @@ func openAzure(ctx context.Context, u *url.URL) (*blob.Bucket, error) {
 
 // withAzureAttempts limits how often Azure's SDK sends a request. By default, it retries for several seconds.
 func withAzureAttempts(ctx context.Context, attempts int32) context.Context {
-	options := policy.RetryOptions{MaxRetries: attempts - 1, RetryDelay: requestBackoff, MaxRetryDelay: requestBackoff}
+	options := policy.RetryOptions{
+		MaxRetries: attempts - 1, RetryDelay: blob.RequestBackoff, MaxRetryDelay: blob.RequestBackoff,
+	}
 	if attempts == 1 {
 		options.MaxRetries = -1 // zero selects the default
 	}
@@ -46,10 +58,19 @@ func convertAzureError(err error) error {
 	case !ok:
 		return err
 	case bloberror.HasCode(err, bloberror.BlobNotFound):
-		return ErrNotFound
+		return blob.ErrNotFound
 	case bloberror.HasCode(err, bloberror.BlobAlreadyExists, bloberror.ConditionNotMet):
-		return ErrExists
+		return blob.ErrExists
 	}
 	err = fmt.Errorf("status %d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), resp.ErrorCode)
 	return responseError{err, resp.StatusCode}
 }
+
+// responseError is an error response from Azure.
+type responseError struct {
+	error
+	status int
+}
+
+// HTTPStatusCode returns the status, for blob.CauseOf.
+func (e responseError) HTTPStatusCode() int { return e.status }
