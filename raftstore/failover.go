@@ -56,9 +56,9 @@ func (s *Store) lostConnection(id string) {
 func (s *Store) failOver(leader, addr string) {
 	ctx, cancel := context.WithTimeout(s.ctx, failoverTimeout)
 	defer cancel()
-	for pause := exitWait; ctx.Err() == nil && s.follows(leader); pause *= 2 {
+	for tries := 0; ctx.Err() == nil && s.follows(leader); tries++ {
 		tenure := s.tenures.get()
-		wait := pause
+		wait := sleep.Doubled(exitWait, failoverTimeout, tries)
 		if s.leaderGone(ctx, leader, addr) {
 			gone, successor := s.pollWitnesses(ctx, leader, addr)
 			if gone {

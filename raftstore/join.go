@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/raftstore/pb"
 	"github.com/rxvision/rxvision/raftstore/transport"
 )
@@ -204,22 +204,22 @@ func (s *Store) recordIntroduction(in *pb.Introduction) error {
 // discoveryLoop discovers servers and bootstraps or joins a cluster. From then until the store closes, it monitors the
 // peers and updates this server's details in the replicated state.
 func (s *Store) discoveryLoop() {
-	pause := minDiscoveryDelay
-	for {
+	for pauses := sleep.Backoff(2*minDiscoveryDelay, maxDiscoveryDelay); ; {
+		var pause time.Duration
 		responded := s.discoveryRound()
 		if s.hasCluster() {
 			s.maintainMembership()
-			pause = s.cfg.MeetInterval
+			pause = sleep.Jitter(s.cfg.MeetInterval)
 		} else {
 			s.joinOrBootstrap(responded)
-			pause = min(2*pause, maxDiscoveryDelay)
+			pause = pauses.Next()
 		}
-		timer := time.NewTimer(pause/2 + rand.N(pause/2+1))
+		timer := time.NewTimer(pause)
 		select {
 		case <-timer.C:
 		case <-s.peers.wake:
 			timer.Stop()
-			pause = minDiscoveryDelay
+			pauses.Reset()
 		case <-s.closing:
 			timer.Stop()
 			return

@@ -236,7 +236,7 @@ func (s *Scheduler) apply(ctx context.Context, cmd state.Command) (state.Result,
 		if committed || ctx.Err() != nil || !temporary(err) {
 			return res, err
 		}
-		delay := pauses.NextBackOff()
+		delay := pauses.Next()
 		s.log.Warn("failed to commit command; retrying", "command", fmt.Sprintf("%T", cmd), "in", delay, "error", err)
 		if !sleep.For(ctx, delay) {
 			return res, ctx.Err()

@@ -110,7 +110,7 @@ func (h *containerHandle) pollExec(
 		if want(result) {
 			return result, nil
 		}
-		sleep.For(ctx, pauses.NextBackOff())
+		sleep.For(ctx, pauses.Next())
 	}
 }
 

@@ -120,7 +120,7 @@ func (h *containerHandle) poll(
 	name := cmp.Or(h.state.Container.ID, h.state.Container.Name, containerName(h.state.AllocID, h.state.Task, false))
 	warned := false
 	for pauses := sleep.Backoff(minPoll, maxPoll); ; {
-		delay := pauses.NextBackOff()
+		delay := pauses.Next()
 		info, err := h.x.inspect(ctx, name)
 		switch {
 		case errdefs.IsNotFound(err):

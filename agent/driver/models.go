@@ -196,11 +196,11 @@ func (d *Drivers) artifact(ctx context.Context, digest string, size int64) (path
 		return "", nil, err
 	}
 	var furthest int64
-	for i, delay := 1, fetchDelay; ; i, delay = i+1, 2*delay {
+	for i := 1; ; i++ {
 		path, release, err = d.opts.Cache.Get(ctx, sum, size, d.opts.Fetch)
 		if err != nil && d.opts.Cache.Present(sum) >= furthest+fetchProgress {
 			furthest = d.opts.Cache.Present(sum)
-			i, delay = 1, fetchDelay
+			i = 1
 		}
 		noCapacity := errors.Is(err, blob.ErrTooLarge) || errors.Is(err, blob.ErrCacheFull) ||
 			errors.Is(err, blob.ErrNoSpace)
@@ -208,7 +208,7 @@ func (d *Drivers) artifact(ctx context.Context, digest string, size int64) (path
 		if err == nil || lastAttempt || noCapacity {
 			return path, release, err
 		}
-		if !sleep.For(ctx, delay) {
+		if !sleep.For(ctx, sleep.Pause(fetchDelay, time.Minute, i-1)) {
 			return "", nil, err
 		}
 	}

@@ -244,6 +244,7 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 	if !h.applies() {
 		return
 	}
+	retries := checkpointBackoff()
 	for pause := checkpointPoll; sleep.For(ctx, pause); {
 		start := time.Now()
 		saved, err := ask(ctx, h.reader, helper.Sync, h.announcement())
@@ -256,8 +257,9 @@ func (h *checkpointDirHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 			return
 		case err != nil:
 			h.warn(fmt.Sprintf("Cannot store the checkpoint directory; retrying: %v", err))
-			pause = nextPause(pause, err)
+			pause = nextPause(retries, err)
 		default: // a directory with many files must not keep the node busy
+			retries.Reset()
 			pause = min(max(checkpointPoll, time.Since(start)), 2*time.Second)
 		}
 	}
@@ -281,11 +283,13 @@ func (h *checkpointDirHook) BeforeKill(ctx context.Context) {
 	}
 }
 
-func nextPause(pause time.Duration, err error) time.Duration {
+func checkpointBackoff() *sleep.Pauses { return sleep.Backoff(2*checkpointPoll, maxCheckpointRetry) }
+
+func nextPause(retries *sleep.Pauses, err error) time.Duration {
 	if cluster.CodeOf(err) == cluster.CodeTooLarge {
 		return overLimitRetry
 	}
-	return min(2*pause, maxCheckpointRetry)
+	return retries.Next()
 }
 
 // SaveWork stores the directory as the task has left it. It retries until that succeeds, unless the allocation has been
@@ -360,7 +364,7 @@ func (h *checkpointDirHook) finish(ctx context.Context, exit helper.Exit, stoppi
 	succeeded := &exit.Succeeded
 	var deadline time.Time
 	ended := 0
-	for pause := checkpointPoll; ; {
+	for retries := checkpointBackoff(); ; {
 		start := time.Now()
 		saved, err := ask(ctx, h.reader, helper.Finish, exit)
 		h.showNew(saved)
@@ -384,8 +388,7 @@ func (h *checkpointDirHook) finish(ctx context.Context, exit helper.Exit, stoppi
 		}
 
 		h.warn(fmt.Sprintf("The task has exited, and waits until its checkpoint directory is stored: %v", err))
-		pause = nextPause(pause, err)
-		if !sleep.For(ctx, pause) {
+		if !sleep.For(ctx, nextPause(retries, err)) {
 			return saved, context.Cause(ctx)
 		}
 	}

@@ -57,7 +57,7 @@ func (h *dataHook) add(ctx context.Context, c *driver.Config, d cluster.DataSour
 			return err
 		}
 		notice(fmt.Sprintf("is tried again: %v", err))
-		if !sleep.For(ctx, time.Second<<(attempt-1)) {
+		if !sleep.For(ctx, sleep.Pause(time.Second, time.Minute, attempt-1)) {
 			return ctx.Err()
 		}
 	}

@@ -99,7 +99,7 @@ func (h *identityHook) await(ctx context.Context, w *cluster.WorkloadIdentity) (
 			reported = err.Error()
 			h.report(w, "waiting for a token, and retrying until the task is stopped: %v", err)
 		}
-		if !sleep.For(ctx, pauses.NextBackOff()) {
+		if !sleep.For(ctx, pauses.Next()) {
 			return nil, fmt.Errorf("stopped while waiting for a token: %w", err)
 		}
 	}

@@ -114,7 +114,7 @@ func (h *vaultHook) awaitToken(ctx context.Context) error {
 			return err
 		}
 		h.events.problem("%v. The task waits, and the agent keeps trying", err)
-		if !sleep.For(ctx, pauses.NextBackOff()) {
+		if !sleep.For(ctx, pauses.Next()) {
 			return ctx.Err()
 		}
 	}
@@ -203,7 +203,7 @@ func (h *vaultHook) keep(ctx context.Context) {
 	for {
 		var due <-chan time.Time
 		if at := h.token().Lease.Due; failing {
-			due = time.After(pauses.NextBackOff())
+			due = time.After(pauses.Next())
 		} else if !at.IsZero() {
 			due = time.After(max(time.Until(at), source.MinBackoff))
 		}

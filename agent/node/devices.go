@@ -288,7 +288,6 @@ func (f *deviceFaults) present() map[string][]string {
 // selfTest is the test schedule of one device.
 type selfTest struct {
 	at    time.Time
-	pause time.Duration
 	tries int
 }
 
@@ -302,7 +301,7 @@ func (d *Devices) testDevices(ctx context.Context) {
 		for _, id := range slices.Sorted(maps.Keys(faults)) {
 			p := plans[id]
 			if p == nil {
-				p = &selfTest{at: time.Now().Add(d.cfg.SelfTestAfter), pause: d.cfg.SelfTestAfter}
+				p = &selfTest{at: time.Now().Add(d.cfg.SelfTestAfter)}
 				plans[id] = p
 			}
 			if p.tries < maxSelfTests && !time.Now().Before(p.at) {
@@ -352,15 +351,15 @@ func (d *Devices) testDevice(ctx context.Context, id string, parts []string, p *
 	}
 	d.cfg.SelfTests.WithLabelValues("failed").Inc()
 	p.tries++
-	p.pause = min(2*p.pause, maxSelfTestPause)
-	p.at = time.Now().Add(p.pause)
+	pause := sleep.Doubled(d.cfg.SelfTestAfter, maxSelfTestPause, p.tries)
+	p.at = time.Now().Add(pause)
 	log := d.cfg.Log.With("device", id, "error", err, "tries", p.tries)
 	if p.tries == maxSelfTests {
 		log.Error("device has failed its self-test too often: repair it and restart the agent, " +
 			"or readmit it manually (rxvision node gpu uncordon -force)")
 		return
 	}
-	log.Warn("device has failed its self-test", "next_in", p.pause)
+	log.Warn("device has failed its self-test", "next_in", pause)
 }
 
 // checkDevice runs the operator's command with the device visible.

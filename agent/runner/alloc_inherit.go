@@ -184,7 +184,7 @@ func (r *Alloc) downloadWithRetries(ctx context.Context, g *cluster.TaskGroup) e
 			return err
 		}
 		r.log.Info("retrying the download of the previous allocation's data", "error", err)
-		if !sleep.For(ctx, pauses.NextBackOff()) {
+		if !sleep.For(ctx, pauses.Next()) {
 			return fmt.Errorf("gave up after %s: %w", cluster.DiskHandoverTimeout, err)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/inference/batch"
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // modeDelay is the restart mode that waits for the next interval, instead of failing, once the attempts are used up.
@@ -83,14 +84,9 @@ func decide(
 		wait := max(window.Add(p.Interval).Sub(now), 0)
 		return decision{restart: true, delay: addJitter(wait+p.Delay, random), reason: reasonDelay}
 	}
-	delay := p.Delay
-	for i := 0; i < t.Count && delay < maxRestartDelay; i++ {
-		delay *= 2
-	}
+	delay := sleep.Doubled(p.Delay, max(maxRestartDelay, p.Delay), t.Count)
 	t.Count++
-	return decision{
-		restart: true, delay: addJitter(min(delay, max(maxRestartDelay, p.Delay)), random), reason: reasonWithinPolicy,
-	}
+	return decision{restart: true, delay: addJitter(delay, random), reason: reasonWithinPolicy}
 }
 
 func addJitter(d time.Duration, random float64) time.Duration {

@@ -139,7 +139,7 @@ func (n *Node) run(ctx context.Context, q *query) {
 		pause := querySpacing - time.Since(began)
 		switch {
 		case err != nil:
-			pause = pauses.NextBackOff()
+			pause = pauses.Next()
 		case next == 0:
 			pause = unindexedPoll
 		}

@@ -13,8 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
-
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -164,7 +162,7 @@ const (
 )
 
 // Backoff returns the pauses for a series of failed attempts.
-func Backoff() backoff.BackOff { return sleep.Backoff(MinBackoff, maxBackoff) }
+func Backoff() *sleep.Pauses { return sleep.Backoff(MinBackoff, maxBackoff) }
 
 // A semaphore admits as many goroutines as its capacity, in order of arrival.
 type semaphore chan struct{}

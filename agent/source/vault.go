@@ -144,7 +144,7 @@ func (s *Set) lookUpMount(ctx context.Context, e *entry, token vault.Token) {
 		} else if ctx.Err() == nil {
 			s.reportVault(e, resp, err)
 		}
-		if err == nil && resp.Status == http.StatusOK || !sleep.For(ctx, pauses.NextBackOff()) {
+		if err == nil && resp.Status == http.StatusOK || !sleep.For(ctx, pauses.Next()) {
 			return
 		}
 	}
@@ -191,7 +191,7 @@ func (s *Set) keepLease(ctx context.Context, e *entry, token vault.Token) {
 		lease = next
 		if err != nil || resp.Status == http.StatusNotFound {
 			s.reportVault(e, resp, err)
-			pause = pauses.NextBackOff()
+			pause = pauses.Next()
 			continue
 		}
 		s.reportVault(e, resp, nil)

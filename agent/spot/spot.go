@@ -156,7 +156,7 @@ func (o *Options) watch(ctx context.Context, report func(*Notice), poll func(con
 			return
 		case err != nil:
 			o.Warn(fmt.Errorf("poll %s for interruption notices: %w", o.Provider, err))
-			delay = pauses.NextBackOff()
+			delay = pauses.Next()
 		default:
 			pauses.Reset()
 			changed := (n == nil) != (last == nil)

@@ -245,8 +245,7 @@ func (t attempt) backoff() time.Duration {
 	if t.ttl > 0 {
 		limit = max(min(limit, t.ttl/2), minBackoff)
 	}
-	pause := min(minBackoff<<min(t.tries, 10), limit)
-	return pause/2 + rand.N(pause/2)
+	return sleep.Pause(minBackoff, limit, t.tries)
 }
 
 // promptWelcome returns how long to wait for a server's Welcome if another server has not been tried yet.
@@ -259,7 +258,7 @@ func (t attempt) promptWelcome() time.Duration {
 
 // welcomeTimeout returns how long to wait for a server's Welcome at most.
 func (t attempt) welcomeTimeout() time.Duration {
-	return min(t.promptWelcome()<<min(t.tries, 10), maxHelloWait)
+	return sleep.Doubled(t.promptWelcome(), maxHelloWait, t.tries)
 }
 
 // dialOptions returns the options for the connection to a server. All of the agent's streams share the connection.

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // UnreachableEjection is how long a replica is ejected after a failed connection attempt.
@@ -149,7 +151,7 @@ func (d *OutlierDetector) eject(v *Version, e *Replica, now time.Time) bool {
 	if now.UnixNano()-e.ejectedUntil.Load() > int64(forgetAfter) {
 		e.ejections.Store(0)
 	}
-	pause := min(baseEjection<<min(e.ejections.Add(1)-1, 10), maxEjection)
+	pause := sleep.Doubled(baseEjection, maxEjection, int(e.ejections.Add(1)-1))
 	e.ejectedUntil.Store(now.Add(pause).UnixNano())
 	e.failures.Store(0)
 	d.log.Warn("ejecting failing or slow replica", "alloc", e.Alloc, "for", pause)

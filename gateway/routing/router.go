@@ -86,7 +86,7 @@ func (r *Router) Run(ctx context.Context, link *Link, name string, log *slog.Log
 				w.cursor.Reset()
 			}
 		}
-		pause = pauses.NextBackOff()
+		pause = pauses.Next()
 		log.Warn("route watch failed; using the last known routes", "error", err, "again_in", pause)
 		if link.Rejected != nil && status.Code(err) == codes.PermissionDenied {
 			link.Rejected(ctx, err)

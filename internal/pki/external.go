@@ -75,7 +75,7 @@ func OpenExternal(ctx context.Context, cfg ExternalConfig) (*External, error) {
 			e.log.Warn("using the stored certificate, which lacks a name", "name", e.missingName(stored), "error", err)
 			return e, nil
 		}
-		pause := pauses.NextBackOff()
+		pause := pauses.Next()
 		e.log.Error("waiting for the first certificate", "again_in", pause, "error", err)
 		if !sleep.For(ctx, pause) {
 			return nil, errors.Join(ctx.Err(), err)

@@ -213,12 +213,14 @@ func (h *Holder) Keep(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { _ = h.Run(ctx) }) // never fails
-	for pause := time.Second; ; pause = min(2*pause, maxPause) {
+	for pauses := sleep.Backoff(time.Second, maxPause); ; {
 		err := h.Ensure(ctx)
 		if err == nil || ctx.Err() != nil {
 			return nil
 		}
+		pause := pauses.Next()
 		if errors.Is(err, ErrUnreachable) {
+			pauses.Reset()
 			pause = minRetry
 		}
 		h.log.Error("failed to obtain a certificate", "identity", h.cfg.Identity.String(), "again_in", pause, "error", err)

@@ -1,17 +1,10 @@
-// Package sleep provides pauses that end early when a context is done.
+// Package sleep provides pauses that end early when a context is done, and the backoff between retries.
 package sleep
 
 import (
 	"context"
 	"time"
-
-	"github.com/cenkalti/backoff/v5"
 )
-
-// Backoff returns pauses that double from first up to limit. They have no jitter, so tests can rely on them.
-func Backoff(first, limit time.Duration) *backoff.ExponentialBackOff {
-	return &backoff.ExponentialBackOff{InitialInterval: first, Multiplier: 2, MaxInterval: limit}
-}
 
 // For waits until d has passed or ctx is done. It reports whether ctx is still active.
 func For(ctx context.Context, d time.Duration) bool { return OrWake(ctx, d, nil) }

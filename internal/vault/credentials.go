@@ -125,7 +125,7 @@ func (c *Credentials) Run(ctx context.Context) {
 		if err == nil {
 			pauses.Reset()
 		} else if ctx.Err() == nil {
-			pause = pauses.NextBackOff()
+			pause = pauses.Next()
 			c.log.Warn("failed to obtain or renew credentials; retrying", "again_in", pause, "error", err)
 		}
 		if !sleep.For(ctx, pause) {

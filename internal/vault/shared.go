@@ -45,7 +45,7 @@ func (c *Client) Poll(ctx context.Context, t Token, target string, report func(*
 	defer release()
 	since := time.Now()
 	started := since
-	var pause time.Duration
+	rejections := 0
 	for {
 		resp, err := c.readShared(ctx, s, t, target, since, started)
 		if ctx.Err() != nil {
@@ -53,11 +53,12 @@ func (c *Client) Poll(ctx context.Context, t Token, target string, report func(*
 		}
 		report(resp, err)
 		if Rejected(err) {
-			pause = min(2*pause+c.cfg.Refresh, maxRejectedPause)
+			rejections++
 		} else {
-			pause = 0
+			rejections = 0
 		}
-		// All pollers wake at the same ticks.
+		// All pollers wake at the same ticks, so the pause has no jitter.
+		pause := sleep.Doubled(c.cfg.Refresh, maxRejectedPause+c.cfg.Refresh, rejections) - c.cfg.Refresh
 		elapsed := time.Since(c.created) + pause/2
 		since = c.created.Add(elapsed.Truncate(c.cfg.Refresh) + c.cfg.Refresh)
 		if !sleep.For(ctx, time.Until(since)) {

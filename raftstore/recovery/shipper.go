@@ -175,7 +175,7 @@ func (s *Shipper) runHook(ctx context.Context) {
 		if err == nil || ctx.Err() != nil {
 			return
 		}
-		pause := pauses.NextBackOff()
+		pause := pauses.Next()
 		s.log.Error("the promotion hook has failed; retrying", "again_in", pause, "error", err)
 		if !sleep.For(ctx, pause) {
 			return

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // Backoff after the failures of a group. Asking for capacity is free, so it is retried soon. A broken instance costs
@@ -89,14 +90,14 @@ func (p *planner) blame(in *instance, reason string) {
 	if f.Broken > 0 && !in.seen.After(f.At) {
 		return
 	}
-	pause := min(brokenBackoff<<min(2*f.Broken, 16), maxBrokenBackoff)
+	pause := sleep.Doubled(brokenBackoff, maxBrokenBackoff, 2*f.Broken)
 	p.Failures[in.group.Name] = &Failure{Reason: reason, At: p.Now, Until: p.Now.Add(pause), Broken: f.Broken + 1}
 }
 
 // shortage pauses a group that delivers no instances.
 func (p *planner) shortage(g *group, reason string) {
 	f := cmp.Or(p.Failures[g.Name], &Failure{})
-	pause := min(capacityBackoff<<min(f.Shortages, 16), maxCapacityBackoff)
+	pause := sleep.Doubled(capacityBackoff, maxCapacityBackoff, f.Shortages)
 	p.Failures[g.Name] = &Failure{
 		Reason: clip(reason), At: p.Now, Until: p.Now.Add(pause), Shortages: f.Shortages + 1, Broken: f.Broken,
 	}

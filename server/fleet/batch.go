@@ -125,7 +125,7 @@ func (b *batcher) commit(ctx context.Context, reports []report) {
 		if c := cluster.CodeOf(err); c != cluster.CodeNoLeader && c != cluster.CodeUnavailable {
 			break
 		}
-		pause := pauses.NextBackOff()
+		pause := pauses.Next()
 		b.log.Warn("cannot commit allocation status: log unavailable", "error", err, "retry_in", pause)
 		if !sleep.For(ctx, pause) {
 			break

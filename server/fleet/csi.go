@@ -12,6 +12,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // Limits on attaching and detaching CSI volumes.
@@ -125,7 +126,7 @@ type attachRetry struct {
 	busy  bool
 	seen  uint64 // version of the attachments at the last attempt; any change is a reason to try again at once
 	due   time.Time
-	delay time.Duration
+	tries int // that have failed in a row
 }
 
 // attachVolumes attaches and detaches CSI volumes while this server is the leader. One goroutine at a time works on a
@@ -174,8 +175,8 @@ func (s *Server) attachVolumes(ctx context.Context) {
 					*r = attachRetry{}
 					return
 				}
-				delay := min(max(2*r.delay, minAttachRetry), maxAttachRetry)
-				*r = attachRetry{seen: seen, due: time.Now().Add(delay), delay: delay}
+				delay := sleep.Pause(minAttachRetry, maxAttachRetry, r.tries)
+				*r = attachRetry{seen: seen, due: time.Now().Add(delay), tries: r.tries + 1}
 			})
 		}
 		mu.Unlock()

@@ -61,8 +61,8 @@ func (s *linkSides) equal(other *linkSides) bool {
 
 // linkProgress is the result of a link's last reconciliation.
 type linkProgress struct {
-	sides *linkSides    // as they were before it; nil if unknown
-	pause time.Duration // 0 if it succeeded
+	sides *linkSides // as they were before it; nil if unknown
+	tries int        // that have failed in a row
 	retry time.Time
 }
 
@@ -71,7 +71,7 @@ func (p linkProgress) isDue(sides *linkSides) bool {
 	if sides == nil || p.sides == nil || !sides.equal(p.sides) {
 		return true
 	}
-	return p.pause > 0 && !time.Now().Before(p.retry)
+	return p.tries > 0 && !time.Now().Before(p.retry)
 }
 
 func newPoller(b *Bridge, wg *sync.WaitGroup) *poller {
@@ -187,8 +187,8 @@ func (p *poller) start(l *cluster.ModelLink, sides *linkSides, work func() error
 	p.wg.Go(func() {
 		next := linkProgress{sides: sides}
 		if p.cfg.Panics.Catch("mlflow", l.Model, work) != nil {
-			next.pause = min(max(2*last.pause, pollInterval), maxRetryPause)
-			next.retry = time.Now().Add(next.pause)
+			next.tries = last.tries + 1
+			next.retry = time.Now().Add(sleep.Pause(pollInterval, maxRetryPause, last.tries))
 		}
 		p.mu.Lock()
 		defer p.mu.Unlock()

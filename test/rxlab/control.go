@@ -345,7 +345,7 @@ func retry(ctx context.Context, call func() error) error {
 		if !errors.As(err, &r) || !r.retryable() {
 			return err
 		}
-		wait := max(pauses.NextBackOff(), r.after)
+		wait := max(pauses.Next(), r.after)
 		if time.Since(started)+wait > retryTimeout {
 			return fmt.Errorf("not accepted within %s: %w", retryTimeout, err)
 		}

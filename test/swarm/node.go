@@ -145,8 +145,7 @@ func (n *node) connect(ctx context.Context) {
 			if n.ttl > 0 {
 				limit = max(min(limit, n.ttl/2), minBackoff)
 			}
-			wait = min(minBackoff<<min(tries, 10), limit)
-			wait = wait/2 + mathrand.N(wait/2)
+			wait = sleep.Pause(minBackoff, limit, tries)
 		}
 		tries++
 		n.swarm.recordError(err)
@@ -208,7 +207,7 @@ func (n *node) session(ctx context.Context, wait time.Duration, tries int) (serv
 	}
 	n.cursor.Look(ctx, timeout, move)
 	defer n.cursor.Stay()
-	watch := time.AfterFunc(min(timeout<<min(tries, 10), maxHelloWait), func() { cancel(errSilent) })
+	watch := time.AfterFunc(sleep.Doubled(timeout, maxHelloWait, tries), func() { cancel(errSilent) })
 	defer watch.Stop()
 	client := pb.NewFleetClient(server.Conn)
 	stream, err := client.Attach(ctx)

@@ -74,7 +74,7 @@ func (b *bucket) retry(ctx context.Context, call func(context.Context) error) er
 		if now := time.Now(); now.Sub(time.Unix(last, 0)) > noticeEvery && b.lastNotice.CompareAndSwap(last, now.Unix()) {
 			b.waiting(err)
 		}
-		if !sleep.For(ctx, pauses.NextBackOff()) {
+		if !sleep.For(ctx, pauses.Next()) {
 			return context.Cause(ctx)
 		}
 	}

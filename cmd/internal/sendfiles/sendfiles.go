@@ -215,7 +215,7 @@ func (s *Sender[T]) sendPatiently(ctx context.Context, file string, reached *ato
 		if passes {
 			s.lastRetry.Store(new(err))
 		}
-		if !passes || time.Now().After(deadline) || !sleep.For(ctx, pauses.NextBackOff()) {
+		if !passes || time.Now().After(deadline) || !sleep.For(ctx, pauses.Next()) {
 			return result, err
 		}
 	}

@@ -308,7 +308,7 @@ func (s *supervisor) supervise(ctx context.Context, k Child, p *proc.Process) er
 			return fmt.Errorf("the %s %s (%d failures in a row): %s",
 				k.Name, how, failures, LastLine(s.LogPath(k.Name)))
 		}
-		delay := pauses.NextBackOff()
+		delay := pauses.Next().Round(time.Millisecond)
 		fmt.Fprintf(s.out, "the %s %s; restarting it in %s\n", k.Name, how, delay)
 		if !sleep.For(ctx, delay) {
 			return s.record(k.Name, nil)

@@ -142,7 +142,7 @@ func (s *Server) Serve(l net.Listener) error {
 		if !errors.As(err, &temporary) || !temporary.Temporary() {
 			return err
 		}
-		wait := pauses.NextBackOff() // usually out of file descriptors
+		wait := pauses.Next() // usually out of file descriptors
 		s.log.Warn("failed to accept connection", "error", err, "retry_in", wait)
 		select {
 		case <-time.After(wait):
