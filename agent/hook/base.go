@@ -61,6 +61,7 @@ type Status interface {
 	SetServing(*cluster.Serving)
 	Checkpoint() *cluster.Checkpoint
 	SetCheckpoint(*cluster.Checkpoint)
+	SetProgress(*cluster.Progress)
 	// Flush waits up to timeout for a server to acknowledge the status. Without a server it returns immediately.
 	Flush(ctx context.Context, timeout time.Duration)
 }

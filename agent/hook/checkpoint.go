@@ -102,24 +102,28 @@ func (h *checkpointHook) parse(text []byte) (c cluster.Checkpoint, _ error) {
 	return c, err
 }
 
-// readAnnouncement returns the text and the metadata of the task's checkpoint file. Both are nil if there is no file.
 func readAnnouncement(dir driver.Dir) ([]byte, fs.FileInfo, error) {
+	return readLocal(dir, checkpointFile, maxCheckpointBytes)
+}
+
+// readLocal returns the text and the metadata of a file in NOMAD_TASK_DIR. Both are nil if there is no file.
+func readLocal(dir driver.Dir, name string, limit int64) ([]byte, fs.FileInfo, error) {
 	local, err := dir.Open(dir.Local())
 	if err != nil {
 		return nil, nil, nil // the directory does not exist yet, or the task removed it
 	}
 	defer local.Close()
 
-	info, err := local.Lstat(checkpointFile)
+	info, err := local.Lstat(name)
 	if err != nil {
 		return nil, nil, nil
 	}
 	if !info.Mode().IsRegular() {
 		return nil, info, errors.New("is not a regular file")
 	}
-	text, err := local.ReadFile(checkpointFile, maxCheckpointBytes)
+	text, err := local.ReadFile(name, limit)
 	if errors.Is(err, taskfs.ErrTooLarge) {
-		return nil, info, fmt.Errorf("has more than %d bytes", maxCheckpointBytes)
+		return nil, info, fmt.Errorf("has more than %d bytes", limit)
 	}
 	return text, info, err
 }

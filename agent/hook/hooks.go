@@ -22,6 +22,7 @@ var hooks = []entry{
 	{"work_dir", newWorkDir},
 	{"checkpoint", newCheckpoint},
 	{"env", newEnv},
+	{"progress", newProgress},
 	{"model", newModel},
 	{"cores", newCores},
 	{"mesh", newMesh},

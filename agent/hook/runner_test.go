@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -296,6 +297,31 @@ func TestRefusedTaskGetsNoHook(t *testing.T) {
 			}
 			if _, err := os.Stat(n.path("")); !errors.Is(err, fs.ErrNotExist) {
 				t.Errorf("the task has a directory (%v), want none", err)
+			}
+		})
+	}
+}
+
+func TestProgress(t *testing.T) {
+	for name, tc := range map[string]struct {
+		command string
+		want    *cluster.Progress
+	}{
+		"all numbers":  {"echo 3 10 1 >", &cluster.Progress{Done: 3, Total: 10, Failed: 1}},
+		"only done":    {"echo 3 >", &cluster.Progress{Done: 3}},
+		"half written": {"printf '3 1' >", nil},
+		"negative":     {"echo -3 >", nil},
+		"fraction":     {"echo 0.5 >", nil},
+		"too long":     {"printf '%100s\\n' 3 >", nil},
+		"link":         {"echo 3 > local/other; ln -s other", nil},
+		"pipe":         {"mkfifo", nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newTestNode(t)
+			n.apply(cluster.AllocDesiredRun, tc.command+` "$RX_PROGRESS_FILE" && echo yes > done`)
+			n.wait(cluster.AllocClientComplete, "done", "yes\n")
+			if got := n.status.Load().Progress; !reflect.DeepEqual(got, tc.want) {
+				t.Errorf("got %+v, want %+v", got, tc.want)
 			}
 		})
 	}

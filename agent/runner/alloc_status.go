@@ -1,6 +1,7 @@
 package runner
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 
@@ -118,6 +119,7 @@ func (r *Alloc) publish() {
 		s := *t.State
 		s.Events = slices.Clone(s.Events) // the events themselves are immutable
 		a.TaskStates[name] = &s
+		a.Progress = cmp.Or(a.Progress, t.Progress) // only one task has any
 	}
 	if l := r.local; l.Healthy != nil && l.Deployment == r.alloc.DeploymentID {
 		a.DeploymentStatus = &cluster.AllocDeploymentStatus{Healthy: l.Healthy, Timestamp: l.HealthTime}

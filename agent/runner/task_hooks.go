@@ -82,6 +82,10 @@ func (t *taskRunner) SetCheckpoint(c *cluster.Checkpoint) {
 	t.update(func(l *store.Task) { l.Checkpoint = c })
 }
 
+func (t *taskRunner) SetProgress(p *cluster.Progress) {
+	t.update(func(l *store.Task) { l.Progress = p })
+}
+
 func (t *taskRunner) Serving() *cluster.Serving { return t.state().Serving }
 
 // SetServing publishes the task's endpoint. No endpoint is published while the allocation is stopping.

@@ -101,6 +101,7 @@ type Task struct {
 	LeftGang   bool                `json:",omitempty"` // it was stopped with its agent, while its peers may have run on
 	Cause      cluster.Cause       `json:",omitempty"` // why it is failing, or why its last run has ended
 	Checkpoint *cluster.Checkpoint `json:",omitempty"` // latest reported checkpoint; replaced, never modified
+	Progress   *cluster.Progress   `json:",omitempty"` // likewise
 
 	Hooks map[string]json.RawMessage `json:",omitempty"` // private state of each hook, by name
 }

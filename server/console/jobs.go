@@ -203,7 +203,7 @@ type Group struct {
 	Name   string
 	Count  int
 	Models []string // that its tasks serve, or run over a batch
-	Batch  bool     // a task runs its model over many inputs, and logs its progress
+	Batch  bool     // a task runs its model over many inputs
 }
 
 // Alloc is an allocation on a job's timeline.
@@ -214,6 +214,7 @@ type Alloc struct {
 	Canary, Preempted                  bool
 	Created, Started, Ended            cluster.Time // the last two are 0 until then
 	Checkpoints                        []Checkpoint
+	Progress                           *cluster.Progress
 }
 
 // Checkpoint is a checkpoint that an allocation wrote.
@@ -310,7 +311,7 @@ func timelineAlloc(snap *state.Snapshot, a *cluster.Allocation) Alloc {
 	out := Alloc{
 		ID: a.ID, Name: a.Name, NodeID: a.NodeID, NodeName: a.NodeName, Status: a.ClientStatus, Version: a.JobVersion,
 		Tasks: slices.Sorted(maps.Keys(a.TaskStates)), Canary: a.Canary(), Created: cluster.Time(a.CreateTime),
-		Preempted: a.PreemptedByAllocation != "" || a.DesiredStatus == cluster.AllocDesiredEvict,
+		Preempted: a.PreemptedByAllocation != "" || a.DesiredStatus == cluster.AllocDesiredEvict, Progress: a.Progress,
 	}
 	for _, t := range a.TaskStates {
 		if t.StartedAt != 0 && (out.Started == 0 || t.StartedAt < out.Started) {

@@ -76,7 +76,7 @@ func Describe(snap *state.Snapshot, j *cluster.Job) *Run {
 			ID: a.ID, Namespace: a.Namespace, Name: a.Name, NodeID: a.NodeID, NodeName: a.NodeName, JobID: a.JobID,
 			JobVersion: a.JobVersion, TaskGroup: a.TaskGroup, DesiredStatus: a.DesiredStatus, ClientStatus: a.ClientStatus,
 			TaskStates: taskStates(a), CreateIndex: a.CreateIndex, CreateTime: a.CreateTime,
-			ModifyTime: a.ModifyTime, Cause: a.Cause,
+			ModifyTime: a.ModifyTime, Cause: a.Cause, Progress: a.Progress,
 		})
 	}
 	return run

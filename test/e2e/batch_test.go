@@ -79,6 +79,8 @@ func TestBatchUnderDev(t *testing.T) {
 	if len(first) != 3 || first["c.png"].Error == "" || first["more/b.png"].Label != "Trouser" {
 		t.Fatalf("got %+v", first)
 	}
+	f.run(0, command+"--name counted m photos counted")
+	f.run(0, "job status counted").has(t, "3 of 3 done, 1 failed")
 	online := f.run(0, "infer m photos/a.png --json").find(t, `"[pP]robability": ?[0-9.e-]+`)
 	var want struct{ Probability float64 }
 	rxtest.Must(t, json.Unmarshal([]byte("{"+online+"}"), &want))

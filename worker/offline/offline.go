@@ -15,6 +15,7 @@ import (
 	"hash/crc32"
 	"io"
 	"iter"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -24,6 +25,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -83,8 +85,11 @@ func Run(ctx context.Context, c Config) (err error) {
 	defer r.output.close()
 
 	if err := r.work(ctx, source); err != nil {
+		r.publish(r.total.Load())
 		return err
 	}
+	r.publish(r.done())
+
 	took := time.Since(r.start).Round(100 * time.Millisecond)
 	r.printf("finished %d inputs in %s: %d computed, %d kept from an earlier run, %d failed",
 		r.done(), took, r.succeeded.Load(), r.reused.Load(), r.failed.Load())
@@ -163,7 +168,15 @@ func (r *runner) count(ctx context.Context, source *source) {
 	r.total.Store(n)
 }
 
-// report prints the progress. The console reads these lines and the one that starts with "finished".
+// publish writes the progress for the node's agent, if there is one. A failure is no reason to stop the work.
+func (r *runner) publish(total int64) {
+	if name := os.Getenv(cluster.ProgressVariable); name != "" {
+		failed := r.failed.Load() // first, so that it cannot exceed the inputs that are done
+		_ = os.WriteFile(name, fmt.Appendln(nil, r.done(), total, failed), 0o600)
+	}
+}
+
+// report prints and publishes the progress.
 func (r *runner) report(ctx context.Context) {
 	ticker := time.NewTicker(progressEvery)
 	defer ticker.Stop()
@@ -174,6 +187,7 @@ func (r *runner) report(ctx context.Context) {
 		case <-ticker.C:
 		}
 		computed, total := r.succeeded.Load()+r.failed.Load(), r.total.Load()
+		r.publish(total)
 		done, rate := computed+r.reused.Load(), float64(computed)/time.Since(r.start).Seconds()
 		if total < max(1, done) || computed == 0 {
 			r.printf("%d inputs, %d failed, %.1f/s", done, r.failed.Load(), rate)

@@ -170,14 +170,14 @@ func (f *TaskFailure) print(w io.Writer) {
 
 // PrintWaits prints the last event of the newest tasks that are still starting or stopping. That event names what they
 // wait for, such as an image or the storage for checkpoints.
-func PrintWaits(w io.Writer, allocs []*client.AllocationStub) {
+func PrintWaits(w io.Writer, allocs []*client.AllocationStub, reports Reports) {
 	var lines []string
 	for _, a := range slices.SortedFunc(slices.Values(allocs), NewestFirst) {
 		doing := "starting"
 		if a.DesiredStatus != cluster.AllocDesiredRun {
 			doing = "stopping"
 		}
-		if a.ClientDescription == cluster.ReasonStoring.Text() {
+		if reports[a.ID].ClientReason.Or(a.ClientDescription) == cluster.ReasonStoring {
 			doing = "storing its files"
 		}
 		ending := a.ClientStatus == cluster.AllocClientRunning && doing != "starting"

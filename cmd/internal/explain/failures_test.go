@@ -7,6 +7,7 @@ import (
 	nomad "github.com/hashicorp/nomad/api"
 
 	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/cluster"
 )
 
 func TestPrintWaits(t *testing.T) {
@@ -27,10 +28,25 @@ func TestPrintWaits(t *testing.T) {
 			}
 
 			var out strings.Builder
-			PrintWaits(&out, []*client.AllocationStub{a})
+			PrintWaits(&out, []*client.AllocationStub{a}, nil)
 			if got := out.String(); got != c.want {
 				t.Errorf("got %q, want %q", got, c.want)
 			}
 		})
+	}
+}
+
+func TestPrintReports(t *testing.T) {
+	reports := Reports{
+		"new": {Progress: &cluster.Progress{Done: 40, Total: 100, Failed: 2, PerHour: 120}},
+		"old": {Progress: &cluster.Progress{Done: 30}, Cause: cluster.CausePreemption},
+	}
+	var out strings.Builder
+	reports.Print(&out, []*client.AllocationStub{{ID: "new", ClientStatus: "running"}, {ID: "old"}})
+
+	const want = "\nallocation new: 40 of 100 done, 2 failed, about 30m0s left\n" +
+		"allocation old ended, because it was preempted\n"
+	if got := out.String(); got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

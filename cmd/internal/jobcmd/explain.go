@@ -45,7 +45,9 @@ those resources, and when it can start. For a task that fails, it shows its even
 			if err != nil {
 				fmt.Fprintln(cmd.ErrOrStderr(), "warning: the job's tasks cannot be checked:", err)
 			}
-			explain.PrintWaits(out, allocs)
+			if len(allocs) > 0 {
+				explain.PrintWaits(out, allocs, explain.ReadReports(cmd.Context(), client, args[0], 0))
+			}
 			failures := explain.NewFailureLog(out)
 			failures.Report(cmd.Context(), client, explain.Unresolved(allocs))
 			if !c.JSON {

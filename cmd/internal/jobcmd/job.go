@@ -258,7 +258,7 @@ func watchStart(ctx context.Context, api *client.Client, jobID, evalID string, f
 		switch {
 		case has[cluster.AllocClientPending] && time.Since(begun) > startWait:
 			fmt.Fprintln(failures.Out, "the tasks are still starting; see `rxvision job status`")
-			explain.PrintWaits(failures.Out, allocs)
+			explain.PrintWaits(failures.Out, allocs, nil)
 			return nil
 		case has[cluster.AllocClientPending]:
 			lastPending = time.Now()
@@ -337,11 +337,13 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 			items.Warning = err.Error()
 		}
 	}
+	reports := explain.ReadReports(ctx, api, id, run)
 
 	if asJSON {
 		failures := explain.NewFailureLog(io.Discard)
 		failures.Report(ctx, api, explain.Unresolved(allocs))
 		fields := map[string]any{"Job": job, "Allocations": allocs, "Deployment": deployment, "Failures": failures.Found}
+		fields["Reports"] = reports
 		if result.Result != "" {
 			fields["Result"] = result
 		}
@@ -377,34 +379,12 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 	}
 	fmt.Fprintln(out)
 	err = show.Table(out, "ALLOCATION|GROUP|VERSION|DESIRED|STATUS|NODE|CREATED (UTC)", rows)
-	if run == 0 && *job.Type == cluster.JobTypeBatch && len(allocs) > 1 {
-		printInterruptions(ctx, api, id, out)
+	if *job.Type == cluster.JobTypeBatch {
+		reports.Print(out, allocs)
 	}
-	explain.PrintWaits(out, allocs)
+	explain.PrintWaits(out, allocs, reports)
 	explain.NewFailureLog(out).Report(ctx, api, explain.Unresolved(allocs))
 	return err
-}
-
-// printInterruptions states why the platform has ended the latest allocations of a job. Nomad's types lack the cause.
-func printInterruptions(ctx context.Context, api *client.Client, id string, out io.Writer) {
-	type stub struct {
-		ID         string
-		CreateTime int64
-		Cause      cluster.Cause
-	}
-	var allocs []stub
-	err := api.Call(ctx, http.MethodGet, []string{"job", id, "allocations"}, nil, nil, &allocs)
-	allocs = slices.DeleteFunc(allocs, func(a stub) bool { return !a.Cause.Requeues() })
-	if err != nil || len(allocs) == 0 { // the table has all the rest
-		return
-	}
-
-	const shown = 5
-	slices.SortFunc(allocs, func(a, b stub) int { return cmp.Compare(b.CreateTime, a.CreateTime) })
-	fmt.Fprintln(out)
-	for _, a := range allocs[:min(len(allocs), shown)] {
-		fmt.Fprintf(out, "allocation %s ended, because %s\n", show.ShortID(a.ID), a.Cause.Reason())
-	}
 }
 
 // printHeldModels names the aliases that point at another version than the job serves, as after a failed rollout. It

@@ -2,6 +2,7 @@
 
 import base64
 import collections
+import contextlib
 import http.client
 import json
 import os
@@ -12,6 +13,7 @@ import threading
 import time
 import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import numpy as np
 
@@ -19,6 +21,7 @@ PROCESSORS = min(4, len(os.sched_getaffinity(0)))  # each costs memory
 CLIENTS = 4 * PROCESSORS
 BUSY_SECONDS = 600  # after which a worker that has no room for a request is given up
 PROGRESS_SECONDS = 10
+POLL_SECONDS = 0.05
 OBJECT_TASKS = ("detect", "segment", "pose")
 DATATYPES = {"FP16": "<f2", "FP32": "<f4", "FP64": "<f8", "UINT8": "u1", "INT32": "<i4", "INT64": "<i8", "BOOL": "?"}
 
@@ -29,6 +32,20 @@ class Refusal(Exception):
 
 class Failure(Exception):
     """The error of one input, which takes the place of its answer."""
+
+
+def listening_port(pid):
+    """Returns the TCP port on which a process listens, or None. Another task could take a port chosen in advance."""
+    files = set()
+    with contextlib.suppress(OSError):  # it has closed a file meanwhile, or has exited
+        files = {os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()}
+    listening = "0A"
+    for line in Path("/proc/self/net/tcp").read_text().splitlines()[1:]:
+        columns = line.split()
+        address, state, inode = columns[1], columns[3], columns[9]
+        if state == listening and f"socket:[{inode}]" in files:
+            return int(address.split(":")[1], 16)
+    return None
 
 
 class Worker:
@@ -52,8 +69,7 @@ class Worker:
                        "--listen", "127.0.0.1:0", "--token-file", tokens.name, "--processors", str(PROCESSORS)]
             self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
             try:
-                self.address = self._await_address()
-                threading.Thread(target=self.log.extend, args=[self.process.stderr], daemon=True).start()
+                self._await_model()
                 self._describe()
             except BaseException:
                 self.__exit__()
@@ -64,12 +80,24 @@ class Worker:
         self.process.kill()
         self.process.wait()
 
-    def _await_address(self):
-        for line in self.process.stderr:
-            self.log.append(line)
-            if line.startswith("{") and json.loads(line).get("msg") == "worker is ready":
-                return json.loads(line)["address"]
-        raise Refusal("the model does not load on a CPU:\n" + "".join(self.log))
+    def _await_model(self):
+        reader = threading.Thread(target=self.log.extend, args=[self.process.stderr], daemon=True)
+        reader.start()
+        while not (port := listening_port(self.process.pid)):
+            if self.process.poll() is not None:
+                reader.join()
+                raise Refusal("the worker does not start:\n" + "".join(self.log))
+            time.sleep(POLL_SECONDS)
+        self.address = f"127.0.0.1:{port}"
+
+        while True:
+            index = {model["name"]: model for model in self._post("/v2/repository/index", {})}
+            model = index.get(self.name, {"state": "UNAVAILABLE", "reason": "its files are missing"})
+            if model.get("state") == "READY":
+                return
+            if model.get("state") == "UNAVAILABLE":
+                raise Refusal("the model does not load on a CPU: " + model["reason"])
+            time.sleep(POLL_SECONDS)
 
     def _describe(self):
         metadata = json.loads(self._call("GET", f"/v2/models/{self.name}")[0])

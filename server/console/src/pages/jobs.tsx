@@ -350,7 +350,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
             {job.Rollout && !["successful", "cancelled"].includes(job.Rollout.Status) && (
               <Rollout rollout={job.Rollout} mayChange={may(job, "submit-job")} />
             )}
-            {job.Groups?.some((g) => g.Batch) && <Progress job={job} />}
+            <Progress job={job} />
             {job.Type === "batch" && job.State !== "scheduled" && <Items job={job} />}
             <Card
               title="Allocations"

@@ -1,0 +1,113 @@
+package hook
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/rxvision/rxvision/agent/driver"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/sleep"
+)
+
+const (
+	progressFile     = "rx-progress" // in the task's local directory
+	maxProgressBytes = 64
+
+	// Each report reaches the servers' log, so the pause between two grows with the task's age.
+	minProgressPause = 5 * time.Second
+	maxProgressPause = time.Minute
+)
+
+// progressTurns limits the reports of all running tasks of the node, however many a tenant starts.
+var progressTurns = rate.NewLimiter(rate.Every(2*time.Second), 16)
+
+var errProgressForm = errors.New(`must have one line with whole numbers, DONE [TOTAL [FAILED]], such as "120 500"`)
+
+// progressHook reports the numbers that a group's lead task writes to the file in cluster.ProgressVariable.
+type progressHook struct {
+	base
+	last   cluster.Progress // without its rate
+	lastAt time.Time
+	warned bool
+}
+
+func newProgress(b base) Hook { return &progressHook{base: b} }
+
+func (h *progressHook) leads() bool {
+	spec := h.task.Spec()
+	lead := spec.Group.LeadTask()
+	return lead != nil && lead.Name == spec.Task.Name && spec.Job.Finite()
+}
+
+func (h *progressHook) BeforeStart(_ context.Context, c *driver.Config) error {
+	if h.leads() {
+		local, _ := c.Env.Get("NOMAD_TASK_DIR")
+		c.Env.Add(map[string]string{cluster.ProgressVariable: path.Join(local, progressFile)})
+	}
+	return nil
+}
+
+func (h *progressHook) WhileRunning(ctx context.Context, _ driver.Handle) {
+	for pause := minProgressPause; h.leads() && sleep.For(ctx, pause); pause = min(pause+pause/20, maxProgressPause) {
+		if p := h.poll(); p != nil {
+			_ = progressTurns.Wait(ctx) // the last report needs no turn
+			h.task.SetProgress(p)
+		}
+	}
+}
+
+func (h *progressHook) AfterExit() {
+	if !h.leads() {
+		return
+	}
+	if p := h.poll(); p != nil {
+		h.task.SetProgress(p)
+	}
+}
+
+// poll returns the progress if it has changed. An invalid file causes one event.
+func (h *progressHook) poll() *cluster.Progress {
+	text, _, err := readLocal(h.task.Dir(), progressFile, maxProgressBytes)
+	p := h.last
+	if line, complete := strings.CutSuffix(string(text), "\n"); complete { // otherwise the task is writing it
+		p, err = parseProgress(line)
+	}
+	if err != nil && !h.warned {
+		h.warned = true
+		h.task.Emit(driver.MessageEvent("Progress", fmt.Sprintf("The file in %s %v", cluster.ProgressVariable, err)))
+	}
+	if err != nil || p == h.last {
+		return nil
+	}
+
+	growth, since := p.Done-h.last.Done, h.lastAt
+	h.last = p
+	h.lastAt = time.Now()
+	h.activity.note()
+	if growth > 0 && !since.IsZero() {
+		p.PerHour = int64(min(float64(growth)/h.lastAt.Sub(since).Hours(), cluster.MaxProgress))
+	}
+	return &p
+}
+
+// parseProgress parses a line of the file. Three numbers in so few bytes need no helper.
+func parseProgress(line string) (p cluster.Progress, err error) {
+	numbers := []*int64{&p.Done, &p.Total, &p.Failed}
+	words := strings.Fields(line)
+	if len(words) == 0 || len(words) > len(numbers) {
+		return p, errProgressForm
+	}
+	for i, word := range words {
+		if *numbers[i], err = strconv.ParseInt(word, 10, 64); err != nil || !p.Valid() {
+			return p, errProgressForm
+		}
+	}
+	return p, nil
+}
