@@ -83,7 +83,7 @@ func (c *Client) InNamespace(namespace string) *Client {
 }
 
 // readOnly lists the routes that change nothing, although their method is PUT.
-var readOnly = map[string]bool{"/v1/jobs/parse": true, "/v1/jobs/what-if": true}
+var readOnly = map[string]bool{"/v1/jobs/parse": true, "/v1/jobs/what-if": true, "/v1/planner/check": true}
 
 // do sends a request and returns the response if its status is 2xx. Otherwise it reconstructs the server's
 // *cluster.Error.

@@ -4,6 +4,9 @@
 // Jobs, allocations and evaluations use the types of Nomad's Go client, github.com/hashicorp/nomad/api. To submit a job
 // file, let the server parse it with [Client.ParseJob] and pass the result to [Client.RegisterJob].
 //
+// To run a folder, a model or an evaluation as the short commands do, call [Client.CheckJob], [Client.Upload],
+// [Client.SubmitJob], [Client.Follow] and [Client.Download]. Uploads and downloads need Linux or macOS.
+//
 // # Errors
 //
 // If the server rejects a request, the error is a [*cluster.Error]. Use [cluster.CodeOf] to tell the reasons apart. The

@@ -4,12 +4,14 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"io"
 	"log"
 	"net/http"
 	"os"
 	"time"
 
 	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 )
 
@@ -66,6 +68,54 @@ func Example() {
 		fmt.Println(a.Name, a.ClientStatus)
 	}
 	// Output: greet.greeter[0] complete
+}
+
+// This example runs a command in a copy of a local folder, prints its output, and downloads the files that it writes.
+func ExampleClient_SubmitJob() {
+	ctx := context.Background()
+	c, err := client.New(serverURL, "", nil)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	req := &apitype.JobRequest{
+		Run:       &apitype.RunRequest{Command: []string{"python", "train.py"}},
+		Resources: apitype.Resources{MemoryMiB: new(2048)},
+	}
+	if _, err := c.CheckJob(ctx, req); err != nil { // a refusal comes before the upload
+		log.Fatal(err)
+	}
+
+	code := client.Upload{Name: "training", Dir: "../examples/training"}
+	if code.Files, err = client.ListFiles(code.Dir); err != nil {
+		log.Fatal(err)
+	}
+	if req.Run.Code, _, err = c.Upload(ctx, code); err != nil {
+		log.Fatal(err)
+	}
+	plan, err := c.SubmitJob(ctx, req)
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	job, err := c.FindJob(ctx, plan.JobID)
+	if err != nil {
+		log.Fatal(err)
+	}
+	result, err := c.Follow(ctx, job, client.FollowOptions{Output: func(client.LogSource) io.Writer { return os.Stderr }})
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(result.Result)
+
+	states, err := c.Checkpoints(ctx, plan.Namespace, plan.JobID)
+	if len(states) > 0 {
+		_, err = c.Download(ctx, states[len(states)-1], "results", client.DownloadOptions{})
+	}
+	if err != nil {
+		log.Fatal(err)
+	}
+	// Output: succeeded
 }
 
 // This example pushes a model, points an alias at the new version, and lists all models.

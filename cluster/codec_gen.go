@@ -706,12 +706,14 @@ var (
 		Columns     string
 		ClassNames  string
 		MemoryMiB   int
+		Resources   string
 	}{})
 	_ = EvaluationSpec(struct {
 		Data     string
 		Secrets  []string
 		NodePool string
 		Spot     bool
+		Queue    bool
 		Settings EvaluationSettings
 	}{})
 	_ = ExposeConfig(struct{ Paths []*ExposePath }{})
@@ -849,6 +851,8 @@ var (
 		VersionTag               *JobVersionTag
 		UI                       *JobUI
 		After                    []string
+		Request                  string
+		Output                   *JobOutput
 		Stop                     bool
 		Status                   string
 		StatusDescription        string
@@ -872,6 +876,16 @@ var (
 	_ = JobLink(struct {
 		Label string
 		URL   string
+	}{})
+	_ = JobOutput(struct {
+		Model      string
+		ModelIndex uint64
+		Submitter  Submitter
+		Key        string
+		Done       bool
+		Version    uint64
+		Digest     string
+		Text       string
 	}{})
 	_ = JobScaling(struct {
 		Namespace   string
@@ -1529,6 +1543,10 @@ var (
 		Savers     []int
 		Worked     time.Duration
 	}{})
+	_ = Submitter(struct {
+		AccessorID string
+		Task       *JobACL
+	}{})
 	_ = Task(struct {
 		Name            string
 		Driver          string
@@ -1991,6 +2009,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendJobKey(b, v), true
 	case *JobLink:
 		return appendJobLink(b, v), true
+	case *JobOutput:
+		return appendJobOutput(b, v), true
 	case *JobScaling:
 		return appendJobScaling(b, v), true
 	case *JobSubmission:
@@ -2157,6 +2177,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendStaticVolume(b, v), true
 	case *StoredCheckpoint:
 		return appendStoredCheckpoint(b, v), true
+	case *Submitter:
+		return appendSubmitter(b, v), true
 	case *Task:
 		return appendTask(b, v), true
 	case *TaskCSIPlugin:
@@ -2491,6 +2513,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeJobKey(d, v)
 	case *JobLink:
 		decodeJobLink(d, v)
+	case *JobOutput:
+		decodeJobOutput(d, v)
 	case *JobScaling:
 		decodeJobScaling(d, v)
 	case *JobSubmission:
@@ -2657,6 +2681,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeStaticVolume(d, v)
 	case *StoredCheckpoint:
 		decodeStoredCheckpoint(d, v)
+	case *Submitter:
+		decodeSubmitter(d, v)
 	case *Task:
 		decodeTask(d, v)
 	case *TaskCSIPlugin:
@@ -2912,6 +2938,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyJobKey)
 	case *JobLink:
 		return codec.CopyPtr(v, copyJobLink)
+	case *JobOutput:
+		return codec.CopyPtr(v, copyJobOutput)
 	case *JobScaling:
 		return codec.CopyPtr(v, copyJobScaling)
 	case *JobSubmission:
@@ -3078,6 +3106,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyStaticVolume)
 	case *StoredCheckpoint:
 		return codec.CopyPtr(v, copyStoredCheckpoint)
+	case *Submitter:
+		return codec.CopyPtr(v, copySubmitter)
 	case *Task:
 		return codec.CopyPtr(v, copyTask)
 	case *TaskCSIPlugin:
@@ -8688,6 +8718,9 @@ func appendEvaluationSettings(b []byte, v *EvaluationSettings) []byte {
 	if v.MemoryMiB != 0 {
 		n++
 	}
+	if v.Resources != "" {
+		n++
+	}
 	if v.Split != "" {
 		n++
 	}
@@ -8707,6 +8740,9 @@ func appendEvaluationSettings(b []byte, v *EvaluationSettings) []byte {
 	if v.MemoryMiB != 0 {
 		b = codec.AppendInt(append(b, "\xa9"+"MemoryMiB"...), int64(v.MemoryMiB))
 	}
+	if v.Resources != "" {
+		b = codec.AppendStr(append(b, "\xa9"+"Resources"...), v.Resources)
+	}
 	if v.Split != "" {
 		b = codec.AppendStr(append(b, "\xa5"+"Split"...), v.Split)
 	}
@@ -8719,6 +8755,7 @@ var keysOfEvaluationSettings = []string{
 	"Columns",
 	"LabelColumn",
 	"MemoryMiB",
+	"Resources",
 	"Split",
 }
 
@@ -8736,7 +8773,9 @@ func decodeEvaluationSettings(d *codec.Decoder, v *EvaluationSettings) {
 			v.LabelColumn = d.Str()
 		case 4: // MemoryMiB
 			v.MemoryMiB = int(d.Int())
-		case 5: // Split
+		case 5: // Resources
+			v.Resources = codec.DecodeShared(d, func(d *codec.Decoder) string { return d.Str() })
+		case 6: // Split
 			v.Split = d.Str()
 		default:
 			d.Skip()
@@ -8755,6 +8794,9 @@ func appendEvaluationSpec(b []byte, v *EvaluationSpec) []byte {
 	if v.NodePool != "" {
 		n++
 	}
+	if v.Queue {
+		n++
+	}
 	if len(v.Secrets) > 0 {
 		n++
 	}
@@ -8765,6 +8807,9 @@ func appendEvaluationSpec(b []byte, v *EvaluationSpec) []byte {
 	b = codec.AppendStr(append(b, "\xa4"+"Data"...), v.Data)
 	if v.NodePool != "" {
 		b = codec.AppendStr(append(b, "\xa8"+"NodePool"...), v.NodePool)
+	}
+	if v.Queue {
+		b = codec.AppendBool(append(b, "\xa5"+"Queue"...), v.Queue)
 	}
 	if len(v.Secrets) > 0 {
 		b = codec.AppendList(append(b, "\xa7"+"Secrets"...), v.Secrets, codec.AppendStr)
@@ -8779,6 +8824,7 @@ func appendEvaluationSpec(b []byte, v *EvaluationSpec) []byte {
 var keysOfEvaluationSpec = []string{
 	"Data",
 	"NodePool",
+	"Queue",
 	"Secrets",
 	"Settings",
 	"Spot",
@@ -8792,11 +8838,13 @@ func decodeEvaluationSpec(d *codec.Decoder, v *EvaluationSpec) {
 			v.Data = d.Str()
 		case 1: // NodePool
 			v.NodePool = d.Str()
-		case 2: // Secrets
+		case 2: // Queue
+			v.Queue = d.Bool()
+		case 3: // Secrets
 			v.Secrets = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 3: // Settings
+		case 4: // Settings
 			decodeEvaluationSettings(d, &v.Settings)
-		case 4: // Spot
+		case 5: // Spot
 			v.Spot = d.Bool()
 		default:
 			d.Skip()
@@ -9642,6 +9690,9 @@ func appendJob(b []byte, v *Job) []byte {
 	if v.Dispatched {
 		n++
 	}
+	if v.Output != nil {
+		n++
+	}
 	if v.ParameterizedJob != nil {
 		n++
 	}
@@ -9652,6 +9703,9 @@ func appendJob(b []byte, v *Job) []byte {
 		n++
 	}
 	if v.Periodic != nil {
+		n++
+	}
+	if v.Request != "" {
 		n++
 	}
 	if len(v.Spreads) > 0 {
@@ -9687,6 +9741,9 @@ func appendJob(b []byte, v *Job) []byte {
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
 	b = codec.AppendStr(append(b, "\xa8"+"NodePool"...), v.NodePool)
+	if v.Output != nil {
+		b = appendJobOutput(append(b, "\xa6"+"Output"...), v.Output)
+	}
 	if v.ParameterizedJob != nil {
 		b = appendParameterizedJobConfig(append(b, "\xb0"+"ParameterizedJob"...), v.ParameterizedJob)
 	}
@@ -9701,6 +9758,9 @@ func appendJob(b []byte, v *Job) []byte {
 	}
 	b = codec.AppendInt(append(b, "\xa8"+"Priority"...), int64(v.Priority))
 	b = codec.AppendStr(append(b, "\xa6"+"Region"...), v.Region)
+	if v.Request != "" {
+		b = codec.AppendStr(append(b, "\xa7"+"Request"...), v.Request)
+	}
 	if len(v.Spreads) > 0 {
 		b = codec.AppendList(append(b, "\xa7"+"Spreads"...), v.Spreads, appendSpread)
 	}
@@ -9737,12 +9797,14 @@ var keysOfJob = []string{
 	"Name",
 	"Namespace",
 	"NodePool",
+	"Output",
 	"ParameterizedJob",
 	"ParentID",
 	"Payload",
 	"Periodic",
 	"Priority",
 	"Region",
+	"Request",
 	"Spreads",
 	"Stable",
 	"Status",
@@ -9794,39 +9856,43 @@ func decodeJob(d *codec.Decoder, v *Job) {
 			v.Namespace = d.Str()
 		case 14: // NodePool
 			v.NodePool = d.Str()
-		case 15: // ParameterizedJob
+		case 15: // Output
+			v.Output = codec.DecodePtr(d, decodeJobOutput)
+		case 16: // ParameterizedJob
 			v.ParameterizedJob = codec.DecodePtr(d, decodeParameterizedJobConfig)
-		case 16: // ParentID
+		case 17: // ParentID
 			v.ParentID = d.Str()
-		case 17: // Payload
+		case 18: // Payload
 			v.Payload = d.Bin()
-		case 18: // Periodic
+		case 19: // Periodic
 			v.Periodic = codec.DecodePtr(d, decodePeriodicConfig)
-		case 19: // Priority
+		case 20: // Priority
 			v.Priority = int(d.Int())
-		case 20: // Region
+		case 21: // Region
 			v.Region = d.Str()
-		case 21: // Spreads
+		case 22: // Request
+			v.Request = d.Str()
+		case 23: // Spreads
 			v.Spreads = codec.DecodeBlock(d, decodeSpread)
-		case 22: // Stable
+		case 24: // Stable
 			v.Stable = d.Bool()
-		case 23: // Status
+		case 25: // Status
 			v.Status = d.Str()
-		case 24: // StatusDescription
+		case 26: // StatusDescription
 			v.StatusDescription = d.Str()
-		case 25: // Stop
+		case 27: // Stop
 			v.Stop = d.Bool()
-		case 26: // SubmitTime
+		case 28: // SubmitTime
 			v.SubmitTime = d.Int()
-		case 27: // TaskGroups
+		case 29: // TaskGroups
 			v.TaskGroups = codec.DecodeBlock(d, decodeTaskGroup)
-		case 28: // Type
+		case 30: // Type
 			v.Type = d.Str()
-		case 29: // UI
+		case 31: // UI
 			v.UI = codec.DecodePtr(d, decodeJobUI)
-		case 30: // Version
+		case 32: // Version
 			v.Version = d.Uint()
-		case 31: // VersionTag
+		case 33: // VersionTag
 			v.VersionTag = codec.DecodePtr(d, decodeJobVersionTag)
 		default:
 			d.Skip()
@@ -9840,6 +9906,7 @@ func copyJob(v *Job) {
 	v.Constraints = codec.CopyList(v.Constraints, func(v **Constraint) { *v = codec.CopyPtr(*v, nil) })
 	v.Datacenters = codec.CopyList(v.Datacenters, nil)
 	v.Meta = codec.CopyMap(v.Meta, nil)
+	v.Output = codec.CopyPtr(v.Output, copyJobOutput)
 	v.ParameterizedJob = codec.CopyPtr(v.ParameterizedJob, copyParameterizedJobConfig)
 	v.Payload = codec.CopyList(v.Payload, nil)
 	v.Periodic = codec.CopyPtr(v.Periodic, copyPeriodicConfig)
@@ -9951,6 +10018,89 @@ func decodeJobLink(d *codec.Decoder, v *JobLink) {
 }
 
 func copyJobLink(v *JobLink) {
+}
+
+func appendJobOutput(b []byte, v *JobOutput) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 3
+	if v.Digest != "" {
+		n++
+	}
+	if v.Key != "" {
+		n++
+	}
+	if v.ModelIndex != 0 {
+		n++
+	}
+	if v.Text != "" {
+		n++
+	}
+	if v.Version != 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.Digest != "" {
+		b = codec.AppendStr(append(b, "\xa6"+"Digest"...), v.Digest)
+	}
+	b = codec.AppendBool(append(b, "\xa4"+"Done"...), v.Done)
+	if v.Key != "" {
+		b = codec.AppendStr(append(b, "\xa3"+"Key"...), v.Key)
+	}
+	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
+	if v.ModelIndex != 0 {
+		b = codec.AppendUint(append(b, "\xaa"+"ModelIndex"...), v.ModelIndex)
+	}
+	b = appendSubmitter(append(b, "\xa9"+"Submitter"...), &v.Submitter)
+	if v.Text != "" {
+		b = codec.AppendStr(append(b, "\xa4"+"Text"...), v.Text)
+	}
+	if v.Version != 0 {
+		b = codec.AppendUint(append(b, "\xa7"+"Version"...), v.Version)
+	}
+	return b
+}
+
+var keysOfJobOutput = []string{
+	"Digest",
+	"Done",
+	"Key",
+	"Model",
+	"ModelIndex",
+	"Submitter",
+	"Text",
+	"Version",
+}
+
+func decodeJobOutput(d *codec.Decoder, v *JobOutput) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfJobOutput, &next) {
+		case 0: // Digest
+			v.Digest = d.Str()
+		case 1: // Done
+			v.Done = d.Bool()
+		case 2: // Key
+			v.Key = d.Str()
+		case 3: // Model
+			v.Model = d.Str()
+		case 4: // ModelIndex
+			v.ModelIndex = d.Uint()
+		case 5: // Submitter
+			decodeSubmitter(d, &v.Submitter)
+		case 6: // Text
+			v.Text = d.Str()
+		case 7: // Version
+			v.Version = d.Uint()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyJobOutput(v *JobOutput) {
+	copySubmitter(&v.Submitter)
 }
 
 func appendJobScaling(b []byte, v *JobScaling) []byte {
@@ -15066,6 +15216,50 @@ func decodeStoredCheckpoint(d *codec.Decoder, v *StoredCheckpoint) {
 func copyStoredCheckpoint(v *StoredCheckpoint) {
 	v.Parts = codec.CopyList(v.Parts, copyCheckpointPart)
 	v.Savers = codec.CopyList(v.Savers, nil)
+}
+
+func appendSubmitter(b []byte, v *Submitter) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 0
+	if v.AccessorID != "" {
+		n++
+	}
+	if v.Task != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.AccessorID != "" {
+		b = codec.AppendStr(append(b, "\xaa"+"AccessorID"...), v.AccessorID)
+	}
+	if v.Task != nil {
+		b = appendJobACL(append(b, "\xa4"+"Task"...), v.Task)
+	}
+	return b
+}
+
+var keysOfSubmitter = []string{
+	"AccessorID",
+	"Task",
+}
+
+func decodeSubmitter(d *codec.Decoder, v *Submitter) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfSubmitter, &next) {
+		case 0: // AccessorID
+			v.AccessorID = d.Str()
+		case 1: // Task
+			v.Task = codec.DecodePtr(d, decodeJobACL)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copySubmitter(v *Submitter) {
+	v.Task = codec.CopyPtr(v.Task, nil)
 }
 
 func appendTask(b []byte, v *Task) []byte {

@@ -71,6 +71,10 @@ type Job struct {
 	UI *JobUI `json:",omitempty"`
 	// After lists the batch jobs of the namespace that must succeed before this one starts.
 	After []string `json:",omitempty"`
+	// Request is the apitype.JobRequest from which the planner wrote the job, as JSON. An edit removes it.
+	Request string `json:",omitempty"`
+	// Output is set if the servers register the job's files as a model version. It is not part of the specification.
+	Output *JobOutput `json:",omitempty"`
 
 	// The remaining fields are set when commands are applied.
 	Stop              bool
@@ -498,6 +502,7 @@ func sameSpec(a, b *Job) bool {
 		slices.Equal(a.Affinities, b.Affinities) &&
 		slices.Equal(a.Spreads, b.Spreads) &&
 		a.UI == b.UI &&
+		a.Request == b.Request &&
 		slices.Equal(a.After, b.After) &&
 		a.Periodic == b.Periodic &&
 		a.ParameterizedJob == b.ParameterizedJob &&
@@ -521,6 +526,7 @@ func specBytes(j *Job) []byte {
 	c.ModifyIndex = 0
 	c.JobModifyIndex = 0
 	c.VersionTag = nil
+	c.Output = nil
 	return Marshal(&c)
 }
 

@@ -41,6 +41,7 @@ type EvaluationSpec struct {
 	Secrets  []string `json:",omitempty"` // paths of the variables whose AWS_* items open a bucket
 	NodePool string   `json:",omitempty"`
 	Spot     bool     `json:",omitempty"`
+	Queue    bool     `json:",omitempty"` // the job waits even if no existing node fits
 	Settings EvaluationSettings
 }
 
@@ -52,6 +53,7 @@ type EvaluationSettings struct {
 	Columns     string `json:",omitempty"` // of a table, separated by commas: what the model reads
 	ClassNames  string `json:",omitempty"` // a JSON file that maps the data's names to the model's
 	MemoryMiB   int    `json:",omitempty"` // a lack of it can make inputs fail; 0: derived from the model
+	Resources   string `json:",omitempty"` // the other apitype.Resources, such as GPUs, as JSON
 }
 
 // Optimization holds the settings of a search for a faster version.
@@ -103,6 +105,15 @@ type EvaluationResult struct {
 // Evaluation returns the version's evaluation with the given job, or nil. The receiver may be nil.
 func (v *ModelVersion) Evaluation(jobID string) *ModelEvaluation {
 	return v.LastEvaluation(func(e *ModelEvaluation) bool { return e.JobID == jobID })
+}
+
+// EvaluatedBy returns the ID of the job that is evaluating the version with a spec, or "". The receiver may be nil.
+func (v *ModelVersion) EvaluatedBy(spec *EvaluationSpec) string {
+	e := v.LastEvaluation(func(e *ModelEvaluation) bool { return e.Status == EvaluationRunning && e.Runs(spec) })
+	if e == nil {
+		return ""
+	}
+	return e.JobID
 }
 
 // LastEvaluation returns the version's newest evaluation that matches, or nil. The receiver may be nil.

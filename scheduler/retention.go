@@ -212,6 +212,9 @@ func finishTime(j *cluster.Job, allocs []*cluster.Allocation, evals []state.Ende
 	if j.Status != cluster.JobStatusDead || (!j.Stop && !j.Finite()) {
 		return 0, false
 	}
+	if j.Output.Pending() {
+		return 0, false
+	}
 	last = j.SubmitTime
 	for _, e := range evals {
 		last = max(last, e.At)

@@ -29,6 +29,7 @@ import (
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/mlflow"
 	"github.com/rxvision/rxvision/server/ownership"
+	"github.com/rxvision/rxvision/server/planner"
 	"github.com/rxvision/rxvision/server/registry"
 	"github.com/rxvision/rxvision/server/setupsync"
 )
@@ -54,6 +55,7 @@ type active struct {
 	keeper      *asset.Keeper // nil if the server keeps no backup
 	saves       *checkpoints.Service
 	evaluations *evaluations.Service
+	outputs     *planner.Registrar
 	nodes       *fleet.Server
 	sched       *scheduler.Scheduler
 	syncer      *setupsync.Syncer
@@ -128,8 +130,7 @@ func (a *active) assemble() (err error) {
 
 	a.saves = a.newCheckpoints()
 	a.evaluations = &evaluations.Service{
-		Store: a.store, Trees: a.saves, SingleUser: c.SingleUser, Logger: a.log.With("part", "evaluation"),
-		Panics: a.panics,
+		Store: a.store, Trees: a.saves, Logger: a.log.With("part", "evaluation"), Panics: a.panics,
 	}
 
 	// The fleet server serves artifacts from the registry, and the registry uses the fleet server to check models.
@@ -161,7 +162,11 @@ func (a *active) serve(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	server := a.newAPI(a.apiConfig(stop))
-	a.evaluations.Parse = server.ParseOwnJob
+	a.evaluations.Start = server.JobPlanner().Evaluate
+	a.outputs = &planner.Registrar{
+		Store: a.store, Trees: a.saves, Registry: a.models, IsLeader: a.store.IsLeader, Rights: server.RightsOf,
+		Logger: a.log.With("part", "planner"), Panics: a.panics,
+	}
 	handler := a.guard(server)
 	rpcServer := a.newRPCServer()
 
@@ -226,6 +231,7 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	loop("keyring", a.keyring.Run)
 	loop("events", func(ctx context.Context) error { return api.KeepEvents(ctx, a.store) })
 	if a.blobs != nil {
+		loop("outputs", a.outputs.Run)
 		loop("ownership", a.owner.Run)
 		g.Go(func() error { return a.history.Run(ctx) })
 		loop("models", func(ctx context.Context) error { return sweep(ctx, a.store, a.models, a.log) })
@@ -340,7 +346,7 @@ func (a *active) newScheduler() (*scheduler.Scheduler, error) {
 
 // apiConfig connects the API to the other parts. The API calls stop after the server has left its region.
 func (a *active) apiConfig(stop func()) api.Config {
-	plans := planner{new(scheduler.DryRuns), a.store}
+	plans := dryRuns{new(scheduler.DryRuns), a.store}
 	caller := nodeCaller{a.nodes}
 	resetFile := filepath.Join(a.conf.DataDir, local.BootstrapResetFile)
 	conf := api.Config{
@@ -358,6 +364,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		Collector:   a.sched,
 		Checkpoints: a.saves,
 		Evaluations: a.evaluations,
+		Trees:       a.saves,
 		Workers:     a.sched,
 		Demand:      demandOf,
 		Console:     a.consoleConfig(),

@@ -29,14 +29,14 @@ import (
 // This file connects packages that do not import each other. Each adapter implements one package's interface in terms
 // of another package.
 
-// planner uses the scheduler to implement the API's dry runs. Only the leader knows a job's queue position, so planner
+// dryRuns uses the scheduler to implement the API's dry runs. Only the leader knows a job's queue position, so dryRuns
 // asks the leader through the store.
-type planner struct {
+type dryRuns struct {
 	runs  *scheduler.DryRuns
 	store *raftstore.Store
 }
 
-func (p planner) DryRun(ctx context.Context, snap *state.Snapshot, job *cluster.Job) (*api.DryRun, error) {
+func (p dryRuns) DryRun(ctx context.Context, snap *state.Snapshot, job *cluster.Job) (*api.DryRun, error) {
 	res, err := p.runs.DryRun(ctx, snap, job, cluster.TimeOf(time.Now()))
 	if err != nil {
 		return nil, err
@@ -47,11 +47,11 @@ func (p planner) DryRun(ctx context.Context, snap *state.Snapshot, job *cluster.
 	return &api.DryRun{Annotations: res.Annotations, Failed: res.Failed, Evals: follow}, nil
 }
 
-func (p planner) WhatIf(ctx context.Context, snap *state.Snapshot, job *cluster.Job) (*cluster.Explanation, error) {
+func (p dryRuns) WhatIf(ctx context.Context, snap *state.Snapshot, job *cluster.Job) (*cluster.Explanation, error) {
 	return p.runs.WhatIf(ctx, snap, job, cluster.TimeOf(time.Now()))
 }
 
-func (p planner) Explain(
+func (p dryRuns) Explain(
 	ctx context.Context, snap *state.Snapshot, key cluster.JobKey,
 ) (*cluster.Explanation, error) {
 	x, err := p.runs.Explain(ctx, snap, key, cluster.TimeOf(time.Now()))
@@ -74,7 +74,7 @@ func (p planner) Explain(
 }
 
 // ScalingStatus returns the result of the leader's last evaluation of a scaling policy.
-func (p planner) ScalingStatus(ctx context.Context, id string) (*cluster.ScalingStatus, error) {
+func (p dryRuns) ScalingStatus(ctx context.Context, id string) (*cluster.ScalingStatus, error) {
 	q, err := json.Marshal(leaderQuery{Policy: id})
 	if err != nil {
 		return nil, err

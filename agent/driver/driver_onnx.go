@@ -370,7 +370,8 @@ func (d *Drivers) workerIsolation() *proc.Isolation {
 	return &proc.Isolation{Mounts: append(d.hostPaths(), d.workerMounts()...)}
 }
 
-// MountWorker lets a command start workers as the node does, with the program in RXVISION_WORKER.
+// MountWorker lets a command start workers as the node does, with the program in RXVISION_WORKER. The flags in
+// RXVISION_WORKER_FLAGS make them use the task's GPUs.
 func (d *Drivers) MountWorker(c *Config) error {
 	switch {
 	case d.opts.ORTLibrary == "":
@@ -378,8 +379,13 @@ func (d *Drivers) MountWorker(c *Config) error {
 	case d.executable() == selfProgram:
 		return errors.New("the node's program has been replaced: restart its agent")
 	}
+	flags := []string{"-provider", "cpu"}
+	if devices := allocated(c.Alloc, c.Task.Name); len(devices) > 0 && !d.opts.SimulatedGPUs {
+		flags = gpuArgs(devices, c.CPUFallback)
+	}
 	c.Env.Override(map[string]string{
-		"RXVISION_WORKER": d.executable(), "RXVISION_ORT_LIBRARY": d.opts.ORTLibrary, "ORT_DISABLE_TELEMETRY": "1",
+		"RXVISION_WORKER_FLAGS": strings.Join(flags, " "),
+		"RXVISION_WORKER":       d.executable(), "RXVISION_ORT_LIBRARY": d.opts.ORTLibrary, "ORT_DISABLE_TELEMETRY": "1",
 	})
 	if c.Task.Driver != DriverRawExec {
 		for _, m := range d.workerMounts() {

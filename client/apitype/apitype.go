@@ -4,6 +4,7 @@ package apitype
 
 import (
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -181,4 +182,12 @@ type IntroToken struct {
 	Uses, Used               int
 	CreateTime, ExpiresTime  int64 // unix nanoseconds
 	CreateIndex, ModifyIndex uint64
+}
+
+// SplitModel parses NAME, NAME@ALIAS or NAME:VERSION.
+func SplitModel(ref string) (model, version string) {
+	if i := strings.IndexAny(ref, "@:"); i >= 0 {
+		return cluster.RegistryName(ref[:i]), ref[i+1:]
+	}
+	return cluster.RegistryName(ref), ""
 }

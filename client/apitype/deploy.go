@@ -1,15 +1,16 @@
 package apitype
 
 // DeployPlan lists the steps of `rxvision model deploy`. The job's ID is the model's name.
+//
+// Submit the job, unless it is running and Changed is false. If it is running, move the alias afterward, so that the
+// new version finds the new resources. Otherwise move the alias first.
 type DeployPlan struct {
 	Namespace, Alias string
 	Version          uint64 // that the alias is to point at
 	Current          uint64 // that it points at now; 0 if none
 	Latest           uint64
 
-	// HCL is the job file. Register it with JobModifyIndex enforced, unless the job is running and Changed is false.
-	// Move the alias afterward if the job is running, so that the new version finds the new resources, and else before.
-	HCL            string
+	HCL            string `json:",omitempty"` // the job file, for Client.RegisterPlan; empty in a JobPlan
 	JobModifyIndex uint64 // 0 if there is no job
 	Running        bool   // the job exists and has not been stopped
 	Changed        bool

@@ -248,6 +248,8 @@ func (t *tx) apply(cmd Command) (res Result, rejected *cluster.Error) {
 		res, rejected = t.setAlias(c)
 	case *StartModelEvaluation:
 		rejected = t.startModelEvaluation(c)
+	case *FinishJobOutput:
+		rejected = t.finishJobOutput(c)
 	case *FinishModelEvaluation:
 		rejected = t.finishModelEvaluation(c)
 	case *SetAliasRequirement:

@@ -579,7 +579,9 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 				do(&DeleteCheckpoints{Key: cluster.CheckpointKey{Namespace: key.Namespace, JobID: key.ID}})
 				do(&PutFolder{Namespace: key.Namespace, Name: key.ID, Parts: folderParts(h.id()[:8])})
 				job := testJob("evaluate-"+key.ID, 1)
+				job.Output = &cluster.JobOutput{Model: "m"}
 				do(&StartModelEvaluation{Model: "m", Version: 1, Spec: testSpec, Job: job})
+				do(&FinishJobOutput{Namespace: job.Namespace, JobID: job.ID, JobIndex: h.index, Version: 1})
 				do(&FinishModelEvaluation{Model: "m", Version: 1, JobID: job.ID, Problem: "failed"})
 				required := &cluster.AliasRequirement{Min: new(cluster.PerfectScore)}
 				do(&SetAliasRequirement{Model: "m", Alias: "guarded", Requirement: required})
@@ -924,6 +926,7 @@ func TestGoldenBytes(t *testing.T) {
 		&DeleteCheckpoints{Key: cluster.CheckpointKey{Namespace: "default", JobID: "j", Group: "g"}, IDs: []string{"m"}},
 		&PutFolder{Namespace: "default", Name: "f", Parts: folderParts("m"), Bases: []string{"b"}},
 		&StartModelEvaluation{Model: "m", Version: 2, Spec: testSpec, Job: job, EvalID: "e"},
+		&FinishJobOutput{Namespace: "default", JobID: "a", JobIndex: 3, Version: 2, Text: "faster"},
 		&FinishModelEvaluation{Model: "m", Version: 2, JobID: "a", Result: &cluster.EvaluationResult{
 			DataDigest: "d", Inputs: 2, Failed: 1, Main: "map", Metrics: map[string]cluster.Score{"map": 5}, Files: "f",
 		}},

@@ -4,6 +4,7 @@ package state
 
 import (
 	"encoding/json"
+
 	"github.com/rxvision/rxvision/cluster"
 
 	"github.com/rxvision/rxvision/cluster/internal/codec"
@@ -158,6 +159,15 @@ var (
 		Stamp
 		Model     string
 		Retention *cluster.ModelRetention
+	}{})
+	_ = FinishJobOutput(struct {
+		Stamp
+		Namespace string
+		JobID     string
+		JobIndex  uint64
+		Version   uint64
+		Digest    string
+		Text      string
 	}{})
 	_ = FinishModelEvaluation(struct {
 		Stamp
@@ -579,6 +589,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendDispatchJob(b, v), true
 	case *ExpireModelVersions:
 		return appendExpireModelVersions(b, v), true
+	case *FinishJobOutput:
+		return appendFinishJobOutput(b, v), true
 	case *FinishModelEvaluation:
 		return appendFinishModelEvaluation(b, v), true
 	case *ForgetArtifacts:
@@ -769,6 +781,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeDispatchJob(d, v)
 	case *ExpireModelVersions:
 		decodeExpireModelVersions(d, v)
+	case *FinishJobOutput:
+		decodeFinishJobOutput(d, v)
 	case *FinishModelEvaluation:
 		decodeFinishModelEvaluation(d, v)
 	case *ForgetArtifacts:
@@ -950,6 +964,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyDispatchJob)
 	case *ExpireModelVersions:
 		return codec.CopyPtr(v, copyExpireModelVersions)
+	case *FinishJobOutput:
+		return codec.CopyPtr(v, copyFinishJobOutput)
 	case *FinishModelEvaluation:
 		return codec.CopyPtr(v, copyFinishModelEvaluation)
 	case *ForgetArtifacts:
@@ -2406,6 +2422,66 @@ func decodeExpireModelVersions(d *codec.Decoder, v *ExpireModelVersions) {
 
 func copyExpireModelVersions(v *ExpireModelVersions) {
 	v.Retention = codec.CopyPtr(v.Retention, nil)
+}
+
+func appendFinishJobOutput(b []byte, v *FinishJobOutput) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 9)
+	b = codec.AppendStr(append(b, "\xa6"+"Digest"...), v.Digest)
+	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
+	b = codec.AppendUint(append(b, "\xa8"+"JobIndex"...), v.JobIndex)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendStr(append(b, "\xa4"+"Text"...), v.Text)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendUint(append(b, "\xa7"+"Version"...), v.Version)
+	return b
+}
+
+var keysOfFinishJobOutput = []string{
+	"Digest",
+	"JobID",
+	"JobIndex",
+	"Namespace",
+	"RequestID",
+	"Rules",
+	"Text",
+	"Time",
+	"Version",
+}
+
+func decodeFinishJobOutput(d *codec.Decoder, v *FinishJobOutput) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfFinishJobOutput, &next) {
+		case 0: // Digest
+			v.Digest = d.Str()
+		case 1: // JobID
+			v.JobID = d.Str()
+		case 2: // JobIndex
+			v.JobIndex = d.Uint()
+		case 3: // Namespace
+			v.Namespace = d.Str()
+		case 4: // RequestID
+			v.RequestID = d.Text()
+		case 5: // Rules
+			v.Rules = d.Uint()
+		case 6: // Text
+			v.Text = d.Str()
+		case 7: // Time
+			v.Time = d.Int()
+		case 8: // Version
+			v.Version = d.Uint()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyFinishJobOutput(v *FinishJobOutput) {
 }
 
 func appendFinishModelEvaluation(b []byte, v *FinishModelEvaluation) []byte {

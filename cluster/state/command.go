@@ -76,6 +76,7 @@ const (
 	KindStartModelEvaluation  Kind = 190
 	KindFinishModelEvaluation Kind = 191
 	KindSetAliasRequirement   Kind = 192
+	KindFinishJobOutput       Kind = 193
 
 	KindReportCheckpoint  Kind = 170
 	KindDeleteCheckpoints Kind = 171
@@ -165,6 +166,8 @@ func newCommand(k Kind) Command {
 		return new(SetAlias)
 	case KindStartModelEvaluation:
 		return new(StartModelEvaluation)
+	case KindFinishJobOutput:
+		return new(FinishJobOutput)
 	case KindFinishModelEvaluation:
 		return new(FinishModelEvaluation)
 	case KindSetAliasRequirement:

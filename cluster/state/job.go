@@ -272,6 +272,8 @@ func (t *tx) putJob(j, old *cluster.Job) *cluster.Job {
 		j.CreateIndex = old.CreateIndex
 		j.Version = old.Version + 1
 		j.Status = old.Status
+		j.Output = old.Output
+		keepRequest(j, old)
 		if cluster.SpecEqual(j, old) {
 			j.Version = old.Version
 			j.JobModifyIndex = old.JobModifyIndex

@@ -55,8 +55,8 @@ func (t *tx) startModelEvaluation(c *StartModelEvaluation) *cluster.Error {
 	if rejected != nil {
 		return rejected
 	}
-	if e := v.LastEvaluation(func(e *cluster.ModelEvaluation) bool { return isRunning(e) && e.Runs(&c.Spec) }); e != nil {
-		return cluster.Errorf(cluster.CodeConflict, "job %q already evaluates version %d on this data", e.JobID, v.Version)
+	if job := v.EvaluatedBy(&c.Spec); job != "" {
+		return cluster.Errorf(cluster.CodeConflict, "job %q already evaluates version %d on this data", job, v.Version)
 	}
 	kept := slices.Clone(v.Evaluations)
 	if len(kept) >= cluster.MaxModelEvaluations {

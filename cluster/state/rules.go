@@ -44,18 +44,11 @@ const (
 
 // minRules returns the oldest version of the rules that can apply c.
 func minRules(c Command) uint64 {
-	var job *cluster.Job
-	switch c := c.(type) {
+	switch c.(type) {
 	case *RegisterServer, *RemoveServer:
 		return 0 // it must always be possible to upgrade or remove an outdated server
-	case *RegisterJob:
-		job = c.Job
-	case *StartModelEvaluation:
-		job = c.Job
 	}
-
-	needsFifth := func(g *cluster.TaskGroup) bool { return g.TunesRestore() || g.SelectsData() }
-	if job != nil && slices.ContainsFunc(job.TaskGroups, needsFifth) {
+	if needsFifthRules(c) {
 		return fifthRules
 	}
 	if needsFourthRules(c) {
@@ -70,6 +63,27 @@ func sinceFifth[T any](t *tx, value T) (stored T) {
 		return value
 	}
 	return stored
+}
+
+// needsFifthRules reports whether a server with only fourthRules does not know c, or would ignore a part of it.
+func needsFifthRules(c Command) bool {
+	switch c := c.(type) {
+	case *RegisterJob:
+		return jobNeedsFifthRules(c.Job)
+	case *StartModelEvaluation:
+		return jobNeedsFifthRules(c.Job) || c.Spec.Queue || c.Spec.Settings.Resources != ""
+	case *FinishJobOutput:
+		return true
+	}
+	return false
+}
+
+func jobNeedsFifthRules(j *cluster.Job) bool {
+	if j == nil {
+		return false
+	}
+	isNew := func(g *cluster.TaskGroup) bool { return g.TunesRestore() || g.SelectsData() }
+	return j.Request != "" || j.Output != nil || slices.ContainsFunc(j.TaskGroups, isNew)
 }
 
 // needsFourthRules reports whether a server with only thirdRules does not know c, or would ignore a part of it.

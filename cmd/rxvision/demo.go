@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/explain"
 	"github.com/rxvision/rxvision/cmd/internal/infercmd"
@@ -116,11 +117,14 @@ func (d *demo) servePhotoModel(ctx context.Context, show <-chan struct{}, bar *c
 	if err != nil {
 		return err
 	}
-	plan, err := d.api.PlanDeploy(ctx, photoModel, map[string][]string{"version": {"current"}})
-	if err != nil || plan.Running {
+	req := &apitype.JobRequest{
+		Deploy: &apitype.DeployRequest{Model: photoModel, Version: apitype.VersionCurrent}, Queue: true,
+	}
+	plan, err := d.api.CheckJob(ctx, req)
+	if err != nil || plan.Deploy.Running {
 		return err
 	}
-	return modelcmd.Deploy(ctx, d.api, photoModel, plan, false, io.Discard)
+	return modelcmd.Deploy(ctx, d.api, req, plan.Deploy, false, io.Discard)
 }
 
 func (d *demo) pushPhotoModel(ctx context.Context, progress func(done, total int64)) error {

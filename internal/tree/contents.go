@@ -54,6 +54,19 @@ func (c *Contents) Select(name string) (found bool) {
 	return found || kept != nil
 }
 
+// Renamed returns the regular files that rename accepts, under the paths that it returns.
+func (c *Contents) Renamed(rename func(path string) (string, bool)) *Contents {
+	selected := &Contents{source: c.source}
+	for _, f := range c.Files {
+		isRegular := !f.Dir && f.Link == ""
+		if path, ok := rename(f.Path); ok && isRegular {
+			f.Path = path
+			selected.Files = append(selected.Files, f)
+		}
+	}
+	return selected
+}
+
 // Conflicts returns the paths to which several ranks have written different contents. Only one version is listed.
 func (c *Contents) Conflicts() (paths []string) {
 	for _, f := range c.Files {

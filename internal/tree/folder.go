@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"io/fs"
+	"os"
 	"slices"
 	"time"
 
@@ -28,6 +29,28 @@ type LocalFile struct {
 	Path string // relative to the folder, with slashes
 	Info fs.FileInfo
 	Link string // target
+}
+
+// ListFiles returns everything below a folder, for a FolderUpload.
+func ListFiles(dir string) (files []LocalFile, err error) {
+	folder := os.DirFS(dir)
+	err = fs.WalkDir(folder, ".", func(path string, e fs.DirEntry, err error) error {
+		if err != nil || path == "." {
+			return err
+		}
+		if e.Type()&^(fs.ModeDir|fs.ModeSymlink) != 0 {
+			return fmt.Errorf("%q is not a file, folder or link", path)
+		}
+
+		file := LocalFile{Path: path}
+		file.Info, err = e.Info()
+		if err == nil && e.Type() == fs.ModeSymlink {
+			file.Link, err = fs.ReadLink(folder, path)
+		}
+		files = append(files, file)
+		return err
+	})
+	return files, err
 }
 
 // A FolderUpload stores a folder as the next version in its set.

@@ -178,6 +178,10 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/models/:model/alias/:alias": {"/v1/models/fashion/alias/good", `{"Version":1}`},
 	"/v1/job/*job/periodic/force":    {"", ""},
 
+	"/v1/planner/check":  {"", `{"Run":{"Command":["a"],"Data":[{"Name":"d"}],"Sweep":[]},"Resources":{"GPUs":1}}`},
+	"/v1/planner/print":  {"", `{"Batch":{"Model":"fashion","Input":"s3://b/p","Workers":2}}`},
+	"/v1/planner/submit": {"", `{"Deploy":{"Model":"fashion","Replicas":"1"},"Queue":true}`},
+
 	"/v1/models/:model/versions/:version/evaluations": {
 		"/v1/models/fashion/versions/1/evaluations",
 		`{"Data":"s3://b/p","Settings":{"Split":"val"},"Optimize":{"Recipes":[]}}`,

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -55,7 +56,9 @@ func (s *Server) pinInputs(r *request, j *cluster.Job) (problems jobspec.Problem
 			}
 			checked[ref] = true
 			if problem := checkInput(snap, j, g, ref); problem != "" {
-				problems = append(problems, jobspec.Problem{Path: "group." + g.Name + ".meta", Text: problem})
+				keys := map[string]string{g.Workspace.Code: cluster.MetaCode, g.Workspace.Resume: cluster.MetaResume}
+				path := "group." + g.Name + ".meta." + cmp.Or(keys[ref], cluster.MetaData)
+				problems = append(problems, jobspec.Problem{Path: path, Text: problem})
 			}
 		}
 	}

@@ -558,7 +558,7 @@ func (s *Server) setStable(r *request) (any, error) {
 	return &response{body: struct{ JobModifyIndex, Index uint64 }{res.Index, res.Index}, index: res.Index}, nil
 }
 
-// parseGenerated converts a job file that a server has written to its stored form, without the namespace's limits.
+// parseGenerated converts a job file that a server has written to its stored form.
 func (s *Server) parseGenerated(hcl string) (*cluster.Job, error) {
 	parsed, _, err := jobspec.Parse("job.hcl", []byte(hcl), jobspec.ParseOptions{})
 	if err != nil {
@@ -566,19 +566,12 @@ func (s *Server) parseGenerated(hcl string) (*cluster.Job, error) {
 	}
 	s.applyNamespaceDefaults(parsed)
 	j, _, err := jobspec.FromAPI(parsed, s.jobOptions())
-	return j, err
-}
-
-// ParseOwnJob converts a job file that a server has written to its stored form. Each group must have a workspace.
-func (s *Server) ParseOwnJob(hcl string) (*cluster.Job, error) {
-	j, err := s.parseGenerated(hcl)
 	if err != nil {
 		return nil, err
 	}
 	if n := s.snapshot().Namespace(nil, j.Namespace); n != nil { // otherwise, the registration reports it
 		for _, g := range j.TaskGroups {
 			applyNamespaceLimits(n, j, g)
-			g.Workspace.Tenant |= cluster.TrustedTenant
 		}
 	}
 	return j, nil

@@ -1,9 +1,11 @@
 package api
 
 import (
+	"cmp"
 	"log/slog"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/server/api/checkpointapi"
 	"github.com/rxvision/rxvision/server/api/consoleapi"
 	"github.com/rxvision/rxvision/server/api/internal/access"
@@ -11,6 +13,8 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/limit"
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/api/modelapi"
+	"github.com/rxvision/rxvision/server/api/plannerapi"
+	"github.com/rxvision/rxvision/server/planner"
 )
 
 // mount returns the rows of another package for the route table. Each server has its own handlers.
@@ -33,6 +37,7 @@ func mount[H any](rows []endpoint.Route[H], handlers func(*Server) H) (mounted [
 
 func modelHandlers(s *Server) *modelapi.Handlers           { return s.modelAPI }
 func checkpointHandlers(s *Server) *checkpointapi.Handlers { return s.checkpointAPI }
+func plannerHandlers(s *Server) *plannerapi.Handlers       { return s.plannerAPI }
 func consoleHandlers(s *Server) *consoleapi.Handlers       { return s.consoleAPI }
 
 // Limits that models and checkpoints share.
@@ -51,9 +56,12 @@ func (s *Server) createHandlers() {
 
 	s.modelAPI = &modelapi.Handlers{
 		Store: cfg.Store, Registry: cfg.Models, Evaluations: cfg.Evaluations, Keyring: cfg.Keyring, MLflow: cfg.MLflow,
-		ParseJob: s.parseGenerated, TLS: cfg.TLS,
 		Uploads: s.uploads, Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,
 	}
+	s.plannerAPI = &plannerapi.Handlers{Plans: s.plans, Planner: &planner.Planner{
+		Store: cfg.Store, Trees: cfg.Trees, Scheduler: cfg.Planner, Parse: s.parseGenerated,
+		SingleUser: cfg.SingleUser, TLS: cfg.TLS,
+	}}
 	s.checkpointAPI = &checkpointapi.Handlers{
 		Store: cfg.Store, Files: cfg.Checkpoints,
 		Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,
@@ -61,6 +69,18 @@ func (s *Server) createHandlers() {
 	s.consoleAPI = consoleapi.New(cfg.Console, cfg.Store, cfg.History, consoleapi.Limiters{
 		Streams: s.blocked, RunReads: s.historyReads, New: cfg.Limits.limiter,
 	})
+}
+
+// JobPlanner returns the planner behind the routes.
+func (s *Server) JobPlanner() *planner.Planner { return s.plannerAPI.Planner }
+
+// RightsOf returns the present permissions of the sender of an earlier request.
+func (s *Server) RightsOf(submitter cluster.Submitter) (*acl.ACL, error) {
+	if !s.cfg.ACL.Enabled {
+		return acl.All, nil
+	}
+	id, err := s.auth.Recall(submitter)
+	return id.ACL, err
 }
 
 // boundRequest implements endpoint.Server.
@@ -78,7 +98,7 @@ func (b boundRequest) Decode(v any) error {
 }
 
 func (b boundRequest) Allow(namespace, name string) error { return b.r.allow(namespace, name) }
-func (b boundRequest) CheckSubmit(j *cluster.Job) error   { return b.r.checkSubmit(b.s.snapshot(), j) }
+func (b boundRequest) Redact(x *cluster.Explanation)      { redactExplanation(b.r, x) }
 func (b boundRequest) Reauthorize() error                 { return b.s.authorize(b.r) }
 func (b boundRequest) CatchUp() error                     { return b.s.catchUp(b.r) }
 func (b boundRequest) Read(fn query.Func) (any, error)    { return b.s.read(b.r, fn) }
@@ -101,4 +121,26 @@ func (b boundRequest) Acquire(l *limit.Limiter) error {
 func (b boundRequest) AcquireQueued(l *limit.Limiter) error {
 	_, err := b.s.acquireQueued(b.r, l)
 	return err
+}
+
+func (b boundRequest) WithSlot(l *limit.Limiter, work func() error) error {
+	release, err := b.s.acquireQueued(b.r, l)
+	if err != nil {
+		return err
+	}
+	defer release()
+	return work()
+}
+
+func (b boundRequest) Admit(j *cluster.Job) (warnings []string, err error) {
+	b.r.object = j.ID
+	if err := cmp.Or(b.r.checkSubmit(b.s.snapshot(), j), b.s.checkGrants(b.r, j)); err != nil {
+		return nil, err
+	}
+	problems, err := b.s.pinInputs(b.r, j)
+	if len(problems) > 0 {
+		return nil, problems
+	}
+	snap := b.s.snapshot()
+	return append(modelapi.QuantizedWarnings(snap, j), emptyPoolWarning(snap, j)...), err
 }

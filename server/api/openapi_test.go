@@ -55,6 +55,10 @@ var operations = map[string]operation{
 	"GET /v1/logs":             {"namespace query since until limit follow", nil, lines{apitype.LogEvent{}}},
 	"GET /v1/costs":            {"namespace month format", nil, apitype.CostReport{}},
 
+	"PUT /v1/planner/check":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
+	"PUT /v1/planner/print":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
+	"PUT /v1/planner/submit": {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
+
 	"GET /v1/node/:id/devices":          {"", nil, []apitype.Device{}},
 	"PUT /v1/node/:id/devices":          {"", apitype.DeviceOrder{}, nodeChange{}},
 	"PUT /v1/node/:id/interrupt":        {"", apitype.NodeInterruption{}, nodeChange{}},

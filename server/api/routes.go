@@ -9,6 +9,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/consoleapi"
 	"github.com/rxvision/rxvision/server/api/internal/access"
 	"github.com/rxvision/rxvision/server/api/modelapi"
+	"github.com/rxvision/rxvision/server/api/plannerapi"
 )
 
 // routes is the server's route table. Each row has a pattern, a handler and an access rule; see route. Order matters,
@@ -25,6 +26,7 @@ var routes = slices.Concat(
 		mount(checkpointapi.Routes, checkpointHandlers),
 		historyRoutes,
 		mount(modelapi.Routes, modelHandlers),
+		mount(plannerapi.Routes, plannerHandlers),
 	),
 )
 

@@ -24,12 +24,14 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/login"
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/api/modelapi"
+	"github.com/rxvision/rxvision/server/api/plannerapi"
 	"github.com/rxvision/rxvision/server/audit"
 	"github.com/rxvision/rxvision/server/evaluations"
 	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/logsearch"
 	"github.com/rxvision/rxvision/server/mlflow"
+	"github.com/rxvision/rxvision/server/planner"
 	"github.com/rxvision/rxvision/server/registry"
 )
 
@@ -132,6 +134,7 @@ type Config struct {
 	Models      Models
 	Checkpoints checkpointapi.Files
 	Evaluations *evaluations.Service // nil unless the server is active
+	Trees       planner.Trees        // likewise
 	JobParser   JobParser
 	Servers     Servers
 	// Collector runs garbage collection at an operator's request.
@@ -213,6 +216,7 @@ type Server struct {
 	zeroIndexes    *rate.Limiter // see emptyIndex
 	events         eventCache
 
+	plannerAPI    *plannerapi.Handlers
 	modelAPI      *modelapi.Handlers
 	checkpointAPI *checkpointapi.Handlers
 	consoleAPI    *consoleapi.Handlers

@@ -133,15 +133,7 @@ func (s *Service) StoreFolder(ctx context.Context, namespace, name string, files
 	u := tree.FolderUpload{Put: func(ctx context.Context, object string, data []byte) error {
 		return s.PutFolderObject(ctx, namespace, name, object, data)
 	}}
-	err = fs.WalkDir(os.DirFS(temp), ".", func(path string, e fs.DirEntry, err error) error {
-		if err != nil || path == "." {
-			return err
-		}
-		info, err := e.Info()
-		u.Files = append(u.Files, tree.LocalFile{Path: path, Info: info})
-		return err
-	})
-	if err != nil {
+	if u.Files, err = tree.ListFiles(temp); err != nil {
 		return "", err
 	}
 	if u.Dir, err = taskfs.Open(temp); err != nil {
@@ -157,12 +149,19 @@ func (s *Service) StoreFolder(ctx context.Context, namespace, name string, files
 	return cluster.FolderPrefix + name + "@" + id, err
 }
 
+// Contents lists the files of a stored tree.
+func (s *Service) Contents(
+	ctx context.Context, key cluster.CheckpointKey, c *cluster.StoredCheckpoint,
+) (*tree.Contents, error) {
+	source := func(ctx context.Context, name string) ([]byte, error) { return s.Get(ctx, key, name) }
+	return tree.Reader{Source: source, MaxListBytes: tree.SharedListBytes}.Read(ctx, c)
+}
+
 // ReadFile returns a regular file of a stored tree, if it has at most limit bytes.
 func (s *Service) ReadFile(
 	ctx context.Context, key cluster.CheckpointKey, c *cluster.StoredCheckpoint, path string, limit int64,
 ) ([]byte, error) {
-	source := func(ctx context.Context, name string) ([]byte, error) { return s.Get(ctx, key, name) }
-	contents, err := tree.Reader{Source: source, MaxListBytes: tree.SharedListBytes}.Read(ctx, c)
+	contents, err := s.Contents(ctx, key, c)
 	if err != nil {
 		return nil, err
 	}

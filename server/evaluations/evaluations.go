@@ -1,30 +1,24 @@
-// Package evaluations runs the jobs that score model versions, and records their results.
+// Package evaluations starts the evaluations that promotions need, and records the results of all.
 //
-// A result can open an alias to a version, so no user may influence it. The servers write the job and store its code.
+// A result can open an alias, so no user may influence it. The planner writes the job and stores its code.
 // The state machine discards the result of a job that anybody has changed, and the API refuses to exec into it. The job
 // cannot report either: the leader reads the result from the files that the job has left.
 package evaluations
 
 import (
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"regexp"
-	"slices"
 	"strings"
 	"time"
-
-	"github.com/google/uuid"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/jobgen"
-	"github.com/rxvision/rxvision/internal/jobgen/quality"
 	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/tree"
@@ -33,7 +27,6 @@ import (
 
 const (
 	pollInterval = 500 * time.Millisecond
-	codeFolder   = "rxvision-quality"
 	maxResult    = 16 << 10 // bytes
 	maxDetails   = 32 << 20
 )
@@ -45,9 +38,8 @@ type Store interface {
 	IsLeader() bool
 }
 
-// Trees stores and reads trees of files.
+// Trees reads stored trees of files.
 type Trees interface {
-	StoreFolder(ctx context.Context, namespace, name string, files fs.FS) (ref string, err error)
 	ReadFile(
 		ctx context.Context, key cluster.CheckpointKey, c *cluster.StoredCheckpoint, path string, limit int64,
 	) ([]byte, error)
@@ -55,97 +47,12 @@ type Trees interface {
 
 // A Service runs evaluations. It is safe for concurrent use.
 type Service struct {
-	Store      Store
-	Trees      Trees
-	Parse      func(hcl string) (*cluster.Job, error) // also adds what the job's namespace decides
-	SingleUser bool                                   // jobs may run without isolation
-	Logger     *slog.Logger
-	Panics     *panics.Guard // may be nil
-}
-
-// Plan stores the program, and returns the job that evaluates a version or, if o is not nil, optimizes it.
-func (s *Service) Plan(
-	ctx context.Context, v *cluster.ModelVersion, spec *cluster.EvaluationSpec, o *cluster.Optimization,
-) (*apitype.EvaluationJob, error) {
-	snap := s.Store.State().Snapshot()
-	m := snap.Model(nil, v.Model)
-	if m == nil || v.Platform == cluster.PlatformFiles {
-		return nil, cluster.Errorf(cluster.CodeInvalid,
-			"version %d of model %q is no ONNX model, so a worker cannot run it", v.Version, v.Model)
-	}
-	if err := quality.Check(spec, o); err != nil {
-		return nil, cluster.Errorf(cluster.CodeInvalid, "%v", err)
-	}
-	if spec.NodePool != "" && snap.NodePool(nil, spec.NodePool) == nil {
-		return nil, cluster.Errorf(cluster.CodeInvalid, "there is no node pool %q: see `nomad node pool list`", spec.NodePool)
-	}
-	if data := (cluster.DataSource{Source: spec.Data}); !data.InBucket() {
-		if _, _, err := snap.Data(m.Owner(), spec.Data); err != nil {
-			return nil, cluster.Errorf(cluster.CodeInvalid, "the data is not stored: %v", err)
-		}
-	}
-
-	job := quality.Job(v, spec, o)
-	verb := "evaluate"
-	if o != nil {
-		verb = "optimize"
-	}
-	job.Name = fmt.Sprintf("%s-%.60s-%d-%s", verb, v.Model, v.Version, strings.ToLower(rand.Text()[:10]))
-	job.Namespace = m.Owner()
-	job.Bridge = jobgen.NeedsBridge(snap.Namespace(nil, job.Namespace))
-	job.Driver = "exec"
-	isolates := func(n *cluster.Node) bool { return n.Drivers["exec"] != nil && n.Drivers["exec"].Healthy }
-	if s.SingleUser && !slices.ContainsFunc(snap.Nodes(nil, ""), isolates) {
-		job.Driver = "raw_exec"
-	}
-	var err error
-	if job.Workspace.Code, err = s.Trees.StoreFolder(ctx, job.Namespace, codeFolder, quality.Program()); err != nil {
-		return nil, fmt.Errorf("store the job's program: %w", err)
-	}
-	return &apitype.EvaluationJob{Namespace: job.Namespace, JobID: job.Name, HCL: job.HCL()}, nil
-}
-
-// Start evaluates a version, unless a job already does so with the same data and settings. It returns that job. The
-// function allow may reject it.
-func (s *Service) Start(
-	ctx context.Context, v *cluster.ModelVersion, spec *cluster.EvaluationSpec, allow func(*cluster.Job) error,
-) (*apitype.EvaluationJob, error) {
-	if e := s.running(v, spec); e != nil {
-		return e, nil
-	}
-	plan, err := s.Plan(ctx, v, spec, nil)
-	if err != nil {
-		return nil, err
-	}
-	job, err := s.Parse(plan.HCL)
-	if err == nil {
-		err = s.Store.State().Snapshot().PinData(job)
-	}
-	if err != nil {
-		return nil, cluster.Errorf(cluster.CodeInvalid, "the evaluation's job is invalid: %v", err)
-	}
-	if err := allow(job); err != nil {
-		return nil, err
-	}
-
-	_, err = s.Store.Apply(ctx, &state.StartModelEvaluation{
-		Model: v.Model, Version: v.Version, Spec: *spec, Job: job, EvalID: uuid.NewString(),
-	})
-	if e := s.running(v, spec); e != nil && cluster.CodeOf(err) == cluster.CodeConflict {
-		return e, nil
-	}
-	return &apitype.EvaluationJob{Namespace: job.Namespace, JobID: job.ID}, err
-}
-
-func (s *Service) running(v *cluster.ModelVersion, spec *cluster.EvaluationSpec) *apitype.EvaluationJob {
-	now := s.Store.State().Snapshot().ModelVersion(nil, v.Model, v.Version)
-	e := now.LastEvaluation(func(e *cluster.ModelEvaluation) bool {
-		return e.Status == cluster.EvaluationRunning && e.Runs(spec)
-	})
-	if e == nil {
-		return nil
-	}
-	return &apitype.EvaluationJob{Namespace: e.Namespace, JobID: e.JobID}
+	Store Store
+	Trees Trees
+	// Start submits an evaluation in a namespace, and returns the ID of its job.
+	Start  func(context.Context, string, *cluster.ModelVersion, cluster.EvaluationSpec) (string, error)
+	Logger *slog.Logger
+	Panics *panics.Guard // may be nil
 }
 
 // Await starts the evaluations that a move of an alias waits for, on the authority of whoever has set its requirement.
@@ -161,7 +68,8 @@ func (s *Service) Await(ctx context.Context, model, alias string, version uint64
 	var jobs []string
 	for _, v := range snap.Unevaluated(m, alias, version) {
 		last := v.LastEvaluation(func(e *cluster.ModelEvaluation) bool { return e.Runs(&required.Spec) })
-		if last != nil && !retry && s.running(v, &required.Spec) == nil {
+		job := v.EvaluatedBy(&required.Spec)
+		if last != nil && !retry && job == "" {
 			why := last.Problem
 			if last.Result != nil {
 				why = "its data has changed since it was pinned: restore it, or set the requirement again"
@@ -169,11 +77,13 @@ func (s *Service) Await(ctx context.Context, model, alias string, version uint64
 			return cluster.Errorf(cluster.CodeInvalid, "alias %q of model %q requires an evaluation of version %d, but %s",
 				alias, model, v.Version, why)
 		}
-		job, err := s.Start(ctx, v, &required.Spec, func(*cluster.Job) error { return nil })
-		if err != nil {
-			return fmt.Errorf("alias %q of model %q requires an evaluation, which cannot start: %w", alias, model, err)
+		if job == "" {
+			var err error
+			if job, err = s.Start(ctx, m.Owner(), v, required.Spec); err != nil {
+				return fmt.Errorf("alias %q of model %q requires an evaluation, which cannot start: %w", alias, model, err)
+			}
 		}
-		jobs = append(jobs, fmt.Sprintf("version %d in job %s", v.Version, job.JobID))
+		jobs = append(jobs, fmt.Sprintf("version %d in job %s", v.Version, job))
 	}
 	if jobs == nil { // it has just ended
 		jobs = []string{fmt.Sprint("version ", version)}
@@ -188,7 +98,7 @@ func (s *Service) Details(ctx context.Context, e *cluster.ModelEvaluation) ([]by
 	if err != nil {
 		return nil, cluster.Errorf(cluster.CodeNotFound, "the files of job %q have been deleted: evaluate again", e.JobID)
 	}
-	return s.Trees.ReadFile(ctx, key, c, quality.DetailsFile, maxDetails)
+	return s.Trees.ReadFile(ctx, key, c, jobgen.DetailsFile, maxDetails)
 }
 
 // Run records the results of evaluations while this server is the leader, until ctx is done.
@@ -228,14 +138,13 @@ func (s *Service) finish(
 	cmd := &state.FinishModelEvaluation{Model: v.Model, Version: v.Version, JobID: e.JobID}
 	if snap.RunsUnchanged(e) {
 		job := snap.Job(nil, e.JobKey())
-		run := history.Describe(snap, job)
-		if run == nil && (job.Status != cluster.JobStatusDead || len(snap.AllocsOf(job)) > 0) {
+		if !history.HasEnded(snap, job) {
 			return nil
 		}
 
 		cmd.Problem = fmt.Sprintf("its job has failed: see `rxvision job logs --namespace %s %s`", e.Namespace, e.JobID)
-		if run != nil && run.Result == apitype.ResultSucceeded {
-			cmd.Result, err = s.readResult(ctx, snap, e)
+		if run := history.Describe(snap, job); run != nil && run.Result == apitype.ResultSucceeded {
+			cmd.Result, err = s.readResult(ctx, snap, job)
 		}
 		if code := cluster.CodeOf(err); code == cluster.CodeUnavailable && !errors.Is(err, tree.ErrDamaged) {
 			return err
@@ -254,14 +163,13 @@ var (
 )
 
 func (s *Service) readResult(
-	ctx context.Context, snap *state.Snapshot, e *cluster.ModelEvaluation,
+	ctx context.Context, snap *state.Snapshot, job *cluster.Job,
 ) (*cluster.EvaluationResult, error) {
-	ref := cluster.JobPrefix + e.JobID
-	key, c, err := snap.Input(e.Namespace, ref)
-	if err != nil || c.Kind != cluster.KindFinal || c.JobIndex != e.JobIndex {
-		return nil, errors.New("its last files are not stored")
+	key, c, err := history.FinalFiles(snap, job)
+	if err != nil {
+		return nil, err
 	}
-	text, err := s.Trees.ReadFile(ctx, key, c, quality.ResultFile, maxResult)
+	text, err := s.Trees.ReadFile(ctx, key, c, jobgen.ResultFile, maxResult)
 	if err != nil {
 		return nil, err
 	}
@@ -269,12 +177,16 @@ func (s *Service) readResult(
 	if err != nil {
 		return nil, err
 	}
-	result.Files = ref + "@" + c.ID()
+	result.Files = cluster.JobPrefix + job.ID + "@" + c.ID()
 	return result, nil
 }
 
 func parseResult(text []byte) (*cluster.EvaluationResult, error) {
-	var r quality.Result
+	var r struct {
+		DataDigest, Main string
+		Inputs, Failed   int64
+		Metrics          map[string]float64
+	}
 	if err := json.Unmarshal(text, &r); err != nil {
 		return nil, err
 	}

@@ -133,3 +133,17 @@ func taskStates(a *cluster.Allocation) map[string]*cluster.TaskState {
 	})
 	return states
 }
+
+// HasEnded reports whether a job is dead, and none of its allocations can still write files.
+func HasEnded(snap *state.Snapshot, j *cluster.Job) bool {
+	return j.Status == cluster.JobStatusDead && !slices.ContainsFunc(snap.AllocsOf(j), (*cluster.Allocation).Active)
+}
+
+// FinalFiles returns the files that this very version of a job with one allocation stored when it succeeded.
+func FinalFiles(snap *state.Snapshot, j *cluster.Job) (cluster.CheckpointKey, *cluster.StoredCheckpoint, error) {
+	key, c, err := snap.Input(j.Namespace, cluster.JobPrefix+j.ID)
+	if err != nil || c.Kind != cluster.KindFinal || c.JobIndex != j.JobModifyIndex {
+		return key, nil, cluster.Errorf(cluster.CodeNotFound, "its last files are not stored")
+	}
+	return key, c, nil
+}

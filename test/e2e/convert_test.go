@@ -60,12 +60,11 @@ func TestConvert(t *testing.T) {
 		}
 	}
 
-	// A second push needs no job. With an empty cache it runs one, which gives the same files.
-	f.run(0, "model push minilm minilm").has(t, "converted before", "version 1")
-	f.with(binary, "XDG_CACHE_HOME="+t.TempDir()).run(0, "model push minilm minilm").has(t, "3/3 exporting", "version 1")
+	// A second push needs no job, whatever the local cache has.
+	f.with(binary, "XDG_CACHE_HOME="+t.TempDir()).run(0, "model push minilm minilm").has(t, "the same work", "version 1")
 
 	python.run(0, "-B", rxtest.Path("internal/jobgen/convert/test_convert.py"), "--write-wrong", "wrong")
-	f.run(1, "model push wrong wrong").has(t, "3/3 exporting", "the export of wrong was refused", "test_data_set_")
+	f.run(1, "model push wrong wrong").has(t, "3/3 exporting", "no version was registered", "test_data_set_")
 	f.run(1, "model show wrong").has(t, "not registered")
 }
 
@@ -90,5 +89,5 @@ func TestConvertRefusals(t *testing.T) {
 	f.run(1, "model deploy other llm").has(t, "cannot be converted", "LlamaForCausalLM")
 
 	allow("read")
-	f.run(1, "model push vit vit").has(t, `needs the policy "write" in namespace "red"`)
+	f.run(1, "model push vit vit").has(t, `needs the policy "write" in the namespace`)
 }

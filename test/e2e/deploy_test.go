@@ -57,7 +57,10 @@ func TestModelDeploy(t *testing.T) {
 	p.rxvision(1, "batch", "shop", "examples/fashion/images", t.TempDir()).has(t, "shop@production", "shop:4")
 
 	// If the job's new settings do not fit, the alias stays.
-	deploy(2, model, "--threshold", "0.02", "--gpu", "8").has(t, "stays at version 3", "model deploy shop:5")
+	refusal := deploy(1, model, "--threshold", "0.02", "--gpus", "8")
+	refusal.has(t, "add --queue")
+	refusal.lacks(t, "version 5")
+	deploy(2, model, "--threshold", "0.02", "--gpu", "8", "--queue").has(t, "stays at version 3", "model deploy shop:5")
 	deploy(0, "--gpu", "0").has(t, "serves version 3")
 
 	// An edit is noticed, also if it comes without a job file.

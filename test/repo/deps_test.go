@@ -16,7 +16,8 @@ const module = "github.com/rxvision/rxvision/"
 // in one layer never import each other: the layer above connects them through small interfaces.
 var layers = [][]string{
 	{"cluster", "examples", "jobs"},
-	{"internal", "client"},
+	{"internal"},
+	{"client"},
 	{"scheduler", "raftstore", "agent", "gateway", "worker"},
 	{"server"},
 	{"cmd", "test"},
@@ -45,8 +46,6 @@ var rules = []rule{
 	{"internal/containerconfig", []string{"interpolate"}, "servers and agents must read a config block identically"},
 	{"internal/tree", []string{"bufpool", "taskfs", "tensorfile"}, "it stores files, and never decides when"},
 	{"internal/checkpoint", []string{"taskfs", "tensorfile", "tree"}, "it sees the servers through an interface"},
-	{"internal/jobgen", []string{"inference/batch", "inference/modelconfig"}, "it writes job files and submits none"},
-	{"internal/jobgen/quality", []string{"jobgen"}, "it writes job files and submits none"},
 	{"internal/fleet/pb", []string{"bufpool"}, "it defines the protocol and acts on none of it"},
 	{"internal/proc", []string{"seccomp", "taskfs"}, "it manages processes regardless of what they run"},
 	{"internal/transport/http1", []string{
@@ -179,6 +178,10 @@ var rules = []rule{
 	{"server/checkpoints", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/registry", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/evaluations", []string{"history"}, "it records results and is independent of routes"},
+	{"server/planner", []string{"history", "jobspec"}, "it writes jobs and is independent of routes"},
+	{"server/api/plannerapi", []string{
+		"api/internal/access", "api/internal/endpoint", "api/internal/limit", "api/internal/query", "planner",
+	}, "it sees the API only through a request"},
 	{"server/api/internal/endpoint", []string{
 		"api/internal/access", "api/internal/auth", "api/internal/limit", "api/internal/query",
 	}, "it defines what a handler sees, and serves nothing"},
@@ -195,11 +198,11 @@ var rules = []rule{
 	{"server/api", []string{
 		"api/checkpointapi", "api/consoleapi", "api/modelapi", "api/internal/access", "api/internal/endpoint",
 		"api/internal/auth", "api/internal/limit", "api/internal/login", "api/internal/query", "audit", "identity",
-		"evaluations", "history", "jobspec", "logsearch", "mlflow", "registry",
+		"evaluations", "history", "jobspec", "logsearch", "mlflow", "planner", "api/plannerapi", "registry",
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
 		"api", "api/consoleapi", "audit", "checkpoints", "cost", "evaluations", "fleet", "history", "identity", "jobspec",
-		"jobspec/evaluator", "logsearch", "mlflow", "ownership", "registry", "setupsync",
+		"jobspec/evaluator", "logsearch", "mlflow", "ownership", "planner", "registry", "setupsync",
 	}, "it wires its parts together"},
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},
 
@@ -208,11 +211,11 @@ var rules = []rule{
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
 	{"cmd/internal/login", []string{"internal/show"}, "it saves a login, and parses no flags"},
 	{"cmd/internal/private", []string{"internal/login"}, "it checks paths, and uploads nothing"},
-	{"cmd/internal/project", []string{"internal/private"}, "it uploads folders, and submits no job"},
+	{"cmd/internal/project", []string{"internal/private"}, "it chooses files, and uploads none"},
 	{"cmd/internal/sendfiles", []string{"internal/private"}, "it sends files through a function"},
 	{"cmd/internal/convert", []string{
 		"internal/private", "internal/project",
-	}, "it prepares and keeps the files of a job, and submits none"},
+	}, "it gathers the files of a job, and submits none"},
 	{"cmd/internal/connect", []string{"internal/login", "internal/show"}, "it serves every command, and knows none"},
 	{"cmd/internal/explain", []string{"internal/attach", "internal/show"}, "it prints, and parses no flags"},
 	{"cmd/internal/jobfiles", []string{"internal/explain", "internal/show"}, "it downloads files, and parses no flags"},
@@ -303,7 +306,7 @@ var fences = []fence{
 	{
 		"github.com/hashicorp/nomad/api",
 		[]string{
-			"server/jobspec", "server/api", "client", "cmd/internal/attach", "cmd/internal/explain",
+			"server/jobspec", "server/api", "client", "cmd/internal/explain",
 			"cmd/internal/importer", "cmd/internal/jobcmd", "cmd/internal/jobfiles", "cmd/rxvision",
 		},
 		"Nomad's types belong at the API boundary, not in the domain model",
@@ -311,7 +314,7 @@ var fences = []fence{
 	{"github.com/hashicorp/nomad/jobspec2", []string{"server/jobspec"}, "one package parses job files"},
 	{
 		"github.com/hashicorp/hcl",
-		[]string{"server/jobspec", "internal/acl", "internal/interpolate", "internal/jobgen", "cmd/internal/settings"},
+		[]string{"server/jobspec", "internal/acl", "internal/interpolate", "server/planner", "cmd/internal/settings"},
 		"HCL is only for job files, policies and configuration",
 	},
 	{"github.com/containernetworking", []string{"agent/network"}, "only one package changes the host's network"},
@@ -338,7 +341,7 @@ var fences = []fence{
 	{
 		"github.com/spf13",
 		[]string{
-			"cmd/rxvision", "cmd/internal/connect", "cmd/internal/infercmd", "cmd/internal/jobcmd", "cmd/internal/jobfiles",
+			"cmd/rxvision", "cmd/internal/connect", "cmd/internal/infercmd", "cmd/internal/jobcmd",
 			"cmd/internal/modelcmd", "cmd/internal/modelfiles", "cmd/internal/recoverycmd", "cmd/internal/runcmd",
 			"cmd/internal/settings", "cmd/internal/tlscmd", "test/rxlab", "internal/cli", "internal/cli/bench",
 		},

@@ -372,8 +372,15 @@ func (u *user) evaluateModel(snap *state.Snapshot) state.Command {
 	if e := v.LastEvaluation(isRunning); e != nil {
 		return &state.FinishModelEvaluation{Model: name, Version: 1, JobID: e.JobID, Problem: "simulated"}
 	}
+	for _, j := range snap.Jobs(nil, cluster.AllNamespaces, "") {
+		if j.Output.Pending() {
+			return &state.FinishJobOutput{Namespace: j.Namespace, JobID: j.ID, JobIndex: j.CreateIndex, Text: "simulated"}
+		}
+	}
 	if u.w.chance(500) {
-		return &state.StartModelEvaluation{Model: name, Version: 1, Job: u.job(u.jobID(), snap), EvalID: u.w.newID()}
+		job := u.job(u.jobID(), snap)
+		job.Output = &cluster.JobOutput{Model: name}
+		return &state.StartModelEvaluation{Model: name, Version: 1, Job: job, EvalID: u.w.newID()}
 	}
 	cmd := &state.SetAliasRequirement{Model: name, Alias: "guarded"}
 	if u.w.chance(300) {

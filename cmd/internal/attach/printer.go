@@ -1,3 +1,4 @@
+// Package attach prints the output of a job that a command follows.
 package attach
 
 import (
@@ -9,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/internal/cli"
 )
 
@@ -20,18 +22,12 @@ const (
 	eraseLine   = "\r\x1b[K"
 )
 
-// A Source identifies a stream of output.
-type Source struct {
-	AllocID, Task, Stream string
-	Label                 string `json:"-"` // tells it from the job's other tasks; "" if there are none
-}
-
 // A Printer merges the output of tasks and notices into whole lines. On a terminal, it also shows the newest unfinished
 // line, such as a progress bar. Its methods may be called concurrently.
 type Printer struct {
 	Out, Err io.Writer
 	// Format returns the text for a line of a task, and whether it belongs on Err. The line is not escaped.
-	Format func(s Source, line string) (text string, toErr bool)
+	Format func(s client.LogSource, line string) (text string, toErr bool)
 	// WholeLines turns off the drawing of unfinished lines.
 	WholeLines bool
 	// Verbatim passes on the standard output of a job's only task unchanged, as for a file or a pipe.
@@ -42,7 +38,7 @@ type Printer struct {
 }
 
 // Plain is a Format that keeps the two streams apart, and adds only the label.
-func Plain(s Source, line string) (text string, toErr bool) {
+func Plain(s client.LogSource, line string) (text string, toErr bool) {
 	if text = Clean(line); s.Label != "" {
 		text = "[" + cli.Escape(s.Label) + "] " + text
 	}
@@ -67,6 +63,9 @@ func (p *Printer) Notice(format string, args ...any) {
 	fmt.Fprintln(p.Err, "==>", cli.Escape(fmt.Sprintf(format, args...)))
 }
 
+// Output returns the writer for a stream, for client.FollowOptions.
+func (p *Printer) Output(s client.LogSource) io.Writer { return &lineWriter{Printer: p, source: s} }
+
 // Pause holds back all output while f runs.
 func (p *Printer) Pause(f func()) {
 	p.mu.Lock()
@@ -82,7 +81,7 @@ func (p *Printer) erase() {
 	}
 }
 
-func (p *Printer) format(s Source, line []byte) (io.Writer, string) {
+func (p *Printer) format(s client.LogSource, line []byte) (io.Writer, string) {
 	text, toErr := p.Format(s, string(line))
 	if toErr {
 		return p.Err, text
@@ -93,7 +92,7 @@ func (p *Printer) format(s Source, line []byte) (io.Writer, string) {
 // A lineWriter interprets one stream as a terminal with a single line would.
 type lineWriter struct {
 	*Printer
-	source   Source
+	source   client.LogSource
 	line     []byte
 	finished []byte    // lines that are still to be written
 	to       io.Writer // where they belong
@@ -191,8 +190,8 @@ func (w *lineWriter) showUnfinished() {
 	w.drawn = to
 }
 
-// Close prints an unfinished line.
-func (w *lineWriter) Close() {
+// Flush prints an unfinished line.
+func (w *lineWriter) Flush() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(bytes.TrimSpace(w.line)) > 0 {

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/internal/inference/hub"
 	"github.com/rxvision/rxvision/internal/jobgen"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
@@ -110,44 +109,15 @@ func TestLinkOutOfTheFolderIsRefused(t *testing.T) {
 	}
 }
 
-func TestWork(t *testing.T) {
-	cache := &hub.Client{Cache: t.TempDir(), CacheBytes: 1 << 30}
+func TestGather(t *testing.T) {
 	dir := write(t, t.TempDir(), configFile, classifier, "model.safetensors", "weights", "pytorch_model.bin", "",
 		"modeling.py", "", "credentials.json", "", "checkpoint-5/config.json", "", "1_Pooling/config.json", "")
-	prepare := func(scope string) *Work {
-		m, err := InFolder(t.Context(), dir)
-		rxtest.Must(t, err)
-		w, err := m.Prepare(t.Context(), cache, scope)
-		rxtest.Must(t, err)
-		t.Cleanup(w.Close)
-		return w
-	}
+	m, err := InFolder(t.Context(), dir)
+	rxtest.Must(t, err)
+	to := t.TempDir()
+	rxtest.Must(t, m.Gather(t.Context(), to))
 
-	w := prepare("a")
-	if got, want := list(t, w.Data), "1_Pooling/config.json config.json model.safetensors"; got != want {
+	if got, want := list(t, to), "1_Pooling/config.json config.json model.safetensors"; got != want {
 		t.Errorf("the job gets %s, want %s", got, want)
-	}
-	results := write(t, filepath.Join(w.Results, jobgen.ConvertOutput), exportFile, "")
-	if w.Finish() == nil || w.IsDone() {
-		t.Fatal("an export without samples was accepted")
-	}
-
-	write(t, results, exportFile, "", exportFile+".source", "hf://made/up",
-		"test_data_set_0/x", "", "test_data_set_1/x", "")
-	rxtest.Must(t, os.Symlink(filepath.Join(dir, "credentials.json"), filepath.Join(results, configFile)))
-	rxtest.Must(t, w.Finish())
-	if got, want := list(t, filepath.Dir(w.Export)), "model.onnx test_data_set_0/x test_data_set_1/x"; got != want {
-		t.Errorf("the export has %s, want %s", got, want)
-	}
-
-	if !prepare("a").IsDone() {
-		t.Error("the export is not reused")
-	}
-	if prepare("b").IsDone() {
-		t.Error("the export is reused in another scope")
-	}
-	write(t, dir, "model.safetensors", "changed")
-	if prepare("a").IsDone() {
-		t.Error("the export is reused for other weights")
 	}
 }

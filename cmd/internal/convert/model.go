@@ -1,5 +1,5 @@
 // Package convert recognizes the models of transformers, timm and sentence-transformers that a job can export to ONNX.
-// It prepares the files of that job, and caches its result. The program itself is in internal/jobgen/convert.
+// It gathers the files for that job. The program itself is in internal/jobgen/convert.
 package convert
 
 import (
@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/rxvision/rxvision/cmd/internal/private"
+	"github.com/rxvision/rxvision/cmd/internal/project"
 	"github.com/rxvision/rxvision/internal/cli"
 	"github.com/rxvision/rxvision/internal/inference/hub"
 	"github.com/rxvision/rxvision/internal/inference/modeldir"
@@ -253,6 +254,20 @@ func (m *Model) checkModules(modules []module) error {
 		}
 		if class == "Dense" && !slices.Contains(m.names, path.Join(one.Path, "model.safetensors")) {
 			return Unsupported(fmt.Sprintf("its module %.100q has no model.safetensors", one.Path))
+		}
+	}
+	return nil
+}
+
+// Gather links or copies the files that a conversion gets into a folder. It downloads them if necessary.
+func (m *Model) Gather(ctx context.Context, dir string) error {
+	for _, name := range m.names {
+		file, err := m.files.Download(ctx, name)
+		if err != nil {
+			return err
+		}
+		if err := project.LinkOrCopy(file, filepath.Join(dir, name)); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/internal/cli/bench"
 )
 
@@ -44,7 +45,7 @@ func NewBench() *cobra.Command {
 				return err
 			}
 			c.Name = args[0]
-			c.Target.Model, c.Target.Version = SplitModel(c.Name)
+			c.Target.Model, c.Target.Version = apitype.SplitModel(c.Name)
 			out := cmd.OutOrStdout()
 			if asJSON {
 				c.JSON = out

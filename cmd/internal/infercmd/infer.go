@@ -22,7 +22,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/draw"
 	"github.com/rxvision/rxvision/cmd/internal/login"
@@ -113,7 +113,7 @@ the response.`,
 				return err
 			}
 			client := target.Client()
-			model, version := SplitModel(args[0])
+			model, version := apitype.SplitModel(args[0])
 			switch {
 			case texts != nil && (tensors != "" || len(args) > 1):
 				return errors.New("--text cannot be combined with files or --tensors: repeat --text for each text")
@@ -182,14 +182,6 @@ func localModelServer(ctx context.Context) string {
 		}
 	}
 	return local.DefaultGatewayAddr
-}
-
-// SplitModel parses NAME, NAME@ALIAS or NAME:VERSION.
-func SplitModel(ref string) (model, version string) {
-	if i := strings.IndexAny(ref, "@:"); i >= 0 {
-		return cluster.RegistryName(ref[:i]), ref[i+1:]
-	}
-	return cluster.RegistryName(ref), ""
 }
 
 // Classified is the result for one image.

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -44,7 +45,7 @@ func inferTexts(ctx context.Context, client *oip.Client, q task.Question, asJSON
 // chooseTextTask returns the first task of the model that takes the parts of q. If the model lists none, it returns the
 // first of all such tasks: a job's own server may still offer it, and a worker explains why it does not.
 func chooseTextTask(ctx context.Context, client *oip.Client, q task.Question) task.TextTask {
-	model, version := SplitModel(q.Model)
+	model, version := apitype.SplitModel(q.Model)
 	meta, _ := fetchMetadata(ctx, client, model, version) // the request itself reports any problem
 	tasks := slices.Concat(task.OfTexts(meta.Properties), task.Texts)
 	return tasks[slices.IndexFunc(tasks, func(t task.TextTask) bool { return t.About().HasQuery == (q.Query != "") })]

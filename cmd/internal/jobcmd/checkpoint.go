@@ -152,7 +152,8 @@ func newCheckpointGet() *cobra.Command {
 			if rank < 0 || rank >= max(c.Ranks, 1) {
 				return fmt.Errorf("--rank is %d, but the checkpoint has the ranks 0 to %d", rank, c.Ranks-1)
 			}
-			paths, err := jobfiles.Download(cmd, api, c, cmp.Or(output, "checkpoint-"+filepath.Base(c.ID)), rank)
+			dir := cmp.Or(output, "checkpoint-"+filepath.Base(c.ID))
+			paths, err := jobfiles.Download(cmd.Context(), cmd.ErrOrStderr(), api, c, dir, rank)
 			if err != nil {
 				return err
 			}

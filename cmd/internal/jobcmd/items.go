@@ -85,6 +85,9 @@ The command then follows the job as "rxvision job wait" does.`,
 			if err != nil {
 				return fmt.Errorf("job %q must be a batch job that has ended or was stopped: %w", id, err)
 			}
+			if output, _ := api.JobOutput(ctx, id); output != nil { // the history has none
+				return fmt.Errorf("job %q would register no version of %s: repeat the command that started it", id, output.Model)
+			}
 			items, err := api.JobItems(ctx, id, false)
 			if err != nil {
 				return err
@@ -168,15 +171,14 @@ gets a folder of its own. The token needs read-job and read-fs. For earlier stat
 					args[0], flags.namespace)
 			}
 			output = cmp.Or(output, filepath.Join(project.ResultsDir, jobfiles.PlainFolder(args[0])))
-			top, err := jobfiles.OpenEmptyDir(output)
-			if err != nil {
+			if err := jobfiles.CheckEmpty(output); err != nil {
 				return err
 			}
-			defer top.Close()
 
 			paths := []string{}
 			for _, folder := range slices.Sorted(maps.Keys(newest)) {
-				written, err := jobfiles.Download(cmd, api, newest[folder], filepath.Join(output, folder), 0)
+				dir := filepath.Join(output, folder)
+				written, err := jobfiles.Download(cmd.Context(), cmd.ErrOrStderr(), api, newest[folder], dir, 0)
 				if err != nil {
 					return err
 				}

@@ -338,6 +338,7 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 		}
 	}
 	reports := explain.ReadReports(ctx, api, id, run)
+	output, _ := api.JobOutput(ctx, id) // the history has none
 
 	if asJSON {
 		failures := explain.NewFailureLog(io.Discard)
@@ -350,6 +351,9 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 		if items.Items != nil {
 			fields["Items"] = items.Items
 		}
+		if output != nil {
+			fields["Output"] = output
+		}
 		return cli.PrintJSON(out, fields)
 	}
 	fmt.Fprintf(out, "id        %s\ntype      %s\nstatus    %s\nversion   %d\n",
@@ -359,8 +363,11 @@ func showJob(ctx context.Context, api *client.Client, id string, run uint, asJSO
 		fmt.Fprintf(out, "deployment %s %s: %s\n", show.ShortID(deployment.ID), deployment.Status,
 			cli.Escape(deployment.StatusDescription))
 	}
-	if commit := job.Meta[MetaCommit]; commit != "" {
+	if commit := job.Meta[apitype.MetaCommit]; commit != "" {
 		fmt.Fprintf(out, "commit    %s\n", cli.Escape(commit))
+	}
+	if output != nil {
+		fmt.Fprintf(out, "model     %s\n", outputText(output))
 	}
 	printHeldModels(ctx, api, id, out)
 	if items.Items != nil {
@@ -461,5 +468,12 @@ func newJobStop() *cobra.Command {
 	return cmd
 }
 
-// MetaCommit is the key in a run's meta block with the Git commit of its code.
-const MetaCommit = "git_commit"
+func outputText(o *cluster.JobOutput) string {
+	switch {
+	case o.Pending():
+		return o.Model + " gets a version once the job has succeeded"
+	case o.Version == 0:
+		return o.Model + " got no version: " + cli.Escape(o.Text)
+	}
+	return strings.TrimSuffix(fmt.Sprintf("%s version %d: %s", o.Model, o.Version, cli.Escape(o.Text)), ": ")
+}

@@ -63,10 +63,10 @@ With --follow, it goes on across queues and replacements until the job ends, and
 			if len(logs) == 0 {
 				return fmt.Errorf("job %q has no matching task that has started: see `rxvision job status`", args[0])
 			}
-			if len(logs) > attach.MaxTasks {
+			if len(logs) > client.MaxFollowedTasks {
 				fmt.Fprintf(cmd.ErrOrStderr(), "showing %d of %d tasks; choose others with --alloc or --task\n",
-					attach.MaxTasks, len(logs))
-				logs = logs[:attach.MaxTasks]
+					client.MaxFollowedTasks, len(logs))
+				logs = logs[:client.MaxFollowedTasks]
 			}
 			return printTaskLogs(cmd, api, logs, format)
 		},
@@ -82,10 +82,10 @@ With --follow, it goes on across queues and replacements until the job ends, and
 	return cmd
 }
 
-type formatLine = func(s attach.Source, line string) (text string, toErr bool)
+type formatLine = func(s client.LogSource, line string) (text string, toErr bool)
 
 func lineFormat(asJSON bool) formatLine {
-	return func(s attach.Source, line string) (string, bool) {
+	return func(s client.LogSource, line string) (string, bool) {
 		if asJSON {
 			text, _ := json.Marshal(taskLine{s.AllocID, s.Task, s.Stream, line}) // cannot fail for strings
 			return string(text), false
@@ -97,19 +97,20 @@ func lineFormat(asJSON bool) formatLine {
 // followLogs prints the output of a job until it ends. The task may be "" for all.
 func followLogs(cmd *cobra.Command, api *client.Client, id, task string, last int64, asJSON bool) error {
 	p := &attach.Printer{Out: cmd.OutOrStdout(), Err: cmd.ErrOrStderr(), Format: lineFormat(asJSON), WholeLines: asJSON}
-	o, err := FollowOptions(cmd.Context(), api, id, p)
+	job, err := api.FindJob(cmd.Context(), id)
 	if err != nil {
 		return err
 	}
 	hasTask := func(g *nomad.TaskGroup) bool {
 		return slices.ContainsFunc(g.Tasks, func(t *nomad.Task) bool { return t.Name == task })
 	}
-	if task != "" && !slices.ContainsFunc(o.Job.TaskGroups, hasTask) {
+	if task != "" && !slices.ContainsFunc(job.TaskGroups, hasTask) {
 		return fmt.Errorf("job %q has no task %q", id, task)
 	}
+	o := printing(p)
 	o.Last = last
-	o.Shows = func(_ *client.AllocationStub, name string) bool { return task == "" || task == name }
-	result, err := attach.Follow(cmd.Context(), o)
+	o.Task = task
+	result, err := api.Follow(cmd.Context(), job, o)
 	if cmd.Context().Err() != nil { // the normal way to stop
 		return nil
 	}
@@ -153,7 +154,7 @@ func printTaskLogs(cmd *cobra.Command, api *client.Client, logs []client.TaskLog
 		err := attach.ReadLines(cmd.Context(), api, log, func(line string) error {
 			mu.Lock()
 			defer mu.Unlock()
-			text, _ := format(attach.Source{AllocID: log.AllocID, Task: log.Task, Stream: log.Stream}, line)
+			text, _ := format(client.LogSource{AllocID: log.AllocID, Task: log.Task, Stream: log.Stream}, line)
 			_, err := fmt.Fprintln(out, text)
 			return err
 		})

@@ -55,7 +55,7 @@ Ctrl-C asks whether to stop the job or to detach. A job that was stopped has the
 type Waiter struct {
 	connect.Flags
 	quiet bool
-	last  int64  // see attach.Options
+	last  int64  // see client.FollowOptions
 	Ports []Port // to forward meanwhile
 
 	OwnsFiles bool // the command fetches the job's files, and is the way to run it again
@@ -67,66 +67,58 @@ func (w *Waiter) Add(cmd *cobra.Command) {
 	cmd.Flags().BoolVarP(&w.quiet, "quiet", "q", false, "do not print the output of the tasks")
 }
 
-// FollowOptions returns the options for following all tasks of a job.
-func FollowOptions(ctx context.Context, api *client.Client, id string, p *attach.Printer) (attach.Options, error) {
-	job, err := api.Job(ctx, id)
-	if cluster.CodeOf(err) == cluster.CodeNotFound {
-		if stored, storedErr := api.JobHistory(ctx, id, 0); storedErr == nil {
-			job, err = stored.Job, nil
-		}
+// printing returns the options with which a printer shows all of a job.
+func printing(p *attach.Printer) client.FollowOptions {
+	return client.FollowOptions{
+		Output:  p.Output,
+		Notice:  func(line string) { p.Notice("%s", line) },
+		Explain: func(x *cluster.Explanation) []string { return explain.WhyWaiting(x, false) },
 	}
-	if err != nil {
-		return attach.Options{}, fmt.Errorf("job %q: %w", id, err)
-	}
-	if job.IsPeriodic() || job.IsParameterized() {
-		return attach.Options{}, fmt.Errorf("job %q only starts other jobs: name one of those", id)
-	}
-	return attach.Options{API: api, Job: job, Printer: p, Explain: func(ctx context.Context) []string {
-		x, err := api.Explain(ctx, *job.Namespace, id)
-		if err != nil {
-			return nil // the next poll reports a lasting error
-		}
-		return explain.WhyWaiting(x, false)
-	}}, nil
 }
 
 // Wait follows a job, and prints how it has ended.
 func (w *Waiter) Wait(cmd *cobra.Command, api *client.Client, id string) error {
 	p := &attach.Printer{Out: w.Progress(cmd), Err: cmd.ErrOrStderr(), Format: attach.Plain}
 	p.Verbatim = !w.JSON && !cli.IsTerminal(p.Out)
-	o, err := FollowOptions(cmd.Context(), api, id, p)
+	job, err := api.FindJob(cmd.Context(), id)
 	if err != nil {
 		return err
 	}
+	o := printing(p)
 	o.Last = w.last
-	o.Shows = func(*client.AllocationStub, string) bool { return !w.quiet }
+	if w.quiet {
+		o.Output = nil
+	}
 
 	// A signal does not end the following by itself, because a job that is stopped still saves its work.
 	ctx, detach := context.WithCancelCause(context.WithoutCancel(cmd.Context()))
 	defer detach(nil)
-	defer context.AfterFunc(cmd.Context(), func() { interrupt(ctx, context.Cause(cmd.Context()), o, detach) })()
+	defer context.AfterFunc(cmd.Context(), func() {
+		cause := context.Cause(cmd.Context())
+		offerStop(ctx, cause, api, id, p)
+		detach(cause)
+	})()
 	stopForwarding := forwardPorts(ctx, api, id, forwardTarget{}, w.Ports, p)
-	result, err := attach.Follow(ctx, o)
+	result, err := api.Follow(ctx, job, o)
 	stopForwarding()
 
 	if cause := context.Cause(ctx); cause != nil {
-		p.Notice("detached; the job goes on. Follow it again with: rxvision job wait %s", jobArguments(o.Job))
+		p.Notice("detached; the job goes on. Follow it again with: rxvision job wait %s", jobArguments(job))
 		return SignalCode(cause)
 	}
 	if err != nil {
 		return err
 	}
-	if err := w.printEnd(ctx, cmd, o, result); err != nil {
+	if err := w.printEnd(ctx, cmd, api, job, result); err != nil {
 		return err
 	}
 	return resultCode(result)
 }
 
-// interrupt handles the first signal. At a terminal, Ctrl-C lets the user stop the job. Anything else detaches.
-func interrupt(ctx context.Context, cause error, o attach.Options, detach func(error)) {
-	defer detach(cause)
+// offerStop handles the first signal. At a terminal, Ctrl-C lets the user stop the job. Anything else detaches.
+func offerStop(ctx context.Context, cause error, api *client.Client, id string, p *attach.Printer) {
 	first, _ := errors.AsType[cli.StopSignal](cause)
-	if first.Signal != os.Interrupt || !cli.IsTerminal(os.Stdin) || !cli.IsTerminal(o.Printer.Err) {
+	if first.Signal != os.Interrupt || !cli.IsTerminal(os.Stdin) || !cli.IsTerminal(p.Err) {
 		return
 	}
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
@@ -138,19 +130,19 @@ func interrupt(ctx context.Context, cause error, o attach.Options, detach func(e
 		answer <- strings.ToLower(strings.TrimSpace(line))
 	}()
 	var choice string
-	o.Printer.Pause(func() {
-		fmt.Fprintf(o.Printer.Err, "\nStop job %s, or detach and let it go on? [s/D] ", cli.Escape(*o.Job.ID))
+	p.Pause(func() {
+		fmt.Fprintf(p.Err, "\nStop job %s, or detach and let it go on? [s/D] ", cli.Escape(id))
 		select {
 		case choice = <-answer:
 		case <-ctx.Done():
-			fmt.Fprintln(o.Printer.Err)
+			fmt.Fprintln(p.Err)
 		}
 	})
 	if choice != "s" && choice != "stop" {
 		return
 	}
-	if _, err := o.API.StopJob(ctx, *o.Job.ID, false); err != nil {
-		o.Printer.Notice("the job cannot be stopped: %v", err)
+	if _, err := api.StopJob(ctx, id, false); err != nil {
+		p.Notice("the job cannot be stopped: %v", err)
 		return
 	}
 	<-ctx.Done()
@@ -184,8 +176,11 @@ func jobArguments(job *nomad.Job) string {
 	return *job.ID
 }
 
-func (w *Waiter) printEnd(ctx context.Context, cmd *cobra.Command, o attach.Options, r *apitype.JobResult) error {
-	items, err := o.API.JobItems(ctx, *o.Job.ID, w.JSON || len(o.Job.TaskGroups) > 1)
+func (w *Waiter) printEnd(
+	ctx context.Context, cmd *cobra.Command, api *client.Client, job *nomad.Job, r *apitype.JobResult,
+) error {
+	p := &attach.Printer{Err: cmd.ErrOrStderr()}
+	items, err := api.JobItems(ctx, *job.ID, w.JSON || len(job.TaskGroups) > 1)
 	if err != nil {
 		items = &apitype.JobItems{Warning: err.Error()} // the result is known, and must decide the exit code
 	}
@@ -195,12 +190,12 @@ func (w *Waiter) printEnd(ctx context.Context, cmd *cobra.Command, o attach.Opti
 			return err
 		}
 	}
-	o.Printer.Notice("%s %s", *o.Job.ID, ResultText(r))
+	p.Notice("%s %s", *job.ID, ResultText(r))
 	if !w.OwnsFiles && slices.ContainsFunc(items.Items, hasFiles) {
-		o.Printer.Notice("to get its files: rxvision job download %s", jobArguments(o.Job))
+		p.Notice("to get its files: rxvision job download %s", jobArguments(job))
 	}
 	if !w.OwnsFiles && len(items.Items) > 1 && r.Result == apitype.ResultFailed {
-		o.Printer.Notice("to run the failed items again: rxvision job retry %s", jobArguments(o.Job))
+		p.Notice("to run the failed items again: rxvision job retry %s", jobArguments(job))
 	}
 	if !w.JSON {
 		return nil

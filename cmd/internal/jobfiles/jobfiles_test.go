@@ -1,10 +1,7 @@
 package jobfiles
 
 import (
-	"io"
 	"maps"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -13,7 +10,6 @@ import (
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestPlainFolder(t *testing.T) {
@@ -23,22 +19,6 @@ func TestPlainFolder(t *testing.T) {
 		if got := PlainFolder(name); got != want {
 			t.Errorf("PlainFolder(%q) = %q, want %q", name, got, want)
 		}
-	}
-}
-
-func TestOpenEmptyDir(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "results", "job")
-	for _, state := range []string{"new", "empty"} {
-		dir, err := OpenEmptyDir(path)
-		if err != nil {
-			t.Fatalf("%s folder: %v", state, err)
-		}
-		dir.Close()
-	}
-
-	rxtest.Must(t, os.WriteFile(filepath.Join(path, ".hidden"), nil, 0o600))
-	if _, err := OpenEmptyDir(path); err == nil || !strings.Contains(err.Error(), "is not empty") {
-		t.Errorf("folder with a file: got %v, want a refusal", err)
 	}
 }
 
@@ -117,16 +97,5 @@ func TestCheckStored(t *testing.T) {
 				t.Errorf("got the warning %q, want %q", &warning, tc.wantWarning)
 			}
 		})
-	}
-}
-
-func TestSkipGit(t *testing.T) {
-	for path, want := range map[string]bool{
-		".git": true, "a/b/.GiT/config": true, ".g\u200cit/config": true, ".git. /x": true, "GIT~1/x": true,
-		".git::$INDEX_ALLOCATION/x": true, `a\.git\x`: true, ".gitignore": false, "a.git/x": false, "git/x": false,
-	} {
-		if got := skipGit(io.Discard, nil)(path); got != want {
-			t.Errorf("%q: skipped = %t, want %t", path, got, want)
-		}
 	}
 }

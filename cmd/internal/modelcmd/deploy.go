@@ -29,7 +29,6 @@ import (
 	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/internal/inference/vision"
-	"github.com/rxvision/rxvision/internal/jobgen"
 )
 
 func newModelDeploy() *cobra.Command {
@@ -37,6 +36,8 @@ func newModelDeploy() *cobra.Command {
 		c                connect.Flags
 		push             pushFlags
 		printOnly, force bool
+		settings         apitype.DeployRequest
+		req              = &apitype.JobRequest{Deploy: &settings}
 	)
 	cmd := &cobra.Command{
 		Use:   "deploy NAME [FILE|DIR|hf://ORG/MODEL]",
@@ -52,11 +53,11 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 ` + modelfiles.SourceHelp + "\n\n" + runcmd.ConvertHelp,
 		Example: `  rxvision model deploy shop model.onnx
   rxvision model deploy r50 hf://microsoft/resnet-50
-  rxvision model deploy minilm hf://Xenova/all-MiniLM-L6-v2 --gpu 0.5 --replicas 0:10
+  rxvision model deploy minilm hf://Xenova/all-MiniLM-L6-v2 --gpus 0.5 --replicas 0:10
   rxvision model deploy shop --print > shop.nomad.hcl`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			name, settings, err := deploySettings(cmd, args)
+			name, version, err := deployArguments(args)
 			if err != nil {
 				return err
 			}
@@ -67,36 +68,39 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 			if err != nil {
 				return err
 			}
-			out := c.Progress(cmd)
+			settings.Model, settings.Version = name, version
+			out, ask := c.Progress(cmd), runcmd.Check
 			if printOnly {
-				out = cmd.ErrOrStderr()
-				settings.Set("print", "true")
+				out, ask = cmd.ErrOrStderr(), printJob
 			}
 
 			if len(args) == 2 {
-				// A refusal comes before the upload. The model may not exist yet, or have another kind of version.
-				if _, err := api.PlanDeploy(cmd.Context(), name, settings); cluster.CodeOf(err) == cluster.CodeConflict {
+				settings.Version = apitype.VersionNext // a refusal comes before the upload
+				if _, err := ask(cmd.Context(), api, req); err != nil {
 					return err
 				}
 				v, err := push.push(cmd, &c, api, name, args[1], out)
 				if err != nil {
 					return err
 				}
-				settings.Set("version", strconv.FormatUint(v.Version, 10))
+				settings.Version = strconv.FormatUint(v.Version, 10)
 			}
-			plan, err := api.PlanDeploy(cmd.Context(), name, settings)
+			job, err := ask(cmd.Context(), api, req)
 			if err != nil {
 				return err
 			}
+			plan := job.Deploy
 			if printOnly {
+				plan.HCL = job.HCL
 				return printPlan(cmd, name, plan, c.JSON)
 			}
-			if namesVersion := strings.Contains(args[0], ":"); !namesVersion && !force {
+
+			if version == "" && !force {
 				if err := checkImageSettings(cmd.Context(), api, name, plan); err != nil {
 					return err
 				}
 			}
-			if err := Deploy(cmd.Context(), api, name, plan, force, out); err != nil {
+			if err := Deploy(cmd.Context(), api, req, plan, force, out); err != nil {
 				return err
 			}
 			if plan.Latest > plan.Version {
@@ -113,12 +117,11 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 		},
 	}
 	f := cmd.Flags()
-	f.String("gpu", "", "GPUs for each replica, or a share of one such as 0.5 (default: unchanged, at first 0)")
-	f.String("replicas", "",
+	runcmd.AddResourceFlags(f, req, "from the model")
+	f.StringVar(&settings.Replicas, "replicas", "",
 		"number of replicas, or a range such as 0:10 to follow the load (default: unchanged, at first 1)")
-	f.String("memory", "", `MiB for each replica, or "auto" for what the model's check suggests (default: unchanged, `+
-		"at first auto)")
-	f.String("alias", "", "alias that the job follows (default: unchanged, at first "+jobgen.DefaultAlias+")")
+	f.StringVar(&settings.Alias, "alias", "",
+		"alias that the job follows (default: unchanged, at first "+apitype.DefaultAlias+")")
 	f.BoolVar(&printOnly, "print", false, `write the job file for "nomad job run", and run no job; a path is still pushed`)
 	f.StringVar(&push.opts.Namespace, "namespace", "", deployNamespaceHelp)
 	f.StringVar(&push.opts.Description, "description", "", "description of the model")
@@ -130,24 +133,23 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 
 const deployNamespaceHelp = `namespace of the job (default: $NOMAD_NAMESPACE, then the model's, then "default")`
 
-// deploySettings returns the model's name, and the query of client.PlanDeploy.
-func deploySettings(cmd *cobra.Command, args []string) (name string, settings url.Values, err error) {
+// deployArguments returns the model's name, and its version or "".
+func deployArguments(args []string) (name, version string, err error) {
 	name, version, hasVersion := strings.Cut(args[0], ":")
 	name = cluster.RegistryName(name)
-	if len(args) == 1 && (strings.HasSuffix(name, ".onnx") || strings.HasPrefix(version, "//")) {
-		return "", nil, fmt.Errorf("the model needs a name: run `rxvision model deploy NAME %s`", args[0])
+	switch {
+	case len(args) == 1 && (strings.HasSuffix(name, ".onnx") || strings.HasPrefix(version, "//")):
+		return "", "", fmt.Errorf("the model needs a name: run `rxvision model deploy NAME %s`", args[0])
+	case hasVersion && len(args) == 2:
+		return "", "", fmt.Errorf("expected a version or a path, got %s and %s", args[0], args[1])
+	case version == apitype.VersionNext:
+		return "", "", fmt.Errorf("invalid model version %q: use a whole number", version)
 	}
-	settings = url.Values{}
-	if hasVersion {
-		if len(args) == 2 {
-			return "", nil, fmt.Errorf("expected a version or a path, got %s and %s", args[0], args[1])
-		}
-		settings.Set("version", version)
-	}
-	for _, flag := range []string{"gpu", "replicas", "memory", "alias"} {
-		settings.Set(flag, cmd.Flag(flag).Value.String())
-	}
-	return name, settings, errors.Join(cluster.ValidModelName(name), new(jobgen.Deployment).Set(settings))
+	return name, version, cluster.ValidModelName(name)
+}
+
+func printJob(ctx context.Context, api *client.Client, req *apitype.JobRequest) (*apitype.JobPlan, error) {
+	return api.PrintJob(ctx, req)
 }
 
 // checkImageSettings refuses a new version that lacks image settings of the version that it would replace. Their flags
@@ -181,22 +183,24 @@ func printPlan(cmd *cobra.Command, name string, plan *apitype.DeployPlan, asJSON
 	return err
 }
 
-// Deploy carries out a plan, and waits for its rollouts.
+// Deploy carries out the plan for a request, and waits for its rollouts.
 func Deploy(
-	ctx context.Context, api *client.Client, name string, plan *apitype.DeployPlan, force bool, out io.Writer,
+	ctx context.Context, api *client.Client, req *apitype.JobRequest, plan *apitype.DeployPlan, force bool, out io.Writer,
 ) error {
+	name := req.Deploy.Model
+	req.Deploy.Version = strconv.FormatUint(plan.Version, 10)
 	api = api.InNamespace(plan.Namespace)
 	fmt.Fprintf(out, "job %s at %s: %s\n", name, api.Addr(), plan.Summary)
 	register := func() error {
 		if plan.Running && !plan.Changed && plan.Current != plan.Version {
 			return nil
 		}
-		r, err := api.RegisterPlan(ctx, plan) // an unchanged job gets an evaluation, which shows whether it is placed
+		r, err := api.SubmitJob(ctx, req) // an unchanged job gets an evaluation, which shows whether it is placed
 		if err != nil {
 			return err
 		}
-		if r.Warnings != "" {
-			fmt.Fprintln(out, r.Warnings)
+		for _, line := range r.Notices {
+			fmt.Fprintln(out, cli.Escape(line))
 		}
 		return jobcmd.WatchJob(ctx, api, r.EvalID, explain.NewFailureLog(out))
 	}

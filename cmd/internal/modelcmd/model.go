@@ -144,20 +144,18 @@ func (p *pushFlags) push(
 		modelfiles.PrintWarnings(cmd.ErrOrStderr(), v)
 		printVersion(out, v)
 	}
-	pushONNX := func(file string) (*cluster.ModelVersion, error) {
-		progress := show.Bar(cmd.ErrOrStderr(), "push "+name).Set
-		v, err := modelfiles.PushFile(cmd.Context(), api, name, file, opts, parameters, progress)
-		if err == nil {
-			report(v)
-		}
-		return v, err
-	}
 
 	if !p.folders.requested() {
 		model, err := runcmd.FindConvertible(cmd, path)
 		switch unsupported, isUnsupported := errors.AsType[convert.Unsupported](err); {
 		case model != nil:
-			return runcmd.NewConversion(c, model, path).Push(cmd, name, opts.Namespace, pushONNX)
+			v, err := runcmd.Convert(cmd, *c, opts.Namespace, model, &apitype.ConvertRequest{
+				Model: name, Description: opts.Description, Parameters: parameters, JobID: opts.JobID, AllocID: opts.AllocID,
+			})
+			if err == nil {
+				report(v)
+			}
+			return v, err
 		case isUnsupported && cmd.Name() == "deploy":
 			return nil, fmt.Errorf("%s has no ONNX file, and cannot be converted, because %w: %s",
 				path, unsupported, weightsAdvice)
@@ -186,7 +184,12 @@ func (p *pushFlags) push(
 	if source.File == "" {
 		return modelfiles.PushDir(cmd, api, name, source.Dir, opts, parameters, report)
 	}
-	return pushONNX(source.File)
+	progress := show.Bar(cmd.ErrOrStderr(), "push "+name).Set
+	v, err := modelfiles.PushFile(cmd.Context(), api, name, source.File, opts, parameters, progress)
+	if err == nil {
+		report(v)
+	}
+	return v, err
 }
 
 const weightsAdvice = "export the model to ONNX, or push it with `rxvision model push` and run a server for it, " +
@@ -380,16 +383,19 @@ an owner with --owner requires submit-job in all namespaces.`,
 	return cmd
 }
 
-// originText describes the job and allocation that produced a model version, or else where it was downloaded from.
+// originText describes the job and allocation that produced a model version, and where it was downloaded from.
 func originText(v *cluster.ModelVersion) string {
-	o := v.Origin
-	switch {
-	case o == nil:
-		return cmp.Or(show.Printable(v.Properties[modelconfig.SourceProperty]), "-")
-	case o.AllocID == "":
-		return fmt.Sprintf("%s version %d", o.JobID, o.JobVersion)
+	var parts []string
+	if o := v.Origin; o != nil {
+		parts = append(parts, fmt.Sprintf("%s version %d", o.JobID, o.JobVersion))
+		if o.AllocID != "" {
+			parts = append(parts, show.ShortID(o.AllocID))
+		}
 	}
-	return fmt.Sprintf("%s version %d, %s", o.JobID, o.JobVersion, show.ShortID(o.AllocID))
+	if source := v.Properties[modelconfig.SourceProperty]; source != "" {
+		parts = append(parts, show.Printable(source))
+	}
+	return cmp.Or(strings.Join(parts, ", "), "-")
 }
 
 func newModelAlias() *cobra.Command {

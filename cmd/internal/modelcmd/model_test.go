@@ -40,18 +40,6 @@ func TestRefusedBeforeAnyRequest(t *testing.T) {
 	}
 }
 
-func TestDeploySettings(t *testing.T) {
-	cmd := newModelDeploy()
-	rxtest.Must(t, cmd.ParseFlags([]string{"--gpu", "0.5", "--replicas", "0:10"}))
-	name, settings, err := deploySettings(cmd, []string{"Org/Name:3"})
-	rxtest.Must(t, err)
-
-	const want = "Org--Name?alias=&gpu=0.5&memory=&replicas=0%3A10&version=3"
-	if got := name + "?" + settings.Encode(); got != want {
-		t.Errorf("got %q, want %q", got, want)
-	}
-}
-
 func TestAddFeatureOrder(t *testing.T) {
 	got, err := addFeatureOrder(map[string]string{"other": "kept"}, []string{"y=v:b, v:a", "x=w:c"})
 	rxtest.Must(t, err)

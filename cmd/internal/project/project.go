@@ -1,4 +1,4 @@
-// Package project decides which files of a local folder a run gets, and uploads them.
+// Package project decides which files of a local folder a run gets.
 package project
 
 import (
@@ -9,6 +9,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -238,6 +239,17 @@ func (f *Folder) tooLarge() error {
 	return fmt.Errorf("%s exceeds the limit for code, %d files or %s. The largest parts are %s: pass data with --data, "+
 		"and add what the run does not need to %s", f.Dir, maxCodeFiles, cli.FormatBytes(maxCodeBytes),
 		strings.Join(largest, ", "), IgnoreFile)
+}
+
+var notPlain = regexp.MustCompile(`[^a-z0-9]+`)
+
+// Name returns a short, plain form of the folder's name.
+func (f *Folder) Name() string {
+	name := strings.Trim(fmt.Sprintf("%.30s", notPlain.ReplaceAllString(strings.ToLower(filepath.Base(f.Dir)), "-")), "-")
+	if name == "" {
+		return "run"
+	}
+	return name
 }
 
 // Has reports whether a path is among the files.

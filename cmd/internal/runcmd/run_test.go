@@ -1,8 +1,11 @@
 package runcmd
 
 import (
+	"encoding/json"
+	"fmt"
 	"maps"
 	"os"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -10,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/attach"
 	"github.com/rxvision/rxvision/cmd/internal/cmdtest"
@@ -33,13 +37,8 @@ func TestRefusedBeforeAnyRequest(t *testing.T) {
 	commands := map[string]func() *cobra.Command{"run": New, "batch": NewBatch}
 
 	for _, tc := range []struct{ line, want string }{
-		{"run --gpus 1.5 true", `--gpus "1.5"`},
-		{"run --env 1A=b true", `--env "1A"`},
 		{"run --env RXVISION_TEST_UNSET true", "a variable that is set here"},
-		{"run --image i --requirements r.txt true", "--requirements does not apply to --image"},
-		{"run --data ../up=photos true", `"../up" cannot be the folder's name`},
-		{"run --data photos --data s3://bucket/photos true", `two sources have the name "photos"`},
-		{"run --data gs://bucket/photos true", "use a local folder, s3://BUCKET/PREFIX"},
+		{"run --data gs://bucket/photos true", "expected a folder, s3://BUCKET/PREFIX"},
 		{"run --data photos=s3://bucket/other true", `the code also has "photos"`},
 		{"batch m photos new --workers 0", "--workers 0: use 1 to"},
 		{"batch m photos new --detach", "--detach needs an OUTPUT in a bucket"},
@@ -61,11 +60,11 @@ func TestRefusedBeforeAnyRequest(t *testing.T) {
 func TestEnvWarnsOfSecrets(t *testing.T) {
 	t.Setenv("HF_TOKEN", "hidden")
 	var notices strings.Builder
-	r := folderRun{gpus: "0", env: []string{"ARGS=a=b", "MAX_TOKENS=", "HF_TOKEN"}, out: &attach.Printer{Err: &notices}}
-	rxtest.Must(t, r.readJobFlags())
+	env, err := readEnv([]string{"ARGS=a=b", "MAX_TOKENS=", "HF_TOKEN"}, &attach.Printer{Err: &notices})
+	rxtest.Must(t, err)
 
-	if want := map[string]string{"ARGS": "a=b", "MAX_TOKENS": "", "HF_TOKEN": "hidden"}; !maps.Equal(r.job.Env, want) {
-		t.Errorf("got %v, want %v", r.job.Env, want)
+	if want := map[string]string{"ARGS": "a=b", "MAX_TOKENS": "", "HF_TOKEN": "hidden"}; !maps.Equal(env, want) {
+		t.Errorf("got %v, want %v", env, want)
 	}
 	const want = "==> warning: all who may read the job can read HF_TOKEN; --secrets keeps it out of the job\n"
 	if notices.String() != want {
@@ -81,21 +80,22 @@ func TestReadData(t *testing.T) {
 		flag, name, source string
 		local              bool
 	}{
-		{"./photos/", "photos", "./photos/", true},
-		{"train=photos#v2", "train", "photos#v2", true},
+		{"./photos/", "photos", "", true},
+		{"train=photos#v2", "train", "#v2", true},
 		{"s3://bucket/year=2026/photos", "photos", "s3://bucket/year=2026/photos", false},
 		{"job/prepare@7", "prepare", "job/prepare@7", false},
-		{"job/here", "here", "job/here", true},
+		{"job/here", "here", "", true},
+		{"p=s3://b/my photos", "p", "s3://b/my%20photos", false},
 	} {
 		t.Run(tc.flag, func(t *testing.T) {
-			r := folderRun{data: []string{tc.flag}}
-			rxtest.Must(t, r.readData())
+			got, uploads, err := readData([]string{tc.flag})
+			rxtest.Must(t, err)
 
 			want := []cluster.DataSource{{Name: tc.name, Source: tc.source}}
-			if got := r.job.Workspace.Data; !slices.Equal(got, want) {
+			if !slices.Equal(got, want) {
 				t.Errorf("got %v, want %v", got, want)
 			}
-			if local := r.localData[tc.name] != nil; local != tc.local {
+			if local := len(uploads) > 0; local != tc.local {
 				t.Errorf("got local = %t, want %t", local, tc.local)
 			}
 		})
@@ -106,21 +106,52 @@ func TestBatchLocations(t *testing.T) {
 	enterProject(t)
 	rxtest.Must(t, os.Symlink("photos", "link"))
 
-	for line, want := range map[string]batch.Spec{
-		"photos done":       {Input: "input", Output: "output", Source: "../photos", Previous: "previous", Shards: 3},
-		"link new/rows":     {Input: "input", Output: "output", Source: "../../photos", Shards: 1},
-		"reviews.jsonl new": {Input: "input/reviews.jsonl", Output: "output", Source: "../reviews.jsonl", Shards: 1},
-		"s3://b/i s3://b/o": {Input: "s3://b/i", Output: "s3://b/o", Shards: 1},
+	for line, want := range map[string]apitype.BatchRequest{
+		"photos done":       {Input: "photos", Source: "../photos", Previous: "done", Workers: 3},
+		"link new/rows":     {Input: "photos", Source: "../../photos", Workers: 1},
+		"reviews.jsonl new": {Input: "table", Table: "reviews.jsonl", Source: "../reviews.jsonl", Workers: 1},
+		"job/a/b s3://b/o":  {Input: "job/a/b", Output: "s3://b/o", Workers: 1},
 	} {
 		t.Run(line, func(t *testing.T) {
 			input, output, _ := strings.Cut(line, " ")
-			r := batchRun{spec: batch.Spec{Shards: workersOf(output)}}
-			cleanUp, err := r.readLocations(input, output)
+			got := apitype.BatchRequest{Workers: workersOf(output)}
+			previous, err := readOutput(&got, output)
+			rxtest.Must(t, err)
+			uploads, cleanUp, err := readInput(&got, input, output)
 			defer cleanUp()
 			rxtest.Must(t, err)
 
-			if r.spec != want {
-				t.Errorf("got %+v, want %+v", r.spec, want)
+			for _, u := range append(previous, uploads...) {
+				*u.location = u.folder.Name()
+			}
+			if !reflect.DeepEqual(got, want) {
+				t.Errorf("got %+v, want %+v", got, want)
+			}
+		})
+	}
+}
+
+func TestResourceFlags(t *testing.T) {
+	for line, want := range map[string]string{
+		"":                                `{}`,
+		"--gpu 0.5 --pool a --spot":       `{"GPUs":0.5,"NodePool":"a","Spot":true}`,
+		"--gpus 0 --spot=false":           `{"GPUs":0,"Spot":false}`,
+		"--memory 512 --cpu 100":          `{"CPU":100,"MemoryMiB":512}`,
+		"--memory 16G --gpu-memory 1.5Gi": `{"GPUMemoryMiB":1536,"MemoryMiB":16384}`,
+		"--memory auto":                   `{"MemoryMiB":0}`,
+		"--memory 1.5":                    "use an amount such as 16G",
+		"--memory 17179869184":            "use an amount such as 16G",
+		"--gpus NaN":                      "use a share of one GPU",
+	} {
+		t.Run(line, func(t *testing.T) {
+			var req apitype.JobRequest
+			flags := new(cobra.Command).Flags()
+			AddResourceFlags(flags, &req, "")
+			err := flags.Parse(strings.Fields(line))
+
+			got, _ := json.Marshal(req.Resources)
+			if !strings.Contains(fmt.Sprint(string(got), err), want) {
+				t.Errorf("got %s (%v), want %s", got, err, want)
 			}
 		})
 	}

@@ -37,27 +37,6 @@ func (h *Handlers) versionToEvaluate(r *endpoint.Request, number string) (*clust
 	return v, nil
 }
 
-func (h *Handlers) evaluateModel(r *endpoint.Request) (any, error) {
-	var req apitype.EvaluationRequest
-	if err := r.Decode(&req); err != nil {
-		return nil, err
-	}
-	v, err := h.versionToEvaluate(r, r.Params["version"])
-	if err != nil {
-		return nil, err
-	}
-	if err := h.snapshot().Supports(new(state.StartModelEvaluation)); err != nil {
-		return nil, err
-	}
-	if err := r.AcquireQueued(h.FolderUploads); err != nil {
-		return nil, err
-	}
-	if req.Print || req.Optimize != nil {
-		return h.Evaluations.Plan(r.Context(), v, &req.EvaluationSpec, req.Optimize)
-	}
-	return h.Evaluations.Start(r.Context(), v, &req.EvaluationSpec, r.CheckSubmit)
-}
-
 // finishedEvaluation returns an evaluation that has succeeded.
 func (h *Handlers) finishedEvaluation(r *endpoint.Request, version, job string) (*cluster.ModelEvaluation, error) {
 	v, err := h.versionToEvaluate(r, version)

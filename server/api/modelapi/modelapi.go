@@ -1,5 +1,4 @@
-// Package modelapi serves the routes for models: pushes, aliases, evaluations, deployments, links to MLflow and
-// downloads.
+// Package modelapi serves the routes for models: pushes, aliases, evaluations, links to MLflow and downloads.
 package modelapi
 
 import (
@@ -54,9 +53,6 @@ type Handlers struct {
 	Evaluations *evaluations.Service // optional
 	Keyring     *identity.Keyring    // optional
 	MLflow      *mlflow.Bridge       // optional
-	TLS         bool                 // gateways reach the models over TLS
-	// ParseJob converts a generated job file to its stored form.
-	ParseJob func(hcl string) (*cluster.Job, error)
 
 	Uploads, Downloads, FolderUploads, Archives *limit.Limiter
 }
@@ -81,12 +77,8 @@ var Routes = []endpoint.Route[*Handlers]{
 		access.Need(access.Owner).OrAll(acl.ModelRequire, acl.SubmitJob)),
 	endpoint.Delete("/v1/models/:model/alias/:alias/requirement", (*Handlers).deleteRequirement,
 		access.Need(access.Owner).OrAll(acl.ModelRequire, acl.SubmitJob)),
-	endpoint.Put("/v1/models/:model/versions/:version/evaluations", (*Handlers).evaluateModel,
-		access.Need(access.Owner).OrAll(acl.ModelRead, acl.SubmitJob)),
 	endpoint.Get("/v1/models/:model/versions/:version/evaluations/:id", (*Handlers).readEvaluationDetails,
 		access.Need(access.Owner).OrAll(acl.ModelRead, acl.ReadFS)),
-	endpoint.Get("/v1/models/:model/deploy", (*Handlers).planDeploy,
-		access.Need(access.Request).OrAll(acl.ModelRead, acl.ReadJob)),
 	endpoint.Get("/v1/models/:model/history", (*Handlers).modelHistory, access.Need(access.Model, acl.ModelRead)),
 	endpoint.Put("/v1/models/:model/retention", (*Handlers).setModelRetention,
 		access.Need(access.Owner).OrAll(acl.ModelPush, acl.SubmitJob)),

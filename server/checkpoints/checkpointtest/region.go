@@ -146,16 +146,23 @@ func (r *Region) Place() []*Rank {
 // PlaceBeside places the next attempt while the current one still runs.
 func (r *Region) PlaceBeside() []*Rank {
 	r.t.Helper()
-	job := r.state.Snapshot().Job(nil, cluster.JobKey{Namespace: "default", ID: "train"})
-	plan := &cluster.Plan{EvalID: r.eval, Namespace: "default", JobID: "train"}
+	return r.PlaceJob("train", r.eval)
+}
+
+// PlaceJob places the only group of any job.
+func (r *Region) PlaceJob(id, eval string) []*Rank {
+	r.t.Helper()
+	job := r.state.Snapshot().Job(nil, cluster.JobKey{Namespace: "default", ID: id})
+	group := job.TaskGroups[0].Name
+	plan := &cluster.Plan{EvalID: eval, Namespace: "default", JobID: id}
 	r.ranks = nil
 	for i := range r.size {
 		rank := &Rank{Dir: r.t.TempDir(), region: r, id: uuid.NewString(), rank: i}
 		rank.Reopen()
 		r.ranks = append(r.ranks, rank)
 		plan.Place = append(plan.Place, &cluster.Allocation{
-			ID: rank.id, Namespace: "default", EvalID: r.eval, Name: fmt.Sprintf("train.g[%d]", i), JobID: "train",
-			JobVersion: job.Version, TaskGroup: "g", NodeID: r.node, DesiredStatus: cluster.AllocDesiredRun,
+			ID: rank.id, Namespace: "default", EvalID: eval, Name: fmt.Sprintf("%s.%s[%d]", id, group, i), JobID: id,
+			JobVersion: job.Version, TaskGroup: group, NodeID: r.node, DesiredStatus: cluster.AllocDesiredRun,
 			AllocatedResources: new(cluster.AllocatedResources),
 		})
 	}
@@ -272,9 +279,12 @@ func (k *Rank) Exit() {
 }
 
 // End reports that the allocation has failed.
-func (k *Rank) End() {
+func (k *Rank) End() { k.EndAs(cluster.AllocClientFailed) }
+
+// EndAs reports the last status of the allocation.
+func (k *Rank) EndAs(status string) {
 	update := *k.region.state.Snapshot().Alloc(nil, k.id)
-	update.ClientStatus = cluster.AllocClientFailed
+	update.ClientStatus = status
 	k.region.MustApply(&state.UpdateAllocs{NodeID: k.region.node, Allocs: []*cluster.Allocation{&update}})
 }
 

@@ -32,6 +32,7 @@ type Identity struct {
 
 	Policies []string         // names of the policies in ACL
 	Task     *identity.Claims // nil unless the caller is a task
+	workload *cluster.JobACL  // likewise
 }
 
 // Authenticator looks up tokens and caches their compiled policies. It is safe for concurrent use.
@@ -66,6 +67,31 @@ func (a *Authenticator) Authenticate(secret string, catchUp func() error) (Ident
 		}
 		token = a.lookup(secret)
 	}
+	return a.ofToken(token)
+}
+
+// Submitter returns what Recall needs to find the caller again.
+func (id *Identity) Submitter() cluster.Submitter {
+	if id.Token != nil {
+		return cluster.Submitter{AccessorID: id.Token.AccessorID}
+	}
+	return cluster.Submitter{Task: id.workload}
+}
+
+// Recall returns the present identity of an earlier caller. A task keeps its job's policies after it has ended.
+func (a *Authenticator) Recall(s cluster.Submitter) (Identity, error) {
+	snap := a.store.State().Snapshot()
+	switch {
+	case s.AccessorID != "":
+		return a.ofToken(snap.ACLToken(nil, s.AccessorID))
+	case s.Task != nil:
+		return a.identity(nil, snap.WorkloadPolicies(*s.Task))
+	}
+	return a.Authenticate("", nil)
+}
+
+// ofToken returns the identity for an ACL token, which may be nil.
+func (a *Authenticator) ofToken(token *cluster.ACLToken) (Identity, error) {
 	if token == nil || token.Expired(time.Now().UnixNano()) {
 		return Identity{}, ErrTokenNotFound
 	}
@@ -97,6 +123,7 @@ func (a *Authenticator) task(token string, catchUp func() error) (Identity, erro
 		return Identity{}, err
 	}
 	id.Task = claims
+	id.workload = &task
 	id.ACL = id.ACL.ForTask(task.Namespace, task.JobID, task.Group, task.Task)
 	return id, nil
 }

@@ -67,8 +67,10 @@ type Server interface {
 	// Visible returns a predicate that reports whether the caller satisfies the route's rule in a namespace. A handler
 	// that lists all namespaces must use it, or the request fails.
 	Visible() func(namespace string) bool
-	// CheckSubmit returns an error unless the caller may use the models and volumes that a job names.
-	CheckSubmit(j *cluster.Job) error
+	// Admit returns an error unless the caller may use the models, files and other jobs that a job names.
+	Admit(j *cluster.Job) (warnings []string, err error)
+	// Redact removes what the caller may not see from an explanation.
+	Redact(x *cluster.Explanation)
 	// Reauthorize checks the token and the route's rule again.
 	Reauthorize() error
 
@@ -81,6 +83,8 @@ type Server interface {
 	Acquire(l *limit.Limiter) error
 	// AcquireQueued is like Acquire, but waits in a bounded queue if no slot is free.
 	AcquireQueued(l *limit.Limiter) error
+	// WithSlot is like AcquireQueued, but holds the slot only while work runs.
+	WithSlot(l *limit.Limiter, work func() error) error
 	// ChargeToModel counts the slots of a request with a signed URL against the namespace of the model.
 	ChargeToModel(m *cluster.Model)
 

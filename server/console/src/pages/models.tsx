@@ -118,25 +118,22 @@ function RollBack({ model, alias, version }: { model: string; alias: string; ver
   );
 }
 
-type Plan = Schema["apitype.DeployPlan"];
-
-const planDeploy = ({ Name, Namespace }: ModelPage, settings: Record<string, string>) =>
-  call<Plan>("GET", url`/v1/models/${Name}/deploy?` + new URLSearchParams({ ...settings, namespace: Namespace }));
-
 /** Does what `rxvision model deploy` does, without waiting for the rollout. */
 function Deploy({ model }: { model: ModelPage }) {
   const [gpu, setGPU] = useState("");
   const [waiting, setWaiting] = useState("");
   const [replicas, setReplicas] = useState("");
   async function run() {
-    const plan = await planDeploy(model, { gpu, replicas });
-    const register = async () => {
-      const Job = await call("PUT", url`/v1/jobs/parse?namespace=${plan.Namespace}`, { JobHCL: plan.HCL });
-      const { JobModifyIndex } = plan;
-      const Submission = { Source: plan.HCL, Format: "hcl2" };
-      const body = { Job, Submission, EnforceIndex: true, JobModifyIndex };
-      await call("PUT", url`/v1/jobs?namespace=${plan.Namespace}`, body);
-    };
+    if (gpu && !Number.isFinite(Number(gpu))) throw new Error(`"${gpu}" is not a number of GPUs`);
+    const ask = (step: string, Version: string) =>
+      call<Schema["apitype.JobPlan"]>("PUT", url`/v1/planner/${step}?namespace=${model.Namespace}`, {
+        Resources: gpu ? { GPUs: Number(gpu) } : {},
+        Deploy: { Model: model.Name, Replicas: replicas, Version },
+      });
+    const { Deploy: plan, Unfit } = await ask("check", "");
+    if (Unfit || !plan) throw new Error(Unfit?.Text);
+
+    const register = () => ask("submit", String(plan.Version));
     const serves = plan.Running && plan.Current > 0;
     if (serves && plan.Changed) await register();
     if (plan.Current !== plan.Version) {
@@ -144,7 +141,7 @@ function Deploy({ model }: { model: ModelPage }) {
     }
     if (!serves) await register();
   }
-  const flags = (gpu && shell` --gpu ${gpu}`) + (replicas && shell` --replicas ${replicas}`);
+  const flags = (gpu && shell` --gpus ${gpu}`) + (replicas && shell` --replicas ${replicas}`);
   return (
     <Action
       label="Deploy"
@@ -175,8 +172,9 @@ function Deploy({ model }: { model: ModelPage }) {
 
 function Undeploy({ model }: { model: ModelPage }) {
   async function run() {
-    const plan = await planDeploy(model, { version: "current" }); // fails for a job that was written by hand
-    await call("DELETE", url`/v1/job/${model.Name}?namespace=${plan.Namespace}`);
+    // This fails for a job that was written by hand.
+    await call("GET", url`/v1/models/${model.Name}/deploy?version=current&namespace=${model.Namespace}`);
+    await call("DELETE", url`/v1/job/${model.Name}?namespace=${model.Namespace}`);
   }
   return (
     <Action

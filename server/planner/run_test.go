@@ -1,4 +1,4 @@
-package jobgen
+package planner
 
 import (
 	"fmt"
@@ -8,9 +8,11 @@ import (
 
 	"github.com/hashicorp/hcl/v2"
 	"github.com/hashicorp/hcl/v2/hclsyntax"
+
+	"github.com/rxvision/rxvision/client/apitype"
 )
 
-func TestSetSweep(t *testing.T) {
+func TestSweepItems(t *testing.T) {
 	for lists, want := range map[string]string{
 		"a=1,2 b=x":       "[map[a:1 b:x] map[a:2 b:x]]",
 		"a=1..3,0.5":      "[map[a:1] map[a:2] map[a:3] map[a:0.5]]",
@@ -22,9 +24,11 @@ func TestSetSweep(t *testing.T) {
 		"a=1..999999999":  "more than 256",
 		"a=1..20 b=1..20": "more than 256",
 	} {
-		r := Run{Command: []string{"echo", "{a}", "${c}"}, Env: map[string]string{"B": "{b}"}}
-		err := r.SetSweep(strings.Fields(lists))
-		got := fmt.Sprint(r.Items)
+		items, err := sweepItems(&apitype.RunRequest{
+			Command: []string{"echo", "{a}", "${c}"}, Sweep: strings.Fields(lists),
+			JobOptions: apitype.JobOptions{Env: map[string]string{"B": "{b}"}},
+		})
+		got := fmt.Sprint(items)
 		if err != nil {
 			got = err.Error()
 		}
@@ -37,7 +41,8 @@ func TestSetSweep(t *testing.T) {
 // TestRunKeepsArguments evaluates the arguments twice, as the server and then the node do.
 func TestRunKeepsArguments(t *testing.T) {
 	words := []string{"${HOME}", "$${a}", "%{if}", `"\`, "a\nb", "", "{a}", "{other}"}
-	r := Run{Command: append([]string{"echo"}, words...), Items: []map[string]string{{"a": "${x}"}}}
+	request := &apitype.RunRequest{Command: append([]string{"echo"}, words...)}
+	r := jobFile{Groups: []group{runGroup(request, map[string]string{"a": "${x}"}, "")}}
 	file, diags := hclsyntax.ParseConfig([]byte(r.HCL()), "", hcl.InitialPos)
 	if diags.HasErrors() {
 		t.Fatalf("%v in\n%s", diags, r.HCL())

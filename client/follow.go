@@ -1,11 +1,10 @@
-// Package attach follows a job from a terminal. It prints why the job waits, what happens to its allocations, and the
-// output of their tasks. It changes nothing in the job.
-package attach
+package client
 
 import (
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -14,14 +13,13 @@ import (
 
 	nomad "github.com/hashicorp/nomad/api"
 
-	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
-// MaxTasks is the number of tasks whose logs are read at a time.
-const MaxTasks = 8
+// MaxFollowedTasks is the number of tasks whose logs are read at a time.
+const MaxFollowedTasks = 8
 
 const (
 	// While nothing runs, the wait for a change grows from minWait. The end of a job changes no allocation.
@@ -34,23 +32,51 @@ const (
 	callTimeout = 30 * time.Second
 )
 
-// Options configures Follow.
-type Options struct {
-	API     *client.Client
-	Job     *nomad.Job
-	Printer *Printer
-	// Shows selects the tasks whose output is printed.
-	Shows func(a *client.AllocationStub, task string) bool
-	// Last limits the earlier output of each log, in bytes. 0 means all.
-	Last int64
-	// Explain returns lines that describe why the job waits.
-	Explain func(context.Context) []string
+// A LogSource identifies a stream of a task's output.
+type LogSource struct {
+	AllocID, Task, Stream string
+	Label                 string `json:"-"` // tells it from the job's other tasks; "" if there are none
 }
 
-// Follow returns when the job has ended and its output is printed, with its result. A job that is not a batch job has
-// an empty result. Follow outlasts any loss of the connection, but fails if the servers refuse it.
-func Follow(ctx context.Context, o Options) (*apitype.JobResult, error) {
-	f := &follower{Options: o, allocs: map[string]*followed{}, slots: make(chan struct{}, MaxTasks)}
+// FollowOptions configures Follow. Each function may be nil, and may be called concurrently. Tasks control the output
+// and parts of the notices, so escape both before you print them to a terminal.
+type FollowOptions struct {
+	// Output returns the writer for a stream. If that has a method Flush(), Follow calls it at the end of the stream.
+	Output func(LogSource) io.Writer
+	// Task selects the tasks of that name for Output. "" means all.
+	Task string
+	// Last limits the earlier output of each log, in bytes. 0 means all.
+	Last int64
+	// Notice receives a line for each event, such as a placement or a restart.
+	Notice func(line string)
+	// Explain returns the notices that describe why the job waits.
+	Explain func(*cluster.Explanation) []string
+}
+
+// FindJob returns a job, from the history if it has been garbage collected.
+func (c *Client) FindJob(ctx context.Context, id string) (*nomad.Job, error) {
+	job, err := c.Job(ctx, id)
+	if cluster.CodeOf(err) == cluster.CodeNotFound {
+		if stored, storedErr := c.JobHistory(ctx, id, 0); storedErr == nil {
+			return stored.Job, nil
+		}
+	}
+	if err != nil {
+		return nil, fmt.Errorf("job %q: %w", id, err)
+	}
+	return job, nil
+}
+
+// Follow returns the result of a job from FindJob, once it has ended and its output is written. A job that is not a
+// batch job has an empty result. Follow outlasts any loss of the connection, but fails if the servers refuse it.
+func (c *Client) Follow(ctx context.Context, job *nomad.Job, o FollowOptions) (*apitype.JobResult, error) {
+	if job.IsPeriodic() || job.IsParameterized() {
+		return nil, fmt.Errorf("job %q only starts other jobs: name one of those", *job.ID)
+	}
+	f := &follower{
+		FollowOptions: o, api: c.InNamespace(*job.Namespace), job: job,
+		allocs: map[string]*followed{}, slots: make(chan struct{}, MaxFollowedTasks),
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer f.copying.Wait()
 	defer cancel()
@@ -63,12 +89,12 @@ func Follow(ctx context.Context, o Options) (*apitype.JobResult, error) {
 		case result != nil:
 			f.copying.Wait()
 			return result, nil
-		case err != nil && !client.Temporary(err):
+		case err != nil && !Temporary(err):
 			return nil, err
 		case err != nil && !offline:
-			o.Printer.Notice("%v; the job goes on, and this command keeps trying", err)
+			f.notice("%v; the job goes on, and this command keeps trying", err)
 		case err == nil && offline:
-			o.Printer.Notice("connected again")
+			f.notice("connected again")
 		}
 		if offline = err != nil; offline {
 			sleep.For(ctx, retryPause)
@@ -78,7 +104,9 @@ func Follow(ctx context.Context, o Options) (*apitype.JobResult, error) {
 }
 
 type follower struct {
-	Options
+	FollowOptions
+	api     *Client
+	job     *nomad.Job
 	allocs  map[string]*followed // by ID
 	slots   chan struct{}
 	copying sync.WaitGroup
@@ -88,6 +116,12 @@ type follower struct {
 	explainAt time.Time // zero while the job does not wait
 	explained []string
 	crowded   bool // the limit on tasks has been reported
+}
+
+func (f *follower) notice(format string, args ...any) {
+	if f.Notice != nil {
+		f.Notice(fmt.Sprintf(format, args...))
+	}
 }
 
 // followed holds what has been reported of an allocation.
@@ -106,7 +140,7 @@ type followedTask struct {
 func (f *follower) poll(parent context.Context) (*apitype.JobResult, error) {
 	ctx, cancel := context.WithTimeout(parent, callTimeout)
 	defer cancel()
-	allocs, index, err := f.API.WatchAllocations(ctx, *f.Job.ID, f.index, max(f.wait, minWait))
+	allocs, index, err := f.api.WatchAllocations(ctx, *f.job.ID, f.index, max(f.wait, minWait))
 	if err != nil {
 		return nil, err
 	}
@@ -124,7 +158,7 @@ func (f *follower) poll(parent context.Context) (*apitype.JobResult, error) {
 			return nil, err
 		}
 		// Allocations may have come and gone since the list, or remain only in the history.
-		if allocs, err = f.API.JobAllocations(ctx, *f.Job.ID); err != nil {
+		if allocs, err = f.api.JobAllocations(ctx, *f.job.ID); err != nil {
 			return nil, err
 		}
 		f.update(parent, allocs, false)
@@ -134,21 +168,21 @@ func (f *follower) poll(parent context.Context) (*apitype.JobResult, error) {
 		f.endAll()
 		return &stored.JobResult, nil
 	}
-	f.explain(ctx, slices.ContainsFunc(allocs, func(a *client.AllocationStub) bool {
+	f.explain(ctx, slices.ContainsFunc(allocs, func(a *AllocationStub) bool {
 		return isActive(a) && len(a.TaskStates) > 0
 	}))
 	return nil, nil
 }
 
-func isActive(a *client.AllocationStub) bool {
+func isActive(a *AllocationStub) bool {
 	return a.ClientStatus == cluster.AllocClientPending || a.ClientStatus == cluster.AllocClientRunning
 }
 
 // ended returns how the job has ended, or nil if it has not.
-func (f *follower) ended(ctx context.Context) (*client.JobHistory, error) {
-	isBatch := *f.Job.Type == cluster.JobTypeBatch || *f.Job.Type == cluster.JobTypeSysBatch
+func (f *follower) ended(ctx context.Context) (*JobHistory, error) {
+	isBatch := *f.job.Type == cluster.JobTypeBatch || *f.job.Type == cluster.JobTypeSysBatch
 	if isBatch {
-		stored, err := f.API.JobHistory(ctx, *f.Job.ID, 0)
+		stored, err := f.api.JobHistory(ctx, *f.job.ID, 0)
 		if cluster.CodeOf(err) != cluster.CodeNotFound {
 			return stored, err
 		}
@@ -156,42 +190,46 @@ func (f *follower) ended(ctx context.Context) (*client.JobHistory, error) {
 			return nil, nil
 		}
 	}
-	job, err := f.API.Job(ctx, *f.Job.ID)
+	job, err := f.api.Job(ctx, *f.job.ID)
 	switch {
 	case cluster.CodeOf(err) == cluster.CodeNotFound:
-		return nil, cluster.Errorf(cluster.CodeNotFound, "job %q was purged", *f.Job.ID)
+		return nil, cluster.Errorf(cluster.CodeNotFound, "job %q was purged", *f.job.ID)
 	case err != nil || *job.Status != cluster.JobStatusDead:
 		return nil, err
 	case !isBatch:
-		return new(client.JobHistory), nil
+		return new(JobHistory), nil
 	}
-	return f.API.JobHistory(ctx, *f.Job.ID, 0)
+	return f.api.JobHistory(ctx, *f.job.ID, 0)
 }
 
 func (f *follower) explain(ctx context.Context, running bool) {
 	switch {
-	case running:
+	case running || f.Explain == nil:
 		f.explainAt = time.Time{}
 		f.explained = nil
 	case f.explainAt.IsZero():
 		f.explainAt = time.Now().Add(explainDelay)
 	case time.Now().After(f.explainAt):
 		f.explainAt = time.Now().Add(explainInterval)
-		if lines := f.Explain(ctx); !slices.Equal(lines, f.explained) {
+		x, err := f.api.Explain(ctx, *f.job.Namespace, *f.job.ID)
+		if err != nil {
+			return // the next poll reports a lasting error
+		}
+		if lines := f.Explain(x); !slices.Equal(lines, f.explained) {
 			f.explained = lines
 			for _, line := range lines {
-				f.Printer.Notice("%s", line)
+				f.notice("%s", line)
 			}
 		}
 	}
 }
 
 // update reports the changes in a list. Of the first list, it skips the allocations that were replaced.
-func (f *follower) update(ctx context.Context, allocs []*client.AllocationStub, first bool) {
-	slices.SortFunc(allocs, func(a, b *client.AllocationStub) int {
+func (f *follower) update(ctx context.Context, allocs []*AllocationStub, first bool) {
+	slices.SortFunc(allocs, func(a, b *AllocationStub) int {
 		return cmp.Or(cmp.Compare(a.CreateIndex, b.CreateIndex), cmp.Compare(a.Name, b.Name))
 	})
-	newest := map[string]*client.AllocationStub{}
+	newest := map[string]*AllocationStub{}
 	listed := map[string]bool{}
 	for _, a := range allocs {
 		newest[a.Name] = a
@@ -199,7 +237,7 @@ func (f *follower) update(ctx context.Context, allocs []*client.AllocationStub, 
 	}
 	for _, a := range allocs {
 		if f.allocs[a.ID] == nil {
-			outdated := newest[a.Name] != a || (a.JobVersion < *f.Job.Version && !*f.Job.Stop)
+			outdated := newest[a.Name] != a || (a.JobVersion < *f.job.Version && !*f.job.Stop)
 			f.allocs[a.ID] = &followed{skipped: first && outdated && !isActive(a), tasks: map[string]*followedTask{}}
 		}
 		if !f.allocs[a.ID].skipped {
@@ -233,10 +271,10 @@ func (t *followedTask) end(notices []string) {
 	}
 }
 
-func (f *follower) report(ctx context.Context, a *client.AllocationStub, first bool) {
+func (f *follower) report(ctx context.Context, a *AllocationStub, first bool) {
 	seen := f.allocs[a.ID]
 	notice := func(format string, args ...any) {
-		f.Printer.Notice("%s%s", prefix(f.label(a, "")), fmt.Sprintf(format, args...))
+		f.notice("%s%s", prefix(f.label(a, "")), fmt.Sprintf(format, args...))
 	}
 	if seen.status == "" {
 		notice("placed on %s", a.NodeName)
@@ -265,7 +303,7 @@ func (f *follower) report(ctx context.Context, a *client.AllocationStub, first b
 		label := prefix(f.label(a, name))
 		now, last := t.notices(state.Events, label)
 		for _, text := range now {
-			f.Printer.Notice("%s", text)
+			f.notice("%s", text)
 		}
 		if state.State == cluster.TaskStateDead || over {
 			t.end(last)
@@ -319,17 +357,17 @@ func isRoutine(e *nomad.TaskEvent) bool {
 }
 
 // copyLogs starts to print the output of a task. It ends after the returned channel has received the last notices.
-func (f *follower) copyLogs(ctx context.Context, a *client.AllocationStub, task string, first bool) chan<- []string {
+func (f *follower) copyLogs(ctx context.Context, a *AllocationStub, task string, first bool) chan<- []string {
 	last := make(chan []string, 1)
-	log := client.TaskLog{JobID: a.JobID, AllocID: a.ID, Task: task}
+	log := TaskLog{JobID: a.JobID, AllocID: a.ID, Task: task}
 	if first {
 		log.Last = f.Last
 	}
-	source := Source{AllocID: a.ID, Task: task, Label: f.label(a, task)}
-	shown := f.Shows(a, task)
-	if shown && len(f.slots) == MaxTasks && isActive(a) && !f.crowded {
+	source := LogSource{AllocID: a.ID, Task: task, Label: f.label(a, task)}
+	shown := f.Output != nil && (f.Task == "" || f.Task == task)
+	if shown && len(f.slots) == MaxFollowedTasks && isActive(a) && !f.crowded {
 		f.crowded = true
-		f.Printer.Notice("showing %d tasks at a time; see `rxvision job logs --alloc` for others", MaxTasks)
+		f.notice("showing %d tasks at a time; see `rxvision job logs --alloc` for others", MaxFollowedTasks)
 	}
 
 	f.copying.Go(func() {
@@ -346,13 +384,13 @@ func (f *follower) copyLogs(ctx context.Context, a *client.AllocationStub, task 
 		close(ended)
 		streams.Wait()
 		for _, text := range notices {
-			f.Printer.Notice("%s", text)
+			f.notice("%s", text)
 		}
 	})
 	return last
 }
 
-func (f *follower) copyStreams(ctx context.Context, log client.TaskLog, source Source, ended <-chan struct{}) {
+func (f *follower) copyStreams(ctx context.Context, log TaskLog, source LogSource, ended <-chan struct{}) {
 	select {
 	case f.slots <- struct{}{}:
 		defer func() { <-f.slots }()
@@ -364,23 +402,23 @@ func (f *follower) copyStreams(ctx context.Context, log client.TaskLog, source S
 	for i, name := range []string{"stdout", "stderr"} {
 		log.Stream = name
 		source.Stream = name
-		s := &stream{api: f.API, log: log, out: &lineWriter{Printer: f.Printer, source: source}}
+		s := &stream{api: f.api, log: log, out: f.Output(source), notice: f.notice}
 		wg.Go(func() { errs[i] = s.run(ctx, ended) })
 	}
 	wg.Wait()
 	if err := cmp.Or(errs[:]...); err != nil && ctx.Err() == nil && cluster.CodeOf(err) != cluster.CodeNotFound {
-		f.Printer.Notice("%sthe rest of the output cannot be read: %v", prefix(source.Label), err)
+		f.notice("%sthe rest of the output cannot be read: %v", prefix(source.Label), err)
 	}
 }
 
 // label returns the words that tell an allocation, or one of its tasks, from the others of the job.
-func (f *follower) label(a *client.AllocationStub, task string) string {
-	g := f.Job.LookupTaskGroup(a.TaskGroup)
+func (f *follower) label(a *AllocationStub, task string) string {
+	g := f.job.LookupTaskGroup(a.TaskGroup)
 	if g == nil {
 		return a.Name
 	}
 	var words []string
-	if len(f.Job.TaskGroups) > 1 {
+	if len(f.job.TaskGroups) > 1 {
 		words = append(words, a.TaskGroup)
 	}
 	if g.Count != nil && *g.Count > 1 {

@@ -1,4 +1,4 @@
-package attach
+package client
 
 import (
 	"cmp"
@@ -7,7 +7,6 @@ import (
 	"io"
 	"time"
 
-	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -24,9 +23,10 @@ var errGap = errors.New("the output does not continue where it stopped")
 
 // A stream copies one log of a task, and repeats or skips nothing if its connection breaks.
 type stream struct {
-	api *client.Client
-	log client.TaskLog
-	out *lineWriter
+	api    *Client
+	log    TaskLog
+	out    io.Writer
+	notice func(format string, args ...any)
 
 	started bool
 	file    int // with offset, the end of what has been copied
@@ -35,7 +35,9 @@ type stream struct {
 
 // run copies the log until the channel is closed, which must happen once the task has ended.
 func (s *stream) run(ctx context.Context, ended <-chan struct{}) error {
-	defer s.out.Close()
+	if buffered, ok := s.out.(interface{ Flush() }); ok {
+		defer buffered.Flush()
+	}
 	for failures := 0; ; {
 		select {
 		case <-ended:
@@ -52,7 +54,7 @@ func (s *stream) run(ctx context.Context, ended <-chan struct{}) error {
 			return err
 		case !s.log.Follow && !s.started && s.readStored(ctx) == nil:
 			return nil
-		case !s.log.Follow && (!client.Temporary(err) || failures == finalAttempts):
+		case !s.log.Follow && (!Temporary(err) || failures == finalAttempts):
 			return err
 		case s.log.Follow:
 			sleep.OrWake(ctx, retryPause, ended)
@@ -84,14 +86,14 @@ func (s *stream) read(ctx context.Context) error {
 	}
 	for _, s.log.Last = range []int64{resumeBytes, 0} {
 		first := true
-		err := s.api.ReadLogFrames(ctx, s.log, func(f client.LogFrame) error {
+		err := s.api.ReadLogFrames(ctx, s.log, func(f LogFrame) error {
 			gap := first && cmp.Or(cmp.Compare(f.File, s.file), cmp.Compare(f.Offset, s.offset)) > 0
 			first = false
 			if gap && s.log.Last > 0 {
 				return errGap
 			}
 			if gap {
-				s.out.Notice("some output may be missing, because the node keeps only the newest")
+				s.notice("some output may be missing, because the node keeps only the newest")
 			}
 			return s.copy(f)
 		})
@@ -103,7 +105,7 @@ func (s *stream) read(ctx context.Context) error {
 }
 
 // copy prints the part of a frame that is new.
-func (s *stream) copy(f client.LogFrame) error {
+func (s *stream) copy(f LogFrame) error {
 	end := f.Offset + int64(len(f.Data))
 	if s.started && cmp.Or(cmp.Compare(f.File, s.file), cmp.Compare(end, s.offset)) <= 0 {
 		return nil

@@ -1,0 +1,168 @@
+package apitype
+
+import (
+	"time"
+
+	"github.com/rxvision/rxvision/cluster"
+)
+
+// A JobRequest asks the servers' planner for a job. Exactly one of its kinds, from Run to Convert, must be set.
+//
+// A data location is folder/NAME@ID for an uploaded folder, s3://BUCKET/PREFIX, s3::https://HOST/BUCKET/PREFIX or
+// job/RUN/PATH. In a check, it may be empty for a folder that has yet to be uploaded.
+type JobRequest struct {
+	Resources Resources `json:",omitzero"`
+	Queue     bool      `json:",omitempty"` // accept a job that fits on no existing node
+
+	Run      *RunRequest      `json:",omitempty"`
+	Batch    *BatchRequest    `json:",omitempty"`
+	Deploy   *DeployRequest   `json:",omitempty"`
+	Evaluate *EvaluateRequest `json:",omitempty"`
+	Optimize *OptimizeRequest `json:",omitempty"`
+	Convert  *ConvertRequest  `json:",omitempty"`
+}
+
+// Resources holds what each task of a job needs. A zero value selects the default. So does nil, except that a
+// deployment then keeps its earlier value.
+type Resources struct {
+	GPUs         *float64 `json:",omitempty"` // a whole number, or a share of one such as 0.5
+	GPUModel     *string  `json:",omitempty"` // words of the GPU's name, such as "A100"
+	GPUMemoryMiB *int     `json:",omitempty"` // the least memory of each whole GPU
+	Cores        *int     `json:",omitempty"` // reserved for the task alone
+	CPU          *int     `json:",omitempty"` // in MHz, instead of Cores; the task may use more
+	MemoryMiB    *int     `json:",omitempty"`
+	NodePool     *string  `json:",omitempty"`
+	Spot         *bool    `json:",omitempty"` // allow spot nodes
+}
+
+// JobOptions holds the settings that runs and batch predictions share.
+type JobOptions struct {
+	Name     string            `json:",omitempty"` // ID of the new job; default: one with a random suffix
+	Priority int               `json:",omitempty"`
+	Env      map[string]string `json:",omitempty"`
+	Secrets  []string          `json:",omitempty"` // paths of variables whose items become environment variables
+	After    []string          `json:",omitempty"` // IDs of jobs that must succeed first
+}
+
+// MetaCommit is the key in a run's meta block with the Git commit of its code.
+const MetaCommit = "git_commit"
+
+// A RunRequest asks for a command to run in a copy of a folder, like `rxvision run`.
+type RunRequest struct {
+	JobOptions
+	Command      []string
+	Code         string               `json:",omitempty"` // an uploaded folder
+	Project      string               `json:",omitempty"` // the start of the default Name
+	Commit       string               `json:",omitempty"` // of the code, in Git
+	Requirements string               `json:",omitempty"` // path in the code of the file that lists Python packages
+	Image        string               `json:",omitempty"` // of a container
+	Data         []cluster.DataSource `json:",omitempty"`
+	Nodes        int                  `json:",omitempty"` // copies that start together; default 1
+	Listens      bool                 `json:",omitempty"` // the command has ports, which other tenants must not reach
+
+	Sweep    []string `json:",omitempty"` // values for {NAME} in the command, each as NAME=A,B,C or NAME=1..5
+	Parallel int      `json:",omitempty"` // items of the sweep that run at a time; default: all
+
+	Resume     string   `json:",omitempty"` // RUN or RUN/ITEM, whose files this run starts with
+	ResumeArgs []string `json:",omitempty"` // added to the command if files were restored
+	ResumeIf   string   `json:",omitempty"` // pattern of a path that ResumeArgs need
+	Scratch    []string `json:",omitempty"` // folders that are never stored
+
+	StuckAfter   time.Duration `json:",omitempty"` // time without a sign of work that raises an alert; default: none
+	RestartStuck bool          `json:",omitempty"`
+}
+
+// BatchOutputDir is the folder in a batch job's stored files that holds its rows, unless they go to a bucket.
+const BatchOutputDir = "output"
+
+// A BatchRequest asks for a model to run over many inputs, like `rxvision batch`.
+type BatchRequest struct {
+	JobOptions
+	Model    string // NAME, NAME@ALIAS or NAME:VERSION
+	Input    string `json:",omitempty"` // a data location
+	Table    string `json:",omitempty"` // the only file to read in an uploaded Input
+	Source   string `json:",omitempty"` // where an uploaded Input came from; an output takes rows from only one
+	Output   string `json:",omitempty"` // a location in a bucket; default: BatchOutputDir
+	Previous string `json:",omitempty"` // an uploaded copy of an earlier job's BatchOutputDir, to continue from
+	Format   string `json:",omitempty"` // of the output: "parquet" (default) or "jsonl"
+
+	Task      string `json:",omitempty"` // default: the model's own
+	Options   string `json:",omitempty"` // the photo options as a URL query, such as "top_k=3"
+	Columns   string `json:",omitempty"` // of a table, separated by commas: what the model reads
+	ID        string `json:",omitempty"` // column of a table that is copied to the output
+	Workers   int    `json:",omitempty"` // default 1
+	MaxErrors *int   `json:",omitempty"` // percent of the inputs that may fail; default 10
+}
+
+// DefaultAlias is the alias that a deployed job follows by default.
+const DefaultAlias = "production"
+
+// A DeployRequest asks for the job that serves a model, like `rxvision model deploy`. It keeps the earlier settings
+// that it does not name. It moves no alias: see DeployPlan for the order of the steps.
+type DeployRequest struct {
+	Model    string
+	Alias    string `json:",omitempty"`
+	Replicas string `json:",omitempty"` // a number, or a range such as 0:10
+	// Version is a number, VersionCurrent or VersionNext. By default, a running job gets the newest version unless the
+	// request names other settings.
+	Version string `json:",omitempty"`
+}
+
+// Values of DeployRequest.Version.
+const (
+	VersionCurrent = "current" // the alias's version, or else the newest
+	VersionNext    = "next"    // in a check: a version that has yet to be pushed
+)
+
+// An EvaluateRequest asks for a model's scores on labeled data, like `rxvision model evaluate`. The servers record the
+// result with the version. The job runs in the model's namespace, so the request must be sent there.
+type EvaluateRequest struct {
+	Model    string                     // NAME, NAME@ALIAS or NAME:VERSION
+	Data     string                     `json:",omitempty"` // a data location
+	Secrets  []string                   `json:",omitempty"` // paths of the variables whose AWS_* items open a bucket
+	Settings cluster.EvaluationSettings `json:",omitzero"`
+}
+
+// Recipes lists the ways to quantize a model. Those with the library's defaults are tried only on request.
+var Recipes = []string{"static", "dynamic", "static-defaults", "dynamic-defaults"}
+
+// An OptimizeRequest asks for a faster version, like `rxvision model optimize`. The servers register it.
+type OptimizeRequest struct {
+	EvaluateRequest
+	cluster.Optimization
+}
+
+// A ConvertRequest asks for weights to be exported to ONNX. The servers register the export as a version of Model.
+type ConvertRequest struct {
+	Model       string
+	Kind        string            // the library and task, such as "classify", "timm" or "text-embeddings"
+	Weights     string            `json:",omitempty"` // an uploaded folder, with the model's settings
+	WeightBytes int64             `json:",omitempty"` // decides the default memory
+	Source      string            `json:",omitempty"` // where the weights came from, such as hf://ORG/MODEL@COMMIT
+	Description string            `json:",omitempty"` // of the model
+	Parameters  map[string]string `json:",omitempty"` // for its config.pbtxt
+
+	JobID, AllocID string `json:",omitempty"` // the version's origin; default: the conversion itself
+}
+
+// A JobPlan is the planner's response.
+type JobPlan struct {
+	Namespace, JobID string
+	Notices          []string `json:",omitempty"` // for people
+	Model            string   `json:",omitempty"` // that the job runs, unless it follows an alias
+	Version          uint64   `json:",omitempty"` // of Model
+
+	Unfit    *UnfitError `json:",omitempty"` // only after a check: a submission would be refused
+	HCL      string      `json:",omitempty"` // only for print: the job file
+	EvalID   string      `json:",omitempty"` // only after a submission
+	Existing bool        `json:",omitempty"` // nothing was submitted, because job JobID does or did the same work
+	Deploy   *DeployPlan `json:",omitempty"`
+}
+
+// An UnfitError reports that a job would not fit even if all nodes were empty.
+type UnfitError struct {
+	Text        string
+	Explanation *cluster.Explanation
+}
+
+func (e *UnfitError) Error() string { return e.Text }

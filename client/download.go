@@ -1,0 +1,170 @@
+//go:build linux || darwin
+
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/internal/tree"
+)
+
+// DownloadOptions configures Download. Each function may be nil. Calls do not overlap.
+type DownloadOptions struct {
+	Rank     int                     // whose file to take where several ranks have written the same path
+	Notice   func(line string)       // receives what was skipped or may be incomplete
+	Progress func(done, total int64) // receives bytes
+}
+
+// Download verifies one of a job's Checkpoints, and writes it into a new or empty folder. It returns the paths of the
+// entries at the top. It skips links that lead out of the folder, and whatever Git would take for a repository.
+func (c *Client) Download(
+	ctx context.Context, from apitype.Checkpoint, output string, o DownloadOptions,
+) ([]string, error) {
+	dir, err := openEmptyDir(output)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	source := func(ctx context.Context, name string) ([]byte, error) {
+		return c.CheckpointObject(ctx, from.Namespace, from.ID, name)
+	}
+	contents, err := tree.Reader{Source: source, Rank: o.Rank}.Read(ctx, &from.StoredCheckpoint)
+	if err != nil {
+		return nil, fmt.Errorf("checkpoint %s: %w", from.Label(), err)
+	}
+
+	r := &downloadReport{DownloadOptions: o, total: contents.Size()}
+	if from.Kind == cluster.KindFailed {
+		r.notice("The task ended during a save, so some of these files may be half written.")
+	}
+	for _, path := range from.Overfull() {
+		r.notice("%q is missing or incomplete, because it had too many files.", path)
+	}
+	if conflicts := contents.Conflicts(); conflicts != nil && from.Kind != cluster.KindFolder {
+		r.notice("The ranks wrote different versions of %s. For another than that of rank %d, "+
+			"use: rxvision checkpoint get --rank N %s %s", errtext.Names(conflicts), o.Rank, from.JobID, from.ID)
+	}
+
+	to := tree.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Progress: r.add, Skip: skipGit(r.notice, contents.Files)}
+	to.SkipLink = func(path, target string) {
+		r.notice("Skipped the link %q, because %q is outside the folder", path, target)
+	}
+	entries, err := to.Create(ctx, contents, time.Now())
+	if err != nil {
+		return nil, fmt.Errorf("checkpoint %s: %w", from.Label(), err)
+	}
+
+	paths := []string{}
+	for _, name := range slices.DeleteFunc(entries, tree.IsNote) {
+		paths = append(paths, filepath.Join(output, name))
+	}
+	return paths, nil
+}
+
+type downloadReport struct {
+	DownloadOptions
+	mu          sync.Mutex
+	done, total int64
+}
+
+func (r *downloadReport) notice(format string, args ...any) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.Notice != nil {
+		r.Notice(fmt.Sprintf(format, args...))
+	}
+}
+
+func (r *downloadReport) add(bytes int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.done += bytes
+	if r.Progress != nil {
+		r.Progress(r.done, r.total)
+	}
+}
+
+// openEmptyDir creates a directory, unless an empty one exists.
+func openEmptyDir(path string) (*taskfs.Dir, error) {
+	if err := os.MkdirAll(path, 0o700); err != nil {
+		return nil, err
+	}
+	dir, err := taskfs.Open(path + "/.")
+	if err != nil {
+		return nil, err
+	}
+	names, err := dir.Names(1)
+	if len(names) > 0 {
+		err = fmt.Errorf("folder %q already exists and is not empty: name a new one", path)
+	}
+	if err != nil {
+		return nil, errors.Join(err, dir.Close())
+	}
+	return dir, nil
+}
+
+// skipGit returns a tree.Target.Skip for everything named .git, and for the file HEAD of any other directory that Git
+// could take for a repository. It gives one notice.
+func skipGit(notice func(format string, args ...any), files []tree.StoredFile) func(path string) bool {
+	heads := repositoryHeads(files)
+	var once sync.Once
+	return func(path string) bool {
+		names := strings.Split(foldPath(path), "/")
+		inGit := slices.Contains(names, ".git") || slices.Contains(names, "git~1") // its short name on NTFS
+		if !inGit && !heads[path] {
+			return false
+		}
+		once.Do(func() {
+			notice("Skipped %q and every other .git, because Git would run the commands in it", path)
+		})
+		return true
+	}
+}
+
+// repositoryHeads returns the files named HEAD that lie beside "refs" or "commondir".
+func repositoryHeads(files []tree.StoredFile) map[string]bool {
+	repositories := map[string]bool{}
+	for _, f := range files {
+		for name := foldPath(f.Path); name != "." && name != "/"; name = path.Dir(name) {
+			if base := path.Base(name); base == "refs" || base == "commondir" {
+				repositories[path.Dir(name)] = true
+			}
+		}
+	}
+
+	heads := map[string]bool{}
+	for _, f := range files {
+		name := foldPath(f.Path)
+		isHead := !f.Dir && path.Base(name) == "head"
+		if isHead && repositories[path.Dir(name)] {
+			heads[f.Path] = true
+		}
+	}
+	return heads
+}
+
+// foldPath returns a text that is equal for paths that some file system takes for the same. HFS+ ignores invisible
+// characters. NTFS ignores trailing dots and spaces, and has streams.
+func foldPath(file string) string {
+	visible := strings.Join(strings.FieldsFunc(file, func(r rune) bool { return unicode.Is(unicode.Cf, r) }), "")
+	names := strings.Split(strings.ReplaceAll(strings.ToLower(visible), `\`, "/"), "/")
+	for i, name := range names {
+		name, _, _ = strings.Cut(name, ":")
+		names[i] = strings.TrimRight(name, ". ")
+	}
+	return strings.Join(names, "/")
+}

@@ -1,0 +1,97 @@
+package planner
+
+import (
+	"cmp"
+	"net/url"
+	"path"
+	"strings"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/batch"
+	"github.com/rxvision/rxvision/internal/inference/task"
+	"github.com/rxvision/rxvision/server/jobspec"
+)
+
+// batch returns a job that runs a model over many inputs, with one group for each worker.
+func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
+	const (
+		priority = 20  // below that of other jobs
+		rowsMiB  = 256 // for the inputs that are being read, and the rows that are being written
+	)
+	spec, stored := batchSpec(r)
+	if err := checkBatch(r, &spec); err != nil {
+		return nil, err
+	}
+	data, err := s.dataList(stored...)
+	if err != nil {
+		return nil, err
+	}
+
+	m, v, err := s.findVersion(r.Model)
+	if err != nil {
+		return nil, err
+	}
+	served := cmp.Or(m.Aliases[apitype.DefaultAlias], v.Version)
+	if served != v.Version && !strings.ContainsAny(r.Model, ":@") {
+		return nil, invalid("%s could mean two versions: name %[1]s@%s, which is version %d, or the newest, %[1]s:%[4]d",
+			m.Name, apitype.DefaultAlias, served, v.Version)
+	}
+
+	f, err := s.userJob(r.JobOptions, "batch-"+v.Model)
+	if err != nil {
+		return nil, err
+	}
+	f.Priority = cmp.Or(f.Priority, min(priority, s.snap.Namespace(nil, s.Namespace).MaxPriority()))
+	f.Resources = withDefaults(s.resources, batchCPU, workerMemory(v, s.resources)+rowsMiB)
+	meta := map[string]string{cluster.MetaRequeue: "true", cluster.MetaData: data}
+	if spec.NeedsWorkDir() {
+		meta[cluster.MetaCheckpoint] = "true"
+	}
+	for spec.Shard = range spec.Shards {
+		f.Groups = append(f.Groups, group{
+			Name: numbered("worker", spec.Shard, spec.Shards), Task: "main", Count: 1, Meta: meta, Env: r.Env,
+			Config: "model = " + quote(versionRef(v)) + block("batch", spec.Block()), Restarts: true,
+		})
+	}
+	return &draft{file: f, drivers: []string{jobspec.DriverONNX}, version: v}, nil
+}
+
+// batchSpec returns the work of the tasks, and the stored folders that they need in their working directory.
+func batchSpec(r *apitype.BatchRequest) (spec batch.Spec, stored []cluster.DataSource) {
+	spec = batch.Spec{
+		Input: r.Input, Output: cmp.Or(r.Output, apitype.BatchOutputDir), Format: cmp.Or(r.Format, batch.Parquet),
+		Task: r.Task, Options: r.Options, Columns: r.Columns, ID: r.ID,
+		Shards: cmp.Or(r.Workers, 1), MaxErrors: *cmp.Or(r.MaxErrors, new(batch.DefaultMaxErrors)),
+	}
+	if !batch.InBucket(r.Input) {
+		spec.Input = path.Join("input", r.Table)
+		spec.Source = cmp.Or(r.Source, r.Input)
+		stored = append(stored, cluster.DataSource{Name: "input", Source: r.Input})
+	}
+	if r.Previous != "" {
+		spec.Previous = "previous"
+		stored = append(stored, cluster.DataSource{Name: spec.Previous, Source: r.Previous})
+	}
+	return spec, stored
+}
+
+func checkBatch(r *apitype.BatchRequest, spec *batch.Spec) error {
+	switch {
+	case spec.Shards < 1 || spec.Shards > batch.MaxShards:
+		return invalid("--workers %d: use 1 to %d", spec.Shards, batch.MaxShards)
+	case spec.Format != batch.Parquet && spec.Format != batch.JSONLines:
+		return invalid("--output-format %.40q: use %s or %s", spec.Format, batch.Parquet, batch.JSONLines)
+	case spec.MaxErrors < 0 || spec.MaxErrors > 100:
+		return invalid("--max-errors %d: use 0 to 100 percent", spec.MaxErrors)
+	case r.Output != "" && !batch.InBucket(r.Output):
+		return invalid("the output %.200q is not in a bucket: use s3://BUCKET/PREFIX or a local folder", r.Output)
+	}
+
+	query, _ := url.ParseQuery(r.Options) // Check reports the error
+	_, optionsErr := task.ParseOptions(query)
+	if err := cmp.Or(spec.Check(), optionsErr); err != nil {
+		return invalid("%v", err)
+	}
+	return checkSize(spec.Shards, len(toJSON(r)))
+}

@@ -1,0 +1,251 @@
+package planner
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/server/jobspec"
+)
+
+// Limits of a deployment.
+const (
+	maxReplicas   = 10_000
+	minReplicaMiB = 64
+)
+
+// A deployment holds the settings of a job that serves a model.
+type deployment struct {
+	model, alias string
+	min, max     int               // replicas
+	resources    apitype.Resources // as the user has chosen them
+	memoryMiB    int               // unless the user has chosen it; it grows with the versions
+	bridge       bool
+}
+
+// deploy returns the job that serves a model, with the settings of an earlier deployment that r does not name.
+func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
+	if err := s.needForModel(acl.ModelRead, r.Model); err != nil {
+		return nil, err
+	}
+	if !s.ACL.Allow(acl.ReadJob, s.Namespace, "") {
+		return nil, cluster.Errorf(cluster.CodeForbidden,
+			"Permission denied: a deployment needs %s in namespace %q", acl.ReadJob, s.Namespace)
+	}
+
+	before, job, err := s.deployed(r.Model)
+	if err != nil {
+		return nil, err
+	}
+	plan := &apitype.DeployPlan{Namespace: s.Namespace}
+	count := 0
+	if job != nil {
+		count = job.TaskGroups[0].Count
+		plan.JobModifyIndex = job.JobModifyIndex
+		plan.Running = !job.Stop
+	}
+
+	d, err := before.with(r, s.resources)
+	d.bridge = d.bridge || needsBridge(s.snap.Namespace(nil, s.Namespace))
+	endsAlias := plan.Running && s.purpose != ToPrint && d.alias != before.alias
+	switch {
+	case err != nil:
+		return nil, err
+	case d.bridge && !s.planner.TLS:
+		return nil, cluster.Errorf(cluster.CodeConflict, "namespace %q needs bridge mode, in which a model is served only "+
+			"with TLS, and this region has none: use another namespace", s.Namespace)
+	case endsAlias:
+		return nil, cluster.Errorf(cluster.CodeConflict, "job %[1]q serves %[1]s@%[2]s, which another alias would end: "+
+			"run `rxvision model undeploy %[1]s` first, or write a second job with --print", r.Model, before.alias)
+	}
+
+	plan.Alias = d.alias
+	v, err := s.chooseVersion(r, plan)
+	if err != nil {
+		return nil, err
+	}
+	d.memoryMiB = max(d.memoryMiB, workerMemory(v, d.resources))
+	if current := s.snap.ModelVersion(nil, r.Model, plan.Current); current != nil && plan.Running {
+		d.memoryMiB = max(d.memoryMiB, workerMemory(current, d.resources)) // it runs until the alias moves
+	}
+
+	f, old := d.file(count), before.file(count)
+	plan.Changed = toJSON(f) != toJSON(old) || count == 0 // a rollout needs a replica to prove the version
+	plan.Summary = summary(f)
+	if s.purpose == ToPrint {
+		f.Meta = nil
+	}
+	return &draft{
+		file: f, drivers: []string{jobspec.DriverONNX}, deploy: plan, remembered: d.request(),
+		fits: plan.Running && toJSON(f.Resources) == toJSON(old.Resources),
+	}, nil
+}
+
+// deployed returns the job that the planner has written for a model, and its settings. If there is none, it returns the
+// default settings and nil.
+func (s *scope) deployed(model string) (deployment, *cluster.Job, error) {
+	defaults := deployment{model: model, alias: apitype.DefaultAlias, min: 1, max: 1}
+	job := s.snap.Job(nil, cluster.JobKey{Namespace: s.Namespace, ID: model})
+	if job == nil {
+		return defaults, nil, nil
+	}
+	if d, ok := s.readDeployment(job, defaults); ok {
+		return d, job, nil
+	}
+
+	switch {
+	case s.purpose == ToPrint:
+		return defaults, nil, nil
+	case job.Type == cluster.JobTypeBatch:
+		return defaults, nil, cluster.Errorf(cluster.CodeConflict, "a run or batch job in namespace %[2]q is already "+
+			"named %[1]q: give the model another name, or free this one with `rxvision job stop --purge %[1]s`",
+			model, s.Namespace)
+	}
+	return defaults, nil, cluster.Errorf(cluster.CodeConflict, "job %[1]q in namespace %[2]q was written or edited by "+
+		"hand, so it is left alone: use `rxvision job run` and `rxvision job stop`; `rxvision job stop --purge %[1]s` "+
+		"frees the name", model, s.Namespace)
+}
+
+// readDeployment returns the settings of a job, and reports whether it is a deployment that nobody has edited.
+func (s *scope) readDeployment(job *cluster.Job, defaults deployment) (deployment, bool) {
+	req := requestOf(job)
+	if job.Request == "" {
+		req = requestInMeta(job)
+	}
+	if req.Deploy == nil {
+		return defaults, false
+	}
+
+	d, err := defaults.with(req.Deploy, req.Resources)
+	d.memoryMiB = int(job.TaskGroups[0].Tasks[0].Resources.MemoryMB)
+	d.bridge = job.TaskGroups[0].Network().Mode == cluster.NetworkBridge
+	return d, err == nil && (job.Request != "" || s.matchesTemplate(job, d))
+}
+
+// requestOf returns the request that a job remembers, or an empty one.
+func requestOf(job *cluster.Job) (req apitype.JobRequest) {
+	_ = json.Unmarshal([]byte(job.Request), &req) // only the planner writes it
+	return req
+}
+
+// chooseVersion sets the versions in a plan that has its alias, and returns the version to serve.
+func (s *scope) chooseVersion(r *apitype.DeployRequest, plan *apitype.DeployPlan) (*cluster.ModelVersion, error) {
+	m := s.snap.Model(nil, r.Model)
+	switch {
+	case m != nil && !m.Allows(s.Namespace):
+		return nil, cluster.Errorf(cluster.CodeConflict,
+			"model %q belongs to namespace %q: deploy it there, or allow %q with `rxvision model share`",
+			m.Name, m.Namespace, s.Namespace)
+	case r.Version == apitype.VersionNext && s.purpose != ToSubmit:
+		return new(cluster.ModelVersion), cmp.Or(s.needForModel(acl.ModelPush, r.Model), s.mayMoveAlias(r.Model))
+	case m == nil:
+		return nil, cluster.Errorf(cluster.CodeNotFound,
+			"model %q is not registered: add the path of its file, folder or hf:// address", r.Model)
+	}
+
+	plan.Current = m.Aliases[plan.Alias]
+	plan.Latest = m.LatestVersion
+	namesSettings := r.Replicas != "" || s.resources != apitype.Resources{}
+	switch isRollout := plan.Running && !namesSettings; {
+	case r.Version == "" && isRollout:
+		plan.Version = plan.Latest
+	case r.Version == "" || r.Version == apitype.VersionCurrent:
+		plan.Version = cmp.Or(plan.Current, plan.Latest)
+	default:
+		var err error
+		if plan.Version, err = strconv.ParseUint(r.Version, 10, 64); err != nil {
+			return nil, invalid("invalid model version %.40q: use a whole number", r.Version)
+		}
+	}
+
+	v := s.snap.ModelVersion(nil, r.Model, plan.Version)
+	if v == nil {
+		return nil, cluster.Errorf(cluster.CodeNotFound, "model %q has no version %d", m.Name, plan.Version)
+	}
+	if v.Platform == cluster.PlatformFiles {
+		return nil, invalid("version %d of model %q holds weights for another server, and no ONNX file: run a job with "+
+			"rx_model for it, such as jobs/examples/llama.nomad.hcl", v.Version, m.Name)
+	}
+	return v, nil
+}
+
+func (s *scope) mayMoveAlias(model string) error {
+	if s.purpose == ToPrint {
+		return nil
+	}
+	return s.needForModel(acl.ModelAlias, model)
+}
+
+// with returns the settings after a request.
+func (d deployment) with(r *apitype.DeployRequest, changes apitype.Resources) (deployment, error) {
+	old := d.resources
+	d.resources = updated(old, changes)
+	if value(d.resources.GPUs) != value(old.GPUs) || old.MemoryMiB != nil {
+		d.memoryMiB = 0
+	}
+	if memory := d.resources.MemoryMiB; memory != nil && *memory < minReplicaMiB {
+		return d, invalid(`--memory %d: use at least %d MiB, or "auto"`, *memory, minReplicaMiB)
+	}
+
+	d.alias = cmp.Or(r.Alias, d.alias)
+	if err := cluster.ValidAlias(d.alias); err != nil {
+		return d, invalid("--alias: %v", err)
+	}
+	if r.Replicas == "" {
+		return d, nil
+	}
+
+	low, high, isRange := strings.Cut(r.Replicas, ":")
+	if !isRange {
+		high = low
+	}
+	var lowErr, highErr error
+	d.min, lowErr = strconv.Atoi(low)
+	d.max, highErr = strconv.Atoi(high)
+	inOrder := 0 <= d.min && max(1, d.min) <= d.max && d.max <= maxReplicas
+	if cmp.Or(lowErr, highErr) != nil || !inOrder {
+		return d, invalid("--replicas %.40q: use a number from 1 to %d, or a range such as 0:10", r.Replicas, maxReplicas)
+	}
+	return d, nil
+}
+
+// request returns a request that names all settings.
+func (d deployment) request() *apitype.JobRequest {
+	return &apitype.JobRequest{
+		Resources: d.resources,
+		Deploy:    &apitype.DeployRequest{Model: d.model, Alias: d.alias, Replicas: fmt.Sprintf("%d:%d", d.min, d.max)},
+	}
+}
+
+// file returns the job file, with the allowed number of replicas that is nearest to count, and at least one.
+func (d deployment) file(count int) jobFile {
+	const cpu = 200 // MHz
+	return jobFile{
+		Name: d.model, Meta: map[string]string{metaDeploy: deployQuery(d.request())},
+		Resources: withDefaults(d.resources, cpu, d.memoryMiB), Driver: jobspec.DriverONNX, Bridge: d.bridge,
+		// A canary could wait for a spare GPU or core for ever.
+		Service: &service{Min: d.min, Max: d.max, Canary: d.resources.GPUs == nil && d.resources.Cores == nil},
+		Groups: []group{{
+			Name: "serve", Task: "serve", Count: min(max(1, d.min, count), d.max),
+			Config: "model = " + quote(d.model+"@"+d.alias),
+		}},
+	}
+}
+
+func summary(f jobFile) string {
+	replicas := errtext.Count(f.Service.Max, "replica")
+	if f.Service.Min != f.Service.Max {
+		replicas = fmt.Sprintf("%d to %d replicas", f.Service.Min, f.Service.Max)
+	}
+	gpus := fmt.Sprintf("%g GPUs", value(f.Resources.GPUs))
+	if value(f.Resources.GPUs) == 1 {
+		gpus = "1 GPU"
+	}
+	return fmt.Sprintf("%s, each with %d MiB and %s", replicas, *f.Resources.MemoryMiB, gpus)
+}
