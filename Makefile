@@ -2,6 +2,7 @@
 #   RXVISION_ORT_LIBRARY=/path/to/libonnxruntime.so   your own ONNX Runtime; skips the download
 #   PKG=./gateway/...                                  only these packages, for tests, lint, fuzz and bench-go
 #   TESTFLAGS, TEST_TIMEOUT, FUZZTIME, BENCHFLAGS      passed to go test
+#   QUICK=                                             full optimization, as for benchmarks; see tools/quick.sh
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -20,6 +21,7 @@ export GORACE ?= atexit_sleep_ms=0
 
 TEST_TIMEOUT ?= 40m
 PKG ?= ./...
+QUICK ?= $(if $(filter bench%,$(MAKECMDGOALS)),,$(CURDIR)/tools/quick.sh)
 RX := out/bin/rxvision
 PY := out/tools/python/bin/python -B
 NO_DWARF := -gcflags=all=-dwarf=false -gcflags=std= -ldflags=-w
@@ -40,7 +42,7 @@ help:
 help-all:
 	@$(call list_targets,#[#:])
 run: ## build, download ONNX Runtime and start the platform with a demo; stop it with Ctrl-C
-	@tools/compile.sh $(RX) ./cmd/rxvision out/lib
+	@$(QUICK) tools/compile.sh $(RX) ./cmd/rxvision out/lib
 	@RUNFLAGS="$${RUNFLAGS:-}" exec $(RX) dev --demo $(RUNFLAGS)
 demo: build ort python out/fashion-mnist ## train with PyTorch, survive a preemption, promote in MLflow and roll back; downloads 7 GB
 	@$(PY) examples/training/demo.py $(RX) out/fashion-mnist
@@ -51,9 +53,9 @@ platform: reference-programs ## run all of examples/reference on this machine; r
 cluster: platform-programs #: start only Consul, Vault and Nomad; requires root
 	@exec tools/platform/run.sh --empty
 build: ## build out/bin/rxvision
-	@tools/compile.sh $(RX) ./cmd/rxvision
+	@$(QUICK) tools/compile.sh $(RX) ./cmd/rxvision
 lab: build #: also build out/bin/rxlab: the simulator and the benchmarks
-	@tools/compile.sh out/bin/rxlab ./test/rxlab
+	@$(QUICK) tools/compile.sh out/bin/rxlab ./test/rxlab
 ocr: #: build an OCR pipeline in out/ocr-repository
 	@tools/ocr/repository.sh out/ocr-repository
 release: out/tools/licences ## write archives, packages, an image, wheels, SBOMs and notes to out/release
@@ -62,7 +64,7 @@ release: out/tools/licences ## write archives, packages, an image, wheels, SBOMs
 
 ##@ Test
 # $(call go_test,TIER,ARGUMENTS) runs tests. Many mostly wait, so more packages run at once than there are cores.
-go_test = tools/test.sh $(1) -p $(PARALLEL) -timeout $(TEST_TIMEOUT) $(2) $(TESTFLAGS)
+go_test = $(QUICK) tools/test.sh $(1) -p $(PARALLEL) -timeout $(TEST_TIMEOUT) $(2) $(TESTFLAGS)
 PARALLEL = $$(($$(nproc) + 1))
 # $(call long,REGEX,PACKAGES) runs the tests TestREGEX of the current target's part, by default in test/e2e.
 long = $(call go_test,long/$(@:test-%=%),-run '^Test$(1)' $(or $(2),./test/e2e))
@@ -83,7 +85,7 @@ PARTS ?= $(LONG_PARTS)
 # The tests of agent and raftstore mostly wait, so they start first, and get a place of their own.
 test: PARALLEL = $$(($$(nproc) + 2))
 test: ## run the quick tests; needs no root and installs nothing
-	@tools/compile.sh $(RX) ./cmd/rxvision out/lib
+	@$(QUICK) tools/compile.sh $(RX) ./cmd/rxvision out/lib
 	@$(call go_test,quick,$(if $(filter ./...,$(PKG)),./agent ./raftstore) $(PKG))
 deps: ## install what the other tiers need: lists the Debian packages, enables no service; requires root
 	@echo "deps: Debian packages: $(call debs,test platform)"
@@ -104,7 +106,7 @@ test-long: ## run or resume the slow tests, for hours; PARTS selects; requires r
 # The linter's cache holds absolute paths, so checkouts must not share it.
 lint: out/tools/golangci-lint out/tools/licences checks ## check the style, and that `make licences` has run
 	out/tools/checks/bin/ruff check
-	GOLANGCI_LINT_CACHE=$(CURDIR)/out/lint-cache GOGC=400 GOMEMLIMIT=3GiB nice $< run $(PKG)
+	GOLANGCI_LINT_CACHE=$(CURDIR)/out/lint-cache GOGC=400 GOMEMLIMIT=3GiB $(QUICK) nice $< run $(PKG)
 	out/tools/licences ./cmd/rxvision | diff THIRD_PARTY.md - # update with make licences
 fmt: out/tools/golangci-lint ## format the code
 	$< fmt $(PKG)
@@ -200,7 +202,7 @@ test-image: build ort cuda otelcol out/tools/victoria-logs out/tools/packer #: b
 	@$(call apt,image)
 	@packer/base-disk.sh out/image/base
 	@packer/imagetest/testdata/prepare.sh out/image
-	@go test -c -ldflags=-w -o out/image/ ./internal/proc ./agent
+	@$(QUICK) go test -c -o out/image/ ./internal/proc ./agent
 	@$(call go_test,long/image,./packer/imagetest)
 nomad-api-suite-extra: build #: the other tests of Nomad's Go client
 	@tools/nomad-api-suite/run.sh $(RX) out/nomad-api-suite extra '$(RUN)'
@@ -311,10 +313,10 @@ bench-go: #: the Go benchmarks
 
 ##@ Generate
 docs: ## generate docs/reference from the code
-	go test ./internal/telemetry/metric -run '^TestNamesAreStable$$' -update
-	go test ./cmd/rxvision -run '^TestReference$$' -update
-	go test ./server/jobspec -run '^TestCompatibilityPage$$' -update
-	go test ./server/api -run '^TestOpenAPI$$' -update
+	$(QUICK) go test -vet=off ./internal/telemetry/metric -run '^TestNamesAreStable$$' -update
+	$(QUICK) go test -vet=off ./cmd/rxvision -run '^TestReference$$' -update
+	$(QUICK) go test -vet=off ./server/jobspec -run '^TestCompatibilityPage$$' -update
+	$(QUICK) go test -vet=off ./server/api -run '^TestOpenAPI$$' -update
 site: ## build the guides as a site with search in out/site-docs
 	@tools/site/build.sh
 model: #: the sample model
@@ -385,7 +387,7 @@ out/tools/rxvision-0.2.0:
 out/tools/%: tools/peers/%/go.mod tools/peers/%/go.sum
 	@go -C $(<D) build -ldflags=-w -o $(abspath $@) tool && touch $@
 out/tools/licences: $(wildcard tools/licences/*)
-	@cd tools/licences && go build -o ../../$@ .
+	@cd tools/licences && $(QUICK) go build -o ../../$@ .
 out/tools/otelcol: $(wildcard tools/otelcol/*)
 	@cd tools/otelcol && GOGC=$${GOGC:-400} go build $(NO_DWARF) -o ../../$@ . && touch ../../$@
 out/tools/packer: $(wildcard tools/packer/*)

@@ -1,8 +1,6 @@
 #!/usr/bin/env bash
 # compile.sh OUTPUT PACKAGE [ORT_DIR] builds one program and shows a single progress line. With ORT_DIR it downloads
 # ONNX Runtime and libvips into that directory at the same time.
-#
-# Nothing here changes the compiled packages, so this build shares its cache with plain `go build` and `go test`.
 set -euo pipefail
 
 [ $# = 2 ] || [ $# = 3 ] || { echo "usage: compile.sh OUTPUT PACKAGE [ORT_DIR]" >&2; exit 1; }

@@ -43,6 +43,9 @@ func (s *scope) chooseDriver(
 			continue
 		}
 
+		if !job.Finite() {
+			task.Model = nil // a deployment's model or alias may not exist yet
+		}
 		x, err := s.planner.Scheduler.WhatIf(ctx, s.snap, trial)
 		if err != nil {
 			return "", nil, err

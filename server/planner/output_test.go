@@ -36,7 +36,7 @@ func (r *region) complete(plan *apitype.JobPlan, files string) {
 
 	eval := *r.State().Snapshot().Eval(nil, plan.EvalID)
 	eval.Status = cluster.EvalStatusComplete
-	r.MustApply(&state.UpsertEvals{Evals: []*cluster.Evaluation{&eval}})
+	r.MustApply(&state.UpdateEvals{Evals: []*cluster.Evaluation{&eval}})
 }
 
 // finish registers a job's output. It returns the output's text, and the files of its version.

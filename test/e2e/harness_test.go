@@ -76,6 +76,7 @@ func testMain(m *testing.M) int {
 
 // ortLibrary returns the path of the ONNX Runtime library, or skips the test if it is missing.
 func ortLibrary(t testing.TB) string {
+	rxtest.NoCache()
 	for _, p := range []string{os.Getenv("RXVISION_ORT_LIBRARY"), filepath.Join(root, "out/lib/libonnxruntime.so.1")} {
 		if p == "" {
 			continue

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 const module = "github.com/rxvision/rxvision/"
@@ -502,6 +504,7 @@ func TestUnlinkedPackages(t *testing.T) {
 
 // TestLaptopClientIsPortable checks the imports of the client for laptops. `make test-run` builds and runs it.
 func TestLaptopClientIsPortable(t *testing.T) {
+	rxtest.NoCache()
 	list := exec.Command("go", "list", "-tags", "laptop", "-deps", module+"cmd/rxvision")
 	list.Env = append(os.Environ(), "GOOS=darwin", "CGO_ENABLED=0")
 	out, err := list.CombinedOutput()

@@ -91,7 +91,11 @@ func summarize(in io.Reader, out io.Writer, skips string, strict bool) error {
 	return lines.Err()
 }
 
+// printMeasurements prints nothing in the quick tier, whose tests are too short and crowded to measure anything.
 func printMeasurements(out io.Writer, output string) {
+	if os.Getenv("RXVISION_TEST_TIER") == "quick" {
+		return
+	}
 	for _, m := range measurement.FindAllStringSubmatch(output, -1) {
 		fmt.Fprintln(out, m[1])
 	}

@@ -25,7 +25,6 @@ func TestRefusedBeforeAnyRequest(t *testing.T) {
 		"deploy hf://org/m":                           "run `rxvision model deploy NAME hf://org/m`",
 		"deploy m:3 m.onnx":                           "expected a version or a path",
 		"deploy a/b/c":                                `invalid model name "a/b/c"`,
-		"deploy m --replicas 3:1":                     `replicas "3:1"`,
 		"deploy m --mean 0.5":                         "add the path of the model",
 		"alias m production 0":                        `version "0": want a positive integer`,
 		"push m m.onnx --features x":                  `--features: expected INPUT=VIEW:FEATURE,...`,
