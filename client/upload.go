@@ -73,9 +73,10 @@ func (c *Client) Upload(ctx context.Context, f Upload) (ref string, sent int64, 
 }
 
 func retry(ctx context.Context, call func() error) error {
+	pauses := sleep.Backoff(time.Second, time.Minute)
 	for attempt := 1; ; attempt++ {
 		err := call()
-		if !Temporary(err) || attempt == uploadAttempts || !sleep.For(ctx, time.Second<<(attempt-1)) {
+		if !Temporary(err) || attempt == uploadAttempts || !sleep.For(ctx, pauses.Next()) {
 			return err
 		}
 	}

@@ -65,7 +65,8 @@ class Worker:
     def __enter__(self):
         with tempfile.NamedTemporaryFile("w") as tokens:
             print(self.token, file=tokens, flush=True)
-            command = [os.environ["RXVISION_WORKER"], "serve", "--repository", self.repository, "--provider", "cpu",
+            command = [os.environ["RXVISION_WORKER"], "serve", "--repository", self.repository,
+                       *os.environ.get("RXVISION_WORKER_FLAGS", "--provider cpu").split(),
                        "--listen", "127.0.0.1:0", "--token-file", tokens.name, "--processors", str(PROCESSORS)]
             self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
             try:
@@ -96,7 +97,7 @@ class Worker:
             if model.get("state") == "READY":
                 return
             if model.get("state") == "UNAVAILABLE":
-                raise Refusal("the model does not load on a CPU: " + model["reason"])
+                raise Refusal("the model does not load: " + model["reason"])
             time.sleep(POLL_SECONDS)
 
     def _describe(self):
