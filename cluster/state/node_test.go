@@ -1,6 +1,7 @@
 package state
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -205,5 +206,27 @@ func TestOlderRulesDropNodeFields(t *testing.T) {
 		if d.Draining != (rules >= fourthRules) || (d.TakenBy != "") != (rules >= fifthRules) {
 			t.Errorf("rules %d stored %+v", rules, d)
 		}
+	}
+}
+
+func TestOlderRulesDropReasonsAndProgress(t *testing.T) {
+	for rules, kept := range map[uint64]bool{fourthRules: false, fifthRules: true} {
+		t.Run(fmt.Sprint("rules ", rules), func(t *testing.T) {
+			h, n := newHarness(t), testNode("node-0001")
+			h.must(&RegisterNode{Node: n})
+			a, _ := h.place(testJob("a", 1), n, nil)
+			h.applyUnder(rules, &UpdateAllocs{Allocs: []*cluster.Allocation{{
+				ID: a.ID, ClientStatus: cluster.AllocClientRunning, Progress: &cluster.Progress{Done: 1},
+				ClientReason: cluster.ReasonStoring, ClientDescription: cluster.ReasonStoring.Text(),
+			}}})
+
+			got := h.Snapshot().Alloc(nil, a.ID)
+			if (got.ClientReason != "") != kept || (got.Progress != nil) != kept {
+				t.Errorf("stored the reason %q and the progress %v", got.ClientReason, got.Progress)
+			}
+			if !got.Storing() {
+				t.Error("the allocation does not count as storing")
+			}
+		})
 	}
 }
