@@ -132,6 +132,7 @@ test-run: build ort python workflows out/tools/licences #: `rxvision run` with L
 test-batch: build ort out/tools/versitygw #: `rxvision batch` through faults
 	@$(call long,BatchThroughFaults$$)
 test-quality: build ort quality-data nomad #: `model evaluate` and `model optimize`
+	@tools/models/run.sh damage out/models
 	@$(call long,Quality)
 test-convert: build ort python #: models without an ONNX file
 	@$(PY) internal/jobgen/convert/test_convert.py
@@ -294,7 +295,7 @@ bench-training: build ort python #: checkpoints and promotions
 bench-run: build ort workflows out/tools/versitygw #: `rxvision run` against Ray and rclone
 	@tools/debian.sh rclone
 	@$(call long,BenchRun$$,-timeout 1h ./test/e2e)
-bench-batch: build ort quality-data resnet18 #: `rxvision batch` against Ray Data; PART=photos, memory or optimize
+bench-batch: build ort quality-data resnet18 out/tools/rxvision-0.3.0 #: `rxvision batch` against Ray Data; PART=photos, memory, optimize or evaluate
 	@$(TRITON) >/dev/null
 	@test -d out/embeddings/models/all-MiniLM-L6-v2 || $(TEXT_MODELS)
 	@UV_COMPILE_BYTECODE=1 $(call pip,tools/peers/workflows/ray-data.txt,ray-data)
@@ -380,8 +381,10 @@ out/reference/training.csv: examples/reference/prepare.py examples/reference/fea
 out/fashion-mnist:
 	@rm -rf $@.tmp && mkdir -p $@.tmp && cd $@.tmp && apt-get download dataset-fashion-mnist && dpkg -x *.deb .
 	@mv $@.tmp/usr/share/datasets/fashion-mnist $@ && rm -r $@.tmp
-out/tools/rxvision-0.2.0:
-	@mkdir -p $@.source && git archive 92fb2898 | tar -x -C $@.source
+out/tools/rxvision-0.2.0: RELEASE_COMMIT = 92fb2898
+out/tools/rxvision-0.3.0: RELEASE_COMMIT = d956203c
+out/tools/rxvision-0.2.0 out/tools/rxvision-0.3.0:
+	@mkdir -p $@.source && git archive $(RELEASE_COMMIT) | tar -x -C $@.source
 	@cd $@.source && go build -ldflags=-w -o ../$(@F) ./cmd/rxvision
 	@rm -r $@.source
 out/tools/%: tools/peers/%/go.mod tools/peers/%/go.sum

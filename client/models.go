@@ -161,7 +161,15 @@ func (c *Client) Evaluate(
 func (c *Client) Require(
 	ctx context.Context, name, alias string, req apitype.RequirementRequest,
 ) (*cluster.AliasRequirement, error) {
-	out := new(cluster.AliasRequirement)
+	out, err := c.SetRequirement(ctx, name, alias, req)
+	return &out.AliasRequirement, err
+}
+
+// SetRequirement is like Require, and also returns the servers' warnings.
+func (c *Client) SetRequirement(
+	ctx context.Context, name, alias string, req apitype.RequirementRequest,
+) (*apitype.RequirementResponse, error) {
+	out := new(apitype.RequirementResponse)
 	return out, c.call(ctx, http.MethodPut, []string{"models", name, "alias", alias, "requirement"}, req, out)
 }
 

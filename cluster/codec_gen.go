@@ -69,11 +69,13 @@ var (
 		ModifyIndex uint64
 	}{})
 	_ = AliasRequirement(struct {
-		Spec       EvaluationSpec
-		DataDigest string
-		Metric     string
-		Min        *Score
-		MaxDrop    *Score
+		Spec        EvaluationSpec
+		DataDigest  string
+		Metric      string
+		Min         *Score
+		MaxDrop     *Score
+		Tolerance   *Score
+		KeepClasses bool
 	}{})
 	_ = AliasRollout(struct {
 		Namespace   string
@@ -485,6 +487,11 @@ var (
 		Awaits     []string
 		Preempts   []string
 	}{})
+	_ = ClassCount(struct {
+		Name    string
+		Labeled int64
+		Found   int64
+	}{})
 	_ = ClusterMeta(struct {
 		ClusterID   string
 		CreateTime  int64
@@ -692,12 +699,15 @@ var (
 		QuotaLimitReached string
 	}{})
 	_ = EvaluationResult(struct {
-		DataDigest string
-		Inputs     int64
-		Failed     int64
-		Main       string
-		Metrics    map[string]Score
-		Files      string
+		DataDigest  string
+		Inputs      int64
+		Failed      int64
+		Main        string
+		Metrics     map[string]Score
+		Files       string
+		Classes     []ClassCount
+		Ignored     string
+		Predictions string
 	}{})
 	_ = EvaluationSettings(struct {
 		Annotations string
@@ -707,14 +717,18 @@ var (
 		ClassNames  string
 		MemoryMiB   int
 		Resources   string
+		Threshold   string
+		Scoring     int
 	}{})
 	_ = EvaluationSpec(struct {
-		Data     string
-		Secrets  []string
-		NodePool string
-		Spot     bool
-		Queue    bool
-		Settings EvaluationSettings
+		Data       string
+		Secrets    []string
+		NodePool   string
+		Spot       bool
+		Queue      bool
+		Workers    int
+		Settings   EvaluationSettings
+		NewClasses bool
 	}{})
 	_ = ExposeConfig(struct{ Paths []*ExposePath }{})
 	_ = ExposePath(struct {
@@ -1911,6 +1925,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendChildrenSummary(b, v), true
 	case *Claim:
 		return appendClaim(b, v), true
+	case *ClassCount:
+		return appendClassCount(b, v), true
 	case *ClusterMeta:
 		return appendClusterMeta(b, v), true
 	case *Connect:
@@ -2415,6 +2431,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeChildrenSummary(d, v)
 	case *Claim:
 		decodeClaim(d, v)
+	case *ClassCount:
+		decodeClassCount(d, v)
 	case *ClusterMeta:
 		decodeClusterMeta(d, v)
 	case *Connect:
@@ -2840,6 +2858,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyChildrenSummary)
 	case *Claim:
 		return codec.CopyPtr(v, copyClaim)
+	case *ClassCount:
+		return codec.CopyPtr(v, copyClassCount)
 	case *ClusterMeta:
 		return codec.CopyPtr(v, copyClusterMeta)
 	case *Connect:
@@ -3512,14 +3532,23 @@ func appendAliasRequirement(b []byte, v *AliasRequirement) []byte {
 		return append(b, 0xc0)
 	}
 	n := 3
+	if v.KeepClasses {
+		n++
+	}
 	if v.MaxDrop != nil {
 		n++
 	}
 	if v.Min != nil {
 		n++
 	}
+	if v.Tolerance != nil {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xaa"+"DataDigest"...), v.DataDigest)
+	if v.KeepClasses {
+		b = codec.AppendBool(append(b, "\xab"+"KeepClasses"...), v.KeepClasses)
+	}
 	if v.MaxDrop != nil {
 		b = codec.AppendPtr(append(b, "\xa7"+"MaxDrop"...), v.MaxDrop, func(b []byte, v Score) []byte { return codec.AppendInt(b, int64(v)) })
 	}
@@ -3528,15 +3557,20 @@ func appendAliasRequirement(b []byte, v *AliasRequirement) []byte {
 		b = codec.AppendPtr(append(b, "\xa3"+"Min"...), v.Min, func(b []byte, v Score) []byte { return codec.AppendInt(b, int64(v)) })
 	}
 	b = appendEvaluationSpec(append(b, "\xa4"+"Spec"...), &v.Spec)
+	if v.Tolerance != nil {
+		b = codec.AppendPtr(append(b, "\xa9"+"Tolerance"...), v.Tolerance, func(b []byte, v Score) []byte { return codec.AppendInt(b, int64(v)) })
+	}
 	return b
 }
 
 var keysOfAliasRequirement = []string{
 	"DataDigest",
+	"KeepClasses",
 	"MaxDrop",
 	"Metric",
 	"Min",
 	"Spec",
+	"Tolerance",
 }
 
 func decodeAliasRequirement(d *codec.Decoder, v *AliasRequirement) {
@@ -3545,14 +3579,18 @@ func decodeAliasRequirement(d *codec.Decoder, v *AliasRequirement) {
 		switch d.Field(keysOfAliasRequirement, &next) {
 		case 0: // DataDigest
 			v.DataDigest = d.Str()
-		case 1: // MaxDrop
+		case 1: // KeepClasses
+			v.KeepClasses = d.Bool()
+		case 2: // MaxDrop
 			v.MaxDrop = codec.DecodePtr(d, func(d *codec.Decoder, v *Score) { *v = Score(d.Int()) })
-		case 2: // Metric
+		case 3: // Metric
 			v.Metric = d.Str()
-		case 3: // Min
+		case 4: // Min
 			v.Min = codec.DecodePtr(d, func(d *codec.Decoder, v *Score) { *v = Score(d.Int()) })
-		case 4: // Spec
+		case 5: // Spec
 			decodeEvaluationSpec(d, &v.Spec)
+		case 6: // Tolerance
+			v.Tolerance = codec.DecodePtr(d, func(d *codec.Decoder, v *Score) { *v = Score(d.Int()) })
 		default:
 			d.Skip()
 		}
@@ -3563,6 +3601,7 @@ func copyAliasRequirement(v *AliasRequirement) {
 	v.MaxDrop = codec.CopyPtr(v.MaxDrop, nil)
 	v.Min = codec.CopyPtr(v.Min, nil)
 	copyEvaluationSpec(&v.Spec)
+	v.Tolerance = codec.CopyPtr(v.Tolerance, nil)
 }
 
 func appendAliasRollout(b []byte, v *AliasRollout) []byte {
@@ -6926,6 +6965,42 @@ func storeClaim(b []byte, v *Claim) []byte {
 	return codec.EndMap(b, at, n)
 }
 
+func appendClassCount(b []byte, v *ClassCount) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 3)
+	b = codec.AppendInt(append(b, "\xa5"+"Found"...), v.Found)
+	b = codec.AppendInt(append(b, "\xa7"+"Labeled"...), v.Labeled)
+	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	return b
+}
+
+var keysOfClassCount = []string{
+	"Found",
+	"Labeled",
+	"Name",
+}
+
+func decodeClassCount(d *codec.Decoder, v *ClassCount) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfClassCount, &next) {
+		case 0: // Found
+			v.Found = d.Int()
+		case 1: // Labeled
+			v.Labeled = d.Int()
+		case 2: // Name
+			v.Name = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyClassCount(v *ClassCount) {
+}
+
 func appendClusterMeta(b []byte, v *ClusterMeta) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -8653,41 +8728,69 @@ func appendEvaluationResult(b []byte, v *EvaluationResult) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 6)
+	n := 6
+	if len(v.Classes) > 0 {
+		n++
+	}
+	if v.Ignored != "" {
+		n++
+	}
+	if v.Predictions != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if len(v.Classes) > 0 {
+		b = codec.AppendList(append(b, "\xa7"+"Classes"...), v.Classes, func(b []byte, v ClassCount) []byte { return appendClassCount(b, &v) })
+	}
 	b = codec.AppendStr(append(b, "\xaa"+"DataDigest"...), v.DataDigest)
 	b = codec.AppendInt(append(b, "\xa6"+"Failed"...), v.Failed)
 	b = codec.AppendStr(append(b, "\xa5"+"Files"...), v.Files)
+	if v.Ignored != "" {
+		b = codec.AppendStr(append(b, "\xa7"+"Ignored"...), v.Ignored)
+	}
 	b = codec.AppendInt(append(b, "\xa6"+"Inputs"...), v.Inputs)
 	b = codec.AppendStr(append(b, "\xa4"+"Main"...), v.Main)
 	b = codec.AppendMap(append(b, "\xa7"+"Metrics"...), v.Metrics, func(b []byte, v Score) []byte { return codec.AppendInt(b, int64(v)) })
+	if v.Predictions != "" {
+		b = codec.AppendStr(append(b, "\xab"+"Predictions"...), v.Predictions)
+	}
 	return b
 }
 
 var keysOfEvaluationResult = []string{
+	"Classes",
 	"DataDigest",
 	"Failed",
 	"Files",
+	"Ignored",
 	"Inputs",
 	"Main",
 	"Metrics",
+	"Predictions",
 }
 
 func decodeEvaluationResult(d *codec.Decoder, v *EvaluationResult) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfEvaluationResult, &next) {
-		case 0: // DataDigest
+		case 0: // Classes
+			v.Classes = codec.DecodeList(d, decodeClassCount)
+		case 1: // DataDigest
 			v.DataDigest = d.Str()
-		case 1: // Failed
+		case 2: // Failed
 			v.Failed = d.Int()
-		case 2: // Files
+		case 3: // Files
 			v.Files = d.Str()
-		case 3: // Inputs
+		case 4: // Ignored
+			v.Ignored = d.Str()
+		case 5: // Inputs
 			v.Inputs = d.Int()
-		case 4: // Main
+		case 6: // Main
 			v.Main = d.Str()
-		case 5: // Metrics
+		case 7: // Metrics
 			v.Metrics = codec.DecodeMap(d, func(d *codec.Decoder, v *Score) { *v = Score(d.Int()) })
+		case 8: // Predictions
+			v.Predictions = d.Str()
 		default:
 			d.Skip()
 		}
@@ -8695,6 +8798,7 @@ func decodeEvaluationResult(d *codec.Decoder, v *EvaluationResult) {
 }
 
 func copyEvaluationResult(v *EvaluationResult) {
+	v.Classes = codec.CopyList(v.Classes, nil)
 	v.Metrics = codec.CopyMap(v.Metrics, nil)
 }
 
@@ -8721,7 +8825,13 @@ func appendEvaluationSettings(b []byte, v *EvaluationSettings) []byte {
 	if v.Resources != "" {
 		n++
 	}
+	if v.Scoring != 0 {
+		n++
+	}
 	if v.Split != "" {
+		n++
+	}
+	if v.Threshold != "" {
 		n++
 	}
 	b = codec.AppendMapLen(b, n)
@@ -8743,8 +8853,14 @@ func appendEvaluationSettings(b []byte, v *EvaluationSettings) []byte {
 	if v.Resources != "" {
 		b = codec.AppendStr(append(b, "\xa9"+"Resources"...), v.Resources)
 	}
+	if v.Scoring != 0 {
+		b = codec.AppendInt(append(b, "\xa7"+"Scoring"...), int64(v.Scoring))
+	}
 	if v.Split != "" {
 		b = codec.AppendStr(append(b, "\xa5"+"Split"...), v.Split)
+	}
+	if v.Threshold != "" {
+		b = codec.AppendStr(append(b, "\xa9"+"Threshold"...), v.Threshold)
 	}
 	return b
 }
@@ -8756,7 +8872,9 @@ var keysOfEvaluationSettings = []string{
 	"LabelColumn",
 	"MemoryMiB",
 	"Resources",
+	"Scoring",
 	"Split",
+	"Threshold",
 }
 
 func decodeEvaluationSettings(d *codec.Decoder, v *EvaluationSettings) {
@@ -8775,8 +8893,12 @@ func decodeEvaluationSettings(d *codec.Decoder, v *EvaluationSettings) {
 			v.MemoryMiB = int(d.Int())
 		case 5: // Resources
 			v.Resources = codec.DecodeShared(d, func(d *codec.Decoder) string { return d.Str() })
-		case 6: // Split
+		case 6: // Scoring
+			v.Scoring = int(d.Int())
+		case 7: // Split
 			v.Split = d.Str()
+		case 8: // Threshold
+			v.Threshold = d.Str()
 		default:
 			d.Skip()
 		}
@@ -8791,6 +8913,9 @@ func appendEvaluationSpec(b []byte, v *EvaluationSpec) []byte {
 		return append(b, 0xc0)
 	}
 	n := 2
+	if v.NewClasses {
+		n++
+	}
 	if v.NodePool != "" {
 		n++
 	}
@@ -8803,8 +8928,14 @@ func appendEvaluationSpec(b []byte, v *EvaluationSpec) []byte {
 	if v.Spot {
 		n++
 	}
+	if v.Workers != 0 {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa4"+"Data"...), v.Data)
+	if v.NewClasses {
+		b = codec.AppendBool(append(b, "\xaa"+"NewClasses"...), v.NewClasses)
+	}
 	if v.NodePool != "" {
 		b = codec.AppendStr(append(b, "\xa8"+"NodePool"...), v.NodePool)
 	}
@@ -8818,16 +8949,21 @@ func appendEvaluationSpec(b []byte, v *EvaluationSpec) []byte {
 	if v.Spot {
 		b = codec.AppendBool(append(b, "\xa4"+"Spot"...), v.Spot)
 	}
+	if v.Workers != 0 {
+		b = codec.AppendInt(append(b, "\xa7"+"Workers"...), int64(v.Workers))
+	}
 	return b
 }
 
 var keysOfEvaluationSpec = []string{
 	"Data",
+	"NewClasses",
 	"NodePool",
 	"Queue",
 	"Secrets",
 	"Settings",
 	"Spot",
+	"Workers",
 }
 
 func decodeEvaluationSpec(d *codec.Decoder, v *EvaluationSpec) {
@@ -8836,16 +8972,20 @@ func decodeEvaluationSpec(d *codec.Decoder, v *EvaluationSpec) {
 		switch d.Field(keysOfEvaluationSpec, &next) {
 		case 0: // Data
 			v.Data = d.Str()
-		case 1: // NodePool
+		case 1: // NewClasses
+			v.NewClasses = d.Bool()
+		case 2: // NodePool
 			v.NodePool = d.Str()
-		case 2: // Queue
+		case 3: // Queue
 			v.Queue = d.Bool()
-		case 3: // Secrets
+		case 4: // Secrets
 			v.Secrets = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 4: // Settings
+		case 5: // Settings
 			decodeEvaluationSettings(d, &v.Settings)
-		case 5: // Spot
+		case 6: // Spot
 			v.Spot = d.Bool()
+		case 7: // Workers
+			v.Workers = int(d.Int())
 		default:
 			d.Skip()
 		}

@@ -34,7 +34,13 @@ var features = []struct {
 	{30, MetaWorker, func(g *TaskGroup) bool { return g.anyTask((*Task).StartsWorkers) }},
 	{31, "rx_scratch or rx_resume_args", (*TaskGroup).TunesRestore},
 	{32, "a path in " + MetaData, (*TaskGroup).SelectsData},
+	{33, "evaluations of this release", func(g *TaskGroup) bool {
+		return g.anyTask(func(t *Task) bool { return t.StartsWorkers() && t.Meta[ListsInputsKey] != "" })
+	}},
 }
+
+// ListsInputsKey is in the meta block of a task whose workers must know the flag --batch-list.
+const ListsInputsKey = "worker_lists_inputs"
 
 // String returns the name of the feature.
 func (l FeatureLevel) String() string {

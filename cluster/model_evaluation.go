@@ -10,8 +10,26 @@ import (
 const (
 	MaxModelEvaluations  = 16 // of one version; the oldest are dropped
 	MaxEvaluationMetrics = 16
-	MaxEvaluationText    = 1000 // bytes in a setting or a problem
+	MaxEvaluationText    = 1000               // bytes in a setting or a problem
+	MaxEvaluationClasses = 2000               // that a result counts
+	MaxEvaluationWorkers = MaxDataSources - 2 // the other sources are the data and earlier predictions
 )
+
+// ServedScoring is the EvaluationSettings.Scoring of new evaluations. It adds the metrics at the served settings, and
+// takes the limit of objects from the data. Requirements of 0.3.0 have 0, and keep their way of scoring.
+const ServedScoring = 1
+
+// Metrics of the answers that clients get.
+const (
+	MetricPrecision = "precision"
+	MetricRecall    = "recall"
+	// MetricCountError is the sum of each photo's error in the number of objects, divided by the labeled objects.
+	// Unlike other metrics, lower is better, and it can exceed 1.
+	MetricCountError = "count_error"
+)
+
+// PredictorSuffix turns the ID of an evaluation's job into that of the job with its workers, if it has several.
+const PredictorSuffix = "-predict"
 
 // Statuses of a ModelEvaluation.
 const (
@@ -42,7 +60,11 @@ type EvaluationSpec struct {
 	NodePool string   `json:",omitempty"`
 	Spot     bool     `json:",omitempty"`
 	Queue    bool     `json:",omitempty"` // the job waits even if no existing node fits
+	Workers  int      `json:",omitempty"` // tasks that share the inputs; 0 for one
 	Settings EvaluationSettings
+
+	// NewClasses accepts data with classes that the model lacks. Their inputs count as wrong.
+	NewClasses bool `json:",omitempty"`
 }
 
 // EvaluationSettings holds everything but the data and the model that can change a result. Paths are in the data.
@@ -54,6 +76,8 @@ type EvaluationSettings struct {
 	ClassNames  string `json:",omitempty"` // a JSON file that maps the data's names to the model's
 	MemoryMiB   int    `json:",omitempty"` // a lack of it can make inputs fail; 0: derived from the model
 	Resources   string `json:",omitempty"` // the other apitype.Resources, such as GPUs, as JSON
+	Threshold   string `json:",omitempty"` // a probability that replaces the served one; no requirement has it
+	Scoring     int    `json:",omitempty"` // set by the servers; see ServedScoring
 }
 
 // Optimization holds the settings of a search for a faster version.
@@ -100,6 +124,25 @@ type EvaluationResult struct {
 	Main           string // the usual metric for the task
 	Metrics        map[string]Score
 	Files          string // the stored tree with the details, as a Workspace names it
+
+	Classes     []ClassCount `json:",omitempty"` // their order depends only on the data and the settings
+	Ignored     string       `json:",omitempty"` // what the scores leave out, such as crowds
+	Predictions string       `json:",omitempty"` // sha256:<hex> of the predictions in Files, which users can replace
+}
+
+// A ClassCount holds how many of a class's inputs or objects a model gets right at the served settings.
+type ClassCount struct {
+	Name           string
+	Labeled, Found int64
+}
+
+// LostSince reports whether a class that an earlier version found is lost: none is left of at least half of its
+// examples, or less than half is left, and the difference is too large for chance.
+func (c ClassCount) LostSince(earlier ClassCount) bool {
+	const minDifference = 5
+	isGone := c.Found == 0 && earlier.Found > 0 && 2*earlier.Found >= earlier.Labeled
+	isHalved := 2*c.Found < earlier.Found && earlier.Found-c.Found >= minDifference
+	return isGone || isHalved
 }
 
 // Evaluation returns the version's evaluation with the given job, or nil. The receiver may be nil.
@@ -136,6 +179,43 @@ type AliasRequirement struct {
 	Metric     string
 	Min        *Score `json:",omitempty"`
 	MaxDrop    *Score `json:",omitempty"` // below the alias's current version
+
+	// Tolerance is how much worse than in the current version MetricPrecision, MetricRecall and MetricCountError may be.
+	Tolerance   *Score `json:",omitempty"`
+	KeepClasses bool   `json:",omitempty"` // see ClassCount.LostSince
+}
+
+// Compares reports whether the requirement needs a result of the alias's current version.
+func (r *AliasRequirement) Compares() bool {
+	return r.MaxDrop != nil || r.Tolerance != nil || r.KeepClasses
+}
+
+// Regression describes how a result is too much worse than the current one, such as "has 0.8 against 0.9", or returns
+// "".
+func (r *AliasRequirement) Regression(next, current *EvaluationResult) string {
+	if now, before := next.Metrics[r.Metric], current.Metrics[r.Metric]; r.MaxDrop != nil && now < before-*r.MaxDrop {
+		return fmt.Sprintf("has %s against %s", now, before)
+	}
+
+	for _, name := range []string{MetricRecall, MetricPrecision, MetricCountError} {
+		now, hasNow := next.Metrics[name]
+		before, hasBefore := current.Metrics[name]
+		loss := before - now
+		if name == MetricCountError {
+			loss = -loss
+		}
+		if applies := r.Tolerance != nil && hasNow && hasBefore; applies && loss > *r.Tolerance {
+			return fmt.Sprintf("has a %s of %s against %s", name, now, before)
+		}
+	}
+
+	for i, before := range current.Classes[:min(len(current.Classes), len(next.Classes))] {
+		if now := next.Classes[i]; r.KeepClasses && now.LostSince(before) {
+			return fmt.Sprintf("has lost the class %q: of %d, it finds %d against %d",
+				now.Name, now.Labeled, now.Found, before.Found)
+		}
+	}
+	return ""
 }
 
 // ResultOf returns the version's result for the requirement's data and settings, or nil.
@@ -148,6 +228,17 @@ func (r *AliasRequirement) ResultOf(v *ModelVersion) *EvaluationResult {
 
 // String describes the requirement, such as "accuracy of at least 0.9".
 func (r *AliasRequirement) String() string {
+	text := r.limits()
+	if r.Tolerance != nil {
+		text += fmt.Sprintf("; precision, recall and count error at most %s worse", r.Tolerance)
+	}
+	if r.KeepClasses {
+		text += "; no lost class"
+	}
+	return text
+}
+
+func (r *AliasRequirement) limits() string {
 	switch {
 	case r.Min != nil && r.MaxDrop != nil:
 		return fmt.Sprintf("%s of at least %s, and at most %s below its current version", r.Metric, r.Min, r.MaxDrop)

@@ -66,8 +66,16 @@ type EvaluationJob struct {
 type EvaluationDetails struct {
 	Classes   []ClassMetrics
 	Confusion []Confusion
-	Mistakes  []Mistake // sorted by key; the first 10,000
-	Complete  bool      // there are no further mistakes
+	Mistakes  []Mistake       // sorted by key; the first 10,000
+	Complete  bool            // there are no further mistakes
+	Curve     *ThresholdCurve `json:",omitempty"` // only for objects
+}
+
+// A ThresholdCurve holds a model's precision and recall for each of some ascending thresholds.
+type ThresholdCurve struct {
+	Thresholds, Precision, Recall []float64
+	Used                          float64 // the threshold of the result's metrics
+	Best                          float64 // the one with the highest F1 score
 }
 
 // ClassMetrics holds the metrics for one class of the data.
@@ -95,7 +103,24 @@ type RequirementRequest struct {
 	Version      uint64
 	JobID        string   // of the evaluation
 	Metric       string   `json:",omitempty"` // default: the main one
-	Min, MaxDrop *float64 `json:",omitempty"` // from 0 to 1; at least one must be set
+	Min, MaxDrop *float64 `json:",omitempty"` // from 0 to 1; without both, MaxDrop is DefaultMaxDrop
+
+	// Tolerance limits the loss in a detector's precision, recall and count error. By default, it is the larger of
+	// DefaultTolerance and MaxDrop.
+	Tolerance        *float64 `json:",omitempty"`
+	AllowLostClasses bool     `json:",omitempty"`
+}
+
+// Defaults of a RequirementRequest.
+const (
+	DefaultMaxDrop   = 0.02
+	DefaultTolerance = 0.05
+)
+
+// A RequirementResponse holds the requirement that was set.
+type RequirementResponse struct {
+	cluster.AliasRequirement
+	Warnings []string `json:",omitempty"`
 }
 
 // AliasResponse is a model after a request to move one of its aliases.

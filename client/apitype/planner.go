@@ -121,6 +121,9 @@ type EvaluateRequest struct {
 	Data     string                     `json:",omitempty"` // a data location
 	Secrets  []string                   `json:",omitempty"` // paths of the variables whose AWS_* items open a bucket
 	Settings cluster.EvaluationSettings `json:",omitzero"`
+
+	Workers    int  `json:",omitempty"` // tasks that share the inputs; default 1
+	NewClasses bool `json:",omitempty"` // accept data with classes that the model lacks
 }
 
 // Recipes lists the ways to quantize a model. Those with the library's defaults are tried only on request.

@@ -390,11 +390,12 @@ var (
 	}{})
 	_ = StartModelEvaluation(struct {
 		Stamp
-		Model   string
-		Version uint64
-		Spec    cluster.EvaluationSpec
-		Job     *cluster.Job
-		EvalID  string
+		Model     string
+		Version   uint64
+		Spec      cluster.EvaluationSpec
+		Job       *cluster.Job
+		EvalID    string
+		Predictor *RegisterJob
 	}{})
 	_ = TagVersion(struct {
 		Stamp
@@ -4237,10 +4238,17 @@ func appendStartModelEvaluation(b []byte, v *StartModelEvaluation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 8)
+	n := 8
+	if v.Predictor != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa6"+"EvalID"...), v.EvalID)
 	b = appendJob(append(b, "\xa3"+"Job"...), v.Job)
 	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
+	if v.Predictor != nil {
+		b = appendRegisterJob(append(b, "\xa9"+"Predictor"...), v.Predictor)
+	}
 	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
 	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
 	b = appendEvaluationSpec(append(b, "\xa4"+"Spec"...), &v.Spec)
@@ -4253,6 +4261,7 @@ var keysOfStartModelEvaluation = []string{
 	"EvalID",
 	"Job",
 	"Model",
+	"Predictor",
 	"RequestID",
 	"Rules",
 	"Spec",
@@ -4270,15 +4279,17 @@ func decodeStartModelEvaluation(d *codec.Decoder, v *StartModelEvaluation) {
 			v.Job = codec.DecodePtr(d, decodeJob)
 		case 2: // Model
 			v.Model = d.Str()
-		case 3: // RequestID
+		case 3: // Predictor
+			v.Predictor = codec.DecodePtr(d, decodeRegisterJob)
+		case 4: // RequestID
 			v.RequestID = d.Text()
-		case 4: // Rules
+		case 5: // Rules
 			v.Rules = d.Uint()
-		case 5: // Spec
+		case 6: // Spec
 			decodeEvaluationSpec(d, &v.Spec)
-		case 6: // Time
+		case 7: // Time
 			v.Time = d.Int()
-		case 7: // Version
+		case 8: // Version
 			v.Version = d.Uint()
 		default:
 			d.Skip()
@@ -4288,6 +4299,7 @@ func decodeStartModelEvaluation(d *codec.Decoder, v *StartModelEvaluation) {
 
 func copyStartModelEvaluation(v *StartModelEvaluation) {
 	v.Job = codec.CopyPtr(v.Job, copyJob)
+	v.Predictor = codec.CopyPtr(v.Predictor, copyRegisterJob)
 	copyEvaluationSpec(&v.Spec)
 }
 

@@ -230,6 +230,11 @@ func (s *Snapshot) aliasFollowers(m *cluster.Model, alias string) []*cluster.Job
 	return out
 }
 
+// IsFollowed reports whether a move of an alias would update a job.
+func (s *Snapshot) IsFollowed(m *cluster.Model, alias string) bool {
+	return s.aliasFollowers(m, alias) != nil
+}
+
 // followedVersion returns the job's first reference to a model by an alias, or nil.
 func followedVersion(j *cluster.Job, model, alias string) *cluster.ModelRef {
 	for _, r := range j.Models() {

@@ -17,6 +17,9 @@ type StartModelEvaluation struct {
 	Spec    cluster.EvaluationSpec
 	Job     *cluster.Job
 	EvalID  string // of the request to schedule the job
+
+	// Predictor registers the job with the workers, if there are several. Both jobs thus get the same index.
+	Predictor *RegisterJob `json:",omitempty"`
 }
 
 // FinishModelEvaluation ends a running evaluation. It fails the evaluation if its job is no longer as it was started.
@@ -69,6 +72,11 @@ func (t *tx) startModelEvaluation(c *StartModelEvaluation) *cluster.Error {
 	}
 
 	before := t.Footprint(m.Namespace)
+	if c.Predictor != nil {
+		if _, rejected := t.registerJob(c.Predictor); rejected != nil {
+			return rejected
+		}
+	}
 	res, rejected := t.registerJob(&RegisterJob{Job: c.Job, EnforceIndex: true, EvalID: c.EvalID})
 	if rejected != nil {
 		return rejected
@@ -105,7 +113,10 @@ func (t *tx) finishModelEvaluation(c *FinishModelEvaluation) *cluster.Error {
 		e.Problem = c.Problem
 	default:
 		e.Status = cluster.EvaluationSucceeded
-		e.Result = c.Result
+		e.Result = new(*c.Result)
+		e.Result.Classes = sinceFifth(t, c.Result.Classes)
+		e.Result.Ignored = sinceFifth(t, c.Result.Ignored)
+		e.Result.Predictions = sinceFifth(t, c.Result.Predictions)
 	}
 
 	replaced := func(other *cluster.ModelEvaluation) bool {
@@ -142,6 +153,10 @@ func (t *tx) setAliasRequirement(c *SetAliasRequirement) *cluster.Error {
 		return cluster.Errorf(cluster.CodeNotFound, "alias %q of model %q requires nothing", c.Alias, c.Model)
 	case r != nil && (cmp.Or(r.Min, r.MaxDrop) == nil || invalid(r.Min) || invalid(r.MaxDrop)):
 		return cluster.Errorf(cluster.CodeInvalid, "a requirement needs a minimum, a largest drop or both, from 0 to 1")
+	case r != nil && invalid(r.Tolerance):
+		return cluster.Errorf(cluster.CodeInvalid, "the tolerance %s is not from 0 to 1", r.Tolerance)
+	case r != nil && r.Spec.Settings.Threshold != "":
+		return cluster.Errorf(cluster.CodeInvalid, "a requirement judges what clients get: evaluate without --threshold")
 	}
 
 	m := *old
@@ -186,7 +201,7 @@ func (s *Snapshot) Unevaluated(m *cluster.Model, alias string, to uint64) (missi
 		return nil
 	}
 	numbers := []uint64{to}
-	if r.MaxDrop != nil {
+	if r.Compares() {
 		numbers = append(numbers, s.stableVersion(m, alias))
 	}
 	for _, n := range slices.Compact(numbers) {
@@ -225,10 +240,10 @@ func (s *Snapshot) checkRequirement(m *cluster.Model, move *cluster.AliasMove) *
 	case r.Min != nil && score < *r.Min:
 		return refuse("version %d has %s (%d inputs, %d failed)", move.To, score, result.Inputs, result.Failed)
 	}
-	if base := r.ResultOf(s.ModelVersion(nil, m.Name, move.Fallback)); r.MaxDrop != nil && base != nil {
-		if current := base.Metrics[r.Metric]; score < current-*r.MaxDrop {
-			return refuse("version %d has %s against %s of version %d (%d inputs, %d failed)",
-				move.To, score, current, move.Fallback, result.Inputs, result.Failed)
+	if base := r.ResultOf(s.ModelVersion(nil, m.Name, move.Fallback)); base != nil {
+		if worse := r.Regression(result, base); worse != "" {
+			return refuse("version %d %s of version %d (%d inputs, %d failed)",
+				move.To, worse, move.Fallback, result.Inputs, result.Failed)
 		}
 	}
 	return nil

@@ -76,6 +76,14 @@ func TestRequirementCannotBeAvoided(t *testing.T) {
 		r.must(r.startEvaluation(2, spec, 1))
 		r.rejected(moveTo(2), waits)
 	})
+	t.Run("another threshold", func(*testing.T) {
+		spec := testSpec
+		spec.Settings.Threshold = "0.1"
+		r.must(r.startEvaluation(2, spec, 1))
+		r.rejected(moveTo(2), waits)
+		required := &cluster.AliasRequirement{Spec: spec, Min: new(cluster.PerfectScore)}
+		r.rejected(&SetAliasRequirement{Model: "m", Alias: "prod", Requirement: required}, "without --threshold")
+	})
 	t.Run("another pool", func(*testing.T) {
 		spec := testSpec
 		spec.NodePool = "mine"
@@ -129,4 +137,48 @@ func TestEvaluationsAreBounded(t *testing.T) {
 	r.rejected(start, "already evaluates")
 	start.Spec = testSpec
 	r.rejected(start, "16 running evaluations")
+}
+
+func TestRequirementJudgesServedAnswers(t *testing.T) {
+	for name, c := range map[string]struct {
+		metric  string
+		score   cluster.Score
+		found   int64
+		refusal string
+	}{
+		"within the tolerance": {cluster.MetricRecall, 450_000, 5, ""},
+		"recall":               {cluster.MetricRecall, 449_999, 10, "has a recall of 0.449999 against 0.5 of version 1"},
+		"precision":            {cluster.MetricPrecision, 0, 10, "has a precision of 0 against"},
+		"worse counts":         {cluster.MetricCountError, 2_000_000, 10, "has a count_error of 2 against"},
+		"better counts":        {cluster.MetricCountError, 0, 10, ""},
+		"lost class":           {cluster.MetricRecall, 500_000, 4, `has lost the class "rare": of 12, it finds 4 against 10`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			prepare := func(r registry) {
+				evaluate := func(version uint64, score cluster.Score, found int64) {
+					finish := r.startEvaluation(version, testSpec, 0.9)
+					finish.Result.Metrics[c.metric] = score
+					finish.Result.Classes = []cluster.ClassCount{{Name: "rare", Labeled: 12, Found: found}}
+					r.must(finish)
+				}
+				evaluate(1, 500_000, 10)
+				evaluate(2, c.score, c.found)
+			}
+			stored := newGuardedRegistry(t) // as 0.3.0 wrote it
+			prepare(stored)
+			stored.must(moveTo(2))
+
+			r := newRegistry(t)
+			r.must(&SetAliasRequirement{Model: "m", Alias: "prod", Requirement: &cluster.AliasRequirement{
+				Spec: testSpec, DataDigest: digestOf(1), Metric: "accuracy", Min: new(cluster.Score(0)),
+				Tolerance: new(cluster.Score(50_000)), KeepClasses: true,
+			}})
+			prepare(r)
+			if c.refusal == "" {
+				r.must(moveTo(2))
+			} else {
+				r.rejected(moveTo(2), c.refusal)
+			}
+		})
+	}
 }

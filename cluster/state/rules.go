@@ -71,11 +71,19 @@ func needsFifthRules(c Command) bool {
 	case *RegisterJob:
 		return jobNeedsFifthRules(c.Job)
 	case *StartModelEvaluation:
-		return jobNeedsFifthRules(c.Job) || c.Spec.Queue || c.Spec.Settings.Resources != ""
+		return jobNeedsFifthRules(c.Job) || specNeedsFifthRules(&c.Spec)
+	case *SetAliasRequirement:
+		r := c.Requirement
+		return r != nil && (r.Tolerance != nil || r.KeepClasses || specNeedsFifthRules(&r.Spec))
 	case *FinishJobOutput:
 		return true
 	}
 	return false
+}
+
+func specNeedsFifthRules(s *cluster.EvaluationSpec) bool {
+	newSettings := s.Settings.Resources != "" || s.Settings.Threshold != "" || s.Settings.Scoring != 0
+	return newSettings || s.Queue || s.Workers != 0 || s.NewClasses
 }
 
 func jobNeedsFifthRules(j *cluster.Job) bool {

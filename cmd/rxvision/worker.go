@@ -103,6 +103,9 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 	identityFlags(cmd, &identity)
 	f.StringVar(&work.block, "batch", "", "inputs to run the model over instead of serving it, as JSON (used by agents)")
 	f.StringVar(&work.digest, "digest", "", "digest of the model's version, for --batch (used by agents)")
+	f.StringVar(&work.list, "batch-list", "", "file that names the inputs for --batch (used by evaluations)")
+	f.StringVar(&work.action, "batch-action", "",
+		"what --batch does instead of writing rows: describe, tensors or time (used by evaluations)")
 	f.BoolVar(&check, "check", false, "load the model, print its metadata and exit")
 	f.StringVar(&probe, "probe", "", "execution provider to test instead of serving a model (used by agents)")
 	f.BoolVar(&selfTest, "self-test", false, "test the provider with a built-in model (used by rxvision doctor --gpu)")
@@ -113,7 +116,7 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 }
 
 // batchFlags hold the work of a task with the block "batch".
-type batchFlags struct{ block, digest string }
+type batchFlags struct{ block, digest, list, action string }
 
 func (b *batchFlags) run(cmd *cobra.Command, c *worker.Config) error {
 	var block map[string]string
@@ -129,7 +132,7 @@ func (b *batchFlags) run(cmd *cobra.Command, c *worker.Config) error {
 		return err
 	}
 	completeWorker(cmd, c)
-	work := offline.Config{Spec: *spec, Digest: b.digest, Progress: cmd.OutOrStdout()}
+	work := offline.Config{Spec: *spec, Digest: b.digest, List: b.list, Action: b.action, Progress: cmd.OutOrStdout()}
 	if err := offline.RunWithWorker(cmd.Context(), work, *c, log); err != nil {
 		fmt.Fprintln(cmd.ErrOrStderr(), err)
 		if errors.Is(err, offline.ErrInterrupted) {

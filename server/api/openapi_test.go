@@ -115,7 +115,7 @@ var operations = map[string]operation{
 	"PUT /v1/models/:model/versions/:version/evaluations":     {"", apitype.EvaluationRequest{}, apitype.EvaluationJob{}},
 	"GET /v1/models/:model/versions/:version/evaluations/:id": {"", nil, apitype.EvaluationDetails{}},
 
-	"PUT /v1/models/:model/alias/:alias/requirement":    {"", apitype.RequirementRequest{}, cluster.AliasRequirement{}},
+	"PUT /v1/models/:model/alias/:alias/requirement":    {"", apitype.RequirementRequest{}, apitype.RequirementResponse{}},
 	"DELETE /v1/models/:model/alias/:alias/requirement": {},
 
 	"GET /v1/files/:digest": {"model version expires key signature", nil, binary{}},

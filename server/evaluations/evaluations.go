@@ -3,6 +3,9 @@
 // A result can open an alias, so no user may influence it. The planner writes the job and stores its code.
 // The state machine discards the result of a job that anybody has changed, and the API refuses to exec into it. The job
 // cannot report either: the leader reads the result from the files that the job has left.
+//
+// A job may take predictions from the files of other jobs, which users can delete and replace. So those count only by
+// their digest: one that an earlier result has recorded, or that the evaluation's own workers have left.
 package evaluations
 
 import (
@@ -12,12 +15,14 @@ import (
 	"fmt"
 	"log/slog"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/jobgen"
 	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
@@ -27,7 +32,7 @@ import (
 
 const (
 	pollInterval = 500 * time.Millisecond
-	maxResult    = 16 << 10 // bytes
+	maxResult    = 2 << 20 // bytes
 	maxDetails   = 32 << 20
 )
 
@@ -177,15 +182,52 @@ func (s *Service) readResult(
 	if err != nil {
 		return nil, err
 	}
+	if err := s.checkWorkers(ctx, snap, job, text); err != nil {
+		return nil, err
+	}
 	result.Files = cluster.JobPrefix + job.ID + "@" + c.ID()
 	return result, nil
 }
 
+// checkWorkers returns an error unless the predictions that a job's result has taken from workers are those of the job
+// that was registered with it.
+func (s *Service) checkWorkers(ctx context.Context, snap *state.Snapshot, job *cluster.Job, result []byte) error {
+	var taken struct{ FromWorkers []string }
+	if err := json.Unmarshal(result, &taken); err != nil {
+		return err
+	}
+
+	predictor := cluster.JobKey{Namespace: job.Namespace, ID: job.ID + cluster.PredictorSuffix}
+	genuine := map[string]bool{}
+	for _, set := range snap.JobCheckpointSets(predictor) {
+		c := set.Head()
+		if c == nil || c.JobIndex != job.JobModifyIndex {
+			continue
+		}
+		text, err := s.Trees.ReadFile(ctx, set.Key, c, jobgen.ResultFile, maxResult)
+		if err != nil {
+			return err
+		}
+		var left struct{ Predictions string }
+		if err := json.Unmarshal(text, &left); err != nil {
+			return err
+		}
+		genuine[left.Predictions] = true
+	}
+
+	if slices.ContainsFunc(taken.FromWorkers, func(digest string) bool { return !genuine[digest] }) {
+		return fmt.Errorf("job %q or its files were changed", predictor.ID)
+	}
+	return nil
+}
+
 func parseResult(text []byte) (*cluster.EvaluationResult, error) {
 	var r struct {
-		DataDigest, Main string
-		Inputs, Failed   int64
-		Metrics          map[string]float64
+		DataDigest, Main     string
+		Inputs, Failed       int64
+		Metrics              map[string]float64
+		Classes              []cluster.ClassCount
+		Ignored, Predictions string
 	}
 	if err := json.Unmarshal(text, &r); err != nil {
 		return nil, err
@@ -194,12 +236,26 @@ func parseResult(text []byte) (*cluster.EvaluationResult, error) {
 	if !hasMain || len(r.Metrics) > cluster.MaxEvaluationMetrics || !digestPattern.MatchString(r.DataDigest) {
 		return nil, errors.New("it lacks its main metric or the digest of the data")
 	}
+	if len(r.Classes) > cluster.MaxEvaluationClasses {
+		return nil, fmt.Errorf("it counts more than %d classes", cluster.MaxEvaluationClasses)
+	}
+
+	const maxName, maxCountError = 40, 1e9
+	for i, c := range r.Classes {
+		r.Classes[i].Name = errtext.ClipTo(c.Name, maxName)
+	}
 	out := &cluster.EvaluationResult{
 		DataDigest: r.DataDigest, Inputs: r.Inputs, Failed: r.Failed, Main: r.Main, Metrics: map[string]cluster.Score{},
+		Classes: r.Classes, Ignored: errtext.ClipTo(r.Ignored, cluster.MaxEvaluationText),
+		Predictions: digestPattern.FindString(r.Predictions),
 	}
 	for name, value := range r.Metrics {
-		if !metricPattern.MatchString(name) || value < 0 || value > 1 {
-			return nil, fmt.Errorf("metric %.40q is %g, not a number from 0 to 1", name, value)
+		highest := 1.0
+		if name == cluster.MetricCountError {
+			highest = maxCountError
+		}
+		if !metricPattern.MatchString(name) || value < 0 || value > highest {
+			return nil, fmt.Errorf("metric %.40q is %g, not a number from 0 to %g", name, value, highest)
 		}
 		out.Metrics[name] = cluster.ScoreOf(value)
 	}

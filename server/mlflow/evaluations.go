@@ -112,7 +112,7 @@ func (b *Bridge) publish(
 		if err != nil {
 			return err
 		}
-		if kept {
+		if kept && e.Spec.Settings.Threshold == "" {
 			key := fmt.Sprintf("%s.%.12s.%s", tagEvaluation, e.Result.DataDigest[len("sha256:"):], e.Result.Main)
 			s.tag(ctx, imported.From.Version, key, e.Result.Metrics[e.Result.Main].String())
 		}

@@ -65,6 +65,8 @@ type Caller struct {
 	Submitter cluster.Submitter
 	// Admit checks a job as if the caller had written it. It also pins the job's data.
 	Admit func(*cluster.Job) (warnings []string, err error)
+
+	keepsScoring bool // the servers repeat a stored evaluation
 }
 
 // A Purpose is what a plan is made for.
@@ -97,6 +99,7 @@ type draft struct {
 	program    *program                    // our own code, if the job runs that
 	output     *cluster.JobOutput          // set if the job's files become a model version
 	evaluation *state.StartModelEvaluation // set if the job's result is recorded as an evaluation
+	workers    []group                     // that predict for the evaluation, in a job of their own
 	deploy     *apitype.DeployPlan
 	remembered *apitype.JobRequest // replaces the request in the job
 	fits       bool                // the job needs nothing that it does not have already
@@ -271,6 +274,11 @@ func (p *Plan) submit(ctx context.Context) (jobID, evalID string, err error) {
 	}
 	if err := p.storeProgram(ctx); err != nil {
 		return "", "", err
+	}
+	if d.workers != nil {
+		if err := p.addPredictor(); err != nil {
+			return "", "", err
+		}
 	}
 
 	p.job.Request = toJSON(cmp.Or(d.remembered, p.request))

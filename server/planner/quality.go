@@ -8,9 +8,12 @@ import (
 	"maps"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode"
+
+	"github.com/google/uuid"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -22,12 +25,90 @@ import (
 
 // evaluate returns a job that scores a version on labeled data.
 func (s *scope) evaluate(r *apitype.EvaluateRequest) (*draft, error) {
-	d, err := s.qualityJob(r, "evaluate", 1, nil)
+	switch {
+	case r.Workers < 0 || r.Workers > cluster.MaxEvaluationWorkers:
+		return nil, invalid("--workers %d: use 1 to %d", r.Workers, cluster.MaxEvaluationWorkers)
+	case r.Workers > 1 && s.purpose == ToPrint:
+		return nil, invalid("--workers needs two jobs, and --print shows one: remove either flag")
+	}
+	if t, err := strconv.ParseFloat(cmp.Or(r.Settings.Threshold, "1"), 64); err != nil || !(t >= 0.001 && t <= 1) {
+		return nil, invalid("--threshold %.40q: use a number from 0.001 to 1", r.Settings.Threshold)
+	}
+	_, v, err := s.findVersion(r.Model)
 	if err != nil {
 		return nil, err
 	}
 
-	// A promotion repeats the evaluation from its spec; see RequestFor.
+	spec := s.evaluationSpec(r)
+	flags := map[string]string{"threshold": spec.Settings.Threshold, "scoring": strconv.Itoa(spec.Settings.Scoring)}
+	if spec.NewClasses {
+		flags["new-classes"] = "accept"
+	}
+	var sources []cluster.DataSource
+	if earlier := s.earlierPredictions(v, &spec); earlier != nil {
+		flags["earlier"] = earlier.Predictions
+		sources = []cluster.DataSource{{Name: "earlier", Source: earlier.Files}}
+	}
+	d, err := s.qualityJob(r, "evaluate", 1, flags, sources...)
+	if err != nil {
+		return nil, err
+	}
+
+	for i := range spec.Workers {
+		flags["shard"], flags["shards"] = strconv.Itoa(i), strconv.Itoa(spec.Workers)
+		worker, err := s.qualityJob(r, "evaluate", 1, flags, sources...)
+		if err != nil {
+			return nil, err
+		}
+		g := worker.file.Groups[0]
+		g.Name = numbered("worker", i, spec.Workers)
+		d.workers = append(d.workers, g)
+	}
+	d.evaluation = &state.StartModelEvaluation{Model: v.Model, Version: v.Version, Spec: spec}
+	return d, s.snap.Supports(d.evaluation)
+}
+
+// earlierPredictions returns a result whose predictions an evaluation can reuse, or nil. They must come from the same
+// kind of task and the same pool, because its nodes are trusted with them.
+func (s *scope) earlierPredictions(v *cluster.ModelVersion, spec *cluster.EvaluationSpec) *cluster.EvaluationResult {
+	suits := func(e *cluster.ModelEvaluation) bool {
+		if e.Result == nil || e.Result.Predictions == "" {
+			return false
+		}
+		sameTask := e.Spec.Settings.Resources == spec.Settings.Resources && e.Spec.NodePool == spec.NodePool
+		_, files, err := s.snap.Input(s.Namespace, e.Result.Files)
+		isStored := err == nil && files.JobIndex == e.JobIndex
+		return sameTask && isStored
+	}
+	sameData := func(e *cluster.ModelEvaluation) bool { return e.Spec.Data == spec.Data && suits(e) }
+	if e := cmp.Or(v.LastEvaluation(sameData), v.LastEvaluation(suits)); e != nil && s.purpose == ToSubmit {
+		return e.Result
+	}
+	return nil
+}
+
+// addPredictor adds the job with an evaluation's workers. The evaluation's own job waits for it, and gets its files.
+func (p *Plan) addPredictor() error {
+	d := *p.draft
+	d.file.Name += cluster.PredictorSuffix
+	d.file.Groups = d.workers
+	job, _, err := p.admit(&d)
+	if err != nil {
+		return err
+	}
+
+	p.job.After = []string{job.ID}
+	scorer := p.job.TaskGroups[0].Workspace
+	for _, g := range job.TaskGroups {
+		g.Workspace.Tenant |= cluster.TrustedTenant
+		scorer.Data = append(scorer.Data, cluster.DataSource{Name: g.Name, Source: cluster.JobPrefix + job.ID + "/" + g.Name})
+	}
+	d.evaluation.Predictor = &state.RegisterJob{Job: job, EnforceIndex: true, EvalID: uuid.NewString()}
+	return nil
+}
+
+// evaluationSpec returns the spec from which a promotion repeats an evaluation; see RequestFor.
+func (s *scope) evaluationSpec(r *apitype.EvaluateRequest) cluster.EvaluationSpec {
 	other := updated(apitype.Resources{}, s.resources)
 	spec := cluster.EvaluationSpec{
 		Data: r.Data, Secrets: r.Secrets, Settings: r.Settings,
@@ -38,8 +119,18 @@ func (s *scope) evaluate(r *apitype.EvaluateRequest) (*draft, error) {
 	if other != (apitype.Resources{}) {
 		spec.Settings.Resources = toJSON(other)
 	}
-	d.evaluation = &state.StartModelEvaluation{Model: d.version.Model, Version: d.version.Version, Spec: spec}
-	return d, s.snap.Supports(d.evaluation)
+	if r.Workers > 1 {
+		spec.Workers = r.Workers
+	}
+
+	if !s.keepsScoring {
+		spec.Settings.Scoring = cluster.ServedScoring
+	}
+	if s.snap.Supports(&state.StartModelEvaluation{Spec: spec}) != nil { // during an upgrade
+		spec.Settings.Scoring = 0
+	}
+	spec.NewClasses = r.NewClasses && spec.Settings.Scoring != 0
+	return spec
 }
 
 // RequestFor returns the request that evaluates a version with a stored spec.
@@ -56,6 +147,7 @@ func RequestFor(v *cluster.ModelVersion, spec cluster.EvaluationSpec) (*apitype.
 	settings.MemoryMiB, settings.Resources = 0, ""
 	req.Evaluate = &apitype.EvaluateRequest{
 		Model: versionRef(v), Data: spec.Data, Secrets: spec.Secrets, Settings: settings,
+		Workers: spec.Workers, NewClasses: spec.NewClasses,
 	}
 	return req, nil
 }
@@ -76,7 +168,7 @@ func (p *Planner) Evaluate(
 	}
 
 	admit := func(j *cluster.Job) ([]string, error) { return nil, snap.PinData(j) }
-	plan, err := p.Plan(ctx, Caller{Namespace: namespace, ACL: acl.All, Admit: admit}, req, ToSubmit)
+	plan, err := p.Plan(ctx, Caller{Namespace: namespace, ACL: acl.All, Admit: admit, keepsScoring: true}, req, ToSubmit)
 	if err != nil {
 		return "", err
 	}
@@ -89,6 +181,8 @@ func (s *scope) optimize(r *apitype.OptimizeRequest) (*draft, error) {
 	switch {
 	case value(s.resources.GPUs) != 0:
 		return nil, invalid("--gpus: an optimization measures the speed on CPUs: remove the flag")
+	case r.Workers > 1 || r.NewClasses || r.Settings.Threshold != "":
+		return nil, invalid("Workers, NewClasses and Threshold apply only to an evaluation: remove them")
 	case r.Tolerance <= 0 || r.Tolerance >= 1:
 		return nil, invalid("--tolerance %g: use a number between 0 and 1; one point of accuracy is 0.01", r.Tolerance)
 	case r.Agreement < 0 || r.Agreement >= 1:
@@ -100,7 +194,7 @@ func (s *scope) optimize(r *apitype.OptimizeRequest) (*draft, error) {
 		}
 	}
 
-	workers := max(len(r.Recipes), 2) + 2 // with the original and the calibration
+	const workers = 4 // quantizing holds several copies of the model
 	d, err := s.qualityJob(&r.EvaluateRequest, "optimize", workers, map[string]string{
 		"recipes": strings.Join(r.Recipes, ","), "tolerance": fmt.Sprint(r.Tolerance), "agreement": fmt.Sprint(r.Agreement),
 	})
@@ -133,7 +227,7 @@ func optimized(ctx context.Context, files *tree.Contents) (*product, error) {
 // qualityJob returns a job in which a script of jobgen.Quality starts some workers for a model. The job runs no code
 // that a user can choose, so of the secrets it takes only those for a bucket.
 func (s *scope) qualityJob(
-	r *apitype.EvaluateRequest, script string, workers int, ownFlags map[string]string,
+	r *apitype.EvaluateRequest, script string, workers int, ownFlags map[string]string, more ...cluster.DataSource,
 ) (*draft, error) {
 	const (
 		dataDir   = "data"
@@ -156,7 +250,7 @@ func (s *scope) qualityJob(
 		"columns": r.Settings.Columns, "class-names": r.Settings.ClassNames,
 	}
 	maps.Copy(flags, ownFlags)
-	data, dataErr := s.dataList(cluster.DataSource{Name: dataDir, Source: r.Data})
+	data, dataErr := s.dataList(append([]cluster.DataSource{{Name: dataDir, Source: r.Data}}, more...)...)
 	if err := cmp.Or(dataErr, checkEvaluation(r, flags), s.checkSecrets(r.Secrets)); err != nil {
 		return nil, err
 	}
@@ -169,7 +263,7 @@ func (s *scope) qualityJob(
 	}
 	g := commandGroup(command, data)
 	g.Meta[cluster.MetaStuckAfter] = time.Hour.String()
-	g.TaskMeta = map[string]string{cluster.MetaWorker: versionRef(v)}
+	g.TaskMeta = map[string]string{cluster.MetaWorker: versionRef(v), cluster.ListsInputsKey: "true"}
 
 	return &draft{
 		file: jobFile{

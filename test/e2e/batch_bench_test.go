@@ -25,7 +25,7 @@ import (
 )
 
 // TestBenchBatch writes out/bench/batch.json. Each part can run alone, and then replaces
-// only its own figures. BATCH_PHOTOS and BATCH_ROWS make it smaller.
+// only its own figures. BATCH_PHOTOS, BATCH_ROWS and BATCH_CLASSIFIED make it smaller.
 func TestBenchBatch(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("bench-batch"))
 	figures := map[string]float64{}
@@ -35,6 +35,10 @@ func TestBenchBatch(t *testing.T) {
 	t.Run("photos", func(t *testing.T) { benchPhotos(t, figures) })
 	t.Run("memory", func(t *testing.T) { benchBatchMemory(t, figures) })
 	t.Run("optimize", func(t *testing.T) { benchOptimize(t, figures) })
+	t.Run("evaluate", func(t *testing.T) {
+		t.Run("time", func(t *testing.T) { benchEvaluationTime(t, figures) })
+		t.Run("memory", func(t *testing.T) { benchEvaluationMemory(t, figures) })
+	})
 	writeFigures(t, "batch", figures)
 	for _, name := range slices.Sorted(maps.Keys(figures)) {
 		t.Logf("%-45s %.2f", name, figures[name])
@@ -237,24 +241,29 @@ func (p *platform) pids() []int {
 	return append(slices.Collect(maps.Keys(p.processes())), p.cmd.Process.Pid)
 }
 
-// peaks holds the highest proportional set size of all processes together, and of a batch worker, in MiB.
-type peaks struct{ all, worker float64 }
+// peaks holds the highest proportional set size of all processes together, of a batch worker, and of the task of an
+// evaluation, in MiB.
+type peaks struct{ all, worker, evaluation float64 }
 
 // sampleMemory waits for a command. It samples that, some other processes, and all their descendants.
 func sampleMemory(c *call, every time.Duration, others func() []int) (peak peaks) {
 	for {
-		sum := 0.0
+		var sum, evaluation float64
 		for _, pid := range processTree(append(others(), c.cmd.Process.Pid)...) {
 			rollup, _ := os.ReadFile(fmt.Sprintf("/proc/%d/smaps_rollup", pid)) // it may have ended
 			_, rest, _ := strings.Cut(string(rollup), "\nPss:")
 			var kib float64
 			_, _ = fmt.Sscan(rest, &kib)
 			sum += kib / 1024
+			if isEvaluation(pid) {
+				evaluation += kib / 1024
+			}
 			if isBatchWorker(pid) {
 				peak.worker = max(peak.worker, kib/1024)
 			}
 		}
 		peak.all = max(peak.all, sum)
+		peak.evaluation = max(peak.evaluation, evaluation)
 
 		select {
 		case <-c.done:

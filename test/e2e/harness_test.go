@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -99,6 +100,8 @@ type platform struct {
 	addrs map[string]string   // flag → address
 	user  *syscall.Credential // nil means that of the test
 
+	program string // default: binary
+
 	cmd *exec.Cmd
 	out *output
 }
@@ -185,7 +188,7 @@ func (p *platform) gateway() string { return "http://" + p.addrs["gateway-addr"]
 func (p *platform) launch() {
 	p.t.Helper()
 	p.out = &output{}
-	p.cmd = exec.Command(binary, append([]string{"dev", "--data-dir", p.data}, p.flags()...)...)
+	p.cmd = exec.Command(cmp.Or(p.program, binary), append([]string{"dev", "--data-dir", p.data}, p.flags()...)...)
 	p.cmd.Dir = root
 	if p.user != nil {
 		p.cmd.Dir = filepath.Dir(p.data)

@@ -123,7 +123,7 @@ func TestQualityGuardsAnAlias(t *testing.T) {
 	require := fmt.Sprintf("model require m production s3::%s/%s/data --secrets nomad/jobs --max-drop 0.01",
 		endpoint, s3BucketName)
 	owner.run(0, require).has(t, "accuracy 1.0000", "requires accuracy at most 0.01 below")
-	owner.run(0, "model evaluate m --print", rxtest.Path("examples/fashion/images")).has(t, `rx_worker = "m:1"`)
+	owner.run(0, "model evaluate m --print", rxtest.Path("examples/fashion/images")).matches(t, `rx_worker += "m:1"`)
 	engineer.run(1, "model require m production --remove").has(t, "Permission denied")
 	engineer.run(1, "model alias m production").has(t, "first remove that")
 

@@ -82,7 +82,7 @@ if [ -z "$standby" ]; then
 	promote >/dev/null
 	await "the import from MLflow" nomad job run -detach serve.nomad.hcl
 	rxvision model require products champion "$DATA" --annotations test.csv --min 0.5 --spot --node-pool spot \
-		&>"$HOME/require.log" || { cat "$HOME/require.log" >&2; exit 1; }
+		--allow-lost-classes &>"$HOME/require.log" || { cat "$HOME/require.log" >&2; exit 1; }
 	say "$(grep -o 'products:1: accuracy [0-9.]*' "$HOME/require.log"); the alias now needs an evaluation"
 	await "the first answer" curl -fsS -o "$HOME/answer" -H @"$HOME/header" \
 		--data-binary @"$DATA/photos/0000-9.png" "https://$address:9443/v1/models/products/classify?seller_id=30"

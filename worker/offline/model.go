@@ -51,12 +51,8 @@ type model struct {
 // describe decides what the model takes. It refuses settings that do not apply to that.
 func describe(ctx context.Context, c *Config) (*model, error) {
 	m := &model{Config: c, together: 1, partRows: usualPartRows, extensions: []string{".parquet", ".jsonl", ".ndjson"}}
-	text, err := m.call(ctx, http.MethodGet, "/v2/models/"+c.Model, nil)
-	if err == nil {
-		err = json.Unmarshal(text, &m.meta)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("get the model's metadata: %w", err)
+	if err := m.readMetadata(ctx); err != nil {
+		return nil, err
 	}
 	if c.Columns != "" {
 		m.columns = strings.Split(c.Columns, ",")
@@ -66,6 +62,9 @@ func describe(ctx context.Context, c *Config) (*model, error) {
 	isTable := m.columns != nil || batch.TableFormat(c.Input) != ""
 	texts := task.OfTexts(m.meta.Properties)
 	switch refusal := m.meta.Properties[vision.KeyRefusal]; {
+	case m.meta.Properties[vision.KeyFeatures] != "" && c.List != "":
+		m.takeFeatures()
+		return m, nil
 	case m.meta.Properties[vision.KeyFeatures] != "":
 		return nil, errors.New("the model takes features, which only a gateway reads: send its requests there")
 	case record != nil && !isTable:
@@ -80,6 +79,17 @@ func describe(ctx context.Context, c *Config) (*model, error) {
 		return m, m.takeTexts(task.Names(texts))
 	}
 	return m, m.takeColumns()
+}
+
+func (m *model) readMetadata(ctx context.Context) error {
+	text, err := m.call(ctx, http.MethodGet, "/v2/models/"+m.Model, nil)
+	if err == nil {
+		err = json.Unmarshal(text, &m.meta)
+	}
+	if err != nil {
+		return fmt.Errorf("get the model's metadata: %w", err)
+	}
+	return nil
 }
 
 func (m *model) takePhotos(record *vision.Record) error {
@@ -251,7 +261,7 @@ func (m *model) predictTogether(ctx context.Context, inputs []*input) (rows []*R
 	if oip.StatusOf(err) == http.StatusUnprocessableEntity { // as when a decoder was killed for another photo's memory
 		answer, err = m.call(ctx, http.MethodPost, m.path, m.body(contents))
 	}
-	if status := oip.StatusOf(err); status != 0 && status != http.StatusServiceUnavailable {
+	if status := oip.StatusOf(err); m.blamesInput(status) {
 		return nil, badInput{err}
 	}
 	if err != nil {
@@ -263,12 +273,23 @@ func (m *model) predictTogether(ctx context.Context, inputs []*input) (rows []*R
 	return rows, nil
 }
 
+// blamesInput reports whether a response's status becomes the error of a row.
+func (m *model) blamesInput(status int) bool {
+	if status == http.StatusTooManyRequests || status == http.StatusGatewayTimeout {
+		return m.List == "" // a score must not depend on the node's load
+	}
+	return status != 0 && status != http.StatusServiceUnavailable
+}
+
 // call sends a request to the worker, and repeats it while the worker has no room.
 func (m *model) call(ctx context.Context, method, path string, body []byte) ([]byte, error) {
 	for start := time.Now(); ; {
 		request, err := http.NewRequestWithContext(ctx, method, m.Worker.BaseURL+path, bytes.NewReader(body))
 		if err != nil {
 			return nil, err
+		}
+		if path == m.inferPath() { // see inferBody
+			request.Header.Set(oip.HeaderLength, strconv.Itoa(bytes.IndexByte(body, '\n')+1))
 		}
 		response, err := m.Worker.HTTP.Do(request)
 		if err != nil {

@@ -49,6 +49,10 @@ type Config struct {
 	Parallel       int         // requests at a time
 	Progress       io.Writer
 
+	// Only a command can set these, with its own rights. They are not in the Spec, which a job's author writes.
+	List   string // a file with a listEntry in each line, which replaces the files of Input
+	Action string // see act; "" to write rows
+
 	partRows int  // for tests; 0 lets the task decide
 	literal  bool // see keepOldMeaning
 }
@@ -67,6 +71,9 @@ type runner struct {
 // Run does the work of one shard. It returns nil only if every input of the shard has its row.
 func Run(ctx context.Context, c Config) (err error) {
 	r := &runner{Config: c, start: time.Now()}
+	if c.Action != "" {
+		return act(ctx, &c)
+	}
 	if r.model, err = describe(ctx, &c); err != nil {
 		return err
 	}
@@ -127,7 +134,7 @@ func (r *runner) work(ctx context.Context, source *source) error {
 		defer close(parts)
 		defer close(requests)
 		p := &planner{runner: r, parts: parts, requests: requests}
-		return p.plan(ctx, r.own(source.inputs(ctx, true)))
+		return p.plan(ctx, r.own(source.chosen(ctx, true)))
 	})
 	memory := semaphore.NewWeighted(maxHeldBytes)
 	for range r.Parallel {
@@ -159,7 +166,7 @@ func (r *runner) own(all iter.Seq2[*input, error]) iter.Seq2[*input, error] {
 // count sets r.total. It lists the inputs a second time, so that the work need not wait or hold them.
 func (r *runner) count(ctx context.Context, source *source) {
 	n := int64(0)
-	for _, err := range r.own(source.inputs(ctx, false)) {
+	for _, err := range r.own(source.chosen(ctx, false)) {
 		if err != nil {
 			return // the work reports it
 		}

@@ -37,7 +37,7 @@ func (r *qualityFlags) add(cmd *cobra.Command) {
 	f := cmd.Flags()
 	s := &r.request.Settings
 	f.StringVar(&s.Annotations, "annotations", "", "path in the data of the file with the labels (default: the only one)")
-	f.StringVar(&s.Split, "split", "", "part of YOLO's data (default: val)")
+	f.StringVar(&s.Split, "split", "", "part of YOLO's data (default: val), or name of the tables to read, such as test")
 	f.StringVar(&s.LabelColumn, "label-column", "", "column of a table with the classes (default: label)")
 	f.StringVar(&s.Columns, "columns", "",
 		"column with the photos or texts, or columns with the values of the model's only input, separated by commas")
@@ -47,6 +47,11 @@ func (r *qualityFlags) add(cmd *cobra.Command) {
 		"path of a stored variable, such as nomad/jobs, whose AWS_* items open the bucket; repeatable")
 	AddResourceFlags(f, &r.job, "from the model")
 	r.Add(cmd)
+}
+
+// addWorkers adds the flag that only evaluations have.
+func (r *qualityFlags) addWorkers(cmd *cobra.Command) {
+	cmd.Flags().IntVar(&r.request.Workers, "workers", 0, "number of tasks that share the inputs (default: 1)")
 }
 
 // submit calls session.start in the namespace that owns the model.
@@ -90,6 +95,12 @@ func (r *qualityFlags) submit(cmd *cobra.Command, model, data string) (*session,
 // awaitEvaluation follows an evaluation until the servers have recorded it.
 func (s *session) awaitEvaluation(plan *apitype.JobPlan) (*cluster.ModelEvaluation, error) {
 	ctx := s.cmd.Context()
+	v, _ := s.api.ModelVersion(ctx, plan.Model, plan.Version) // without it, only the workers' output is missing
+	if e := v.Evaluation(plan.JobID); e != nil && e.Spec.Workers > 1 {
+		if err := s.followAside(plan.JobID + cluster.PredictorSuffix); err != nil {
+			return nil, err
+		}
+	}
 	if err := s.followAside(plan.JobID); err != nil {
 		return nil, err
 	}
@@ -119,8 +130,9 @@ func NewEvaluate() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "evaluate MODEL DATA",
 		Short: "Score a model on labeled data, and keep the result with its version",
-		Long: `Runs a job that sends the data to a worker, and scores the answers with scikit-learn or pycocotools.
+		Long: `Runs a job that predicts as "rxvision batch" does, and scores the answers with scikit-learn or pycocotools.
 MODEL is NAME, NAME@ALIAS or NAME:VERSION. Classes are matched by name. An input that fails counts as wrong.
+The predictions are kept, so another threshold or other labels need no second pass.
 
 ` + dataHelp,
 		Example: `  rxvision model evaluate clothes examples/fashion/images
@@ -138,6 +150,11 @@ MODEL is NAME, NAME@ALIAS or NAME:VERSION. Classes are matched by name. An input
 			return r.Print(cmd, e, "%s:%d: %s", plan.Model, plan.Version, evaluationText(e))
 		},
 	}
+	cmd.Flags().StringVar(&r.request.Settings.Threshold, "threshold", "",
+		"probability above which answers count; the result then opens no alias (default: the served one)")
+	cmd.Flags().BoolVar(&r.request.NewClasses, "new-classes", false,
+		"accept classes that the model lacks, and count their inputs as wrong")
+	r.addWorkers(cmd)
 	r.addModes(cmd.Flags())
 	r.add(cmd)
 	return cmd
@@ -153,6 +170,12 @@ func evaluationText(e *cluster.ModelEvaluation) string {
 		if name != r.Main {
 			text += fmt.Sprintf(", %s %.4f", name, r.Metrics[name].Float())
 		}
+	}
+	if threshold := e.Spec.Settings.Threshold; threshold != "" {
+		text += "; at threshold " + threshold
+	}
+	if r.Ignored != "" {
+		text += "; ignored " + show.Printable(r.Ignored)
 	}
 	return fmt.Sprintf("%s; %d inputs, %d failed; data %.19s", text, r.Inputs, r.Failed, r.DataDigest)
 }
@@ -179,16 +202,18 @@ func PrintEvaluations(w io.Writer, m *apitype.ModelInfo) error {
 // NewRequire returns the command `rxvision model require`.
 func NewRequire() *cobra.Command {
 	var (
-		r            qualityFlags
-		req          apitype.RequirementRequest
-		lowest, drop float64
-		remove       bool
+		r                       qualityFlags
+		req                     apitype.RequirementRequest
+		lowest, drop, tolerance float64
+		remove                  bool
 	)
 	cmd := &cobra.Command{
 		Use:   "require NAME ALIAS [DATA]",
 		Short: "Make every promotion of an alias wait for an evaluation",
 		Long: `Evaluates the alias's version, or else the newest, and pins the data and the settings. From then on, the
 alias moves only to a version that reaches --min, and loses at most --max-drop against the current one.
+It must lose no class. A detector must also keep its precision, recall and count error at the served settings,
+within --tolerance. The data may have classes that only a later version knows.
 A promotion starts the missing evaluations and waits for them. A rollback never waits.
 
 This command requires model:require, which no policy shorthand includes, and submit-job in the model's namespace.
@@ -205,23 +230,27 @@ This command requires model:require, which no policy shorthand includes, and sub
 			if cmd.Flags().Changed("max-drop") {
 				req.MaxDrop = &drop
 			}
-			hasLimit := req.Min != nil || req.MaxDrop != nil
+			if cmd.Flags().Changed("tolerance") {
+				req.Tolerance = &tolerance
+			}
+			hasLimit := req != apitype.RequirementRequest{}
 			switch {
 			case remove && len(args) == 2 && !hasLimit:
 				if err := api.RemoveRequirement(cmd.Context(), m.Name, alias); err != nil {
 					return err
 				}
 				return r.Print(cmd, nil, "%s@%s requires nothing", m.Name, alias)
-			case remove || len(args) == 2 || !hasLimit:
-				return errors.New("expected DATA with --min, --max-drop or both, or else only --remove")
-			case !(lowest >= 0 && lowest <= 1 && drop >= 0 && drop <= 1):
-				return errors.New("--min and --max-drop must be from 0 to 1: one point of accuracy is 0.01")
+			case remove || len(args) == 2:
+				return errors.New("expected DATA, or else only --remove")
+			case !(min(lowest, drop, tolerance) >= 0 && max(lowest, drop, tolerance) <= 1):
+				return errors.New("--min, --max-drop and --tolerance must be from 0 to 1: one point of accuracy is 0.01")
 			}
 			if err := cluster.ValidAlias(alias); err != nil {
 				return err
 			}
 
 			req.Version = cmp.Or(m.Aliases[alias], m.LatestVersion)
+			r.request.NewClasses = true
 			r.job.Evaluate = &r.request.EvaluateRequest
 			s, plan, err := r.submit(cmd, fmt.Sprintf("%s:%d", m.Name, req.Version), args[2])
 			if err != nil {
@@ -233,15 +262,12 @@ This command requires model:require, which no policy shorthand includes, and sub
 			}
 
 			req.JobID = plan.JobID
-			required, err := api.Require(cmd.Context(), m.Name, alias, req)
+			required, err := api.SetRequirement(cmd.Context(), m.Name, alias, req)
 			if err != nil {
 				return err
 			}
-			if required.Min == nil && m.Aliases[alias] == 0 {
-				s.out.Notice("warning: the alias has no version to compare with, so it will accept any first one")
-			}
-			if required.Min != nil && e.Result.Metrics[required.Metric] < *required.Min {
-				s.out.Notice("warning: version %d itself is below the minimum", req.Version)
+			for _, warning := range required.Warnings {
+				s.out.Notice("warning: %s", warning)
 			}
 			return r.Print(cmd, required, "%s:%d: %s\n%[1]s@%[4]s requires %[5]s",
 				m.Name, req.Version, evaluationText(e), alias, required)
@@ -249,7 +275,13 @@ This command requires model:require, which no policy shorthand includes, and sub
 	}
 	f := cmd.Flags()
 	f.Float64Var(&lowest, "min", 0, "lowest value of the metric, from 0 to 1 (default: none)")
-	f.Float64Var(&drop, "max-drop", 0, "largest loss against the alias's current version, such as 0.01 (default: any)")
+	f.Float64Var(&drop, "max-drop", 0, fmt.Sprintf(
+		"largest loss against the alias's current version (default: %g, or any with --min)", apitype.DefaultMaxDrop))
+	f.Float64Var(&tolerance, "tolerance", 0, fmt.Sprintf(
+		"largest loss in a detector's precision, recall and count error (default: %g, or --max-drop if that is larger)",
+		apitype.DefaultTolerance))
+	f.BoolVar(&req.AllowLostClasses, "allow-lost-classes", false, "accept a version that no longer finds a class")
+	r.addWorkers(cmd)
 	f.StringVar(&req.Metric, "metric", "", "metric to compare (default: accuracy, map or mask_map)")
 	f.BoolVar(&remove, "remove", false, "remove the requirement")
 	r.add(cmd)

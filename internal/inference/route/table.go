@@ -25,7 +25,7 @@ var Table = build([]Route{
 	infer("classify", v1Model+"/{task}", Photo, Worker),
 	infer(Embeddings, "/v1/embeddings", JSON, Worker|OpenAI),
 	infer(Rerank, "/v1/rerank", JSON, Worker|OpenAI),
-	infer("classify_text", "/v1/classify", JSON, Worker|OpenAI),
+	infer(ClassifyText, "/v1/classify", JSON, Worker|OpenAI),
 	generate(Chat, "/v1/chat/completions", JSON),
 	generate(Completions, "/v1/completions", JSON),
 	generate(Responses, "/v1/responses", JSON),
@@ -80,13 +80,14 @@ var choices = map[string][]string{"task": vision.Tasks}
 
 // Names of the routes that need code of their own.
 const (
-	Infer       = "infer"
-	Chat        = "chat"
-	Completions = "completions"
-	Responses   = "responses"
-	Messages    = "messages"
-	Embeddings  = "embeddings"
-	Rerank      = "rerank"
+	Infer        = "infer"
+	Chat         = "chat"
+	Completions  = "completions"
+	Responses    = "responses"
+	Messages     = "messages"
+	ClassifyText = "classify_text"
+	Embeddings   = "embeddings"
+	Rerank       = "rerank"
 
 	Server         = "server"
 	Live           = "live"

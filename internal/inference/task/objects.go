@@ -84,6 +84,15 @@ const (
 	maxCandidates     = 30_000 // boxes that are checked for overlaps
 )
 
+// ObjectLimits returns the threshold and the most objects that apply to a request without options.
+func (post *Postprocess) ObjectLimits() (threshold float64, topK int) {
+	threshold = yoloThreshold
+	if own, ok := map[Layout]float64{DETR: detrThreshold, Torchvision: 0}[post.Detector]; ok {
+		threshold = own
+	}
+	return valueOr(post.Threshold, threshold), min(cmp.Or(post.TopK, defaultDetections), maxDetections)
+}
+
 // objectTraits returns the traits of a task that finds objects.
 func objectTraits(post *Postprocess, options ...string) Traits {
 	t := Traits{Framing: Letterbox, AlsoAnswers: []string{Classify, "detect"}}

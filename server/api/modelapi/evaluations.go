@@ -84,6 +84,37 @@ func (h *Handlers) setRequirement(r *endpoint.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	required, err := newRequirement(req, e)
+	if err != nil {
+		return nil, err
+	}
+	if err := h.applyRequirement(r, required); err != nil {
+		return nil, err
+	}
+
+	out := &apitype.RequirementResponse{AliasRequirement: *required}
+	warn := func(applies bool, format string, args ...any) {
+		if applies {
+			out.Warnings = append(out.Warnings, fmt.Sprintf(format, args...))
+		}
+	}
+	snap, alias, score := h.snapshot(), r.Params["alias"], e.Result.Metrics[required.Metric]
+	m := cmp.Or(snap.Model(nil, r.Params["model"]), new(cluster.Model))
+	recall, hasRecall := e.Result.Metrics[cluster.MetricRecall]
+	warn(!snap.IsFollowed(m, alias), "no job follows the alias %q, so the requirement guards nothing yet; "+
+		"the model has the aliases %q", alias, slices.Sorted(maps.Keys(m.Aliases)))
+	warn(required.Min == nil && m.Aliases[alias] == 0,
+		"the alias has no version to compare with, so it will accept any first one")
+	warn(required.Min != nil && score < *required.Min, "version %d itself is below the minimum", req.Version)
+	warn(score == 0 || (hasRecall && recall == 0),
+		"version %d scores 0, and nothing can drop below that: check the labels and the threshold", req.Version)
+	warn(e.Spec.Settings.Scoring == 0, "the result is in the form of 0.3.0, so precision, recall and lost classes "+
+		"are not checked: evaluate again when all servers are upgraded")
+	return out, nil
+}
+
+// newRequirement returns the requirement that pins an evaluation's data and settings.
+func newRequirement(req apitype.RequirementRequest, e *cluster.ModelEvaluation) (*cluster.AliasRequirement, error) {
 	required := &cluster.AliasRequirement{
 		Spec: e.Spec, DataDigest: e.Result.DataDigest, Metric: cmp.Or(req.Metric, e.Result.Main),
 	}
@@ -91,7 +122,26 @@ func (h *Handlers) setRequirement(r *endpoint.Request) (any, error) {
 		return nil, endpoint.BadRequest("the evaluation has no metric %q: use %s", errtext.Clip(req.Metric),
 			strings.Join(slices.Sorted(maps.Keys(e.Result.Metrics)), ", "))
 	}
-	for to, from := range map[**cluster.Score]*float64{&required.Min: req.Min, &required.MaxDrop: req.MaxDrop} {
+	if required.Metric == cluster.MetricCountError {
+		return nil, endpoint.BadRequest("a lower %s is better: limit it with --tolerance", required.Metric)
+	}
+
+	if req.Min == nil && req.MaxDrop == nil {
+		req.MaxDrop = new(apitype.DefaultMaxDrop)
+	}
+	if _, findsObjects := e.Result.Metrics[cluster.MetricCountError]; findsObjects {
+		req.Tolerance = cmp.Or(req.Tolerance, new(max(apitype.DefaultTolerance, *cmp.Or(req.MaxDrop, new(0.0)))))
+	} else if req.Tolerance != nil {
+		return nil, endpoint.BadRequest("--tolerance needs a result that counts objects: use --max-drop")
+	}
+	if e.Spec.Settings.Scoring == cluster.ServedScoring {
+		required.KeepClasses = !req.AllowLostClasses
+		required.Spec.NewClasses = true
+	}
+
+	for to, from := range map[**cluster.Score]*float64{
+		&required.Min: req.Min, &required.MaxDrop: req.MaxDrop, &required.Tolerance: req.Tolerance,
+	} {
 		if from != nil && (*from < 0 || *from > 1) {
 			return nil, endpoint.BadRequest("%g is not a number from 0 to 1: one point of accuracy is 0.01", *from)
 		}
@@ -99,7 +149,7 @@ func (h *Handlers) setRequirement(r *endpoint.Request) (any, error) {
 			*to = new(cluster.ScoreOf(*from))
 		}
 	}
-	return required, h.applyRequirement(r, required)
+	return required, nil
 }
 
 func (h *Handlers) deleteRequirement(r *endpoint.Request) (any, error) {

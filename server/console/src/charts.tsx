@@ -24,6 +24,7 @@ function useSurface(element: RefObject<HTMLElement | null>) {
 }
 
 const color = (name: string) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
+const plainAxis = () => ({ stroke: color("muted"), grid: { stroke: color("line"), width: 1 }, ticks: { show: false } });
 
 type Line = [label: string, color: string, values: (number | null)[] | null];
 
@@ -42,7 +43,7 @@ function Chart({ title, traffic, lines }: { title: string; traffic: Schema["cons
 
   useEffect(() => {
     if (!width) return;
-    const axis = { stroke: color("muted"), grid: { stroke: color("line"), width: 1 }, ticks: { show: false } };
+    const axis = plainAxis();
     const days = traffic.Step > 3600;
     const time = (t: number) =>
       new Date(t * 1000).toLocaleString([], days ? { month: "short", day: "numeric" } : { timeStyle: "short" });
@@ -78,6 +79,40 @@ function Chart({ title, traffic, lines }: { title: string; traffic: Schema["cons
   return (
     <figure className="chart">
       <figcaption>{title}</figcaption>
+      <div ref={box} />
+    </figure>
+  );
+}
+
+/** Precision and recall against the threshold. Without a cursor, the legend shows the best threshold. */
+export function ThresholdChart({ version, curve }: { version: number; curve: Schema["apitype.ThresholdCurve"] }) {
+  const box = useRef<HTMLDivElement>(null);
+  const { width, theme } = useSurface(box);
+  useEffect(() => {
+    if (!width) return;
+    const thresholds = curve.Thresholds ?? [];
+    const value: uPlot.Series.Value = (u, v, i) => (v ?? u.data[i][thresholds.indexOf(curve.Best)])?.toFixed(2);
+    const options: uPlot.Options = {
+      width,
+      height: 200,
+      cursor: { y: false, drag: { x: false } },
+      scales: { x: { time: false, range: [0, 1] }, y: { range: [0, 1.02] } },
+      axes: [{ ...plainAxis(), size: 28 }, plainAxis()],
+      series: [
+        { label: "Threshold", value },
+        { label: "Precision", value, stroke: color("used"), width: 2, points: { show: false } },
+        { label: "Recall", value, stroke: color("idle"), width: 2, points: { show: false }, dash: [6, 4] },
+      ],
+    };
+    const plot = new uPlot(options, [thresholds, curve.Precision ?? [], curve.Recall ?? []], box.current!);
+    return () => plot.destroy();
+  }, [width, theme, curve]);
+
+  return (
+    <figure className="chart">
+      <figcaption>
+        Version {version} was scored at {curve.Used}. The best threshold, by F1 score, is {curve.Best}.
+      </figcaption>
       <div ref={box} />
     </figure>
   );

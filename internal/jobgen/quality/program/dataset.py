@@ -2,48 +2,58 @@
 
 import argparse
 import collections
+import collections.abc
 import csv
 import dataclasses
+import functools
 import hashlib
-import io
+import itertools
 import json
 import math
+import operator
 import os
 import re
+import sys
+import tempfile
 from pathlib import Path, PurePosixPath
 
 import pyarrow.parquet
 import yaml
 from PIL import Image
 
-from serving import OBJECT_TASKS, Failure, Refusal
+from serving import OBJECT_TASKS, Failure, Refusal, file_digest
 
 PHOTOS = ".jpg .jpeg .jfif .png .webp .tif .tiff .avif .heic .heif .gif .bmp".split()
 TABLES = [".csv", ".tsv", ".jsonl", ".ndjson", ".parquet"]
 PHOTO_COLUMNS = ["file", "file_name", "filename", "path", "image"]
 EXIF_ORIENTATION = 0x112
+COCO_KEYS = {"id", "image_id", "category_id", "bbox", "area", "iscrowd", "segmentation", "attributes"}
+COCO_OBJECT_LIMIT = 100
+SHARD = re.compile(r"-\d{5}-of-(\d{5})(?:-[0-9a-f]+)?(?=\.\w+$)")  # as in test-00000-of-00002.parquet
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(slots=True)
 class Item:
     """An input. Its truth is a class, a list of COCO's annotations with the class in "name", or None."""
 
     key: str
-    content: object  # a Path, a Failure, or what the model takes
+    content: object  # a Failure, the start of a row as a string, or a photo's Path, which moves to file
     truth: object = None
     size: tuple = None  # width and height of the upright photo, if it has objects
     features: dict = None  # the values for each input that holds features
+    file: str = None  # the photo or the table
+    row: int = None  # in the table
+    id: str = None  # changes with all that the model gets; None for a Failure
 
-    def read(self):
-        if isinstance(self.content, Failure):
-            raise Failure(*self.content.args)
-        return self.content.read_bytes() if isinstance(self.content, Path) else self.content
+    def __post_init__(self):
+        if isinstance(self.content, Path):  # which takes several times the memory
+            self.file, self.content = str(self.content), None
 
     def open(self):
         """Returns the photo, or None if Pillow cannot read it."""
         try:
-            return Image.open(self.content if isinstance(self.content, Path) else io.BytesIO(self.read()))
-        except (OSError, ValueError, Failure, Image.DecompressionBombError):
+            return Image.open(self.file) if self.file else None
+        except (OSError, ValueError, Image.DecompressionBombError):
             return None
 
     def upright_size(self):
@@ -61,6 +71,8 @@ def parser(description):
     p.add_argument("data", type=Path)
     for name in ("annotations", "split", "label-column", "columns", "class-names"):
         p.add_argument("--" + name)
+    p.add_argument("--scoring", type=int, default=1, help="0 scores as release 0.3.0 did")
+    p.add_argument("--new-classes", choices=["accept"])
     return p
 
 
@@ -69,32 +81,72 @@ def some(names, limit=8):
     return ", ".join(map(repr, names[:limit])) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
+class Files(collections.abc.Mapping):
+    """The Path for each relative path. It holds only the latter and a digest, because there may be 500,000."""
+
+    def __init__(self, root):
+        self.root, self.digests = root, {}
+
+    def __getitem__(self, key):
+        if key not in self.digests:
+            raise KeyError(key)
+        return self.root / key
+
+    def __iter__(self):
+        return iter(self.digests)
+
+    def __len__(self):
+        return len(self.digests)
+
+    def digest(self, path):
+        """Returns the digest of any file."""
+        return self.digests.get(path.removeprefix(f"{self.root}/")) or file_digest(path)
+
+
 class Data:
     """The files of a folder, without the hidden ones, by their relative paths."""
 
     def __init__(self, settings):
-        self.settings, self.files = settings, {}
+        self.settings, self.files = settings, Files(settings.data)
+        self.ignored = collections.Counter()  # what the scores leave out, by a plural noun
+        self.labels = {}  # the model's name for each class; see rename_classes
         self._walk(settings.data, "", set())
-        self.by_name = collections.defaultdict(list)
+
+    @functools.cached_property
+    def by_name(self):
+        keys = collections.defaultdict(list)
         for key in self.files:
-            self.by_name[PurePosixPath(key).name].append(key)
+            keys[PurePosixPath(key).name].append(key)
+        return keys
+
+    @functools.cached_property
+    def _temp(self):
+        return tempfile.TemporaryDirectory()
+
+    def _extract(self, photo):
+        """Returns a temporary file with a photo from a table."""
+        path = Path(self._temp.name, hashlib.sha256(photo).hexdigest())
+        path.write_bytes(photo)
+        return path
+
+    def describe_ignored(self):
+        return ", ".join(f"{count} {what}" for what, count in list((+self.ignored).items())[:20])
 
     def _walk(self, folder, prefix, parents):
         if folder.resolve() in parents:
             return
-        for path in sorted(folder.iterdir()):
+        for path in map(folder.joinpath, sorted(os.listdir(folder))):
             if path.name.startswith(".") or path.name == "__MACOSX":
                 continue
             if path.is_dir():
                 self._walk(path, f"{prefix}{path.name}/", parents | {folder.resolve()})
             elif path.is_file():
-                self.files[prefix + path.name] = path
+                self.files.digests[prefix + path.name] = file_digest(path)
 
     def digest(self):
         total = hashlib.sha256()
-        for key, path in sorted(self.files.items()):
-            with path.open("rb") as file:
-                total.update(os.fsencode(key) + b"\0" + hashlib.file_digest(file, "sha256").digest())
+        for key in sorted(self.files):
+            total.update(os.fsencode(key) + b"\0" + self.files.digests[key])
         return "sha256:" + total.hexdigest()
 
     def named(self, suffixes):
@@ -135,17 +187,47 @@ class Data:
             items = self._rows(worker)
         if not items:
             raise Refusal(f"the data has no inputs for a model that takes {worker.takes}")
+
+        for item in items:
+            item.id = item.file and self._identify(item)
         return items
+
+    def _identify(self, item):
+        digest = self.files.digest(item.file)
+        if item.row is not None:
+            return f"{digest.hex()}{os.path.splitext(item.file)[1]}#{item.row:010}"
+        if item.features:
+            digest = hashlib.sha256(digest + repr(item.features).encode()).digest()
+        return digest.hex()
+
+    def the_table(self, candidates):
+        """Returns the only table, of which several files may be the shards, or None. --split chooses by name."""
+        if split := self.settings.split:
+            in_split = [key for key in candidates if split in os.path.splitext(SHARD.sub("", key))[0].split("/")]
+            if candidates and not in_split:
+                raise Refusal(f"the data has no table for the split {split!r}, only {some(candidates)}")
+            candidates = in_split
+        return self.the_only(list({SHARD.sub("-*", key): key for key in candidates}.values()))
+
+    def _shards(self, table):
+        """Returns all files of the split to which a table belongs."""
+        if not (match := SHARD.search(table)) or not self.settings.scoring:
+            return [table]
+        shards = [key for key in self.files if SHARD.sub("-*", key) == SHARD.sub("-*", table)]
+        if len(shards) != int(match[1]):
+            raise Refusal(f"{table} is one of {int(match[1])} files, but the data has {len(shards)}: "
+                          "add the others, or rename it")
+        return shards
 
     def _photos(self, worker):
         wanted = [self.settings.columns] if self.settings.columns else PHOTO_COLUMNS
-        table = self.the_only([key for key in self.named(TABLES) if set(wanted) & set(read_table(self.files[key])[1])])
+        table = self.the_table([k for k in self.named(TABLES) if set(wanted) & set(read_table(self.files[k])[1])])
         if table is None:
             if worker.features:
                 raise Refusal("the model takes features: add a table with the photos, their labels and those features")
             self._refuse_unused("label_column", "columns", "split")
             keys = self.named(PHOTOS)
-            return [Item(key, self.files[key], key.split("/")[0] if "/" in key else None) for key in keys]
+            return [Item(key, self.files[key], sys.intern(key.split("/")[0]) if "/" in key else None) for key in keys]
 
         rows, columns = self._table(table)
         column = next((name for name in wanted if name in columns), None)
@@ -154,24 +236,28 @@ class Data:
                           "name that of the photos with --columns")
         sources = feature_columns(worker, table, columns)
         items = []
-        for key, row, label in rows:
-            value = row.get(column)
+        for file, number, row, label in rows:
+            key, value = f"{file}:{number}", row.get(column)
             if isinstance(value, dict):  # as Hugging Face's datasets store it
                 value = value.get("bytes") or value.get("path")
             if isinstance(value, str):
                 key, value = value, self.photo(value, table)
-            features = {name: [typed(row.get(c), datatype) for c in names] for name, datatype, names in sources}
-            items.append(Item(key, value or Failure(f"column {column!r} is empty"), label, features=features))
+            elif value and isinstance(value, bytes):
+                value = self._extract(value)
+            else:
+                value = Failure(f"column {column!r} has no photo")
+            features = {name: feature_values(row, names, datatype) for name, datatype, names in sources}
+            items.append(Item(key, value, label, features=features or None))
 
-        listed = {item.content for item in items if isinstance(item.content, Path)}
-        left_out = [key for key in self.named(PHOTOS) if self.files[key] not in listed]
+        listed = {item.file for item in items}
+        left_out = [key for key in self.named(PHOTOS) if str(self.files[key]) not in listed]
         if left_out and not self.settings.annotations:
             raise Refusal(f"{table} lists photos, but not {some(left_out, 3)}: to take only its photos, name it with "
                           "--annotations; to take the folders as classes, remove it")
         return items
 
     def _rows(self, worker):
-        table = self.the_only(self.named(TABLES))
+        table = self.the_table(self.named(TABLES))
         if table is None:
             return []
         rows, columns = self._table(table)
@@ -183,21 +269,19 @@ class Data:
         if missing := [name for name in wanted if name not in columns]:
             raise Refusal(f"{table} has no column {some(missing)}, only {some(columns)}: see --columns")
 
-        if worker.takes == "texts":
-            return [Item(key, row.get(wanted[0]), label) for key, row, label in rows]
-        types = [spec["datatype"] for spec in worker.inputs] * len(wanted)
-        return [Item(key, [typed(row.get(name), t) for name, t in zip(wanted, types)], label)
-                for key, row, label in rows]
+        return [Item(f"{file}:{number}", ", ".join(str(row.get(name)) for name in wanted)[:200], label,
+                     file=sys.intern(str(self.files[file])), row=number) for file, number, row, label in rows]
 
     def _table(self, table):
-        """Returns the key, the values and the class of each row, and the names of the columns."""
-        self._refuse_unused("split")
-        print("reading", table)
-        rows, columns = read_table(self.files[table])
+        """Returns an iterator over the file, the number, the values and the class of each row, and the columns."""
+        shards = self._shards(table)
+        print("reading", some(shards))
+        columns = read_table(self.files[table])[1]
         column = self.settings.label_column or "label"
         if self.settings.label_column and column not in columns:
             raise Refusal(f"{table} has no column {column!r}, only {some(columns)}")
-        return [(f"{table}:{i}", row, class_name(row.get(column))) for i, row in enumerate(rows)], columns
+        return ((file, number, row, class_name(row.get(column)))
+                for file in shards for number, row in enumerate(read_table(self.files[file])[0])), columns
 
     def _refuse_unused(self, *names):
         for name in names:
@@ -244,6 +328,7 @@ class Data:
             if image not in items or category not in names:
                 raise Refusal(f"{source} has an annotation of image {image} and category {category}, "
                               "but lacks one of them")
+            self.ignored.update(f"values of the attribute {name!r:.30}" for name in unknown_attributes(a))
             items[image].truth.append({
                 "name": names[category], "bbox": [float(v) for v in a["bbox"]], "iscrowd": int(a.get("iscrowd", 0)),
                 "segmentation": a.get("segmentation") or None,
@@ -286,6 +371,22 @@ class Data:
             if keys := [key for key in self.named(PHOTOS) if key.startswith(place + "/")]:
                 return keys
         raise Refusal(f"{source} names {part!r}, which has no photos in the data: use a path relative to {source}")
+
+
+def unknown_attributes(annotation):
+    """Returns the names of what a COCO annotation sets, and no score considers, such as CVAT's rotation."""
+    values = {name: value for name, value in annotation.items() if name not in COCO_KEYS}
+    if isinstance(annotation.get("attributes"), dict):
+        values.update(annotation["attributes"])
+    return [name for name, value in values.items() if value]
+
+
+def feature_values(row, columns, datatype):
+    """Returns the values for an input with features. Those that are missing or not finite are None."""
+    values = [typed(row.get(name), datatype) for name in columns]
+    if isinstance(values[0], list):
+        values = values[0]
+    return [None if isinstance(v, float) and not math.isfinite(v) else v for v in values]
 
 
 def feature_columns(worker, table, columns):
@@ -344,39 +445,51 @@ def read_document(path):
 
 
 def read_table(path):
-    """Returns the rows of a table as dictionaries, and the names of its columns."""
+    """Returns an iterator over the rows of a table as dictionaries, and the names of its columns."""
+    rows = columns_and_rows(path)
+    return rows, next(rows)
+
+
+def columns_and_rows(path):
     suffix = path.suffix.lower()
     try:
         if suffix == ".parquet":
-            table = pyarrow.parquet.read_table(path)
-            return with_class_names(table), table.column_names
+            with pyarrow.parquet.ParquetFile(path, pre_buffer=False, buffer_size=1 << 20) as table:
+                yield table.schema_arrow.names
+                yield from with_class_names(table)
+            return
         with path.open(encoding="utf-8-sig", newline="") as file:
             if suffix in (".csv", ".tsv"):  # as texts, so that the class 007 stays what it is
                 csv.field_size_limit(1 << 30)
                 reader = csv.DictReader(file, delimiter="," if suffix == ".csv" else "\t")
-                return list(reader), list(reader.fieldnames or [])
-            rows = [dict(json.loads(line)) for line in file if line.strip()]
-            return rows, list(dict.fromkeys(name for row in rows for name in row))
+                yield list(reader.fieldnames or [])
+                yield from reader
+            else:
+                yield list(dict.fromkeys(name for line in file if line.strip() for name in dict(json.loads(line))))
+                file.seek(0)
+                yield from (dict(json.loads(line)) for line in file if line.strip())
     except (ValueError, TypeError, OSError, csv.Error) as error:
         raise Refusal(f"cannot read the table {path.name}: {error}") from None
 
 
 def with_class_names(table):
-    """Returns the rows of a table. Hugging Face's datasets store a class as its position in a list of names."""
-    rows = table.to_pylist()
-    info = json.loads((table.schema.metadata or {}).get(b"huggingface", "{}")).get("info", {})
-    for column, feature in info.get("features", {}).items():
-        if isinstance(feature, dict) and feature.get("_type") == "ClassLabel":
-            names = dict(enumerate(feature["names"]))
-            for row in rows:
-                row[column] = names.get(row[column])
-    return rows
+    """Yields the rows of a Parquet file. Hugging Face's datasets store a class as its position in a list of names."""
+    info = json.loads((table.schema_arrow.metadata or {}).get(b"huggingface", "{}")).get("info", {})
+    classes = {column: dict(enumerate(feature["names"])) for column, feature in info.get("features", {}).items()
+               if isinstance(feature, dict) and feature.get("_type") == "ClassLabel"}
+    for batch in table.iter_batches(64):
+        for row in batch.to_pylist():
+            yield row | {column: names.get(row[column]) for column, names in classes.items()}
 
 
 def class_name(value):
+    if isinstance(value, list):
+        if len(value) > 1:
+            raise Refusal(f"a row has several labels, {some(value)}, but accuracy expects one: keep one for each row")
+        value = value[0] if value else None
     if isinstance(value, float) and (math.isnan(value) or value.is_integer()):  # pandas writes integers with a gap so
         value = None if math.isnan(value) else int(value)
-    return None if value is None or value == "" else str(value)
+    return None if value is None or value == "" else sys.intern(str(value))
 
 
 def typed(value, datatype):
@@ -422,7 +535,7 @@ def match_classes(names, labels):
 
 
 def rename_classes(data, items, worker):
-    """Gives the items' classes the names that the model has for them. Raises Refusal if one is unknown or missing."""
+    """Gives the items' classes the names that the model has for them. Raises Refusal if they cannot be scored."""
     if unlabeled := [item.key for item in items if item.truth is None]:
         raise Refusal(f"{len(unlabeled)} of {len(items)} inputs have no label, such as {some(unlabeled, 3)}: "
                       "see `rxvision model evaluate --help` for the forms of data")
@@ -435,15 +548,20 @@ def rename_classes(data, items, worker):
         if not isinstance(given, dict):
             raise Refusal('--class-names: expected an object such as {"n01440764": "tench"}')
     renamed = {name: str(given.get(name, name)) for name in names}
+    data.labels = {name: name for name in renamed.values()}
 
     if worker.task == "zero-shot":
         worker.candidates = sorted(set(renamed.values()))
     elif worker.labels:
         matches = match_classes(renamed.values(), worker.labels)
-        if unknown := sorted(set(renamed.values()) - set(matches)):
+        unknown = sorted(set(renamed.values()) - set(matches))
+        if unknown and matches and data.settings.new_classes:
+            print(f"warning: this version has no class {some(unknown)}, so it misses all of their examples")
+        elif unknown:
             raise Refusal(f"the model has no class {some(unknown)}; it has {some(worker.labels)}. "
                           "Classes are matched by name, never by position: rename them, or map them with --class-names")
-        renamed = {name: matches[new] for name, new in renamed.items()}
+        data.labels.update(matches)
+        renamed = {name: data.labels[new] for name, new in renamed.items()}
     if changed := [f"{name} = {new}" for name, new in renamed.items() if name != new]:
         print("classes that have another name in the model:", some(changed))
 
@@ -452,3 +570,46 @@ def rename_classes(data, items, worker):
             item.truth = renamed[item.truth]
         else:
             item.truth = [{**a, "name": renamed[a["name"]]} for a in item.truth]
+
+    worker.object_limit = COCO_OBJECT_LIMIT
+    if data.settings.scoring and worker.task in OBJECT_TASKS:
+        worker.object_limit = check_objects(data, items)
+    elif data.settings.scoring and worker.takes == "photos" and not worker.features:
+        check_single_labels(data, items)
+
+
+def check_objects(data, items):
+    """Removes repeated labels, and notes what is ignored. Returns the limit of objects for mAP."""
+    for item in items:
+        different = list({repr(a): a for a in item.truth}.values())
+        data.ignored["objects that are marked as crowds"] += sum(bool(a["iscrowd"]) for a in different)
+        data.ignored["repeated labels"] += len(item.truth) - len(different)
+        item.truth = different
+
+    boxes = [a["bbox"] for item in items for a in item.truth if not a["iscrowd"]]
+    if not boxes:
+        raise Refusal("there is nothing to score, because all labeled objects are marked as crowds: set iscrowd to 0")
+    if all(max(box[2:], default=0) <= 1 for box in boxes):
+        raise Refusal("there is nothing to score, because no labeled box is larger than a pixel: "
+                      "COCO's boxes are in pixels, not fractions, and the photos must be readable")
+
+    most = max(len(item.truth) for item in items)
+    return COCO_OBJECT_LIMIT if most <= COCO_OBJECT_LIMIT else 2 * most  # wrong answers take places too
+
+
+def check_single_labels(data, items):
+    """Removes repeated rows. Raises Refusal for a photo with several labels: the same name and content."""
+    repeated = set()
+    by_id = operator.attrgetter("id")
+    for _, equal in itertools.groupby(sorted(filter(by_id, items), key=by_id), by_id):
+        firsts = {}
+        for item in equal:
+            first = firsts.setdefault(os.path.basename(item.file), item)
+            if first.truth != item.truth:
+                raise Refusal(f"{item.key} has several labels, {first.truth!r} and {item.truth!r}, "
+                              "but accuracy expects one: keep one for each photo")
+            if first is not item and first.key == item.key:
+                repeated.add(id(item))
+
+    data.ignored["repeated labels"] += len(repeated)
+    items[:] = [item for item in items if id(item) not in repeated]

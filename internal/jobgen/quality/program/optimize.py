@@ -1,17 +1,14 @@
 """Finds the fastest int8 version of a model that is as good. Writes result.json, and the model to optimized/."""
 
 import contextlib
+import copy
 import dataclasses
-import itertools
 import json
 import math
 import os
 import random
 import shutil
-import sys
 import tempfile
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -20,14 +17,16 @@ import onnx
 import dataset
 import recipes
 import scores
-from serving import CLIENTS, OBJECT_TASKS, Failure, Refusal, Worker
+import serving
+from serving import OBJECT_TASKS, Failure, Refusal, Worker
 
 COMPARED_TASKS = ("classify", "zero-shot", "detect", "segment", "embed")
 MAX_CALIBRATION, MAX_COMPARED, MIN_INPUTS = 64, 10_000, 8
 MIN_SPEEDUP = 1.1
 # Of ten neighbors, the last is often nearly tied with the next. A good MiniLM keeps 0.89, one with the defaults 0.8.
 AGREEMENT = {"class": 0.9, "objects": 0.9, "neighbors": 0.85}
-ROUNDS, ROUND_SECONDS = 4, 1.0
+ROUNDS, TIMED_INPUTS = 6, 16
+T_99 = 3.365  # for a one-sided bound with 99 % confidence, of 6 rounds
 FOLDS = 10
 Z_95, T_95 = 1.645, 1.833  # for a one-sided bound with 95 % confidence: of many inputs, and of 10 folds
 
@@ -41,18 +40,20 @@ class Candidate:
     margin: float = 0.0  # the true value may be that much lower
     alone: float = 0.0  # requests per second, of one client
     loaded: float = 0.0  # of many
+    gain: float = 1.0  # how many times as fast as the original it is for one client
+    least_gain: float = 1.0  # what the noise leaves of that
 
 
 class Comparison:
     """Compares models with the original, by the task. A model is good enough if its value reaches the floor."""
 
     def __init__(self, original, items, settings):
-        self.task, self.items = original.task, items
-        self.answers = original.answers(items, "original")
+        self.original, self.task, self.items = original, original.task, items
+        self.answers = original.answers(items)
         self.labeled = items[0].truth is not None
         scores.check_answers(original, items, self.answers)
         if self.labeled:
-            result = scores.score(self.task, items, self.answers)
+            result = scores.score(self.original, items, self.answers)
             self.metric, self.value, self.allowed = result.main, result.value, settings.tolerance
             self.count = len(items)
         else:
@@ -68,12 +69,12 @@ class Comparison:
             self.needed = max(self.needed, 10 * scores.NEIGHBORS)  # or any model would find the same ones
 
     def measure(self, candidate):
-        answers = candidate.worker.answers(self.items, candidate.name)
+        answers = candidate.worker.answers(self.items)
         if not self.labeled:
             differences = scores.agreement(self.task, self.answers, answers) if self.count else np.zeros(1)
             candidate.value, bound = differences.mean(), Z_95
         else:
-            candidate.value = scores.score(self.task, self.items, answers).value
+            candidate.value = scores.score(self.original, self.items, answers).value
             differences, bound = self._differences(answers)
         spread = bound * np.std(differences) / math.sqrt(max(1, len(differences) - 1))
         candidate.margin = max(spread, 3 / max(3, self.count))  # n equal answers leave room for 3 in n that differ
@@ -84,8 +85,8 @@ class Comparison:
             return [(scores.best_class(new) == item.truth) - (scores.best_class(old) == item.truth)
                     for item, old, new in zip(self.items, self.answers, answers)], Z_95
         folds = [slice(i, None, FOLDS) for i in range(FOLDS) if dataset.class_names(self.items[i::FOLDS])]
-        return [scores.score(self.task, self.items[f], answers[f]).value
-                - scores.score(self.task, self.items[f], self.answers[f]).value for f in folds], T_95
+        return [scores.score(self.original, self.items[f], answers[f]).value
+                - scores.score(self.original, self.items[f], self.answers[f]).value for f in folds], T_95
 
 
 def read_items(data, worker):
@@ -100,6 +101,8 @@ def read_items(data, worker):
         items = [dataclasses.replace(item, truth=None) for item in items]
     else:
         dataset.rename_classes(data, items, worker)
+        if ignored := data.describe_ignored():
+            print("ignored", ignored)
     if worker.task == "zero-shot" and not worker.candidates:
         worker.task = "embed"
     if len(items) < MIN_INPUTS:
@@ -133,42 +136,37 @@ def readable_copy(source, folder):
     return Path(shutil.copytree(source.parent, folder, copy_function=shutil.copyfile), source.name)
 
 
-def calibration_tensors(worker, items):
-    for item in items:
-        with contextlib.suppress(Failure):
-            yield worker.tensors(item)
-
-
-def rate(worker, items, clients):
-    """Returns the requests per second that some clients get in one round."""
-    def send(inputs):
-        answered = itertools.takewhile(lambda item: worker.answer(item) is not None and time.monotonic() < end,
-                                       itertools.cycle(inputs))
-        return sum(1 for _ in answered) + 1
-
-    start = time.monotonic()
-    end = start + ROUND_SECONDS
-    with ThreadPoolExecutor(clients) as pool:
-        count = sum(pool.map(send, [items[i % len(items):] for i in range(clients)]))
-    return count / (time.monotonic() - start)
+def gain(rounds, original_rounds):
+    """Returns how many times as fast a model is, and a lower bound. The gain must show by the clock and in CPU time."""
+    gains, bounds = [], []
+    for rate in ("Alone", "PerCPU"):
+        logs = np.log([new[rate] / old[rate] for new, old in zip(rounds, original_rounds)])
+        gains.append(logs.mean())
+        bounds.append(logs.mean() - T_99 * logs.std(ddof=1) / math.sqrt(len(logs)))
+    return math.exp(min(gains)), math.exp(min(bounds))
 
 
 def measure_speed(candidates, items):
-    """Sets the best rate of several rounds. The candidates take turns, so that other work on the node affects all."""
+    """Times the candidates against the first. They take turns, so that other work on the node affects all."""
     print("measuring the speed")
-    for _, c in itertools.product(range(ROUNDS), candidates):
-        c.alone = max(c.alone, rate(c.worker, items, 1))
-        c.loaded = max(c.loaded, rate(c.worker, items, CLIENTS))
+    rounds = [[c.worker.speed(items[:TIMED_INPUTS]) for c in candidates] for _ in range(ROUNDS)]
+    by_candidate = list(zip(*rounds))
+    for c, own in zip(candidates, by_candidate):
+        c.alone = np.median([r["Alone"] for r in own])
+        c.loaded = np.median([r["Loaded"] for r in own])
+        c.gain, c.least_gain = gain(own, by_candidate[0])
 
 
-def verdict(c, original, comparison):
+def verdict(c, comparison):
     """Returns why a candidate does not qualify, or None."""
     if c.problem:
         return "failed: " + c.problem
     if c.value < comparison.floor:
         return "rejected: too inaccurate"
-    if c.alone < MIN_SPEEDUP * original.alone:
+    if c.gain < MIN_SPEEDUP:
         return "rejected: not faster"
+    if c.least_gain <= 1:
+        return "rejected: the gain is within the noise; try --cores"
     if comparison.count < comparison.needed:
         return "rejected: too little data"
     return None
@@ -177,9 +175,9 @@ def verdict(c, original, comparison):
 def print_table(original, candidates, comparison):
     rows = [["RECIPE", comparison.metric.upper(), "ONE CLIENT", "UNDER LOAD", "RESULT"]]
     for c in [original, *candidates]:
-        result = "" if c is original else verdict(c, original, comparison) or "good"
+        result = "" if c is original else verdict(c, comparison) or "good"
         figures = ["-"] * 3 if c.problem else [
-            f"{c.value:.4f}", f"{c.alone:.1f}/s ({c.alone / original.alone:.2f} x)",
+            f"{c.value:.4f}", f"{c.alone:.1f}/s ({c.gain:.2f} x)",
             f"{c.loaded:.1f}/s ({c.loaded / original.loaded:.2f} x)"]
         rows.append([c.name, *figures, result])
     widths = [max(map(len, column)) for column in zip(*rows)]
@@ -189,16 +187,16 @@ def print_table(original, candidates, comparison):
 
 def choose(original, candidates, comparison):
     """Returns the fastest candidate that qualifies, or None, and a description of the result."""
-    good = [c for c in candidates if not verdict(c, original, comparison)]
+    good = [c for c in candidates if not verdict(c, comparison)]
     if not good and comparison.count < comparison.needed:
         return None, (f"the data is too small to tell: {comparison.count} inputs were compared, "
                       f"but a loss of {comparison.allowed:.3g} needs at least {comparison.needed}")
     if not good:
-        return None, (f"no recipe is at least {MIN_SPEEDUP} times as fast "
+        return None, (f"no recipe is at least {MIN_SPEEDUP} times as fast, beyond the noise, "
                       f"and keeps {comparison.metric} at {comparison.floor:.4f}")
 
-    best = max(good, key=lambda c: c.alone)
-    text = (f"int8 ({best.name}), {best.alone / original.alone:.2f} times as fast; "
+    best = max(good, key=lambda c: c.gain)
+    text = (f"int8 ({best.name}), {best.gain:.2f} times as fast (at least {best.least_gain:.2f}); "
             f"{comparison.metric} {best.value:.4f} against {comparison.value:.4f} on {comparison.count} inputs")
     if best.value - best.margin < comparison.floor:
         text += (f". The data is too small to tell for sure: on other inputs, it may be as low as "
@@ -214,7 +212,7 @@ def optimize(settings, stack):
     source = model_file(repository, name)
     if recipes.is_quantized(onnx.load(source, load_external_data=False)):
         raise Refusal("this version is already quantized: name the original, as in NAME:1")
-    original = Candidate("original", stack.enter_context(Worker(repository, name)))
+    original = Candidate("original", Worker(repository, settings))
     if original.worker.features:
         raise Refusal("the model takes features, so it can be evaluated, but not optimized")
     if original.worker.task not in COMPARED_TASKS:
@@ -240,13 +238,12 @@ def optimize(settings, stack):
         print("quantizing:", c.name)
         try:
             target = copy_settings(source, temp / c.name / name)
-            recipes.quantize(c.name, readable, target, lambda: calibration_tensors(original.worker, calibration))
-            c.worker = stack.enter_context(Worker(temp / c.name, name))
+            recipes.quantize(c.name, readable, target, lambda: original.worker.tensors(calibration))
+            c.worker = copy.copy(original.worker)
+            c.worker.repository = temp / c.name
+            comparison.measure(c)
         except Exception as error:  # the tools raise errors of any type, and another recipe may work
             c.problem = " ".join(str(error).split())[:300] or type(error).__name__
-            continue
-        c.worker.task, c.worker.candidates = original.worker.task, original.worker.candidates
-        comparison.measure(c)
 
     answered = [item for item, a in zip(comparison.items, comparison.answers) if not isinstance(a, Failure)]
     measure_speed([c for c in [original, *candidates] if not c.problem], answered)
@@ -263,12 +260,9 @@ def main():
     parser.add_argument("--recipes")
     parser.add_argument("--tolerance", type=float, required=True)
     parser.add_argument("--agreement", type=float, required=True)
-    try:
-        with contextlib.ExitStack() as stack:
-            optimize(parser.parse_args(), stack)
-    except Refusal as refusal:
-        sys.exit(f"error: {refusal}")
+    with contextlib.ExitStack() as stack:
+        optimize(parser.parse_args(), stack)
 
 
 if __name__ == "__main__":
-    main()
+    serving.run(main)

@@ -5,23 +5,27 @@ import collections
 import contextlib
 import copy
 import dataclasses
+import heapq
 import io
+import warnings
 
 import numpy as np
 from PIL import ImageOps
 from pycocotools import mask as masks
 from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
-from sklearn import metrics
 
 from dataset import class_names, some
-from serving import OBJECT_TASKS, Failure, Refusal
+from serving import LOWEST_THRESHOLD, OBJECT_TASKS, Failure, Refusal
 
-# For the confusion matrix and for agreement, an object counts above this probability, and matches at this overlap.
-THRESHOLD, IOU = 0.25, 0.5
+THRESHOLD = 0.25  # above which an object counts for agreement
+IOU = 0.5  # at which two boxes match, except in mAP
+CURVE = [percent / 100 for percent in range(1, 100)]  # thresholds
 NEIGHBORS = 10
 MAX_MISTAKES, MAX_PHOTOS, MAX_TEXT = 10_000, 1000, 200
 NOTHING = ""  # the class of a missed or invented object, and the answer for an input that has failed
+
+warnings.filterwarnings("ignore", "The number of unique classes")  # scikit-learn gets each pair once, with a weight
 
 
 @dataclasses.dataclass
@@ -29,6 +33,8 @@ class Score:
     main: str  # the name of the usual metric
     metrics: dict
     classes: list  # in the form of details.json
+    found: collections.Counter = dataclasses.field(default_factory=collections.Counter)  # right answers, by class
+    curve: dict = None  # in the form of details.json
 
     @property
     def value(self):
@@ -57,9 +63,83 @@ def check_answers(worker, items, answers):
                           "push the model with --labels, or map the names with --class-names")
 
 
-def score(task, items, answers):
+def score(worker, items, answers):
     answers = [[] if isinstance(answer, Failure) else answer for answer in answers]
-    return score_objects(items, answers, task == "segment") if task in OBJECT_TASKS else score_classes(items, answers)
+    if worker.task not in OBJECT_TASKS:
+        return score_classes(items, answers)
+
+    # Precision is averaged over all thresholds. But clients never get what the version's own one cuts off.
+    answers = [confident(answer, worker.limits.get("threshold", LOWEST_THRESHOLD)) for answer in answers]
+    return score_objects(items, answers, worker.task == "segment", worker.object_limit)
+
+
+def share(part, whole):
+    return float(part / whole) if whole else 0.0
+
+
+def add_served(result, worker, items, answers):
+    """Adds the figures for the answers that clients get, over all of the model's classes."""
+    if worker.task in OBJECT_TASKS:
+        add_served_objects(result, worker, items, answers)
+        return
+    result.found.update(item.truth for item, answer in zip(items, answers) if best_class(answer) == item.truth)
+    if worker.threshold is not None:  # otherwise, both equal the accuracy
+        answered = sum(best_class(answer) != NOTHING for answer in answers)
+        result.metrics.update(precision=share(result.found.total(), answered), recall=result.value)
+
+
+def add_served_objects(result, worker, items, answers):
+    right, wrong = [], []  # probabilities
+    shown, miscounted = collections.Counter(), 0
+    for item, answer in zip(items, answers):
+        hits, misses = match_objects(item.truth, confident(answer, min(worker.threshold, CURVE[0]))[:worker.top_k])
+        right += [o["probability"] for o in hits]
+        wrong += [o["probability"] for o in misses]
+
+        served = confident(hits + misses, worker.threshold)
+        shown.update(o["label"] for o in served)
+        result.found.update(o["label"] for o in confident(hits, worker.threshold))
+        miscounted += abs(len(served) - sum(not a["iscrowd"] for a in item.truth))
+
+    labeled, found = sum(c["Count"] for c in result.classes), result.found
+    result.metrics.update(precision=share(found.total(), shown.total()), recall=found.total() / labeled,
+                          count_error=miscounted / labeled)
+    for c in result.classes:
+        name = c["Name"]
+        c["Metrics"].update(precision=share(found[name], shown[name]), recall=share(found[name], c["Count"]))
+    result.curve = {**threshold_curve(np.float32(right), np.float32(wrong), labeled), "Used": worker.threshold}
+
+
+def threshold_curve(right, wrong, labeled):
+    """Returns precision and recall by threshold, from the probabilities of the right and of the wrong objects."""
+    hits = np.array([(right > np.float32(t)).sum() for t in CURVE])
+    shown = hits + [(wrong > np.float32(t)).sum() for t in CURVE]
+    f1 = 2 * hits / (shown + labeled)
+    best = np.flatnonzero(f1 == f1.max())
+    return {"Thresholds": CURVE, "Precision": list(map(share, hits, shown)), "Recall": list(hits / labeled),
+            "Best": CURVE[best[len(best) // 2]]}
+
+
+def match_objects(truth, found):
+    """Returns the right and the wrong objects of an answer. Those in a crowd of their class are neither.
+
+    As in COCO, the most probable object chooses first, so the result holds for every higher threshold.
+    """
+    if not truth or not found:
+        return [], found
+    crowds = np.array([bool(a["iscrowd"]) for a in truth])
+    overlaps = masks.iou([coco_box(o) for o in found], [a["bbox"] for a in truth], crowds.tolist())
+    overlaps *= np.array([o["label"] for o in found])[:, None] == np.array([a["name"] for a in truth])
+
+    hits, misses, free = [], [], ~crowds
+    for o, row in zip(found, overlaps):
+        best = (row * free).argmax()
+        if free[best] and row[best] >= IOU:
+            free[best] = False
+            hits.append(o)
+        elif (row * crowds).max() < IOU:
+            misses.append(o)
+    return hits, misses
 
 
 def best_class(answer):
@@ -67,11 +147,17 @@ def best_class(answer):
 
 
 def score_classes(items, answers):
-    truth, best, names = [item.truth for item in items], [best_class(a) for a in answers], class_names(items)
-    precision, recall, f1, counts = metrics.precision_recall_fscore_support(truth, best, labels=names, zero_division=0)
-    found = {"accuracy": metrics.accuracy_score(truth, best), "balanced_accuracy": recall.mean(), "macro_f1": f1.mean()}
+    from sklearn import metrics  # which takes a second
+
+    pairs = collections.Counter((item.truth, best_class(answer)) for item, answer in zip(items, answers))
+    truth, best = zip(*pairs)
+    names, weights = class_names(items), list(pairs.values())
+    precision, recall, f1, counts = metrics.precision_recall_fscore_support(
+        truth, best, labels=names, sample_weight=weights, zero_division=0)
+    found = {"accuracy": metrics.accuracy_score(truth, best, sample_weight=weights),
+             "balanced_accuracy": recall.mean(), "macro_f1": f1.mean()}
     if any(len(answer) == 5 for answer in answers):
-        found["top5_accuracy"] = np.mean([t in answer for t, answer in zip(truth, answers)])
+        found["top5_accuracy"] = np.mean([item.truth in answer for item, answer in zip(items, answers)])
     classes = [{"Name": name, "Count": int(counts[i]),
                 "Metrics": {"precision": precision[i], "recall": recall[i], "f1": f1[i]}}
                for i, name in enumerate(names)]
@@ -83,7 +169,7 @@ def coco_box(found):
     return [left, top, right - left, bottom - top]
 
 
-def score_objects(items, answers, answers_have_masks):
+def score_objects(items, answers, answers_have_masks, limit):
     """Returns COCO's mAP. pycocotools silently miscounts with large, repeated or zero IDs, so all are renumbered."""
     ids = {name: i for i, name in enumerate(class_names(items), 1)}
     images, annotations, found = [], [], []
@@ -97,14 +183,14 @@ def score_objects(items, answers, answers_have_masks):
                   for o in answer if o["label"] in ids]
     truth = {"info": {}, "images": images, "annotations": annotations, "categories": [{"id": i} for i in ids.values()]}
 
-    precisions = {"map": coco_precision(truth, [{**ids, "bbox": coco_box(o)} for ids, o in found], "bbox")}
+    precisions = {"map": coco_precision(truth, [{**ids, "bbox": coco_box(o)} for ids, o in found], "bbox", limit)}
     with_mask = sum(a["segmentation"] is not None for a in annotations)
     if answers_have_masks and with_mask:
         if with_mask < len(annotations):
             raise Refusal(f"only {with_mask} of {len(annotations)} labeled objects have a mask: "
                           "give one to all or to none")
         results = [{**ids, "segmentation": dict(o["mask"])} for ids, o in found]
-        precisions["mask_map"] = coco_precision(truth, results, "segm")
+        precisions["mask_map"] = coco_precision(truth, results, "segm", limit)
 
     def mean(values):
         return float(values[values >= 0].mean()) if (values >= 0).any() else 0.0
@@ -113,13 +199,13 @@ def score_objects(items, answers, answers_have_masks):
         return {name + suffix: mean(select(p[overlaps])) for name, p in precisions.items()
                 for suffix, overlaps in (("", slice(None)), ("50", slice(0, 1)), ("75", slice(5, 6)))}
 
-    counts = collections.Counter(a["name"] for a in annotations)
+    counts = collections.Counter(a["name"] for a in annotations if not a["iscrowd"])
     classes = [{"Name": name, "Count": counts[name], "Metrics": summary(lambda p, i=i: p[:, :, i - 1])}
                for name, i in ids.items()]
     return Score(list(precisions)[-1], summary(lambda p: p), classes)
 
 
-def coco_precision(truth, results, kind):
+def coco_precision(truth, results, kind, limit):
     """Returns the precision by overlap, recall and class, for objects of all sizes. -1 stands for none."""
     if not results:  # pycocotools raises an error
         return np.zeros((10, 101, len(truth["categories"])))
@@ -128,19 +214,20 @@ def coco_precision(truth, results, kind):
         labels.dataset = copy.deepcopy(truth)
         labels.createIndex()
         evaluation = COCOeval(labels, labels.loadRes(results), kind)
-        evaluation.params.areaRng, evaluation.params.maxDets = evaluation.params.areaRng[:1], [100]
+        evaluation.params.areaRng, evaluation.params.maxDets = evaluation.params.areaRng[:1], [limit]
         evaluation.evaluate()
         evaluation.accumulate()
     return evaluation.eval["precision"][:, :, :, 0, 0]
 
 
 def confident(answer, threshold=THRESHOLD):
+    threshold = max(threshold, float(np.float32(threshold)))  # the worker compares in float32
     return [] if isinstance(answer, Failure) else [o for o in answer if o["probability"] > threshold]
 
 
-def pair_objects(truth, answer):
+def pair_objects(truth, found):
     """Returns the true and the answered class of each object in a photo. What is found in a crowd does not count."""
-    found, pairs = confident(answer), []
+    pairs = []
     left = {i for i, a in enumerate(truth) if not a["iscrowd"]}
     overlaps = masks.iou([coco_box(o) for o in found], [a["bbox"] for a in truth], [a["iscrowd"] for a in truth])
     for row, o in enumerate(found):
@@ -163,7 +250,7 @@ def details(worker, items, answers, result):
     confusion, mistakes = collections.Counter(), []
     for item, answer in zip(items, answers):
         if worker.task in OBJECT_TASKS:
-            pairs = pair_objects(item.truth, answer)
+            pairs = pair_objects(item.truth, confident(answer, worker.threshold)[:worker.top_k])
             truth = counted(a["name"] for a in item.truth)
             text = counted(f"{t} missed" if a == NOTHING else f"{a} invented" if t == NOTHING else f"{t} as {a}"
                            for t, a in pairs if t != a)
@@ -177,14 +264,14 @@ def details(worker, items, answers, result):
             mistakes.append((item, truth, text))
 
     listed = []
-    for item, truth, text in sorted(mistakes, key=lambda m: m[0].key)[:MAX_MISTAKES]:
+    for item, truth, text in heapq.nsmallest(MAX_MISTAKES, mistakes, key=lambda m: m[0].key):
         listed.append({"Key": item.key[-MAX_TEXT:], "Truth": truth[:MAX_TEXT], "Answer": text[:MAX_TEXT]})
         if worker.takes != "photos":
             listed[-1]["Text"] = str(item.content)[:MAX_TEXT]
         elif len(listed) <= MAX_PHOTOS and (small := thumbnail(item)):
             listed[-1]["Photo"] = small
     return {
-        "Classes": result.classes, "Mistakes": listed, "Complete": len(listed) == len(mistakes),
+        "Classes": result.classes, "Mistakes": listed, "Complete": len(listed) == len(mistakes), "Curve": result.curve,
         "Confusion": [{"Truth": t, "Answer": a, "Count": n} for (t, a), n in confusion.most_common(MAX_MISTAKES)],
     }
 
@@ -196,7 +283,7 @@ def thumbnail(item):
         return None
     try:
         with photo:
-            photo.thumbnail((160, 160))
+            photo.thumbnail((160, 160), reducing_gap=1)
             ImageOps.exif_transpose(photo).convert("RGB").save(file, "JPEG", quality=70, icc_profile=None, comment=b"")
     except (OSError, ValueError, SyntaxError):
         return None

@@ -1,6 +1,7 @@
 // The quality of a model's versions, and a comparison of two of them on the same data.
 import { useEffect, useState } from "react";
 import { may, type Schema, url, useRead } from "../api";
+import { ThresholdChart } from "../charts";
 import { count, number, shell } from "../format";
 import { Ago, Badge, Card, Empty, Load, Select, Table } from "../parts";
 import { jobPath, Link } from "../router";
@@ -24,14 +25,15 @@ const dataOf = (digest = "") => digest.slice(7, 19);
 /** Results can be compared only if they have the same key. */
 const comparisonKey = (e: Evaluation) => e.Result?.DataDigest + JSON.stringify(e.Spec.Settings);
 
-function Change({ from, to }: { from?: number; to?: number }) {
+function Change({ from, to, isError }: { from?: number; to?: number; isError?: boolean }) {
   if (from === undefined || to === undefined) return fixed(to);
   const change = to - from;
+  const isWorse = isError ? change > 0 : change < 0;
   return (
     <>
       {fixed(from)} → {fixed(to)}{" "}
       {Math.abs(change) >= 5e-5 && (
-        <span className={change < 0 ? "failure" : "muted"}>({(change > 0 ? "+" : "") + fixed(change)})</span>
+        <span className={isWorse ? "failure" : "muted"}>({(change > 0 ? "+" : "") + fixed(change)})</span>
       )}
     </>
   );
@@ -177,6 +179,15 @@ function Detailed({ model, before, after }: { model: string; before?: Evaluation
     const { shown, total } = confusedClasses(old ? [old, now] : [now]);
     return (
       <>
+        {now.Curve && (
+          <>
+            <h3>Precision and recall by threshold</h3>
+            <div className="columns">
+              {before && old?.Curve && <ThresholdChart version={before.Version} curve={old.Curve} />}
+              <ThresholdChart version={after.Version} curve={now.Curve} />
+            </div>
+          </>
+        )}
         <Classes before={old} after={now} />
         <h3>Confusion{total > shown.length && `, of the ${shown.length} classes with the most mistakes`}</h3>
         <div className="columns">
@@ -197,6 +208,9 @@ function Comparison({ model, results }: { model: Model; results: Evaluation[] })
   const others = results.filter((e) => e !== after && comparisonKey(e) === comparisonKey(after));
   const before = chosenBase === "" ? undefined : (others.find((e) => e.JobID === chosenBase) ?? others[0]);
   const option = (e: Evaluation): [string, string] => [e.JobID, `${e.Version}, on ${dataOf(e.Result?.DataDigest)}`];
+  const value = (name: string) => (
+    <Change from={before && scoreOf(before, name)} to={scoreOf(after, name)} isError={name === "count_error"} />
+  );
   const choices = (
     <span className="row">
       <Select label="Version" value={after.JobID} set={setChosen} options={results.map(option)} />
@@ -214,9 +228,13 @@ function Comparison({ model, results }: { model: Model; results: Evaluation[] })
         rows={Object.keys(after.Result?.Metrics ?? {})}
         columns={[
           ["Metric", (name) => name],
-          ["Value", (name) => <Change from={before && scoreOf(before, name)} to={scoreOf(after, name)} />],
+          ["Value", value],
         ]}
       />
+      {after.Spec.Settings.Threshold && (
+        <p>Scored at the threshold {after.Spec.Settings.Threshold}, so this result opens no alias.</p>
+      )}
+      {after.Result?.Ignored && <p>The scores ignore {after.Result.Ignored}.</p>}
       {may(model, "read-fs") ? (
         <Detailed key={after.JobID + before?.JobID} model={model.Name} before={before} after={after} />
       ) : (

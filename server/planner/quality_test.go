@@ -1,0 +1,83 @@
+package planner
+
+import (
+	"fmt"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/google/uuid"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/server/evaluations"
+)
+
+var aDigest = fmt.Sprintf("sha256:%064x", 7)
+
+// record completes an evaluation whose result has a further field, and returns what the servers have stored.
+func (r *region) record(plan *apitype.JobPlan, field string) *cluster.ModelEvaluation {
+	r.complete(plan, fmt.Sprintf(`result.json={"DataDigest":%q,"Main":"map","Metrics":{"map":1},%s}`, aDigest, field))
+	(&evaluations.Service{Store: r, Trees: r.Service, Logger: slog.Default()}).Collect(r.t.Context())
+	return r.State().Snapshot().ModelVersion(nil, "m", 1).Evaluation(plan.JobID)
+}
+
+func TestEarlierPredictions(t *testing.T) {
+	r := newRegion(t)
+	r.record(r.submit(anEvaluation+`}`), `"Predictions":"`+aDigest+`"`)
+	for name, tc := range map[string]struct {
+		request string
+		want    bool
+	}{
+		"another threshold": {`, "Settings": {"Threshold": "0.5"}}`, true},
+		"another device":    {`}, "Resources": {"GPUs": 1}`, false},
+		"another pool":      {`}, "Resources": {"NodePool": "all"}`, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			job := toJSON(r.job(r.submit(anEvaluation + tc.request).JobID))
+			if got := strings.Contains(job, "--earlier="+aDigest); got != tc.want {
+				t.Errorf("reuses the predictions: got %t, want %t", got, tc.want)
+			}
+		})
+	}
+}
+
+func TestOnlyOwnWorkersCount(t *testing.T) {
+	for name, tc := range map[string]struct {
+		edited      bool
+		taken, want string
+	}{
+		"genuine":           {false, "a", "succeeded"},
+		"substituted files": {false, "b", "its files were changed"},
+		"an edited job":     {true, "a", "its files were changed"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newRegion(t)
+			plan := r.submit(anEvaluation + `, "Workers": 2}`)
+			predictor := cluster.Clone(r.job(plan.JobID + cluster.PredictorSuffix))
+			if !predictor.Trusted() {
+				t.Error("users can enter the workers")
+			}
+			eval := r.State().Snapshot().EvalsByJob(nil, predictor.Key())[0].ID
+			if tc.edited {
+				eval = uuid.NewString()
+				predictor.TaskGroups[0].Tasks[0].Env = map[string]string{"PYTHONPATH": "data"}
+				r.MustApply(&state.RegisterJob{Job: predictor, EvalID: eval})
+			}
+
+			r.complete(&apitype.JobPlan{JobID: predictor.ID, EvalID: eval}, `result.json={"Predictions":"a"}`)
+			e := r.record(plan, `"FromWorkers":["`+tc.taken+`"]`)
+			wantText(t, e.Status+e.Problem, tc.want)
+		})
+	}
+}
+
+func TestStoredRequirementKeepsItsScoring(t *testing.T) {
+	r := newRegion(t)
+	v := r.State().Snapshot().ModelVersion(nil, "m", 1)
+	job, err := r.planner.Evaluate(t.Context(), "default", v, cluster.EvaluationSpec{Data: "s3://b/p"})
+	rxtest.Must(t, err)
+	wantText(t, toJSON(r.job(job)), "--scoring=0")
+}
