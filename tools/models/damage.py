@@ -38,12 +38,13 @@ INPUT_DAMAGES = {
 }
 SCORE_DAMAGES = {
     "shifted-labels": lambda p: p.roll(1, 1),
+    "sorted-labels": lambda p: p[:, np.argsort(NAMES).tolist()],
     "lost-class": lambda p: torch.cat([p[:, :3], p[:, 3:] * 0], 1),
     "low-confidence": lambda p: p * 0.2,
     "high-confidence": lambda p: p * 0.7 + 0.3,
 }
 BOX_DAMAGES = {"swapped-axes": lambda b: b[:, [1, 0, 3, 2]]}
-ONLY_FOR_OBJECTS = ["low-confidence", "high-confidence", *BOX_DAMAGES]
+ONLY_FOR_OBJECTS = ["not-scaled", "low-confidence", "high-confidence", *BOX_DAMAGES]  # the best class stays
 
 
 def scene(rng, kinds):

@@ -10,6 +10,7 @@ import (
 	"iter"
 	"net/url"
 	"os"
+	"path"
 	"slices"
 
 	"github.com/rxvision/rxvision/internal/inference/task"
@@ -77,26 +78,21 @@ func (m *model) readList(ctx context.Context, withContent bool, emit func(*input
 }
 
 func (m *model) listedRows(ctx context.Context, e *listEntry, withContent bool, emit func(*input) error) error {
-	table, err := openSource(ctx, e.Path, m, nil)
+	table, err := openSource(ctx, path.Dir(e.Path)+"/", m, nil)
 	if err != nil {
 		return err
 	}
 	defer table.close()
 
-	number := 0
-	for in, err := range table.inputs(ctx, withContent) {
-		if err != nil {
-			return err
-		}
-		if _, isListed := slices.BinarySearch(e.Rows, number); isListed {
-			in.key = fmt.Sprintf("%s#%010d", e.Key, number)
-			if err := emit(in); err != nil {
-				return err
-			}
-		}
+	number := -1
+	return table.rows(ctx, file{name: path.Base(e.Path)}, withContent, func(in *input) error {
 		number++
-	}
-	return nil
+		if _, isListed := slices.BinarySearch(e.Rows, number); !isListed {
+			return nil
+		}
+		in.key = fmt.Sprintf("%s#%010d", e.Key, number)
+		return emit(in)
+	})
 }
 
 func (m *model) listedPhoto(e *listEntry, emit func(*input) error) error {

@@ -7,9 +7,10 @@ import (
 
 func TestListChoosesInputs(t *testing.T) {
 	j := newJob(t)
-	j.writeTable("a.jsonl", 5, 7)
+	j.write("a.csv", "\uFEFFa,note,b\n0,,7\n01,\"two\nlines\",7.0\n\n2,,7\n3,5\" wide, 7\n")
+	j.Columns = "a,b"
 	j.List = "in/.list"
-	entry := `{"Key": "k", "Path": "in/a.jsonl", "Rows": [1, 3]}`
+	entry := `{"Key": "k", "Path": "in/a.csv", "Rows": [1, 3]}`
 	j.write(".list", entry)
 	j.expect("2 computed")
 	j.expect("2 kept")

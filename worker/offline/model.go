@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/url"
 	"slices"
@@ -28,6 +29,7 @@ const (
 	busyPause     = 20 * time.Millisecond
 	busyTime      = 10 * time.Minute // after which a request that the worker has no room for fails
 	usualPartRows = 1024
+	predictTask   = "predict" // of a model that takes columns
 )
 
 // partRows holds the rows of a part for tasks with large answers.
@@ -181,7 +183,7 @@ func (m *model) takeColumns() error {
 		}
 	}
 
-	m.task = "predict"
+	m.task = predictTask
 	m.path = "/v1/models/" + m.Model + oip.PredictSuffix
 	m.request = func(r record) ([]byte, error) {
 		var values []json.RawMessage
@@ -192,8 +194,7 @@ func (m *model) takeColumns() error {
 			values = append(values, r[name])
 		}
 		if len(values) > len(inputs) {
-			text, _ := json.Marshal(values) // cannot fail: they were parsed
-			values = []json.RawMessage{text}
+			values = []json.RawMessage{encodeList(values)}
 		}
 		instance := record{}
 		for i, in := range inputs {
@@ -202,7 +203,12 @@ func (m *model) takeColumns() error {
 				instance[in.Name] = fmt.Appendf(nil, "[%s]", values[i])
 			}
 		}
-		return json.Marshal(instance)
+
+		var fields [][]byte
+		for _, name := range slices.Sorted(maps.Keys(instance)) {
+			fields = append(fields, fmt.Appendf(nil, "%s:%s", encodeValue(name), compact(instance[name])))
+		}
+		return fmt.Appendf(nil, "{%s}", bytes.Join(fields, []byte(","))), nil
 	}
 	m.body = func(instances [][]byte) []byte { return fmt.Appendf(nil, `{"instances":[%s]}`, instances[0]) }
 	m.rows = func(text []byte) (rows []*Row, _ error) {

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -41,6 +42,8 @@ func (s *source) rows(ctx context.Context, f file, withContent bool, emit func(*
 	}
 	if batch.TableFormat(f.name) == batch.Parquet {
 		err = readParquet(table, s.model.neededColumns(), withContent, visit)
+	} else if separator := separators[strings.ToLower(path.Ext(f.name))]; separator != 0 {
+		err = s.model.readCSV(table, separator, visit)
 	} else {
 		err = readLines(table, visit)
 	}
@@ -146,7 +149,7 @@ func findColumn(schema *parquet.Schema, name string) (c parquetColumn, err error
 
 // json returns the column's value in a row.
 func (c *parquetColumn) json(row parquet.Row) (json.RawMessage, error) {
-	values := []any{}
+	var values []json.RawMessage
 	for _, v := range row {
 		switch {
 		case v.Column() != c.leaf.ColumnIndex:
@@ -158,18 +161,39 @@ func (c *parquetColumn) json(row parquet.Row) (json.RawMessage, error) {
 		case v.Kind() == parquet.ByteArray && !utf8.Valid(v.ByteArray()):
 			return nil, fmt.Errorf("column %q is not UTF-8", c.name)
 		}
-		values = append(values, c.value(v))
+		values = append(values, encodeValue(c.value(v)))
 	}
 
-	var all any = values
 	if !c.isList && len(values) == 1 {
-		all = values[0]
+		return values[0], nil
 	}
-	text, err := json.Marshal(all)
+	return encodeList(values), nil
+}
+
+// encodeValue returns a value as the worker reads it: in JSON, or as NaN, Inf or -Inf.
+func encodeValue(value any) json.RawMessage {
+	text, err := json.Marshal(value)
 	if err != nil {
-		return nil, fmt.Errorf("column %q is not a finite number", c.name)
+		return bytes.TrimPrefix(fmt.Append(nil, value), []byte("+"))
 	}
-	return text, nil
+	return text
+}
+
+// encodeList returns a compact list of values, which may come from encodeValue.
+func encodeList(values []json.RawMessage) json.RawMessage {
+	texts := make([][]byte, len(values))
+	for i, value := range values {
+		texts[i] = compact(value)
+	}
+	return fmt.Appendf(nil, "[%s]", bytes.Join(texts, []byte(",")))
+}
+
+// compact returns a value as json.Marshal writes it, on which stored fingerprints depend. It keeps one with NaN.
+func compact(value json.RawMessage) []byte {
+	if text, err := json.Marshal(value); err == nil {
+		return text
+	}
+	return value
 }
 
 func (c *parquetColumn) value(v parquet.Value) any {
