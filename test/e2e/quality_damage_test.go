@@ -58,7 +58,7 @@ func TestQualityRefusesDamages(t *testing.T) {
 				f := f.with(binary)
 				f.t = t
 				version := i + 2
-				promote := fmt.Sprintf("model promote %s production %d", task, version)
+				promote := fmt.Sprintf("model promote --force %s production %d", task, version) // also with another shape
 				if strings.HasPrefix(name, "good-") {
 					f.run(0, promote)
 					f.run(0, "model rollback", task, "production")
