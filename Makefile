@@ -132,7 +132,6 @@ test-run: build ort python workflows out/tools/licences #: `rxvision run` with L
 test-batch: build ort out/tools/versitygw #: `rxvision batch` through faults
 	@$(call long,BatchThroughFaults$$)
 test-quality: build ort quality-data nomad #: `model evaluate` and `model optimize`
-	@tools/models/run.sh damage out/models
 	@$(call long,Quality)
 test-convert: build ort python #: models without an ONNX file
 	@$(PY) internal/jobgen/convert/test_convert.py
@@ -366,6 +365,7 @@ resnet18: python
 quality-data: python
 	@$(MODELS) resnet50 yolo-detect yolo-segment
 	@tools/models/run.sh quality out/models
+	@tools/models/run.sh damage out/models
 workflows:
 	@for name in ray airflow jupyterhub; do $(call pip,tools/peers/workflows/$$name.txt,$$name); done
 platform-programs: build ort out/tools/victoria-logs out/tools/otelcol

@@ -31,7 +31,7 @@ func benchEvaluationTime(t *testing.T, figures map[string]float64) {
 	model := rxtest.Path("out/models/resnet18")
 	original, err := os.ReadFile(rxtest.Path("out/models/photos/1mp.jpg"))
 	rxtest.Must(t, err)
-	f := newFolder(t, nil, "first/tench/a.jpg", string(original))
+	f := newFolder(t, nil, "first/0/a.jpg", string(original))
 	p, ours := evaluator(t, f, binary, model)
 
 	// One label in ten is wrong, because each mistake costs a thumbnail.
@@ -44,7 +44,7 @@ func benchEvaluationTime(t *testing.T, figures map[string]float64) {
 	for i := range photos {
 		class := best.Label
 		if i%10 == 0 {
-			class = "tench"
+			class = "0"
 		}
 		for _, dir := range []string{"a", "b"} { // each command uploads and fetches its own photos
 			f.write(fmt.Sprintf("%s/%s/%d.jpg", dir, class, i),
@@ -75,11 +75,11 @@ func benchEvaluationTime(t *testing.T, figures map[string]float64) {
 // benchEvaluationMemory measures the processes of the task, for some photos and for ten times as many.
 func benchEvaluationMemory(t *testing.T, figures map[string]float64) {
 	photo := readFashion(t, "images/0002-1.png")
-	f := newFolder(t, nil, "first/Trouser/a.png", photo)
-	p, f := evaluator(t, f, binary, rxtest.Path("examples/fashion/fashion.onnx"))
+	f := newFolder(t, nil, "first/rare/a.png", photo)
+	p, f := evaluator(t, f, binary, damaged("classify-original.onnx")) // tiny, so that it hides no growth
 	measure := func(photos int) float64 {
 		for i := range photos { // decoders ignore what follows the image
-			f.write(fmt.Sprintf("%d/Trouser/%d.png", photos, i), fmt.Sprint(photo, photos, i))
+			f.write(fmt.Sprintf("%d/rare/%d.png", photos, i), fmt.Sprint(photo, photos, i))
 		}
 		job := f.run(0, "model evaluate m --detach", fmt.Sprint(photos)).find(t, `evaluate-m-1-\w+`)
 

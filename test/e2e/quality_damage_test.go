@@ -10,7 +10,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -32,11 +31,15 @@ func startForDamages(t *testing.T) (p *platform, f *folder, scores map[string]ma
 // wantScores checks the last result of a version.
 func wantScores(t *testing.T, p *platform, model string, version int, want map[string]float64) {
 	t.Helper()
-	var v cluster.ModelVersion
+	var v struct {
+		Evaluations []struct {
+			Result struct{ Metrics map[string]float64 }
+		}
+	}
 	p.get(fmt.Sprintf("/v1/models/%s/versions/%d", model, version), &v)
 	result := v.Evaluations[len(v.Evaluations)-1].Result
 	for metric, value := range want {
-		if got, ok := result.Metrics[metric]; !ok || math.Abs(got.Float()-value) > 0.002 {
+		if got, ok := result.Metrics[metric]; !ok || math.Abs(got/1e6-value) > 0.002 {
 			t.Errorf("got the metrics %v, want a %s of %.4f", result.Metrics, metric, value)
 		}
 	}
