@@ -333,6 +333,7 @@ func (m *model) recordSource() {
 	const maxSource = 1 << 10 // bytes
 	delete(m.metadata.Properties, modelconfig.WarningsProperty)
 	delete(m.metadata.Properties, modelconfig.SourceProperty)
+	delete(m.metadata.Properties, modelconfig.TrialProperty)
 	if address, err := readAtMost(m.path+modelconfig.SourceSuffix, maxSource); err == nil {
 		m.metadata.Properties[modelconfig.SourceProperty] = strings.TrimSpace(string(address))
 	}
@@ -677,8 +678,9 @@ func (m *model) warmUpInputs(w *pb.ModelWarmup) (tensors []oip.Tensor, err error
 }
 
 // Check loads a model, runs it, validates its metadata, configuration and samples, and returns the metadata. Lesser
-// flaws are listed in modelconfig.WarningsProperty. Ensemble steps are loaded from repository. Call it in a separate
-// process with resource limits: a hostile model can exhaust memory, hang or crash the process.
+// flaws are listed in modelconfig.WarningsProperty, and the outcome of a trial is in modelconfig.TrialProperty.
+// Ensemble steps are loaded from repository. Call it in a separate process with resource limits: a hostile model can
+// exhaust memory, hang or crash the process.
 func Check(ctx context.Context, source Model, repository, library string) (oip.ModelMetadata, error) {
 	log := slog.New(slog.DiscardHandler)
 	if source.Config.GetEnsembleScheduling() != nil {
@@ -703,6 +705,7 @@ func Check(ctx context.Context, source Model, repository, library string) (oip.M
 	if err != nil {
 		return oip.ModelMetadata{}, err
 	}
+	recordTrial(ctx, &m.metadata, func(ctx context.Context) error { return m.try(ctx, sample) })
 	if warnings := append(m.warnings(ctx, sample), m.tasks.Warnings...); warnings != nil {
 		m.metadata.Properties[modelconfig.WarningsProperty] = strings.Join(warnings, "\n")
 	}

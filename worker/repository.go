@@ -287,7 +287,11 @@ func (r *repository) loadMetadata(ctx context.Context, m Model) (oip.ModelMetada
 		return oip.ModelMetadata{}, err
 	}
 	defer opened.life.RUnlock()
-	return opened.metadata, nil
+
+	meta := opened.metadata
+	meta.Properties = maps.Clone(meta.Properties)
+	recordTrial(ctx, &meta, opened.tryPipeline)
+	return meta, nil
 }
 
 // load loads or reloads the versions selected by a model's configuration, and unloads all other versions. A non-nil

@@ -190,11 +190,6 @@ func TestWarnings(t *testing.T) {
 			`output "y" differs between runs on the same input; unless the model should be random, ` +
 				`export it in evaluation mode (model.eval() in PyTorch)`,
 		},
-		{
-			"known categories only", export("categories"),
-			"the model is untested, because it fails on a made-up input; add a sample in test_data_set_0, " +
-				"or model_warmup in config.pbtxt (…Unknown Category…)",
-		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			m, err := Check(t.Context(), Model{Name: "m", Path: tc.file}, "", library)

@@ -31,10 +31,6 @@ func (m *model) declaresOneRow() bool {
 // warnings returns the flaws that do not stop a model from being served, for the person who pushes it. The sample is
 // the result of warmUp.
 func (m *model) warnings(ctx context.Context, sample []oip.Tensor) (found []string) {
-	if m.warmUpErr != nil {
-		return []string{fmt.Sprintf("the model is untested, because it fails on a made-up input; "+
-			"add a sample in test_data_set_0, or model_warmup in config.pbtxt (%v)", m.warmUpErr)}
-	}
 	if sample == nil {
 		return nil
 	}

@@ -161,6 +161,11 @@ func (t *tx) registerJob(c *RegisterJob) (Result, *cluster.Error) {
 	if rejected := t.CheckFeatures(j); rejected != nil {
 		return Result{}, rejected
 	}
+	if t.stamp.Rules >= fifthRules && !c.KeepModels {
+		if rejected := t.checkTrials(j); rejected != nil {
+			return Result{}, rejected
+		}
+	}
 	if c.PreserveCounts && old != nil {
 		for _, g := range j.TaskGroups {
 			if og := old.Group(g.Name); og != nil {

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -20,8 +21,9 @@ var aliasMoveTable = &Table{
 // SetAlias points an alias at a version, or removes it when Version is 0 and Rollback is not set. The same log entry
 // gives every job that follows the alias a new version, and adds a cluster.AliasMove to the history.
 //
-// It is rejected with CodeConflict if Expect does not match, and with CodeInvalid if the version would break clients
-// or misses the alias's requirement. It is rejected with CodePending while an evaluation for that is missing.
+// It is rejected with CodeConflict if Expect does not match, and with CodeInvalid if the version has failed its trial,
+// would break clients or misses the alias's requirement.
+// It is rejected with CodePending while an evaluation for that is missing.
 // If neither the alias nor a job changes, nothing is recorded. Result.Version is the Index of the alias's latest move,
 // or 0 if it has none.
 type SetAlias struct {
@@ -152,6 +154,14 @@ func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *
 	if rejected != nil || move.To == current {
 		return move, rejected
 	}
+	goesBack := c.Rollback || move.To == move.Fallback || t.servedBefore(m, c.Alias, move.To)
+	if t.stamp.Rules >= fifthRules && !goesBack {
+		if rejected := checkTrial(v); rejected != nil {
+			return nil, rejected
+		}
+		changes = append(changes, v.LostAnswers(cmp.Or(served, v))...)
+	}
+
 	move.Forced = changes != nil
 	if move.Forced && !c.Force {
 		const maxListed = 8
@@ -161,6 +171,30 @@ func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *
 			v.Version, m.Name, c.Alias, served.Version, strings.Join(changes[:min(len(changes), maxListed)], ", "))
 	}
 	return move, nil
+}
+
+// checkTrial rejects a version that has failed its trial.
+func checkTrial(v *cluster.ModelVersion) *cluster.Error {
+	if outcome, _ := v.TrialOutcome(); outcome == cluster.TrialFailed {
+		return cluster.Errorf(cluster.CodeInvalid, "%s", v.TrialWarning())
+	}
+	return nil
+}
+
+// checkTrials calls checkTrial for each version that the workers of a job with pinned models would serve.
+func (s *Snapshot) checkTrials(j *cluster.Job) *cluster.Error {
+	for _, g := range j.TaskGroups {
+		for _, task := range g.Tasks {
+			if j.Finite() || task.Model == nil || task.MountsModel() {
+				continue
+			}
+			v := s.ModelVersion(nil, task.Model.Name, task.Model.Version)
+			if rejected := checkTrial(cmp.Or(v, new(cluster.ModelVersion))); rejected != nil {
+				return rejected
+			}
+		}
+	}
+	return nil
 }
 
 // checkLoadable rejects a folder of weights as the version of an alias that an onnx task follows.

@@ -391,3 +391,33 @@ func TestAliasMountsNoFurtherSteps(t *testing.T) {
 	r.promote(2)
 	r.want(2, served{ownJob: 2, foreignJob: 2})
 }
+
+func TestTrialGuardsTraffic(t *testing.T) {
+	r := newRegistry(t)
+	push := func(n int, outcome, text string) uint64 {
+		properties := map[string]string{cluster.TrialProperty: outcome, "rxvision_text_rerank": text}
+		return r.push(&cluster.ModelVersion{Model: "m", Digest: digestOf(n), Properties: properties})
+	}
+	refused := func(c Command, want string) {
+		t.Helper()
+		if err := r.do(c).Err; err == nil || !strings.Contains(err.Text, want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+	doubtful := push(5, "inconclusive: unknown city", "yes")
+	r.promote(doubtful)
+	r.promote(push(6, "passed", "yes"))
+
+	refused(&SetAlias{Model: "m", Alias: "prod", Version: push(7, "inconclusive: NaN", "yes")}, "made-up input")
+	refused(&SetAlias{Model: "m", Alias: "prod", Version: push(8, "passed", "")}, "requests with texts")
+	refused(&SetAlias{Model: "m", Alias: "new", Version: push(9, "failed: wrong size", ""), Force: true}, "wrong size")
+	j := testJob("newest", 1)
+	j.Namespace = "own"
+	j.TaskGroups[0].Tasks[0].Model = &cluster.ModelRef{Reference: "m", Name: "m"}
+	refused(&RegisterJob{Job: j}, "has failed its trial")
+
+	r.must(&SetAlias{Model: "m", Alias: "prod", Rollback: true})
+	if got := r.Snapshot().Model(nil, "m").Aliases["prod"]; got != doubtful {
+		t.Errorf("the rollback led to version %d, want %d", got, doubtful)
+	}
+}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/raftstore/recovery"
 	"github.com/rxvision/rxvision/scheduler/capacity"
 	"github.com/rxvision/rxvision/server/api"
@@ -25,7 +26,7 @@ const openAPIFile = "../../docs/reference/openapi.json"
 
 type object = map[string]any
 
-// An operation describes one of rxvision's own routes. A body is nil, a value of its Go type, a binary, or a lines.
+// An operation describes one of rxvision's own routes. A body is nil, a value of its Go type, or one of these.
 type operation struct {
 	query             string // names of the parameters
 	request, response any
@@ -34,6 +35,7 @@ type operation struct {
 type (
 	binary struct{}           // a file
 	lines  struct{ each any } // a JSON value on each line
+	schema object             // for JSON that no Go type describes
 )
 
 const (
@@ -167,6 +169,8 @@ func (all schemas) of(t reflect.Type, nullable bool) object {
 		return object{"type": "integer", "description": "nanoseconds"}
 	case reflect.TypeFor[json.RawMessage](), reflect.TypeFor[any]():
 		return object{}
+	case reflect.TypeFor[oip.Datatype]():
+		return object{"type": "string"}
 	case reflect.TypeFor[[]byte]():
 		return object{"type": kind("string"), "contentEncoding": "base64"}
 	}
@@ -222,6 +226,8 @@ func (all schemas) content(body any) object {
 	switch body := body.(type) {
 	case nil:
 		return object{}
+	case schema:
+		return object{"application/json": object{"schema": body}}
 	case binary:
 		return object{"application/octet-stream": object{}}
 	case lines:
@@ -290,18 +296,23 @@ func TestOpenAPI(t *testing.T) {
 		paths[template][strings.ToLower(r.Method)] = all.operation(r, op, summary)
 	}
 
+	all.addInference(t, paths)
+
 	got, err := json.MarshalIndent(object{
 		"openapi": "3.1.0",
 		"info": object{
 			"title": "rxvision", "version": "1",
-			"description": "The routes that rxvision adds to Nomad's API. Those in /v1/console may change in any release. " +
-				"A request may omit any field, which then has its zero value.",
+			"description": "The routes that rxvision adds to Nomad's API, and with the tag inference, those of a gateway. " +
+				"Those in /v1/console may change in any release. A request may omit any field, which then has its zero value.",
 		},
 		"security": []object{{"token": []string{}}},
 		"paths":    paths,
 		"components": object{
-			"schemas":         all,
-			"securitySchemes": object{"token": object{"type": "apiKey", "in": "header", "name": "X-Nomad-Token"}},
+			"schemas": all,
+			"securitySchemes": object{
+				"token":  object{"type": "apiKey", "in": "header", "name": "X-Nomad-Token"},
+				"bearer": object{"type": "http", "scheme": "bearer"},
+			},
 			"responses": object{"Error": object{
 				"description": "What failed", "content": object{"text/plain": object{"schema": object{"type": "string"}}},
 			}},

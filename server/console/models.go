@@ -101,24 +101,25 @@ type Features struct {
 
 // Version is a version of a model.
 type Version struct {
-	Version         uint64
-	Digest          string
-	Bytes           int64
-	Created         cluster.Time
-	Ready           int     // replicas
-	Wanted          bool    // a job serves it, perhaps with no replica at the moment
-	Task            string  // what it does with a photo: classify, detect or embed; "" if it takes only tensors
-	Photos          *Photos // nil if it takes none
-	Inputs, Outputs []cluster.TensorSpec
-	From            string // the address that it was pushed from, such as hf://ORG/MODEL
-	Origin          *cluster.ModelOrigin
-	MLflow          []*cluster.MLflowImport
-	Evaluations     []*cluster.ModelEvaluation
-	Files           []cluster.ModelFile  // of a folder of weights; only for the newest version
-	Source          string               // where the weights come from, if the server brings its own
-	Texts           []TextTask           // what it does with texts
-	Protocol        string               // of the server, unless that is our worker
-	Request         []cluster.TensorSpec // what callers send instead of Inputs, if gateways add features
+	Version             uint64
+	Digest              string
+	Bytes               int64
+	Created             cluster.Time
+	Ready               int     // replicas
+	Wanted              bool    // a job serves it, perhaps with no replica at the moment
+	Task                string  // what it does with a photo: classify, detect or embed; "" if it takes only tensors
+	Photos              *Photos // nil if it takes none
+	Inputs, Outputs     []cluster.TensorSpec
+	From                string // the address that it was pushed from, such as hf://ORG/MODEL
+	Trial, TrialWarning string // see cluster.ModelVersion.TrialOutcome
+	Origin              *cluster.ModelOrigin
+	MLflow              []*cluster.MLflowImport
+	Evaluations         []*cluster.ModelEvaluation
+	Files               []cluster.ModelFile  // of a folder of weights; only for the newest version
+	Source              string               // where the weights come from, if the server brings its own
+	Texts               []TextTask           // what it does with texts
+	Protocol            string               // of the server, unless that is our worker
+	Request             []cluster.TensorSpec // what callers send instead of Inputs, if gateways add features
 }
 
 // Photos describes the pictures that a version was made for.
@@ -182,8 +183,9 @@ func describeVersion(v *cluster.ModelVersion, ready int) Version {
 	out := Version{
 		Version: v.Version, Digest: v.Digest, Bytes: v.Bytes(), Created: cluster.Time(v.CreateTime), Ready: ready,
 		Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow,
-		From: v.Properties[modelconfig.SourceProperty], Evaluations: v.Evaluations,
+		From: v.Properties[modelconfig.SourceProperty], Evaluations: v.Evaluations, TrialWarning: v.TrialWarning(),
 	}
+	out.Trial, _ = v.TrialOutcome()
 	if record := photoRecord(v); record != nil {
 		const maxLabels = 10
 		pre, n := record.Preprocess, len(record.Labels)

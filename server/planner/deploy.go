@@ -78,6 +78,8 @@ func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
 	f, old := d.file(count), before.file(count)
 	plan.Changed = toJSON(f) != toJSON(old) || count == 0 // a rollout needs a replica to prove the version
 	plan.Summary = summary(f)
+	replacesOnlyReplica := plan.Running && count == 1 && !f.Service.Canary
+	plan.Pauses = replacesOnlyReplica && plan.Version != plan.Current
 	if s.purpose == ToPrint {
 		f.Meta = nil
 	}
@@ -171,6 +173,9 @@ func (s *scope) chooseVersion(r *apitype.DeployRequest, plan *apitype.DeployPlan
 	if v.Platform == cluster.PlatformFiles {
 		return nil, invalid("version %d of model %q holds weights for another server, and no ONNX file: run a job with "+
 			"rx_model for it, such as jobs/examples/llama.nomad.hcl", v.Version, m.Name)
+	}
+	if outcome, _ := v.TrialOutcome(); outcome == cluster.TrialFailed && v.Version != plan.Current {
+		return nil, invalid("%s", v.TrialWarning())
 	}
 	return v, nil
 }

@@ -107,7 +107,7 @@ func TestBatchUnderDev(t *testing.T) {
 	f.run(1, command+"m:2 photos out").has(t, `written with version "1", and this run has "2"`)
 	for output, want := range map[string]string{
 		"photos": "photos has other files", "s3:/bucket/rows": "expected s3://", "rows.parquet": "--output-format parquet",
-		"/proc/rows": "mkdir /proc/rows",
+		"/proc/rows": "cannot write to /proc/rows",
 	} {
 		refusal := f.run(1, command+"m:2 photos", output)
 		refusal.has(t, want)

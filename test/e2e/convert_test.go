@@ -86,7 +86,7 @@ func TestConvertRefusals(t *testing.T) {
 	f.run(1, "model push vit vit").has(t, "no node can run the conversion", "--files")
 	f.run(0, "model push vit vit --files").has(t, "stored as files")
 	f.run(0, "model push llm llm").has(t, "not converting", "LlamaForCausalLM", "stored as files")
-	f.run(1, "model deploy other llm").has(t, "cannot be converted", "LlamaForCausalLM")
+	f.run(1, "model deploy other llm --queue").has(t, "cannot be converted", "LlamaForCausalLM")
 
 	allow("read")
 	f.run(1, "model push vit vit").has(t, `needs the policy "write" in the namespace`)

@@ -191,6 +191,11 @@ func Deploy(
 	req.Deploy.Version = strconv.FormatUint(plan.Version, 10)
 	api = api.InNamespace(plan.Namespace)
 	fmt.Fprintf(out, "job %s at %s: %s\n", name, api.Addr(), plan.Summary)
+	if plan.Pauses {
+		fmt.Fprintln(out, "the model pauses while its only replica is replaced, and returns to the old version if that "+
+			"fails; --replicas 2 avoids the pause")
+	}
+
 	register := func() error {
 		if plan.Running && !plan.Changed && plan.Current != plan.Version {
 			return nil

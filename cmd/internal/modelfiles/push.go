@@ -104,6 +104,9 @@ func PrintWarnings(w io.Writer, v *cluster.ModelVersion) {
 	for line := range strings.Lines(v.Properties[modelconfig.WarningsProperty]) {
 		fmt.Fprintf(w, "warning: model %s version %d: %s\n", v.Model, v.Version, show.Printable(line))
 	}
+	if outcome, _ := v.TrialOutcome(); outcome != "" && outcome != cluster.TrialPassed {
+		fmt.Fprintln(w, "warning:", show.Printable(v.TrialWarning()))
+	}
 	if why := v.Properties[vision.KeyRefusal]; why != "" {
 		fmt.Fprintf(w, "warning: model %s version %d takes tensors, but no images: %s\n",
 			v.Model, v.Version, show.Printable(why))

@@ -166,7 +166,7 @@ func readOutput(req *apitype.BatchRequest, output string) (_ []upload, err error
 	}
 
 	if err := checkWritable(output); err != nil {
-		return nil, err
+		return nil, fmt.Errorf("cannot write to %s: %w", output, err)
 	}
 	entries, _ := os.ReadDir(output) // it need not exist
 	if !slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return !strings.HasPrefix(e.Name(), ".") }) {

@@ -58,6 +58,15 @@ const (
 	WarningsProperty  = "rxvision_warnings"         // flaws found by the check at a push, one per line
 	MemoryProperty    = "rxvision_check_memory_mib" // peak memory of the process that made that check
 	QuantizedProperty = "rxvision_quantized"        // "int8" if that check found such operators, which suit CPUs
+	TrialProperty     = "rxvision_trial"            // the outcome of that check's requests, and after ": " the reason
+)
+
+// Outcomes in TrialProperty.
+const (
+	TrialPassed       = "passed"
+	TrialFailed       = "failed"       // a valid request got no usable answer
+	TrialInconclusive = "inconclusive" // a request that may not have been valid got none
+	TrialSkipped      = "skipped"      // the model is too slow
 )
 
 // MaxFiles is the maximum number of files in a model directory.

@@ -189,6 +189,15 @@ function Undeploy({ model }: { model: ModelPage }) {
   );
 }
 
+function Trial({ version: { Trial, TrialWarning } }: { version: Version }) {
+  if (!TrialWarning) return "passed";
+  return (
+    <span className="badge warn" title={TrialWarning}>
+      {Trial === "failed" ? "failed" : "not tried"}
+    </span>
+  );
+}
+
 function Lineage({ version: { Origin, MLflow, Source, From } }: { version: Version }) {
   const { MLflowPort } = useSession();
   const mlflow = (text: string, path: string) =>
@@ -405,6 +414,7 @@ export function Model({ name }: { name: string }) {
                     ["Pushed", (v) => <Ago time={v.Created} />, "wide"],
                     ["Size", (v) => (v.Source ? "–" : bytes(v.Bytes)), "wide"],
                     ["Digest", (v) => <code title={v.Digest}>{v.Digest.slice(7, 19)}</code>, "wide"],
+                    ["Trial", (v) => <Trial version={v} />],
                     ["Lineage", (v) => <Lineage version={v} />],
                     [
                       "Replicas",
