@@ -8,6 +8,7 @@ import (
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/inference/task"
 	"github.com/rxvision/rxvision/server/jobspec"
@@ -20,6 +21,7 @@ func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
 		rowsMiB  = 256 // for the inputs that are being read, and the rows that are being written
 	)
 	spec, stored := batchSpec(r)
+	spec.Layout = s.batchLayout()
 	if err := checkBatch(r, &spec); err != nil {
 		return nil, err
 	}
@@ -55,6 +57,19 @@ func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
 		})
 	}
 	return &draft{file: f, drivers: []string{jobspec.DriverONNX}, version: v}, nil
+}
+
+// batchLayout returns the newest layout of an output that all servers and nodes know.
+func (s *scope) batchLayout() int {
+	if s.snap.Supports(&state.RegisterJob{Job: &cluster.Job{Request: "{}"}}) != nil { // both came after 0.3.0
+		return 0
+	}
+	for _, n := range s.snap.Nodes(nil, "") {
+		if n.Status != cluster.NodeStatusDown && n.Attributes[batch.LayoutAttribute] == "" {
+			return 0
+		}
+	}
+	return 1
 }
 
 // batchSpec returns the work of the tasks, and the stored folders that they need in their working directory.

@@ -108,7 +108,7 @@ type speed struct {
 // measureSpeed times one short round over the listed inputs.
 func measureSpeed(ctx context.Context, c *Config) (s speed, _ error) {
 	const warmUp, round = 200 * time.Millisecond, 600 * time.Millisecond
-	m, err := describe(ctx, c)
+	m, err := describe(ctx, c, nil)
 	if err != nil {
 		return s, err
 	}

@@ -85,7 +85,7 @@ func (m *model) listedRows(ctx context.Context, e *listEntry, withContent bool, 
 	defer table.close()
 
 	number := -1
-	return table.rows(ctx, file{name: path.Base(e.Path)}, withContent, func(in *input) error {
+	return table.rows(ctx, file{name: path.Base(e.Path)}, partitionOf(e.Path), withContent, func(in *input) error {
 		number++
 		if _, isListed := slices.BinarySearch(e.Rows, number); !isListed {
 			return nil

@@ -153,6 +153,7 @@ func TestOutputWithLiteralEscapesResumes(t *testing.T) {
 	j.Input = "s3://bkt/my%2520in"
 	j.Output = "s3://bkt/my%2520out"
 	j.literal = true
+	j.Layout = 0
 	j.expect("1 computed")
 
 	j.Spec = spec

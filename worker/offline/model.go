@@ -35,13 +35,17 @@ const (
 // partRows holds the rows of a part for tasks with large answers.
 var partRows = map[string]int{"depth": 4, "segment": 128, "semantic": 64}
 
+// floats lists the datatypes for which a missing value is NaN.
+var floats = []oip.Datatype{oip.FP16, oip.BF16, oip.FP32, oip.FP64}
+
 // A model turns inputs into requests, and answers into rows.
 type model struct {
 	*Config
 	meta       oip.ModelMetadata
 	task, path string
 	extensions []string // of the files to read
-	columns    []string // that the model reads; nil for photos
+	columns    []string // that the model reads; nil for photos in files
+	embedded   bool     // the only column holds photos
 	together   int      // inputs per request
 	partRows   int
 
@@ -50,8 +54,8 @@ type model struct {
 	rows    func(answer []byte) ([]*Row, error)
 }
 
-// describe decides what the model takes. It refuses settings that do not apply to that.
-func describe(ctx context.Context, c *Config) (*model, error) {
+// describe decides what the model takes. It refuses settings that do not apply to that. s may be nil.
+func describe(ctx context.Context, c *Config, s *source) (*model, error) {
 	m := &model{Config: c, together: 1, partRows: usualPartRows, extensions: []string{".parquet", ".jsonl", ".ndjson"}}
 	if err := m.readMetadata(ctx); err != nil {
 		return nil, err
@@ -61,7 +65,14 @@ func describe(ctx context.Context, c *Config) (*model, error) {
 	}
 
 	record, _ := vision.Parse(m.meta) // the worker has loaded it
+	if s != nil && c.List == "" {
+		if err := m.inspect(ctx, s, record != nil); err != nil {
+			return nil, err
+		}
+	}
+
 	isTable := m.columns != nil || batch.TableFormat(c.Input) != ""
+	isInside := strings.HasPrefix(c.Output+"/", strings.TrimRight(c.Input, "/")+"/")
 	texts := task.OfTexts(m.meta.Properties)
 	switch refusal := m.meta.Properties[vision.KeyRefusal]; {
 	case m.meta.Properties[vision.KeyFeatures] != "" && c.List != "":
@@ -69,14 +80,14 @@ func describe(ctx context.Context, c *Config) (*model, error) {
 		return m, nil
 	case m.meta.Properties[vision.KeyFeatures] != "":
 		return nil, errors.New("the model takes features, which only a gateway reads: send its requests there")
-	case record != nil && !isTable:
+	case m.embedded && !isInside, record != nil && !isTable:
 		return m, m.takePhotos(record)
 	case refusal != "" && !isTable:
 		return nil, fmt.Errorf("the model takes no images: %s", refusal)
+	case isInside:
+		return nil, errors.New("the output is inside the input, so it would be read too: choose another")
 	case c.Options != "":
 		return nil, errors.New("options such as --threshold apply only to photos")
-	case strings.HasPrefix(c.Output+"/", strings.TrimRight(c.Input, "/")+"/"):
-		return nil, errors.New("the output is inside the input, so it would be read too: choose another")
 	case len(texts) > 0:
 		return m, m.takeTexts(task.Names(texts))
 	}
@@ -101,7 +112,7 @@ func (m *model) takePhotos(record *vision.Record) error {
 	if m.task != own && !isEmbedding {
 		return fmt.Errorf("--task %s: the model's task is %s", m.task, own)
 	}
-	if m.ID != "" {
+	if m.ID != "" && !m.embedded {
 		return errors.New("--id applies only to tables")
 	}
 	query, _ := url.ParseQuery(m.Options) // the spec is checked
@@ -112,6 +123,10 @@ func (m *model) takePhotos(record *vision.Record) error {
 
 	m.path = "/v1/models/" + m.Model + "/" + m.task + "?" + m.Options
 	m.extensions = batch.ImageExtensions
+	if m.embedded {
+		m.extensions = []string{".parquet"}
+		m.request = m.embeddedPhoto
+	}
 	m.partRows = cmp.Or(partRows[m.task], usualPartRows)
 	m.body = func(contents [][]byte) []byte { return contents[0] }
 	m.rows = func(answer []byte) ([]*Row, error) {
@@ -119,6 +134,13 @@ func (m *model) takePhotos(record *vision.Record) error {
 		return []*Row{row}, json.Unmarshal(answer, row)
 	}
 	return err
+}
+
+func (m *model) embeddedPhoto(r record) ([]byte, error) {
+	if photo := r[m.columns[0]]; len(photo) > 0 {
+		return photo, nil
+	}
+	return nil, fmt.Errorf("column %q is null, or holds only a path: embed the photo's bytes", m.columns[0])
 }
 
 // textAnswer holds the answers of the routes for embeddings and for classes.
@@ -187,11 +209,15 @@ func (m *model) takeColumns() error {
 	m.path = "/v1/models/" + m.Model + oip.PredictSuffix
 	m.request = func(r record) ([]byte, error) {
 		var values []json.RawMessage
-		for _, name := range m.columns {
-			if r[name] == nil || string(r[name]) == "null" {
+		for i, name := range m.columns {
+			value := r[name]
+			if slices.Contains(floats, inputs[min(i, len(inputs)-1)].Datatype) {
+				value = replaceWord(value, "null", "NaN")
+			}
+			if value == nil || string(value) == "null" {
 				return nil, fmt.Errorf("column %q is missing or null", name)
 			}
-			values = append(values, r[name])
+			values = append(values, value)
 		}
 		if len(values) > len(inputs) {
 			values = []json.RawMessage{encodeList(values)}
@@ -213,7 +239,7 @@ func (m *model) takeColumns() error {
 	m.body = func(instances [][]byte) []byte { return fmt.Appendf(nil, `{"instances":[%s]}`, instances[0]) }
 	m.rows = func(text []byte) (rows []*Row, _ error) {
 		var answer struct{ Predictions []*jsonText }
-		err := json.Unmarshal(text, &answer)
+		err := json.Unmarshal(replaceWord(text, "NaN", "null"), &answer)
 		for _, prediction := range answer.Predictions {
 			rows = append(rows, &Row{Prediction: prediction})
 		}

@@ -37,6 +37,7 @@ const (
 	progressEvery = 5 * time.Second
 	maxHeldBytes  = 128 << 20 // of the inputs that are being sent
 	minFailures   = 20        // before their share counts
+	maxHeldErrors = 100_000   // rows that are not written while every input has failed
 	shownFailures = 10
 )
 
@@ -59,9 +60,10 @@ type Config struct {
 
 type runner struct {
 	Config
-	model  *model
-	output *output
-	start  time.Time
+	model   *model
+	output  *output
+	start   time.Time
+	counted func() error // waits until total is set
 
 	total, succeeded, failed, reused atomic.Int64 // inputs; total is 0 until they are counted
 	gone                             atomic.Int64 // rows without an input
@@ -74,18 +76,19 @@ func Run(ctx context.Context, c Config) (err error) {
 	if c.Action != "" {
 		return act(ctx, &c)
 	}
-	if r.model, err = describe(ctx, &c); err != nil {
-		return err
-	}
-	r.partRows = cmp.Or(r.partRows, r.model.partRows)
 	if err := r.keepOldMeaning(ctx); err != nil {
 		return err
 	}
-	source, err := openSource(ctx, r.Input, r.model, r.waiting)
+	source, err := openSource(ctx, r.Input, nil, r.waiting)
 	if err != nil {
 		return err
 	}
 	defer source.close()
+	if r.model, err = describe(ctx, &c, source); err != nil {
+		return err
+	}
+	source.model = r.model
+	r.partRows = cmp.Or(r.partRows, r.model.partRows)
 	if r.output, err = openOutput(ctx, &r.Config, r.model.task, r.waiting); err != nil {
 		return err
 	}
@@ -96,6 +99,9 @@ func Run(ctx context.Context, c Config) (err error) {
 		return err
 	}
 	r.publish(r.done())
+	if err := r.output.release(ctx); err != nil {
+		return err
+	}
 
 	took := time.Since(r.start).Round(100 * time.Millisecond)
 	r.printf("finished %d inputs in %s: %d computed, %d kept from an earlier run, %d failed",
@@ -126,7 +132,8 @@ func (r *runner) work(ctx context.Context, source *source) error {
 	g, ctx := errgroup.WithContext(ctx)
 	var background sync.WaitGroup
 	defer background.Wait() // g.Wait cancels ctx
-	background.Go(func() { r.count(ctx, source) })
+	r.counted = sync.OnceValue(func() error { return r.count(ctx, source) })
+	background.Go(func() { _ = r.counted() }) // the work meets the same error
 	background.Go(func() { r.report(ctx) })
 
 	parts, requests := make(chan *part, 1), make(chan request)
@@ -134,6 +141,7 @@ func (r *runner) work(ctx context.Context, source *source) error {
 		defer close(parts)
 		defer close(requests)
 		p := &planner{runner: r, parts: parts, requests: requests}
+		p.foreign = foreignRows{runner: r, unread: r.output.foreign}
 		return p.plan(ctx, r.own(source.chosen(ctx, true)))
 	})
 	memory := semaphore.NewWeighted(maxHeldBytes)
@@ -151,11 +159,15 @@ func (r *runner) work(ctx context.Context, source *source) error {
 	return g.Wait()
 }
 
+func (r *runner) owns(key string) bool {
+	return int(crc32.ChecksumIEEE([]byte(key))%uint32(r.Shards)) == r.Shard
+}
+
 // own yields the inputs of this shard.
 func (r *runner) own(all iter.Seq2[*input, error]) iter.Seq2[*input, error] {
 	return func(yield func(*input, error) bool) {
 		for in, err := range all {
-			isOwn := err != nil || int(crc32.ChecksumIEEE([]byte(in.key))%uint32(r.Shards)) == r.Shard
+			isOwn := err != nil || r.owns(in.key)
 			if isOwn && !yield(in, err) {
 				return
 			}
@@ -164,15 +176,16 @@ func (r *runner) own(all iter.Seq2[*input, error]) iter.Seq2[*input, error] {
 }
 
 // count sets r.total. It lists the inputs a second time, so that the work need not wait or hold them.
-func (r *runner) count(ctx context.Context, source *source) {
+func (r *runner) count(ctx context.Context, source *source) error {
 	n := int64(0)
 	for _, err := range r.own(source.chosen(ctx, false)) {
 		if err != nil {
-			return // the work reports it
+			return err
 		}
 		n++
 	}
 	r.total.Store(n)
+	return nil
 }
 
 // publish writes the progress for the node's agent, if there is one. A failure is no reason to stop the work.
@@ -244,6 +257,7 @@ type planner struct {
 	requests chan<- request
 
 	old     []*Row // by key, and not yet passed
+	foreign foreignRows
 	current *part
 	next    request
 }
@@ -283,13 +297,14 @@ func (p *planner) plan(ctx context.Context, inputs iter.Seq2[*input, error]) err
 			return err
 		}
 	}
-	return nil
+	_, err = p.foreign.take(ctx, afterAllKeys)
+	return err
 }
 
 // begin reads the stored rows of a range, and starts its part. If a run ended while it split a part, that part still
 // has rows of the next range. They move there.
 func (p *planner) begin(ctx context.Context, from string, inRange func(string) bool) error {
-	rows, isFinal, err := p.output.read(ctx, from)
+	rows, isFinal, err := p.output.read(ctx, p.output.name(from))
 	if err != nil {
 		return err
 	}
@@ -314,20 +329,20 @@ func (p *planner) end(ctx context.Context) error {
 	return err
 }
 
-// takeOld removes and returns the next stored rows, if they have a key.
-func (p *planner) takeOld(key string) []*Row {
+// takeRows removes and returns the first rows, if they have a key.
+func takeRows(from *[]*Row, key string) []*Row {
+	rows := *from
 	n := 0
-	for n < len(p.old) && p.old[n].Key == key {
+	for n < len(rows) && rows[n].Key == key {
 		n++
 	}
-	rows := p.old[:n]
-	p.old = p.old[n:]
-	return rows
+	*from = rows[n:]
+	return rows[:n]
 }
 
 // remove takes the next stored row out of its part, because its input is gone.
 func (p *planner) remove() {
-	row := p.takeOld(p.old[0].Key)[0]
+	row := takeRows(&p.old, p.old[0].Key)[0]
 	p.gone.Add(1)
 	p.current.update(0, func() {
 		p.current.gone = append(p.current.gone, row)
@@ -343,15 +358,22 @@ func (p *planner) add(ctx context.Context, in *input, limit int) error {
 		}
 	}
 
+	foreign, err := p.foreign.take(ctx, in.key)
+	if err != nil {
+		return err
+	}
 	var row *Row
-	for _, old := range p.takeOld(in.key) {
+	for _, old := range slices.Concat(takeRows(&p.old, in.key), foreign) {
 		if old.Error == nil && old.Fingerprint == in.fingerprint {
 			row = old
 			break
 		}
 	}
 	place := len(p.current.rows)
-	p.current.update(0, func() { p.current.rows = append(p.current.rows, row) })
+	p.current.update(0, func() {
+		p.current.rows = append(p.current.rows, row)
+		p.current.changed = p.current.changed || slices.Contains(foreign, row)
+	})
 	if row != nil {
 		p.reused.Add(1)
 		return nil
@@ -429,17 +451,26 @@ func (r *runner) compute(ctx context.Context, q request, memory *semaphore.Weigh
 		}
 	})
 
-	// A second run tries mostly the inputs that have failed before, so they count against all.
-	failed, done := r.failed.Load(), r.done()
-	if failed >= minFailures && 100*failed > int64(r.MaxErrors)*done {
-		return fmt.Errorf("%d of the first %d inputs have failed, which is more than %d %%: "+
-			"fix them, or raise --max-errors", failed, done, r.MaxErrors)
+	return r.checkFailures()
+}
+
+// checkFailures returns an error once too many of all the shard's inputs have failed, so their order does not matter.
+func (r *runner) checkFailures() error {
+	failed := r.failed.Load()
+	isWithin := func(inputs int64) bool { return 100*failed <= int64(r.MaxErrors)*inputs }
+	if failed <= minFailures || isWithin(r.done()) {
+		return nil
 	}
-	return nil
+
+	if err := r.counted(); err != nil || isWithin(r.total.Load()) {
+		return err
+	}
+	return fmt.Errorf("%d of %d inputs have failed, which is more than %d %%: fix them, or raise --max-errors",
+		failed, r.total.Load(), r.MaxErrors)
 }
 
 // writeAll writes the parts. It holds them back while every input so far has failed, as with a wrong column: the
-// output then stays free for a run with other settings. The limit on errors keeps those parts few.
+// output then stays free for a run with other settings.
 func (r *runner) writeAll(ctx context.Context, parts <-chan *part) error {
 	var held []*part
 	flush := func() error {
@@ -456,7 +487,7 @@ func (r *runner) writeAll(ctx context.Context, parts <-chan *part) error {
 			return err
 		}
 		held = append(held, p)
-		if r.allFailed() {
+		if r.allFailed() && r.failed.Load() < maxHeldErrors {
 			continue
 		}
 		if err := flush(); err != nil {

@@ -40,6 +40,7 @@ func newJob(t *testing.T) *job {
 		Library: onnxtest.Library(t), Models: []worker.Model{{Name: "m", Version: "3", Path: path}},
 	}}
 	j.Spec = batch.Spec{Input: "in", Output: "out", Format: batch.Parquet, Shards: 1, MaxErrors: batch.DefaultMaxErrors}
+	j.Layout = 1
 	j.partRows = 4
 	t.Chdir(t.TempDir())
 	rxtest.Must(t, os.Mkdir("in", 0o755))
@@ -101,7 +102,7 @@ func (j *job) rowsIn(dir string) (rows []*Row) {
 		if strings.HasSuffix(f.Name, "."+j.Format) {
 			content, err := b.get(j.t.Context(), path.Join(dir, f.Name))
 			rxtest.Must(j.t, err)
-			more, err := decodeRows(j.Format, content)
+			more, err := (&output{Config: &j.Config}).decode(f.Name, content)
 			rxtest.Must(j.t, err)
 			rows = append(rows, more...)
 		}
@@ -348,9 +349,8 @@ func TestParquetColumns(t *testing.T) {
 		{A: new(0.5), Big: math.MaxUint64}, {}, {A: new(math.NaN())},
 	}))
 	j.Input, j.Columns, j.ID = "in/t.parquet", "a,b", "big"
-	j.expect("1 computed")
-	j.expectRows("t.parquet#0000000000 [0.5,0]", `t.parquet#0000000001 column "a" is missing or null`,
-		`t.parquet#0000000002 expected 1 results in JSON, got "{\"predictions\":[[NaN,0]]}"`) // NaN reaches the model
+	j.expect("3 computed")
+	j.expectRows("t.parquet#0000000000 [0.5,0]", "t.parquet#0000000001 [null,0]", "t.parquet#0000000002 [null,0]")
 	if id := j.rows()[0].ID; id == nil || *id != "18446744073709551615" {
 		t.Errorf("got the ID %v", id)
 	}
@@ -360,7 +360,7 @@ func TestParquetColumns(t *testing.T) {
 	rxtest.Must(t, err)
 	defer table.close()
 	counter := &runner{Config: j.Config}
-	counter.count(t.Context(), table)
+	rxtest.Must(t, counter.count(t.Context(), table))
 	if got := counter.total.Load(); got != 3 {
 		t.Errorf("counted %d rows, want 3", got)
 	}

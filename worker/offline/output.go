@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -14,6 +15,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
+	"sync/atomic"
 
 	"github.com/parquet-go/parquet-go"
 	"golang.org/x/sync/errgroup"
@@ -138,19 +141,53 @@ func catchPanic(err *error) {
 	}
 }
 
-// An output holds the files of one shard. Only one goroutine may write to it.
+// stateKey is the key in the metadata of a file with batch.StateSuffix.
+const stateKey = "rxvision"
+
+// wrap returns a Parquet file that has the schema of the parts and no rows, and holds a text.
+func wrap(text []byte) ([]byte, error) {
+	var file bytes.Buffer
+	writer := parquet.CreatedBy("rxvision", "1", "") // the CLI compares the settings of different builds by their bytes
+	err := parquet.Write[Row](&file, nil, writer, parquet.KeyValueMetadata(stateKey, string(text)))
+	return file.Bytes(), err
+}
+
+// unwrap returns the content of a file of an output, which wrap may have written.
+func unwrap(name string, content []byte) (_ []byte, err error) {
+	if !strings.HasSuffix(name, batch.StateSuffix) {
+		return content, nil
+	}
+
+	defer catchPanic(&err)
+	file, err := parquet.OpenFile(bytes.NewReader(content), int64(len(content)))
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", name, err)
+	}
+	text, _ := file.Lookup(stateKey)
+	return []byte(text), nil
+}
+
+// An output holds the files of one shard.
 type output struct {
 	*Config
-	settings map[string]string // that all rows have in common
+	settings map[string]string // that all rows have in common, and the number of workers of the first run
+	suffix   string            // of the files in batch.StateDir: batch.StateSuffix, or "" in layout 0
 	to       *bucket
 	all      []*bucket          // to, and then the previous output if there is one
-	stored   map[string]*bucket // where each part and unfinished part was when the run began
-	ranges   []string           // their first keys at that time, ascending; the first is ""
-	claimed  bool               // to has the settings
+	stored   map[string]*bucket // where each file in batch.PartDirs was when the run began
+	ranges   []string           // the first keys of the shard's ranges at that time, ascending; the first is ""
+	foreign  []keyRange         // those of other divisions, ascending
+	claimed  atomic.Bool        // to has the settings
 }
+
+// A keyRange holds the first key of a range, and the name of its files.
+type keyRange struct{ from, name string }
 
 func openOutput(ctx context.Context, c *Config, task string, waiting func(error)) (*output, error) {
 	o := &output{Config: c, stored: map[string]*bucket{}, ranges: []string{""}}
+	if c.Layout > 0 {
+		o.suffix = batch.StateSuffix
+	}
 	o.settings = map[string]string{
 		"model": o.Model, "version": o.Version, "digest": o.Digest, "format": o.Format, "task": task,
 		"input": strings.TrimRight(cmp.Or(o.Source, o.Input), "/"), "options": o.Options, "columns": o.Columns,
@@ -181,8 +218,10 @@ func openOutput(ctx context.Context, c *Config, task string, waiting func(error)
 			return nil, err
 		}
 	}
-	slices.Sort(o.ranges)
-	o.ranges = slices.Compact(o.ranges)
+	if err := o.readRanges(ctx); err != nil {
+		o.close()
+		return nil, err
+	}
 	return o, nil
 }
 
@@ -198,7 +237,14 @@ func (o *output) check(ctx context.Context, b *bucket) error {
 	if err != nil {
 		return err
 	}
-	err = o.compareSettings(ctx, b)
+	got, suffix, err := b.settings(ctx)
+	if err == nil {
+		o.suffix = suffix
+		if o.Layout > 0 {
+			o.settings["workers"] = got["workers"]
+		}
+		return o.compareSettings(got)
+	}
 	if !errors.Is(err, blob.ErrNotFound) {
 		return err
 	}
@@ -207,20 +253,37 @@ func (o *output) check(ctx context.Context, b *bucket) error {
 		return fmt.Errorf("the output has other files, such as %q: choose a new one", files[i].Name)
 	}
 	if slices.Contains(slices.Collect(maps.Values(o.stored)), b) {
-		return fmt.Errorf("the output has lost %s: delete its folder %s too", batch.SettingsFile, batch.StateDir)
+		return fmt.Errorf("the output has lost its settings: delete its folder %s too", batch.StateDir)
 	}
 	return nil
 }
 
-func (b *bucket) settings(ctx context.Context) (settings map[string]string, _ error) {
-	text, err := b.get(ctx, batch.SettingsFile)
+// settings returns the settings of an output, and the suffix of their file.
+func (b *bucket) settings(ctx context.Context) (settings map[string]string, suffix string, _ error) {
+	text, err := b.state(ctx, batch.SettingsFile)
+	if errors.Is(err, blob.ErrNotFound) {
+		suffix = batch.StateSuffix
+		text, err = b.state(ctx, batch.SettingsFile+suffix)
+	}
 	if err == nil {
 		err = json.Unmarshal(text, &settings)
 	}
-	return settings, err
+	if err != nil {
+		return nil, "", fmt.Errorf("read the settings of the output: %w", err)
+	}
+	return settings, suffix, nil
 }
 
-// escapesKey is in the settings of the outputs that were begun after 0.3.0.
+// state returns the content of a small file in batch.StateDir.
+func (b *bucket) state(ctx context.Context, name string) ([]byte, error) {
+	content, err := b.get(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	return unwrap(name, content)
+}
+
+// escapesKey is in the settings of the outputs that were begun after 0.3.0, if a location has an escape.
 const escapesKey = "escapes"
 
 // keepOldMeaning lets a run continue an output of 0.3.0, for which "%20" in a bucket's prefix was no escape.
@@ -241,7 +304,7 @@ func (r *runner) keepOldMeaning(ctx context.Context) error {
 		return err
 	}
 	defer b.Close()
-	old, err := b.settings(ctx)
+	old, _, err := b.settings(ctx)
 	if errors.Is(err, blob.ErrNotFound) || blob.CauseOf(err) == blob.CauseDenied {
 		return nil
 	}
@@ -260,11 +323,7 @@ func (r *runner) keepOldMeaning(ctx context.Context) error {
 	return nil
 }
 
-func (o *output) compareSettings(ctx context.Context, b *bucket) error {
-	got, err := b.settings(ctx)
-	if err != nil {
-		return fmt.Errorf("read the settings of the output: %w", err)
-	}
+func (o *output) compareSettings(got map[string]string) error {
 	// Backward, because the version explains more than its digest.
 	for _, name := range slices.Backward(slices.Sorted(maps.Keys(o.settings))) {
 		if got[name] != o.settings[name] {
@@ -278,77 +337,143 @@ func (o *output) compareSettings(ctx context.Context, b *bucket) error {
 // claim stores the settings, unless another task has stored the same. It waits for the first write, so that a run that
 // fails without rows leaves the output free for other settings.
 func (o *output) claim(ctx context.Context) error {
-	if o.claimed {
+	if o.claimed.Load() {
 		return nil
 	}
-	settings := maps.Clone(o.settings)
-	if !o.literal {
-		settings[escapesKey] = "decoded"
+	content, err := o.encodeSettings(ctx)
+	if err != nil {
+		return err
 	}
-	text, _ := json.MarshalIndent(settings, "", "  ") // cannot fail
-	err := o.to.retry(ctx, func(ctx context.Context) error { return o.to.Create(ctx, batch.SettingsFile, text) })
+
+	name := batch.SettingsFile + o.suffix
+	err = o.to.retry(ctx, func(ctx context.Context) error { return o.to.Create(ctx, name, content) })
 	if errors.Is(err, blob.ErrExists) {
-		err = o.compareSettings(ctx, o.to)
+		var got map[string]string
+		if got, _, err = o.to.settings(ctx); err == nil {
+			err = o.compareSettings(got)
+		}
 	}
-	o.claimed = err == nil
+	o.claimed.Store(err == nil)
 	return err
 }
 
-// scan finds the files and the ranges of the shard in a bucket.
+// encodeSettings returns the file with the settings. It copies that of a previous output, with which the CLI compares it.
+func (o *output) encodeSettings(ctx context.Context) ([]byte, error) {
+	for _, previous := range o.all[1:] {
+		if content, err := previous.get(ctx, batch.SettingsFile+o.suffix); !errors.Is(err, blob.ErrNotFound) {
+			return content, err
+		}
+	}
+
+	settings := maps.Clone(o.settings)
+	if !o.literal && strings.Contains(o.Input+o.Output, "%") {
+		settings[escapesKey] = "decoded"
+	}
+	text, _ := json.MarshalIndent(settings, "", "  ") // cannot fail
+	if o.suffix == "" {
+		return text, nil
+	}
+	return wrap(text)
+}
+
+// scan finds the files of all shards in a bucket.
 func (o *output) scan(ctx context.Context, b *bucket) error {
-	var rangeFiles []string
-	for _, dir := range []string{"", batch.UnfinishedDir, batch.RangesDir} {
+	for _, dir := range batch.PartDirs {
 		files, err := b.list(ctx, dir)
 		if err != nil {
 			return err
 		}
 		for _, f := range files {
-			if key := path.Join(dir, f.Name); !strings.HasPrefix(f.Name, o.prefix()) {
-				continue
-			} else if dir == batch.RangesDir {
-				rangeFiles = append(rangeFiles, key)
-			} else {
-				o.stored[key] = b
+			if _, ok := batch.Division(f.Name); ok {
+				o.stored[path.Join(dir, f.Name)] = b
 			}
 		}
 	}
+	return nil
+}
 
+// readRanges sets o.ranges and o.foreign.
+func (o *output) readRanges(ctx context.Context) error {
 	const parallel = 16
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(parallel)
-	keys := make([]string, len(rangeFiles))
-	for i, file := range rangeFiles {
-		g.Go(func() error {
-			key, err := b.get(ctx, file)
-			keys[i] = string(key)
-			return err
-		})
+	var mu sync.Mutex
+	add := func(from, name string) {
+		mu.Lock()
+		defer mu.Unlock()
+		if o.isForeign(name) {
+			o.foreign = append(o.foreign, keyRange{from, name})
+		} else {
+			o.ranges = append(o.ranges, from)
+		}
 	}
-	err := g.Wait()
-	o.ranges = append(o.ranges, keys...)
-	return err
+
+	for file, b := range o.stored {
+		name, _, _ := strings.Cut(path.Base(file), ".")
+		if !o.isForeign(name) && !strings.HasPrefix(name, o.prefix()) {
+			continue
+		}
+		if strings.HasSuffix(name, hashOf("")) { // the first range has no file for its key
+			add("", name)
+		} else if path.Dir(file) == batch.RangesDir {
+			g.Go(func() error {
+				from, err := b.state(ctx, file)
+				if errors.Is(err, blob.ErrNotFound) && o.isForeign(name) { // another task has deleted it
+					return nil
+				}
+				add(string(from), name)
+				return err
+			})
+		}
+	}
+	if err := g.Wait(); err != nil {
+		return err
+	}
+	if o.Layout == 0 && len(o.foreign) > 0 {
+		return errors.New("the output's number of workers has changed: upgrade the CLI and all nodes to continue it")
+	}
+
+	slices.Sort(o.ranges)
+	o.ranges = slices.Compact(o.ranges)
+	slices.SortFunc(o.foreign, func(a, b keyRange) int {
+		return cmp.Or(strings.Compare(a.from, b.from), strings.Compare(a.name, b.name))
+	})
+	o.foreign = slices.Compact(o.foreign)
+	return nil
 }
 
-func (o *output) prefix() string { return fmt.Sprintf("part-%03d-", o.Shard) }
+func (o *output) prefix() string { return fmt.Sprintf("part-%03d%s-", o.Shard, o.division()) }
+
+func hashOf(key string) string {
+	sum := sha256.Sum256([]byte(key))
+	return hex.EncodeToString(sum[:10])
+}
 
 // name returns the name of the files of the range that starts at a key, without an extension.
-func (o *output) name(from string) string {
-	sum := sha256.Sum256([]byte(from))
-	return fmt.Sprintf("%s%x", o.prefix(), sum[:10])
-}
+func (o *output) name(from string) string { return o.prefix() + hashOf(from) }
 
 func (o *output) partFile(from string) string { return o.name(from) + "." + o.Format }
 func (o *output) unfinishedFile(from string) string {
-	return path.Join(batch.UnfinishedDir, o.name(from))
+	return path.Join(batch.UnfinishedDir, o.name(from)+o.suffix)
+}
+
+// formatOf returns the format of the rows in a file. Metadata must be text.
+func (o *output) formatOf(file string) string {
+	if strings.HasSuffix(file, batch.StateSuffix) {
+		return batch.JSONLines
+	}
+	return o.Format
 }
 
 // has reports whether a range had a part when the run began.
 func (o *output) has(from string) bool { return o.stored[o.partFile(from)] != nil }
 
-// read returns the stored rows of a range, of which several may have one key. It reports whether they are exactly
-// those of its part.
-func (o *output) read(ctx context.Context, from string) (rows []*Row, isFinal bool, _ error) {
-	for _, file := range []string{o.partFile(from), o.unfinishedFile(from)} {
+// read returns the stored rows of the range with a name, of which several may have one key. It reports whether they
+// are exactly those of its part.
+func (o *output) read(ctx context.Context, name string) (rows []*Row, isFinal bool, _ error) {
+	part := name + "." + o.Format
+	unfinished := path.Join(batch.UnfinishedDir, name+o.suffix)
+	for _, file := range []string{part, unfinished} {
 		b := o.stored[file]
 		if b == nil {
 			continue
@@ -364,28 +489,46 @@ func (o *output) read(ctx context.Context, from string) (rows []*Row, isFinal bo
 		if err != nil {
 			return nil, false, err
 		}
-		more, err := decodeRows(o.Format, content.Bytes())
+		more, err := o.decode(file, content.Bytes())
 		if err != nil {
 			return nil, false, fmt.Errorf("the output's file %s is damaged (%w): delete it to compute its rows again", file, err)
 		}
 		rows = append(rows, more...)
 	}
-	return rows, o.has(from) && o.stored[o.unfinishedFile(from)] == nil, nil
+	return rows, o.stored[part] != nil && o.stored[unfinished] == nil, nil
 }
 
-// put writes a file of a range. It first stores the settings and the range's key.
+func (o *output) decode(file string, content []byte) ([]*Row, error) {
+	content, err := unwrap(file, content)
+	if err != nil {
+		return nil, err
+	}
+	return decodeRows(o.formatOf(file), content)
+}
+
+// put writes a file of a range. It first stores the range's key.
 func (o *output) put(ctx context.Context, from, file string, rows []*Row) error {
-	content, err := encodeRows(o.Format, rows)
+	content, err := encodeRows(o.formatOf(file), rows)
 	if err != nil {
 		return err
 	}
-	if err := o.claim(ctx); err != nil {
-		return err
-	}
 	if _, isStored := slices.BinarySearch(o.ranges, from); !isStored {
-		if err := o.to.put(ctx, path.Join(batch.RangesDir, o.name(from)), []byte(from)); err != nil {
+		if err := o.store(ctx, path.Join(batch.RangesDir, o.name(from)+o.suffix), []byte(from)); err != nil {
 			return err
 		}
+	}
+	return o.store(ctx, file, content)
+}
+
+// store writes any file. It first stores the settings.
+func (o *output) store(ctx context.Context, file string, content []byte) (err error) {
+	if strings.HasSuffix(file, batch.StateSuffix) {
+		if content, err = wrap(content); err != nil {
+			return err
+		}
+	}
+	if err := o.claim(ctx); err != nil {
+		return err
 	}
 	return o.to.put(ctx, file, content)
 }
@@ -400,7 +543,8 @@ func (o *output) writeGone(ctx context.Context, from string, rows []*Row) error 
 	for _, row := range rows {
 		fmt.Fprintf(sum, "%q %q\n", row.Key, row.Fingerprint)
 	}
-	return o.put(ctx, from, fmt.Sprintf("%s/%.10x.%s", batch.GoneDir, sum.Sum(nil), o.Format), rows)
+	extension := cmp.Or(o.suffix, "."+o.Format)
+	return o.put(ctx, from, fmt.Sprintf("%s/%.10x%s", batch.GoneDir, sum.Sum(nil), extension), rows)
 }
 
 func (o *output) write(ctx context.Context, from string, rows []*Row) error {

@@ -90,7 +90,7 @@ func (s *source) inputs(ctx context.Context, withContent bool) iter.Seq2[*input,
 
 		err := s.files(ctx, func(f file) error {
 			switch {
-			case strings.Contains("/"+f.name, "/.") || strings.Contains("/"+f.name, "/"+batch.StateDir+"/"):
+			case s.leavesOut(f.name, s.model.columns != nil):
 				return nil
 			case !slices.Contains(s.model.extensions, strings.ToLower(path.Ext(f.name))):
 				if withContent {
@@ -98,7 +98,7 @@ func (s *source) inputs(ctx context.Context, withContent bool) iter.Seq2[*input,
 				}
 				return nil
 			case s.model.columns != nil:
-				return s.rows(ctx, f, withContent, emit)
+				return s.rows(ctx, f, partitionOf(f.name), withContent, emit)
 			}
 			load := func(ctx context.Context) ([]byte, error) { return s.read(ctx, f) }
 			return emit(&input{key: f.name, fingerprint: f.fingerprint, size: f.size, load: load})

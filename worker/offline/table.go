@@ -9,8 +9,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -20,30 +22,38 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/batch"
 )
 
-// A record holds the values of a row as JSON, by column.
+// A record holds the values of a row as JSON, by column. A photo is held as it is.
 type record map[string]json.RawMessage
 
 // rows emits an input for each row of a table. Rows are numbered from 0, as in pandas.
-func (s *source) rows(ctx context.Context, f file, withContent bool, emit func(*input) error) error {
+func (s *source) rows(ctx context.Context, f file, shared partition, withContent bool, emit func(*input) error) error {
 	table, err := s.open(ctx, f.name)
 	if err != nil {
 		return err
 	}
 	defer table.Close()
 
+	defaults := record{}
+	for name, text := range shared {
+		defaults[name] = encodeValue(nil)
+		if text != nil {
+			defaults[name] = s.model.cell(name, *text)
+		}
+	}
+
 	number := 0
 	visit := func(read func() (record, error)) error {
 		in := &input{key: fmt.Sprintf("%s#%010d", f.name, number)}
 		number++
 		if withContent {
-			s.model.fill(in, read)
+			s.model.fill(in, defaults, read)
 		}
 		return emit(in)
 	}
 	if batch.TableFormat(f.name) == batch.Parquet {
-		err = readParquet(table, s.model.neededColumns(), withContent, visit)
+		err = s.model.readParquet(table, defaults, withContent, visit)
 	} else if separator := separators[strings.ToLower(path.Ext(f.name))]; separator != 0 {
-		err = s.model.readCSV(table, separator, visit)
+		err = s.model.readCSV(table, separator, defaults, visit)
 	} else {
 		err = readLines(table, visit)
 	}
@@ -54,8 +64,11 @@ func (s *source) rows(ctx context.Context, f file, withContent bool, emit func(*
 }
 
 // fill sets the content of an input from its row.
-func (m *model) fill(in *input, read func() (record, error)) {
-	r, err := read()
+func (m *model) fill(in *input, defaults record, read func() (record, error)) {
+	own, err := read()
+	r := maps.Clone(defaults)
+	maps.Copy(r, own)
+
 	var content []byte
 	if err == nil {
 		content, err = m.request(r)
@@ -74,8 +87,26 @@ func (m *model) fill(in *input, read func() (record, error)) {
 	}
 }
 
+// A rowVisitor is called for each row of a table.
+type rowVisitor func(read func() (record, error)) error
+
+var stringOrWord = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|null|NaN`)
+
+// replaceWord replaces null or NaN in JSON, except in strings.
+func replaceWord(text []byte, from, to string) []byte {
+	if !bytes.Contains(text, []byte(from)) {
+		return text
+	}
+	return stringOrWord.ReplaceAllFunc(text, func(match []byte) []byte {
+		if string(match) == from {
+			return []byte(to)
+		}
+		return match
+	})
+}
+
 // readLines visits each line of a file in JSON Lines, except for empty ones.
-func readLines(f io.Reader, visit func(read func() (record, error)) error) error {
+func readLines(f io.Reader, visit rowVisitor) error {
 	lines := bufio.NewScanner(f)
 	lines.Buffer(nil, maxInput)
 	for lines.Scan() {
@@ -84,7 +115,7 @@ func readLines(f io.Reader, visit func(read func() (record, error)) error) error
 			continue
 		}
 		err := visit(func() (r record, _ error) {
-			if !utf8.Valid(line) || json.Unmarshal(line, &r) != nil {
+			if !utf8.Valid(line) || json.Unmarshal(replaceWord(line, "NaN", "null"), &r) != nil { // Python writes NaN
 				return nil, errors.New("the line is no JSON object in UTF-8")
 			}
 			return r, nil
@@ -101,9 +132,29 @@ type parquetColumn struct {
 	name     string
 	leaf     parquet.LeafColumn
 	isList   bool
+	isPhoto  bool
 	unsigned bool
 	// listLevel is the definition level of a list that is empty, and not null.
 	listLevel int
+}
+
+func noColumn(name string, others []string) error {
+	return fmt.Errorf("it has no column %q, only %.400q: name the right ones with --columns", name, others)
+}
+
+// findPhotos returns a column of bytes, or its field "bytes", where Hugging Face's datasets store a photo.
+func findPhotos(schema *parquet.Schema, name string) (parquetColumn, error) {
+	for _, path := range schema.Columns() {
+		if !slices.Equal(path, []string{name}) && !slices.Equal(path, []string{name, "bytes"}) {
+			continue
+		}
+		leaf, _ := schema.Lookup(path...)
+		isBinary := leaf.Node.Type().Kind() == parquet.ByteArray && leaf.Node.Type().LogicalType() == nil
+		if isBinary && leaf.MaxRepetitionLevel == 0 {
+			return parquetColumn{name: name, leaf: leaf, isPhoto: true}, nil
+		}
+	}
+	return parquetColumn{}, fmt.Errorf("it has no column %q with photos as bytes: name one with --columns", name)
 }
 
 // findColumn returns a column, or refuses it unless JSON holds its values exactly.
@@ -117,8 +168,7 @@ func findColumn(schema *parquet.Schema, name string) (c parquetColumn, err error
 		}
 	}
 	if paths == nil {
-		return c, fmt.Errorf("it has no column %q, only %.400q: name the right ones with --columns",
-			name, slices.Compact(names))
+		return c, noColumn(name, slices.Compact(names))
 	}
 
 	c.name = name
@@ -139,8 +189,9 @@ func findColumn(schema *parquet.Schema, name string) (c parquetColumn, err error
 	c.unsigned = isInteger && strings.HasSuffix(logical, "false)")
 	isNumber := kind <= parquet.Double && kind != parquet.Int96 && (logical == "" || isInteger)
 	isText := kind == parquet.ByteArray && logical == "STRING"
+	isEmpty := logical == "NULL" // pyarrow's type for a column without values
 	isFlat := len(paths) == 1 && (c.isList || (len(paths[0]) == 1 && c.leaf.MaxRepetitionLevel == 0))
-	if !isFlat || (!isNumber && !isText) {
+	if !isFlat || (!isNumber && !isText && !isEmpty) {
 		return c, fmt.Errorf("column %q has values of type %s, or is nested: convert it to booleans, integers, float32, "+
 			"float64 or strings, or to lists of those", name, c.leaf.Node.Type())
 	}
@@ -154,6 +205,8 @@ func (c *parquetColumn) json(row parquet.Row) (json.RawMessage, error) {
 		switch {
 		case v.Column() != c.leaf.ColumnIndex:
 			continue
+		case c.isPhoto:
+			return bytes.Clone(v.ByteArray()), nil
 		case c.isList && v.DefinitionLevel() < c.listLevel:
 			return json.RawMessage("null"), nil
 		case c.isList && v.DefinitionLevel() == c.listLevel:
@@ -218,10 +271,19 @@ func (c *parquetColumn) value(v parquet.Value) any {
 	return string(v.ByteArray())
 }
 
-// readParquet visits each row of a Parquet file, with the named columns. Unless withContent is set, it reads only the
-// file's metadata, and passes nil for each row.
-func readParquet(f *os.File, names []string, withContent bool, visit func(read func() (record, error)) error) error {
+func openParquet(f *os.File) (_ *parquet.File, err error) {
 	info, err := f.Stat()
+	if err != nil {
+		return nil, err
+	}
+	defer catchPanic(&err)
+	return parquet.OpenFile(f, info.Size(), parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true))
+}
+
+// readParquet visits each row of a Parquet file, with the needed columns. It may lack those with defaults. Unless
+// withContent is set, it reads only the file's metadata, and passes nil for each row.
+func (m *model) readParquet(f *os.File, defaults record, withContent bool, visit rowVisitor) error {
+	table, err := openParquet(f)
 	if err != nil {
 		return err
 	}
@@ -229,12 +291,15 @@ func readParquet(f *os.File, names []string, withContent bool, visit func(read f
 	var columns []parquetColumn
 	err = func() (err error) {
 		defer catchPanic(&err)
-		table, err := parquet.OpenFile(f, info.Size(), parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true))
-		if err != nil {
-			return err
-		}
-		for _, name := range names {
-			c, err := findColumn(table.Schema(), name)
+		for i, name := range m.neededColumns() {
+			if defaults[name] != nil && table.Root().Column(name) == nil {
+				continue
+			}
+			find := findColumn
+			if m.embedded && i == 0 {
+				find = findPhotos
+			}
+			c, err := find(table.Schema(), name)
 			if err != nil {
 				return err
 			}
@@ -258,6 +323,9 @@ func readParquet(f *os.File, names []string, withContent bool, visit func(read f
 	}
 
 	rows := make([]parquet.Row, 64)
+	if m.embedded {
+		rows = rows[:1]
+	}
 	next := func() (n int, err error) {
 		defer catchPanic(&err)
 		return reader.ReadRows(rows)

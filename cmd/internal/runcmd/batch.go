@@ -2,11 +2,11 @@ package runcmd
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -42,8 +42,9 @@ INPUT may also be job/RUN/PATH, in the files of a run.
 MODEL is NAME:VERSION, NAME@ALIAS or NAME. NAME alone means the newest version, and is refused if
 the alias production points at another.
 
-INPUT holds photos, or tables in Parquet or JSON Lines; it may also be one table. A text model reads
-the column "text". Any other model reads a column for each of its inputs, with that name.
+INPUT holds photos, or tables in Parquet, CSV or JSON Lines; it may also be one table. A text model
+reads the column "text", and an image model the photos in the Parquet column "image". Any other
+model reads a column for each of its inputs, with that name.
 
 A second run with the same OUTPUT does only the new, changed and failed inputs. It must have the same
 INPUT, version and settings. The rows of inputs that are gone move to OUTPUT/` + batch.GoneDir + `.
@@ -58,10 +59,10 @@ The job reaches buckets with its own AWS_* variables; see --secrets and --env.`,
 
 	f := cmd.Flags()
 	f.StringVar(&r.request.Name, "name", "", "ID of the new job (default: the model's name with a random suffix)")
-	f.IntVar(&r.request.Workers, "workers", 0, "tasks that share the inputs (default: those of a local OUTPUT, or 1)")
+	f.IntVar(&r.request.Workers, "workers", 1, "tasks that share the inputs")
 	f.StringVar(&r.request.Format, "output-format", batch.Parquet, "format of the output: parquet or jsonl")
 	f.StringVar(&r.request.Columns, "columns", "",
-		"column with the texts, or columns with the values of the model's only input, separated by commas")
+		"column with the photos or texts, or columns with the values of the model's only input, separated by commas")
 	f.StringVar(&r.request.ID, "id", "", `column of a table to copy to the output's column "id"`)
 	r.request.MaxErrors = f.Int("max-errors", batch.DefaultMaxErrors,
 		"percent of the inputs that may fail before the job does; the first 20 always may")
@@ -82,9 +83,6 @@ func (r *batchFlags) run(cmd *cobra.Command, args []string) error {
 	}
 	req := &r.request
 	req.Model = args[0]
-	if !cmd.Flags().Changed("workers") {
-		req.Workers = workersOf(output)
-	}
 	if req.Workers < 1 {
 		return fmt.Errorf("--workers %d: use 1 to %d", req.Workers, batch.MaxShards)
 	}
@@ -119,12 +117,12 @@ func (r *batchFlags) run(cmd *cobra.Command, args []string) error {
 	if req.Output != "" {
 		return s.Wait(cmd, s.api, plan.JobID)
 	}
-	return s.awaitRows(plan.JobID, output)
+	return s.awaitRows(plan.JobID, output, req.Workers)
 }
 
 // awaitRows follows a job, and moves its rows to a local folder. It does so for a failed job too, so that the next run
 // need not compute them again.
-func (s *session) awaitRows(job, output string) error {
+func (s *session) awaitRows(job, output string, workers int) error {
 	jobErr := s.Wait(s.cmd, s.api, job)
 	if s.cmd.Context().Err() != nil {
 		s.out.Notice("the rows will stay on the cluster: get them with `rxvision job download %s`", job)
@@ -140,24 +138,39 @@ func (s *session) awaitRows(job, output string) error {
 	if jobErr != nil {
 		return jobErr
 	}
+	if err := removeReplaced(output, workers); err != nil {
+		return err
+	}
 	s.out.Notice("the rows are in %s", output)
 	return os.RemoveAll(filepath.Join(output, batch.UnfinishedDir)) // the job could delete only its own copy
 }
 
-// workersOf returns the number of workers that have written a local output, or else 1.
-func workersOf(output string) int {
-	settings := struct {
-		Workers int `json:",string"`
-	}{Workers: 1}
-	if text, err := os.ReadFile(filepath.Join(output, batch.SettingsFile)); err == nil {
-		_ = json.Unmarshal(text, &settings) // the job reports a damaged file
+// removeReplaced deletes the files of runs with other numbers of workers, once a job has taken over their rows.
+func removeReplaced(output string, workers int) error {
+	files := os.DirFS(output)
+	marks, err := fs.Glob(files, fmt.Sprintf("%s/part-*-%d", batch.DoneDir, workers))
+	if len(marks) == 0 {
+		return err
 	}
-	return settings.Workers
+	current, _ := batch.Division(path.Base(marks[0]))
+
+	for _, dir := range batch.PartDirs {
+		names, _ := fs.Glob(files, path.Join(dir, "*")) // the pattern is valid
+		for _, name := range names {
+			if division, ok := batch.Division(path.Base(name)); !ok || division == current {
+				continue
+			}
+			if err := os.Remove(filepath.Join(output, name)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // readOutput sets a request's output. It returns the upload of a local output that has earlier rows.
 func readOutput(req *apitype.BatchRequest, output string) (_ []upload, err error) {
-	if named := batch.TableFormat(output); named != "" && named != req.Format {
+	if named := batch.TableFormat(output); named != "" && named != batch.CSV && named != req.Format {
 		return nil, fmt.Errorf("%s would be a folder of %s files: add --output-format %s, or choose another name",
 			output, req.Format, named)
 	}
@@ -194,9 +207,12 @@ func readInput(req *apitype.BatchRequest, input, output string) (_ []upload, cle
 		return nil, cleanUp, err
 	}
 
+	if _, err := os.Stat(filepath.Join(input, ".hoodie")); err == nil { // hidden, so the job would not see it
+		return nil, cleanUp, fmt.Errorf("%s is a table of Apache Hudi: export its current rows to Parquet", input)
+	}
 	if !info.IsDir() {
 		if batch.TableFormat(input) == "" {
-			return nil, cleanUp, fmt.Errorf("%s is neither a folder nor a table: use a .parquet or .jsonl file", input)
+			return nil, cleanUp, fmt.Errorf("%s is neither a folder nor a table: use a .parquet, .csv or .jsonl file", input)
 		}
 		req.Table = filepath.Base(input)
 		if input, cleanUp, err = project.FolderWith(input); err != nil {
@@ -286,10 +302,12 @@ func (s *session) fetch(id, output string) error {
 
 // mergeRows moves the files of one output into another, unless the two have different settings.
 func mergeRows(from, to string) error {
-	ours, ourErr := os.ReadFile(filepath.Join(from, batch.SettingsFile))
-	theirs, theirErr := os.ReadFile(filepath.Join(to, batch.SettingsFile))
-	if ourErr == nil && theirErr == nil && !bytes.Equal(ours, theirs) {
-		return fmt.Errorf("a run with other settings has written to %s meanwhile", to)
+	for _, name := range []string{batch.SettingsFile, batch.SettingsFile + batch.StateSuffix} {
+		ours, ourErr := os.ReadFile(filepath.Join(from, name))
+		theirs, theirErr := os.ReadFile(filepath.Join(to, name))
+		if ourErr == nil && theirErr == nil && !bytes.Equal(ours, theirs) {
+			return fmt.Errorf("a run with other settings has written to %s meanwhile", to)
+		}
 	}
 	return project.MoveFiles(from, to)
 }

@@ -107,14 +107,14 @@ func TestBatchLocations(t *testing.T) {
 	rxtest.Must(t, os.Symlink("photos", "link"))
 
 	for line, want := range map[string]apitype.BatchRequest{
-		"photos done":       {Input: "photos", Source: "../photos", Previous: "done", Workers: 3},
-		"link new/rows":     {Input: "photos", Source: "../../photos", Workers: 1},
-		"reviews.jsonl new": {Input: "table", Table: "reviews.jsonl", Source: "../reviews.jsonl", Workers: 1},
-		"job/a/b s3://b/o":  {Input: "job/a/b", Output: "s3://b/o", Workers: 1},
+		"photos done":       {Input: "photos", Source: "../photos", Previous: "done"},
+		"link new/rows":     {Input: "photos", Source: "../../photos"},
+		"reviews.jsonl new": {Input: "table", Table: "reviews.jsonl", Source: "../reviews.jsonl"},
+		"job/a/b s3://b/o":  {Input: "job/a/b", Output: "s3://b/o"},
 	} {
 		t.Run(line, func(t *testing.T) {
 			input, output, _ := strings.Cut(line, " ")
-			got := apitype.BatchRequest{Workers: workersOf(output)}
+			var got apitype.BatchRequest
 			previous, err := readOutput(&got, output)
 			rxtest.Must(t, err)
 			uploads, cleanUp, err := readInput(&got, input, output)

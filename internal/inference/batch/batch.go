@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,6 +22,7 @@ import (
 const (
 	Parquet   = "parquet"
 	JSONLines = "jsonl"
+	CSV       = "csv" // only for inputs
 )
 
 // StateDir is the folder in an output that holds everything but its rows. pandas and Spark skip it because of its name.
@@ -29,10 +31,30 @@ const StateDir = "_rxvision"
 // Paths in an output, apart from its parts.
 const (
 	SettingsFile  = StateDir + "/settings.json"
+	DoneDir       = StateDir + "/done"       // an empty file for each task that no longer needs other divisions
 	RangesDir     = StateDir + "/ranges"     // the first key of each range, under the name of its part
 	UnfinishedDir = StateDir + "/unfinished" // rows for the next run; never written over a part, which has more
 	GoneDir       = StateDir + "/gone"       // rows of inputs that no longer exist; never read
 )
+
+// StateSuffix ends the name of a file in StateDir that is a Parquet file without rows, with its content in the metadata.
+// polars and DuckDB read all subfolders, and polars refuses any other file that is not empty.
+const StateSuffix = ".state.parquet"
+
+// PartDirs lists the folders with the files of a division, in an order in which it is safe to delete them.
+var PartDirs = []string{DoneDir, "", UnfinishedDir, RangesDir}
+
+var partName = regexp.MustCompile(`^part-\d{3}(of\d{3})?-`)
+
+// Division returns the division of the keys to which a file in PartDirs belongs. It is "" for the number of tasks that
+// began the output, and "of008" for 8 tasks otherwise.
+func Division(name string) (division string, ok bool) {
+	match := partName.FindStringSubmatch(name)
+	if match == nil {
+		return "", false
+	}
+	return match[1], true
+}
 
 // Exit codes of a task that has not finished its work.
 const (
@@ -41,6 +63,9 @@ const (
 	// ExitInterrupted means that another attempt can continue. Shells use this code for SIGTERM.
 	ExitInterrupted = 143
 )
+
+// LayoutAttribute is the attribute of a node whose workers know Spec.Layout.
+const LayoutAttribute = "rxvision.batch_layout"
 
 // MaxShards limits the tasks that share an input.
 const MaxShards = 256
@@ -64,13 +89,17 @@ type Spec struct {
 
 	Shard, Shards int // the task takes the inputs whose key hashes to Shard
 	MaxErrors     int // percent of the inputs
+
+	// Layout is 0 while workers or a CLI of 0.3.0 may take part. With 1, a new output uses StateSuffix, and Shards may
+	// change between runs. Whoever merges Output into Previous must then delete the other divisions.
+	Layout int
 }
 
 func (s *Spec) fields() map[string]any {
 	return map[string]any{
 		"input": &s.Input, "output": &s.Output, "previous": &s.Previous, "format": &s.Format, "task": &s.Task,
 		"options": &s.Options, "columns": &s.Columns, "id": &s.ID, "shard": &s.Shard, "shards": &s.Shards,
-		"max_errors": &s.MaxErrors, "source": &s.Source,
+		"max_errors": &s.MaxErrors, "source": &s.Source, "layout": &s.Layout,
 	}
 }
 
@@ -108,6 +137,9 @@ func (s *Spec) Block() map[string]string {
 		}
 	}
 	maps.DeleteFunc(block, func(_, value string) bool { return value == "" })
+	if s.Layout == 0 {
+		delete(block, "layout") // which 0.3.0 refuses
+	}
 	return block
 }
 
@@ -121,6 +153,8 @@ func (s *Spec) Check() error {
 		return fmt.Errorf("shard %d of %d: expected 1 to %d shards, numbered from 0", s.Shard, s.Shards, MaxShards)
 	case s.MaxErrors < 0 || s.MaxErrors > 100:
 		return fmt.Errorf("max_errors: expected 0 to 100 percent, got %d", s.MaxErrors)
+	case s.Layout != 0 && s.Layout != 1:
+		return fmt.Errorf("layout: expected 0 or 1, got %d", s.Layout)
 	case queryErr != nil:
 		return errors.New("options: expected a query string, such as top_k=3&threshold=0.5")
 	}
@@ -154,7 +188,7 @@ func Locate(text string) (cluster.Location, error) {
 
 // TableFormat returns the format that a file's extension stands for, or "" if it is no table.
 func TableFormat(name string) string {
-	formats := map[string]string{".parquet": Parquet, ".jsonl": JSONLines, ".ndjson": JSONLines}
+	formats := map[string]string{".parquet": Parquet, ".jsonl": JSONLines, ".ndjson": JSONLines, ".csv": CSV, ".tsv": CSV}
 	return formats[strings.ToLower(path.Ext(name))]
 }
 
