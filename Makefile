@@ -132,6 +132,8 @@ test-run: build ort python workflows out/tools/licences #: `rxvision run` with L
 test-batch: build ort out/tools/versitygw #: `rxvision batch` through faults
 	@$(call long,BatchThroughFaults$$)
 test-quality: build ort quality-data nomad #: `model evaluate` and `model optimize`
+	@$(call pip,tools/python/writers.txt,writers)
+	@out/tools/writers/bin/python -B internal/jobgen/quality/test_writers.py -b
 	@$(call long,Quality)
 test-convert: build ort python #: models without an ONNX file
 	@$(PY) internal/jobgen/convert/test_convert.py

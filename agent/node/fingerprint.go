@@ -12,7 +12,6 @@ import (
 
 	"github.com/rxvision/rxvision/agent/gpu"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/inference/batch"
 )
 
 // Owned describes the resources that a node advertises.
@@ -65,7 +64,6 @@ func (m *Monitor) fingerprint() *cluster.Node {
 			"nomad.revision":            m.cfg.Version,
 			"nomad.version":             dialectVersion,
 			"nomad.service_discovery":   "true",
-			batch.LayoutAttribute:       "1",
 			"rxvision.version":          m.cfg.Version,
 			cluster.AttrFeatureLevel:    cluster.CurrentFeatureLevel(),
 		},

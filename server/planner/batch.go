@@ -61,11 +61,12 @@ func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
 
 // batchLayout returns the newest layout of an output that all servers and nodes know.
 func (s *scope) batchLayout() int {
+	const level cluster.FeatureLevel = 33 // released together with layout 1
 	if s.snap.Supports(&state.RegisterJob{Job: &cluster.Job{Request: "{}"}}) != nil { // both came after 0.3.0
 		return 0
 	}
 	for _, n := range s.snap.Nodes(nil, "") {
-		if n.Status != cluster.NodeStatusDown && n.Attributes[batch.LayoutAttribute] == "" {
+		if n.Status != cluster.NodeStatusDown && !n.Supports(level) {
 			return 0
 		}
 	}

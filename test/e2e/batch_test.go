@@ -8,6 +8,7 @@ import (
 	"math"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -328,5 +329,36 @@ func TestBatchThroughFaults(t *testing.T) {
 				t.Fatalf("%s: got %+v, want %+v", key(i), got, want)
 			}
 		}
+	}
+}
+
+// TestQualityOfBatchOutputs has pandas write the input, and three libraries read the output by its folder's name.
+func TestQualityOfBatchOutputs(t *testing.T) {
+	rxtest.Require(t, rxtest.Part("quality"))
+	p := newRootlessPlatform(t)
+	p.start()
+	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http()},
+		"m.onnx", readFashion(t, "fashion.onnx"), "a.png", readFashion(t, "images/0002-1.png"))
+	python := func(program string) {
+		cmd := exec.Command(rxtest.Path("out/tools/writers/bin/python"), "-c", program)
+		cmd.Dir = f.dir
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
+	}
+
+	python(`import pandas
+image = {"bytes": open("a.png", "rb").read(), "path": None}
+pandas.DataFrame({"image": [image] * 6, "k": range(6)}).to_parquet("in", partition_cols=["k"])`)
+	const command = "batch --cpu 20 --id k m in out"
+	f.run(0, "model push m m.onnx")
+	f.run(0, command).has(t, "6 computed")
+	rxtest.Must(t, os.RemoveAll(filepath.Join(f.dir, "in/k=0")))
+
+	for _, workers := range []string{"2", "1"} {
+		f.run(0, command+" --workers "+workers).has(t, " 0 computed")
+		python(`import duckdb, pandas, polars
+for rows in pandas.read_parquet("out"), polars.read_parquet("out"), duckdb.sql("FROM read_parquet('out')").df():
+    assert sorted(zip(rows["id"], rows["label"])) == [(k, "Trouser") for k in "12345"], rows`)
 	}
 }

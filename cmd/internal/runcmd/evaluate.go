@@ -24,7 +24,7 @@ import (
 const dataHelp = `DATA is a local folder or table, s3://BUCKET/PREFIX or job/RUN/PATH. It holds one of:
   a folder of photos for each class
   a table in CSV, JSON Lines or Parquet, with a column "label", and a column "file" or "text" or the model's inputs
-  photos with a JSON file of COCO, or with the YAML file and the labels of YOLO`
+  photos with a JSON file of COCO, or with YOLO's labels and its YAML file or classes.txt`
 
 // qualityFlags holds the flags of a command that measures a model on data.
 type qualityFlags struct {
@@ -37,7 +37,7 @@ func (r *qualityFlags) add(cmd *cobra.Command) {
 	f := cmd.Flags()
 	s := &r.request.Settings
 	f.StringVar(&s.Annotations, "annotations", "", "path in the data of the file with the labels (default: the only one)")
-	f.StringVar(&s.Split, "split", "", "part of YOLO's data (default: val), or name of the tables to read, such as test")
+	f.StringVar(&s.Split, "split", "", "part of the data to read, such as test (default: val for YOLO)")
 	f.StringVar(&s.LabelColumn, "label-column", "", "column of a table with the classes (default: label)")
 	f.StringVar(&s.Columns, "columns", "",
 		"column with the photos or texts, or columns with the values of the model's only input, separated by commas")

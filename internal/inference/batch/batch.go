@@ -64,9 +64,6 @@ const (
 	ExitInterrupted = 143
 )
 
-// LayoutAttribute is the attribute of a node whose workers know Spec.Layout.
-const LayoutAttribute = "rxvision.batch_layout"
-
 // MaxShards limits the tasks that share an input.
 const MaxShards = 256
 

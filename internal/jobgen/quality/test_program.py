@@ -212,6 +212,32 @@ class ProgramTest(unittest.TestCase):
         with self.assertRaisesRegex(Refusal, "one of 2 files"):
             self.read(files, model(takes="texts"), "--split=test")
 
+    def test_partitions(self):
+        names = ("label=cat/a.csv", "label=d%6Fg/b.csv", "_temporary/0/label=cat/a.csv")
+        items = self.read(dict.fromkeys(names, "text\na"), model(takes="texts"))
+        self.assertEqual([item.truth for item in items], ["cat", "dog"])
+        self.assertNotEqual(items[0].id, items[1].id)
+
+    def test_other_tables(self):
+        for name, files in {"Delta": ["_delta_log/0.json", "a.parquet"], "WebDataset": ["0.tar"]}.items():
+            with self.subTest(name), self.assertRaisesRegex(Refusal, name):
+                self.read(dict.fromkeys(files, ""), model(takes="texts"))
+
+    def test_paths_of_another_machine(self):
+        files = {"images/val/a.jpg": photo(), "images/train/a.jpg": "", "labels/val/a.txt": "0 0.5 0.5 0.5 0.5",
+                 "cvat.txt": "data/images/val/a.jpg", "absolute.txt": "/set/images/val/a.jpg"}
+        for val in ("/set/images/val", "C:\\set\\images\\val", "cvat.txt", "absolute.txt"):
+            with self.subTest(val):
+                items = self.read({**files, "data.yaml": f"val: {val}\nnames: [dog]"}, model("detect"))
+                self.assertEqual([item.key for item in items], ["images/val/a.jpg"])
+        with self.assertRaisesRegex(Refusal, "choose one with --split"):
+            self.read({**files, "classes.txt": "dog"}, model("detect"))
+
+    def test_two_names_for_one_photo(self):
+        labels = coco([{"id": i, "file_name": f"../upload/{i}/a.jpg"} for i in (1, 2)], [])
+        with self.assertRaisesRegex(Refusal, "different names"):
+            self.read({"result.json": labels, "images/a.jpg": photo()}, model("detect"))
+
     def test_predictions_follow_content_and_settings(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
         Path("old").mkdir()

@@ -21,6 +21,7 @@ import pyarrow.parquet
 import yaml
 from PIL import Image
 
+import layouts
 from serving import OBJECT_TASKS, Failure, Refusal, file_digest
 
 PHOTOS = ".jpg .jpeg .jfif .png .webp .tif .tiff .avif .heic .heif .gif .bmp".split()
@@ -29,7 +30,7 @@ PHOTO_COLUMNS = ["file", "file_name", "filename", "path", "image"]
 EXIF_ORIENTATION = 0x112
 COCO_KEYS = {"id", "image_id", "category_id", "bbox", "area", "iscrowd", "segmentation", "attributes"}
 COCO_OBJECT_LIMIT = 100
-SHARD = re.compile(r"-\d{5}-of-(\d{5})(?:-[0-9a-f]+)?(?=\.\w+$)")  # as in test-00000-of-00002.parquet
+SPLITS = ("train", "val", "test")
 
 
 @dataclasses.dataclass(slots=True)
@@ -110,6 +111,7 @@ class Data:
         self.settings, self.files = settings, Files(settings.data)
         self.ignored = collections.Counter()  # what the scores leave out, by a plural noun
         self.labels = {}  # the model's name for each class; see rename_classes
+        self._moved = {}  # the name in the labels, for each photo that was found by the end of that name
         self._walk(settings.data, "", set())
 
     @functools.cached_property
@@ -161,13 +163,28 @@ class Data:
     def photo(self, name, beside):
         """Returns the photo that the file beside names, or a Failure if there is none."""
         name = os.path.normpath(name.replace("\\", "/"))
-        for key in (os.path.normpath(PurePosixPath(beside).parent / name), name):
+        here, subset = PurePosixPath(beside).parent, PurePosixPath(beside).stem
+        places = [here / name, name]
+        if here.name == "annotations":  # CVAT repeats names between subsets
+            places.append(here.parent / "images" / re.sub(r"^(person_keypoints|[a-z]+)_", "", subset) / name)
+        for key in map(os.path.normpath, places):
             if key in self.files:
                 return self.files[key]
-        found = [key for key in self.by_name.get(PurePosixPath(name).name, []) if key.endswith("/" + name)]
-        if len(found) > 1:
-            raise Refusal(f"{beside} names the photo {name!r}, which may be {some(found)}: leave out the others")
-        return self.files[found[0]] if found else Failure("the data has no such file")
+
+        # Label Studio names the photos as its server stores them.
+        for ending in layouts.endings(name) if layouts.is_outside(name) else [name]:
+            found = [key for key in self.by_name.get(PurePosixPath(name).name, []) if f"/{key}".endswith("/" + ending)]
+            if len(found) > 1 and str(here / "images" / ending) in found:
+                found = [str(here / "images" / ending)]
+            if len(found) > 1:
+                raise Refusal(f"{beside} names the photo {name!r}, which may be {some(found)}: leave out the others")
+            if not found:
+                continue
+            if ending != name and self._moved.setdefault(found[0], name) != name:
+                raise Refusal(f"{beside} names {name!r} and {self._moved[found[0]]!r}, but the data has only "
+                              f"{found[0]!r}: give the photos different names")
+            return self.files[found[0]]
+        return Failure("the data has no such file")
 
     def the_only(self, candidates):
         if self.settings.annotations:
@@ -186,6 +203,7 @@ class Data:
         else:
             items = self._rows(worker)
         if not items:
+            layouts.refuse_tables(self.files, layouts.OTHER_TABLES)
             raise Refusal(f"the data has no inputs for a model that takes {worker.takes}")
 
         for item in items:
@@ -195,39 +213,53 @@ class Data:
     def _identify(self, item):
         digest = self.files.digest(item.file)
         if item.row is not None:
+            if columns := layouts.partition(item.file):
+                digest = hashlib.sha256(digest + repr(columns).encode()).digest()
             return f"{digest.hex()}{os.path.splitext(item.file)[1]}#{item.row:010}"
         if item.features:
             digest = hashlib.sha256(digest + repr(item.features).encode()).digest()
         return digest.hex()
 
+    def _in_split(self, keys):
+        """Returns the paths that --split chooses."""
+        split = self.settings.split
+        chosen = [key for key in keys if not split or layouts.in_split(key, split)]
+        if keys and not chosen:
+            raise Refusal(f"the data has nothing for the split {split!r}, only {some(keys)}")
+        return chosen
+
+    def _tables(self):
+        """Returns the files of all tables. If all have names such as _labels.csv, those count too."""
+        keys = self.named(TABLES)
+        plain = [key for key in keys if not layouts.AUXILIARY.search(key)]
+        return plain or [key for key in keys if "_temporary/" not in key]
+
     def the_table(self, candidates):
-        """Returns the only table, of which several files may be the shards, or None. --split chooses by name."""
-        if split := self.settings.split:
-            in_split = [key for key in candidates if split in os.path.splitext(SHARD.sub("", key))[0].split("/")]
-            if candidates and not in_split:
-                raise Refusal(f"the data has no table for the split {split!r}, only {some(candidates)}")
-            candidates = in_split
-        return self.the_only(list({SHARD.sub("-*", key): key for key in candidates}.values()))
+        """Returns a file of the only table, or None. --split chooses by name."""
+        if any(key.endswith(".parquet") for key in candidates) and self.settings.scoring:
+            layouts.refuse_tables(self.files, layouts.LOGGED_TABLES)
+        name = layouts.table_of if self.settings.scoring else str
+        return self.the_only(list({name(key): key for key in self._in_split(candidates)}.values()))
 
     def _shards(self, table):
-        """Returns all files of the split to which a table belongs."""
-        if not (match := SHARD.search(table)) or not self.settings.scoring:
+        """Returns all files of the table to which a file belongs."""
+        match = layouts.SHARD.search(table)
+        if not self.settings.scoring or (self.settings.annotations and not match):
             return [table]
-        shards = [key for key in self.files if SHARD.sub("-*", key) == SHARD.sub("-*", table)]
-        if len(shards) != int(match[1]):
+        shards = [key for key in self._tables() if layouts.table_of(key) == layouts.table_of(table)]
+        shards = self._in_split(shards)
+        if match and not layouts.partition(table) and len(shards) != int(match[1]):
             raise Refusal(f"{table} is one of {int(match[1])} files, but the data has {len(shards)}: "
                           "add the others, or rename it")
         return shards
 
     def _photos(self, worker):
         wanted = [self.settings.columns] if self.settings.columns else PHOTO_COLUMNS
-        table = self.the_table([k for k in self.named(TABLES) if set(wanted) & set(read_table(self.files[k])[1])])
+        table = self.the_table([k for k in self._tables() if set(wanted) & set(read_table(self.files[k])[1])])
         if table is None:
             if worker.features:
                 raise Refusal("the model takes features: add a table with the photos, their labels and those features")
-            self._refuse_unused("label_column", "columns", "split")
-            keys = self.named(PHOTOS)
-            return [Item(key, self.files[key], sys.intern(key.split("/")[0]) if "/" in key else None) for key in keys]
+            return self._class_folders(worker)
 
         rows, columns = self._table(table)
         column = next((name for name in wanted if name in columns), None)
@@ -251,13 +283,30 @@ class Data:
 
         listed = {item.file for item in items}
         left_out = [key for key in self.named(PHOTOS) if str(self.files[key]) not in listed]
-        if left_out and not self.settings.annotations:
+        if left_out and not self.settings.annotations and not self.settings.split:
             raise Refusal(f"{table} lists photos, but not {some(left_out, 3)}: to take only its photos, name it with "
                           "--annotations; to take the folders as classes, remove it")
         return items
 
+    def _class_folders(self, worker):
+        self._refuse_unused("label_column", "columns")
+        prefix = self.settings.split + "/" if self.settings.split else ""
+        skips_unlabeled = self.settings.scoring and not match_classes(["no_label"], worker.labels or [])
+        items = []
+        for key in self.named(PHOTOS):
+            if not key.startswith(prefix):
+                continue
+            folder, slash, _ = key.removeprefix(prefix).partition("/")
+            if folder == "no_label" and skips_unlabeled:  # as CVAT calls it
+                self.ignored["photos in no_label"] += 1
+            else:
+                items.append(Item(key, self.files[key], sys.intern(folder) if slash else None))
+        if prefix and not items and self.named(PHOTOS):
+            raise Refusal(f"the data has no photos in the folder {prefix!r}: correct --split")
+        return items
+
     def _rows(self, worker):
-        table = self.the_table(self.named(TABLES))
+        table = self.the_table(self._tables())
         if table is None:
             return []
         rows, columns = self._table(table)
@@ -276,12 +325,19 @@ class Data:
         """Returns an iterator over the file, the number, the values and the class of each row, and the columns."""
         shards = self._shards(table)
         print("reading", some(shards))
-        columns = read_table(self.files[table])[1]
+        columns = read_table(self.files[table])[1] + list(layouts.partition(table))
         column = self.settings.label_column or "label"
         if self.settings.label_column and column not in columns:
             raise Refusal(f"{table} has no column {column!r}, only {some(columns)}")
-        return ((file, number, row, class_name(row.get(column)))
-                for file in shards for number, row in enumerate(read_table(self.files[file])[0])), columns
+
+        def rows():
+            for file in shards:
+                shared = layouts.partition(file)
+                for number, own in enumerate(read_table(self.files[file])[0]):
+                    row = shared | own
+                    yield file, number, row, class_name(row.get(column))
+
+        return rows(), columns
 
     def _refuse_unused(self, *names):
         for name in names:
@@ -292,15 +348,21 @@ class Data:
         self._refuse_unused("label_column", "columns")
         documents = {}
         for key in [self.the_only([])] if self.settings.annotations else self.named([".json", ".yaml", ".yml"]):
-            document = read_document(self.files[key])
+            document = self._class_list(key) if key.endswith(".txt") else read_document(self.files[key])
             is_coco = isinstance(document, dict) and {"images", "annotations", "categories"} <= document.keys()
             is_yolo = isinstance(document, dict) and "names" in document
             if is_coco or is_yolo:
                 documents[key] = (self._coco if is_coco else self._yolo, document)
-        key = self.the_only(list(documents))
+        if not documents and any("/labels/" in f"/{key}" for key in self.files):
+            documents = {key: (self._yolo, self._class_list(key)) for key in self.by_name.get("classes.txt", [])}
+
+        keys = [key for key in documents if not layouts.is_coco_extra(key, documents)]
+        has_splits = any(self.settings.split in document for _, document in documents.values())
+        key = self.the_only(self._in_split(keys) if len(keys) > 1 and not has_splits else keys)
         if key is None:
             return [Item(key, self.files[key]) for key in self.named(PHOTOS)]
         if key not in documents:
+            layouts.refuse_labels({key: self.files[key]})
             raise Refusal(f"{key} has neither COCO's images, annotations and categories, nor YOLO's names")
         print("reading", key)
         read, document = documents[key]
@@ -309,8 +371,18 @@ class Data:
         except (KeyError, TypeError) as error:
             raise Refusal(f"{key} is incomplete: {type(error).__name__}: {error}") from None
 
+    def _class_list(self, key):
+        """Returns YOLO's document for a classes.txt. Label Studio's notes have the numbers, which may have gaps."""
+        names = [line.strip() for line in self.files[key].read_text("utf-8-sig").rstrip().splitlines()]
+        notes = self.files.get(str(PurePosixPath(key).with_name("notes.json")))
+        try:
+            numbered = {c["id"]: c["name"] for c in read_document(notes)["categories"]} if notes else {}
+        except (KeyError, TypeError):  # the notes of another tool
+            numbered = {}
+        return {"names": numbered if list(numbered.values()) == names else names}
+
     def _coco(self, source, document):
-        self._refuse_unused("split")
+        self._in_split([source])
         names = {str(c["id"]): str(c["name"]) for c in document["categories"]}
         items = {}
         for image in document["images"]:
@@ -338,15 +410,9 @@ class Data:
     def _yolo(self, source, document):
         names = document["names"]
         names = {int(i): str(name) for i, name in (names.items() if isinstance(names, dict) else enumerate(names))}
-        split = self.settings.split or "val"
-        if not document.get(split):
-            raise Refusal(f"{source} has no split {split!r}: choose one with --split")
-        keys = []
-        for part in document[split] if isinstance(document[split], list) else [document[split]]:
-            keys += self._yolo_photos(source, str(document.get("path") or ""), part)
 
         items, has_labels = [], False
-        for key in dict.fromkeys(keys):
+        for key in dict.fromkeys(self._yolo_split(source, document)):
             item = Item(key, self.files.get(key) or Failure("the data has no such file"), [])
             item.size = item.upright_size()
             labels = str(PurePosixPath("/labels/".join(f"/{key}".rsplit("/images/", 1))[1:]).with_suffix(".txt"))
@@ -357,17 +423,47 @@ class Data:
                 item.truth = [yolo_object(labels, line, names, item.size, has_points) for line in lines if line.strip()]
             items.append(item)
         if not has_labels:
-            raise Refusal(f'no photo of the split {split!r} has labels: put them in a folder "labels" beside "images"')
+            layouts.refuse_labels(self.files)
+            raise Refusal(f'no photo of {source} has labels: put them in a folder "labels" beside "images"')
         return items
+
+    def _yolo_split(self, source, document):
+        """Returns the photos of the chosen split. Label Studio and supervision list no splits."""
+        split = self.settings.split or "val"
+        if parts := document.get(split):
+            root = str(document.get("path") or "")
+            parts = parts if isinstance(parts, list) else [parts]
+            return [key for part in parts for key in self._yolo_photos(source, root, part)]
+        if others := [name for name in document if str(name).lower().startswith(SPLITS) and document[name]]:
+            raise Refusal(f"{source} has no split {split!r}, only {some(others)}: choose one with --split")
+
+        here = PurePosixPath(source).parent
+        if here.name == "labels":
+            here = here.parent
+        keys = [key for key in self.named(PHOTOS) if here in PurePosixPath(key).parents and "/images/" in f"/{key}"]
+        keys = self._in_split(keys)
+        folders = sorted({os.path.dirname(key) for key in keys})
+        if len(folders) > 1 and not self.settings.split:
+            raise Refusal(f"{source} names no split, and the photos are in {some(folders)}: choose one with --split")
+        return keys
+
+    def _listed_photo(self, name, source):
+        """Returns the path for a line in a list of photos. CVAT starts it with data/, which is no folder."""
+        key = os.path.normpath(PurePosixPath(source).parent / name)
+        if key in self.files:
+            return key
+        photo = self.photo(name.removeprefix("data/"), source)
+        return key if isinstance(photo, Failure) else str(photo.relative_to(self.files.root))
 
     def _yolo_photos(self, source, root, part):
         """Returns the photos of a folder or a list. Paths in the YAML file are often those of another machine."""
         here = PurePosixPath(source).parent
-        for place in (here / root / part, here / part, here / part.removeprefix("../")):
+        endings = layouts.endings(part) if layouts.is_outside(part) else []
+        for place in (here / root / part, here / part, *(here / ending for ending in endings)):
             place = os.path.normpath(place)
             if place in self.files:
                 names = [line.strip() for line in self.files[place].read_text().splitlines() if line.strip()]
-                return [os.path.normpath(PurePosixPath(place).parent / name) for name in names]
+                return [self._listed_photo(name, place) for name in names]
             if keys := [key for key in self.named(PHOTOS) if key.startswith(place + "/")]:
                 return keys
         raise Refusal(f"{source} names {part!r}, which has no photos in the data: use a path relative to {source}")
@@ -537,6 +633,7 @@ def match_classes(names, labels):
 def rename_classes(data, items, worker):
     """Gives the items' classes the names that the model has for them. Raises Refusal if they cannot be scored."""
     if unlabeled := [item.key for item in items if item.truth is None]:
+        layouts.refuse_labels(data.files)
         raise Refusal(f"{len(unlabeled)} of {len(items)} inputs have no label, such as {some(unlabeled, 3)}: "
                       "see `rxvision model evaluate --help` for the forms of data")
     names = class_names(items)
@@ -557,6 +654,8 @@ def rename_classes(data, items, worker):
         unknown = sorted(set(renamed.values()) - set(matches))
         if unknown and matches and data.settings.new_classes:
             print(f"warning: this version has no class {some(unknown)}, so it misses all of their examples")
+        elif unknown and all(name.lower().startswith(SPLITS) for name in names):
+            raise Refusal(f"the model has no class {some(unknown)}: if those are splits, choose one with --split")
         elif unknown:
             raise Refusal(f"the model has no class {some(unknown)}; it has {some(worker.labels)}. "
                           "Classes are matched by name, never by position: rename them, or map them with --class-names")
