@@ -45,10 +45,10 @@ func (v *ModelVersion) TrialWarning() string {
 // textTaskProperties lists the properties that mark a version's tasks for texts.
 var textTaskProperties = []string{"rxvision_text_classes", "rxvision_text_embedding", "rxvision_text_rerank"}
 
-// LostAnswers describes the requests that an older version has answered in its trial, and that this one does not.
+// LostAnswers describes the requests that an older version may have answered, and that this one does not.
 func (v *ModelVersion) LostAnswers(old *ModelVersion) (lost []string) {
 	was, _ := old.TrialOutcome()
-	if now, reason := v.TrialOutcome(); was == TrialPassed && now == TrialInconclusive {
+	if now, reason := v.TrialOutcome(); was != TrialInconclusive && now == TrialInconclusive {
 		lost = append(lost, fmt.Sprintf("it fails on a made-up input, and has no sample in test_data_set_0 (%s)", reason))
 	}
 	for _, key := range textTaskProperties {

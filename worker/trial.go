@@ -154,8 +154,8 @@ func (m *model) tryTask(ctx context.Context, handler task.Handler, in *task.Inpu
 		if err != nil {
 			return err
 		}
-		if i := slices.IndexFunc(outputs, func(t oip.Tensor) bool { return shareOfNaN(t) > maxNaN }); i >= 0 {
-			return errNaN(outputs[i].Name)
+		if err := checkNumbers(outputs); err != nil {
+			return err
 		}
 		if err := run.Interpret(outputs); err != nil {
 			return err
@@ -165,23 +165,28 @@ func (m *model) tryTask(ctx context.Context, handler task.Handler, in *task.Inpu
 	return err
 }
 
-// maxNaN is the share of an output that may be NaN, as it is for a few of some detectors' candidates.
-const maxNaN = 0.01
+// checkNumbers returns an error if an output has NaN or positive infinity, or no finite value. Negative infinity is
+// the usual score of a class that is ruled out.
+func checkNumbers(outputs []oip.Tensor) error {
+	for _, t := range outputs {
+		values, _ := t.Floats() // other types have none
+		bad := 0
+		for _, v := range values {
+			if math.IsNaN(v) || math.IsInf(v, 1) {
+				bad++
+			}
+		}
 
-// shareOfNaN returns the share of a tensor's values that are NaN or positive infinity.
-func shareOfNaN(t oip.Tensor) float64 {
-	values, _ := t.Floats() // other types have none
-	bad := 0
-	for _, v := range values {
-		if math.IsNaN(v) || math.IsInf(v, 1) {
-			bad++
+		allowed := 0
+		if hasCandidates := len(t.Shape) > 2; hasCandidates { // a detector drops the few whose boxes overflow
+			allowed = len(values) / 1000
+		}
+		noneFinite := len(values) > 0 && !slices.ContainsFunc(values, isFinite)
+		if bad > allowed || noneFinite {
+			return fmt.Errorf("output %q is NaN or infinite: check the weights, and the settings for its input", t.Name)
 		}
 	}
-	return float64(bad) / float64(max(len(values), 1))
-}
-
-func errNaN(output string) error {
-	return fmt.Errorf("output %q is NaN or infinite: check the weights, and the settings for its input", output)
+	return nil
 }
 
 // tryTensors tries a model without a task. Only its author knows which inputs are valid, so a failure is a doubt.
@@ -205,14 +210,6 @@ func (m *model) tryTensors(ctx context.Context, sample []oip.Tensor) error {
 		failure = cmp.Or(failure, err)
 	}
 	return doubt{failure}
-}
-
-// checkNumbers returns an error if all of an output is NaN.
-func checkNumbers(outputs []oip.Tensor) error {
-	if i := slices.IndexFunc(outputs, func(t oip.Tensor) bool { return shareOfNaN(t) == 1 }); i >= 0 {
-		return errNaN(outputs[i].Name)
-	}
-	return nil
 }
 
 // tryPipeline sends zeros through a loaded ensemble, or else a photo if it takes a file.

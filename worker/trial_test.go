@@ -35,6 +35,7 @@ func TestTrial(t *testing.T) {
 		{"photos", model(square, onlySquares), "passed"},
 		{"wrong size", model(wide, onlySquares), "failed: a photo, prepared as 16 by 8 pixels, gets no answer: …"},
 		{"NaN for photos", model(square, zero, zeroByZero), `failed: …output "y" is NaN…`},
+		{"no finite score", model(square, zero, node("Log", "z", "zero")), `failed: …output "y" is NaN or infinite…`},
 		{"NaN for tensors", model("", zero, zeroByZero), `inconclusive: output "y" is NaN…`},
 		{"NaN only for zeros", model("", node("Div", "z", "x", "x")), "passed"},
 		{

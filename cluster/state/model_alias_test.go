@@ -405,7 +405,8 @@ func TestTrialGuardsTraffic(t *testing.T) {
 		}
 	}
 	doubtful := push(5, "inconclusive: unknown city", "yes")
-	r.promote(doubtful)
+	refused(&SetAlias{Model: "m", Alias: "prod", Version: doubtful}, "unknown city") // version 1 has had no trial
+	r.must(&SetAlias{Model: "m", Alias: "prod", Version: doubtful, Force: true})
 	r.promote(push(6, "passed", "yes"))
 
 	refused(&SetAlias{Model: "m", Alias: "prod", Version: push(7, "inconclusive: NaN", "yes")}, "made-up input")

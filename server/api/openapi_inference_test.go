@@ -35,7 +35,7 @@ func typed(v any) any {
 }
 
 // inferenceOperations returns a row for each of a gateway's routes that runs or describes a model, by its name. The
-// workers read and write most of these bodies without a Go type. TestOpenAPIDescribesTheServers in test/e2e checks them.
+// workers read and write most of these bodies without a Go type. TestOpenAPIDescribesTheServers checks them.
 func inferenceOperations() map[string]operation {
 	tensors := listOf(record(object{
 		"name": "string", "datatype": "string", "shape": listOf("integer"), "data?": "array", "parameters?": "object",

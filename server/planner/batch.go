@@ -61,7 +61,7 @@ func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
 
 // batchLayout returns the newest layout of an output that all servers and nodes know.
 func (s *scope) batchLayout() int {
-	const level cluster.FeatureLevel = 33 // released together with layout 1
+	const level cluster.FeatureLevel = 33                                             // released together with layout 1
 	if s.snap.Supports(&state.RegisterJob{Job: &cluster.Job{Request: "{}"}}) != nil { // both came after 0.3.0
 		return 0
 	}

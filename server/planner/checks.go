@@ -95,7 +95,7 @@ func (s *scope) checkSecrets(paths []string) error {
 
 // checkSize refuses a request whose groups, each of about the given bytes, would make the job too large to parse.
 func checkSize(groups, bytes int) error {
-	const maxJobBytes = 2 << 20
+	const maxJobBytes = 1 << 20 // the limit of the parser
 	if groups*bytes > maxJobBytes {
 		return invalid("the job would exceed %d MiB: put long arguments and variables into a file", maxJobBytes>>20)
 	}

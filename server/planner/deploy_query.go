@@ -74,7 +74,7 @@ func requestInMeta(job *cluster.Job) (req apitype.JobRequest) {
 	return req
 }
 
-// matchesTemplate reports whether a job is the one for the settings. Stopping, scaling and moving the alias are no edits.
+// matchesTemplate reports whether a job has only the settings. Stopping, scaling and moving the alias are no edits.
 func (s *scope) matchesTemplate(job *cluster.Job, d deployment) bool {
 	f := d.file(0)
 	f.Namespace = s.Namespace

@@ -71,6 +71,11 @@ func (f *jobFile) HCL() string {
 	}).Parse(jobTemplate))
 	var text strings.Builder
 	_ = t.Execute(&text, f) // the template and the types of its data are fixed
+
+	const maxFormatted = 64 << 10 // bytes; formatting takes hundreds of times that much memory
+	if text.Len() > maxFormatted {
+		return text.String()
+	}
 	return string(hclwrite.Format([]byte(text.String())))
 }
 

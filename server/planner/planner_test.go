@@ -128,7 +128,8 @@ func TestAllKindsTakeTheSameResources(t *testing.T) {
 		`"GPUs": 0.5, "GPUModel": "A100"`:  true,
 		`"GPUs": 0.5, "GPUModel": "A10"`:   false,
 		`"GPUs": 1, "GPUMemoryMiB": 40961`: false,
-		`"GPUs": 3`:                        false, `"Cores": 5`: false, `"CPU": 9000`: false, `"MemoryMiB": 20000`: false, `"NodePool": "x"`: false,
+
+		`"GPUs": 3`: false, `"Cores": 5`: false, `"CPU": 9000`: false, `"MemoryMiB": 20000`: false, `"NodePool": "x"`: false,
 	} {
 		for _, kind := range []string{aRun, aBatch, aDeployment, anEvaluation} {
 			request := kind + `}, "Resources": {` + resources + "}"
@@ -163,6 +164,7 @@ func TestJobFilesAndRefusals(t *testing.T) {
 		{aRun + `}, "Resources": {"GPUModel": "T4"`, "add --gpus"},
 		{aRun + `}, "Resources": {"Cores": 1, "CPU": 1`, "--cores and --cpu"},
 		{aRun + `}, "Resources": {"MemoryMiB": -1`, "--memory: "},
+		{aRun + `}, "Resources": {"GPUs": 1, "GPUMemoryMiB": 24`, "add a unit"},
 		{aRun + `, "Priority": 500`, "--priority: "},
 		{aRun + `, "Scratch": ["../up"]`, "--scratch: "},
 		{aRun + `, "Secrets": ["missing"]`, "no variable"},
@@ -171,7 +173,7 @@ func TestJobFilesAndRefusals(t *testing.T) {
 		{aRun + `, "Data": [{"Name": "../up"}]`, "cannot be the folder's name"},
 		{aRun + `, "Data": [{"Name": "a", "Source": "job/a"}, {"Name": "a"}]`, `two sources have the name "a"`},
 		{aRun + `, "Data": [{"Name": "a"}]`, "upload the folder first"},
-		{aRun + `, "Sweep": ["a=1..200"], "Env": {"A": "` + long + `"}`, "would exceed 2 MiB"},
+		{aRun + `, "Sweep": ["a=1..200"], "Env": {"A": "` + long + `"}`, "would exceed 1 MiB"},
 		{aRun + "}, " + aBatch, "set exactly one"},
 		{aBatch + `, "Workers": 10`, `group "worker-01"`},
 		{aBatch + `, "Workers": 999`, "--workers 999"},

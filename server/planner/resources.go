@@ -19,6 +19,7 @@ const resourceFlags = "--gpus, --gpu-model, --gpu-memory, --cores, --cpu, --memo
 const (
 	maxGPUs      = 64
 	maxGPUModel  = 100 // bytes
+	minGPUMiB    = 512
 	maxMemoryMiB = 1 << 24
 	batchCPU     = 500 // MHz
 )
@@ -40,8 +41,8 @@ func checkResources(r apitype.Resources) error {
 		return invalid("--gpu-model and --gpu-memory choose among GPUs: add --gpus")
 	case len(value(r.GPUModel)) > maxGPUModel:
 		return invalid("--gpu-model %.40q is too long: use a word of the name, such as A100", *r.GPUModel)
-	case value(r.GPUMemoryMiB) < 0:
-		return invalid("--gpu-memory %d: use an amount such as 24G", *r.GPUMemoryMiB)
+	case value(r.GPUMemoryMiB) != 0 && *r.GPUMemoryMiB < minGPUMiB:
+		return invalid("--gpu-memory is %d MiB, which every GPU has: add a unit, as in 24G", *r.GPUMemoryMiB)
 	case value(r.Cores) != 0 && value(r.CPU) != 0:
 		return invalid("--cores and --cpu are both set: use one, because a core includes all of its MHz")
 	}

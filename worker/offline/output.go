@@ -357,7 +357,7 @@ func (o *output) claim(ctx context.Context) error {
 	return err
 }
 
-// encodeSettings returns the file with the settings. It copies that of a previous output, with which the CLI compares it.
+// encodeSettings returns the file with the settings. It copies a previous output's, because the CLI compares the two.
 func (o *output) encodeSettings(ctx context.Context) ([]byte, error) {
 	for _, previous := range o.all[1:] {
 		if content, err := previous.get(ctx, batch.SettingsFile+o.suffix); !errors.Is(err, blob.ErrNotFound) {
