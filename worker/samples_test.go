@@ -115,10 +115,13 @@ func TestSampleAsWarmUp(t *testing.T) {
 	warnings := func() string {
 		m, err := Check(t.Context(), Model{Name: "m", Path: file}, "", onnxtest.Library(t))
 		rxtest.Must(t, err)
+		if trial := m.Properties[modelconfig.TrialProperty]; trial != modelconfig.TrialPassed {
+			return trial
+		}
 		return m.Properties[modelconfig.WarningsProperty]
 	}
-	if got := warnings(); !strings.Contains(got, "made-up input") {
-		t.Errorf("without a sample: got %q, want a warning about the made-up input", got)
+	if got := warnings(); !strings.HasPrefix(got, modelconfig.TrialInconclusive) {
+		t.Errorf("without a sample: got %q, want an inconclusive trial", got)
 	}
 
 	dir := filepath.Join(filepath.Dir(file), "test_data_set_0")

@@ -493,7 +493,7 @@ func TestModelsThatCannotBeServed(t *testing.T) {
 	}
 	m, err := Check(t.Context(), Model{Name: "model", Path: onnxtest.WriteBytes(t, good)}, "", library)
 	if want := (oip.ModelMetadata{
-		Name: "model", Platform: "onnxruntime_onnx", Properties: map[string]string{},
+		Name: "model", Platform: "onnxruntime_onnx", Properties: map[string]string{"rxvision_trial": "passed"},
 		Inputs:  []oip.TensorMetadata{{Name: "x", Datatype: oip.FP32, Shape: []int64{1}}},
 		Outputs: []oip.TensorMetadata{{Name: "y", Datatype: oip.FP32, Shape: []int64{1}}},
 	}); err != nil || !reflect.DeepEqual(m, want) {

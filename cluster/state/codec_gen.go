@@ -4,7 +4,6 @@ package state
 
 import (
 	"encoding/json"
-
 	"github.com/rxvision/rxvision/cluster"
 
 	"github.com/rxvision/rxvision/cluster/internal/codec"

@@ -415,6 +415,7 @@ func TestTrialGuardsTraffic(t *testing.T) {
 	j := testJob("newest", 1)
 	j.Namespace = "own"
 	j.TaskGroups[0].Tasks[0].Model = &cluster.ModelRef{Reference: "m", Name: "m"}
+	j.TaskGroups[0].Tasks[0].Driver = "onnx"
 	refused(&RegisterJob{Job: j}, "has failed its trial")
 
 	r.must(&SetAlias{Model: "m", Alias: "prod", Rollback: true})

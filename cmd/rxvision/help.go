@@ -23,7 +23,7 @@ var commonFlags = map[string]string{
 	"serve":        "model repository listen provider labels",
 	"worker":       "file repository model listen provider",
 	"model push":   "description namespace files labels",
-	"model deploy": "gpu replicas memory alias namespace print labels",
+	"model deploy": "gpus replicas memory alias namespace print labels",
 }
 
 // topics assigns the other flags by the beginnings of their names. The first match wins.

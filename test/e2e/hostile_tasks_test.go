@@ -54,6 +54,11 @@ var hostileTasks = []hostileTask{
 		want:   []string{"Task restarting", "rx_checkpoint.json is not a regular file"},
 	},
 	{
+		name: "a pipe and a link as the file of progress", covers: "progress",
+		script: `f=$RX_PROGRESS_FILE; rm -f $f; mkfifo $f && sleep 2 && ln -sf HOSTDIR/file $f && echo "links: $((1))"`,
+		want:   []string{"links: 1"},
+	},
+	{
 		name: "endless variables", covers: "templates", script: "true",
 		task: "template {\ndata = \"{{ range loop 300000 }}v{{ . }}=\\n{{ end }}\"\ndestination = \"v\"\nenv = true\n}",
 		want: []string{"more than 10000 lines"},

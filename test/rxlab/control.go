@@ -339,13 +339,13 @@ const (
 // failed attempt may still have taken effect.
 func retry(ctx context.Context, call func() error) error {
 	started := time.Now()
-	for pauses := sleep.Backoff(minBackoff, maxBackoff); ; {
+	for n := 0; ; n++ {
 		err := call()
 		var r *statusError
 		if !errors.As(err, &r) || !r.retryable() {
 			return err
 		}
-		wait := max(pauses.Next(), r.after)
+		wait := max(sleep.Doubled(minBackoff, maxBackoff, n), r.after) // jitter would add noise to a measurement
 		if time.Since(started)+wait > retryTimeout {
 			return fmt.Errorf("not accepted within %s: %w", retryTimeout, err)
 		}
