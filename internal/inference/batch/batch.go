@@ -37,7 +37,8 @@ const (
 	GoneDir       = StateDir + "/gone"       // rows of inputs that no longer exist; never read
 )
 
-// StateSuffix ends the name of a file in StateDir that is a Parquet file without rows, with its content in the metadata.
+// StateSuffix ends the name of a file in StateDir that is a Parquet file without rows, with its content in the
+// metadata.
 // polars and DuckDB read all subfolders, and polars refuses any other file that is not empty.
 const StateSuffix = ".state.parquet"
 
