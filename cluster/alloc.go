@@ -84,7 +84,7 @@ type Allocation struct {
 	// DesiredReason and ClientReason are the codes of the two descriptions. Read them with StopReason and Storing.
 	DesiredReason Reason `json:",omitempty"`
 	ClientReason  Reason `json:",omitempty"`
-	// Progress is what the group's LeadTask has reported last, or nil.
+	// Progress holds the last report of the group's LeadTask, or nil.
 	Progress *Progress `json:",omitempty"`
 
 	packedStates  string `stored:"PackedStates"` // packed TaskStates; see Unpacked

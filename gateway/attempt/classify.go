@@ -49,7 +49,7 @@ type verdict struct {
 	err     error // nil if the client may get the response
 }
 
-// A step is what a request does after an attempt.
+// A step names the next action of a request after an attempt.
 type step int
 
 const (
@@ -62,7 +62,7 @@ const (
 	retryBroken                // try another replica, and no canary of the same rollout
 )
 
-// health is what an attempt shows about its replica.
+// health describes the state of a replica after an attempt.
 type health int
 
 const (
