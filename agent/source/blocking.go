@@ -226,6 +226,9 @@ func (n *Node) send(ctx context.Context, t Task, r Request, index uint64) (*http
 	if index != 0 {
 		params.Set("index", strconv.FormatUint(index, 10))
 		params.Set("wait", blockingWait.String())
+	} else if r.Backend == Consul && !strings.HasPrefix(r.Target, "agent/") {
+		// By default, a restarted leader answers before it has replayed its log, so a value could return to an old one.
+		params.Set("consistent", "")
 	}
 	transport := n.Consul
 	if r.Backend == Servers {

@@ -165,3 +165,25 @@ func TestLeafNeedsItsConsulName(t *testing.T) {
 		}
 	}
 }
+
+// replayingConsul has an old value, except for the queries that wait for its log.
+type replayingConsul struct{ backend }
+
+func (c *replayingConsul) RoundTrip(req *http.Request) (*http.Response, error) {
+	if req.URL.Query().Has("consistent") {
+		c.version.Store(1)
+	}
+	return c.backend.RoundTrip(req)
+}
+
+func TestFirstQueryWaitsForConsulsLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		set := (&Node{Consul: new(replayingConsul)}).NewSet(Task{})
+		defer set.Close()
+		set.Get(t.Context(), key("a"))
+		synctest.Wait()
+		if got := set.Get(t.Context(), key("a")).Response.Body; string(got) != "1" {
+			t.Errorf("got version %s, want 1", got)
+		}
+	})
+}
