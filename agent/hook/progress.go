@@ -1,12 +1,14 @@
 package hook
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"path"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -25,8 +27,9 @@ const (
 	maxProgressPause = time.Minute
 )
 
-// progressTurns limits the reports of all running tasks of the node, however many a tenant starts.
-var progressTurns = rate.NewLimiter(rate.Every(2*time.Second), 16)
+// progressTurns holds a *rate.Limiter for each namespace. It limits the reports of the namespace's running tasks on the
+// node, however many it starts.
+var progressTurns sync.Map
 
 var errProgressForm = errors.New(`must have one line with whole numbers, DONE [TOTAL [FAILED]], such as "120 500"`)
 
@@ -35,6 +38,7 @@ type progressHook struct {
 	base
 	last   cluster.Progress // without its rate
 	lastAt time.Time
+	unsent *cluster.Progress
 	warned bool
 }
 
@@ -55,10 +59,13 @@ func (h *progressHook) BeforeStart(_ context.Context, c *driver.Config) error {
 }
 
 func (h *progressHook) WhileRunning(ctx context.Context, _ driver.Handle) {
+	turns, _ := progressTurns.LoadOrStore(h.task.Spec().Alloc.Namespace, rate.NewLimiter(rate.Every(2*time.Second), 16))
 	for pause := minProgressPause; h.leads() && sleep.For(ctx, pause); pause = min(pause+pause/20, maxProgressPause) {
-		if p := h.poll(); p != nil {
-			_ = progressTurns.Wait(ctx) // the last report needs no turn
-			h.task.SetProgress(p)
+		// Polling goes on without a turn, because it also shows that the task is not stuck.
+		h.unsent = cmp.Or(h.poll(), h.unsent)
+		if h.unsent != nil && turns.(*rate.Limiter).Allow() {
+			h.task.SetProgress(h.unsent)
+			h.unsent = nil
 		}
 	}
 }
@@ -67,9 +74,10 @@ func (h *progressHook) AfterExit() {
 	if !h.leads() {
 		return
 	}
-	if p := h.poll(); p != nil {
+	if p := cmp.Or(h.poll(), h.unsent); p != nil { // the last report needs no turn
 		h.task.SetProgress(p)
 	}
+	h.unsent = nil
 }
 
 // poll returns the progress if it has changed. An invalid file causes one event.
