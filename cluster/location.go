@@ -99,7 +99,7 @@ func ParseAmazonHost(host string) (bucket, region string, ok bool) {
 	if m == nil {
 		return "", "", false
 	}
-	return m[1], m[2], true
+	return m[1], strings.Replace(m[2], "external-1", "us-east-1", 1), true
 }
 
 // decodePath returns a path without its escapes. One such as "top10%" cannot be encoded text, and stands for itself.

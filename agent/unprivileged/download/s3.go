@@ -54,6 +54,7 @@ func (g *s3Getter) locate(u *url.URL) (*object, error) {
 	}
 
 	query := u.Query()
+	query.Del("") // the option of every other variable
 	folder, err := s3store.Open(l, func(name string) string { return query.Get(s3Options[name]) }, g.client.Transport)
 	if err != nil {
 		return nil, err
