@@ -69,7 +69,7 @@ func summarize(in io.Reader, out io.Writer, skips string, strict bool) error {
 		if e.Action != "skip" {
 			continue
 		}
-		reason := strings.Join(strings.Fields(framing.ReplaceAllString(output, "")), " ")
+		reason := skipReason(output)
 		if strict && !isListed(skips, name) {
 			unlisted++
 			reason += "  <- not listed in the file of allowed skips"
@@ -89,6 +89,12 @@ func summarize(in io.Reader, out io.Writer, skips string, strict bool) error {
 		return errors.New("no test ran")
 	}
 	return lines.Err()
+}
+
+// skipReason returns the last line that a skipped test has printed.
+func skipReason(output string) string {
+	text := strings.TrimSpace(framing.ReplaceAllString(output, ""))
+	return strings.TrimSpace(text[strings.LastIndexByte(text, '\n')+1:])
 }
 
 // printMeasurements prints nothing in the quick tier, whose tests are too short and crowded to measure anything.

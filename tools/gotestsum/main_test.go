@@ -14,7 +14,7 @@ func TestSummarize(t *testing.T) {
 		fails                bool
 	}{
 		{"TestMeasures", "  a_test.go:1: MEASURED 3 s\n", "pass", "MEASURED 3 s\n1 passed", false},
-		{"TestListed", "no GPU\n", "skip", "skipped a TestListed: no GPU\n", false},
+		{"TestListed", "looking\n  no GPU\n--- SKIP\n", "skip", "skipped a TestListed: no GPU\n", false},
 		{"TestListed/part", "", "skip", "1 skipped", false},
 		{"TestListedNot", "", "skip", "not listed", true},
 		{"TestNoReason", "", "skip", "not listed", true},
