@@ -9,28 +9,10 @@ import (
 	"net/url"
 	"path"
 	"regexp"
-	"slices"
 	"strings"
 
 	"github.com/rxvision/rxvision/internal/inference/batch"
 )
-
-// otherFormats recognizes data sets by the path of a file. Evaluations have the same list in layouts.py.
-var otherFormats = []struct {
-	name   string
-	path   *regexp.Regexp
-	hasLog bool // which tells the current Parquet files from the others
-}{
-	{"Delta Lake", regexp.MustCompile(`/_delta_log/`), true},
-	{"Apache Iceberg", regexp.MustCompile(`/metadata/[^/]+\.metadata\.json(\.gz)?$`), true},
-	{"Apache Hudi", regexp.MustCompile(`/\.hoodie/|-\d+_\d+-\d+-\d+_\d{14,17}\.parquet$`), true},
-	{"Apache Paimon", regexp.MustCompile(`/snapshot/snapshot-\d+$`), true},
-	{"DuckLake", regexp.MustCompile(`/ducklake-[0-9a-f-]{36}(-delete)?\.parquet$`), true},
-	{"Spark Structured Streaming", regexp.MustCompile(`/_spark_metadata/`), true},
-	{"Lance", regexp.MustCompile(`\.lance$`), false},
-	{"Arrow (save_to_disk)", regexp.MustCompile(`\.arrow$`), false},
-	{"WebDataset", regexp.MustCompile(`\.tar$`), false},
-}
 
 // auxiliary matches what Spark and pandas skip in a folder of tables, such as _temporary.
 var auxiliary = regexp.MustCompile(`/_[^/=]*(/|$)`)
@@ -51,19 +33,14 @@ func (s *source) firstTables(ctx context.Context, preferPhotos bool) (map[string
 	var refusal error
 	hasLog := false
 	err := s.files(ctx, func(f file) error {
-		isPhoto := slices.Contains(batch.ImageExtensions, strings.ToLower(path.Ext(f.name)))
-		if preferPhotos && isPhoto && !s.leavesOut(f.name, false) {
+		if preferPhotos && batch.IsPhoto(f.name) && !s.leavesOut(f.name, false) {
 			return fs.SkipAll
 		}
 		if format := batch.TableFormat(f.name); format != "" && !s.leavesOut(f.name, true) {
 			first[format] = cmp.Or(first[format], f.name)
 		}
-		for _, other := range otherFormats {
-			if !hasLog && other.path.MatchString("/"+f.name) {
-				hasLog = other.hasLog
-				refusal = fmt.Errorf("the input has the format %s, as %q shows: export its rows to plain Parquet files",
-					other.name, f.name)
-			}
+		if isLogged, err := batch.CheckFormat(f.name); err != nil && !hasLog {
+			hasLog, refusal = isLogged, err
 		}
 		return context.Cause(ctx)
 	})

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/google/uuid"
 	"github.com/parquet-go/parquet-go"
 
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -33,6 +34,8 @@ func TestTablesInFolders(t *testing.T) {
 	for name, tc := range map[string]struct{ file, content, want string }{
 		"empty cell":     {"t.csv", "a,b\n,1", "[null,1]"},
 		"NA":             {"t.tsv", "a\tb\nNA\t1", "[null,1]"},
+		"booleans":       {"t.csv", "a,b\nTrue,False", "[1,0]"},
+		"JSON booleans":  {"t.jsonl", `{"a": false, "b": true}`, "[0,1]"},
 		"extra cell":     {"t.csv", "a,b\n1,5,1", "the row has 3 cells, but the header has 2: check its quotes"},
 		"null and NaN":   {"t.jsonl", `{"a": null, "b": NaN}`, "[null,null]"},
 		"partition":      {"b=%32/t.csv", "a\n1", "[1,2]"},
@@ -82,5 +85,21 @@ func TestPhotosInParquet(t *testing.T) {
 			rxtest.Must(t, parquet.WriteFile("in/t.parquet", []row{{image{photo}, photo}, {}}))
 			j.expect("1 computed, 0 kept from an earlier run, 1 failed")
 		})
+	}
+}
+
+func TestUUIDAsID(t *testing.T) {
+	type row struct {
+		ID uuid.UUID `parquet:"id,uuid"`
+		X  []float32 `parquet:"x,list"`
+	}
+	id := uuid.New()
+	j := newJob(t)
+	j.ID = "id"
+	rxtest.Must(t, parquet.WriteFile("in/t.parquet", []row{{id, []float32{1, 2}}}))
+
+	j.expect("1 computed")
+	if got := *j.rows()[0].ID; got != id.String() {
+		t.Errorf("got the ID %q, want %s", got, id)
 	}
 }

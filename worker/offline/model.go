@@ -211,8 +211,12 @@ func (m *model) takeColumns() error {
 		var values []json.RawMessage
 		for i, name := range m.columns {
 			value := r[name]
-			if slices.Contains(floats, inputs[min(i, len(inputs)-1)].Datatype) {
+			datatype := inputs[min(i, len(inputs)-1)].Datatype
+			if slices.Contains(floats, datatype) {
 				value = replaceWord(value, "null", "NaN")
+			}
+			if datatype != oip.BOOL && datatype != oip.BYTES { // as in NumPy, for the columns of pandas.get_dummies
+				value = replaceWord(replaceWord(value, "true", "1"), "false", "0")
 			}
 			if value == nil || string(value) == "null" {
 				return nil, fmt.Errorf("column %q is missing or null", name)

@@ -17,6 +17,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"github.com/google/uuid"
 	"github.com/parquet-go/parquet-go"
 
 	"github.com/rxvision/rxvision/internal/inference/batch"
@@ -90,9 +91,9 @@ func (m *model) fill(in *input, defaults record, read func() (record, error)) {
 // A rowVisitor is called for each row of a table.
 type rowVisitor func(read func() (record, error)) error
 
-var stringOrWord = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|null|NaN`)
+var stringOrWord = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|null|NaN|true|false`)
 
-// replaceWord replaces null or NaN in JSON, except in strings.
+// replaceWord replaces null, NaN, true or false in JSON, except in strings.
 func replaceWord(text []byte, from, to string) []byte {
 	if !bytes.Contains(text, []byte(from)) {
 		return text
@@ -133,6 +134,7 @@ type parquetColumn struct {
 	leaf     parquet.LeafColumn
 	isList   bool
 	isPhoto  bool
+	isUUID   bool
 	unsigned bool
 	// listLevel is the definition level of a list that is empty, and not null.
 	listLevel int
@@ -188,7 +190,8 @@ func findColumn(schema *parquet.Schema, name string) (c parquetColumn, err error
 	isInteger := strings.HasPrefix(logical, "INT(")
 	c.unsigned = isInteger && strings.HasSuffix(logical, "false)")
 	isNumber := kind <= parquet.Double && kind != parquet.Int96 && (logical == "" || isInteger)
-	isText := kind == parquet.ByteArray && logical == "STRING"
+	c.isUUID = logical == "UUID"
+	isText := c.isUUID || (kind == parquet.ByteArray && logical == "STRING")
 	isEmpty := logical == "NULL" // pyarrow's type for a column without values
 	isFlat := len(paths) == 1 && (c.isList || (len(paths[0]) == 1 && c.leaf.MaxRepetitionLevel == 0))
 	if !isFlat || (!isNumber && !isText && !isEmpty) {
@@ -267,6 +270,9 @@ func (c *parquetColumn) value(v parquet.Value) any {
 		return float64(v.Float()) // with all its digits, in case the model takes float64
 	case kind == parquet.Double:
 		return v.Double()
+	case c.isUUID:
+		id, _ := uuid.FromBytes(v.ByteArray()) // the type has 16 bytes
+		return id.String()
 	}
 	return string(v.ByteArray())
 }

@@ -220,7 +220,24 @@ func readInput(req *apitype.BatchRequest, input, output string) (_ []upload, cle
 		}
 	}
 	folder, err := project.ScanInput(input, output)
-	return []upload{{what: "input", folder: folder, location: &req.Input}}, cleanUp, err
+	if err != nil {
+		return nil, cleanUp, err
+	}
+	return []upload{{what: "input", folder: folder, location: &req.Input}}, cleanUp, checkTables(folder)
+}
+
+// checkTables refuses a table such as Delta Lake's before its upload. If the folder also has photos, only the job
+// knows whether it needs the table.
+func checkTables(folder *project.Folder) (refusal error) {
+	for _, file := range folder.Files {
+		if batch.IsPhoto(file.Path) {
+			return nil
+		}
+		if hasLog, err := batch.CheckFormat(file.Path); hasLog && refusal == nil {
+			refusal = err
+		}
+	}
+	return refusal
 }
 
 // checkWritable returns an error unless a folder can be created and filled, so that a job does not compute rows that

@@ -82,6 +82,9 @@ func (r *qualityFlags) submit(cmd *cobra.Command, model, data string) (*session,
 	var uploads []upload
 	if r.request.Data == "" {
 		folder, err := project.ScanData(data)
+		if err == nil {
+			err = checkTables(folder)
+		}
 		if err != nil {
 			return nil, nil, fmt.Errorf("data: %w", err)
 		}

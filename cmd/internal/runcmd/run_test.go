@@ -27,7 +27,7 @@ func enterProject(t *testing.T) {
 	t.Helper()
 	t.Chdir(t.TempDir())
 	rxtest.Must(t, os.CopyFS(".", fstest.MapFS{
-		"train.py": {}, "photos/a.jpg": {}, "reviews.jsonl": {},
+		"train.py": {}, "photos/a.jpg": {}, "reviews.jsonl": {}, "delta/_delta_log/0.json": {},
 		"done/" + batch.SettingsFile: {Data: []byte(`{"workers":"3"}`)},
 	}))
 }
@@ -46,6 +46,7 @@ func TestRefusedBeforeAnyRequest(t *testing.T) {
 		{"batch m reviews.jsonl photos", "photos has other files"},
 		{"batch m done ./done/", "INPUT and OUTPUT are the same folder"},
 		{"batch m train.py new", "neither a folder nor a table"},
+		{"batch m delta new", "the format Delta Lake"},
 	} {
 		t.Run(tc.line, func(t *testing.T) {
 			args := slices.Insert(strings.Fields(tc.line), 1, "--address", "127.0.0.1:1")

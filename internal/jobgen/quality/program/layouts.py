@@ -5,7 +5,7 @@ import urllib.parse
 
 from serving import Refusal
 
-# worker/offline has the same lists. In the first, only a log tells the current Parquet files from the others.
+# internal/inference/batch has the same lists. In the first, only a log tells the current Parquet files from the others.
 LOGGED_TABLES = {
     "Delta Lake": r"/_delta_log/",
     "Apache Iceberg": r"/metadata/[^/]+\.metadata\.json(\.gz)?$",
