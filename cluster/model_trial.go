@@ -14,11 +14,21 @@ const (
 	TrialPassed       = "passed"
 	TrialFailed       = "failed"
 	TrialInconclusive = "inconclusive"
+	TrialSkipped      = "skipped"
+)
+
+// Release 0.3.0 had no trial. If a made-up input failed, the version's warnings start with this text.
+const (
+	warningsProperty = "rxvision_warnings"
+	untestedWarning  = "the model is untested, because it fails on a made-up input"
 )
 
 // TrialOutcome returns the outcome of the version's trial, or "" if it has had none, and the reason for it.
 func (v *ModelVersion) TrialOutcome() (outcome, reason string) {
 	outcome, reason, _ = strings.Cut(v.Properties[TrialProperty], ": ")
+	if outcome == "" && strings.HasPrefix(v.Properties[warningsProperty], untestedWarning) {
+		return TrialInconclusive, "`rxvision model show` has the error"
+	}
 	return outcome, reason
 }
 
@@ -48,8 +58,11 @@ var textTaskProperties = []string{"rxvision_text_classes", "rxvision_text_embedd
 // LostAnswers describes the requests that an older version may have answered, and that this one does not.
 func (v *ModelVersion) LostAnswers(old *ModelVersion) (lost []string) {
 	was, _ := old.TrialOutcome()
-	if now, reason := v.TrialOutcome(); was != TrialInconclusive && now == TrialInconclusive {
+	switch now, reason := v.TrialOutcome(); {
+	case now == TrialInconclusive && was != TrialInconclusive:
 		lost = append(lost, fmt.Sprintf("it fails on a made-up input, and has no sample in test_data_set_0 (%s)", reason))
+	case now == TrialSkipped && was == TrialPassed:
+		lost = append(lost, "it has not answered its trial, because "+reason)
 	}
 	for _, key := range textTaskProperties {
 		if old.Properties[key] != "" && v.Properties[key] == "" {

@@ -69,6 +69,9 @@ func (m *model) try(ctx context.Context, sample []oip.Tensor) error {
 			return fmt.Errorf("it does not %s: %w", t.About().Verb, err)
 		}
 	}
+	if m.tasks.Text != nil {
+		return m.tasks.Text.CheckVocabulary(m.probe(ctx))
+	}
 	return nil
 }
 
@@ -178,7 +181,7 @@ func checkNumbers(outputs []oip.Tensor) error {
 		}
 
 		allowed := 0
-		if hasCandidates := len(t.Shape) > 2; hasCandidates { // a detector drops the few whose boxes overflow
+		if isMatrix(t.Shape) { // a detector drops the few candidates whose boxes overflow
 			allowed = len(values) / 1000
 		}
 		noneFinite := len(values) > 0 && !slices.ContainsFunc(values, isFinite)
@@ -187,6 +190,11 @@ func checkNumbers(outputs []oip.Tensor) error {
 		}
 	}
 	return nil
+}
+
+// isMatrix reports whether a shape has several dimensions above 1. The scores of one photo's classes have only one.
+func isMatrix(shape []int64) bool {
+	return len(slices.DeleteFunc(slices.Clone(shape), func(n int64) bool { return n <= 1 })) > 1
 }
 
 // tryTensors tries a model without a task. Only its author knows which inputs are valid, so a failure is a doubt.

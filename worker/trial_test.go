@@ -1,10 +1,12 @@
 package worker
 
 import (
+	"math"
 	"path/filepath"
 	"testing"
 
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
+	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
@@ -30,6 +32,10 @@ func TestTrial(t *testing.T) {
 	const square, wide = `{"mean":[0.5],"width":8,"height":8}`, `{"mean":[0.5],"width":16,"height":8}`
 	onlySquares := node("MatMul", "z", "x", "x")
 	zero, zeroByZero := node("Sub", "zero", "x", "x"), node("Div", "z", "zero", "zero")
+	withToken := func(fields string) string {
+		return writeLetters(t, "Identity", with(nil, "tokenizer.json",
+			`{`+vocabulary+`,"added_tokens":[{"id":4,"content":"new"`+fields+`}]}`))
+	}
 
 	for _, tc := range []struct{ name, file, want string }{
 		{"photos", model(square, onlySquares), "passed"},
@@ -38,6 +44,8 @@ func TestTrial(t *testing.T) {
 		{"no finite score", model(square, zero, node("Log", "z", "zero")), `failed: …output "y" is NaN or infinite…`},
 		{"NaN for tensors", model("", zero, zeroByZero), `inconclusive: output "y" is NaN…`},
 		{"NaN only for zeros", model("", node("Div", "z", "x", "x")), "passed"},
+		{"a word without an embedding", withToken(""), "failed: its tokenizer has the token ID 4…"},
+		{"a special token without one", withToken(`,"special":true`), "passed"},
 		{
 			"known categories only", filepath.Join(onnxtest.Export(t, "categories"), "model.onnx"),
 			"inconclusive: …Unknown Category…",
@@ -51,4 +59,13 @@ func TestTrial(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestOneNaNAmongManyValues(t *testing.T) {
+	values := make([]float32, 2000)
+	values[0] = float32(math.NaN())
+	if checkNumbers([]oip.Tensor{oip.FromFloat32("scores", []int64{1, 2000, 1, 1}, values)}) == nil {
+		t.Error("a class without a score is accepted")
+	}
+	rxtest.Must(t, checkNumbers([]oip.Tensor{oip.FromFloat32("candidates", []int64{1, 5, 400}, values)}))
 }

@@ -14,7 +14,6 @@ type DeployPlan struct {
 	JobModifyIndex uint64 // 0 if there is no job
 	Running        bool   // the job exists and has not been stopped
 	Changed        bool
-	Pauses         bool   `json:",omitempty"` // the only replica stops before the next one starts
 	Summary        string // of the settings, for people
 }
 

@@ -156,7 +156,7 @@ func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *
 	}
 	goesBack := c.Rollback || move.To == move.Fallback || t.servedBefore(m, c.Alias, move.To)
 	if t.stamp.Rules >= fifthRules && !goesBack {
-		if rejected := checkTrial(v); rejected != nil {
+		if rejected := t.checkTrial(v); rejected != nil {
 			return nil, rejected
 		}
 		changes = append(changes, v.LostAnswers(cmp.Or(served, v))...)
@@ -173,12 +173,46 @@ func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *
 	return move, nil
 }
 
-// checkTrial rejects a version that has failed its trial.
-func checkTrial(v *cluster.ModelVersion) *cluster.Error {
-	if outcome, _ := v.TrialOutcome(); outcome == cluster.TrialFailed {
-		return cluster.Errorf(cluster.CodeInvalid, "%s", v.TrialWarning())
+// checkTrial rejects a version that has failed its trial. So it does for a pipeline with such a step, unless the
+// pipeline itself has answered.
+func (s *Snapshot) checkTrial(v *cluster.ModelVersion) *cluster.Error {
+	versions := []*cluster.ModelVersion{v}
+	if outcome, _ := v.TrialOutcome(); outcome != cluster.TrialPassed {
+		for _, step := range v.Steps() {
+			versions = append(versions, cmp.Or(s.ModelVersion(nil, step.Name, step.Version), v))
+		}
+	}
+
+	for _, v := range versions {
+		if outcome, _ := v.TrialOutcome(); outcome == cluster.TrialFailed {
+			return cluster.Errorf(cluster.CodeInvalid, "%s", v.TrialWarning())
+		}
 	}
 	return nil
+}
+
+// MoveWarnings returns what the person who has moved an alias should know: that its version was not tried, and that
+// requests pause. The move may be nil.
+func (s *Snapshot) MoveWarnings(move *cluster.AliasMove) (warnings []string) {
+	if move == nil {
+		return nil
+	}
+	v := s.ModelVersion(nil, move.Model, move.To)
+	if v != nil && move.Kind != cluster.MoveRollback && v.TrialWarning() != "" {
+		warnings = append(warnings, v.TrialWarning())
+	}
+
+	servesModel := func(t *cluster.Task) bool { return t.Serves() && t.Model.Name == move.Model }
+	pauses := func(g *cluster.TaskGroup) bool {
+		hasCanary := g.Update != nil && g.Update.Canary > 0
+		return g.Count == 1 && !hasCanary && slices.ContainsFunc(g.Tasks, servesModel)
+	}
+	for _, rollout := range move.Rollouts {
+		if j := s.Job(nil, rollout.JobKey()); j != nil && rollout.Owner && slices.ContainsFunc(j.TaskGroups, pauses) {
+			return append(warnings, "the model pauses while its only replica is replaced; two replicas avoid the pause")
+		}
+	}
+	return warnings
 }
 
 // checkTrials calls checkTrial for each version that the workers of a job with pinned models would serve.
@@ -189,7 +223,7 @@ func (s *Snapshot) checkTrials(j *cluster.Job) *cluster.Error {
 				continue
 			}
 			v := s.ModelVersion(nil, task.Model.Name, task.Model.Version)
-			if rejected := checkTrial(cmp.Or(v, new(cluster.ModelVersion))); rejected != nil {
+			if rejected := s.checkTrial(cmp.Or(v, new(cluster.ModelVersion))); rejected != nil {
 				return rejected
 			}
 		}

@@ -411,6 +411,11 @@ func TestTrialGuardsTraffic(t *testing.T) {
 
 	refused(&SetAlias{Model: "m", Alias: "prod", Version: push(7, "inconclusive: NaN", "yes")}, "made-up input")
 	refused(&SetAlias{Model: "m", Alias: "prod", Version: push(8, "passed", "")}, "requests with texts")
+	refused(&SetAlias{Model: "m", Alias: "prod", Version: push(10, "skipped: it is slow", "yes")}, "it is slow")
+	old := r.push(&cluster.ModelVersion{Model: "m", Digest: digestOf(11), Properties: map[string]string{
+		"rxvision_warnings": "the model is untested, because it fails on a made-up input; add a sample", // by 0.3.0
+	}})
+	refused(&SetAlias{Model: "m", Alias: "prod", Version: old}, "made-up input")
 	refused(&SetAlias{Model: "m", Alias: "new", Version: push(9, "failed: wrong size", ""), Force: true}, "wrong size")
 	j := testJob("newest", 1)
 	j.Namespace = "own"
@@ -421,5 +426,29 @@ func TestTrialGuardsTraffic(t *testing.T) {
 	r.must(&SetAlias{Model: "m", Alias: "prod", Rollback: true})
 	if got := r.Snapshot().Model(nil, "m").Aliases["prod"]; got != doubtful {
 		t.Errorf("the rollback led to version %d, want %d", got, doubtful)
+	}
+}
+
+func TestMoveAnnouncesPause(t *testing.T) {
+	for name, tc := range map[string]struct {
+		count, canary int
+		want          bool
+	}{"one replica": {1, 0, true}, "two replicas": {2, 0, false}, "a canary": {1, 1, false}} {
+		t.Run(name, func(t *testing.T) {
+			r := newRegistry(t)
+			j := testJob("serve", tc.count)
+			j.Namespace = "own"
+			j.TaskGroups[0].Update = &cluster.UpdateStrategy{MaxParallel: 1, Canary: tc.canary}
+			j.TaskGroups[0].Tasks[0].Driver = "onnx"
+			j.TaskGroups[0].Tasks[0].Model = &cluster.ModelRef{Reference: "m@prod", Name: "m", Alias: "prod"}
+			r.must(&RegisterJob{Job: j})
+			r.promote(2)
+
+			snap := r.Snapshot()
+			warnings := snap.MoveWarnings(snap.LatestAliasMove(nil, "m", "prod"))
+			if got := strings.Contains(strings.Join(warnings, " "), "pauses"); got != tc.want {
+				t.Errorf("got %q, want a pause = %t", warnings, tc.want)
+			}
+		})
 	}
 }

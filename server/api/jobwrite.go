@@ -88,6 +88,7 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 	}
 	snap := s.cfg.Store.State().Snapshot()
 	warnings = append(warnings, modelapi.QuantizedWarnings(snap, j)...)
+	warnings = append(warnings, modelapi.TrialWarnings(snap, j)...)
 	warnings = slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j))
 	if r.allow(j.Namespace, "") == nil {
 		warnings = append(warnings, checkpointapi.ResumeNotes(snap, j)...)

@@ -19,6 +19,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/google/uuid"
+
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
@@ -158,7 +160,21 @@ func (s *Service) finish(
 			cmd.Problem = fmt.Sprintf("the result of its job cannot be read: %.500s", err)
 		}
 	}
+
+	if err := s.stopWorkers(ctx, snap, e); err != nil {
+		return err
+	}
 	_, err = s.Store.Apply(ctx, cmd)
+	return err
+}
+
+// stopWorkers stops the job that predicts for an evaluation, unless it has ended or a user has changed it.
+func (s *Service) stopWorkers(ctx context.Context, snap *state.Snapshot, e *cluster.ModelEvaluation) error {
+	job := snap.Job(nil, cluster.JobKey{Namespace: e.Namespace, ID: e.JobID + cluster.PredictorSuffix})
+	if job == nil || job.JobModifyIndex != e.JobIndex || job.Status == cluster.JobStatusDead {
+		return nil
+	}
+	_, err := s.Store.Apply(ctx, &state.DeregisterJob{Namespace: job.Namespace, JobID: job.ID, EvalID: uuid.NewString()})
 	return err
 }
 

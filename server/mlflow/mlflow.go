@@ -402,6 +402,7 @@ const (
 	tagCheckpoint = "rxvision.checkpoint"
 	tagVersion    = "rxvision.version"
 	tagResult     = "rxvision.result"
+	tagWarning    = "rxvision.warning"
 	tagPurpose    = "rxvision.purpose"
 	tagReported   = "rxvision.reported_status"
 )

@@ -10,6 +10,7 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
@@ -233,6 +234,10 @@ func (s *aliasSync) request(ctx context.Context, registered registeredModel, las
 	}
 	if err == nil && s.remote != nil {
 		s.cfg.Logger.Info("alias moved in MLflow", "model", s.link.Model, "alias", s.alias, "version", move.Version)
+		snap := s.cfg.Store.State().Snapshot()
+		if warnings := snap.MoveWarnings(snap.LatestAliasMove(nil, s.link.Model, s.alias)); warnings != nil {
+			s.tag(ctx, s.remote.Version, tagWarning, strings.Join(warnings, "\n"))
+		}
 		s.tag(ctx, s.remote.Version, tagResult, "accepted as @"+s.alias)
 	}
 	return refusalOf(err)

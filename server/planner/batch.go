@@ -2,8 +2,10 @@ package planner
 
 import (
 	"cmp"
+	"encoding/json"
 	"net/url"
 	"path"
+	"slices"
 	"strings"
 
 	"github.com/rxvision/rxvision/client/apitype"
@@ -11,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/inference/batch"
 	"github.com/rxvision/rxvision/internal/inference/task"
+	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/jobspec"
 )
 
@@ -23,6 +26,9 @@ func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
 	spec, stored := batchSpec(r)
 	spec.Layout = s.batchLayout()
 	if err := checkBatch(r, &spec); err != nil {
+		return nil, err
+	}
+	if err := s.checkOtherWriters(r); err != nil {
 		return nil, err
 	}
 	data, err := s.dataList(stored...)
@@ -57,6 +63,38 @@ func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
 		})
 	}
 	return &draft{file: f, drivers: []string{jobspec.DriverONNX}, version: v}, nil
+}
+
+// checkOtherWriters refuses a bucket to which a job with another number of workers still writes. Each job would delete
+// the other's files.
+func (s *scope) checkOtherWriters(r *apitype.BatchRequest) error {
+	if r.Output == "" || s.purpose == ToPrint {
+		return nil
+	}
+	output, _ := cluster.ParseLocation(r.Output) // checked before
+	for _, j := range s.snap.Jobs(nil, s.Namespace, "") {
+		if !j.Finite() || slices.Contains(r.After, j.ID) || history.HasEnded(s.snap, j) {
+			continue
+		}
+		other := batchOf(j.TaskGroups[0].Tasks[0])
+		theirs, _ := batch.Locate(other.Output) // the zero value for other jobs
+		if theirs == output && other.Shards != cmp.Or(r.Workers, 1) {
+			return cluster.Errorf(cluster.CodeConflict,
+				"job %q still writes to this output, with --workers %d: stop it, or add --after %[1]s", j.ID, other.Shards)
+		}
+	}
+	return nil
+}
+
+// batchOf returns the work of a task that runs a model over many inputs, or an empty Spec.
+func batchOf(t *cluster.Task) *batch.Spec {
+	var config struct{ Batch map[string]string }
+	if t.RunsBatch() && json.Unmarshal(t.Config, &config) == nil {
+		if spec, err := batch.Parse(config.Batch); err == nil {
+			return spec
+		}
+	}
+	return new(batch.Spec)
 }
 
 // batchLayout returns the newest layout of an output that all servers and nodes know.

@@ -2,11 +2,13 @@ package planner
 
 import (
 	"cmp"
+	"context"
 	"crypto/rand"
 	"fmt"
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 	"unicode"
 
 	"github.com/rxvision/rxvision/client/apitype"
@@ -125,6 +127,30 @@ func (s *scope) dataList(sources ...cluster.DataSource) (string, error) {
 		names[d.Name] = true
 	}
 	return strings.Join(entries, " "), nil
+}
+
+// checkDataPaths refuses job/RUN/PATH if the run has no such path. It leaves the check to the node if the files are yet
+// to be written, or if their list cannot be read quickly.
+func (s *scope) checkDataPaths(ctx context.Context, job *cluster.Job) error {
+	const patience = 3 * time.Second // the caller holds one of a few slots
+	workspace := job.TaskGroups[0].Workspace
+	if workspace == nil || job.After != nil || s.planner.Trees == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+
+	for _, d := range workspace.Data {
+		key, stored, err := s.snap.Input(s.Namespace, d.Location())
+		if err != nil || d.Path == "" {
+			continue
+		}
+		if files, err := s.planner.Trees.Contents(ctx, key, stored); err == nil && !files.Select(d.Path) {
+			return invalid("%s has no folder or file %.200q: check the path with `rxvision job download`",
+				d.Location(), d.Path)
+		}
+	}
+	return nil
 }
 
 // tornInputs returns a warning for each run whose last files a job does not get, because they may be half written.

@@ -71,7 +71,7 @@ func namedOrigin(namespace string, r *apitype.ConvertRequest) *cluster.ModelOrig
 
 // conversionKey returns a digest of all that decides the files of a conversion's version.
 func (s *scope) conversionKey(ctx context.Context, r apitype.ConvertRequest) (string, error) {
-	key, stored, err := s.planner.Store.State().Snapshot().Input(s.Namespace, r.Weights)
+	key, stored, err := s.snap.Input(s.Namespace, r.Weights)
 	if err != nil {
 		return "", err
 	}

@@ -78,14 +78,12 @@ func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
 	f, old := d.file(count), before.file(count)
 	plan.Changed = toJSON(f) != toJSON(old) || count == 0 // a rollout needs a replica to prove the version
 	plan.Summary = summary(f)
-	replacesOnlyReplica := plan.Running && count == 1 && !f.Service.Canary
-	plan.Pauses = replacesOnlyReplica && plan.Version != plan.Current
 	if s.purpose == ToPrint {
 		f.Meta = nil
 	}
 	return &draft{
 		file: f, drivers: []string{jobspec.DriverONNX}, deploy: plan, remembered: d.request(),
-		fits: plan.Running && toJSON(f.Resources) == toJSON(old.Resources),
+		mayWait: plan.Running && toJSON(f.Resources) == toJSON(old.Resources), // it needs nothing new
 	}, nil
 }
 

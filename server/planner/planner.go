@@ -102,7 +102,7 @@ type draft struct {
 	workers    []group                     // that predict for the evaluation, in a job of their own
 	deploy     *apitype.DeployPlan
 	remembered *apitype.JobRequest // replaces the request in the job
-	fits       bool                // the job needs nothing that it does not have already
+	mayWait    bool                // the job is accepted even if it fits on no node
 }
 
 // A program is code that the servers store for a job. Users can neither enter such a job nor share its caches.
@@ -180,6 +180,9 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 	if err != nil {
 		return nil, err
 	}
+	if err := s.checkDataPaths(ctx, job); err != nil {
+		return nil, err
+	}
 	for _, warning := range append(warnings, s.tornInputs(job)...) {
 		d.notices = append(d.notices, "warning: "+warning)
 	}
@@ -188,11 +191,18 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 	if err != nil {
 		return nil, err
 	}
-	if mayWait := req.Queue || d.fits || purpose == ToPrint; mayWait {
+	if req.Queue || d.mayWait || purpose == ToPrint {
 		unfit = nil
 	}
 	if unfit != nil && purpose == ToSubmit {
 		return nil, invalid("%s", unfit.Text)
+	}
+
+	// This reads a list of files into memory, so it must not be left to Carry, which callers do not limit.
+	if req.Convert != nil && purpose == ToSubmit {
+		if d.output.Key, err = s.conversionKey(ctx, *req.Convert); err != nil {
+			return nil, err
+		}
 	}
 
 	if driver != d.file.Driver {
@@ -264,11 +274,6 @@ func (p *Plan) storeProgram(ctx context.Context) (err error) {
 // submit registers the job. If another job does the same work, it returns that job's ID and no evaluation.
 func (p *Plan) submit(ctx context.Context) (jobID, evalID string, err error) {
 	d := p.draft
-	if p.request.Convert != nil {
-		if d.output.Key, err = p.conversionKey(ctx, *p.request.Convert); err != nil {
-			return "", "", err
-		}
-	}
 	if same := p.sameWork(); same != "" {
 		return same, "", nil
 	}

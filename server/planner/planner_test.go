@@ -206,6 +206,33 @@ func TestJobFilesAndRefusals(t *testing.T) {
 	}
 }
 
+func TestPathInStoredFiles(t *testing.T) {
+	r := newRegion(t)
+	r.caller.Admit = func(j *cluster.Job) ([]string, error) { return nil, r.State().Snapshot().PinData(j) }
+	r.complete(r.submit(aRun+`, "Name": "first"}`), "table.csv")
+
+	_, err := r.ask(ToCheck, aBatch+`, "Input": "job/first/table.csv"}`)
+	rxtest.Must(t, err)
+	_, err = r.ask(ToCheck, aBatch+`, "Input": "job/first/typo"}`)
+	wantText(t, err, `job/first has no folder or file "typo"`)
+}
+
+func TestOneDivisionWritesAtATime(t *testing.T) {
+	r := newRegion(t)
+	r.submit(aBatch + `, "Name": "first", "Output": "s3://b/out"}`)
+	for fields, want := range map[string]string{
+		`"Output": "s3://b/out/", "Workers": 2`:                    `job "first" still writes`,
+		`"Output": "s3://b/out", "Workers": 1`:                     "<nil>",
+		`"Output": "s3://b/other", "Workers": 2`:                   "<nil>",
+		`"Output": "s3://b/out", "Workers": 2, "After": ["first"]`: "<nil>",
+	} {
+		t.Run(fields, func(t *testing.T) {
+			_, err := r.ask(ToCheck, aBatch+", "+fields+"}")
+			wantText(t, err, want)
+		})
+	}
+}
+
 func rights(t *testing.T, rules string) *acl.ACL {
 	policy, err := acl.Parse(rules)
 	rxtest.Must(t, err)
@@ -344,4 +371,17 @@ func TestPromotionStartsOneEvaluation(t *testing.T) {
 	s.Collect(t.Context())
 	await(false, cluster.CodeInvalid, "its job was stopped or changed", 1)
 	await(true, cluster.CodePending, "waits for the evaluation", 2)
+}
+
+// The state machine and the worker cannot import each other's constants.
+func TestStateKnowsTheWorkersTrial(t *testing.T) {
+	for ours, theirs := range map[string]string{
+		cluster.TrialProperty: modelconfig.TrialProperty, cluster.TrialPassed: modelconfig.TrialPassed,
+		cluster.TrialFailed: modelconfig.TrialFailed, cluster.TrialInconclusive: modelconfig.TrialInconclusive,
+		cluster.TrialSkipped: modelconfig.TrialSkipped,
+	} {
+		if ours != theirs {
+			t.Errorf("the state has %q, and the worker %q", ours, theirs)
+		}
+	}
 }

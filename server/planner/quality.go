@@ -65,6 +65,7 @@ func (s *scope) evaluate(r *apitype.EvaluateRequest) (*draft, error) {
 		d.workers = append(d.workers, g)
 	}
 	d.evaluation = &state.StartModelEvaluation{Model: v.Model, Version: v.Version, Spec: spec}
+	d.mayWait = s.keepsScoring && spec.Settings.Scoring == 0 // a requirement of 0.3.0, which had no --queue
 	return d, s.snap.Supports(d.evaluation)
 }
 

@@ -74,10 +74,22 @@ func TestOnlyOwnWorkersCount(t *testing.T) {
 	}
 }
 
-func TestStoredRequirementKeepsItsScoring(t *testing.T) {
+func TestStoppedEvaluationStopsItsWorkers(t *testing.T) {
 	r := newRegion(t)
+	id := r.submit(anEvaluation + `, "Workers": 2}`).JobID
+	r.MustApply(&state.DeregisterJob{Namespace: "default", JobID: id})
+	(&evaluations.Service{Store: r, Trees: r.Service, Logger: slog.Default()}).Collect(t.Context())
+
+	if !r.job(id + cluster.PredictorSuffix).Stop {
+		t.Error("the workers keep running")
+	}
+}
+
+func TestStoredRequirementKeepsItsScoringAndWaitsForNodes(t *testing.T) {
+	r := newRegion(t)
+	r.MustApply(&state.UpsertNodePools{Pools: []*cluster.NodePool{{Name: "empty"}}})
 	v := r.State().Snapshot().ModelVersion(nil, "m", 1)
-	job, err := r.planner.Evaluate(t.Context(), "default", v, cluster.EvaluationSpec{Data: "s3://b/p"})
+	job, err := r.planner.Evaluate(t.Context(), "default", v, cluster.EvaluationSpec{Data: "s3://b/p", NodePool: "empty"})
 	rxtest.Must(t, err)
 	wantText(t, toJSON(r.job(job)), "--scoring=0")
 }

@@ -79,6 +79,8 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 				if _, err := ask(cmd.Context(), api, req); err != nil {
 					return err
 				}
+				push.conversion.Resources = apitype.Resources{NodePool: req.Resources.NodePool, Spot: req.Resources.Spot}
+				push.conversion.Queue = req.Queue
 				v, err := push.push(cmd, &c, api, name, args[1], out)
 				if err != nil {
 					return err
@@ -191,10 +193,6 @@ func Deploy(
 	req.Deploy.Version = strconv.FormatUint(plan.Version, 10)
 	api = api.InNamespace(plan.Namespace)
 	fmt.Fprintf(out, "job %s at %s: %s\n", name, api.Addr(), plan.Summary)
-	if plan.Pauses {
-		fmt.Fprintln(out, "the model pauses while its only replica is replaced, and returns to the old version if that "+
-			"fails; --replicas 2 avoids the pause")
-	}
 
 	register := func() error {
 		if plan.Running && !plan.Changed && plan.Current != plan.Version {

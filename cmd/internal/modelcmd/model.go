@@ -101,8 +101,9 @@ They keep the job, job version, allocation and evaluation as long as the model v
 			return err
 		},
 	}
-	c.Add(cmd)
 	f := cmd.Flags()
+	runcmd.AddResourceFlags(f, &p.conversion, "from the weights")
+	c.Add(cmd)
 	f.StringVar(&p.opts.Description, "description", "", "description of the model")
 	f.StringVar(&p.opts.AllocID, "alloc", "", "ID of the allocation that produced the model")
 	f.StringVar(&p.opts.JobID, "job", "", "ID of the job that produced the model")
@@ -122,6 +123,8 @@ type pushFlags struct {
 	images   modelfiles.ImageFlags
 	folders  folderFlags
 	features []string
+
+	conversion apitype.JobRequest // for weights that a job must export
 }
 
 // push pushes what a path or an address names, and prints each new version to out.
@@ -149,9 +152,10 @@ func (p *pushFlags) push(
 		model, err := runcmd.FindConvertible(cmd, path)
 		switch unsupported, isUnsupported := errors.AsType[convert.Unsupported](err); {
 		case model != nil:
-			v, err := runcmd.Convert(cmd, *c, opts.Namespace, model, &apitype.ConvertRequest{
+			p.conversion.Convert = &apitype.ConvertRequest{
 				Model: name, Description: opts.Description, Parameters: parameters, JobID: opts.JobID, AllocID: opts.AllocID,
-			})
+			}
+			v, err := runcmd.Convert(cmd, *c, opts.Namespace, model, p.conversion)
 			if err == nil {
 				report(v)
 			}

@@ -23,7 +23,8 @@ import (
 // ConvertHelp describes the conversion in a command's help.
 const ConvertHelp = `A model of transformers, timm or sentence-transformers without an ONNX file is converted, if the
 worker serves its task. A batch job exports it with PyTorch, and runs no code from the model's
-repository. The export must reproduce the original's answers at two batch sizes.`
+repository. The export must reproduce the original's answers at two batch sizes. The job takes
+the flags for resources of a push, and --node-pool, --spot and --queue of a deployment.`
 
 const convertAdvice = "export the model to ONNX yourself, or store its weights with `rxvision model push --files`"
 
@@ -43,13 +44,13 @@ func FindConvertible(cmd *cobra.Command, address string) (*convert.Model, error)
 	return convert.OnHub(cmd.Context(), c, from)
 }
 
-// Convert lets the servers export a model to ONNX and register it. The request holds the settings of the push. An empty
+// Convert lets the servers export a model to ONNX and register it. job.Convert holds the settings of the push. An empty
 // namespace means that of the model in the registry.
 func Convert(
-	cmd *cobra.Command, c connect.Flags, namespace string, model *convert.Model, req *apitype.ConvertRequest,
+	cmd *cobra.Command, c connect.Flags, namespace string, model *convert.Model, job apitype.JobRequest,
 ) (*cluster.ModelVersion, error) {
 	ctx := cmd.Context()
-	job := apitype.JobRequest{Convert: req}
+	req := job.Convert
 	req.Kind = model.Kind
 	req.WeightBytes = model.WeightBytes
 	req.Source = model.Address
@@ -108,7 +109,8 @@ func gather(cmd *cobra.Command, model *convert.Model) (_ *project.Folder, cleanU
 // explainRefusal adds what to do to the errors that have another remedy here than in `rxvision run`.
 func explainRefusal(err error) error {
 	if unfit, ok := errors.AsType[*apitype.UnfitError](err); ok {
-		return fmt.Errorf("no node can run the conversion: add one with the exec driver and enough memory, %s\n%s",
+		return fmt.Errorf("no node can run the conversion: add one with the exec driver and enough memory, add --queue to "+
+			"wait for one, %s\n%s",
 			convertAdvice, whyUnfit(unfit))
 	}
 	if cluster.CodeOf(err) == cluster.CodeForbidden {

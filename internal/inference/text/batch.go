@@ -201,6 +201,22 @@ func (m *Model) sample(padding int, texts ...string) (b Batch, err error) {
 	return b, nil
 }
 
+// CheckVocabulary returns an error if the model cannot take its tokenizer's last word.
+func (m *Model) CheckVocabulary(probe Probe) error {
+	b, err := m.sample(0, "a")
+	if err != nil || len(m.heads) == 0 {
+		return err
+	}
+	ids, last := b.Texts[0].IDs, m.Tokenizer.LastWordID()
+	ids[min(1, len(ids)-1)] = last
+
+	if _, err := probe(m.Inputs(b), m.heads[0].Output); err != nil {
+		return fmt.Errorf("its tokenizer has the token ID %d, which the model refuses: use the model's own tokenizer, "+
+			"or call resize_token_embeddings before the export (%w)", last, err)
+	}
+	return nil
+}
+
 // CheckPadding returns an error if padding or another text moves a text's values by more than a share of their length.
 func (m *Model) CheckPadding(probe Probe, share float64) error {
 	texts := []string{"a cat", "Prices rose by 12% in May, the bank said on Friday."}

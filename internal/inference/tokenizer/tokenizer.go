@@ -32,6 +32,7 @@ type Tokenizer struct {
 	single, pair    *frame // pair is nil if the file's template for pairs is not understood
 	types           bool   // the model gets the type IDs of a pair
 	size            int
+	lastWord        int32 // see LastWordID
 	pad             *int32
 }
 
@@ -150,6 +151,7 @@ func Parse(text []byte, c Config) (*Tokenizer, error) {
 	for _, id := range vocab {
 		t.size = max(t.size, int(id)+1)
 	}
+	t.lastWord = int32(t.size - 1)
 	if err := t.addTokens(sections.Added, c.addedTokens(class, vocab), vocab); err != nil {
 		return nil, err
 	}
@@ -223,6 +225,10 @@ func (t *Tokenizer) PadID() (int32, bool) {
 	}
 	return *t.pad, true
 }
+
+// LastWordID returns the highest ID that an ordinary text can get. It leaves out the special tokens that were added
+// after the vocabulary, for which some published models have no embedding.
+func (t *Tokenizer) LastWordID() int32 { return t.lastWord }
 
 // A Sequence is the input of a model for a text or a pair of texts.
 type Sequence struct {
@@ -328,6 +334,7 @@ type addedToken struct {
 	Content                    string
 	SingleWord                 bool `json:"single_word"`
 	Lstrip, Rstrip, Normalized bool
+	Special                    bool
 }
 
 type addedTokens struct {
@@ -367,6 +374,9 @@ func (t *Tokenizer) addTokens(list json.RawMessage, others []addedToken, vocab m
 			*lengths = slices.Insert(*lengths, i, len(content))
 		}
 		t.size = max(t.size, int(a.ID)+1)
+		if !a.Special {
+			t.lastWord = max(t.lastWord, a.ID)
+		}
 	}
 	return nil
 }

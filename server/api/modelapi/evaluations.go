@@ -169,9 +169,8 @@ func QuantizedWarnings(snap *state.Snapshot, j *cluster.Job) (warnings []string)
 			if t.Driver != jobspec.DriverONNX || t.Model == nil || t.GPUs() == 0 {
 				continue
 			}
-			m := cmp.Or(snap.Model(nil, t.Model.Name), new(cluster.Model))
-			v := snap.ModelVersion(nil, m.Name, cmp.Or(t.Model.Version, m.Aliases[t.Model.Alias], m.LatestVersion))
-			if v == nil || v.Properties[modelconfig.QuantizedProperty] == "" {
+			v := versionOf(snap, t)
+			if v.Properties[modelconfig.QuantizedProperty] == "" {
 				continue
 			}
 			warning := fmt.Sprintf("version %d of model %q is quantized to int8 for CPUs, but job %q runs it on a GPU, "+
@@ -182,4 +181,27 @@ func QuantizedWarnings(snap *state.Snapshot, j *cluster.Job) (warnings []string)
 		}
 	}
 	return warnings
+}
+
+// TrialWarnings returns a warning for each version that a job would serve, although its trial gave no answer.
+func TrialWarnings(snap *state.Snapshot, j *cluster.Job) (warnings []string) {
+	for _, g := range j.TaskGroups {
+		for _, t := range g.Tasks {
+			if !t.Serves() {
+				continue
+			}
+			v := versionOf(snap, t)
+			if outcome, _ := v.TrialOutcome(); outcome == cluster.TrialInconclusive || outcome == cluster.TrialSkipped {
+				warnings = append(warnings, v.TrialWarning())
+			}
+		}
+	}
+	return slices.Compact(warnings)
+}
+
+// versionOf returns the version that a task with a model would get now, or an empty one.
+func versionOf(snap *state.Snapshot, t *cluster.Task) *cluster.ModelVersion {
+	m := cmp.Or(snap.Model(nil, t.Model.Name), new(cluster.Model))
+	v := snap.ModelVersion(nil, m.Name, cmp.Or(t.Model.Version, m.Aliases[t.Model.Alias], m.LatestVersion))
+	return cmp.Or(v, new(cluster.ModelVersion))
 }

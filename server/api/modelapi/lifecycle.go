@@ -63,9 +63,7 @@ func (h *Handlers) moveAlias(r *endpoint.Request, req apitype.AliasRequest) (any
 	}
 	body := &apitype.AliasResponse{Model: *m, Move: res.Version, Changed: res.Version == res.Index}
 	if move := snap.LatestAliasMove(nil, name, alias); move != nil && body.Changed {
-		if v := snap.ModelVersion(nil, name, move.To); v != nil && !req.Rollback && v.TrialWarning() != "" {
-			body.Warnings = append(body.Warnings, v.TrialWarning())
-		}
+		body.Warnings = snap.MoveWarnings(move)
 		for _, rollout := range move.Rollouts {
 			if j := snap.Job(nil, rollout.JobKey()); j != nil && r.May(acl.ReadJob, j.Namespace, "") {
 				body.Warnings = append(body.Warnings, QuantizedWarnings(snap, j)...)

@@ -125,5 +125,11 @@ func (h *Handlers) deployFile(r *endpoint.Request) (any, error) {
 	if printOnly {
 		purpose = planner.ToPrint
 	}
-	return h.Planner.DeployFile(caller(r, r.Namespace), r.Params["model"], r.Query, purpose)
+
+	var plan *apitype.DeployPlan
+	err = r.WithSlot(h.Plans, func() (err error) {
+		plan, err = h.Planner.DeployFile(caller(r, r.Namespace), r.Params["model"], r.Query, purpose)
+		return err
+	})
+	return plan, err
 }

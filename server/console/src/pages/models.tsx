@@ -72,7 +72,9 @@ async function moveAlias(
   }
 }
 
-function Promote({ model, version }: { model: ModelPage; version: number }) {
+const pauseNotice = "A job with a single replica and no canary, as on a GPU, pauses while that replica is replaced.";
+
+function Promote({ model, version, warning }: { model: ModelPage; version: number; warning: string }) {
   const [alias, setAlias] = useState("");
   const [waiting, setWaiting] = useState("");
   const [seen, setSeen] = useState(new Map<string, number>()); // the move fails if someone else moves the alias first
@@ -95,8 +97,9 @@ function Promote({ model, version }: { model: ModelPage; version: number }) {
       </label>
       <p>
         {seen.has(alias) ? `The alias points at version ${seen.get(alias)} now.` : "This creates the alias."} Jobs that
-        follow it will roll out version {version}.
+        follow it will roll out version {version}. {pauseNotice}
       </p>
+      {warning && <p>Warning: {warning}.</p>}
       {waiting && <p role="status">{waiting}</p>}
     </Action>
   );
@@ -120,6 +123,7 @@ function RollBack({ model, alias, version }: { model: string; alias: string; ver
 
 /** Does what `rxvision model deploy` does, without waiting for the rollout. */
 function Deploy({ model }: { model: ModelPage }) {
+  const warning = model.Versions?.find((v) => v.Version === model.Latest)?.TrialWarning;
   const [gpu, setGPU] = useState("");
   const [waiting, setWaiting] = useState("");
   const [replicas, setReplicas] = useState("");
@@ -163,8 +167,9 @@ function Deploy({ model }: { model: ModelPage }) {
       </label>
       <p>
         A deployed model moves to version {model.Latest}, unless you change a setting. Otherwise the alias keeps its
-        version, or gets the newest.
+        version, or gets the newest. {pauseNotice}
       </p>
+      {warning && <p>Warning: {warning}.</p>}
       {waiting && <p role="status">{waiting}</p>}
     </Action>
   );
@@ -420,7 +425,7 @@ export function Model({ name }: { name: string }) {
                       "Replicas",
                       (v) => (
                         <span className="row spread">
-                          {v.Ready} {moves && <Promote model={model} version={v.Version} />}
+                          {v.Ready} {moves && <Promote model={model} version={v.Version} warning={v.TrialWarning} />}
                         </span>
                       ),
                     ],
