@@ -159,7 +159,7 @@ func TestBatchRestartsAKilledWorker(t *testing.T) {
 	c = f.start(command)
 	kill(syscall.SIGTERM)
 	kill(syscall.SIGKILL)
-	c.end(0).has(t, "./input: 1 file")
+	c.end(0).has(t, "input: 1 file")
 	f.run(0, command).has(t, fmt.Sprint("0 computed, ", rows, " kept"))
 	if got := len(readBatchFolder(t, filepath.Join(f.dir, "out"))); got != rows {
 		t.Errorf("got %d rows, want %d", got, rows)
