@@ -182,7 +182,7 @@ func (s *Snapshot) Input(namespace, ref string) (cluster.CheckpointKey, *cluster
 			name, sets[0].Key.JobID+"/"+sets[0].Key.Group)
 	case len(sets) == 0 || sets[0].Head() == nil:
 		return cluster.CheckpointKey{}, nil, cluster.Errorf(cluster.CodeNotFound,
-			"job %.200q has no files to continue from: see `rxvision checkpoint list`", name)
+			"there is no job %.200q with stored files: see `rxvision checkpoint list`", name)
 	}
 	return sets[0].Key, sets[0].Head(), nil
 }

@@ -236,8 +236,14 @@ func (s *Snapshot) resolveOrigin(o *cluster.ModelOrigin) *cluster.Error {
 	return nil
 }
 
-// CheckOrigin returns an error if o is not a valid origin. Call it before accepting the model's upload.
+// CheckOrigin returns an error if o is not a valid origin. Call it before accepting the model's upload. The error
+// reveals nothing about other namespaces than that of o.
 func (s *Snapshot) CheckOrigin(o cluster.ModelOrigin) error {
+	namespace := cmp.Or(o.Namespace, cluster.DefaultNamespace)
+	if a := s.Alloc(nil, o.AllocID); o.AllocID != "" && (a == nil || a.Namespace != namespace) {
+		return cluster.Errorf(cluster.CodeNotFound,
+			"the model's origin, allocation %q, is not known in namespace %q", o.AllocID, namespace)
+	}
 	if err := s.resolveOrigin(&o); err != nil {
 		return err
 	}

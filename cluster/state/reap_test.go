@@ -127,6 +127,10 @@ func TestLineageIsRetained(t *testing.T) {
 			t.Errorf("%s: got %v, want %s", name, res.Err, c.code)
 		}
 	}
+	err := h.Snapshot().CheckOrigin(cluster.ModelOrigin{Namespace: "x", AllocID: a.ID})
+	if cluster.CodeOf(err) != cluster.CodeNotFound {
+		t.Errorf("another namespace's allocation: got %v, want it to be unknown", err)
+	}
 	if res := push("1", &cluster.ModelOrigin{AllocID: a.ID}); res.Err != nil {
 		t.Fatal(res.Err)
 	}

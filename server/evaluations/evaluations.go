@@ -150,6 +150,10 @@ func (s *Service) finish(
 		}
 
 		cmd.Problem = fmt.Sprintf("its job has failed: see `rxvision job logs --namespace %s %s`", e.Namespace, e.JobID)
+		if job.NeverRan(snap.AllocsOf(job)) && job.After != nil {
+			cmd.Problem = fmt.Sprintf("its workers were stopped or have failed: see `rxvision job status --namespace %s %s`",
+				e.Namespace, job.After[0])
+		}
 		if run := history.Describe(snap, job); run != nil && run.Result == apitype.ResultSucceeded {
 			cmd.Result, err = s.readResult(ctx, snap, job)
 		}

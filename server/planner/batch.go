@@ -40,6 +40,10 @@ func (s *scope) batch(r *apitype.BatchRequest) (*draft, error) {
 	if err != nil {
 		return nil, err
 	}
+	if outcome, reason := v.TrialOutcome(); outcome == cluster.TrialFailed {
+		return nil, invalid("version %d of model %q has failed its trial, so its rows would be wrong: %s",
+			v.Version, m.Name, reason)
+	}
 	served := cmp.Or(m.Aliases[apitype.DefaultAlias], v.Version)
 	if served != v.Version && !strings.ContainsAny(r.Model, ":@") {
 		return nil, invalid("%s could mean two versions: name %[1]s@%s, which is version %d, or the newest, %[1]s:%[4]d",

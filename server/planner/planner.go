@@ -239,6 +239,9 @@ func (p *Plan) Carry(ctx context.Context) (_ *apitype.JobPlan, err error) {
 	if v := d.version; v != nil {
 		out.Model, out.Version = v.Model, v.Version
 		out.Notices = append(out.Notices, fmt.Sprintf("model %s, version %d", v.Model, v.Version))
+		if outcome, _ := v.TrialOutcome(); outcome == cluster.TrialFailed {
+			out.Notices = append(out.Notices, "warning: "+v.TrialWarning())
+		}
 	}
 
 	switch p.purpose {

@@ -206,6 +206,17 @@ func TestJobFilesAndRefusals(t *testing.T) {
 	}
 }
 
+func TestVersionThatFailedItsTrial(t *testing.T) {
+	r := newRegion(t)
+	r.MustApply(&state.CreateModelVersion{Namespace: "default", Version: &cluster.ModelVersion{
+		Model: "m", Digest: aDigest, Properties: map[string]string{cluster.TrialProperty: "failed: NaN"},
+	}})
+
+	_, err := r.ask(ToCheck, aBatch+`, "Model": "m:2"}`)
+	wantText(t, err, "its rows would be wrong: NaN")
+	wantText(t, r.submit(anEvaluation+`, "Model": "m:2"}`).Notices, "has failed its trial")
+}
+
 func TestPathInStoredFiles(t *testing.T) {
 	r := newRegion(t)
 	r.caller.Admit = func(j *cluster.Job) ([]string, error) { return nil, r.State().Snapshot().PinData(j) }

@@ -23,7 +23,7 @@ const (
 
 // run returns a job with one group, or one for each item of a sweep.
 func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
-	const memoryMiB = 4096
+	const memoryMiB, maxMistakenMiB = 4096, 32
 	if err := checkRun(r); err != nil {
 		return nil, err
 	}
@@ -62,6 +62,9 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 	d := &draft{file: f, drivers: s.commandDrivers()}
 	if r.Image != "" {
 		d.drivers = []string{jobspec.DriverDocker, jobspec.DriverPodman}
+	}
+	if mib := *f.Resources.MemoryMiB; mib <= maxMistakenMiB {
+		d.notices = append(d.notices, fmt.Sprintf("warning: --memory %d is in MiB; for GiB, write %[1]dG", mib))
 	}
 	needsLauncher := r.Nodes > 1 && value(s.resources.GPUs) > 1
 	if needsLauncher && strings.HasPrefix(path.Base(r.Command[0]), "python") {

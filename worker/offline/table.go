@@ -141,7 +141,7 @@ type parquetColumn struct {
 }
 
 func noColumn(name string, others []string) error {
-	return fmt.Errorf("it has no column %q, only %.400q: name the right ones with --columns", name, others)
+	return fmt.Errorf("it has no column %q, only %.400q: check --columns and --id", name, others)
 }
 
 // findPhotos returns a column of bytes, or its field "bytes", where Hugging Face's datasets store a photo.
