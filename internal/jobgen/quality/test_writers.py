@@ -85,7 +85,8 @@ class WritersTest(unittest.TestCase):
         with self.assertRaisesRegex(Refusal, "format " + name):
             read("DATA")
         command = layouts.CONVERSIONS[name].replace("PHOTOS", "DATA/images").replace("LABELS", "DATA/Annotations")
-        subprocess.run(command, shell=True, check=True, env=os.environ | {"PATH": os.path.dirname(sys.executable)})
+        path = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
+        subprocess.run(command, shell=True, check=True, env=os.environ | {"PATH": path})
         self.check_box("NEW", *flags)
 
     def test_label_studio(self):
