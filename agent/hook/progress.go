@@ -83,15 +83,17 @@ func (h *progressHook) AfterExit() {
 // poll returns the progress if it has changed. An invalid file causes one event.
 func (h *progressHook) poll() *cluster.Progress {
 	text, _, err := readLocal(h.task.Dir(), progressFile, maxProgressBytes)
-	p := h.last
-	if line, complete := strings.CutSuffix(string(text), "\n"); complete { // otherwise the task is writing it
+	var p cluster.Progress
+	line, complete := strings.CutSuffix(string(text), "\n") // otherwise the task is writing it
+	if complete {
 		p, err = parseProgress(line)
 	}
 	if err != nil && !h.warned {
 		h.warned = true
 		h.task.Emit(driver.MessageEvent("Progress", fmt.Sprintf("The file in %s %v", cluster.ProgressVariable, err)))
 	}
-	if err != nil || p == h.last {
+	isNew := p != h.last || h.lastAt.IsZero() // a first report of zeros counts too
+	if err != nil || !complete || !isNew {
 		return nil
 	}
 

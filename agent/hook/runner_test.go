@@ -309,6 +309,7 @@ func TestProgress(t *testing.T) {
 	}{
 		"all numbers":  {"echo 3 10 1 >", &cluster.Progress{Done: 3, Total: 10, Failed: 1}},
 		"only done":    {"echo 3 >", &cluster.Progress{Done: 3}},
+		"no work":      {"echo 0 0 0 >", &cluster.Progress{}},
 		"half written": {"printf '3 1' >", nil},
 		"negative":     {"echo -3 >", nil},
 		"fraction":     {"echo 0.5 >", nil},
