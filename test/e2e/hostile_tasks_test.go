@@ -164,7 +164,7 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 	{
 		name: "another tenant's files", covers: "rx_resume",
 		meta: inWorkspace + `rx_resume = "job/bystander"`, script: "cat *",
-		want: []string{"has no files"},
+		want: []string{"there is no job"},
 	},
 	{
 		name: "another tenant's job", covers: "rx_after",

@@ -243,8 +243,8 @@ func runBadInput(t *testing.T, f *folder) {
 		"-- python trian.py":          `did you mean "train.py"?`,
 		"--gpus 64 -- true":           "missing devices",
 		"--data missing -- true":      "no such file",
-		"--data job/missing -- true":  "has no files",
-		"--resume missing -- true":    "has no files",
+		"--data job/missing -- true":  "there is no job",
+		"--resume missing -- true":    "there is no job",
 		"--secrets missing -- true":   "no variable",
 		"--after missing -- true":     `no job "missing"`,
 		"--sweep lr=1,2 -- echo {l}":  "{lr}",
@@ -517,7 +517,7 @@ with open(os.environ["HF_HUB_CACHE"] + "/seen", "a+") as f: f.write("x"); f.seek
 		job := printed[strings.Index(printed, `job "theft"`):]
 		thief := newFolder(t, blue, "job.hcl", strings.Replace(job, `"red"`, `"blue"`, 1))
 		thief.run(1, "job run job.hcl").has(t, `namespace "blue" has no folder/`)
-		thief.run(1, small+"--data job/first -- true").has(t, "has no files")
+		thief.run(1, small+"--data job/first -- true").has(t, "there is no job")
 		thief.run(1, small+"--namespace red -- true").has(t, "Permission denied")
 		thief.run(1, "job download --namespace red first").has(t, "Permission denied")
 	})
