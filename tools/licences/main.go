@@ -9,6 +9,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"go/build"
 	"io"
 	"os"
 	"os/exec"
@@ -94,6 +95,13 @@ func list(ctx context.Context, packages []string) ([]*module, string, error) {
 	if err != nil {
 		return nil, "", err
 	}
+	// In a program that is built with -trimpath, GOROOT is empty. The library then skips every package as standard.
+	root, err := exec.Command("go", "env", "GOROOT").Output()
+	if err != nil {
+		return nil, "", fmt.Errorf("go env: %w", err)
+	}
+	build.Default.GOROOT = strings.TrimSpace(string(root))
+
 	classifier, err := licenses.NewClassifier()
 	if err != nil {
 		return nil, "", err
