@@ -4,6 +4,8 @@ package client
 
 import (
 	"context"
+	"net/url"
+	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
@@ -29,6 +31,9 @@ type Upload struct {
 	Dir      string
 	Files    []LocalFile             // in a repeatable order, parents first
 	Progress func(done, total int64) // receives bytes; may be nil
+
+	// Share lets the upload join a folder of another name that has equal files, as long as there is none with Name.
+	Share bool
 }
 
 // Upload stores files as the next version of a folder in the client's namespace. It returns the data location of that
@@ -44,11 +49,12 @@ func (c *Client) Upload(ctx context.Context, f Upload) (ref string, sent int64, 
 	u.Put = func(ctx context.Context, object string, data []byte) error {
 		return retry(ctx, func() error { return c.PutFolderObject(ctx, f.Name, object, data) })
 	}
-	base, err := c.UploadedFolder(ctx, f.Name)
+	base, err := c.uploadBase(ctx, f, u)
 	if err != nil {
 		return "", 0, err
 	}
 	if base != nil {
+		f.Name = strings.TrimPrefix(base.JobID, cluster.FolderPrefix)
 		u.Base = &base.StoredCheckpoint
 		u.Get = func(ctx context.Context, object string) ([]byte, error) {
 			return c.CheckpointObject(ctx, base.Namespace, base.ID, object)
@@ -70,6 +76,20 @@ func (c *Client) Upload(ctx context.Context, f Upload) (ref string, sent int64, 
 		}
 		u.Base = nil
 	}
+}
+
+// uploadBase returns the stored version whose data an upload should reuse, or nil.
+func (c *Client) uploadBase(ctx context.Context, f Upload, u tree.FolderUpload) (base *apitype.Checkpoint, _ error) {
+	if !f.Share {
+		return c.UploadedFolder(ctx, f.Name)
+	}
+	local, err := u.Fingerprint()
+	if err != nil {
+		return nil, err
+	}
+	query := url.Values{"metadata": {local.Metadata}, "sample": {local.Sample}}
+	err = c.get(ctx, []string{"folder", f.Name}, query, &base)
+	return base, err
 }
 
 func retry(ctx context.Context, call func() error) error {

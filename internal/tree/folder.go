@@ -173,7 +173,7 @@ func (f FolderUpload) uploadPart(
 		return part, err
 	}
 	part = u.Part(m, encoded)
-	part.Tree = &cluster.CheckpointTree{All: t.metadataDigest()}
+	part.Tree = f.digests(t)
 	return part, nil
 }
 
@@ -210,7 +210,7 @@ func splitFolder(files []LocalFile) (trees []*Listing, _ error) {
 		}
 	}
 	if len(trees) > cluster.MaxFolderParts {
-		return nil, errors.New("it has too many large files: put them in a bucket")
+		return nil, errors.New("it has too many large files: put them in a bucket, or use a volume with --mount")
 	}
 	return trees, nil
 }

@@ -84,7 +84,7 @@ var operations = map[string]operation{
 	"GET /v1/checkpoint/:id/object/:object": {"namespace", nil, binary{}},
 
 	"GET /v1/checkpoint/:id/archive":      {"namespace", nil, binary{}},
-	"GET /v1/folder/:name":                {"namespace", nil, apitype.Checkpoint{}},
+	"GET /v1/folder/:name":                {"namespace metadata sample", nil, apitype.Checkpoint{}},
 	"PUT /v1/folder/:name":                {"namespace", apitype.FolderVersion{}, apitype.FolderRef{}},
 	"PUT /v1/folder/:name/object/:object": {"namespace", binary{}, nil},
 

@@ -23,16 +23,30 @@ const (
 
 var errNoCheckpoints = cluster.Errorf(cluster.CodeUnavailable, "this server has no checkpoints: ask an active server")
 
-// readUploadedFolder returns the newest version of a folder, or null.
+// readUploadedFolder returns the newest version of a folder, or null. Given a tree.Fingerprint, it prefers the
+// version with those very files. If the folder is new, it looks for them or a copy in the namespace's other folders.
 func (h *Handlers) readUploadedFolder(r *endpoint.Request) (any, error) {
 	if err := r.CatchUp(); err != nil {
 		return nil, err
 	}
-	set := h.snapshot().CheckpointSet(cluster.FolderKey(r.Namespace, r.Params["name"]))
-	if set == nil || set.Head() == nil {
+	wanted := tree.Fingerprint{Metadata: r.Query.Get("metadata"), Sample: r.Query.Get("sample")}
+
+	snap := h.snapshot()
+	key := cluster.FolderKey(r.Namespace, r.Params["name"])
+	var version *cluster.StoredCheckpoint
+	if own := snap.CheckpointSet(key); own != nil && own.Head() != nil {
+		version = own.Head()
+		if _, found, same := wanted.Find(own); same {
+			version = found
+		}
+	} else if wanted.Sample != "" && r.Namespace != cluster.AllNamespaces {
+		key, version, _ = wanted.Find(snap.CheckpointSets(nil, r.Namespace)...)
+	}
+
+	if version == nil {
 		return endpoint.Null{}, nil
 	}
-	return apitype.Checkpoint{ID: set.Head().ID(), CheckpointKey: set.Key, StoredCheckpoint: *set.Head()}, nil
+	return apitype.Checkpoint{ID: version.ID(), CheckpointKey: key, StoredCheckpoint: *version}, nil
 }
 
 func (h *Handlers) putFolderObject(r *endpoint.Request) (any, error) {
