@@ -37,6 +37,7 @@ var features = []struct {
 	{33, "evaluations of this release", func(g *TaskGroup) bool {
 		return g.anyTask(func(t *Task) bool { return t.StartsWorkers() && t.Meta[ListsInputsKey] != "" })
 	}},
+	{34, "rx_links or a nested folder in rx_data", (*TaskGroup).PlacesFolders},
 }
 
 // ListsInputsKey is in the meta block of a task whose workers must know the flag --batch-list.

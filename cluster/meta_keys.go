@@ -26,6 +26,7 @@ const (
 	MetaCSIExternalIDs      = "rx_csi_external_ids"
 	MetaCSIOptions          = "rx_csi_options"
 	MetaData                = "rx_data"
+	MetaLinks               = "rx_links"
 	MetaGang                = "rx_gang"
 	MetaLendPercent         = "rx_lend_percent"
 	MetaMaxCheckpointGB     = "rx_max_checkpoint_gb"
@@ -114,13 +115,16 @@ var MetaKeys = []MetaKey{
 	metaKey(MetaCode, LevelGroup, textOf("`folder/NAME@ID`"), "none",
 		"An uploaded folder, as `rxvision run --print` names it. The task [works in a copy of "+
 			"it](../jobs/run-a-folder.md), which is its checkpoint directory. Requires `rx_checkpoint`."),
-	metaKey(MetaData, LevelGroup, textOf("list of `NAME=SOURCE`, separated by spaces"), "none",
-		"[Data](../jobs/run-a-folder.md#data) that appears as folders in the working directory. Requires "+
+	metaKey(MetaData, LevelGroup, textOf("list of `PATH=SOURCE`, separated by spaces"), "none",
+		"[Data](../jobs/run-a-folder.md#data) that appears as folders in or beside the working directory. Requires "+
 			"`rx_checkpoint`."),
 	metaKey(MetaGang, LevelGroup, boolean, "`false`",
 		"Places all of the group's allocations or none, and replaces them together. Tasks receive their ranks and"+
 			" the address of rank 0, in PyTorch's variables. A gang has at most 384 members. It cannot use canaries, "+
 			"`disconnect` or `all_at_once`."),
+	metaKey(MetaLinks, LevelGroup, textOf("list of `PATH=TARGET`, separated by spaces"), "none",
+		"Links in or beside the working directory that are not stored, such as to a mounted volume. Each target is an "+
+			"absolute path in the task. Requires `rx_checkpoint`."),
 	metaKey(MetaMaxRunDuration, LevelGroup, duration(MaxRunLimit), "no limit",
 		"Stops and fails an allocation this long after its main tasks start. Tasks receive the limit in "+
 			"`RX_MAX_RUN_DURATION`, in seconds."),

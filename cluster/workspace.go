@@ -58,9 +58,9 @@ func (j *Job) Untrusted() *Job {
 	return j
 }
 
-// A DataSource appears as a folder in the working directory.
+// A DataSource appears as a folder in or beside the working directory.
 type DataSource struct {
-	Name   string
+	Name   string // its path; see CheckFolderPath
 	Source string // a Location that is not local, optionally followed by "#LABEL"
 	// Path is the folder or file to take from a stored tree, or "". The servers move it here from the submitted Source.
 	Path string `json:",omitempty"`
@@ -68,7 +68,7 @@ type DataSource struct {
 
 var folderName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,99}$`)
 
-// ValidFolderName reports whether name can be that of an uploaded folder or of a DataSource.
+// ValidFolderName reports whether name can be that of an uploaded folder.
 func ValidFolderName(name string) bool { return folderName.MatchString(name) }
 
 // FolderKey returns the key of the set that holds the versions of an uploaded folder. No group has an empty name.
@@ -165,3 +165,6 @@ const NotesDir = ".rxvision"
 
 // IgnoreFile is the file in a project that names what is not uploaded, with patterns as in .gitignore.
 const IgnoreFile = ".rxvisionignore"
+
+// CommitKey is the key in a run's meta block with the Git commit of its code. The suffix "-dirty" marks changed code.
+const CommitKey = "git_commit"

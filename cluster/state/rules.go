@@ -90,7 +90,7 @@ func jobNeedsFifthRules(j *cluster.Job) bool {
 	if j == nil {
 		return false
 	}
-	isNew := func(g *cluster.TaskGroup) bool { return g.TunesRestore() || g.SelectsData() }
+	isNew := func(g *cluster.TaskGroup) bool { return g.TunesRestore() || g.SelectsData() || g.PlacesFolders() }
 	return j.Request != "" || j.Output != nil || slices.ContainsFunc(j.TaskGroups, isNew)
 }
 

@@ -12,7 +12,9 @@ import (
 // workspace parses the keys in a group's meta block that fill its working directory. It returns nil if there are none.
 func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace {
 	var used bool
-	for _, key := range []string{cluster.MetaCode, cluster.MetaData, cluster.MetaPython, cluster.MetaResume} {
+	for _, key := range []string{
+		cluster.MetaCode, cluster.MetaData, cluster.MetaLinks, cluster.MetaPython, cluster.MetaResume,
+	} {
 		_, has := g.Meta[key]
 		if has && g.Checkpoints == nil {
 			c.errorf(join(at, key), `needs rx_checkpoint = "true", which stores what the task writes`)
@@ -27,6 +29,7 @@ func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace 
 		Code: g.Meta[cluster.MetaCode], Python: g.Meta[cluster.MetaPython], Resume: g.Meta[cluster.MetaResume],
 		Data: c.dataSources(g.Meta[cluster.MetaData], join(at, cluster.MetaData)),
 	}
+	c.checkLinks(g.Meta[cluster.MetaLinks], w.Data, join(at, cluster.MetaLinks))
 	if w.Code != "" && !isTree(w.Code, cluster.LocationFolder) {
 		c.errorf(join(at, cluster.MetaCode), "%s is not folder/NAME@ID: `rxvision run --print` uploads a folder and "+
 			"prints that", quote(w.Code))
@@ -53,7 +56,7 @@ func isTree(ref string, kind cluster.LocationKind) bool {
 	return err == nil && l.Kind == kind && l.Path == ""
 }
 
-// dataSources parses a list of NAME=SOURCE, separated by white space.
+// dataSources parses a list of PATH=SOURCE, separated by white space.
 func (c *checker) dataSources(list, at string) (sources []cluster.DataSource) {
 	entries := strings.Fields(list)
 	if len(entries) > cluster.MaxDataSources {
@@ -64,11 +67,9 @@ func (c *checker) dataSources(list, at string) (sources []cluster.DataSource) {
 		var d cluster.DataSource
 		d.Name, d.Source, _ = strings.Cut(entry, "=")
 		l, err := cluster.ParseLocation(d.Location())
-		switch {
-		case !cluster.ValidFolderName(d.Name):
-			c.errorf(at, "%s is not a name for data: use letters, digits, dots, dashes and underscores", quote(d.Name))
-		case slices.ContainsFunc(sources, func(other cluster.DataSource) bool { return other.Name == d.Name }):
-			c.errorf(at, "names %s twice", quote(d.Name))
+		switch badPath := cluster.CheckFolderPath(d.Name, pathsOf(sources)); {
+		case badPath != nil:
+			c.errorf(at, "%v", badPath)
 		case err != nil:
 			c.errorf(at, "the source of %s: %v", quote(d.Name), err)
 		case l.Kind == cluster.LocationLocal:
@@ -78,6 +79,35 @@ func (c *checker) dataSources(list, at string) (sources []cluster.DataSource) {
 		sources = append(sources, d)
 	}
 	return sources
+}
+
+func pathsOf(data []cluster.DataSource) (paths []string) {
+	for _, d := range data {
+		paths = append(paths, d.Name)
+	}
+	return paths
+}
+
+// checkLinks validates a list of PATH=TARGET, separated by white space.
+func (c *checker) checkLinks(list string, data []cluster.DataSource, at string) {
+	const maxTarget = 1024 // bytes
+	entries := strings.Fields(list)
+	if len(entries) > cluster.MaxLinks {
+		c.errorf(at, "has %d links; at most %d are allowed", len(entries), cluster.MaxLinks)
+		return
+	}
+
+	taken := pathsOf(data)
+	for _, entry := range entries {
+		name, target, _ := strings.Cut(entry, "=")
+		isPlain := len(target) <= maxTarget && cluster.Printable(target) == target
+		if err := cluster.CheckFolderPath(name, taken); err != nil {
+			c.errorf(at, "%v", err)
+		} else if !isPlain || !path.IsAbs(target) {
+			c.errorf(at, "the target of %s is %s: use an absolute path", quote(name), quote(target))
+		}
+		taken = append(taken, name)
+	}
 }
 
 // checkWorkspaceTask checks that the task with the checkpoint directory can use it as its working directory.
@@ -93,6 +123,10 @@ func (c *checker) checkWorkspaceTask(g *cluster.TaskGroup, at string) {
 	} else if g.Workspace.Python != "" && !installs {
 		c.errorf(join(at, cluster.MetaPython), "installing packages runs commands, but task %s has the %s driver: use exec",
 			quote(t.Name), t.Driver)
+	}
+	if g.PlacesFolders() && t.Driver == DriverONNX {
+		c.errorf(at, "the onnx driver takes neither %s nor nested folders in %s: use plain names",
+			cluster.MetaLinks, cluster.MetaData)
 	}
 	if g.Task(cluster.DataDirName) != nil {
 		c.errorf(at, "the directory for data needs the name of task %q: rename the task", cluster.DataDirName)

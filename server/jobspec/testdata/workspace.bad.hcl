@@ -18,7 +18,7 @@ job "bad" {
       rx_code       = "./src"
       rx_python     = "../requirements.txt"
       rx_resume     = "earlier"
-      rx_data       = "../up=job/a a=job/a a=job/b b=gs://bucket c=s3://bucket?aws_access_key_secret=hidden"
+      rx_data       = "../../up=job/a a=job/a a=job/b b=gs://bucket c=s3://bucket?aws_access_key_secret=hidden"
     }
     task "t" {
       driver = "docker"
