@@ -62,7 +62,7 @@ func (f *Fetcher) Fetch(ctx context.Context, r Request) (_ *dircache.Entry, pinn
 	entry := f.cache.Use(r.Tenant, fmt.Sprintf("%s%s-%x", entryPrefix, r.Key, version.Digest))
 	err = f.provide(ctx, r, entry)
 	if errors.Is(err, dircache.ErrFull) {
-		err = fmt.Errorf("it %w: use a node with a larger disk, or a volume", err)
+		err = fmt.Errorf("it %w: use a node with a larger disk, or a volume with --mount", err)
 	}
 	if err != nil {
 		entry.Release()

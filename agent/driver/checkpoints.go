@@ -23,7 +23,7 @@ func (d Dir) Checkpoints() string {
 	return filepath.Join(string(d.alloc), cluster.CheckpointDirName)
 }
 
-// CheckpointsFor returns the checkpoint directory as a task in a sandbox sees it (RX_CHECKPOINT_DIR).
+// CheckpointsFor returns the checkpoint directory as a task in a sandbox sees it; see also MountWorkDir.
 func (d Dir) CheckpointsFor(s Sandbox) string {
 	if s.OnHost {
 		return d.Checkpoints()

@@ -22,8 +22,8 @@ import (
 // therefore gets a home: a directory with the same path in each attempt. Its checkpoint directory is moved there while
 // it runs, and leaves a link behind. The home links back to its current owner.
 const (
-	homeWork  = "work"
-	homeOwner = "owner"
+	homeWork  = cluster.WorkDirName
+	homeOwner = cluster.HomeOwnerName
 )
 
 // ErrHomeInUse means that a task of another job has the home.
@@ -90,9 +90,17 @@ func vacate(home string, owner AllocDir) error {
 // Data returns the directory with the task's views of its data. Only the agent can write to it.
 func (d Dir) Data() string { return filepath.Join(filepath.Dir(d.Checkpoints()), cluster.DataDirName) }
 
-// DataLink returns the target of the link through which the working directory shows some data. It is the same with and
-// without mounts.
-func DataLink(name string) string { return filepath.Join("..", cluster.DataDirName, name) }
+// ViewName returns the name in Dir.Data for the data at a path; see cluster.CheckFolderPath.
+func ViewName(path string) string {
+	return strings.ReplaceAll(strings.TrimPrefix(path, ".."), "/", "+")
+}
+
+// ViewLink returns the target of a link to a directory in Dir.Data. The link's path is relative to the working
+// directory. The target is the same with and without mounts.
+func ViewLink(path, view string) string {
+	depth := strings.Count(filepath.Join(homeWork, path), "/")
+	return strings.Repeat("../", depth) + cluster.DataDirName + "/" + view
+}
 
 // AddData adds a view of a directory. The task's writes stay in the view, and LeaveHome discards them. The view is an
 // overlay if the agent can mount one, and otherwise a copy.
@@ -100,11 +108,7 @@ func (c *Config) AddData(ctx context.Context, name, source string) error {
 	view := filepath.Join(c.Dir.Data(), name)
 	private := filepath.Join(c.Dir.Data(), "."+name)
 	upper, work := filepath.Join(private, "upper"), filepath.Join(private, "work")
-	perm := fs.FileMode(0o700)
-	if c.Sandbox.OnHost && c.Owner != AgentUser {
-		perm = 0o711
-	}
-	err := errors.Join(os.MkdirAll(c.Dir.Data(), perm), os.Mkdir(view, 0o700), os.MkdirAll(upper, 0o700),
+	err := errors.Join(c.buildData(), os.Mkdir(view, 0o700), os.MkdirAll(upper, 0o700),
 		os.Mkdir(work, 0o700), os.Chmod(upper, 0o777), os.Chmod(view, 0o777))
 	if err != nil {
 		return err
@@ -115,10 +119,24 @@ func (c *Config) AddData(ctx context.Context, name, source string) error {
 			return fmt.Errorf("copy the data, because the node cannot mount an overlay: %w", err)
 		}
 	}
-	if !c.Sandbox.OnHost {
-		c.Mounts = append(c.Mounts, Mount{Source: view, Target: "/" + cluster.DataDirName + "/" + name, SELinuxLabel: "z"})
-	}
+	c.mountView(name)
 	return nil
+}
+
+// buildData creates Dir.Data if it is missing.
+func (c *Config) buildData() error {
+	if c.Sandbox.OnHost && c.Owner != AgentUser {
+		return os.MkdirAll(c.Dir.Data(), 0o711)
+	}
+	return os.MkdirAll(c.Dir.Data(), 0o700)
+}
+
+// mountView shows the task a directory in Dir.Data.
+func (c *Config) mountView(name string) {
+	if !c.Sandbox.OnHost {
+		source := filepath.Join(c.Dir.Data(), name)
+		c.Mounts = append(c.Mounts, Mount{Source: source, Target: mountData + "/" + name, SELinuxLabel: "z"})
+	}
 }
 
 // MountOverlay mounts an overlay on a directory in Dir.Data, and reports whether it could. LeaveHome unmounts it.
@@ -221,7 +239,7 @@ func (a AllocDir) discard(path string) error {
 
 // Footprint returns where the allocation's files are, apart from its directory.
 func (a AllocDir) Footprint() disk.Footprint {
-	f := disk.Footprint{Seen: []string{"/" + sharedName, "/" + localName, MountCheckpoints}}
+	f := disk.Footprint{Seen: []string{"/" + sharedName, "/" + localName, MountCheckpoints, mountParent}}
 	data := Dir{alloc: a}.Data()
 	if home := filepath.Dir(data); home != string(a) {
 		f.Dirs = []string{home}

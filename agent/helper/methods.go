@@ -84,7 +84,7 @@ type Ownership struct {
 
 // An Announcement has the text of rx_checkpoint.json attached, if there is one.
 type Announcement struct {
-	Dir      string    // where the task sees its checkpoint directory
+	Dirs     []string  // where the task may see its checkpoint directory
 	Modified time.Time // of the file
 	Attached
 }

@@ -107,10 +107,7 @@ func (h *checkpointDirHook) handOver(ctx context.Context, reader *helper.Helper,
 	if w := spec.Group.Workspace; w != nil {
 		dir.Code = w.Code
 		dir.Resume = w.Resume
-		dir.Links = map[string]string{}
-		for _, d := range w.Data {
-			dir.Links[d.Name] = driver.DataLink(d.Name)
-		}
+		dir.Links, _ = linksOf(spec)
 		if err := os.MkdirAll(h.task.PrivateDir(), 0o700); err != nil {
 			return err
 		}
@@ -149,11 +146,8 @@ func (h *checkpointDirHook) BeforeStart(ctx context.Context, c *driver.Config) e
 		return fmt.Errorf("clean up the working directory: %w", err)
 	}
 	path := c.Dir.Checkpoints()
-	to := helper.Ownership{Perm: 0o700}
+	to := helper.Ownership{Perm: c.DirPerm()}
 	to.UID, to.GID = c.Owner.IDs()
-	if c.Sandbox.Image {
-		to.Perm = 0o777 // the image may switch to any user; the allocation's directory keeps the host's users out
-	}
 	if err := c.Dir.BuildCheckpoints(to.Perm, c.Owner, c.Group); err != nil {
 		return fmt.Errorf("create the checkpoint directory: %w", err)
 	}
@@ -446,7 +440,7 @@ func (h *checkpointDirHook) announcement() (a helper.Announcement) {
 		a.Data = text
 		a.Modified = info.ModTime()
 	}
-	a.Dir = h.taskPath("")
+	a.Dirs = []string{h.taskPath(""), driver.MountWorkDir}
 	return a
 }
 

@@ -50,7 +50,7 @@ func (h *dataHook) add(ctx context.Context, c *driver.Config, d cluster.DataSour
 	for attempt := 1; ; attempt++ {
 		dir, err := h.fetch(ctx, c, d, notice)
 		if err == nil {
-			return c.AddData(ctx, d.Name, dir)
+			return c.AddData(ctx, driver.ViewName(d.Name), dir)
 		}
 		futileHere := isPermanent(err) || errors.Is(err, dircache.ErrFull)
 		if futileHere || attempt == dataAttempts || ctx.Err() != nil {
@@ -80,7 +80,7 @@ func (h *dataHook) fetch(
 	}
 	defer fetcher.Close()
 
-	note := "data-" + d.Name + ".gz"
+	note := "data-" + driver.ViewName(d.Name) + ".gz"
 	source := dataSource(d, c.Env)
 	if pin, err := openNote(c, note); err == nil { // the first attempt has none
 		defer pin.Close()

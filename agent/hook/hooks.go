@@ -37,6 +37,8 @@ var hooks = []entry{
 	{"templates", newTemplates},
 	{"python", newPython},
 	{"data", newData},
+	{"git", newGit},
+	{"unstored", newUnstored},
 	{"hub_cache", newHubCache},
 	{"egress", newEgress},
 	{"mlflow", newMLflow},

@@ -28,6 +28,32 @@ func workspaceOf(spec Spec) *cluster.Workspace {
 	return spec.Group.Workspace
 }
 
+// runsProject reports whether a task runs a user's own command in a workspace.
+func runsProject(spec Spec) bool {
+	w := workspaceOf(spec)
+	return w != nil && spec.Sandbox().Commands && w.Tenant&cluster.TrustedTenant == 0
+}
+
+// linksOf returns the targets of a workspace's links, by their paths in the working directory and in its parent.
+func linksOf(spec Spec) (inside, beside map[string]string) {
+	inside = spec.Group.Links()
+	for _, d := range spec.Group.Workspace.Data {
+		inside[d.Name] = driver.ViewLink(d.Name, driver.ViewName(d.Name))
+	}
+	if commit, _ := commitOf(spec); commit != "" {
+		inside[".git"] = driver.ViewLink(".git", gitView)
+	}
+
+	beside = map[string]string{}
+	for name, target := range inside {
+		if rest, ok := strings.CutPrefix(name, "../"); ok {
+			beside[rest] = target
+			delete(inside, name)
+		}
+	}
+	return inside, beside
+}
+
 // tenantOf returns the name under which the node caches the files of a task's namespace.
 func tenantOf(spec Spec) string {
 	return fmt.Sprintf("%s.%d", spec.Alloc.Namespace, spec.Group.Workspace.Tenant)
@@ -95,13 +121,55 @@ func (h *workDirHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	if workspaceOf(spec) == nil {
 		return nil
 	}
+	before := c.Dir.CheckpointsFor(c.Sandbox)
 	if c.Sandbox.OnHost {
 		if err := h.moveHome(ctx, spec, c); err != nil {
 			return fmt.Errorf("prepare the working directory: %w", err)
 		}
 	}
 	c.WorkDir = c.Dir.CheckpointsFor(c.Sandbox)
+	if runsProject(spec) {
+		if err := h.addParent(spec, c); err != nil {
+			return fmt.Errorf("prepare the parent of the working directory: %w", err)
+		}
+	}
+
+	if hint := h.task.Checkpoint(); hint != nil && hint.Path != "" {
+		moved := *hint
+		moved.Path = c.WorkDir + strings.TrimPrefix(hint.Path, before)
+		h.task.SetCheckpoint(&moved)
+	}
 	return nil
+}
+
+// addParent puts the working directory into a writable one, and adds the links there.
+func (h *workDirHook) addParent(spec Spec, c *driver.Config) error {
+	parent, err := c.OpenWorkParent()
+	if err != nil {
+		return err
+	}
+	defer parent.Close()
+	_, links := linksOf(spec)
+	for name, target := range links {
+		if err := parent.Mkdir(path.Dir(name), c.DirPerm(), c.Owner.UID, c.Owner.GID); err != nil {
+			return err
+		}
+		if err := parent.Symlink(target, name, -1, -1); err != nil {
+			return err
+		}
+	}
+	if c.Sandbox.OnHost {
+		return nil
+	}
+
+	// Files without the note are from 0.3.0. Their run keeps its path, which Lightning compares with its checkpoint's.
+	const note = "path"
+	isOld := h.task.Checkpoint() != nil && readNote(c, note, 1) == nil
+	if isOld && len(links) == 0 {
+		return nil
+	}
+	c.WorkDir = driver.MountWorkDir
+	return writeNote(c, note, []byte(c.WorkDir+"\n"))
 }
 
 func (h *workDirHook) moveHome(ctx context.Context, spec Spec, c *driver.Config) error {
@@ -119,7 +187,6 @@ func (h *workDirHook) moveHome(ctx context.Context, spec Spec, c *driver.Config)
 	}
 
 	home := filepath.Join(h.node.HomeDir, key.Namespace, name)
-	before := c.Dir.Checkpoints()
 	for reported := false; ; reported = true {
 		err := c.Dir.MoveHome(home, cluster.Printable(spec.Alloc.Name))
 		if err == nil {
@@ -134,11 +201,6 @@ func (h *workDirHook) moveHome(ctx context.Context, spec Spec, c *driver.Config)
 		if !sleep.For(ctx, checkpointPoll) {
 			return ctx.Err()
 		}
-	}
-	if hint := h.task.Checkpoint(); hint != nil && hint.Path != "" {
-		moved := *hint
-		moved.Path = c.Dir.Checkpoints() + strings.TrimPrefix(hint.Path, before)
-		h.task.SetCheckpoint(&moved)
 	}
 	return nil
 }

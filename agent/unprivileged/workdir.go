@@ -146,9 +146,12 @@ func (w *workDir) announced(in helper.Announcement) (none checkpoint.Announcemen
 		w.agent.warn(fmt.Sprintf("%s %v", helper.AnnouncementFile, err))
 		return none
 	}
-	name := strings.TrimPrefix(path.Clean(c.Path), in.Dir+"/")
+	name := path.Clean(c.Path)
+	for _, dir := range in.Dirs {
+		name = strings.TrimPrefix(name, dir+"/")
+	}
 	if !cluster.ValidCheckpointPath(name) {
-		w.agent.warn(fmt.Sprintf("%s names %q, which is not in %s", helper.AnnouncementFile, c.Path, in.Dir))
+		w.agent.warn(fmt.Sprintf("%s names %q, which is not in %s", helper.AnnouncementFile, c.Path, in.Dirs[0]))
 		return none
 	}
 	return checkpoint.Announcement{Path: name, Step: c.Step, At: in.Modified}

@@ -48,13 +48,11 @@ func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 		}
 	}
 	for name, target := range w.Links {
-		err := w.dir.Symlink(target, name, to.UID, to.GID)
-		if restored, _ := w.dir.Readlink(name); errors.Is(err, fs.ErrExist) && restored != target {
-			return cluster.Errorf(cluster.CodeInvalid, "the working directory already has %q: give the data another name", name)
-		} else if err != nil && restored != target {
+		added, err := w.link(name, target, to)
+		if err != nil {
 			return err
 		}
-		files = append(files, tree.StoredFile{File: tree.File{Path: name}})
+		files = append(files, added...)
 	}
 
 	w.seed = seed{}
@@ -74,6 +72,35 @@ func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 	}
 	_, err := w.SeedFile.WriteAt(text, 0)
 	return err
+}
+
+// link adds one of the links, and returns it with its parents. It yields to a Git repository of the run's own.
+func (w *Writer) link(name, target string, to tree.Target) (added []tree.StoredFile, _ error) {
+	if err := w.dir.Mkdir(path.Dir(name), to.Perm, to.UID, to.GID); err != nil {
+		return nil, fmt.Errorf("create the folder for %q: %w", name, err)
+	}
+	parent, err := w.dir.Sub(path.Dir(name))
+	if err != nil {
+		return nil, err
+	}
+	defer parent.Close()
+
+	err = parent.Symlink(target, path.Base(name), to.UID, to.GID)
+	if found, _ := parent.Readlink(path.Base(name)); found != target {
+		switch {
+		case !errors.Is(err, fs.ErrExist):
+			return nil, err
+		case name == ".git":
+			return nil, nil
+		}
+		return nil, cluster.Errorf(cluster.CodeInvalid,
+			"the working directory already has %q: give the data another path", name)
+	}
+
+	for at := name; at != "."; at = path.Dir(at) {
+		added = append(added, tree.StoredFile{File: tree.File{Path: at, Dir: at != name}})
+	}
+	return added, nil
 }
 
 // makeRoom returns the files of the code that belong in the directory. A restored file of the same path stays, unless

@@ -72,7 +72,7 @@ type Config struct {
 
 	// The following fields make the directory a workspace; see cluster.Workspace.
 	Code, Resume string            // references for Servers.Input, or ""
-	Links        map[string]string // targets of the links to add at the top, by name
+	Links        map[string]string // targets of the links to add, by path
 	SeedFile     *os.File          // where the Writer notes which files are code; the task must not be able to write it
 }
 

@@ -87,7 +87,7 @@ func (v *Version) List(ctx context.Context, pin io.Reader) (pinned bool, err err
 
 func tooMany(what string) error {
 	return cluster.Errorf(cluster.CodeInvalid,
-		"it has more than %d %s: pack them into shards, or use a volume", cluster.MaxDataFiles, what)
+		"it has more than %d %s: pack them into shards, or use a volume with --mount", cluster.MaxDataFiles, what)
 }
 
 // impliedDirs counts the directories that the items need, but that are not among them. A bucket lists none.
