@@ -101,7 +101,7 @@ SIGHUP reloads the CA file and the log level.`,
 	a.addStorageFlags(f)
 	a.addSpotFlags(f)
 	settings.AddConfig(cmd, func() error { return errors.Join(a.Check(), a.parse()) }, "log-level")
-	cmd.AddCommand(newAgentJoin(), newAgentToken(), newAgentRebuild())
+	cmd.AddCommand(newAgentJoin(), newAgentToken(), newGrantVolume(), newAgentRebuild())
 	return cmd
 }
 
