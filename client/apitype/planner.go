@@ -45,7 +45,7 @@ type JobOptions struct {
 }
 
 // MetaCommit is the key in a run's meta block with the Git commit of its code.
-const MetaCommit = "git_commit"
+const MetaCommit = cluster.CommitKey
 
 // A RunRequest asks for a command to run in a copy of a folder, like `rxvision run`.
 type RunRequest struct {
@@ -60,6 +60,8 @@ type RunRequest struct {
 	Nodes        int                  `json:",omitempty"` // copies that start together; default 1
 	Listens      bool                 `json:",omitempty"` // the command has ports, which other tenants must not reach
 
+	Mounts []Mount `json:",omitempty"`
+
 	Sweep    []string `json:",omitempty"` // values for {NAME} in the command, each as NAME=A,B,C or NAME=1..5
 	Parallel int      `json:",omitempty"` // items of the sweep that run at a time; default: all
 
@@ -70,6 +72,14 @@ type RunRequest struct {
 
 	StuckAfter   time.Duration `json:",omitempty"` // time without a sign of work that raises an alert; default: none
 	RestartStuck bool          `json:",omitempty"`
+}
+
+// A Mount shows a host volume to a run.
+type Mount struct {
+	Path     string // absolute, or like the name of a source of data
+	Volume   string
+	Folder   string `json:",omitempty"` // in the volume; default: all of it
+	Writable bool   `json:",omitempty"`
 }
 
 // BatchOutputDir is the folder in a batch job's stored files that holds its rows, unless they go to a bucket.

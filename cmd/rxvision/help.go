@@ -19,7 +19,7 @@ var commonFlags = map[string]string{
 	"server":       "config data-dir name region http-addr rpc-addr raft-addr bootstrap-expect retry-join blobs log-level",
 	"agent":        "config data-dir server discover name datacenter node-pool task-addr gpus raw-exec log-level",
 	"gateway":      "config data-dir server discover name http-addr timeout log-level",
-	"run":          "gpus nodes memory spot data sweep parallel resume after port image name detach print",
+	"run":          "gpus nodes memory spot data mount sweep parallel resume after port image name detach print",
 	"serve":        "model repository listen provider labels",
 	"worker":       "file repository model listen provider",
 	"model push":   "description namespace files labels",

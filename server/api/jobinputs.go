@@ -161,7 +161,8 @@ func checkInput(snap *state.Snapshot, j *cluster.Job, g *cluster.TaskGroup, ref 
 		}
 	}
 	if largest > 0 && size>>20 > largest {
-		return fmt.Sprintf("%s has %d MiB, but the largest disk of a node has %d MiB: use a volume", ref, size>>20, largest)
+		return fmt.Sprintf("%s has %d MiB, but the largest disk of a node has %d MiB: use a volume with --mount",
+			ref, size>>20, largest)
 	}
 	return ""
 }

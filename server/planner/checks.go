@@ -106,15 +106,12 @@ func checkSize(groups, bytes int) error {
 
 // dataList returns the value of cluster.MetaData. In a check, it leaves out the folders that have yet to be uploaded.
 func (s *scope) dataList(sources ...cluster.DataSource) (string, error) {
-	var entries []string
-	names := map[string]bool{}
+	var entries, names []string
 	for _, d := range sources {
 		location, _, _ := strings.Cut(d.Source, "#")
-		switch {
-		case !cluster.ValidFolderName(d.Name):
-			return "", invalid("--data: %.80q cannot be the folder's name: write NAME=SOURCE, with a plain NAME", d.Name)
-		case names[d.Name]:
-			return "", invalid("--data: two sources have the name %q: write NAME=SOURCE", d.Name)
+		switch err := cluster.CheckFolderPath(d.Name, names); {
+		case err != nil:
+			return "", invalid("--data PATH=SOURCE: %v", err)
 		case len(names) == cluster.MaxDataSources:
 			return "", invalid("--data: there are more than %d sources", cluster.MaxDataSources)
 		case strings.ContainsFunc(d.Source, unicode.IsSpace):
@@ -124,7 +121,7 @@ func (s *scope) dataList(sources ...cluster.DataSource) (string, error) {
 		case s.purpose != ToCheck:
 			return "", invalid("the location of %s is empty: upload the folder first", d.Name)
 		}
-		names[d.Name] = true
+		names = append(names, d.Name)
 	}
 	return strings.Join(entries, " "), nil
 }

@@ -60,7 +60,11 @@ func (s *scope) chooseDriver(
 	if best == nil {
 		return "", nil, refusal
 	}
-	return chosen, &apitype.UnfitError{Text: unfitText(best.Groups[0], job.NodePool), Explanation: best}, nil
+	text := unfitText(best.Groups[0], job.NodePool)
+	if len(job.TaskGroups[0].Volumes) > 0 {
+		text += ". If a volume is missing or read-only, change --mount, or " + grantAdvice
+	}
+	return chosen, &apitype.UnfitError{Text: text, Explanation: best}, nil
 }
 
 // firstGroup returns a new job that needs the same nodes as one group of a generated job, and waits for nothing else.

@@ -19,7 +19,7 @@ import (
 //go:embed job.nomad.hcl.tmpl
 var jobTemplate string
 
-// A jobFile holds the values for the template. Keys of maps must be valid names, because they are not quoted.
+// A jobFile holds the values for the template. Keys of maps must have been validated.
 type jobFile struct {
 	Name, Namespace string
 	Priority        int
@@ -28,6 +28,7 @@ type jobFile struct {
 	Driver          string
 	Bridge          bool
 	Groups          []group
+	Mounts          []mount
 
 	Code, Requirements string   // see cluster.MetaCode and cluster.MetaPython
 	Secrets            []string // paths of variables
@@ -86,9 +87,16 @@ func block(name string, values map[string]string) string {
 	if len(values) == 0 {
 		return ""
 	}
+	keys := slices.Sorted(maps.Keys(values))
+	line := "%s = %s\n"
+	if slices.ContainsFunc(keys, func(key string) bool { return !variableName.MatchString(key) }) {
+		name += " =" // only an object can have quoted keys
+		line = "%q = %s\n"
+	}
+
 	var lines strings.Builder
-	for _, key := range slices.Sorted(maps.Keys(values)) {
-		fmt.Fprintf(&lines, "%s = %s\n", key, quote(values[key]))
+	for _, key := range keys {
+		fmt.Fprintf(&lines, line, key, quote(values[key]))
 	}
 	return fmt.Sprintf("\n\n%s {\n%s}", name, &lines)
 }

@@ -191,6 +191,9 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 	if err != nil {
 		return nil, err
 	}
+	if driver == jobspec.DriverRawExec && d.file.Mounts != nil {
+		return nil, invalid("--mount needs an isolated run: start `rxvision dev` as root, or read the host's path directly")
+	}
 	if req.Queue || d.mayWait || purpose == ToPrint {
 		unfit = nil
 	}

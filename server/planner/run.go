@@ -43,6 +43,11 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 		return nil, err
 	}
 
+	var links string
+	if f.Mounts, links, err = s.mounts(r); err != nil {
+		return nil, err
+	}
+
 	f.Resources = withDefaults(s.resources, batchCPU, memoryMiB)
 	f.Code = r.Code
 	f.Requirements = r.Requirements
@@ -53,6 +58,7 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 	}
 	for i, values := range items {
 		g := runGroup(r, values, data)
+		g.Meta[cluster.MetaLinks] = links
 		if len(r.Sweep) > 0 {
 			g.Name = numbered("item", i, len(items))
 		}
@@ -147,7 +153,7 @@ func runGroup(r *apitype.RunRequest, values map[string]string, data string) grou
 }
 
 var (
-	valueName  = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9_]{0,63}$`)
+	valueName  = regexp.MustCompile(`^[A-Za-z][\w./@-]{0,63}$`)
 	valueRange = regexp.MustCompile(`^(\d{1,9})\.\.(\d{1,9})$`)
 )
 
@@ -167,7 +173,7 @@ func sweepItems(r *apitype.RunRequest) ([]map[string]string, error) {
 		isOurs := strings.HasPrefix(name, "rx") && strings.Contains(name, "_")
 		switch {
 		case !valueName.MatchString(name) || isOurs:
-			return nil, invalid("--sweep: %.80q cannot be the name of a value: use the form lr=0.1,0.01", name)
+			return nil, invalid("--sweep: %.80q cannot be the name of a value: use the form optim.lr=0.1,0.01", name)
 		case len(values) == 0 || slices.Contains(values, ""):
 			return nil, invalid("--sweep: %s has an empty value: use the form %[1]s=0.1,0.01 or %[1]s=1..5", name)
 		case repeated:

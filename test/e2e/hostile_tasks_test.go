@@ -126,6 +126,20 @@ for n in range(200):
 		want:   []string{"mkdir .rxvision"},
 	},
 	{
+		name: "links in and beside the working directory", covers: "rx_links git unstored",
+		job:  `meta { git_commit = "0123456789012345678901234567890123456789" }`,
+		meta: inWorkspace + `rx_links = "a=HOSTDIR ../b/c=HOSTDIR"`, task: oneRestart,
+		script: "cat a/file ../b/c/file; for f in ../b .git/refs ~/c; do rm -rf $f; ln -s HOSTDIR $f; done; " +
+			"mkfifo ../pipe; truncate -s 1G ~/big; exit 143",
+		want: []string{"Task restarting", "MiB in ~ are not stored"},
+	},
+	{
+		name: "a link on the way to the data", covers: "rx_data",
+		meta: inWorkspace + `rx_data = "a/b=CODE"`, task: oneRestart,
+		script: "rm -r a; ln -s HOSTDIR a; exit 143",
+		want:   []string{"create the folder for"},
+	},
+	{
 		name: "endless requirements", covers: "python",
 		meta: withPython, files: []string{"requirements.txt", "tiny"}, task: oneRestart,
 		script: "truncate -s 250M requirements.txt; exit 143",
@@ -187,7 +201,7 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 		rx_checkpoint_retention rx_min_runtime rx_movable rx_preempt_grace rx_preempt_signal rx_preemptible rx_stuck_after
 		rx_stuck_restart rx_gang rx_topology rx_topology_required rx_canary_header rx_canary_max_difference
 		rx_canary_max_errors rx_canary_max_latency rx_canary_shadow rx_canary_steps
-		rx_requeue rx_resume_args rx_resume_if rx_scratch`),
+		rx_links rx_requeue rx_resume_args rx_resume_if rx_scratch`),
 	badValues("task", `rx_model = "m"`, `rx_model_drain rx_model_health rx_model_paths rx_model_port rx_model_protocol
 		rx_model_queue_timeout rx_model_slots rx_model_timeout`),
 

@@ -154,7 +154,7 @@ func TestRunUnderDev(t *testing.T) {
 	for name, scenario := range map[string]func(*testing.T, *folder){
 		"results": runResults, "bad input": runBadInput, "sweep": runSweep, "after": runAfter, "data": runLocalData,
 		"stuck": runStuck, "doubtful files": runDoubtfulFiles, "detach": runDetached, "git": runPlantingGit,
-		"resume arguments": runResumeArgs,
+		"resume arguments": runResumeArgs, "layout": runLayout, "equal data": runEqualData,
 	} {
 		t.Run(name, func(t *testing.T) { scenario(t, newFolder(t, env)) })
 	}
@@ -386,6 +386,7 @@ func TestRunInAnImage(t *testing.T) {
 	f.run(0, small+"--name again --image redis:7 --data photos --resume boxed -- sh -c", "cat photos/a >>runs/out")
 	f.run(0, "job download again -o out")
 	f.expectFile("out/runs/out", "photo\nphoto\n")
+	f.run(0, small+"--image redis:7 --data ../sets/a=photos -- cp ../sets/a/a ../copy")
 }
 
 // A packageIndex serves the package "tiny" to those who know its password.

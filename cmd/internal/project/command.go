@@ -12,6 +12,7 @@ import (
 
 	"github.com/BurntSushi/toml"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/errtext"
 )
 
@@ -56,7 +57,7 @@ func (f *Folder) CheckLock() error {
 	return nil
 }
 
-// CheckCommand returns an error if a command names a script that the run would not have. The names in elsewhere are
+// CheckCommand returns an error if a command names a script that the run would not have. The paths in elsewhere are
 // those of the folders that it gets from other sources.
 func (f *Folder) CheckCommand(command, elsewhere []string) error {
 	if strings.ContainsAny(command[0], " \t") && !f.Has(path.Clean(command[0])) {
@@ -70,7 +71,8 @@ func (f *Folder) CheckCommand(command, elsewhere []string) error {
 	if inside, ok := strings.CutPrefix(script, f.Dir+"/"); ok {
 		return fmt.Errorf("the run gets its own copy of the folder: write %q instead of %q", inside, script)
 	}
-	if top, _, _ := strings.Cut(script, "/"); path.IsAbs(script) || slices.Contains(elsewhere, top) {
+	holdsScript := func(folder string) bool { return cluster.PathWithin(script, folder) }
+	if path.IsAbs(script) || slices.ContainsFunc(elsewhere, holdsScript) {
 		return nil
 	}
 	if err := f.Require(script); err != nil || i > 0 {

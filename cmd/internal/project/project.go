@@ -116,13 +116,15 @@ func (f *Folder) walkData(leaveOut func(name string, e fs.DirEntry) string) erro
 		return err
 	}
 	if len(f.Files) > cluster.MaxDataFiles {
-		return fmt.Errorf("%s has more than %d files: pack them into archives", f.Dir, cluster.MaxDataFiles)
+		return fmt.Errorf("%s has more than %d files: pack them into archives, or use a volume with --mount",
+			f.Dir, cluster.MaxDataFiles)
 	}
 	return nil
 }
 
-// ScanCode lists the files of a project, without the given folders of data.
-func ScanCode(dir string, data []*Folder) (*Folder, error) {
+// ScanCode lists the files of a project, without the given folders of data. The run gets other folders at the
+// reserved paths, which replace any links that lead out of the project there.
+func ScanCode(dir string, data []*Folder, reserved ...string) (*Folder, error) {
 	f, err := newFolder(dir)
 	if err != nil {
 		return nil, err
@@ -140,13 +142,33 @@ func ScanCode(dir string, data []*Folder) (*Folder, error) {
 			if slices.ContainsFunc(data, func(d *Folder) bool { return d.Dir == target }) {
 				return reasonData
 			}
+			leadsOut := e.Type() == fs.ModeSymlink && !cluster.PathWithin(target, f.Dir)
+			if leadsOut && slices.ContainsFunc(reserved, func(p string) bool { return cluster.PathWithin(p, name) }) {
+				return reasonData
+			}
 		}
 		return r.reason(name, e.IsDir())
 	})
 	if len(f.Files) > maxCodeFiles || f.Bytes > maxCodeBytes {
 		return nil, f.tooLarge()
 	}
-	return f, err
+	if err != nil {
+		return nil, err
+	}
+	return f, f.checkFree(reserved)
+}
+
+// checkFree returns an error if a file is in the way of a folder at one of the paths.
+func (f *Folder) checkFree(paths []string) error {
+	for _, file := range f.Files {
+		for _, p := range paths {
+			blocksParent := !file.Info.IsDir() && cluster.PathWithin(p, file.Path)
+			if file.Path == p || blocksParent {
+				return fmt.Errorf("the code also has %q: give the data another path, or add /%[1]s to %s", file.Path, IgnoreFile)
+			}
+		}
+	}
+	return nil
 }
 
 func newFolder(dir string) (*Folder, error) {

@@ -69,7 +69,7 @@ type runFlags struct {
 	userJobFlags
 	request                       apitype.RunRequest
 	dir, requirements, resumeArgs string
-	data, portList                []string
+	data, mounts, portList        []string
 }
 
 // New returns the command `rxvision run`.
@@ -100,7 +100,9 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 		`file that lists the Python packages, or "none" (default: uv.lock, requirements.txt or pyproject.toml)`)
 	f.StringVar(&r.request.Image, "image", "", "container image to run in, which must have the packages")
 	f.StringArrayVar(&r.data, "data", nil,
-		"data to appear as a folder, as [NAME=]SOURCE: a local folder, s3://BUCKET/PREFIX or job/RUN/PATH; repeatable")
+		"data to appear as a folder, as [PATH=]SOURCE: a local folder, s3://BUCKET/PREFIX or job/RUN/PATH; repeatable")
+	f.StringArrayVar(&r.mounts, "mount", nil,
+		"host volume to appear as a folder, as [PATH=]VOLUME[/FOLDER], read-only unless :rw follows; repeatable")
 	f.StringVar(&r.request.Resume, "resume", "", "earlier run, or RUN/ITEM of a sweep, whose files this one starts with")
 	f.StringVar(&r.resumeArgs, "resume-args", "",
 		`arguments to add when files were restored, such as "--resume {checkpoint}"`)
@@ -143,7 +145,10 @@ func (r *runFlags) run(cmd *cobra.Command, command []string) error {
 	}
 
 	var uploads []upload
-	if req.Data, uploads, err = readData(r.data); err != nil {
+	if req.Data, uploads, err = readData(r.data, r.dir); err != nil {
+		return err
+	}
+	if req.Mounts, err = readMounts(r.mounts); err != nil {
 		return err
 	}
 	code, err := readCode(r.dir, req, uploads)
@@ -180,8 +185,8 @@ func isLoopbackURL(address string) bool {
 	return err == nil && (u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback())
 }
 
-// readData returns the sources of --data, and the uploads for the local ones.
-func readData(entries []string) (sources []cluster.DataSource, uploads []upload, _ error) {
+// readData returns the sources of --data, and the uploads for the local ones. The code is in dir.
+func readData(entries []string, dir string) (sources []cluster.DataSource, uploads []upload, _ error) {
 	sources = make([]cluster.DataSource, len(entries))
 	for i, entry := range entries {
 		name, source, named := strings.Cut(entry, "=")
@@ -190,13 +195,18 @@ func readData(entries []string) (sources []cluster.DataSource, uploads []upload,
 			source = entry
 		}
 		place, _, _ := strings.Cut(source, "#")
-		if !named {
-			name, _, _ = strings.Cut(path.Base(place), "@")
-		}
-
 		location, err := locate(place)
 		if err != nil {
 			return nil, nil, fmt.Errorf("--data: %w", err)
+		}
+
+		switch {
+		case named:
+			name = path.Clean(name)
+		case location == "":
+			name = defaultPath(place, dir)
+		default:
+			name, _, _ = strings.Cut(path.Base(place), "@")
 		}
 		sources[i] = cluster.DataSource{Name: name, Source: location + strings.TrimPrefix(source, place)}
 		if location != "" {
@@ -207,10 +217,40 @@ func readData(entries []string) (sources []cluster.DataSource, uploads []upload,
 		if err != nil {
 			return nil, nil, fmt.Errorf("--data %s: %w", name, err)
 		}
-		what := "data, which appears as ./" + name
-		uploads = append(uploads, upload{what: what, folder: folder, location: &sources[i].Source})
+		what := "data, which appears as " + strings.Replace("./"+name, "./../", "../", 1)
+		uploads = append(uploads, upload{what: what, folder: folder, location: &sources[i].Source, share: true})
 	}
 	return sources, uploads, nil
+}
+
+// defaultPath returns where a run sees a local folder. A relative path keeps its place in relation to the code in dir,
+// if a run can have that place. Any other folder appears under its last name.
+func defaultPath(folder, dir string) string {
+	from, _ := filepath.Abs(dir) // the scans report errors
+	to, _ := filepath.Abs(folder)
+	relative, _ := filepath.Rel(from, to)
+	if !filepath.IsAbs(folder) && cluster.CheckFolderPath(relative, nil) == nil {
+		return relative
+	}
+	name, _, _ := strings.Cut(path.Base(folder), "@")
+	return name
+}
+
+// readMounts parses the values of --mount. The servers check them.
+func readMounts(entries []string) (mounts []apitype.Mount, _ error) {
+	for _, entry := range entries {
+		rest, mode, _ := strings.Cut(entry, ":")
+		at, source, named := strings.Cut(rest, "=")
+		if !named {
+			at, source = path.Base(rest), rest
+		}
+		volume, folder, _ := strings.Cut(strings.TrimRight(source, "/"), "/")
+		if volume == "" || !slices.Contains([]string{"", "ro", "rw"}, mode) {
+			return nil, fmt.Errorf("--mount %q: use [PATH=]VOLUME[/FOLDER][:rw], with the name of a host volume", entry)
+		}
+		mounts = append(mounts, apitype.Mount{Path: path.Clean(at), Volume: volume, Folder: folder, Writable: mode == "rw"})
+	}
+	return mounts, nil
 }
 
 // readCode lists a project without its uploads of data, and checks it against a request's command and data.
@@ -219,20 +259,19 @@ func readCode(dir string, req *apitype.RunRequest, data []upload) (*project.Fold
 	for _, u := range data {
 		dataFolders = append(dataFolders, u.folder)
 	}
-	code, err := project.ScanCode(dir, dataFolders)
+	var paths []string
+	for _, d := range req.Data {
+		paths = append(paths, d.Name)
+	}
+	for _, m := range req.Mounts {
+		paths = append(paths, m.Path)
+	}
+
+	code, err := project.ScanCode(dir, dataFolders, paths...)
 	if err != nil {
 		return nil, err
 	}
-
-	var dataNames []string
-	for _, d := range req.Data {
-		if code.Has(d.Name) {
-			return nil, fmt.Errorf("the code also has %q: give the data another name, or add /%[1]s to %s", d.Name,
-				project.IgnoreFile)
-		}
-		dataNames = append(dataNames, d.Name)
-	}
-	return code, code.CheckCommand(req.Command, dataNames)
+	return code, code.CheckCommand(req.Command, paths)
 }
 
 // findRequirements returns the file that lists the Python packages, or "".

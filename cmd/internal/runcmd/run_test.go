@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"path/filepath"
 	"reflect"
 	"slices"
 	"strings"
@@ -40,6 +41,9 @@ func TestRefusedBeforeAnyRequest(t *testing.T) {
 		{"run --env RXVISION_TEST_UNSET true", "a variable that is set here"},
 		{"run --data gs://bucket/photos true", "expected a folder, s3://BUCKET/PREFIX"},
 		{"run --data photos=s3://bucket/other true", `the code also has "photos"`},
+		{"run --mount train.py/a=lab true", `the code also has "train.py"`},
+		{"run --mount lab:/data true", "use [PATH=]VOLUME"},
+		{"run --mount /mnt/lab true", "the name of a host volume"},
 		{"batch m photos new --workers 0", "--workers 0: use 1 to"},
 		{"batch m photos new --detach", "--detach needs an OUTPUT in a bucket"},
 		{"batch m photos new.jsonl", "add --output-format jsonl"},
@@ -76,6 +80,8 @@ func TestEnvWarnsOfSecrets(t *testing.T) {
 func TestReadData(t *testing.T) {
 	enterProject(t)
 	rxtest.Must(t, os.MkdirAll("job/here", 0o700))
+	beside, _ := filepath.Abs("../beside")
+	rxtest.Must(t, os.Mkdir(beside, 0o700))
 
 	for _, tc := range []struct {
 		flag, name, source string
@@ -85,11 +91,14 @@ func TestReadData(t *testing.T) {
 		{"train=photos#v2", "train", "#v2", true},
 		{"s3://bucket/year=2026/photos", "photos", "s3://bucket/year=2026/photos", false},
 		{"job/prepare@7", "prepare", "job/prepare@7", false},
-		{"job/here", "here", "", true},
+		{"job/here", "job/here", "", true},
+		{"../beside/", "../beside", "", true},
+		{beside, "beside", "", true},
+		{"./a/b/=photos", "a/b", "", true},
 		{"p=s3://b/my photos", "p", "s3://b/my%20photos", false},
 	} {
 		t.Run(tc.flag, func(t *testing.T) {
-			got, uploads, err := readData([]string{tc.flag})
+			got, uploads, err := readData([]string{tc.flag}, ".")
 			rxtest.Must(t, err)
 
 			want := []cluster.DataSource{{Name: tc.name, Source: tc.source}}

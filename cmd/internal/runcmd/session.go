@@ -58,6 +58,7 @@ type upload struct {
 	folder   *project.Folder
 	location *string // in the request; the upload's location is put before its text
 	identity string  // equal for uploads with similar files; default: the folder's path
+	share    bool    // see client.Upload
 }
 
 // locate returns a source in the form that the servers read, or "" for a local path. A path that exists is local.
@@ -133,7 +134,7 @@ func (s *session) upload(u upload) error {
 	bar := show.Bar(s.out.Err, "==> uploading")
 	location, sent, err := s.api.Upload(s.cmd.Context(), client.Upload{
 		Name: fmt.Sprintf("%s-%.5x", u.folder.Name(), sha256.Sum256([]byte(cmp.Or(u.identity, host+" "+u.folder.Dir)))),
-		Dir:  u.folder.Dir, Files: u.folder.Files,
+		Dir:  u.folder.Dir, Files: u.folder.Files, Share: u.share,
 		Progress: func(done, total int64) { bar.Set(min(done, total-1), total) },
 	})
 	bar.Clear()
