@@ -361,7 +361,7 @@ func (a *Agent) createManager(host node.Host) {
 		Cache:        a.dirs,
 		CacheChanged: a.node.Refresh,
 		HomeDir:      cmp.Or(cfg.HomeDir, filepath.Join(cfg.DataDir, "home")),
-		PythonIndex:  cfg.PythonIndex,
+		Python:       cfg.Python,
 		GPUsIdle:     a.gpusIdle,
 		Downloader: &artifact.Downloader{
 			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(), Policy: a.networks.MayConnect,
@@ -371,6 +371,7 @@ func (a *Agent) createManager(host node.Host) {
 	if a.owned.limited() || a.owned.wasLimited {
 		a.hooks.Cores.Repin()
 	}
+	_, a.hooks.SimulatedGPUs = cfg.GPUs.(*gpu.Simulated)
 	a.hooks.API = nodeAPI{a.nodeID, a.tokens.API}
 	a.hooks.Tokens = a.tokens
 	a.hooks.HasMLflow = a.uplink.HasMLflow

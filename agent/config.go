@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"math"
 	"net"
-	"net/url"
 	"os"
 	"path/filepath"
 	"time"
@@ -21,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/agent/grant"
 	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/agent/node"
+	"github.com/rxvision/rxvision/agent/pyenv"
 	"github.com/rxvision/rxvision/agent/spot"
 	"github.com/rxvision/rxvision/agent/volume"
 	"github.com/rxvision/rxvision/cluster"
@@ -86,8 +86,8 @@ type Config struct {
 	KeepAllocs   int
 	// HomeDir holds the working directories of raw_exec tasks with a workspace. It must be on the file system of DataDir.
 	// The agents of one host may share it. The default is DataDir/home.
-	HomeDir     string
-	PythonIndex *url.URL // the package index for rx_python; nil means PyPI
+	HomeDir string
+	Python  pyenv.Sources // of the packages for rx_python
 	// ArtifactNetworks lists loopback, link-local or multicast networks that artifacts and images may come from.
 	ArtifactNetworks grant.List
 	// ProxyUsers lists the namespaces whose tasks may use the proxy in the agent's environment, or *.

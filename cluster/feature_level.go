@@ -38,6 +38,7 @@ var features = []struct {
 		return g.anyTask(func(t *Task) bool { return t.StartsWorkers() && t.Meta[ListsInputsKey] != "" })
 	}},
 	{34, "rx_links or a nested folder in rx_data", (*TaskGroup).PlacesFolders},
+	{35, "rx_python_* or this kind of file in rx_python", (*TaskGroup).TunesPython},
 }
 
 // ListsInputsKey is in the meta block of a task whose workers must know the flag --batch-list.

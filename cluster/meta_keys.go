@@ -56,6 +56,10 @@ const (
 	MetaPreemptSignal       = "rx_preempt_signal"
 	MetaPreemptible         = "rx_preemptible"
 	MetaPython              = "rx_python"
+	MetaPythonExtras        = "rx_python_extras"
+	MetaPythonSetup         = "rx_python_setup"
+	MetaPythonVersion       = "rx_python_version"
+	MetaPythonWith          = "rx_python_with"
 	MetaRequeue             = "rx_requeue"
 	MetaResume              = "rx_resume"
 	MetaResumeArgs          = "rx_resume_args"
@@ -79,7 +83,7 @@ var MetaKeys = []MetaKey{
 
 	metaKey(MetaCPUFallback, LevelJobOrGroup, trueOrFalse, "`false`",
 		"Lets a model with a GPU [run on the CPU](../models/tune-a-model.md#run-on-gpus) if its execution "+
-			"provider fails. A group's value overrides the job's."),
+			"provider fails, and a run with a GPU use a PyTorch that cannot reach it. A group's value overrides the job's."),
 	metaKey(MetaSpot, LevelJobOrGroup, oneOf(SpotNever, SpotAllow, SpotRequire), "`never`",
 		"Controls placement on spot nodes. A group's value overrides the job's."),
 
@@ -143,8 +147,15 @@ var MetaKeys = []MetaKey{
 			"priority may then reclaim the borrowed quota. If unset, only jobs of higher priority can preempt the "+
 			"group."),
 	metaKey(MetaPython, LevelGroup, textOf("path in `rx_code`"), "none",
-		"The `uv.lock`, `pyproject.toml` or requirements file to install. Requires the `exec` or `raw_exec` "+
-			"driver."),
+		"The [file that lists the packages](../jobs/run-a-folder.md#environment) to install. Like the following four "+
+			"keys, it requires the `exec` or `raw_exec` driver."),
+	metaKey(MetaPythonExtras, LevelGroup, textOf("names, separated by spaces"), "none",
+		"The project's optional dependencies to install."),
+	metaKey(MetaPythonSetup, LevelGroup, textOf("shell command"), "none",
+		"Runs at the end of the installation. Its result is cached."),
+	metaKey(MetaPythonVersion, LevelGroup, textOf("version or range, such as `3.10`"), "the project's",
+		"The version of Python."),
+	metaKey(MetaPythonWith, LevelGroup, textOf("JSON array of strings"), "none", "Further packages to install."),
 	metaKey(MetaRequeue, LevelGroup, trueOrFalse, "`true` with `rx_code`",
 		"Runs the group again after [the platform's failures](../jobs/run-a-folder.md#why-an-attempt-ends), "+
 			"without using the attempts of `reschedule`."),

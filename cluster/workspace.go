@@ -26,7 +26,7 @@ const DataDirName = "rx-data"
 // "job/ID" and "job/ID/GROUP" refer to the newest good checkpoint of a job, and with "@ID" to any of them.
 type Workspace struct {
 	Code   string // a folder, or ""
-	Python string // path of requirements.txt, pyproject.toml or uv.lock in Code, or ""
+	Python string // path of a file in Code that has a PythonFormat, or ""
 	Resume string // a job whose files the first attempt starts with, or ""
 	Data   []DataSource
 

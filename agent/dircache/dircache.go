@@ -47,10 +47,14 @@ type Cache struct {
 	ctx        context.Context // of the background work
 	cancel     context.CancelFunc
 	background sync.WaitGroup
-	counting   sync.Mutex // see recount
+	counting   sync.Mutex // see queueRecount
+	syncing    sync.Mutex // see syncCommitted
 
 	mu      sync.Mutex
 	entries map[string]*Entry // by path
+	// The following fields hold the background work that has not begun. One installation adds a hundred entries.
+	uncounted map[string]bool // tenants
+	unsynced  map[*Entry]int  // with their resets
 }
 
 // An Entry is one directory. It is not evicted between Cache.Use and Release.
@@ -81,7 +85,10 @@ func Open(root string, limit int64, log *slog.Logger) (*Cache, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Cache{root: root, limit: limit, boot: string(boot), log: log, entries: map[string]*Entry{}}
+	c := &Cache{
+		root: root, limit: limit, boot: string(boot), log: log,
+		entries: map[string]*Entry{}, uncounted: map[string]bool{}, unsynced: map[*Entry]int{},
+	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.trash = disk.OpenTrash(filepath.Join(root, disk.TrashName), log)
 	c.mu.Lock()
@@ -132,15 +139,20 @@ func (c *Cache) Use(tenant, name string) *Entry {
 
 // UseNewest is like Use for the ready entry with a prefix that was used last. It returns nil if there is none.
 func (c *Cache) UseNewest(tenant, prefix string) *Entry {
+	return cmp.Or(c.UseRecent(tenant, prefix, 1)...)
+}
+
+// UseRecent is like UseNewest for up to n entries, the last used first.
+func (c *Cache) UseRecent(tenant, prefix string, n int) (recent []*Entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range slices.Backward(c.byAge()) {
-		if e.ready && e.tenant == tenant && strings.HasPrefix(e.name, prefix) {
+		if len(recent) < n && e.ready && e.tenant == tenant && strings.HasPrefix(e.name, prefix) {
 			e.users++
-			return e
+			recent = append(recent, e)
 		}
 	}
-	return nil
+	return recent
 }
 
 // Names returns the names of the ready entries of all tenants, the last used first.
@@ -176,17 +188,9 @@ func (c *Cache) remove(entries ...*Entry) {
 func (e *Entry) discardFiles() {
 	c := e.cache
 	c.DiscardTree(e.path())
-	if !e.Linked {
-		return
+	if e.Linked {
+		c.queueRecount(e.tenant)
 	}
-	c.background.Go(func() {
-		for c.ctx.Err() == nil {
-			if c.Flush() {
-				c.recount(e.tenant)
-				return
-			}
-		}
-	})
 }
 
 // DiscardTree is like RemoveTree, but deletes the files in the background.
@@ -286,25 +290,69 @@ func (e *Entry) Commit() error {
 	}
 	e.ready = true
 
-	resets := e.resets
+	c.unsynced[e] = e.resets
+	c.background.Go(c.syncCommitted)
 	c.background.Go(func() {
 		if size, _ := disk.Measure(c.ctx, e.path()); size.Shared > 0 { // it may have been evicted
-			c.recount(e.tenant)
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.queueRecount(e.tenant)
 		}
 	})
-	c.background.Go(func() {
-		dir, err := taskfs.Open(c.root)
-		if err != nil || errors.Join(dir.SyncAll(), dir.Close()) != nil {
-			return
-		}
+	return nil
+}
+
+// syncCommitted waits until the committed entries have reached the disk, and records that.
+func (c *Cache) syncCommitted() {
+	c.syncing.Lock()
+	defer c.syncing.Unlock()
+	c.mu.Lock()
+	committed := c.unsynced
+	c.unsynced = map[*Entry]int{}
+	c.mu.Unlock()
+	if len(committed) == 0 {
+		return
+	}
+
+	dir, err := taskfs.Open(c.root)
+	if err != nil || errors.Join(dir.SyncAll(), dir.Close()) != nil {
+		return
+	}
+	for e, resets := range committed {
 		c.mu.Lock()
-		defer c.mu.Unlock()
 		if e.unchangedSince(resets) {
 			e.Boot = ""
 			_ = e.save() // otherwise, the entry is filled again after a reboot
 		}
-	})
-	return nil
+		c.mu.Unlock()
+	}
+}
+
+// Fill empties the entry, has a function fill it, and makes it ready. The caller must hold the lock.
+func (e *Entry) Fill(ctx context.Context, fill func() error) error {
+	if err := e.Reset(0o755); err != nil {
+		return err
+	}
+	if err := fill(); err != nil {
+		return err
+	}
+	if err := e.MeasureOwn(ctx); err != nil {
+		return err
+	}
+	return e.Commit()
+}
+
+// FillOnce takes the lock as Lock does, and calls Fill unless the entry is ready.
+func (e *Entry) FillOnce(ctx context.Context, waiting func(), fill func() error) error {
+	unlock, err := e.Lock(ctx, waiting)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if e.Ready() {
+		return nil
+	}
+	return e.Fill(ctx, fill)
 }
 
 // unchangedSince reports whether the entry is ready, and has the files that it had at a value of Entry.resets. The

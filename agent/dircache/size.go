@@ -142,22 +142,59 @@ func (e *Entry) Overflow() int64 {
 
 // Measure is like Resize, with the space that the entry takes now.
 func (e *Entry) Measure(ctx context.Context) error {
-	size, err := disk.Measure(ctx, e.path())
-	if errors.Is(err, taskfs.ErrTooDeep) {
-		return fmt.Errorf("%w: %w", ErrFull, err)
-	}
+	size, err := e.size(ctx)
 	if err != nil {
 		return err
 	}
 	return e.Resize(size.Bytes+size.Shared, 0)
 }
 
+// MeasureOwn is like Measure for an entry that is not ready. It leaves out the files that it has linked from other
+// entries, because those still pay for them.
+func (e *Entry) MeasureOwn(ctx context.Context) error {
+	size, err := e.size(ctx)
+	if err != nil {
+		return err
+	}
+	e.cache.mu.Lock()
+	e.Linked = size.Shared > 0
+	e.cache.mu.Unlock()
+	return e.Resize(size.Bytes, 0)
+}
+
+func (e *Entry) size(ctx context.Context) (taskfs.Size, error) {
+	size, err := disk.Measure(ctx, e.path())
+	if errors.Is(err, taskfs.ErrTooDeep) {
+		err = fmt.Errorf("%w: %w", ErrFull, err)
+	}
+	return size, err
+}
+
+// queueRecount has recount run in the background, once the evicted files are gone. The caller must hold mu.
+func (c *Cache) queueRecount(tenant string) {
+	if c.uncounted[tenant] {
+		return
+	}
+	c.uncounted[tenant] = true
+	c.background.Go(func() {
+		c.counting.Lock()
+		defer c.counting.Unlock()
+		c.mu.Lock()
+		delete(c.uncounted, tenant)
+		c.mu.Unlock()
+
+		for c.ctx.Err() == nil {
+			if c.Flush() {
+				c.recount(tenant)
+				return
+			}
+		}
+	})
+}
+
 // recount divides the files that a tenant's entries share by hard links among those entries, so that each counts once.
 // It must run after such an entry has come or gone.
 func (c *Cache) recount(tenant string) {
-	c.counting.Lock()
-	defer c.counting.Unlock()
-
 	resets := map[*Entry]int{}
 	c.mu.Lock()
 	for _, e := range c.entries {

@@ -230,7 +230,7 @@ func (b *containerBuilder) limits(coreMHz int64) error {
 		h.Ulimits = append(h.Ulimits, &container.Ulimit{Name: name, Soft: limit.Soft, Hard: limit.Hard})
 	}
 	h.CpusetCpus = cmp.Or(CPUList(cfg.CPUSetCPUs), CPUList(b.task.CPUs))
-	h.Memory = cmp.Or(cfg.MemoryHardLimit<<20, b.task.memory())
+	h.Memory = cmp.Or(cfg.MemoryHardLimit<<20, b.task.Memory())
 	h.MemorySwap = cmp.Or(int64(cfg.MemorySwap), h.Memory) // no swap by default
 	h.MemorySwappiness = cfg.MemorySwappiness
 	h.MemoryReservation = int64(cfg.MemoryReservation)

@@ -225,11 +225,11 @@ func (c *Config) checkMounts(cfg *containerconfig.Config, need needFunc) {
 }
 
 func (c *Config) checkLimits(cfg *containerconfig.Config, need needFunc) {
-	if cfg.MemoryHardLimit<<20 > c.memory() {
-		need(allowLimits, "memory_hard_limit above the task's %d MiB", c.memory()>>20)
+	if cfg.MemoryHardLimit<<20 > c.Memory() {
+		need(allowLimits, "memory_hard_limit above the task's %d MiB", c.Memory()>>20)
 	}
-	if cfg.MemorySwap < 0 || int64(cfg.MemorySwap) > c.memory() {
-		need(allowLimits, "memory_swap above the task's %d MiB", c.memory()>>20)
+	if cfg.MemorySwap < 0 || int64(cfg.MemorySwap) > c.Memory() {
+		need(allowLimits, "memory_swap above the task's %d MiB", c.Memory()>>20)
 	}
 	if cfg.PIDsLimit < 0 || cfg.PIDsLimit > maxProcesses {
 		need(allowLimits, "pids_limit above %d", maxProcesses)

@@ -170,7 +170,7 @@ type Config struct {
 	NewSecrets  bool              // the secrets directory has lost the files of earlier runs, if there were any
 	Save        func(State) error // stores the State durably
 	Notice      func(text string) // reports progress to the user; may be nil
-	CPUFallback bool              // a model with a GPU may run on the CPU instead
+	CPUFallback bool              // a model or PyTorch with a GPU may run on the CPU instead
 
 	// Certify obtains a model worker's certificate. If Certify is nil, the worker does not use TLS. The driver calls
 	// Certify after fetching the model, because a certificate obtained earlier could expire during the fetch.

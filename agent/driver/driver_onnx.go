@@ -141,7 +141,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	if cfg.maxBody > 0 {
 		args = append(args, "-max-body-bytes", strconv.FormatInt(cfg.maxBody, 10))
 	}
-	if memory := c.memory(); memory > 0 { // leave half of the memory for the model
+	if memory := c.Memory(); memory > 0 { // leave half of the memory for the model
 		args = append(args, "-body-memory", strconv.FormatInt(memory/2, 10))
 	}
 	if cfg.model != "" {

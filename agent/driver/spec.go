@@ -38,7 +38,7 @@ func (d *Drivers) spec(c *Config, path string, args []string) proc.Spec {
 	if s.Cgroup != "" && d.host.Limits && c.Alloc.AllocatedResources != nil {
 		if t := c.Alloc.AllocatedResources.Tasks[c.Task.Name]; t != nil {
 			s.Limits = proc.Limits{
-				MemoryBytes: c.memory(),
+				MemoryBytes: c.Memory(),
 				CPUShares:   t.Cpu.CpuShares,
 				PIDs:        maxProcesses,
 			}
@@ -103,8 +103,8 @@ func (d *Drivers) logLabels(c *Config, stream string) string {
 	return string(labels)
 }
 
-// memory returns the task's memory limit in bytes, or 0 if there is none.
-func (c *Config) memory() int64 {
+// Memory returns the task's memory limit in bytes, or 0 if there is none.
+func (c *Config) Memory() int64 {
 	if c.Alloc.AllocatedResources == nil || c.Alloc.AllocatedResources.Tasks[c.Task.Name] == nil {
 		return 0
 	}

@@ -100,7 +100,7 @@ const minShm = 64 << 20
 
 // shmSize returns the size of the task's /dev/shm in bytes. Unless it is configured, the task's memory is the only
 // limit, because the files there count toward it.
-func (c *Config) shmSize(configured int64) int64 { return cmp.Or(configured, max(c.memory(), minShm)) }
+func (c *Config) shmSize(configured int64) int64 { return cmp.Or(configured, max(c.Memory(), minShm)) }
 
 // NoticeSignal returns the signal that asks a task to save its work.
 func NoticeSignal(g *cluster.TaskGroup, t *cluster.Task) (syscall.Signal, error) {

@@ -152,6 +152,29 @@ func (c *Config) MountOverlay(view, lower, upper, work string) bool {
 	return c.engineSeesMounts() && (mount(options+",volatile") || mount(options))
 }
 
+// AddEnvironment shows an isolated task a directory of programs at a path. The task's writes stay in an overlay, as
+// with AddData. If the agent cannot mount one, the directory is read-only.
+func (c *Config) AddEnvironment(source, target string) error {
+	const name = "@environment"
+	view := filepath.Join(c.Dir.Data(), name)
+	upper, work := filepath.Join(c.Dir.Data(), "."+name, "upper"), filepath.Join(c.Dir.Data(), "."+name, "work")
+	for _, dir := range []string{view, upper, work} {
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return err
+		}
+	}
+	if err := os.Chmod(upper, 0o777); err != nil {
+		return err
+	}
+
+	mount := Mount{Source: view, Target: target}
+	if !c.MountOverlay(view, source, upper, work) {
+		mount = Mount{Source: source, Target: target, ReadOnly: true}
+	}
+	c.Mounts = append(c.Mounts, mount)
+	return nil
+}
+
 // engineSeesMounts reports whether a task would get what the agent mounts in the allocation's directory.
 func (c *Config) engineSeesMounts() bool {
 	var stat unix.Statx_t
@@ -278,7 +301,8 @@ func (d *Drivers) RunSetup(ctx context.Context, c *Config, s Setup) error {
 		c.setIsolatedUser(&spec)
 		spec.Isolation = &proc.Isolation{Mounts: d.hostPaths()}
 		for _, m := range s.Mounts {
-			spec.Isolation.Mounts = append(spec.Isolation.Mounts, proc.Mount{Source: m.Source, Target: m.Target, Writable: true})
+			mount := proc.Mount{Source: m.Source, Target: m.Target, Writable: true, RecordReads: true}
+			spec.Isolation.Mounts = append(spec.Isolation.Mounts, mount)
 		}
 		if err := c.mountResolver(spec.Isolation); err != nil {
 			return err

@@ -55,13 +55,6 @@ const (
 	AwaitPause Method[None, None] = "await-pause"
 	// Finish stores it as the task has left it. An error with cluster.CodeInvalid is permanent.
 	Finish Method[Exit, Saved] = "finish"
-
-	// ReadProject describes the Python project with the named file of requirements.
-	ReadProject Method[string, Project] = "read-project"
-	// CopyProject copies the files that a step needs to the attached directory, and returns the arguments for uv.
-	CopyProject Method[ProjectStep, []string] = "copy-project"
-	// ReadPins returns the pins that the step "resolve" has left in the attached directory.
-	ReadPins Method[ProjectStep, Attached] = "read-pins"
 )
 
 // A WorkDir has the settings of a checkpoint.Config. The directory is attached, and for a workspace also the seed file.
@@ -111,27 +104,8 @@ type Saved struct {
 	Partial    bool   // Finish has failed only because it left out an overfull folder
 }
 
-// A Project describes the files that decide what is installed. If it is Pinned, the pins are attached.
-type Project struct {
-	Digest    string // changes with those files
-	IsPackage bool   // its own modules are imported from its folder
-	Pinned    bool   // an earlier attempt or a lock file has chosen the versions
-	Attached
-}
-
-// A ProjectStep names a step of an installation. Its scratch directory is attached.
-type ProjectStep struct {
-	File, Step string
-	UID, GID   int
-	Attached
-}
-
-// Names of files that both sides use.
-const (
-	AnnouncementFile = "rx_checkpoint.json" // in the task's local directory
-	PinsNote         = "requirements.txt"   // in cluster.NotesDir: the versions of a run's packages
-	PinsFile         = ".rx-pins.txt"       // in the scratch directory of an installation
-)
+// AnnouncementFile is the file in a task's local directory that names its checkpoint.
+const AnnouncementFile = "rx_checkpoint.json"
 
 // The methods of a helper for one source of data, in their order. An error with cluster.CodeInvalid is permanent.
 const (

@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"net/url"
 	"sync"
 	"time"
 
@@ -18,6 +17,7 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/agent/helper"
+	"github.com/rxvision/rxvision/agent/pyenv"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/source"
 	"github.com/rxvision/rxvision/cluster"
@@ -108,13 +108,14 @@ type Services struct {
 	Checkpoint func(context.Context, *pb.CheckpointRequest) ([]byte, error)
 
 	// The following fields serve the tasks with a workspace or a watchdog.
-	Cache        *dircache.Cache
-	Data         *dataset.Fetcher
-	CacheChanged func()                    // the cache may have new data
-	HomeDir      string                    // see driver.Dir.MoveHome
-	PythonIndex  *url.URL                  // may be nil
-	GPUsIdle     func(uuids []string) bool // reports whether all are known to do nothing
-	Stuck        sync.Map                  // the cluster.JobKey of each task that is stuck
+	Cache         *dircache.Cache
+	Data          *dataset.Fetcher
+	CacheChanged  func() // the cache may have new data
+	HomeDir       string // see driver.Dir.MoveHome
+	Python        pyenv.Sources
+	SimulatedGPUs bool
+	GPUsIdle      func(uuids []string) bool // reports whether all are known to do nothing
+	Stuck         sync.Map                  // the cluster.JobKey of each task that is stuck
 
 	Tokens *Tokens
 	// IdentityToken returns a currently valid token of a task's named identity, from a cache or from the servers.

@@ -35,6 +35,7 @@ var hooks = []entry{
 	{"payload", newPayload},
 	{"artifacts", newArtifacts},
 	{"templates", newTemplates},
+	{"package_index", newPackageIndex},
 	{"python", newPython},
 	{"data", newData},
 	{"git", newGit},

@@ -2,19 +2,21 @@ package hook
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"net"
-	"net/http"
 	"os"
 	"path/filepath"
+	"runtime"
+	"slices"
 	"strings"
 	"sync"
 
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/egress"
-	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/agent/pyenv"
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -26,8 +28,7 @@ func newPython(b base) Hook { return &pythonHook{newCached(b)} }
 
 func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	spec := h.task.Spec()
-	w := workspaceOf(spec)
-	if w == nil {
+	if workspaceOf(spec) == nil {
 		return nil
 	}
 	c.Env.AddDefaults(map[string]string{
@@ -37,55 +38,116 @@ func (h *pythonHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	if c.Sandbox.Image {
 		return nil
 	}
-	if w.Python == "" {
+
+	in := h.installer(spec, c)
+	defer in.Close()
+	isAsked := in.Request.Installs()
+	if !isAsked && (!c.Sandbox.Installs || nodeHasPython(c)) {
 		return aliasPython(c)
 	}
-
-	project, err := ask(ctx, h.reader, helper.ReadProject, w.Python)
-	if errors.Is(err, helper.ErrEnded) {
-		return retryable(driver.EventSetupFailure, "setup_error", err)
-	} else if err != nil {
-		return err
-	}
-	in := h.installer(spec, c)
-	in.File = w.Python
-	in.Project = project
-
-	isGang := spec.Group.Gang != nil && spec.Group.Count > 1
-	pins, err := in.Pins(ctx, isGang)
+	hasPython, err := in.ReadProject(ctx)
 	if err != nil {
 		return installFailure(err)
 	}
-	if err := writeNote(c, helper.PinsNote, pins); err != nil {
-		return err
+	if !isAsked && !hasPython && !startsPython(c.Task) {
+		return nil
 	}
-	env, err := in.Environment(ctx, pins)
+
+	env, err := in.Install(ctx)
 	if err != nil {
 		return installFailure(err)
 	}
-	h.keep(env)
-
-	seen := env.Dir()
-	if in.Isolated {
-		seen = pyenv.MountEnv
-		c.Mounts = append(c.Mounts, driver.Mount{Source: env.Dir(), Target: seen, ReadOnly: true})
+	for _, name := range env.Entries {
+		h.keep(h.node.Cache.Use(in.Tenant, name))
 	}
+	if err := h.checkGPU(ctx, c, in, env); err != nil {
+		return installFailure(err)
+	}
+	for name, text := range env.Notes {
+		if err := writeNote(c, name, text); err != nil {
+			return err
+		}
+	}
+	if err := h.activate(ctx, c, in, env); err != nil {
+		return installFailure(err)
+	}
+	return nil
+}
+
+// nodeHasPython reports whether a task without an environment finds python3.
+func nodeHasPython(c *driver.Config) bool {
 	path, _ := c.Env.Get("PATH")
-	c.Env.Override(map[string]string{"VIRTUAL_ENV": seen, "PATH": seen + "/bin:" + path})
-	if in.Project.IsPackage {
+	return slices.ContainsFunc(append(filepath.SplitList(path), "/usr/bin"), func(dir string) bool {
+		_, err := os.Stat(filepath.Join(dir, "python3"))
+		return err == nil
+	})
+}
+
+func startsPython(t *cluster.Task) bool {
+	var config struct{ Command string }
+	_ = json.Unmarshal(t.Config, &config) // the driver reports an error
+	return config.Command == "python" || config.Command == "python3"
+}
+
+// checkGPU returns an error if the task holds a real GPU that its PyTorch cannot use.
+func (h *pythonHook) checkGPU(ctx context.Context, c *driver.Config, in *pyenv.Installer, env *pyenv.Environment) error {
+	holdsGPU := len(driver.Devices(c.Alloc, c.Task.Name)) > 0 && !h.node.SimulatedGPUs
+	if !holdsGPU || c.CPUFallback {
+		return nil
+	}
+	torch, err := in.Torch(ctx, env)
+	if err != nil {
+		return err
+	}
+	if err := pyenv.CheckTorch(torch, in.CUDA); err != nil {
+		return cluster.Errorf(cluster.CodeInvalid, "%v", err)
+	}
+	return nil
+}
+
+// activate gives the task a view of its environment, in which it can install further packages for itself.
+func (h *pythonHook) activate(ctx context.Context, c *driver.Config, in *pyenv.Installer, env *pyenv.Environment) error {
+	seen := pyenv.MountEnv
+	if in.Isolated {
+		if err := c.AddEnvironment(env.Dir, seen); err != nil {
+			return err
+		}
+	} else {
+		seen = h.clone()
+		h.node.Cache.DiscardTree(seen) // the previous agent may have ended during a start
+		if err := in.Clone(ctx, env, seen); err != nil {
+			return err
+		}
+	}
+
+	path, _ := c.Env.Get("PATH")
+	c.Env.Override(pyenv.Activation(seen, env.Conda, path))
+	c.Env.AddDefaults(env.Variables)
+	c.Env.AddDefaults(map[string]string{"UV_LINK_MODE": "copy", "UV_SYSTEM_CERTS": "1"})
+	if env.ImportsOwn {
 		c.Env.AddDefaults(map[string]string{"PYTHONPATH": c.WorkDir + "/src:" + c.WorkDir})
 	}
 	return nil
+}
+
+// clone returns the environment of a task without mounts.
+func (h *pythonHook) clone() string { return filepath.Join(h.task.PrivateDir(), "python") }
+
+func (h *pythonHook) AfterExit() {
+	if len(h.entries) > 0 {
+		h.node.Cache.DiscardTree(h.clone())
+	}
+	h.release()
 }
 
 // installFailure converts the error of an installation for BeforeStart.
 func installFailure(err error) *Failure {
 	failure := retryable(driver.EventSetupFailure, "setup_error", err)
 	switch step, _ := errors.AsType[driver.SetupError](err); {
-	case step.Exit.Code == pyenv.ExitUnsatisfiable:
-		failure.Cause = cluster.CauseInvalid
 	case step.Exit.OOMKilled && !step.Exit.HostOOM:
 		failure.Cause = cluster.CauseLimit
+	case cluster.CodeOf(err) == cluster.CodeInvalid:
+		failure.Cause = cluster.CauseInvalid
 	}
 	return failure
 }
@@ -94,21 +156,40 @@ func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
 	isolated := !c.Sandbox.OnHost
 	uid, gid := c.Owner.IDs()
 	return &pyenv.Installer{
-		Cache: h.node.Cache, Tenant: tenantOf(spec), Index: h.node.PythonIndex, Scratch: filepath.Join(c.Private, "python"),
-		Isolated: isolated, UID: uid, GID: gid, Reader: h.reader.get,
-		StartHelper: func(network *http.Transport) (*helper.Helper, error) {
-			return h.node.Helpers.Start(helper.Options{Namespace: c.Alloc.Namespace, Network: network})
-		},
+		Sources: h.node.Python, Cache: h.node.Cache, Tenant: tenantOf(spec), Request: spec.Group.PythonRequest(),
+		Fresh:    spec.Group.Gang != nil && spec.Group.Count > 1,
+		Isolated: isolated, UID: uid, GID: gid, WorkDir: c.WorkDir, Workers: installWorkers(c),
+		CUDA:   h.node.Record().Attributes["nvidia.cuda_version"],
+		Reader: h.reader.get, StartHelper: h.startIndexHelper,
 		Listen: func(address string) (net.Listener, error) { return h.node.ListenIn(c.Network.Namespace, address) },
 		Notice: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventSetup, text)) },
-		Run: func(ctx context.Context, s pyenv.Step) error {
-			setup := driver.Setup{Args: s.Args, Dir: s.Dir, Env: append(installerVariables(isolated), s.Env...)}
-			for target, source := range s.Mounts {
-				setup.Mounts = append(setup.Mounts, driver.Mount{Source: source, Target: target})
+		Run: func(ctx context.Context, s pyenv.Step) (int, error) {
+			err := h.runSetup(ctx, c, setupOf(s, isolated))
+			if step, _ := errors.AsType[driver.SetupError](err); !step.Exit.OOMKilled {
+				return step.Exit.Code, err
 			}
-			return h.runSetup(ctx, c, setup)
+			return 0, err
 		},
 	}
+}
+
+// installWorkers returns how many packages are downloaded at a time. Each needs processes within the task's memory.
+func installWorkers(c *driver.Config) int {
+	const most, bytesForEach = 16, 512 << 20
+	return max(min(most, 2*runtime.NumCPU(), int(c.Memory()/bytesForEach)), 1)
+}
+
+func setupOf(s pyenv.Step, isolated bool) driver.Setup {
+	setup := driver.Setup{Args: s.Args, Dir: s.Dir}
+	vars := installerVariables(isolated)
+	maps.Copy(vars, s.Env)
+	for name, value := range vars {
+		setup.Env = append(setup.Env, name+"="+value)
+	}
+	for target, source := range s.Mounts {
+		setup.Mounts = append(setup.Mounts, driver.Mount{Source: source, Target: target})
+	}
+	return setup
 }
 
 // runSetup runs a step of an installation. It may run the tenant's code, so it reaches the agent's proxy by a relay.
@@ -134,20 +215,18 @@ func (h *pythonHook) runSetup(ctx context.Context, c *driver.Config, setup drive
 
 // installerVariables returns the agent's variables that an installation needs. Without isolation, it can read them all
 // anyway, and gets the settings of the agent's user. Otherwise, it gets none that holds a password.
-func installerVariables(isolated bool) (env []string) {
+func installerVariables(isolated bool) map[string]string {
+	env := map[string]string{}
 	for _, variable := range os.Environ() {
-		name, _, _ := strings.Cut(variable, "=")
+		name, value, _ := strings.Cut(variable, "=")
 		switch strings.ToUpper(name) {
 		case "PATH", "LANG", "SSL_CERT_FILE", "SSL_CERT_DIR", "PIP_CERT":
-			env = append(env, variable)
+			env[name] = value
 		default:
 			if !isolated && (name == "HOME" || strings.HasPrefix(name, "UV_") || strings.HasPrefix(name, "PIP_")) {
-				env = append(env, variable)
+				env[name] = value
 			}
 		}
-	}
-	if isolated {
-		env = append(env, "HOME=/tmp")
 	}
 	return env
 }

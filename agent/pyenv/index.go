@@ -6,11 +6,10 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"hash/fnv"
+	"maps"
 	"net"
 	"net/http"
 	"net/url"
-	"strconv"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/helper"
@@ -28,50 +27,82 @@ func ParseIndex(text string) (*url.URL, error) {
 	return u, nil
 }
 
-// serveIndex returns the URL under which a step uses an index, until stop is called.
-//
-// An installation runs code of the tenant's choice, so it must not see the operator's credentials. It gets a proxy on
-// its loopback interface instead, and a password that is valid only for that proxy.
-func (in *Installer) serveIndex(ctx context.Context) (address string, stop func(), _ error) {
-	if in.Index.User == nil {
-		return in.Index.String(), func() {}, nil
+// indexName identifies the index without its credentials.
+func (s Sources) indexName() string {
+	if s.Index == nil {
+		return ""
 	}
-	listener, err := in.listen()
-	if err != nil {
-		return "", nil, fmt.Errorf("listen for calls to the package index: %w", err)
+	return s.Index.Host + s.Index.Path
+}
+
+// NeedsProxy reports whether the index has credentials. A tenant's code must not see those. It gets a proxy on its
+// loopback interface instead, and a password that is valid only for that proxy.
+func (s Sources) NeedsProxy() bool { return s.Index != nil && s.Index.User != nil }
+
+// IndexVariables returns the variables that point pip and uv at the index. If that needs a proxy, they get its address
+// and secret.
+func (s Sources) IndexVariables(proxy, secret string) map[string]string {
+	if s.Index == nil {
+		return nil
 	}
+	u := s.Index
+	if s.NeedsProxy() {
+		u = &url.URL{
+			Scheme: "http", User: url.UserPassword("rxvision", secret), Host: proxy, Path: u.Path, RawPath: u.RawPath,
+		}
+	}
+
+	vars := map[string]string{"UV_DEFAULT_INDEX": u.String(), "PIP_INDEX_URL": u.String()}
+	if s.Index.Scheme == "http" { // pip would ignore it
+		vars["PIP_TRUSTED_HOST"] = s.Index.Host
+	}
+	return vars
+}
+
+// A HelperStarter starts a helper that gets its connections from a transport.
+type HelperStarter func(*http.Transport) (*helper.Helper, error)
+
+// ServeIndex starts the proxy of the index, which runs until its helper is closed. It closes the listener.
+func (s Sources) ServeIndex(
+	ctx context.Context, listener net.Listener, secret string, start HelperStarter,
+) (*helper.Helper, error) {
 	defer listener.Close()
 	socket, err := helper.AttachSocket(listener)
 	if err != nil {
-		return "", nil, err
+		return nil, err
 	}
 	defer socket.Close()
 
-	h, err := in.StartHelper(onlyTo(in.Index))
+	h, err := start(onlyTo(s.Index))
 	if err != nil {
-		return "", nil, err
+		return nil, err
 	}
-	index := helper.Index{URL: in.Index.String(), Secret: rand.Text(), Attached: socket}
+	index := helper.Index{URL: s.Index.String(), Secret: secret, Attached: socket}
 	if _, err := helper.ServeIndex.Call(ctx, h.Conn, index); err != nil {
 		h.Close()
-		return "", nil, err
+		return nil, err
 	}
-	local := url.URL{
-		Scheme: "http", User: url.UserPassword("rxvision", index.Secret), Host: listener.Addr().String(),
-		Path: in.Index.Path, RawPath: in.Index.RawPath,
-	}
-	return local.String(), h.Close, nil
+	return h, nil
 }
 
-// listen opens the port of the proxy. The cache of uv is by URL, so a tenant keeps its port if that is free.
-func (in *Installer) listen() (net.Listener, error) {
-	const firstPort, ports = 61000, 4000
-	sum := fnv.New32a()
-	sum.Write([]byte(in.Tenant))
-	if l, err := in.Listen("127.0.0.1:" + strconv.Itoa(firstPort+int(sum.Sum32()%ports))); err == nil {
-		return l, nil
+// addIndex adds the variables with which a step uses the index, until stop is called.
+func (in *Installer) addIndex(ctx context.Context, vars map[string]string) (stop func(), _ error) {
+	if !in.NeedsProxy() {
+		maps.Copy(vars, in.IndexVariables("", ""))
+		return func() {}, nil
 	}
-	return in.Listen("127.0.0.1:0")
+	listener, err := in.Listen("127.0.0.1:0")
+	if err != nil {
+		return nil, fmt.Errorf("listen for calls to the package index: %w", err)
+	}
+	secret := rand.Text()
+	maps.Copy(vars, in.IndexVariables(listener.Addr().String(), secret))
+
+	proxy, err := in.ServeIndex(ctx, listener, secret, in.StartHelper)
+	if err != nil {
+		return nil, err
+	}
+	return proxy.Close, nil
 }
 
 // onlyTo returns a transport that connects to an index, or to the agent's proxy for it, whatever address it is given.

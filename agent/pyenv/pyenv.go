@@ -1,345 +1,253 @@
-// Package pyenv installs the Python packages of a task with uv, and keeps the environments for the task's tenant.
-//
-// It takes two steps. Resolving turns a project's requirements into pins, which are exact versions. The task keeps them
-// with its files. Installing turns the requirements and the pins into an environment, which is named after both. A
-// helper reads the project's files, and another one talks to the index.
+// Package pyenv installs the Python environment of a task with uv and micromamba, and caches it for the task's tenant.
+// DESIGN.md explains its steps, and why a tenant's tasks can share their results.
 package pyenv
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
-	_ "embed"
+	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
+	"maps"
 	"net"
-	"net/http"
 	"net/url"
 	"os"
-	"path/filepath"
-	"sync"
-	"time"
+	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/helper"
-	"github.com/rxvision/rxvision/internal/sleep"
-	"github.com/rxvision/rxvision/internal/taskfs"
+	"github.com/rxvision/rxvision/cluster"
 )
 
-//go:embed install.sh
-var script []byte
+// MountEnv is where an isolated task and its installation see the environment.
+const MountEnv = "/rx-python"
 
-// Where an isolated task and its installation see their directories.
-const (
-	MountEnv   = "/rx-python"
-	mountTools = "/rx-uv"
-	mountWork  = "/rx-project"
-)
-
-const (
-	scriptName = ".rx-install.sh"
-	lockFile   = "uv.lock"
-	// pinsLifetime is how long new runs reuse pins without asking the index.
-	pinsLifetime = 24 * time.Hour
-	// stepTimeout limits one call of uv, which may compile packages.
-	stepTimeout = 2 * time.Hour
-	// measureInterval is the least pause between two measurements of an installation's files.
-	measureInterval = 5 * time.Second
-)
-
-// A Step is a call of the script that installs.
-type Step struct {
-	Args []string
-	Env  []string
-	Dir  string
-	// Mounts holds the directories that the step must be able to write, by the path at which it must see them.
-	Mounts map[string]string
+// Sources holds the operator's settings for where packages come from.
+type Sources struct {
+	Index    *url.URL // nil means PyPI
+	Channels []string // of conda, as names or URLs; nil means conda-forge
 }
 
-// An Installer provides the environment of one task.
+// An Installer provides the environment of one task. Call Close afterward.
 type Installer struct {
+	Sources
 	Cache   *dircache.Cache
 	Tenant  string
-	File    string // of requirements, in the working directory
-	Project helper.Project
-	Index   *url.URL // nil means that of the project, or PyPI
-	Scratch string   // a directory that the installer may replace; no task may have access to its parent
+	Request cluster.PythonRequest
+	// Fresh forbids the reuse of another run's versions. Several nodes then agree, because each asks the index.
+	Fresh bool
 
-	Isolated bool // the steps and the task have mounts of their own
-	UID, GID int  // of the steps; -1 means the caller's
+	Isolated bool   // the steps and the task have mounts of their own
+	UID, GID int    // of the steps; -1 means the caller's
+	WorkDir  string // as the task sees it
+	Workers  int    // processes that a step may run at a time
+	CUDA     string // the newest version that the node's driver supports, or ""
 
 	// Reader returns the helper that has the task's working directory.
 	Reader func(context.Context) (*helper.Helper, error)
-	// StartHelper starts another helper for the task, with connections from a transport.
-	StartHelper func(*http.Transport) (*helper.Helper, error)
-	// Run runs a step in the task's sandbox, with its output in the task's log.
-	Run func(context.Context, Step) error
+	// StartHelper starts another helper for the task.
+	StartHelper HelperStarter
+	// Run runs a step in the task's sandbox, with its output in the task's log. If the step has failed, it returns the
+	// exit code with the error.
+	Run func(context.Context, Step) (code int, _ error)
 	// Listen listens on a TCP address in the network of the steps.
 	Listen func(address string) (net.Listener, error)
 	// Notice reports progress to the user.
 	Notice func(text string)
+
+	project helper.Project
+	uv      *dircache.Entry
+	base    result            // Python, with the conda packages
+	used    []*dircache.Entry // until Close
 }
 
-// Pins returns the versions to install. Those of an earlier attempt stay, if they belong to the same requirements. With
-// fresh, other pins always come from the index, so that several nodes agree on them.
-func (in *Installer) Pins(ctx context.Context, fresh bool) ([]byte, error) {
-	if in.Project.Pinned {
-		return in.Project.Data, nil
+// A result is an entry of the cache, with the report of the step that has filled it.
+type result struct {
+	*dircache.Entry
+	helper.Report
+}
+
+// An Environment is ready for a task. No task may write to its directory.
+type Environment struct {
+	Dir     string
+	Entries []string          // the names of the cache's entries that must stay while the task runs
+	Notes   map[string][]byte // the files for the task's next attempt, by name
+
+	Variables  map[string]string // that its conda packages need
+	Conda      bool              // it is not a virtual environment
+	ImportsOwn bool              // the project is not installed, so its modules must be on PYTHONPATH
+
+	built bool // the step "build" has run
+}
+
+// Close lets the cache evict what the installer has used.
+func (in *Installer) Close() {
+	for _, e := range slices.Backward(in.used) {
+		e.Release()
 	}
-	kept := in.Cache.Use(in.Tenant, "pins-"+in.digest(nil))
-	defer kept.Release()
-	unlock, err := kept.Lock(ctx, func() {})
+}
+
+// ReadProject reads the task's code, and reports whether it has a Python module. It must precede Install.
+func (in *Installer) ReadProject(ctx context.Context) (hasPython bool, _ error) {
+	out, err := ask(ctx, in, helper.ReadProject, in.Request)
 	if err != nil {
+		return false, err
+	}
+	err = json.Unmarshal(out.Data, &in.project)
+	return in.project.HasPython, err
+}
+
+// Install returns the environment, and installs what the node lacks. What the project's build has written among the
+// sources is added to the working directory. An error with cluster.CodeInvalid is permanent.
+func (in *Installer) Install(ctx context.Context) (_ *Environment, err error) {
+	if in.uv, err = in.getUV(ctx); err != nil {
 		return nil, err
 	}
-	defer unlock()
-	path := kept.Note(helper.PinsFile)
-	if info, err := os.Stat(path); err == nil && kept.Ready() && !fresh && time.Since(info.ModTime()) < pinsLifetime {
-		return os.ReadFile(path)
-	}
-
-	in.Notice("Resolving the packages of " + in.File)
-	pins, err := in.step(ctx, "resolve", nil, nil)
-	if err != nil {
-		return nil, fmt.Errorf("cannot resolve the packages of %s: %w", in.File, err)
-	}
-	if err := errors.Join(kept.Reset(0o700), os.WriteFile(path, pins, 0o600)); err != nil {
+	if in.base, err = in.getBase(ctx); err != nil {
 		return nil, err
 	}
-	return pins, errors.Join(kept.Resize(int64(len(pins)), 0), kept.Commit())
-}
-
-// digest returns a text that is equal for installations with equal results.
-func (in *Installer) digest(pins []byte) string {
-	index := ""
-	if in.Index != nil {
-		index = in.Index.Host + in.Index.Path
+	resolved, err := in.resolve(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("cannot resolve %s: %w", in.subject(), err)
 	}
-	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q %q %t", in.Project.Digest, pins, index, in.Isolated))
-	return fmt.Sprintf("%x", sum[:16])
-}
+	installed, err := in.assemble(ctx, resolved)
+	if err != nil {
+		return nil, fmt.Errorf("cannot install %s: %w", in.subject(), err)
+	}
 
-// Environment returns the environment with the given pins, and installs it if the node lacks it. The caller must
-// release it.
-func (in *Installer) Environment(ctx context.Context, pins []byte) (_ *dircache.Entry, err error) {
-	env := in.Cache.Use(in.Tenant, "python-"+in.digest(pins))
-	defer func() {
-		if err != nil {
-			env.Release()
+	env := in.describe(resolved, installed)
+	if env.built {
+		if _, err := askAbout(ctx, in, helper.AddBuilt, installed.Note(builtDir), in.asProjectDir); err != nil {
+			return nil, fmt.Errorf("cannot add the files of the project's build: %w", err)
 		}
-	}()
-	unlock, err := env.Lock(ctx, func() { in.Notice("Waiting for another task that installs the same packages") })
-	if err != nil {
-		return nil, err
 	}
-	defer unlock()
-	if _, err := os.Stat(filepath.Join(env.Dir(), "bin/python")); err == nil && env.Ready() { // Python may have gone
-		return env, nil
+	if installed.Plan.OwnFailed {
+		in.Notice("Warning: the project itself could not be installed, so its commands and extensions are missing. " +
+			"To see why, or to install it in another way: --setup 'pip install -e .'")
 	}
-
-	in.Notice("Installing the packages of " + in.File)
-	if err := errors.Join(env.Reset(0o755), os.Chown(env.Dir(), in.UID, in.GID)); err != nil {
-		return nil, err
-	}
-	step := "install"
-	if in.File == lockFile {
-		step = "sync"
-	}
-	if _, err = in.step(ctx, step, pins, env); err == nil {
-		err = env.Measure(ctx)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("cannot install the packages of %s: %w", in.File, err)
-	}
-	if !in.Isolated {
-		makeReadOnly(env.Dir())
-	}
-	return env, env.Commit()
+	in.Notice(fmt.Sprintf("Using Python %s with %s", in.base.Version, in.subject()))
+	return env, nil
 }
 
-// makeReadOnly guards an environment against accidents, where no mount can guard it against a task.
-func makeReadOnly(dir string) {
-	_ = filepath.WalkDir(dir, func(name string, e fs.DirEntry, err error) error {
-		if err != nil || e.Type() == fs.ModeSymlink {
-			return nil
-		}
-		if info, err := e.Info(); err == nil {
-			_ = os.Chmod(name, info.Mode().Perm()&^0o222) // the environment works either way
-		}
-		return nil
+// subject names what is installed, for messages.
+func (in *Installer) subject() string {
+	return "the packages of " + cmp.Or(in.Request.File, "the run")
+}
+
+func (in *Installer) describe(resolved helper.Report, installed result) *Environment {
+	_, err := os.Stat(installed.Note(builtDir))
+	env := &Environment{
+		Dir: installed.Dir(), Entries: []string{installed.Name(), in.base.Name()}, built: err == nil,
+		Variables: in.condaVariables(), Conda: len(in.base.Conda) > 0,
+		Notes: map[string][]byte{helper.PinsNote: note("# The versions of this run.", pinsOf(resolved))},
+	}
+	isProject := in.project.Own != "" || in.project.ListsDependencies || in.format().IsLock()
+	installedByLock := in.format() == cluster.FormatUVLock && in.project.Own == helper.OwnOptional && env.built
+	env.ImportsOwn = isProject && !installed.Plan.Own && !installedByLock
+
+	if conda := in.project.Conda; conda != nil {
+		env.Notes[helper.CondaNote] = note(conda.Header, in.base.Conda)
+	}
+	return env
+}
+
+// condaVariables returns what `conda activate` would set, apart from the paths of the environment.
+func (in *Installer) condaVariables() map[string]string {
+	vars := map[string]string{}
+	maps.Copy(vars, in.base.Variables)
+	if conda := in.project.Conda; conda != nil {
+		maps.Copy(vars, conda.Variables)
+	}
+	return vars
+}
+
+func (in *Installer) format() cluster.PythonFormat { return cluster.PythonFormatOf(in.Request.File) }
+
+func note(header string, lines []string) []byte {
+	return []byte(strings.Join(slices.Concat([]string{header}, lines), "\n") + "\n")
+}
+
+// Clone fills a new directory with links to an environment, for a task without mounts. The task may then install
+// packages there.
+func (in *Installer) Clone(ctx context.Context, env *Environment, dir string) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	if err := linkTree(ctx, env.Dir, dir); err != nil || !env.built {
+		return err
+	}
+
+	s, err := in.newScratch(ctx)
+	if err != nil {
+		return err
+	}
+	defer s.close()
+	s.env = dir
+	return s.runPython(ctx, "relocate", job{Root: in.WorkDir})
+}
+
+// Torch describes the PyTorch of an environment.
+func (in *Installer) Torch(ctx context.Context, env *Environment) (helper.Torch, error) {
+	return askAbout(ctx, in, helper.ReadTorch, env.Dir, func(dir helper.Attached) helper.SitePackages {
+		return helper.SitePackages{Path: in.base.Site, Attached: dir}
 	})
 }
 
-// step runs the script, and returns the pins that it leaves. The environment may be nil.
-func (in *Installer) step(ctx context.Context, name string, pins []byte, env *dircache.Entry) ([]byte, error) {
-	tools := in.Cache.Use(in.Tenant, fmt.Sprintf("uv-%t", in.Isolated))
-	defer tools.Release()
-	unlock, err := tools.Lock(ctx, func() { in.Notice("Waiting for another installation of the namespace") })
-	if err != nil {
-		return nil, err
-	}
-	defer unlock()
-	if err := in.handOver(ctx, tools); err != nil {
-		return nil, err
-	}
-	defer in.Cache.DiscardTree(in.Scratch)
-	args, err := in.prepare(ctx, name, pins)
-	if err != nil {
-		return nil, err
-	}
-
-	s := Step{Args: append([]string{scriptName, name}, args...), Mounts: map[string]string{}}
-	seenAs := func(target, dir string) string {
-		if !in.Isolated {
-			return dir
-		}
-		s.Mounts[target] = dir
-		return target
-	}
-	s.Dir = seenAs(mountWork, in.Scratch)
-	s.Env = []string{"RX_TOOLS=" + seenAs(mountTools, tools.Dir()), "TMPDIR=" + s.Dir + "/.rx-tmp"}
-	if env != nil {
-		s.Env = append(s.Env, "RX_ENV="+seenAs(MountEnv, env.Dir()))
-	}
-	if in.Index != nil {
-		address, stop, err := in.serveIndex(ctx)
-		if err != nil {
-			return nil, err
-		}
-		defer stop()
-		s.Env = append(s.Env, "UV_DEFAULT_INDEX="+address, "PIP_INDEX_URL="+address)
-		if in.Index.Scheme == "http" { // pip would ignore it
-			s.Env = append(s.Env, "PIP_TRUSTED_HOST="+in.Index.Host)
-		}
-	}
-
-	err = in.runWithinLimits(ctx, s, tools, env)
-	if ctx.Err() != nil { // a stop keeps the cache, unless it would have to wait for the measurement
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), time.Second)
-		defer cancel()
-	}
-	if tools.Measure(ctx) != nil {
-		tools.Discard() // it is only a cache of downloads
-	}
-	if err != nil || name != "resolve" {
-		return nil, err
-	}
-	resolved, err := withScratch(ctx, in, helper.ReadPins, name)
-	return resolved.Data, err
+// use returns the entry for what the parts identify. It stays in the cache until Close.
+func (in *Installer) use(kind string, parts ...any) *dircache.Entry {
+	text, _ := json.Marshal(append(parts, in.Isolated, cacheFormat)) // they hold only plain data
+	e := in.Cache.Use(in.Tenant, fmt.Sprintf("%s-%.16x", kind, sha256.Sum256(text)))
+	in.used = append(in.used, e)
+	return e
 }
 
-// handOver transfers uv's cache to the user of the steps. Each allocation has its own.
-func (in *Installer) handOver(ctx context.Context, tools *dircache.Entry) error {
-	if !tools.Ready() {
-		if err := errors.Join(tools.Reset(0o700), tools.Commit()); err != nil {
-			return err
-		}
+func (in *Installer) waiting() { in.Notice("Waiting for another task that installs the same packages") }
+
+const reportNote = "report.json"
+
+// load returns a ready entry with its report.
+func load(e *dircache.Entry) (result, error) {
+	r := result{Entry: e}
+	text, err := os.ReadFile(e.Note(reportNote))
+	if errors.Is(err, os.ErrNotExist) { // it has needed no step
+		return r, nil
 	}
-	dir, err := taskfs.Open(tools.Dir())
 	if err != nil {
-		return err
+		return r, err
 	}
-	defer dir.Close()
-	previous, _, err := dir.Owner()
-	if err != nil || in.UID < 0 || previous == in.UID {
-		return err
-	}
-	if err := dir.Chown(ctx, previous, func(int, int) (int, int) { return in.UID, in.GID }); err != nil {
-		tools.Discard()
-		return err
-	}
-	return dir.Own(0o700, in.UID, in.GID)
+	err = json.Unmarshal(text, &r.Report)
+	return r, err
 }
 
-// prepare fills the scratch directory, and returns the arguments for uv.
-func (in *Installer) prepare(ctx context.Context, step string, pins []byte) (args []string, _ error) {
-	in.Cache.DiscardTree(in.Scratch) // an earlier agent may have left it
-	if err := os.MkdirAll(in.Scratch, 0o700); err != nil {
-		return nil, err
-	}
-	dir, err := taskfs.Open(in.Scratch)
+// ask calls a method of the project's helper.
+func ask[In, Out any](ctx context.Context, in *Installer, m helper.Method[In, Out], arg In) (out Out, _ error) {
+	h, err := in.Reader(ctx)
 	if err != nil {
-		return nil, err
+		return out, err
 	}
-	defer dir.Close()
-	if err := dir.Own(0o700, in.UID, in.GID); err != nil {
-		return nil, err
-	}
-
-	if args, err = withScratch(ctx, in, helper.CopyProject, step); err != nil {
-		return nil, err
-	}
-	for name, text := range map[string][]byte{scriptName: script, helper.PinsFile: pins} {
-		if err := dir.WriteFile(name, text, 0o644, in.UID, in.GID); err != nil {
-			return nil, err
-		}
-	}
-	return args, dir.Mkdir(".rx-tmp", 0o700, in.UID, in.GID)
+	return m.Call(ctx, h.Conn, arg)
 }
 
-// withScratch calls a method of the project's helper, with the scratch directory attached.
-func withScratch[Out any](
-	ctx context.Context, in *Installer, m helper.Method[helper.ProjectStep, Out], step string,
+// askAbout is like ask, with a directory in the argument.
+func askAbout[In, Out any](
+	ctx context.Context, in *Installer, m helper.Method[In, Out], path string, argument func(helper.Attached) In,
 ) (out Out, _ error) {
 	h, err := in.Reader(ctx)
 	if err != nil {
 		return out, err
 	}
-	scratch, err := h.OpenDir(in.Scratch)
+	dir, err := h.OpenDir(path)
 	if err != nil {
 		return out, err
 	}
-	defer scratch.Close()
-	return m.Call(ctx, h.Conn, helper.ProjectStep{File: in.File, Step: step, UID: in.UID, GID: in.GID, Attached: scratch})
-}
-
-// runWithinLimits runs a step, and stops it if it takes too long, or if its files outgrow the cache.
-func (in *Installer) runWithinLimits(ctx context.Context, s Step, tools, env *dircache.Entry) error {
-	var watcher sync.WaitGroup
-	defer watcher.Wait()
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	ctx, stop := context.WithTimeoutCause(ctx, stepTimeout, fmt.Errorf("uv has not finished after %v", stepTimeout))
-	defer stop()
-
-	scratch := in.Cache.Use(in.Tenant, "building") // accounts for the scratch directory; the lock of tools guards it
-	defer scratch.Release()
-	if err := scratch.Reset(0o700); err != nil {
-		return err
-	}
-	watcher.Go(func() {
-		for pause := measureInterval; sleep.For(ctx, pause); {
-			start := time.Now()
-			err := errors.Join(tools.Measure(ctx), scratch.Resize(usage(ctx, in.Scratch), 0))
-			if env != nil {
-				err = errors.Join(err, env.Measure(ctx))
-			}
-			if errors.Is(err, dircache.ErrFull) {
-				cancel(fmt.Errorf("the installation %w", err))
-			}
-			pause = max(measureInterval, 10*time.Since(start))
-		}
-	})
-	err := in.Run(ctx, s)
-	if err != nil && ctx.Err() != nil {
-		err = context.Cause(ctx)
-	}
-	cancel(nil)
-	watcher.Wait()
-	return err
-}
-
-// usage returns the bytes that a directory takes, as far as they can be measured.
-func usage(ctx context.Context, path string) int64 {
-	dir, err := taskfs.Open(path)
-	if err != nil {
-		return 0
-	}
 	defer dir.Close()
-	bytes, _ := dir.Usage(ctx) // files may vanish during the walk
-	return bytes
+	return m.Call(ctx, h.Conn, argument(dir))
 }
 
-// ExitUnsatisfiable is the exit code of a Step that has found no versions for the requirements.
-const ExitUnsatisfiable = 65
+func (in *Installer) asProjectDir(dir helper.Attached) helper.ProjectDir {
+	return helper.ProjectDir{UID: in.UID, GID: in.GID, Attached: dir}
+}
+
+func asIs(dir helper.Attached) helper.Attached { return dir }

@@ -11,7 +11,6 @@ import (
 	"sync"
 
 	"github.com/rxvision/rxvision/agent/helper"
-	"github.com/rxvision/rxvision/agent/unprivileged/pyproject"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/proc"
@@ -39,9 +38,7 @@ func offerWorkDir(a *agent, boot string) {
 		helper.Sync.Handle(a.Conn, w.sync)
 		helper.AwaitPause.Handle(a.Conn, w.awaitPause)
 		helper.Finish.Handle(a.Conn, w.finish)
-		helper.ReadProject.Handle(a.Conn, w.readProject)
-		helper.CopyProject.Handle(a.Conn, w.copyProject)
-		helper.ReadPins.Handle(a.Conn, w.readPins)
+		offerProject(w)
 		return helper.None{}, nil
 	})
 }
@@ -155,37 +152,4 @@ func (w *workDir) announced(in helper.Announcement) (none checkpoint.Announcemen
 		return none
 	}
 	return checkpoint.Announcement{Path: name, Step: c.Step, At: in.Modified}
-}
-
-func (w *workDir) readProject(_ context.Context, file string) (helper.Project, error) {
-	p, err := pyproject.Read(w.dir, file)
-	if err != nil {
-		return helper.Project{}, err
-	}
-	out := helper.Project{Digest: p.Digest(), IsPackage: p.IsPackage}
-	earlier, _ := w.dir.ReadFile(path.Join(cluster.NotesDir, helper.PinsNote), pyproject.MaxPins) // a first run has none
-	if p.PinnedBy(earlier) {
-		out.Pinned = true
-		out.Data = earlier
-	}
-	return out, nil
-}
-
-func (w *workDir) copyProject(_ context.Context, in helper.ProjectStep) ([]string, error) {
-	defer in.Close()
-	p, err := pyproject.Read(w.dir, in.File)
-	if err != nil {
-		return nil, err
-	}
-	return p.Copy(in.Step, taskfs.FromFile(in.Files[0]), in.UID, in.GID)
-}
-
-func (w *workDir) readPins(_ context.Context, in helper.ProjectStep) (helper.Attached, error) {
-	defer in.Close()
-	p, err := pyproject.Read(w.dir, in.File)
-	if err != nil {
-		return helper.Attached{}, err
-	}
-	resolved, err := taskfs.FromFile(in.Files[0]).ReadFile(helper.PinsFile, pyproject.MaxPins)
-	return helper.Attached{Data: p.Pins(resolved)}, err
 }

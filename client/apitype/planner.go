@@ -62,6 +62,12 @@ type RunRequest struct {
 
 	Mounts []Mount `json:",omitempty"`
 
+	Python      string   `json:",omitempty"` // a version or a range, such as "3.10"; default: the project's
+	Extras      []string `json:",omitempty"` // the project's optional dependencies to install
+	With        []string `json:",omitempty"` // further packages, each as in a file of requirements
+	Setup       string   `json:",omitempty"` // a shell command that ends the installation; its result is cached
+	CPUFallback bool     `json:",omitempty"` // a run with GPUs may have a PyTorch that cannot use them
+
 	Sweep    []string `json:",omitempty"` // values for {NAME} in the command, each as NAME=A,B,C or NAME=1..5
 	Parallel int      `json:",omitempty"` // items of the sweep that run at a time; default: all
 

@@ -90,7 +90,9 @@ func jobNeedsFifthRules(j *cluster.Job) bool {
 	if j == nil {
 		return false
 	}
-	isNew := func(g *cluster.TaskGroup) bool { return g.TunesRestore() || g.SelectsData() || g.PlacesFolders() }
+	isNew := func(g *cluster.TaskGroup) bool {
+		return g.TunesRestore() || g.SelectsData() || g.PlacesFolders() || g.TunesPython()
+	}
 	return j.Request != "" || j.Output != nil || slices.ContainsFunc(j.TaskGroups, isNew)
 }
 

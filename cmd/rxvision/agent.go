@@ -213,6 +213,8 @@ func (a *agentFlags) addStorageFlags(f *pflag.FlagSet) {
 			"the disk, at least 32 GiB; with --reserve-disk, half of that, at most 32 GiB)")
 	f.StringVar(&a.pythonIndex, "python-index", "",
 		"URL of the index for the Python packages of runs; give one with a password in a file or a variable (default: PyPI)")
+	f.StringSliceVar(&c.Python.Channels, "conda-channel", nil,
+		"names or URLs of the channels for environment.yml and for other versions of Python (default: conda-forge)")
 	f.StringVar(&c.HomeDir, "home-dir", "", `directory of the working directories of raw_exec runs, for "rxvision dev"`)
 	_ = f.MarkHidden("home-dir") // cannot fail: the flag exists
 	f.Int64Var(&c.ArtifactLimits.MaxBytes, "artifact-max-bytes", artifact.DefaultMaxBytes,
@@ -259,7 +261,10 @@ func (a *agentFlags) parse() error {
 	c.Volumes, err = volume.ParseConfig(a.volumes, a.volumePaths)
 	errs = append(errs, err)
 
-	if c.PythonIndex, err = pyenv.ParseIndex(a.pythonIndex); err != nil {
+	if err := pyenv.CheckChannels(c.Python.Channels); err != nil {
+		errs = append(errs, fmt.Errorf("--conda-channel: %w", err))
+	}
+	if c.Python.Index, err = pyenv.ParseIndex(a.pythonIndex); err != nil {
 		errs = append(errs, fmt.Errorf("--python-index: %w", err))
 	}
 

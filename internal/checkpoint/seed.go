@@ -6,8 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"path"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -29,6 +31,7 @@ func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 	if w.SeedFile == nil {
 		return nil
 	}
+	given := seed{}
 	var files []tree.StoredFile
 	if w.Code != "" {
 		code, err := tree.ReadInput(ctx, w.Servers, w.Code)
@@ -38,6 +41,11 @@ func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 		if size := code.Size(); size > w.MaxBytes {
 			return cluster.Errorf(cluster.CodeInvalid,
 				"the code has %d MiB, but ephemeral_disk is %d MiB: raise its size", size>>20, w.MaxBytes>>20)
+		}
+		for _, f := range code.Files {
+			if info, err := w.dir.Lstat(f.Path); err == nil && !f.Dir && !info.IsDir() {
+				given[f.Path] = restoredVersion
+			}
 		}
 		if code.Files, err = w.makeRoom(code.Files); err != nil {
 			return err
@@ -55,17 +63,61 @@ func (w *Writer) plant(ctx context.Context, to tree.Target) error {
 		files = append(files, added...)
 	}
 
-	w.seed = seed{}
+	return w.recordSeed(given, files)
+}
+
+// restoredVersion is the version in a seed of a file of the code that the task has changed. No file has it.
+const restoredVersion = "restored"
+
+// CodeFiles returns the paths of the code's files and links, sorted.
+func (w *Writer) CodeFiles() (names []string) {
+	for name, version := range w.seed {
+		if _, isLink := w.Links[name]; version != "" && !isLink {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// AddCode has a function write further files that count as code, before the task starts. It leaves out the paths that
+// were restored, and those in the place of a link.
+func (w *Writer) AddCode(names []string, write func(names []string) error) error {
+	names = slices.DeleteFunc(names, func(name string) bool {
+		for link := range w.Links {
+			if strings.HasPrefix(name+"/", link+"/") {
+				return true
+			}
+		}
+		info, err := w.dir.Lstat(name)
+		return tree.IsNote(name) || (err == nil && w.seed[name] != tree.StatOf(info).Version())
+	})
+	if err := write(names); err != nil || len(names) == 0 {
+		return err
+	}
+
+	var files []tree.StoredFile
+	for _, name := range names {
+		for at := name; at != "."; at = path.Dir(at) {
+			files = append(files, tree.StoredFile{File: tree.File{Path: at, Dir: at != name}})
+		}
+	}
+	return w.recordSeed(maps.Clone(w.seed), files)
+}
+
+// recordSeed adds the current versions of files to a seed, and makes that the Writer's.
+func (w *Writer) recordSeed(given seed, files []tree.StoredFile) error {
 	for _, f := range files {
-		w.seed[f.Path] = ""
+		given[f.Path] = ""
 		if !f.Dir {
 			info, err := w.dir.Lstat(f.Path)
 			if err != nil {
 				return err
 			}
-			w.seed[f.Path] = tree.StatOf(info).Version()
+			given[f.Path] = tree.StatOf(info).Version()
 		}
 	}
+	w.seed = given
 	text, _ := json.Marshal(w.seed) // cannot fail for strings
 	if err := w.SeedFile.Truncate(0); err != nil {
 		return err

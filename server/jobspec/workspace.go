@@ -1,8 +1,6 @@
 package jobspec
 
 import (
-	"io/fs"
-	"path"
 	"slices"
 	"strings"
 
@@ -21,6 +19,7 @@ func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace 
 		}
 		used = used || has
 	}
+	c.checkPython(g, at)
 	if !used {
 		return nil
 	}
@@ -36,16 +35,6 @@ func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace 
 	}
 	if w.Resume != "" && !isTree(w.Resume, cluster.LocationJob) {
 		c.errorf(join(at, cluster.MetaResume), "%s is neither job/ID nor job/ID/GROUP", quote(w.Resume))
-	}
-
-	projectFile := w.Python == "pyproject.toml" || w.Python == "uv.lock"
-	switch extension := path.Ext(w.Python); {
-	case w.Python == "":
-	case w.Code == "":
-		c.errorf(join(at, cluster.MetaPython), "needs %s, which has the file", cluster.MetaCode)
-	case !fs.ValidPath(w.Python) || (!projectFile && extension != ".txt" && extension != ".in"):
-		c.errorf(join(at, cluster.MetaPython), "%s is not pyproject.toml, uv.lock or a relative path such as "+
-			"requirements.txt", quote(w.Python))
 	}
 	return w
 }
@@ -118,9 +107,10 @@ func (c *checker) checkWorkspaceTask(g *cluster.TaskGroup, at string) {
 	}
 	// An installation runs the tenant's code. Tying it to these drivers subjects it to the namespace's capabilities.
 	installs := t.Driver == DriverExec || t.Driver == DriverRawExec
-	if g.Workspace.Python != "" && isContainerDriver(t.Driver) {
+	hasPackages := g.PythonRequest().Installs()
+	if hasPackages && isContainerDriver(t.Driver) {
 		c.errorf(join(at, cluster.MetaPython), "does not apply to containers: install the packages in the image")
-	} else if g.Workspace.Python != "" && !installs {
+	} else if hasPackages && !installs {
 		c.errorf(join(at, cluster.MetaPython), "installing packages runs commands, but task %s has the %s driver: use exec",
 			quote(t.Name), t.Driver)
 	}

@@ -333,7 +333,9 @@ var flagOfField = map[string]string{
 	"id": "--name", "name": "--name", "priority": "--priority", "node_pool": "--node-pool", "count": "--nodes",
 	"image": "--image", "env": "--env", "cpu": "--cpu", "cores": "--cores", "memory": "--memory",
 	cluster.MetaAfter: "--after", cluster.MetaPython: "--requirements", cluster.MetaResume: "--resume",
-	cluster.MetaResumeArgs: "--resume-args", cluster.MetaResumeIf: "--resume-if", cluster.MetaScratch: "--scratch",
+	cluster.MetaPythonVersion: "--python", cluster.MetaPythonExtras: "--extra", cluster.MetaPythonWith: "--with",
+	cluster.MetaPythonSetup: "--setup",
+	cluster.MetaResumeArgs:  "--resume-args", cluster.MetaResumeIf: "--resume-if", cluster.MetaScratch: "--scratch",
 	cluster.MetaStuckAfter: "--stuck-after", cluster.MetaMaxParallel: "--parallel",
 	cluster.MetaData: "data", cluster.MetaCode: "code",
 }

@@ -87,6 +87,8 @@ func checkRun(r *apitype.RunRequest) error {
 		return invalid("the command is empty")
 	case r.Image != "" && r.Requirements != "":
 		return invalid("--requirements does not apply to --image: install the packages in the image")
+	case r.Image != "" && (r.Python+r.Setup != "" || len(r.Extras)+len(r.With) > 0):
+		return invalid("--python, --extra, --with and --setup do not apply to --image: install the packages in the image")
 	case r.Parallel < 0 || (r.Parallel > 0 && len(r.Sweep) == 0):
 		return invalid("--parallel needs --sweep, and a positive number")
 	case len(r.Sweep) > maxSweepNames:
@@ -143,6 +145,7 @@ func runGroup(r *apitype.RunRequest, values map[string]string, data string) grou
 	if r.Nodes > 1 || path.Base(r.Command[0]) == "torchrun" { // which also needs a free port on one node
 		g.Meta[cluster.MetaGang] = "true"
 	}
+	addEnvironment(g.Meta, r, fill)
 	if r.StuckAfter > 0 {
 		g.Meta[cluster.MetaStuckAfter] = r.StuckAfter.String()
 	}
@@ -150,6 +153,19 @@ func runGroup(r *apitype.RunRequest, values map[string]string, data string) grou
 		g.Meta[cluster.MetaStuckRestart] = "true"
 	}
 	return g
+}
+
+// addEnvironment adds the keys for a run's Python environment. fill inserts the values of a sweep.
+func addEnvironment(meta map[string]string, r *apitype.RunRequest, fill func(string) string) {
+	meta[cluster.MetaPythonVersion] = fill(r.Python)
+	meta[cluster.MetaPythonExtras] = fill(strings.Join(r.Extras, " "))
+	meta[cluster.MetaPythonSetup] = fill(r.Setup)
+	if len(r.With) > 0 {
+		meta[cluster.MetaPythonWith] = toJSON(mapped(r.With, fill))
+	}
+	if r.CPUFallback {
+		meta[cluster.MetaCPUFallback] = "true"
+	}
 }
 
 var (

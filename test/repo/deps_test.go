@@ -150,7 +150,7 @@ var rules = []rule{
 	}, "it sees the servers through an interface"},
 	{"agent", []string{
 		"artifact", "csi", "discovery", "egress", "files", "gpu", "grant", "hook", "network", "node", "render", "runner",
-		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache", "disk",
+		"source", "spot", "store", "driver", "uplink", "volume", "dataset", "dircache", "disk", "pyenv",
 	}, "it wires its parts together and knows the servers only by their protocol"},
 	{"agent/daemon", []string{"agent", "spot"}, "it connects an agent to its surroundings"},
 

@@ -1,10 +1,11 @@
-// Package pyproject finds the files of a Python project that decide what uv installs.
+// Package pyproject reads a Python project for package pyenv. It decides only which Python and which tool a project
+// needs. What those tools install, and which files they read for that, is observed instead of predicted.
 package pyproject
 
 import (
-	"bytes"
 	"cmp"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"io/fs"
 	"maps"
@@ -13,247 +14,241 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/BurntSushi/toml"
+
 	"github.com/rxvision/rxvision/agent/helper"
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
-// Limits on the files that an installation reads.
+// Limits on files, in bytes.
 const (
-	maxInputBytes = 256 << 20
-	maxInputFiles = 5000
-	maxListBytes  = 16 << 20 // of one file that lists requirements
-	// MaxPins limits the size of pins, in bytes.
-	MaxPins = 1 << 20
+	maxListBytes     = 16 << 20 // requirements and locks
+	maxSettingsBytes = 1 << 20
 )
 
-const (
-	projectFile = "pyproject.toml"
-	lockFile    = "uv.lock"
-)
+const settingsFile = "pyproject.toml"
 
-// A Project holds the files that decide what is installed. The user's own code is not among them, so that editing it
-// needs no new environment.
-type Project struct {
-	file  string
-	files map[string][]byte // by path
-	args  []string          // that name the requirements for uv
-	bytes int64
-
-	// built names the file of a project whose requirements are known only after its build tool has read its source.
-	built string
-	dir   *taskfs.Dir
-
-	// IsPackage is set if uv would also install the project itself. Its modules are imported from its folder instead.
-	IsPackage bool
+// Code is the uploaded part of an untrusted working directory.
+type Code struct {
+	Dir   *taskfs.Dir
+	Files []string // the paths of its files and links, sorted
 }
 
-var (
-	ownFolder = regexp.MustCompile(`(?m)^[ \t]*(?:(?:-e|--editable)[ \t=]*)?\./?(?:\[([\w., -]*)\])?[ \t\r]*(?:#.*)?$`)
-	// Each of these matches a path that a file may name.
-	requirementPath = regexp.MustCompile(
-		`(?m)^[ \t]*(?:(?:-[rcef]|--(?:requirement|constraint|editable|find-links))[ \t=]*|[\w.-]+ *@ *(?:file:)?)?` +
-			`((?:\.\.?/)?\w[^\s;#\[]*)`)
-	tomlPath     = regexp.MustCompile(`\b(?:path|directory|editable) *= *"([^"]+)"`)
-	dynamicNeeds = regexp.MustCompile(`(?m)^dynamic *= *\[[^\]]*["']dependencies["']`)
-	members      = regexp.MustCompile(`(?m)^members *= *\[[^\]]*`)
-	member       = regexp.MustCompile(`["']([^"'*]*)[^"']*["']`)
-	option       = regexp.MustCompile(`^[ \t]*-`)
-)
-
-// Read reads a file of requirements, pyproject.toml or uv.lock from an untrusted directory, together with the
-// local files that it names. The directory must stay open while the project is installed.
-func Read(dir *taskfs.Dir, file string) (*Project, error) {
-	p := &Project{file: file, files: map[string][]byte{}, args: []string{"-r", "./" + file}}
-	if err := p.add(dir, file); err != nil {
-		return nil, fmt.Errorf("read %s: %w", file, err)
-	}
-	for _, name := range []string{".python-version", "uv.toml", projectFile} {
-		if _, err := dir.Lstat(name); err == nil && (name != projectFile || file == lockFile || p.IsPackage) {
-			if err := p.add(dir, name); err != nil {
-				return nil, fmt.Errorf("read %s: %w", name, err)
-			}
-		}
-	}
-
-	p.IsPackage = p.IsPackage || !isRequirements(file)
-
-	own := ownFolder.FindSubmatch(p.files[file])
-	if own != nil && isRequirements(file) && strings.Contains(string(p.files[projectFile]), "[project]") {
-		p.args = append(p.args, "-r", projectFile)
-		for extra := range strings.FieldsFuncSeq(string(own[1]), func(r rune) bool { return r == ',' || r == ' ' }) {
-			p.args = append(p.args, "--extra="+extra)
-		}
-	}
-	if _, err := dir.Lstat("setup.py"); own != nil && err == nil && !slices.Contains(p.args, projectFile) {
-		p.built = "setup.py"
-	}
-	if text := p.files[projectFile]; file != lockFile && p.IsPackage && text != nil && !staticNeeds(text) {
-		p.built = cmp.Or(p.built, projectFile)
-	}
-	if p.built != "" {
-		p.dir = dir
-		p.args = nil // forStep adds the project itself
-		if file != projectFile {
-			p.args = []string{"-r", "./" + file}
-		}
-		for _, name := range []string{"setup.py", "setup.cfg", "requirements.txt"} { // they usually list the requirements
-			if _, err := dir.Lstat(name); err == nil {
-				if err := p.add(dir, name); err != nil {
-					return nil, fmt.Errorf("read %s: %w", name, err)
-				}
-			}
-		}
-	}
-	for name, text := range p.files {
-		if isRequirements(name) {
-			p.files[name] = ownFolder.ReplaceAll(text, nil)
-		}
-	}
-	return p, nil
+func (c Code) has(name string) bool {
+	_, found := slices.BinarySearch(c.Files, name)
+	return found
 }
 
-// staticNeeds reports whether a pyproject.toml lists its requirements in the standard form.
-func staticNeeds(text []byte) bool {
-	return bytes.Contains(text, []byte("[project]")) && !dynamicNeeds.Match(text)
+// settings holds a part of pyproject.toml.
+type settings struct {
+	BuildSystem *struct{} `toml:"build-system"`
+	Project     *struct {
+		Python  string `toml:"requires-python"`
+		Dynamic []string
+		Scripts map[string]any
+	}
+	Groups map[string]any `toml:"dependency-groups"`
+	Tool   struct {
+		UV     struct{ Package *bool }
+		Poetry *struct {
+			PackageMode  *bool `toml:"package-mode"`
+			Dependencies struct{ Python string }
+			Group        map[string]struct{ Optional bool }
+			Dev          map[string]any `toml:"dev-dependencies"`
+		}
+	}
 }
 
-// forStep returns the files and arguments for a step. A project that must be built is resolved with its source,
-// and the pins then stand for its requirements.
-func (p *Project) forStep(step string) (*Project, error) {
-	if p.built == "" {
+// Read describes the project for a request.
+func (c Code) Read(r cluster.PythonRequest) (p helper.Project, err error) {
+	p.HasPython = slices.ContainsFunc(c.Files, isModule)
+	var list []byte
+	var s settings
+	if r.File != "" {
+		if list, err = c.Dir.ReadFile(r.File, maxListBytes); err != nil {
+			return p, err
+		}
+		if s, err = c.readSettings(); err != nil {
+			return p, err
+		}
+		if err := c.readPackage(&p, r, s); err != nil {
+			return p, err
+		}
+	}
+
+	p.Digest = c.digestNames(list)
+	p.Pins = slices.DeleteFunc(c.readNote(helper.PinsNote), func(line string) bool { return !pin.MatchString(line) })
+	if cluster.PythonFormatOf(r.File) == cluster.FormatConda {
+		if err := c.readConda(&p, list, r.Version); err != nil {
+			return p, fmt.Errorf("%s: %w", r.File, err)
+		}
 		return p, nil
 	}
-	whole := *p
-	if step != "resolve" {
-		whole.args = append(slices.Clone(p.args), "-r", helper.PinsFile)
-		return &whole, nil
-	}
-	whole.args = append(slices.Clone(p.args), "-r", p.built)
-	whole.files = map[string][]byte{}
-	if err := whole.readFolder(p.dir, "."); err != nil {
-		return nil, fmt.Errorf("read the project for %s: %w; list its packages in a requirements file", p.built, err)
-	}
-	maps.Copy(whole.files, p.files)
-	return &whole, nil
+	p.Python, err = c.python(r, s, list)
+	return p, err
 }
 
-func isRequirements(name string) bool { return path.Ext(name) == ".txt" || path.Ext(name) == ".in" }
+func (c Code) readSettings() (s settings, _ error) {
+	if !c.has(settingsFile) {
+		return s, nil
+	}
+	text, err := c.Dir.ReadFile(settingsFile, maxSettingsBytes)
+	if err != nil {
+		return s, err
+	}
+	if err := toml.Unmarshal(text, &s); err != nil {
+		return s, fmt.Errorf("%s: %w", settingsFile, err)
+	}
+	return s, nil
+}
 
-// add reads a file, and the files and folders that it names.
-func (p *Project) add(dir *taskfs.Dir, name string) error {
-	if _, known := p.files[name]; known {
+// readPackage decides whether the project itself is installed.
+func (c Code) readPackage(p *helper.Project, r cluster.PythonRequest, s settings) error {
+	format := cluster.PythonFormatOf(r.File)
+	isOff := func(setting *bool) bool { return setting != nil && !*setting }
+	poetry := s.Tool.Poetry
+	optsOut := isOff(s.Tool.UV.Package) || (poetry != nil && isOff(poetry.PackageMode))
+	described := s.Project != nil || poetry != nil || c.has("setup.cfg")
+	hasBuild := c.has("setup.py") || (s.BuildSystem != nil && described)
+	isDynamic := func(field string) bool { return strings.HasSuffix(field, "dependencies") }
+	p.ListsDependencies = r.File == settingsFile && s.Project != nil && !slices.ContainsFunc(s.Project.Dynamic, isDynamic)
+	listsExtras := p.ListsDependencies || format.IsLock()
+
+	switch {
+	case optsOut, !hasBuild && s.Project == nil:
+		p.Own = ""
+	case format == cluster.FormatPackage && (hasBuild || !p.ListsDependencies), len(r.Extras) > 0 && !listsExtras:
+		p.Own = helper.OwnRequired
+	case hasBuild, len(s.Project.Scripts) > 0:
+		p.Own = helper.OwnOptional
+	default:
+		p.Own = helper.OwnUndeclared
+	}
+	if format == cluster.FormatPoetryLock {
+		p.Groups = poetryGroups(s)
+	}
+
+	switch {
+	case p.Own != "" || listsExtras:
 		return nil
-	}
-	if err := p.read(dir, name, maxListBytes); err != nil {
-		return err
-	}
-	text := string(p.files[name])
-	var named []string
-	if isRequirements(name) {
-		p.IsPackage = p.IsPackage || ownFolder.MatchString(text)
-		for _, m := range requirementPath.FindAllStringSubmatch(text, -1) {
-			// Without an option or a slash, it is a package, even if the project has a folder of that name.
-			if option.MatchString(m[0]) || strings.Contains(m[1], "/") || path.Ext(m[1]) == ".whl" {
-				named = append(named, path.Join(path.Dir(name), m[1]), path.Clean(m[1]))
-			}
-		}
-	} else if name == projectFile || name == lockFile {
-		for _, m := range tomlPath.FindAllStringSubmatch(text, -1) {
-			named = append(named, path.Clean(m[1]))
-		}
-		for _, m := range member.FindAllStringSubmatch(members.FindString(text), -1) { // of a workspace
-			named = append(named, path.Clean(m[1]))
-		}
-	}
-
-	for _, other := range named {
-		info, err := dir.Lstat(other)
-		switch {
-		case err != nil || other == "." || !fs.ValidPath(other): // uv reports the paths that it needs
-			continue
-		case info.IsDir():
-			err = p.readFolder(dir, other)
-		case isRequirements(other):
-			err = p.add(dir, other)
-		case isRequirements(name) || path.Ext(other) == ".whl" || path.Ext(other) == ".gz":
-			err = p.read(dir, other, maxInputBytes)
-		}
-		if err != nil {
-			return err
-		}
+	case format == cluster.FormatPackage && poetry != nil:
+		return errors.New("only Poetry can read the dependencies in this pyproject.toml: run `poetry lock`")
+	case format == cluster.FormatPackage:
+		return fmt.Errorf("%s describes no package: name another file with --requirements", r.File)
+	case len(r.Extras) > 0:
+		return errors.New("--extra needs a pyproject.toml or a setup.py that describes a package")
 	}
 	return nil
 }
 
-func (p *Project) read(dir *taskfs.Dir, name string, limit int64) (err error) {
-	if len(p.files) == maxInputFiles {
-		return fmt.Errorf("its local packages have more than %d files: put them on an index", maxInputFiles)
+// poetryGroups returns the groups that `poetry install` includes. Its export would leave them out.
+func poetryGroups(s settings) []string {
+	names := slices.Collect(maps.Keys(s.Groups))
+	if poetry := s.Tool.Poetry; poetry != nil {
+		names = slices.AppendSeq(names, maps.Keys(poetry.Group))
+		if poetry.Dev != nil {
+			names = append(names, "dev")
+		}
+		names = slices.DeleteFunc(names, func(name string) bool { return poetry.Group[name].Optional })
 	}
-	p.files[name], err = dir.ReadFile(name, min(limit, maxInputBytes-p.bytes))
-	p.bytes += int64(len(p.files[name]))
-	return err
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
-func (p *Project) readFolder(dir *taskfs.Dir, name string) error {
-	sub, err := dir.Sub(name)
-	if err != nil {
-		return err
+// python returns the first range of versions that the request or the project states.
+func (c Code) python(r cluster.PythonRequest, s settings, list []byte) (string, error) {
+	const pinFile = ".python-version"
+	pinned, err := c.Dir.ReadFile(pinFile, maxSettingsBytes)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return "", err
 	}
-	entries, err := sub.ReadDir(maxInputFiles)
-	sub.Close()
-	for _, e := range entries {
-		switch next := path.Join(name, e.Name()); {
-		case err != nil:
-			return err
-		case e.IsDir():
-			err = p.readFolder(dir, next)
-		case e.Mode().IsRegular():
-			err = p.read(dir, next, maxInputBytes)
+	var lock struct {
+		Python string `toml:"requires-python"`
+	}
+	if cluster.PythonFormatOf(r.File) == cluster.FormatPylock {
+		_ = toml.Unmarshal(list, &lock) // uv reports a damaged lock
+	}
+
+	stated := [][2]string{{"--python", r.Version}, {pinFile, cmp.Or(contentLines(pinned)...)}, {r.File, lock.Python}}
+	if s.Project != nil {
+		stated = append(stated, [2]string{settingsFile, s.Project.Python})
+	}
+	if s.Tool.Poetry != nil {
+		stated = append(stated, [2]string{settingsFile, fromPoetry(s.Tool.Poetry.Dependencies.Python)})
+	}
+	for _, pair := range stated {
+		if source, text := pair[0], pair[1]; text != "" {
+			versions, ok := cluster.PythonRange(text)
+			if !ok {
+				return "", fmt.Errorf("%s asks for Python %.50q: choose a version with --python, such as 3.12", source, text)
+			}
+			return versions, nil
 		}
 	}
-	return err
+	return "", nil
 }
 
-// Digest returns a text that changes with the files. Stored pins name it, so its formula must stay.
-func (p *Project) Digest() string {
+var poetryTilde = regexp.MustCompile(`~ *(\d+\.\d+)((?:\.\d+)?)`)
+
+// fromPoetry converts Poetry's own operators in a range of Python 3.
+func fromPoetry(versions string) string {
+	if versions == "*" {
+		return ""
+	}
+	return poetryTilde.ReplaceAllString(strings.ReplaceAll(versions, "^", ">="), ">=$1$2,==$1.*")
+}
+
+// contentLines returns the lines of a text that are neither empty nor comments.
+func contentLines(text []byte) (lines []string) {
+	for line := range strings.Lines(string(text)) {
+		line = strings.TrimSpace(line)
+		if line != "" && line[0] != '#' {
+			lines = append(lines, line)
+		}
+	}
+	return lines
+}
+
+// pin matches the lines that are valid constraints on every node.
+var pin = regexp.MustCompile(`^[\w.-]+(==| @ git\+)\S+$`)
+
+// readNote returns the lines of a note. A first attempt has none.
+func (c Code) readNote(name string) []string {
+	text, _ := c.Dir.ReadFile(path.Join(cluster.NotesDir, name), maxSettingsBytes)
+	return strings.Split(strings.TrimSpace(string(text)), "\n")
+}
+
+func isModule(name string) bool { return path.Ext(name) == ".py" }
+
+// digestNames returns helper.Project.Digest. A build can depend on a file that it does not read, because it exists.
+func (c Code) digestNames(list []byte) string {
 	sum := sha256.New()
-	fmt.Fprintf(sum, "%q []\n", p.args)
-	for _, name := range slices.Sorted(maps.Keys(p.files)) {
-		fmt.Fprintf(sum, "%q %x\n", name, sha256.Sum256(p.files[name]))
-	}
-	return fmt.Sprintf("%x", sum.Sum(nil)[:16])
-}
-
-// pin matches the lines of uv's output that are valid constraints everywhere. It omits local packages.
-var pin = regexp.MustCompile(`(?m)^[\w.-]+(==| @ (git\+|https?:))\S.*\n`)
-
-func (p *Project) pinsHeader() string {
-	return fmt.Sprintf("# The versions of this run, for %s with the digest %s.\n", p.file, p.Digest())
-}
-
-// Pins returns the versions in the output of "uv pip compile", marked as those of this project.
-func (p *Project) Pins(resolved []byte) []byte {
-	return append([]byte(p.pinsHeader()), bytes.Join(pin.FindAll(resolved, -1), nil)...)
-}
-
-// PinnedBy reports whether an earlier result of Pins still applies, or the project needs none.
-func (p *Project) PinnedBy(pins []byte) bool {
-	return p.file == lockFile || bytes.HasPrefix(pins, []byte(p.pinsHeader()))
-}
-
-// Copy copies the files that a step of the installation needs into a directory. It returns the arguments for uv.
-func (p *Project) Copy(step string, to *taskfs.Dir, uid, gid int) (args []string, _ error) {
-	needed, err := p.forStep(step)
-	if err != nil {
-		return nil, err
-	}
-	for name, text := range needed.files {
-		if err := to.Mkdir(path.Dir(name), 0o755, uid, gid); err != nil {
-			return nil, err
-		}
-		if err := to.WriteFile(name, text, 0o644, uid, gid); err != nil {
-			return nil, err
+	fmt.Fprintf(sum, "%x", sha256.Sum256(list))
+	names := map[string]string{}
+	for _, name := range c.Files {
+		target := linkTarget(c.Dir, name)
+		marksPackage := path.Base(name) == "__init__.py" || path.Base(name) == "setup.py"
+		names[path.Dir(name)] = ""
+		if !isModule(name) || marksPackage || target != "" {
+			names[name] = target
 		}
 	}
-	return needed.args, nil
+	fmt.Fprintf(sum, "%q", names)
+	return fmt.Sprintf("%x", sum.Sum(nil))
+}
+
+var (
+	torchVersion = regexp.MustCompile(`(?m)^__version__\b.*= *['"]([\w.+-]{1,64})['"]`)
+	torchCUDA    = regexp.MustCompile(`(?m)^cuda\b.*= *(?:None|['"]([\d.]{1,16})['"])`)
+)
+
+// ReadTorch describes the PyTorch in a folder of packages. Importing it would take seconds.
+func ReadTorch(env *taskfs.Dir, site string) helper.Torch {
+	text, _ := env.ReadFile(path.Join(site, "torch/version.py"), maxSettingsBytes) // most environments have none
+	version, cuda := torchVersion.FindSubmatch(text), torchCUDA.FindSubmatch(text)
+	if version == nil || cuda == nil {
+		return helper.Torch{}
+	}
+	return helper.Torch{Version: string(version[1]), CUDA: string(cuda[1])}
 }

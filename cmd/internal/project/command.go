@@ -1,61 +1,16 @@
 package project
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"path"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
-
-	"github.com/BurntSushi/toml"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/errtext"
 )
-
-// Requirements returns the file that lists the project's Python packages, or "".
-func (f *Folder) Requirements() string {
-	switch {
-	case f.Has("uv.lock") && f.Has("pyproject.toml"):
-		return "uv.lock"
-	case f.Has("requirements.txt"):
-		return "requirements.txt"
-	case f.Has("pyproject.toml"):
-		// Many projects use the file only for the settings of tools.
-		text, _ := os.ReadFile(filepath.Join(f.Dir, "pyproject.toml")) // the upload reports an error
-		if bytes.Contains(text, []byte("[project]")) || bytes.Contains(text, []byte("[tool.poetry")) {
-			return "pyproject.toml"
-		}
-	}
-	return ""
-}
-
-var (
-	packageName = regexp.MustCompile(`^[A-Za-z0-9._-]+`)
-	separators  = regexp.MustCompile(`[._-]+`)
-)
-
-// CheckLock returns an error if uv.lock lacks a package that pyproject.toml needs. Other problems are left to uv.
-func (f *Folder) CheckLock() error {
-	var settings struct {
-		Project struct{ Dependencies []string }
-	}
-	_, settingsErr := toml.DecodeFile(filepath.Join(f.Dir, "pyproject.toml"), &settings)
-	lock, err := os.ReadFile(filepath.Join(f.Dir, "uv.lock"))
-	if err != nil || settingsErr != nil {
-		return err
-	}
-	for _, requirement := range settings.Project.Dependencies {
-		name := separators.ReplaceAllString(strings.ToLower(packageName.FindString(strings.TrimSpace(requirement))), "-")
-		if !bytes.Contains(lock, fmt.Appendf(nil, "name = %q", name)) {
-			return fmt.Errorf("uv.lock lacks %s, which pyproject.toml needs: run `uv lock`", name)
-		}
-	}
-	return nil
-}
 
 // CheckCommand returns an error if a command names a script that the run would not have. The paths in elsewhere are
 // those of the folders that it gets from other sources.

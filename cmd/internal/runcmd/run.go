@@ -6,7 +6,6 @@ import (
 	"net/url"
 	"os"
 	"path"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -96,8 +95,7 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 	f.SetInterspersed(false)
 	f.StringVar(&r.request.Name, "name", "", "ID of the new job (default: the folder's name with a random suffix)")
 	f.StringVar(&r.dir, "dir", ".", "folder with the code")
-	f.StringVar(&r.requirements, "requirements", "",
-		`file that lists the Python packages, or "none" (default: uv.lock, requirements.txt or pyproject.toml)`)
+	r.addEnvironment(f)
 	f.StringVar(&r.request.Image, "image", "", "container image to run in, which must have the packages")
 	f.StringArrayVar(&r.data, "data", nil,
 		"data to appear as a folder, as [PATH=]SOURCE: a local folder, s3://BUCKET/PREFIX or job/RUN/PATH; repeatable")
@@ -157,7 +155,7 @@ func (r *runFlags) run(cmd *cobra.Command, command []string) error {
 	}
 	req.Project = code.Name()
 	req.Commit = code.Commit()
-	if req.Requirements, err = findRequirements(code, r.requirements, req.Image); err != nil {
+	if err := r.readEnvironment(code, s.out); err != nil {
 		return err
 	}
 
@@ -272,21 +270,4 @@ func readCode(dir string, req *apitype.RunRequest, data []upload) (*project.Fold
 		return nil, err
 	}
 	return code, code.CheckCommand(req.Command, paths)
-}
-
-// findRequirements returns the file that lists the Python packages, or "".
-func findRequirements(code *project.Folder, flag, image string) (file string, _ error) {
-	switch {
-	case flag == "" && image == "":
-		file = code.Requirements()
-	case flag != "" && flag != "none":
-		file = filepath.Clean(flag)
-		if err := code.Require(file); err != nil {
-			return "", fmt.Errorf("--requirements: %w", err)
-		}
-	}
-	if file == "uv.lock" {
-		return file, code.CheckLock()
-	}
-	return file, nil
 }

@@ -17,6 +17,10 @@ job "bad" {
       rx_checkpoint = "true"
       rx_code       = "./src"
       rx_python     = "../requirements.txt"
+
+      rx_python_extras  = "train a]b"
+      rx_python_version = "/usr/bin/python3"
+      rx_python_with    = "[\"--index-url=http://other\"]"
       rx_resume     = "earlier"
       rx_data       = "../../up=job/a a=job/a a=job/b b=gs://bucket c=s3://bucket?aws_access_key_secret=hidden"
     }

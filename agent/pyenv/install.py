@@ -1,0 +1,478 @@
+"""The steps of an installation. They run with the environment's own Python, which may be as old as 3.7.
+
+Usage: install.py base | store | resolve | build | relocate
+
+RX_ENV is the environment. RX_BUILD is a temporary folder with the programs in bin/ and the step's input in job.json.
+A step leaves its result there, in report.json; package helper documents the fields. The steps `resolve` and `build`
+work in a copy of the project, and run its code. The others must never do that, because all runs share their results.
+"""
+
+import concurrent.futures
+import contextlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+ENV = Path(os.environ["RX_ENV"])
+BUILD = Path(os.environ["RX_BUILD"])
+PYTHON = ENV / "bin/python"
+SITE = Path(sysconfig.get_path("purelib"))
+WORKERS = int(os.environ["RX_WORKERS"])
+
+EXIT_INVALID = 65  # another attempt would fail in the same way
+LOCK_HEADER = 'lock-version = "1.0"\ncreated-by = "rxvision"\n'
+PROJECT_PLACEHOLDER = b"/rx-project-placeholder"
+
+# uv and pip have no exit code for a failure of the network.
+OUTAGE = re.compile(
+    "error sending request|Request failed after|HTTP status server error|Too Many Requests|network timeout"
+    "|error decoding response body|Could not resolve host|NewConnectionError|ReadTimeoutError|No space left on device"
+)
+
+
+class Failure(Exception):
+    """A step cannot go on. The text is for the user."""
+
+
+class Refusal(Failure):
+    """A failure that another attempt would repeat."""
+
+
+def say(text):
+    sys.stderr.write(text.rstrip() + "\n")
+    sys.stderr.flush()
+
+
+def failure(code, output, text):
+    """Return the exception for a program that has failed."""
+    return Failure(text) if code < 0 or OUTAGE.search(output) else Refusal(text)
+
+
+def uv(*args, env=None):
+    """Return the standard output of uv. Its messages appear only in the exception."""
+    command = [BUILD / "bin/uv", *args]
+    done = subprocess.run(command, env=env, capture_output=True, encoding="utf-8", errors="replace")
+    if done.returncode != 0:
+        raise failure(done.returncode, done.stderr, done.stderr or f"uv has ended with code {done.returncode}")
+    return done.stdout
+
+
+def write(path, lines):
+    path.write_text("".join(line + "\n" for line in lines), encoding="utf-8")
+    return path
+
+
+def replace(path, contents):
+    """Replace a file without writing to it, because other environments may link it."""
+    mode = path.stat().st_mode
+    path.unlink()
+    path.write_bytes(contents)
+    path.chmod(mode)
+
+
+def own_files(paths):
+    """Return the regular files that this step has written. Those from the cache have further links."""
+    return [path for path in paths if not path.is_symlink() and path.is_file() and path.stat().st_nlink == 1]
+
+
+def make_scripts_portable(prefix):
+    """Let each command start the Python in its own folder, so that it works in every environment that links it."""
+    python = re.escape(bytes(ENV / "bin/python")) + rb"[\d.]*"
+    header = re.compile(rb"#! ?%s( .*)?\n|#!/bin/sh\n'''exec' ['\"]?%s.*\n(' '''\n)?" % (python, python))
+    # Python reads a line that starts with a form feed and # as a comment, and the shell does not.
+    portable = b'#!/bin/sh\n\f#/ 2>/dev/null; exec "$(dirname "$(realpath "$0")")/python" "$0" "$@"\n'
+    for path in own_files((prefix / "bin").glob("*")):
+        with path.open("rb") as file:
+            found = header.match(file.read(8192))
+        if found:
+            replace(path, portable + path.read_bytes()[found.end() :])
+
+
+def compile_bytecode(prefix):
+    """Compile the new modules, except test suites. Tasks cannot add bytecode to the cache themselves."""
+    modules = []
+    for folder, subfolders, names in os.walk(prefix / "lib"):
+        subfolders[:] = [name for name in subfolders if name not in ("test", "tests", "__pycache__")]
+        modules += own_files(Path(folder, name) for name in names if name.endswith(".py"))
+
+    def compile_share(share):  # packages may have files with syntax errors, so the exit code means nothing
+        command = [PYTHON, "-I", "-S", "-W", "ignore", "-m", "compileall", "-qq", "-i", "-"]
+        subprocess.run(command, input=b"\n".join(map(bytes, share)), stderr=subprocess.DEVNULL)
+
+    processes = min(max(WORKERS // 2, 1), len(modules) // 500 + 1) if modules else 0
+    with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
+        list(pool.map(compile_share, (modules[i::processes] for i in range(processes))))
+
+
+def installed():
+    """Return the versions of the environment's packages, by name."""
+    return {p["name"]: p["version"] for p in json.loads(uv("pip", "list", "--format", "json"))}
+
+
+def base(_):
+    """Finish an environment that bootstrap.sh has created, and describe it."""
+    conda = sorted("=".join(path.stem.rsplit("-", 2)) for path in ENV.glob("conda-meta/*.json"))
+    if not conda:
+        add_pip()
+    make_scripts_portable(ENV)
+    compile_bytecode(ENV)
+
+    return {
+        "Version": sys.version.split()[0],
+        "ABI": sysconfig.get_config_var("SOABI"),
+        "Site": str(SITE.resolve().relative_to(ENV.resolve())),
+        "Installed": installed(),
+        "Conda": conda,
+        "Variables": activation_variables(),
+    }
+
+
+def add_pip():
+    """Install the pip that comes with Python, or that of the index. Without either, uv stands in for it."""
+    folders = [sysconfig.get_config_var("WHEEL_PKG_DIR"), sysconfig.get_path("stdlib") + "/ensurepip/_bundled"]
+    wheels = [wheel for folder in folders if folder for wheel in Path(folder).glob("pip-*.whl")]
+    source = ["--no-index", "--find-links", wheels[0].parent] if wheels else []
+    try:
+        uv("pip", "install", "--no-build", *source, "pip")
+    except Refusal:
+        for name in "pip", "pip3":
+            write(ENV / "bin" / name, ["#!/bin/sh", 'exec uv pip "$@"']).chmod(0o755)
+
+
+def activation_variables():
+    """Return what conda packages set on activation, such as the paths of their compilers."""
+    scripts = sorted(ENV.glob("etc/conda/activate.d/*.sh"))
+    if not scripts:
+        return {}
+
+    def variables_after(scripts):
+        command = ["bash", "-c", 'for script; do . "$script" >/dev/null; done; env -0', "bash", *scripts]
+        output = subprocess.check_output(command, env={"CONDA_PREFIX": str(ENV), "PATH": f"{ENV}/bin:{os.defpath}"})
+        return {tuple(entry.split("=", 1)) for entry in os.fsdecode(output).split("\0") if entry}
+
+    return {name: value for name, value in variables_after(scripts) - variables_after([]) if name != "PATH"}
+
+
+def store(job):
+    """Unpack each wheel into a folder of its own, packages/KEY. What is refused here is left to the step `build`."""
+    (BUILD / "packages").mkdir()
+    outages = []
+
+    def store_or_note(package):
+        try:
+            if not outages:
+                store_package(package)
+        except Refusal:
+            pass
+        except Failure as error:
+            outages.append(error)
+
+    with concurrent.futures.ThreadPoolExecutor(WORKERS) as pool:
+        list(pool.map(store_or_note, sorted(job["Packages"], key=lambda package: -package["Bytes"])))
+    if outages:
+        raise outages[0]
+
+
+def store_package(package):
+    folder = BUILD / "tmp" / package["Key"]
+    prefix = folder / "prefix"
+    (prefix / "lib").mkdir(parents=True)
+    (prefix / "lib64").symlink_to("lib")  # as in a virtual environment
+    if package["Bytes"] > 50 << 20:
+        say(f"Downloading {package['Name']} ({package['Bytes'] >> 20} MiB)")
+
+    options = ["--no-build", "--prefix", prefix, "--cache-dir", folder / "cache", "--link-mode", "hardlink"]
+    if not install_from_mirror(package, folder, options):
+        uv("pip", "install", *options, "-r", write(folder / "pylock.toml", [LOCK_HEADER, package["Lock"]]))
+
+    shutil.rmtree(folder / "cache")
+    (prefix / "lib64").unlink()
+    make_scripts_portable(prefix)
+    compile_bytecode(prefix)
+    remove_lock(prefix)
+    prefix.rename(BUILD / "packages" / package["Key"])
+    say(f" + {package['Name']}=={package['Version']}")
+
+
+def remove_lock(prefix):
+    """Remove the file that uv locks. If environments shared it, they would wait for each other."""
+    with contextlib.suppress(FileNotFoundError):
+        (prefix / ".lock").unlink()
+
+
+def install_from_mirror(package, folder, options):
+    """Install a package from the operator's index, if that has a file with a locked digest. Report whether it has."""
+    if "UV_DEFAULT_INDEX" not in os.environ or not package["Requirement"]:
+        return False
+    requirement = write(folder / "requirement.txt", [package["Requirement"]])
+    try:
+        uv("pip", "install", *options, "--no-deps", "--require-hashes", "-r", requirement)
+    except Refusal:
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def requirements(job):
+    """Prepare the copy of the project for uv, and yield the files of requirements to install."""
+    Path(".rx-probe").read_bytes()  # shows whether the file system records which files a step reads
+    if job["Own"] or job["Setup"]:
+        add_repository()
+
+    with contextlib.ExitStack() as undo:
+        file = Path(job["File"])
+        if job["Format"] == "conda":
+            os.chdir(file.parent)  # conda runs pip there
+            file = write(Path("rx-pip-section.txt"), job["Pip"] or [])
+            undo.callback(file.absolute().unlink)
+        if job["Format"] in ("conda", "requirements"):
+            read_like_pip(file, undo, set())
+        yield [f"./{file}"] if job["Format"] in ("conda", "requirements") or job["ListsDependencies"] else []
+
+
+def add_repository():
+    """Give the copy an empty Git history. Build tools that derive a version from Git fail without one."""
+    if shutil.which("git"):
+        settings = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1"}
+        commit = "git -c user.name=rxvision -c user.email= commit -q --allow-empty -m upload"
+        subprocess.run("git init -q && " + commit, shell=True, env=settings, capture_output=True)
+
+
+def read_like_pip(file, undo, seen):
+    """Remove three differences in how uv and pip treat a file of requirements, and the files that it includes."""
+    os.environ["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # pip considers the versions of all indexes
+    if file.resolve() in seen or not file.is_file():
+        return
+    seen.add(file.resolve())
+    text = file.read_bytes()
+
+    if re.search(rb"(?m)^\s*(-i|--index-url)", text):  # uv would prefer its variable to the file
+        os.environ.pop("UV_DEFAULT_INDEX", None)
+        os.environ.pop("UV_INDEX_URL", None)
+    plain = re.sub(rb"(?m)^[ \t]*(-e|--editable)[ =]*(?=git\+)", b"", text)  # uv has no editable checkouts
+    if plain != text:
+        file.write_bytes(plain)
+        undo.callback(file.absolute().write_bytes, text)
+
+    for name in re.findall(rb"(?m)^\s*(?:-[rc]|--requirement|--constraint)[ =]*(\S+)", text):
+        read_like_pip(file.parent / os.fsdecode(name), undo, seen)
+
+
+def each(flag, values):
+    return [f"{flag}={value}" for value in values or []]
+
+
+def sources(job, files, plan):
+    """Return the files of requirements and the options for a project without a lock."""
+    lines = list(job["With"] or [])
+    options = ["--overrides", write(BUILD / "overrides.txt", lines)] if plan["Overrides"] else []
+    if plan["Own"]:
+        extras = f"[{','.join(job['Extras'])}]" if job["Extras"] else ""
+        lines.append(f"-e {Path(job['Root']).as_uri()}{extras}")
+    if job["ListsDependencies"]:
+        options += each("--extra", job["Extras"])
+    return [*files, write(BUILD / "added.txt", lines)], options
+
+
+def with_optional_project(job, plan, attempt):
+    """Call attempt(). If it fails with a project that the requirements do not ask for, call it again without that."""
+    try:
+        attempt()
+    except Refusal as error:
+        if not plan["Own"]:
+            raise
+        if job["Own"] == "required" and not job["Setup"]:
+            advice = "If the build needs other packages, install the project with --setup."
+            raise Refusal(f"{error}{advice if 'ModuleNotFoundError' in str(error) else ''}") from None
+
+        plan["Own"] = False
+        attempt()
+        if job["Own"] == "optional" and not job["Setup"]:
+            say(f"The project itself cannot be installed:\n{error}")
+            plan["OwnFailed"] = True
+
+
+def resolve(job):
+    """Choose the versions, and write them in the format of PEP 751."""
+    plan = {"Own": bool(job["Own"]), "Overrides": False, "OwnFailed": False}
+    export = {"uv": export_uv, "poetry": export_poetry, "pylock": lambda job: Path(job["File"])}.get(job["Format"])
+    with requirements(job) as files:
+        if not export:
+            with_optional_project(job, plan, lambda: resolve_requirements(job, files, plan))
+            return {"Plan": plan, "Locks": [{"File": "pylock.toml"}]}
+
+        locked = select(export(job), job["Extras"] if job["Format"] == "pylock" else [])
+        locks = [{"File": "pylock.project.toml", "Selected": locked}]
+        if job["With"]:
+            pins = [f"{name}=={version}" for name, version in locked.items() if version]
+            compile_lock([write(BUILD / "added.txt", job["With"])], pins + (job["Pins"] or []))
+            locks.append({"File": "pylock.toml"})
+        plan["Own"] = plan["Own"] and job["Format"] != "uv"  # that lock lists the project itself
+        return {"Plan": plan, "Locks": locks}
+
+
+def resolve_requirements(job, files, plan):
+    # The conda build of a package has other dependencies than its wheel. The step `build` checks its version.
+    present = ["--excludes", write(BUILD / "present.txt", installed())] if job["Format"] == "conda" else []
+    for overrides in False, True:  # as in uv, --with wins a conflict with the project
+        plan["Overrides"] = overrides
+        inputs, options = sources(job, files, plan)
+        try:
+            return compile_lock([*inputs, *options, *present], job["Pins"])
+        except Refusal as error:
+            if overrides or not job["With"] or "No solution found" not in str(error):
+                raise
+
+
+def compile_lock(arguments, preferred):
+    """Resolve requirements to pylock.toml. The preferred pins stay as far as the requirements allow."""
+    command = ["pip", "compile", "--python", PYTHON, "--no-header", *arguments]
+    if preferred:
+        pins = write(BUILD / "preferred.txt", preferred)
+        chosen = uv(*command, "--no-annotate", "--output-file", pins).splitlines()
+        remote = [line for line in chosen if re.match(r"[\w.-]+(==| @ git\+)", line)]
+        command += ["--constraints", write(pins, remote)]
+
+    lock = Path("pylock.rx.toml")  # its paths are relative to its folder
+    done = subprocess.run([BUILD / "bin/uv", *command, "--output-file", lock], capture_output=True, errors="replace")
+    if done.returncode != 0:
+        raise failure(done.returncode, done.stderr, done.stderr)
+    for line in done.stderr.splitlines():
+        if "does not have an extra" in line:
+            say(line)
+    shutil.move(str(lock), BUILD / "pylock.toml")
+
+
+def select(lock, extras):
+    """Return the versions in a lock that apply to this node, by name. A local package has the version ""."""
+    shutil.copy(lock, BUILD / "pylock.project.toml")
+    dry_run = ["--dry-run", "--output-format", "json", "--target", BUILD / "tmp/empty"]
+    changes = json.loads(uv("pip", "install", *dry_run, "-r", f"./{lock}", *each("--extra", extras)))["changes"]
+    return {change["name"]: change.get("version", "") for change in changes}
+
+
+def export_uv(job):
+    export = ["export", "--frozen", "--no-header", *each("--extra", job["Extras"])]
+    lock = Path("pylock.exported.toml")
+    uv(*export, "--output-file", lock)
+
+    # To uv, a lock is also out of date if it names another index than the operator's. So compare its versions.
+    def versions():
+        return {line.split(" ;")[0] for line in uv(*export, "--no-hashes", "--no-annotate").splitlines()}
+
+    try:
+        uv("lock", "--check", "--offline", env={k: v for k, v in os.environ.items() if k != "UV_DEFAULT_INDEX"})
+    except Failure:
+        before = versions()
+        try:
+            uv("lock")
+        except Refusal as error:
+            raise Refusal(f"{error}uv.lock does not match pyproject.toml: run `uv lock`") from None
+        needed = ", ".join(sorted(versions() - before)[:5])
+        if needed:
+            raise Refusal(f"uv.lock is out of date, because the project needs {needed}: run `uv lock`") from None
+    return lock
+
+
+def export_poetry(job):
+    poetry = ["tool", "run", "--python", PYTHON, "--with", "poetry-plugin-export<2", "--from", "poetry<3", "poetry"]
+    try:
+        text = uv(*poetry, "export", *each("--with", job["Groups"]), *each("--extras", job["Extras"]))
+    except Refusal as error:
+        advice = "Run `poetry export -o requirements.txt`, and add --requirements requirements.txt."
+        raise Refusal(f"{error}\nPoetry cannot read poetry.lock here. {advice}") from None
+
+    exported = write(Path("rx-poetry.txt"), [text.replace(Path.cwd().as_uri(), ".")])
+    with contextlib.ExitStack() as undo:
+        read_like_pip(exported, undo, set())
+        compile_lock([exported, "--no-deps"], None)
+    return Path(shutil.copy(BUILD / "pylock.toml", "pylock.exported.toml"))
+
+
+def build(job):
+    """Install what the cache could not supply, and the project. Then run the user's command."""
+    plan = job["Plan"]
+    with requirements(job) as files:
+        if job["Format"] in ("uv", "poetry", "pylock"):
+            install_locked(job["Packages"] or [])
+            with_optional_project(job, plan, lambda: plan["Own"] and uv("pip", "install", "--no-deps", "-e", "."))
+        else:
+            with_optional_project(job, plan, lambda: install_requirements(job, files, plan))
+
+    os.chdir(job["Root"])
+    if job["Setup"]:
+        run_setup(job["Setup"])
+    make_scripts_portable(ENV)
+    compile_bytecode(ENV)
+    if job["Moves"]:
+        for path in Path.cwd().as_uri()[len("file://") :], os.getcwd():
+            replace_project_path(os.fsencode(path), PROJECT_PLACEHOLDER)
+    return {"Plan": plan}
+
+
+def install_locked(packages):
+    missing = [package["Lock"] for package in packages if not install_from_mirror(package, BUILD, [])]
+    if missing:
+        lock = write(Path("pylock.rx.toml"), [LOCK_HEADER, *missing])
+        uv("pip", "install", "-r", lock)
+        lock.unlink()
+
+
+def install_requirements(job, files, plan):
+    inputs, options = sources(job, files, plan)
+    pins = write(BUILD / "pins.txt", job["Pins"] or [])
+    uv("pip", "install", *each("--requirements", inputs), *options, "--constraints", pins)
+
+
+def run_setup(command):
+    present = installed()
+    for tool in "setuptools", "wheel":  # builds without isolation expect them
+        if tool not in present:
+            with contextlib.suppress(Refusal):
+                uv("pip", "install", tool)
+
+    say("$ " + command)
+    shell = [shutil.which("bash") or "sh", "-ec", command]
+    last = b""
+    with subprocess.Popen(shell, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+        for output in iter(process.stdout.read1, b""):
+            os.write(2, output)
+            last = (last + output)[-8192:]
+    if process.returncode != 0:
+        text = f"The command of --setup has ended with code {process.returncode}."
+        raise failure(process.returncode, last.decode(errors="replace"), text)
+
+
+def relocate(job):
+    """Point the editable packages at the working directory of a task that has no mounts."""
+    replace_project_path(PROJECT_PLACEHOLDER, os.fsencode(job["Root"]))
+
+
+def replace_project_path(old, new):
+    for pattern in "*.pth", "*.py", "*.egg-link", "*.dist-info/direct_url.json", "../../../bin/*":
+        for path in SITE.glob(pattern):
+            is_small_file = path.is_file() and not path.is_symlink() and path.stat().st_size < 1 << 20
+            text = path.read_bytes() if is_small_file else b""
+            if old in text and b"\0" not in text:
+                replace(path, text.replace(old, new))
+
+
+def main():
+    step = {step.__name__: step for step in (base, store, resolve, build, relocate)}[sys.argv[1]]
+    os.environ["UV_PYTHON"] = str(PYTHON)
+    try:
+        report = step(json.loads((BUILD / "job.json").read_bytes()))
+    except Failure as error:
+        say(str(error))
+        sys.exit(EXIT_INVALID if isinstance(error, Refusal) else 1)
+    remove_lock(ENV)
+    (BUILD / "report.json").write_text(json.dumps(report))
+
+
+if __name__ == "__main__":
+    main()
