@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path"
 	"strconv"
 	"strings"
@@ -25,11 +26,31 @@ const (
 	// Each report reaches the servers' log, so the pause between two grows with the task's age.
 	minProgressPause = 5 * time.Second
 	maxProgressPause = time.Minute
+	progressBurst    = 16 // reports of a namespace
 )
 
-// progressTurns holds a *rate.Limiter for each namespace. It limits the reports of the namespace's running tasks on the
-// node, however many it starts.
-var progressTurns sync.Map
+var progressTurns reportTurns
+
+// reportTurns limits the reports of each namespace's running tasks on the node, however many it starts.
+type reportTurns struct {
+	mu       sync.Mutex
+	limiters map[string]*rate.Limiter // by namespace
+}
+
+// take reports whether a namespace may send a report. It drops full limiters, which are the same as new ones.
+func (r *reportTurns) take(namespace string, now time.Time) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	maps.DeleteFunc(r.limiters, func(_ string, l *rate.Limiter) bool { return l.TokensAt(now) >= progressBurst })
+
+	if r.limiters == nil {
+		r.limiters = map[string]*rate.Limiter{}
+	}
+	if r.limiters[namespace] == nil {
+		r.limiters[namespace] = rate.NewLimiter(rate.Every(2*time.Second), progressBurst)
+	}
+	return r.limiters[namespace].AllowN(now, 1)
+}
 
 var errProgressForm = errors.New(`must have one line with whole numbers, DONE [TOTAL [FAILED]], such as "120 500"`)
 
@@ -59,11 +80,11 @@ func (h *progressHook) BeforeStart(_ context.Context, c *driver.Config) error {
 }
 
 func (h *progressHook) WhileRunning(ctx context.Context, _ driver.Handle) {
-	turns, _ := progressTurns.LoadOrStore(h.task.Spec().Alloc.Namespace, rate.NewLimiter(rate.Every(2*time.Second), 16))
+	namespace := h.task.Spec().Alloc.Namespace
 	for pause := minProgressPause; h.leads() && sleep.For(ctx, pause); pause = min(pause+pause/20, maxProgressPause) {
 		// Polling goes on without a turn, because it also shows that the task is not stuck.
 		h.unsent = cmp.Or(h.poll(), h.unsent)
-		if h.unsent != nil && turns.(*rate.Limiter).Allow() {
+		if h.unsent != nil && progressTurns.take(namespace, time.Now()) {
 			h.task.SetProgress(h.unsent)
 			h.unsent = nil
 		}
