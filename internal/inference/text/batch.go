@@ -193,6 +193,9 @@ func (m *Model) sample(padding int, texts ...string) (b Batch, err error) {
 		if err != nil {
 			return b, err
 		}
+		if len(ids) == 0 { // the tokenizer drops unknown letters, and adds no tokens of its own
+			ids = []int32{0}
+		}
 		ids = m.Pad(ids)
 		b.Texts = append(b.Texts, tokenizer.Sequence{IDs: ids})
 		b.Places = append(b.Places, i)
