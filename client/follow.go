@@ -132,6 +132,7 @@ type followed struct {
 }
 
 type followedTask struct {
+	adviser   adviser
 	lastEvent int64
 	ended     chan<- []string // receives the last notices; nil once that has happened
 }
@@ -297,7 +298,8 @@ func (f *follower) report(ctx context.Context, a *AllocationStub, first bool) {
 			continue
 		}
 		if seen.tasks[name] == nil {
-			seen.tasks[name] = &followedTask{ended: f.copyLogs(ctx, a, name, first)}
+			advice := newAdviser(f.job, a, name)
+			seen.tasks[name] = &followedTask{adviser: advice, ended: f.copyLogs(ctx, a, name, first, advice)}
 		}
 		t := seen.tasks[name]
 		label := prefix(f.label(a, name))
@@ -328,17 +330,18 @@ func (t *followedTask) notices(events []*nomad.TaskEvent, label string) (now, la
 			continue
 		case e.Type == nomad.TaskTerminated:
 			text = label + "ended with " + e.DisplayMessage
-			if e.Details["oom_killed"] == "true" {
-				text += "; it needs more memory"
-			}
 		case e.Type == nomad.TaskRestarting:
 			text = label + e.RestartReason + ": " + e.DisplayMessage
 		}
+		texts := []string{text}
+		if e.Details["oom_killed"] == "true" {
+			texts = append(texts, label+t.adviser.outOfMemory())
+		}
 		isFailure := e.Type == nomad.TaskTerminated || e.FailsTask || strings.Contains(e.Type, "Fail")
 		if isFailure && !restarted {
-			last = append(last, text)
+			last = append(last, texts...)
 		} else if isNew {
-			now = append(now, text)
+			now = append(now, texts...)
 		}
 	}
 	return now, last
@@ -357,7 +360,9 @@ func isRoutine(e *nomad.TaskEvent) bool {
 }
 
 // copyLogs starts to print the output of a task. It ends after the returned channel has received the last notices.
-func (f *follower) copyLogs(ctx context.Context, a *AllocationStub, task string, first bool) chan<- []string {
+func (f *follower) copyLogs(
+	ctx context.Context, a *AllocationStub, task string, first bool, advice adviser,
+) chan<- []string {
 	last := make(chan []string, 1)
 	log := TaskLog{JobID: a.JobID, AllocID: a.ID, Task: task}
 	if first {
@@ -373,8 +378,9 @@ func (f *follower) copyLogs(ctx context.Context, a *AllocationStub, task string,
 	f.copying.Go(func() {
 		ended := make(chan struct{})
 		var streams sync.WaitGroup
+		var output string
 		if shown {
-			streams.Go(func() { f.copyStreams(ctx, log, source, ended) })
+			streams.Go(func() { output = f.copyStreams(ctx, log, source, ended) })
 		}
 		var notices []string
 		select {
@@ -386,29 +392,41 @@ func (f *follower) copyLogs(ctx context.Context, a *AllocationStub, task string,
 		for _, text := range notices {
 			f.notice("%s", text)
 		}
+		if len(notices) == 0 { // the task has not failed
+			return
+		}
+		if text := advice.fromOutput(output); text != "" {
+			f.notice("%s%s", prefix(source.Label), text)
+		}
 	})
 	return last
 }
 
-func (f *follower) copyStreams(ctx context.Context, log TaskLog, source LogSource, ended <-chan struct{}) {
+// copyStreams copies both logs of a task, and returns their ends.
+func (f *follower) copyStreams(ctx context.Context, log TaskLog, source LogSource, ended <-chan struct{}) string {
 	select {
 	case f.slots <- struct{}{}:
 		defer func() { <-f.slots }()
 	case <-ctx.Done():
-		return
+		return ""
 	}
 	var wg sync.WaitGroup
 	var errs [2]error
+	var ends [2]tail
 	for i, name := range []string{"stdout", "stderr"} {
 		log.Stream = name
 		source.Stream = name
 		s := &stream{api: f.api, log: log, out: f.Output(source), notice: f.notice}
-		wg.Go(func() { errs[i] = s.run(ctx, ended) })
+		wg.Go(func() {
+			errs[i] = s.run(ctx, ended)
+			ends[i] = s.end
+		})
 	}
 	wg.Wait()
 	if err := cmp.Or(errs[:]...); err != nil && ctx.Err() == nil && cluster.CodeOf(err) != cluster.CodeNotFound {
 		f.notice("%sthe rest of the output cannot be read: %v", prefix(source.Label), err)
 	}
+	return string(ends[0]) + "\n" + string(ends[1])
 }
 
 // label returns the words that tell an allocation, or one of its tasks, from the others of the job.

@@ -31,6 +31,7 @@ type stream struct {
 	started bool
 	file    int // with offset, the end of what has been copied
 	offset  int64
+	end     tail
 }
 
 // run copies the log until the channel is closed, which must happen once the task has ended.
@@ -115,7 +116,7 @@ func (s *stream) copy(f LogFrame) error {
 	}
 	s.started = true
 	s.file, s.offset = f.File, end
-	_, err := s.out.Write(f.Data)
+	_, err := io.MultiWriter(s.out, &s.end).Write(f.Data)
 	return err
 }
 
@@ -126,6 +127,6 @@ func (s *stream) readStored(ctx context.Context) error {
 		return err
 	}
 	defer body.Close()
-	_, err = io.Copy(s.out, body)
+	_, err = io.Copy(io.MultiWriter(s.out, &s.end), body)
 	return err
 }

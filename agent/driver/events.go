@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"errors"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -64,5 +65,8 @@ func MessageEvent(kind, text string) *cluster.TaskEvent {
 func FailureEvent(kind, key string, err error) *cluster.TaskEvent {
 	e := NewEvent(kind, err.Error(), key, err.Error())
 	e.Message = err.Error()
+	if step, _ := errors.AsType[SetupError](err); step.Exit.OOMKilled && !step.Exit.HostOOM {
+		e.Details["oom_killed"] = "true"
+	}
 	return e
 }
