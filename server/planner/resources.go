@@ -101,8 +101,8 @@ func deviceBlock(r apitype.Resources) string {
 
 	const constraint = "\nconstraint {\nattribute = \"${device.%s}\"\noperator = %q\nvalue = %s\n}\n"
 	constraints := ""
-	if model := value(r.GPUModel); model != "" { // whole words, so that A10 does not match A100
-		constraints += fmt.Sprintf(constraint, "model", "regexp", quote(`(?i)(^|\W)`+regexp.QuoteMeta(model)+`($|\W)`))
+	if model := value(r.GPUModel); model != "" {
+		constraints += fmt.Sprintf(constraint, "model", "regexp", quote(modelPattern(model)))
 	}
 	if mib := value(r.GPUMemoryMiB); mib > 0 {
 		constraints += fmt.Sprintf(constraint, "attr.memory", ">=", quote(fmt.Sprintf("%d MiB", mib)))
@@ -112,6 +112,9 @@ func deviceBlock(r apitype.Resources) string {
 	}
 	return fmt.Sprintf("\ndevice %q {\ncount = %g\n%s}\n", device, count, constraints)
 }
+
+// modelPattern returns the expression for --gpu-model. It matches whole words, so that A10 does not match A100.
+func modelPattern(model string) string { return `(?i)(^|\W)` + regexp.QuoteMeta(model) + `($|\W)` }
 
 // workerMemory returns the memory that a worker needs for a version, in MiB.
 func workerMemory(v *cluster.ModelVersion, r apitype.Resources) int {

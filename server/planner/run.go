@@ -23,7 +23,7 @@ const (
 
 // run returns a job with one group, or one for each item of a sweep.
 func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
-	const memoryMiB, maxMistakenMiB = 4096, 32
+	const maxMistakenMiB = 32
 	if err := checkRun(r); err != nil {
 		return nil, err
 	}
@@ -48,7 +48,8 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 		return nil, err
 	}
 
-	f.Resources = withDefaults(s.resources, batchCPU, memoryMiB)
+	cpu, memoryMiB := s.runDefaults(r.Nodes)
+	f.Resources = withDefaults(s.resources, cpu, memoryMiB)
 	f.Code = r.Code
 	f.Requirements = r.Requirements
 	f.Bridge = r.Listens && !s.planner.SingleUser
@@ -71,6 +72,9 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 	}
 	if mib := *f.Resources.MemoryMiB; mib <= maxMistakenMiB {
 		d.notices = append(d.notices, fmt.Sprintf("warning: --memory %d is in MiB; for GiB, write %[1]dG", mib))
+	}
+	if value(s.resources.MemoryMiB) == 0 && memoryMiB > runMemoryMiB {
+		d.notices = append(d.notices, fmt.Sprintf("each task gets %d MiB of memory; --memory changes that", memoryMiB))
 	}
 	needsLauncher := r.Nodes > 1 && value(s.resources.GPUs) > 1
 	if needsLauncher && strings.HasPrefix(path.Base(r.Command[0]), "python") {

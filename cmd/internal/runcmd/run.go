@@ -117,7 +117,7 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 		"time without output, saves or metrics that raises an event and an alert; 0 is the default with --port")
 	f.BoolVar(&r.request.RestartStuck, "restart-stuck", false, "restart the run from its last files if it is stuck")
 	f.StringArrayVar(&r.portList, "port", nil, "port of the command to reach from here, as [LOCAL:]PORT; repeatable")
-	r.add(cmd, &r.request.JobOptions, "4G")
+	r.add(cmd, &r.request.JobOptions, "4G, or up to 16G for each GPU")
 	return cmd
 }
 
