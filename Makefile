@@ -293,9 +293,13 @@ bench-platform: platform-programs nomad consul vault #: installing jobs/platform
 	@tools/platform/bench.sh
 bench-training: build ort python #: checkpoints and promotions
 	@$(call long,BenchTraining)
-bench-run: build ort workflows out/tools/versitygw #: `rxvision run` against Ray and rclone
-	@tools/debian.sh rclone
-	@$(call long,BenchRun$$,-timeout 1h ./test/e2e)
+# $(call in_part,NAME,TEXT) is TEXT unless PART selects another part.
+in_part = $(if $(filter $(1) $(1)/%,$(or $(PART),$(1))),$(2))
+RUN_PEERS = $(call in_part,Ray,workflows) $(call in_part,rclone,out/tools/versitygw) \
+  $(call in_part,environments,out/tools/rxvision-0.3.0 out/bench/wheels)
+bench-run: build ort $(RUN_PEERS) #: `rxvision run`; PART=Ray, rclone or environments
+	@$(call in_part,rclone,tools/debian.sh rclone)
+	@$(call long,BenchRun$$/$(PART),-timeout 1h ./test/e2e)
 bench-batch: build ort quality-data resnet18 out/tools/rxvision-0.3.0 #: `rxvision batch` against Ray Data; PART=photos, memory, optimize or evaluate
 	@$(TRITON) >/dev/null
 	@test -d out/embeddings/models/all-MiniLM-L6-v2 || $(TEXT_MODELS)
@@ -383,6 +387,8 @@ out/reference/training.csv: examples/reference/prepare.py examples/reference/fea
 out/fashion-mnist:
 	@rm -rf $@.tmp && mkdir -p $@.tmp && cd $@.tmp && apt-get download dataset-fashion-mnist && dpkg -x *.deb .
 	@mv $@.tmp/usr/share/datasets/fashion-mnist $@ && rm -r $@.tmp
+out/bench/wheels: tools/peers/workflows/wheels.txt # for the Python that isolated tasks see
+	@/usr/bin/python3 -m pip download --quiet --no-cache-dir --only-binary :all: --requirement $< --dest $@ && touch $@
 out/tools/rxvision-0.2.0: RELEASE_COMMIT = 92fb2898
 out/tools/rxvision-0.3.0: RELEASE_COMMIT = d956203c
 out/tools/rxvision-0.2.0 out/tools/rxvision-0.3.0:

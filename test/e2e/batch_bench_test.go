@@ -28,10 +28,7 @@ import (
 // only its own figures. BATCH_PHOTOS, BATCH_ROWS and BATCH_CLASSIFIED make it smaller.
 func TestBenchBatch(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("bench-batch"))
-	figures := map[string]float64{}
-	if earlier, err := os.ReadFile(rxtest.Path("out/bench/batch.json")); err == nil {
-		rxtest.Must(t, json.Unmarshal(earlier, &figures))
-	}
+	figures := earlierFigures(t, "batch")
 	t.Run("photos", func(t *testing.T) { benchPhotos(t, figures) })
 	t.Run("memory", func(t *testing.T) { benchBatchMemory(t, figures) })
 	t.Run("optimize", func(t *testing.T) { benchOptimize(t, figures) })

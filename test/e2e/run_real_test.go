@@ -224,15 +224,24 @@ func newMeter(t *testing.T, target string) *meter {
 // TestBenchRun writes out/bench/run.json.
 func TestBenchRun(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("bench-run"))
-	p := newPlatform(t)
-	p.start()
-	figures := map[string]float64{}
+	figures := earlierFigures(t, "run")
 	compare := func(name string, ours, peers float64) {
 		figures[name+"_rxvision"], figures[name+"_peer"], figures[name+"_ratio"] = ours, peers, ours/peers
+		t.Logf("%s: %.2f against %.2f, or %.3f times", name, ours, peers, ours/peers)
 	}
-	t.Run("Ray", func(t *testing.T) { compareWithRay(t, p, compare) })
-	t.Run("rclone", func(t *testing.T) { compareWithRclone(t, p, compare) })
+	t.Run("Ray", func(t *testing.T) { compareWithRay(t, compare) })
+	t.Run("rclone", func(t *testing.T) { compareWithRclone(t, compare) })
+	t.Run("environments", func(t *testing.T) { benchEnvironments(t, compare) })
 	writeFigures(t, "run", figures)
+}
+
+// earlierFigures returns what writeFigures has stored, so that one part of a benchmark keeps the figures of the others.
+func earlierFigures(t *testing.T, name string) map[string]float64 {
+	figures := map[string]float64{}
+	if earlier, err := os.ReadFile(rxtest.Path("out/bench/" + name + ".json")); err == nil {
+		rxtest.Must(t, json.Unmarshal(earlier, &figures))
+	}
+	return figures
 }
 
 func seconds(f func()) float64 {
@@ -241,7 +250,9 @@ func seconds(f func()) float64 {
 	return time.Since(start).Seconds()
 }
 
-func compareWithRay(t *testing.T, p *platform, compare func(name string, ours, peers float64)) {
+func compareWithRay(t *testing.T, compare func(name string, ours, peers float64)) {
+	p := newPlatform(t)
+	p.start()
 	dashboard := freePort(t)
 	ourMeter, rayMeter := newMeter(t, p.addrs["http-addr"]), newMeter(t, "127.0.0.1:"+dashboard)
 	f := newFolder(t, []string{"NOMAD_ADDR=" + ourMeter.address}, "requirements.txt", "tqdm")
@@ -296,7 +307,9 @@ func compareWithRay(t *testing.T, p *platform, compare func(name string, ours, p
 	compare("sweep_seconds", ours, 5*peers)
 }
 
-func compareWithRclone(t *testing.T, p *platform, compare func(name string, ours, peers float64)) {
+func compareWithRclone(t *testing.T, compare func(name string, ours, peers float64)) {
+	p := newPlatform(t)
+	p.start()
 	const files, fileBytes = 100_000, 4096
 	address := freeAddr(t)
 	store := newFolder(t, []string{"AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=" + rand.Text()})
