@@ -127,7 +127,7 @@ test-embeddings: build ort python #: text models against their libraries
 	@$(call long,Published,./internal/inference/tokenizer ./worker)
 test-training: build ort python out/fashion-mnist #: PyTorch and MLflow, with preemption
 	@$(call long,Training)
-test-run: build ort python workflows out/tools/licences #: `rxvision run` with Lightning, Ray, Jupyter and Airflow
+test-run: build ort python clients workflows out/tools/licences #: `rxvision run` with uv, conda, Lightning, Ray, Jupyter and Airflow
 	@$(call long,RealRun)
 test-batch: build ort out/tools/versitygw #: `rxvision batch` through faults
 	@$(call long,BatchThroughFaults$$)

@@ -1,6 +1,7 @@
 package jobspec
 
 import (
+	"path"
 	"slices"
 	"strings"
 

@@ -160,6 +160,25 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 		want: []string{"status=403,root=False"},
 	},
 	{
+		name: "a setup that leaves links and pipes", covers: "rx_python_setup",
+		meta: inWorkspace + `rx_python_setup = "ln -s HOSTDIR out; cd $RX_ENV; ln -s HOSTDIR/file f; mkfifo p; ` +
+			`cp /bin/id i; chmod 6777 i"`,
+		script: `cat out/file; cd $VIRTUAL_ENV; cat f; test ! -e p && stat -c "mode %a" i`,
+		want:   []string{"mode 755"},
+	},
+	{
+		name: "options as packages", covers: "rx_python_with rx_python_extras rx_python_version", script: "true",
+		meta: withPython + "\nrx_python_with = jsonencode([\"-r HOSTDIR/file\"])\nrx_python_extras = \"--all\"\n" +
+			`rx_python_version = "./python"`,
+		want: []string{"is not a package", "is not the name of an extra", "is neither a version"},
+	},
+	{
+		name: "a task that explores the index's host", covers: "package_index",
+		meta: withPython, files: []string{"requirements.txt", "tiny"},
+		script: `env; uv pip install "$(dirname $PIP_INDEX_URL)/files/tiny-5-py3-none-any.whl"`,
+		want:   []string{"403 Forbidden"},
+	},
+	{
 		name: "an installation for a model", covers: "rx_python",
 		meta: withPython, task: "driver = \"onnx\"\nconfig { model = \"m\" }",
 		want: []string{"installing packages runs commands"},
@@ -301,7 +320,7 @@ func TestHostileTasks(t *testing.T) {
 	r.agentEnv = []string{
 		"PATH=" + filepath.Dir(uv) + ":/usr/bin:/bin:/usr/sbin:/sbin", "RXVISION_PYTHON_INDEX=" + newPackageIndex(t).url,
 	}
-	agent := r.addNode(t, "one", "--host-path", uv, "--allow-artifact-network", "red=127.0.0.0/8")
+	agent := r.addNode(t, "one", "--allow-artifact-network", "red=127.0.0.0/8")
 	red := r.addTenant("red", "")
 	bystander := newFolder(t, r.addTenant("blue", ""))
 	bystander.start(small+"--name bystander -- sh -c", "echo "+secret+" >own; echo up; exec sleep 3600").await("up\n")

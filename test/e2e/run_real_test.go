@@ -102,26 +102,6 @@ func TestRealRunOfPeers(t *testing.T) {
 			has(t, "sum 328350 from the ranks ['0', '1']")
 	})
 
-	const needs = "name = 'a'\nversion = '1'\n"
-	for name, files := range map[string][]string{
-		"setup.py": {
-			"requirements.txt", "-e .", "a/__init__.py", "", "README", "",
-			"setup.py", "import setuptools; open('README'); setuptools.setup(name='a', install_requires=['idna'])",
-		},
-		"Poetry": {
-			"README.md", "", "a/__init__.py", "", "pyproject.toml", "[tool.poetry]\n" + needs + "readme = 'README.md'\n" +
-				"[tool.poetry.dependencies]\nidna = '*'\n" +
-				"[build-system]\nrequires = ['poetry-core']\nbuild-backend = 'poetry.core.masonry.api'",
-		},
-		"workspace": {
-			"src/a.py", "", "libs/b/b.py", "", "libs/b/pyproject.toml", "[project]\nname = 'b'\nversion = '1'\n" +
-				"dependencies = ['idna']", "pyproject.toml", "[project]\n" + needs + "dependencies = ['b']\n" +
-				"[tool.uv.workspace]\nmembers = ['libs/*']\n[tool.uv.sources]\nb = { workspace = true }",
-		},
-	} {
-		t.Run(name, func(t *testing.T) { newFolder(t, env, files...).run(0, "run -- python -c", "import a, idna") })
-	}
-
 	t.Run("JupyterLab", func(t *testing.T) {
 		f := newFolder(t, env, "requirements.txt", "jupyterlab==4.6.7")
 		port := freePort(t)

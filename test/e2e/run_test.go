@@ -485,7 +485,7 @@ func TestRunInARegion(t *testing.T) {
 	index := newPackageIndex(t)
 	r := newRunRegion(t, "--min-heartbeat-ttl", "1m")
 	r.agentFlags, r.agentEnv = fakeGPUs(t)
-	r.agentFlags = append(r.agentFlags, "--host-path", uv, "--allow-artifact-network", "*=127.0.0.0/8", "--raw-exec")
+	r.agentFlags = append(r.agentFlags, "--allow-artifact-network", "*=127.0.0.0/8", "--raw-exec")
 	r.agentEnv = append(r.agentEnv, "PATH="+filepath.Dir(uv)+":/usr/bin:/bin:/usr/sbin:/sbin",
 		"RXVISION_PYTHON_INDEX="+index.url, "AWS_ACCESS_KEY_ID=node", "AWS_SECRET_ACCESS_KEY="+s3test.Secret)
 	r.addNode(t, "one")
@@ -511,6 +511,16 @@ with open(os.environ["HF_HUB_CACHE"] + "/seen", "a+") as f: f.write("x"); f.seek
 		bad.has(t, "tiny>=9", "cannot resolve the packages of requirements.txt")
 		bad.lacks(t, indexPassword)
 	})
+
+	for name, scenario := range map[string]func(*testing.T, *folder){
+		"own package": runOwnPackage, "private changes": runPrivateChanges, "own index": runOwnIndex,
+		"PyTorch": runTorchOnGPU,
+	} {
+		t.Run(name, func(t *testing.T) {
+			index.versions.Store(2)
+			scenario(t, newFolder(t, red))
+		})
+	}
 
 	t.Run("other tenant", func(t *testing.T) {
 		f := newFolder(t, red, "private", "red")

@@ -126,12 +126,21 @@ func TestCheckCommand(t *testing.T) {
 	}
 }
 
-func TestCheckLock(t *testing.T) {
-	for requirement, want := range map[string]string{"Scikit_Learn[all]>=1": "<nil>", "idna": "uv.lock lacks idna"} {
-		settings := fmt.Sprintf("pyproject.toml=[project]\ndependencies = [%q]", requirement)
-		dir := newDir(t, `uv.lock=name = "scikit-learn"`, settings)
-		if got := fmt.Sprint((&Folder{Dir: dir}).CheckLock()); !strings.Contains(got, want) {
-			t.Errorf("%s: got %s, want %s", requirement, got, want)
+func TestRequirements(t *testing.T) {
+	for files, want := range map[string]string{
+		"pyproject.toml=[project] uv.lock requirements.txt":   `"uv.lock" [requirements.txt] <nil>`,
+		"pyproject.toml=[project] uv.lock .gitignore=uv.lock": `"pyproject.toml" [uv.lock] <nil>`,
+		"pyproject.toml=[tool.ruff] setup.py":                 `"setup.py" [] <nil>`,
+		"environment.yml setup.py":                            `"environment.yml" [] <nil>`,
+		"pyproject.toml=[project] pdm.lock":                   "convert it with `pdm export",
+		"pdm.lock requirements.txt":                           `"requirements.txt" [pdm.lock] <nil>`,
+		"requirements/train.txt labels.txt":                   `"" [requirements/train.txt] <nil>`,
+	} {
+		f, err := ScanCode(newDir(t, strings.Fields(files)...), nil)
+		rxtest.Must(t, err)
+		file, unused, err := f.Requirements()
+		if got := fmt.Sprintf("%q %v %v", file, unused, err); !strings.Contains(got, want) {
+			t.Errorf("%s: got %s, want %s", files, got, want)
 		}
 	}
 }
