@@ -25,3 +25,6 @@ const (
 	ResultFile  = "result.json"
 	DetailsFile = "details.json" // an apitype.EvaluationDetails
 )
+
+// Python is the range of versions for which all pinned packages of the programs have wheels.
+const Python = ">=3.11,<3.15"

@@ -11,6 +11,15 @@ import (
 // maxPythonKeyBytes limits each key for an environment. Together, they must fit in a message to a node's helper.
 const maxPythonKeyBytes = 4096
 
+// PythonFiles describes the values of cluster.MetaPython, for errors.
+const PythonFiles = "pyproject.toml, setup.py, uv.lock, pylock.toml, poetry.lock or a relative path such as " +
+	"requirements.txt or environment.yml"
+
+var pythonKeys = []string{
+	cluster.MetaPython, cluster.MetaPythonExtras, cluster.MetaPythonSetup, cluster.MetaPythonVersion,
+	cluster.MetaPythonWith,
+}
+
 var (
 	extraName = regexp.MustCompile(`^[A-Za-z0-9][\w.-]*$`)
 	// requirement matches one line that is not an option.
@@ -19,22 +28,18 @@ var (
 
 // checkPython checks the keys in a group's meta block that describe its Python environment.
 func (c *checker) checkPython(g *cluster.TaskGroup, at string) {
-	for _, key := range []string{
-		cluster.MetaPython, cluster.MetaPythonExtras, cluster.MetaPythonSetup, cluster.MetaPythonVersion,
-		cluster.MetaPythonWith,
-	} {
-		switch text := g.Meta[key]; {
-		case text != "" && g.Meta[cluster.MetaCode] == "":
-			c.errorf(join(at, key), "needs %s, which has the project", cluster.MetaCode)
-		case len(text) > maxPythonKeyBytes:
+	for _, key := range pythonKeys {
+		if len(g.Meta[key]) > maxPythonKeyBytes {
 			c.errorf(join(at, key), "has more than %d bytes: move it to a file of the project", maxPythonKeyBytes)
 		}
 	}
 
 	file := g.Meta[cluster.MetaPython]
+	if file != "" && g.Meta[cluster.MetaCode] == "" {
+		c.errorf(join(at, cluster.MetaPython), "needs %s, which has the file", cluster.MetaCode)
+	}
 	if file != "" && cluster.PythonFormatOf(file) == "" {
-		c.errorf(join(at, cluster.MetaPython), "%s is none of pyproject.toml, setup.py, uv.lock, pylock.toml and "+
-			"poetry.lock, nor a relative path such as requirements.txt or environment.yml", quote(file))
+		c.errorf(join(at, cluster.MetaPython), "%s is not %s", quote(file), PythonFiles)
 	}
 	version := g.Meta[cluster.MetaPythonVersion]
 	if _, ok := cluster.PythonRange(version); version != "" && !ok {
@@ -42,11 +47,7 @@ func (c *checker) checkPython(g *cluster.TaskGroup, at string) {
 			quote(version))
 	}
 
-	extras := strings.Fields(g.Meta[cluster.MetaPythonExtras])
-	if len(extras) > 0 && file == "" {
-		c.errorf(join(at, cluster.MetaPythonExtras), "needs a project with a pyproject.toml or a setup.py")
-	}
-	for _, name := range extras {
+	for name := range strings.FieldsSeq(g.Meta[cluster.MetaPythonExtras]) {
 		if !extraName.MatchString(name) {
 			c.errorf(join(at, cluster.MetaPythonExtras), "%s is not the name of an extra", quote(name))
 		}

@@ -11,9 +11,8 @@ import (
 // workspace parses the keys in a group's meta block that fill its working directory. It returns nil if there are none.
 func (c *checker) workspace(g *cluster.TaskGroup, at string) *cluster.Workspace {
 	var used bool
-	for _, key := range []string{
-		cluster.MetaCode, cluster.MetaData, cluster.MetaLinks, cluster.MetaPython, cluster.MetaResume,
-	} {
+	folderKeys := []string{cluster.MetaCode, cluster.MetaData, cluster.MetaLinks, cluster.MetaResume}
+	for _, key := range slices.Concat(folderKeys, pythonKeys) {
 		_, has := g.Meta[key]
 		if has && g.Checkpoints == nil {
 			c.errorf(join(at, key), `needs rx_checkpoint = "true", which stores what the task writes`)

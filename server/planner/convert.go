@@ -53,7 +53,7 @@ func (s *scope) convert(r *apitype.ConvertRequest) (*draft, error) {
 
 	return &draft{
 		file: jobFile{
-			Name: randomName("convert-" + r.Model), Requirements: "requirements.txt",
+			Name: randomName("convert-" + r.Model), Requirements: "requirements.txt", Python: jobgen.Python,
 			Groups:    []group{commandGroup([]string{"python", "convert.py", r.Kind, convertInput, convertOutput}, data)},
 			Resources: withDefaults(s.resources, batchCPU, librariesMiB+copies*int(r.WeightBytes>>20)),
 		},

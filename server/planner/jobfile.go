@@ -31,6 +31,7 @@ type jobFile struct {
 	Mounts          []mount
 
 	Code, Requirements string   // see cluster.MetaCode and cluster.MetaPython
+	Python             string   // see cluster.MetaPythonVersion
 	Secrets            []string // paths of variables
 	SecretNames        []string // of the items to take from those; nil for all
 
@@ -62,6 +63,7 @@ func (f *jobFile) HCL() string {
 	if f.Code != "" {
 		groupMeta[cluster.MetaCode] = f.Code
 		groupMeta[cluster.MetaPython] = f.Requirements
+		groupMeta[cluster.MetaPythonVersion] = f.Python
 	}
 
 	t := template.Must(template.New("").Funcs(template.FuncMap{

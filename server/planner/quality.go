@@ -270,7 +270,8 @@ func (s *scope) qualityJob(
 		file: jobFile{
 			Name: randomName(fmt.Sprintf("%s-%.60s-%d", script, v.Model, v.Version)), Groups: []group{g},
 			Resources:    withDefaults(s.resources, batchCPU, pythonMiB+workers*workerMemory(v, s.resources)),
-			Requirements: "requirements-" + script + ".txt", Secrets: r.Secrets, SecretNames: cluster.BucketVariables,
+			Requirements: "requirements-" + script + ".txt", Python: jobgen.Python,
+			Secrets: r.Secrets, SecretNames: cluster.BucketVariables,
 		},
 		drivers: s.commandDrivers(), program: &program{"rxvision-quality", jobgen.Quality()},
 		version: v,

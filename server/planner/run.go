@@ -93,6 +93,10 @@ func checkRun(r *apitype.RunRequest) error {
 		return invalid("--requirements does not apply to --image: install the packages in the image")
 	case r.Image != "" && (r.Python+r.Setup != "" || len(r.Extras)+len(r.With) > 0):
 		return invalid("--python, --extra, --with and --setup do not apply to --image: install the packages in the image")
+	case r.Requirements != "" && cluster.PythonFormatOf(r.Requirements) == "":
+		return invalid("--requirements: %.100q is not %s", r.Requirements, jobspec.PythonFiles)
+	case r.Requirements == "" && len(r.Extras) > 0:
+		return invalid("--extra needs a pyproject.toml or a setup.py that describes a package")
 	case r.Parallel < 0 || (r.Parallel > 0 && len(r.Sweep) == 0):
 		return invalid("--parallel needs --sweep, and a positive number")
 	case len(r.Sweep) > maxSweepNames:

@@ -72,9 +72,9 @@ func (c Code) Read(r cluster.PythonRequest) (p helper.Project, err error) {
 		if s, err = c.readSettings(); err != nil {
 			return p, err
 		}
-		if err := c.readPackage(&p, r, s); err != nil {
-			return p, err
-		}
+	}
+	if err := c.readPackage(&p, r, s); err != nil {
+		return p, err
 	}
 
 	p.Digest = c.digestNames(list)
@@ -116,7 +116,7 @@ func (c Code) readPackage(p *helper.Project, r cluster.PythonRequest, s settings
 	listsExtras := p.ListsDependencies || format.IsLock()
 
 	switch {
-	case optsOut, !hasBuild && s.Project == nil:
+	case r.File == "", optsOut, !hasBuild && s.Project == nil:
 		p.Own = ""
 	case format == cluster.FormatPackage && (hasBuild || !p.ListsDependencies), len(r.Extras) > 0 && !listsExtras:
 		p.Own = helper.OwnRequired
