@@ -301,7 +301,7 @@ func (d *Drivers) RunSetup(ctx context.Context, c *Config, s Setup) error {
 		c.setIsolatedUser(&spec)
 		spec.Isolation = &proc.Isolation{Mounts: d.hostPaths()}
 		for _, m := range s.Mounts {
-			mount := proc.Mount{Source: m.Source, Target: m.Target, Writable: true, RecordReads: true}
+			mount := proc.Mount{Source: m.Source, Target: m.Target, Writable: true}
 			spec.Isolation.Mounts = append(spec.Isolation.Mounts, mount)
 		}
 		if err := c.mountResolver(spec.Isolation); err != nil {

@@ -9,7 +9,7 @@ const (
 	ReadProject Method[cluster.PythonRequest, Attached] = "read-project"
 	// CopyProject copies the code to the attached directory, for one step.
 	CopyProject Method[ProjectDir, None] = "copy-project"
-	// InspectCopy returns the inputs of that step: the paths that it has read, separated by zero bytes. It then
+	// InspectCopy returns the inputs of that step: the paths that it has used, separated by zero bytes. It then
 	// removes all files from the attached copy that the step has not written.
 	InspectCopy Method[Attached, Attached] = "inspect-copy"
 	// DigestInputs returns a text that changes with those inputs.
@@ -36,7 +36,7 @@ type ProjectDir struct {
 
 // A Project holds what must be known about a task's code before any of it runs.
 type Project struct {
-	Digest    string // changes with the file of requirements, and with the names of all files but Python's modules
+	Digest    string // changes with the file of requirements, and with the names of all files
 	HasPython bool   // some file is a Python module
 	Python    string // the versions that it accepts, such as "==3.10.*"; "" means any
 
@@ -97,8 +97,8 @@ type Package struct {
 	Key         string
 	Bytes       int64  // of its largest wheel, or 0
 	Pin         string // its line in a file of constraints; "" for a local package
-	Requirement string // a line that gets the same files from any index, or ""
-	Lock        string // its entry in a pylock.toml
+	Requirement string // a line that gets the same files from the operator's index, or ""
+	Lock        string // its entry in a pylock.toml; "" if only its name and version on the operator's index are known
 }
 
 // SitePackages names that folder in an attached environment.

@@ -90,7 +90,9 @@ func startsPython(t *cluster.Task) bool {
 }
 
 // checkGPU returns an error if the task holds a real GPU that its PyTorch cannot use.
-func (h *pythonHook) checkGPU(ctx context.Context, c *driver.Config, in *pyenv.Installer, env *pyenv.Environment) error {
+func (h *pythonHook) checkGPU(
+	ctx context.Context, c *driver.Config, in *pyenv.Installer, env *pyenv.Environment,
+) error {
 	holdsGPU := len(driver.Devices(c.Alloc, c.Task.Name)) > 0 && !h.node.SimulatedGPUs
 	if !holdsGPU || c.CPUFallback {
 		return nil
@@ -106,7 +108,9 @@ func (h *pythonHook) checkGPU(ctx context.Context, c *driver.Config, in *pyenv.I
 }
 
 // activate gives the task a view of its environment, in which it can install further packages for itself.
-func (h *pythonHook) activate(ctx context.Context, c *driver.Config, in *pyenv.Installer, env *pyenv.Environment) error {
+func (h *pythonHook) activate(
+	ctx context.Context, c *driver.Config, in *pyenv.Installer, env *pyenv.Environment,
+) error {
 	seen := pyenv.MountEnv
 	if in.Isolated {
 		if err := c.AddEnvironment(env.Dir, seen); err != nil {
@@ -159,7 +163,7 @@ func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
 		Sources: h.node.Python, Cache: h.node.Cache, Tenant: tenantOf(spec), Request: spec.Group.PythonRequest(),
 		Fresh:    spec.Group.Gang != nil && spec.Group.Count > 1,
 		Isolated: isolated, UID: uid, GID: gid, WorkDir: c.WorkDir, Workers: installWorkers(c),
-		CUDA:   h.node.Record().Attributes["nvidia.cuda_version"],
+		CUDA: h.node.Record().Attributes["nvidia.cuda_version"], OwnNetwork: ownNetwork(spec, c),
 		Reader: h.reader.get, StartHelper: h.startIndexHelper,
 		Listen: func(address string) (net.Listener, error) { return h.node.ListenIn(c.Network.Namespace, address) },
 		Notice: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventSetup, text)) },
@@ -171,6 +175,17 @@ func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
 			return 0, err
 		},
 	}
+}
+
+// ownNetwork returns pyenv.Installer.OwnNetwork. A job can name DNS servers, or have another task listen on loopback.
+func ownNetwork(spec Spec, c *driver.Config) string {
+	switch {
+	case c.Network.Namespace != "" && len(spec.Group.Tasks) > 1:
+		return fmt.Sprint("job ", spec.Job.JobModifyIndex)
+	case c.Network.DNS != nil:
+		return fmt.Sprintf("%q", *c.Network.DNS)
+	}
+	return ""
 }
 
 // installWorkers returns how many packages are downloaded at a time. Each needs processes within the task's memory.

@@ -13,12 +13,13 @@ exec >&2
 readonly invalid=65 no_python=66
 
 # conda ARG... returns $invalid if no packages satisfy the arguments. Its output is in the file "log".
+# With --quiet, that would lack the reason.
 conda() {
 	# micromamba keeps the times of files, on which their bytecode depends, only if it can link them within one mount.
 	mkdir -p "$RX_ENV/conda-meta"
 	: >>"$RX_ENV/conda-meta/history"
 	if HOME=$RX_BUILD CONDA_PKGS_DIRS=$RX_ENV/.packages MAMBA_EXTRACT_THREADS=$RX_WORKERS "$RX_BUILD/bin/micromamba" install \
-		--yes --quiet --no-rc --no-pyc --root-prefix "$RX_BUILD/mamba" --prefix "$RX_ENV" --override-channels \
+		--yes --no-rc --no-pyc --root-prefix "$RX_BUILD/mamba" --prefix "$RX_ENV" --override-channels \
 		${SSL_CERT_FILE:+--ssl-verify "$SSL_CERT_FILE"} "$@" pip >log 2>&1; then
 		rm -rf "$RX_ENV/.packages"
 	elif grep -qiE 'could not solve|error parsing|invalid spec' log && ! grep -qiE 'download error|not loaded' log; then
@@ -29,7 +30,7 @@ conda() {
 }
 
 fail() {
-	cat log
+	tail -n 60 log
 	exit "$1"
 }
 

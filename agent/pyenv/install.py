@@ -7,6 +7,7 @@ A step leaves its result there, in report.json; package helper documents the fie
 work in a copy of the project, and run its code. The others must never do that, because all runs share their results.
 """
 
+import base64
 import concurrent.futures
 import contextlib
 import json
@@ -16,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import urllib.parse
 from pathlib import Path
 
 ENV = Path(os.environ["RX_ENV"])
@@ -33,6 +35,9 @@ OUTAGE = re.compile(
     "error sending request|Request failed after|HTTP status server error|Too Many Requests|network timeout"
     "|error decoding response body|Could not resolve host|NewConnectionError|ReadTimeoutError|No space left on device"
 )
+# The patterns for omit(). Their first group stays.
+REQUIRED_UV = rb"(?m)((?:\A|^\[tool\.uv\].*\n)(?:(?!\[).*\n)*?)required-version *=.*"
+EDITABLE_CHECKOUT = rb"(?m)^([ \t]*)(?:-e|--editable)[ =]*(?=git\+)"
 
 
 class Failure(Exception):
@@ -83,7 +88,7 @@ def own_files(paths):
 def make_scripts_portable(prefix):
     """Let each command start the Python in its own folder, so that it works in every environment that links it."""
     python = re.escape(bytes(ENV / "bin/python")) + rb"[\d.]*"
-    header = re.compile(rb"#! ?%s( .*)?\n|#!/bin/sh\n'''exec' ['\"]?%s.*\n(' '''\n)?" % (python, python))
+    header = re.compile(rb"#! ?%s( .*)?\n|#!/bin/sh\n'''exec' .*python.*\n(' '''\n)?" % python)
     # Python reads a line that starts with a form feed and # as a comment, and the shell does not.
     portable = b'#!/bin/sh\n\f#/ 2>/dev/null; exec "$(dirname "$(realpath "$0")")/python" "$0" "$@"\n'
     for path in own_files((prefix / "bin").glob("*")):
@@ -188,6 +193,8 @@ def store_package(package):
 
     options = ["--no-build", "--prefix", prefix, "--cache-dir", folder / "cache", "--link-mode", "hardlink"]
     if not install_from_mirror(package, folder, options):
+        if not package["Lock"]:
+            return
         uv("pip", "install", *options, "-r", write(folder / "pylock.toml", [LOCK_HEADER, package["Lock"]]))
 
     shutil.rmtree(folder / "cache")
@@ -211,7 +218,8 @@ def install_from_mirror(package, folder, options):
         return False
     requirement = write(folder / "requirement.txt", [package["Requirement"]])
     try:
-        uv("pip", "install", *options, "--no-deps", "--require-hashes", "-r", requirement)
+        verify = ["--require-hashes"] if package["Lock"] else []
+        uv("pip", "install", *options, *verify, "--no-deps", "-r", requirement)
     except Refusal:
         return False
     return True
@@ -220,18 +228,21 @@ def install_from_mirror(package, folder, options):
 @contextlib.contextmanager
 def requirements(job):
     """Prepare the copy of the project for uv, and yield the files of requirements to install."""
-    Path(".rx-probe").read_bytes()  # shows whether the file system records which files a step reads
     if job["Own"] or job["Setup"]:
         add_repository()
 
     with contextlib.ExitStack() as undo:
+        for settings in Path("pyproject.toml"), Path("uv.toml"):
+            if settings.is_file() and omit(settings, REQUIRED_UV, undo):
+                say(f"required-version in {settings} is ignored, because the node has only one version of uv.")
+
         file = Path(job["File"])
         if job["Format"] == "conda":
             os.chdir(file.parent)  # conda runs pip there
-            file = write(Path("rx-pip-section.txt"), job["Pip"] or [])
+            file = write(Path("rx-pip-section.txt"), [line.replace("-r file:", "-r ") for line in job["Pip"] or []])
             undo.callback(file.absolute().unlink)
         if job["Format"] in ("conda", "requirements"):
-            read_like_pip(file, undo, set())
+            job["Hashes"] = read_like_pip(file, undo)
         yield [f"./{file}"] if job["Format"] in ("conda", "requirements") or job["ListsDependencies"] else []
 
 
@@ -243,24 +254,51 @@ def add_repository():
         subprocess.run("git init -q && " + commit, shell=True, env=settings, capture_output=True)
 
 
-def read_like_pip(file, undo, seen):
-    """Remove three differences in how uv and pip treat a file of requirements, and the files that it includes."""
-    os.environ["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # pip considers the versions of all indexes
-    if file.resolve() in seen or not file.is_file():
-        return
-    seen.add(file.resolve())
+def omit(file, pattern, undo):
+    """Remove a pattern's matches from a file of the project, until `undo` closes. Report whether there are any."""
     text = file.read_bytes()
-
-    if re.search(rb"(?m)^\s*(-i|--index-url)", text):  # uv would prefer its variable to the file
-        os.environ.pop("UV_DEFAULT_INDEX", None)
-        os.environ.pop("UV_INDEX_URL", None)
-    plain = re.sub(rb"(?m)^[ \t]*(-e|--editable)[ =]*(?=git\+)", b"", text)  # uv has no editable checkouts
-    if plain != text:
-        file.write_bytes(plain)
+    rest = re.sub(pattern, rb"\1", text)
+    if rest != text:
+        file.write_bytes(rest)
         undo.callback(file.absolute().write_bytes, text)
+    return rest != text
 
-    for name in re.findall(rb"(?m)^\s*(?:-[rc]|--requirement|--constraint)[ =]*(\S+)", text):
-        read_like_pip(file.parent / os.fsdecode(name), undo, seen)
+
+def read_like_pip(first, undo):
+    """Have uv treat a file of requirements, and those that it includes, as pip would.
+
+    Return the digests that they state, by package. The helper checks the resolved files against those.
+    """
+    os.environ["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # pip considers the versions of all indexes
+    hashes = {}
+    files = [first.resolve()]
+    for file in files:
+        omit(file, EDITABLE_CHECKOUT, undo)  # uv installs only local folders in that way
+        for line in logical_lines(file):
+            included = re.match(r"(?:-[rc]|--requirement|--constraint)[ =]*(.+)", line)
+            if included:
+                other = (file.parent / included[1].strip("'\"")).resolve()
+                if other.is_file() and other not in files:
+                    files.append(other)
+            elif line.startswith(("-i", "--index-url")):  # uv would prefer its variables to the file
+                os.environ.pop("UV_DEFAULT_INDEX", None)
+                os.environ.pop("UV_INDEX_URL", None)
+            elif "--hash" in line:
+                hashes.setdefault(name_in(line), []).extend(re.findall(r"--hash[ =]+sha256:(\w+)", line.lower()))
+    return hashes
+
+
+def logical_lines(file):
+    """Return the lines of a file of requirements, joined at backslashes and without comments."""
+    data = file.read_bytes()
+    text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", errors="replace")
+    text = re.sub(r"(?m)(^|[ \t])#.*", "", text)
+    return [line.strip() for line in re.sub(r"\\\r?\n", " ", text).splitlines()]
+
+
+def name_in(requirement):
+    """Return the normalized name with which a requirement starts."""
+    return re.sub(r"[-_.]+", "-", re.match(r"[\w.-]*", requirement)[0]).lower()
 
 
 def each(flag, values):
@@ -304,13 +342,16 @@ def resolve(job):
     with requirements(job) as files:
         if not export:
             with_optional_project(job, plan, lambda: resolve_requirements(job, files, plan))
-            return {"Plan": plan, "Locks": [{"File": "pylock.toml"}]}
+            replaced = [name_in(line) for line in job["With"]] if plan["Overrides"] else []
+            hashes = {name: digests for name, digests in job.get("Hashes", {}).items() if name not in replaced}
+            return {"Plan": plan, "Locks": [{"File": "pylock.toml", "Hashes": hashes, "Unhashed": job["Unhashed"]}]}
 
         locked = select(export(job), job["Extras"] if job["Format"] == "pylock" else [])
-        locks = [{"File": "pylock.project.toml", "Selected": locked}]
+        locks = [{"File": "pylock.project.toml", "Selected": locked, "Hashes": job.get("Hashes")}]
         if job["With"]:
             pins = [f"{name}=={version}" for name, version in locked.items() if version]
-            compile_lock([write(BUILD / "added.txt", job["With"])], pins + (job["Pins"] or []))
+            pins += [pin for pin in job["Pins"] or [] if name_in(pin) not in locked]
+            compile_lock([write(BUILD / "added.txt", job["With"])], pins)
             locks.append({"File": "pylock.toml"})
         plan["Own"] = plan["Own"] and job["Format"] != "uv"  # that lock lists the project itself
         return {"Plan": plan, "Locks": locks}
@@ -322,30 +363,76 @@ def resolve_requirements(job, files, plan):
     for overrides in False, True:  # as in uv, --with wins a conflict with the project
         plan["Overrides"] = overrides
         inputs, options = sources(job, files, plan)
+        arguments = [*inputs, *options, *present]
         try:
-            return compile_lock([*inputs, *options, *present], job["Pins"])
+            job["Unhashed"] = unhashed_packages(job, arguments)
+            return compile_lock(arguments + each("--no-emit-package", job["Unhashed"]), job["Pins"], job["Extras"])
         except Refusal as error:
             if overrides or not job["With"] or "No solution found" not in str(error):
                 raise
 
 
-def compile_lock(arguments, preferred):
-    """Resolve requirements to pylock.toml. The preferred pins stay as far as the requirements allow."""
-    command = ["pip", "compile", "--python", PYTHON, "--no-header", *arguments]
-    if preferred:
-        pins = write(BUILD / "preferred.txt", preferred)
-        chosen = uv(*command, "--no-annotate", "--output-file", pins).splitlines()
-        remote = [line for line in chosen if re.match(r"[\w.-]+(==| @ git\+)", line)]
-        command += ["--constraints", write(pins, remote)]
+def unhashed_packages(job, arguments):
+    """Return the versions that come from the operator's index, by name, if that index lists no digests.
 
+    They stay out of the lock. For that, uv would download and unpack all of them each time.
+    """
+    index = urllib.parse.urlsplit(os.environ.get("UV_DEFAULT_INDEX", ""))
+    pins = job["Pins"] or []
+    if not index.netloc or job.get("Hashes") or any(" @ " in pin for pin in pins):
+        return {}
+    options = ["--no-header", "--no-annotate", "--emit-index-annotation", "--emit-build-options"]
+    try:
+        text = uv("pip", "compile", "--python", PYTHON, *arguments, *options, "-o", write(BUILD / "chosen.txt", pins))
+    except Refusal:  # compile_lock explains it
+        return {}
+
+    address = index._replace(netloc=index.netloc.rpartition("@")[2]).geturl().rstrip("/")
+    versions = dict(re.findall(rf"(?m)^(\S+)==(\S+)\n +# from {re.escape(address)}/?$", text))
+    if not versions or "--no-binary" in text or lists_digests(f"{address}/{min(versions)}/", index.password):
+        return {}
+    return versions
+
+
+def lists_digests(page, password):
+    from urllib.request import Request, urlopen  # it is slow to import
+
+    request = Request(page, headers={"Accept": "text/html"})
+    if password:
+        request.add_unredirected_header("Authorization", b"Basic " + base64.b64encode(b":" + password.encode()))
+    try:
+        with urlopen(request, timeout=60) as response:
+            return b"sha256" in response.read(1 << 20)
+    except OSError:  # a lock is always right
+        return True
+
+
+def compile_lock(arguments, preferred, extras=None):
+    """Resolve requirements to pylock.toml. The preferred pins stay as far as the requirements allow."""
     lock = Path("pylock.rx.toml")  # its paths are relative to its folder
-    done = subprocess.run([BUILD / "bin/uv", *command, "--output-file", lock], capture_output=True, errors="replace")
+    write(lock, [LOCK_HEADER, *(map(lock_entry, preferred) if preferred else ["packages = []"])])
+    command = [BUILD / "bin/uv", "pip", "compile", "--python", PYTHON, "--no-header", *arguments, "--output-file", lock]
+    done = subprocess.run(command, capture_output=True, errors="replace")
     if done.returncode != 0:
-        raise failure(done.returncode, done.stderr, done.stderr)
-    for line in done.stderr.splitlines():
-        if "does not have an extra" in line:
-            say(line)
+        needs_python = re.search(r"Python\s+(version|ABI|implementation)", done.stderr)
+        advice = f"This is Python {sys.version.split()[0]}. To choose another, use --python.\n" if needs_python else ""
+        raise failure(done.returncode, done.stderr, done.stderr + advice)
+
+    for unknown in re.finditer(r"The package `(.*)` does not have an extra named `(.*)`", done.stderr):
+        if "file://" in unknown[1] and unknown[2] in map(name_in, extras or []):
+            raise Refusal(f"--extra: the project has no extra named {unknown[2]}\n")
+        say(unknown[0])
     shutil.move(str(lock), BUILD / "pylock.toml")
+
+
+def lock_entry(pin):
+    """Convert a pin for a pylock.toml. Only there does uv prefer the commit that a branch had."""
+    checkout = re.fullmatch(r"\S+ @ git\+(\S+)@([0-9a-f]{40})(?:#\S+)?(?: # (\S+))?", pin)
+    fields = {"name": name_in(pin), "version": pin.partition("==")[2]}
+    if checkout:
+        url, commit, revision = checkout.groups()
+        fields.update({"vcs.type": "git", "vcs.url": url, "vcs.commit-id": commit, "vcs.requested-revision": revision})
+    return "[[packages]]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in fields.items() if value)
 
 
 def select(lock, extras):
@@ -373,9 +460,9 @@ def export_uv(job):
             uv("lock")
         except Refusal as error:
             raise Refusal(f"{error}uv.lock does not match pyproject.toml: run `uv lock`") from None
-        needed = ", ".join(sorted(versions() - before)[:5])
-        if needed:
-            raise Refusal(f"uv.lock is out of date, because the project needs {needed}: run `uv lock`") from None
+        changes = ", ".join(sorted(versions() ^ before)[:6])
+        if changes:
+            raise Refusal(f"uv.lock is out of date ({changes}): run `uv lock`") from None
     return lock
 
 
@@ -389,7 +476,7 @@ def export_poetry(job):
 
     exported = write(Path("rx-poetry.txt"), [text.replace(Path.cwd().as_uri(), ".")])
     with contextlib.ExitStack() as undo:
-        read_like_pip(exported, undo, set())
+        job["Hashes"] = read_like_pip(exported, undo)
         compile_lock([exported, "--no-deps"], None)
     return Path(shutil.copy(BUILD / "pylock.toml", "pylock.exported.toml"))
 
@@ -412,6 +499,7 @@ def build(job):
     if job["Moves"]:
         for path in Path.cwd().as_uri()[len("file://") :], os.getcwd():
             replace_project_path(os.fsencode(path), PROJECT_PLACEHOLDER)
+        make_links_relative()
     return {"Plan": plan}
 
 
@@ -425,8 +513,15 @@ def install_locked(packages):
 
 def install_requirements(job, files, plan):
     inputs, options = sources(job, files, plan)
-    pins = write(BUILD / "pins.txt", job["Pins"] or [])
-    uv("pip", "install", *each("--requirements", inputs), *options, "--constraints", pins)
+    command = ["pip", "install", *each("--requirements", inputs), *options]
+    pins = job["Pins"] or []
+    try:
+        uv(*command, "--constraints", write(BUILD / "pins.txt", pins))
+    except Refusal as error:
+        if "conflicting URLs" not in str(error):
+            raise
+        commits = write(BUILD / "commits.txt", [pin for pin in pins if " @ " in pin])  # a branch has moved on
+        uv(*command, "--constraints", BUILD / "pins.txt", "--overrides", commits)
 
 
 def run_setup(command):
@@ -446,6 +541,16 @@ def run_setup(command):
     if process.returncode != 0:
         text = f"The command of --setup has ended with code {process.returncode}."
         raise failure(process.returncode, last.decode(errors="replace"), text)
+    for lost in sorted((BUILD / "home").iterdir()):
+        say(f"Warning: the run does not get ~/{lost.name}. Have --setup write to the project or to $VIRTUAL_ENV.")
+
+
+def make_links_relative():
+    for link in [path for path in Path.cwd().rglob("*") if path.is_symlink()]:
+        target = os.readlink(str(link))
+        if (target + "/").startswith(os.getcwd() + "/"):
+            link.unlink()
+            link.symlink_to(os.path.relpath(target, link.parent))
 
 
 def relocate(job):

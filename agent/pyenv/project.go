@@ -182,7 +182,7 @@ func (in *Installer) assemble(ctx context.Context, resolved helper.Report) (resu
 	needsBuild := len(rest) > 0 || resolved.Plan.Own || in.Request.Setup != "" || len(in.project.Pip) > 0
 	var keys []string
 	for _, w := range wheels {
-		keys = append(keys, w.Key)
+		keys = append(keys, w.entry.Name())
 	}
 	plain := in.use("python", in.base.Name(), in.base.Report, keys)
 	if !needsBuild && plain.Ready() {
@@ -289,7 +289,7 @@ func (in *Installer) divide(packages []helper.Package) (wheels []wheel, rest []h
 			continue
 		}
 		w := wheel{Package: p}
-		w.entry = in.use(w.kind(), p.Key, in.base.ABI, in.base.Site)
+		w.entry = in.use(w.kind(), p.Key, in.base.ABI, in.base.Site, in.indexName())
 		wheels = append(wheels, w)
 	}
 	return wheels, rest

@@ -45,6 +45,10 @@ type Installer struct {
 	Workers  int    // processes that a step may run at a time
 	CUDA     string // the newest version that the node's driver supports, or ""
 
+	// OwnNetwork is not "" if the job can decide which server answers at an address. The task then shares results only
+	// with those that have the same value.
+	OwnNetwork string
+
 	// Reader returns the helper that has the task's working directory.
 	Reader func(context.Context) (*helper.Helper, error)
 	// StartHelper starts another helper for the task.
@@ -197,7 +201,7 @@ func (in *Installer) Torch(ctx context.Context, env *Environment) (helper.Torch,
 
 // use returns the entry for what the parts identify. It stays in the cache until Close.
 func (in *Installer) use(kind string, parts ...any) *dircache.Entry {
-	text, _ := json.Marshal(append(parts, in.Isolated, cacheFormat)) // they hold only plain data
+	text, _ := json.Marshal(append(parts, in.Isolated, in.OwnNetwork, cacheFormat)) // they hold only plain data
 	e := in.Cache.Use(in.Tenant, fmt.Sprintf("%s-%.16x", kind, sha256.Sum256(text)))
 	in.used = append(in.used, e)
 	return e

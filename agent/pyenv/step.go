@@ -90,7 +90,7 @@ func (s *scratch) prepare(ctx context.Context, layers []*dircache.Entry) (err er
 	if s.dir, err = taskfs.Open(s.entry.Dir()); err != nil {
 		return err
 	}
-	for _, name := range []string{"build/tmp", "env", "project", "tmp"} {
+	for _, name := range []string{"build/tmp", "build/home", "env", "project", "tmp"} {
 		if err := s.dir.Mkdir(name, 0o755, s.in.UID, s.in.GID); err != nil {
 			return err
 		}
@@ -185,7 +185,7 @@ func (s *scratch) newStep(args []string) Step {
 		maps.Copy(step.Env, Activation(env, len(in.base.Conda) > 0, os.Getenv("PATH")))
 	}
 	if in.Isolated {
-		step.Env["HOME"] = build
+		step.Env["HOME"] = build + "/home"
 	}
 	maps.Copy(step.Env, map[string]string{
 		"RX_BUILD": build, "RX_ENV": env, "RX_WORKERS": strconv.Itoa(in.Workers),
@@ -203,6 +203,7 @@ func Activation(dir string, conda bool, path string) map[string]string {
 	vars := map[string]string{
 		"PATH": dir + "/bin:" + path, "VIRTUAL_ENV": dir, "UV_PYTHON": dir + "/bin/python",
 		"UV_PROJECT_ENVIRONMENT": dir, "UV_NO_SYNC": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+		"PIP_USE_PEP517": "1", // or an old pip with a new setuptools ignores --no-build-isolation
 	}
 	if conda {
 		vars["CONDA_PREFIX"] = dir

@@ -31,7 +31,7 @@ func offerProject(w *workDir) {
 	offer(w, helper.CopyProject, p.copy)
 	offer(w, helper.InspectCopy, p.inspect)
 	offer(w, helper.DigestInputs, func(in helper.Attached) (string, error) {
-		return p.code().DigestInputs(strings.FieldsFunc(string(in.Data), func(r rune) bool { return r == 0 })), nil
+		return p.code().DigestInputs(pyproject.SplitPaths(in.Data)), nil
 	})
 	offer(w, helper.ReadReport, func(in helper.Attached) (helper.Attached, error) {
 		defer in.Close()
@@ -78,6 +78,7 @@ func (p *project) code() pyproject.Code {
 
 func (p *project) copy(in helper.ProjectDir) (_ helper.None, err error) {
 	defer in.Close()
+	p.copied.Stop() // its step may have failed
 	p.copied, err = p.code().Copy(taskfs.FromFile(in.Files[0]), in.UID, in.GID)
 	return helper.None{}, err
 }

@@ -80,8 +80,8 @@ func (w *Writer) CodeFiles() (names []string) {
 	return names
 }
 
-// AddCode has a function write further files that count as code, before the task starts. It leaves out the paths that
-// were restored, and those in the place of a link.
+// AddCode has a function write or remove files and folders that count as code, before the task starts. It leaves out
+// existing folders, the paths that were restored, and those in the place of a link.
 func (w *Writer) AddCode(names []string, write func(names []string) error) error {
 	names = slices.DeleteFunc(names, func(name string) bool {
 		for link := range w.Links {
@@ -98,8 +98,8 @@ func (w *Writer) AddCode(names []string, write func(names []string) error) error
 
 	var files []tree.StoredFile
 	for _, name := range names {
-		for at := name; at != "."; at = path.Dir(at) {
-			files = append(files, tree.StoredFile{File: tree.File{Path: at, Dir: at != name}})
+		if info, err := w.dir.Lstat(name); err == nil {
+			files = append(files, tree.StoredFile{File: tree.File{Path: name, Dir: info.IsDir()}})
 		}
 	}
 	return w.recordSeed(maps.Clone(w.seed), files)

@@ -215,6 +215,7 @@ var childCalls = []uint32{
 	// Names in open directories.
 	unix.SYS_FCHMODAT, unix.SYS_FCHOWNAT, unix.SYS_MKDIRAT, unix.SYS_NEWFSTATAT, unix.SYS_OPENAT, unix.SYS_OPENAT2,
 	unix.SYS_READLINKAT, unix.SYS_RENAMEAT, unix.SYS_SYMLINKAT, unix.SYS_UNLINKAT, unix.SYS_UTIMENSAT,
+	unix.SYS_INOTIFY_ADD_WATCH, unix.SYS_INOTIFY_INIT1,
 	// Sockets that the parent has opened.
 	unix.SYS_ACCEPT4, unix.SYS_GETPEERNAME, unix.SYS_GETSOCKNAME, unix.SYS_GETSOCKOPT, unix.SYS_RECVMSG,
 	unix.SYS_SETSOCKOPT, unix.SYS_SHUTDOWN,

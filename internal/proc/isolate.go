@@ -42,8 +42,6 @@ type Mount struct {
 	// FollowHost lets the command see file systems that the host later mounts below Source. It works only if Source is
 	// on a mount with shared propagation.
 	FollowHost bool
-	// RecordReads updates the access time of a file at its first read, even if the host has mounted it with noatime.
-	RecordReads bool
 }
 
 func (m Mount) target() string {
@@ -208,10 +206,6 @@ func detach(m Mount) (tree, error) {
 	attr := unix.MountAttr{Attr_set: unix.MOUNT_ATTR_NOSUID, Propagation: unix.MS_PRIVATE}
 	if m.FollowHost {
 		attr.Propagation = unix.MS_SLAVE
-	}
-	if m.RecordReads {
-		// In a container, the setting may be locked. The caller must check whether reads are recorded anyway.
-		_ = unix.MountSetattr(t.fd, "", unix.AT_EMPTY_PATH, &unix.MountAttr{Attr_clr: unix.MOUNT_ATTR__ATIME})
 	}
 	if !devices {
 		attr.Attr_set |= unix.MOUNT_ATTR_NODEV

@@ -15,6 +15,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// maxSealedLinks is far below the limits of file systems, so that one tree cannot use up the links to a shared file.
+const maxSealedLinks = 20_000
+
 // Seal takes over an untrusted tree that nothing is modifying, so that other trees can link its files. The files go to
 // the caller, with mode perm and their right to be executed. Directories are open to all. A user who is given such a
 // tree can therefore replace its files, but cannot change them. Special files are removed.
@@ -25,11 +28,14 @@ func (d *Dir) Seal(ctx context.Context, perm fs.FileMode) error {
 	}
 	return d.walk(ctx, "", func(name string, handle *os.File, info fs.FileInfo) error {
 		mode := perm
+		isLink := info.Mode().Type() == fs.ModeSymlink
 		switch {
 		case info.IsDir():
 			mode = 0o777
-		case info.Mode().Type() == fs.ModeSymlink:
-			return nil
+		case links(info) > maxSealedLinks:
+			return &fs.PathError{Op: "seal", Path: name, Err: unix.EMLINK}
+		case isLink:
+			mode = info.Mode()
 		case !info.Mode().IsRegular():
 			return d.Remove(name)
 		case info.Mode()&0o100 != 0:
@@ -39,8 +45,11 @@ func (d *Dir) Seal(ctx context.Context, perm fs.FileMode) error {
 			return nil
 		}
 		return (&Dir{handle}).withFD(func(fd int) error {
-			if err := unix.Fchownat(fd, "", uid, gid, unix.AT_EMPTY_PATH); err != nil {
+			if err := unix.Fchownat(fd, "", uid, gid, unix.AT_EMPTY_PATH|unix.AT_SYMLINK_NOFOLLOW); err != nil {
 				return &fs.PathError{Op: "chown", Path: name, Err: err}
+			}
+			if isLink {
+				return nil
 			}
 			return os.Chmod(descriptors+strconv.Itoa(fd), mode)
 		})

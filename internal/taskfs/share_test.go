@@ -41,7 +41,14 @@ func TestSeal(t *testing.T) {
 	rxtest.Must(t, os.Chmod(path+"/bin/tool", 0o777|fs.ModeSetuid))
 	rxtest.Must(t, os.Chmod(path+"/text", 0o666))
 
+	_ = os.Lchown(path+"/link", 12345, 12345) // needs root
+
 	rxtest.Must(t, dir.Seal(t.Context(), 0o644))
+	link, err := dir.Lstat("link")
+	rxtest.Must(t, err)
+	if uid, _ := owner(link); uid != os.Geteuid() {
+		t.Errorf("the link belongs to user %d, who could use up its hard links", uid)
+	}
 	for name, want := range map[string]fs.FileMode{
 		"bin": fs.ModeDir | 0o777, "bin/tool": 0o755, "text": 0o644, "link": 0o600,
 	} {

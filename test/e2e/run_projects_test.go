@@ -31,13 +31,14 @@ const (
 	shopModule   = "def main(): print('trained')"
 	bySetuptools = "[build-system]\nrequires = ['setuptools']\nbuild-backend = 'setuptools.build_meta'\n"
 	byPoetry     = "[build-system]\nrequires = ['poetry-core']\nbuild-backend = 'poetry.core.masonry.api'\n"
+	byOwnBackend = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']\n"
 	pipInstall   = "uv venv && uv pip install "
 	condaCreate  = "micromamba create --quiet --yes --no-rc --prefix $PWD/.venv --channel conda-forge "
 
 	// listPackages leaves out the tools that a run always has.
 	listPackages = `import importlib.metadata as m, sys
-found = {f"{d.metadata['Name']}=={d.version}" for d in m.distributions()}
-print("packages:", sys.version_info[:2], sorted(p for p in found if p.split("=")[0] not in ("pip", "wheel", "packaging")))`
+found = {f"{d.name}=={d.version}" for d in m.distributions() if d.name not in ("pip", "wheel", "packaging")}
+print("packages:", sys.version_info[:2], sorted(found))`
 	speedModule = `#include <Python.h>
 static PyModuleDef module = {PyModuleDef_HEAD_INIT, "speed", "fast"};
 PyMODINIT_FUNC PyInit_speed(void) { return PyModule_Create(&module); }`
@@ -72,8 +73,8 @@ var projectLayouts = map[string]projectLayout{
 	},
 	"extension": {
 		files: []string{
-			"speed.c", speedModule, "shop/__init__.py", "", "setup.py",
-			"from setuptools import *; setup(name='shop', packages=['shop'], ext_modules=[Extension('shop.speed', ['speed.c'])])",
+			"speed.c", speedModule, "shop/__init__.py", "", "setup.py", "from setuptools import *\n" +
+				"setup(name='shop', packages=['shop'], ext_modules=[Extension('shop.speed', ['speed.c'])])",
 		},
 		readme: pipInstall + "-e .", check: "python -c 'import shop.speed' && cd / && python -c 'import shop.speed'",
 	},
@@ -89,7 +90,8 @@ var projectLayouts = map[string]projectLayout{
 		files: []string{
 			"src/shop.py", "", "libs/b/b.py", "",
 			"libs/b/pyproject.toml", "[project]\nname = 'b'\nversion = '1'\ndependencies = ['idna']\n" + bySetuptools,
-			"pyproject.toml", shopProject + "dependencies = ['b']\n[tool.uv]\npackage = false\n" +
+			"pyproject.toml", shopProject + "dependencies = ['b']\n[tool.uv]\nrequired-version = '>0.1'\n" +
+				"package = false\n" +
 				"workspace.members = ['libs/*']\nsources.b = { workspace = true }",
 		},
 		readme: "uv sync", check: "uv run python -c 'import shop, b' && test ! -e .venv",
@@ -123,8 +125,8 @@ var projectLayouts = map[string]projectLayout{
 		readme:  pipInstall + "six==1.15.0 idna==3.6",
 	},
 	"another Python": {
-		files:  []string{".python-version", "3.10\n", "requirements.txt", "markupsafe"},
-		readme: condaCreate + "python=3.10 pip && .venv/bin/pip install markupsafe",
+		files:  []string{".python-version", "3.13\n", "requirements.txt", "markupsafe"},
+		readme: condaCreate + "python=3.13 pip && .venv/bin/pip install markupsafe",
 		check:  "pip install six && uv pip install idna && uv run python -c 'import six, idna, ssl, markupsafe._speedups'",
 	},
 	"environment.yml": {
@@ -156,10 +158,10 @@ func TestRealRunProjects(t *testing.T) {
 	tools := []string{"PATH=/usr/bin:" + filepath.Dir(uv) + ":" + os.Getenv("PATH"), "UV_SYSTEM_CERTS=1"}
 	for name, layout := range projectLayouts {
 		t.Run(name, func(t *testing.T) {
-			f := newFolder(t, nil, append(layout.files, "list.txt", listPackages)...)
+			f := newFolder(t, nil, append(layout.files, "list.txt", listPackages, "edited.py", "")...)
 			f.with("sh", tools...).run(0, "-c", layout.prepare)
 			want := newFolder(t, nil).with("sh", tools...).
-				run(0, "-c", "cp -a "+f.dir+"/. . && "+layout.readme+" && .venv/bin/python list.txt").find(t, "packages: .*")
+				run(0, "-c", "cp -a "+f.dir+"/. . && "+layout.readme+" && .venv/bin/python list.txt").find(t, `packages: \(.*`)
 
 			args := append(layout.flags, "--", "sh", "-c", "python list.txt && "+cmp.Or(layout.check, "true"))
 			for kind, p := range platforms {
@@ -194,8 +196,7 @@ def build_editable(folder, *_, **__):
 func runOwnPackage(t *testing.T, f *folder) {
 	const module = "import tiny\ndef main(): print(%q, tiny.VERSION, open('built.txt').read(), open('model', 'w').name)"
 	f.write("backend.py", ownBackend, "needs", "tiny==1", "src/shop.py", fmt.Sprintf(module, "first"), "pyproject.toml",
-		"[project]\nname = 'shop'\ndynamic = ['version', 'dependencies']\n"+
-			"[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']")
+		"[project]\nname = 'shop'\ndynamic = ['version', 'dependencies']\n"+byOwnBackend)
 	f.run(0, small+"--name own -- shop-train").has(t, "first 1 by the build", "with the packages of pyproject.toml")
 
 	f.write("src/shop.py", fmt.Sprintf(module, "edited"))
@@ -226,7 +227,8 @@ func runPrivateChanges(t *testing.T, f *folder) {
 	f.run(0, small+"-- sh -c", replace+show).has(t, "version 99")
 	f.run(0, small+"--setup", replace, "--", "sh", "-c", show).has(t, "version 99")
 	f.run(0, small+"-- sh -c", show).has(t, shared)
-	f.run(0, small+"--setup true -- sh -c", show).has(t, shared)
+	f.run(0, small+"--setup", "mkdir empty; mv requirements.txt moved", "--", "sh", "-c", "ls -m; "+show).
+		has(t, shared, "empty, moved\n")
 }
 
 // runOwnIndex installs from an index of the project's, which stalls for a while.
@@ -269,6 +271,33 @@ func runOwnIndex(t *testing.T, f *folder) {
 	f.run(1, small+"-- true").has(t, "Hash mismatch")
 	f.write("requirements.txt", "--index-url "+own.URL+"\ntiny")
 	f.run(0, small+"--requirements requirements.txt -- python -c", show).has(t, "version 7")
+
+	const hashed = "--index-url %s\nTiny==7 \\\n    --hash=sha256:%x # by hand"
+	f.write("requirements.txt", fmt.Sprintf(hashed, own.URL, sha256.Sum256(tinyWheel(7))))
+	f.run(0, small+"--requirements requirements.txt -- python -c", show).has(t, "version 7")
+	f.write("requirements.txt", fmt.Sprintf(hashed, own.URL, sha256.Sum256(nil)))
+	f.run(1, small+"--requirements requirements.txt -- true").has(t, "no file of tiny 7 has a SHA-256 digest")
+}
+
+// runResumedVersions resumes a run with another package, after the index and a Git branch have moved on.
+func runResumedVersions(t *testing.T, f *folder, index *packageIndex) {
+	repository := newFolder(t, nil, "backend.py", ownBackend+"\nbuild_wheel = build_editable", "needs", "tiny",
+		"pyproject.toml", byOwnBackend).with("sh")
+	commit := func() string {
+		return repository.run(0, "-c", "git init -q -b main . 2>/dev/null; git add . && "+
+			"git -c user.name=a -c user.email= commit -q --allow-empty -m a && git update-server-info && git rev-parse HEAD",
+		).find(t, "[0-9a-f]{40}")
+	}
+	server := httptest.NewServer(http.FileServer(http.Dir(repository.dir + "/.git")))
+	defer server.Close()
+
+	first := commit()
+	index.versions.Store(1)
+	f.write("requirements.txt", "shop @ git+"+server.URL+"/@main")
+	f.run(0, small+"--name pinned -- touch model")
+	commit()
+	index.versions.Store(2)
+	f.run(0, small+"--resume pinned --with tiny -- uv pip freeze").has(t, first, "tiny==1")
 }
 
 // runTorchOnGPU needs a node whose driver supports CUDA 12.4. Of PyTorch, it installs only the file with its versions.

@@ -514,7 +514,7 @@ with open(os.environ["HF_HUB_CACHE"] + "/seen", "a+") as f: f.write("x"); f.seek
 
 	for name, scenario := range map[string]func(*testing.T, *folder){
 		"own package": runOwnPackage, "private changes": runPrivateChanges, "own index": runOwnIndex,
-		"PyTorch": runTorchOnGPU,
+		"PyTorch": runTorchOnGPU, "resumed versions": func(t *testing.T, f *folder) { runResumedVersions(t, f, index) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			index.versions.Store(2)

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"path"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -20,19 +21,20 @@ const (
 	maxBuiltFiles = 15_000
 )
 
-// probeFile is in each Copy, and each step reads it first. It shows whether the file system records reads.
-const probeFile = ".rx-probe"
+// removedList is the file in a pruned copy with the paths that the step has removed, each followed by a zero byte.
+const removedList = ".rx-removed"
 
-// A Copy is a copy of the code in which a step of the installation runs. The times of its files show which ones the
-// step has read. A step cannot hide that, because resetting a file's access time advances its change time.
+// A Copy is a copy of the code in which a step of the installation runs. It records which files the step uses.
 type Copy struct {
 	code   Code
-	stamps map[string]stamp // by path
+	stamps map[string]stamp  // by path
+	watch  *taskfs.OpenWatch // nil if the node cannot record that
 }
 
 type stamp struct {
-	inode         uint64
-	read, changed int64 // Unix nanoseconds
+	inode   uint64
+	bytes   int64
+	changed int64 // Unix nanoseconds
 }
 
 // stampOf returns the zero value for a missing file.
@@ -42,7 +44,7 @@ func stampOf(dir *taskfs.Dir, name string) stamp {
 		return stamp{}
 	}
 	stat := info.Sys().(*syscall.Stat_t)
-	return stamp{stat.Ino, stat.Atim.Nano(), stat.Ctim.Nano()}
+	return stamp{stat.Ino, stat.Size, stat.Ctim.Nano()}
 }
 
 // Copy copies the code to an empty directory.
@@ -50,64 +52,73 @@ func (c Code) Copy(to *taskfs.Dir, uid, gid int) (*Copy, error) {
 	if err := CopyFiles(c.Dir, to, c.Files, uid, gid); err != nil {
 		return nil, err
 	}
-	if err := to.WriteFile(probeFile, []byte("\n"), 0o644, uid, gid); err != nil {
-		return nil, err
-	}
 
 	// With one time for all files, a build cannot depend on their order.
 	past := time.Now().Add(-time.Minute)
 	stamps := map[string]stamp{}
-	for _, name := range append(slices.Clone(c.Files), probeFile) {
+	for _, name := range c.Files {
 		if err := to.SetModTime(name, past); err != nil {
 			return nil, err
 		}
 		stamps[name] = stampOf(to, name)
 	}
-	return &Copy{c, stamps}, nil
+	watch, _ := to.WatchOpens(c.Files) // without it, each edit repeats the step
+	return &Copy{c, stamps, watch}, nil
 }
 
-// Inputs returns the files that have been read or changed in the copy. If that is not recorded, it returns all.
+// Stop ends the recording, and returns the files that were opened, or nil if that is unknown. The receiver may be nil.
+func (c *Copy) Stop() (opened map[string]bool) {
+	if c != nil && c.watch != nil {
+		opened, _ = c.watch.Stop()
+		c.watch = nil
+	}
+	return opened
+}
+
+// Inputs returns the files that the step has opened, moved or changed. If that is unknown, it returns all.
 func (c *Copy) Inputs(dir *taskfs.Dir) []string {
-	before, after := c.stamps[probeFile], stampOf(dir, probeFile)
-	if after.read == before.read || after.changed != before.changed {
+	opened := c.Stop()
+	if opened == nil {
 		return c.code.Files
 	}
-	untouched := func(name string) bool { return stampOf(dir, name) == c.stamps[name] }
-	return slices.DeleteFunc(slices.Clone(c.code.Files), untouched)
+	unused := func(name string) bool { return !opened[name] && stampOf(dir, name) == c.stamps[name] }
+	return slices.DeleteFunc(slices.Clone(c.code.Files), unused)
 }
 
-// Prune leaves only the files in the copy that are new, or differ from the code.
+// Prune leaves only the differences from the code in the copy.
 func (c *Copy) Prune(dir *taskfs.Dir) error {
+	var removed []byte
 	for name, before := range c.stamps {
 		after := stampOf(dir, name)
-		untouched := after.inode == before.inode && after.changed == before.changed
-		if !untouched && digestFile(dir, name) != digestFile(c.code.Dir, name) {
+		if after.inode == 0 {
+			removed = append(removed, name+"\x00"...)
+			continue
+		}
+		if after.bytes != before.bytes || (after != before && digestFile(dir, name) != digestFile(c.code.Dir, name)) {
 			continue
 		}
 		if err := dir.Remove(name); err != nil {
 			return err
 		}
 	}
-	return dir.RemoveAll(".git")
+	if err := dir.RemoveAll(".git"); err != nil {
+		return err
+	}
+	return dir.WriteFile(removedList, removed, 0o644, -1, -1)
 }
 
-// DigestInputs returns a text that changes with the given files, and with the names of the modules beside them. A build
-// that copies the modules of a package must also get a new one.
+// DigestInputs returns a text that changes with the given files.
 func (c Code) DigestInputs(inputs []string) string {
 	sum := sha256.New()
-	packages := map[string]bool{}
 	for _, name := range inputs {
 		fmt.Fprintf(sum, "%q %q\n", name, digestFile(c.Dir, name))
-		if isModule(name) && path.Dir(name) != "." {
-			packages[path.Dir(name)] = true
-		}
-	}
-	for _, name := range c.Files {
-		if packages[path.Dir(name)] {
-			fmt.Fprintf(sum, "%q\n", name)
-		}
 	}
 	return fmt.Sprintf("%x", sum.Sum(nil))
+}
+
+// SplitPaths splits a list at its zero bytes.
+func SplitPaths(list []byte) []string {
+	return strings.FieldsFunc(string(list), func(r rune) bool { return r == 0 })
 }
 
 // digestFile describes the contents of a file or a link. It returns "" for anything else.
@@ -136,8 +147,13 @@ func linkTarget(dir *taskfs.Dir, name string) string {
 	return target
 }
 
-// ListBuilt returns the files and links in a pruned copy, without bytecode.
-func ListBuilt(dir *taskfs.Dir) (files []string, _ error) {
+// ListBuilt returns the paths in a pruned copy, without bytecode. The removed ones come first.
+func ListBuilt(dir *taskfs.Dir) ([]string, error) {
+	removed, err := dir.ReadFile(removedList, maxListBytes)
+	if err != nil {
+		return nil, err
+	}
+	var files []string
 	folders := []string{"."}
 	for i := 0; i < len(folders); i++ {
 		sub, err := dir.Sub(folders[i])
@@ -161,33 +177,39 @@ func ListBuilt(dir *taskfs.Dir) (files []string, _ error) {
 			return nil, fmt.Errorf("the build leaves more than %d files in the project: build in $TMPDIR", maxBuiltFiles)
 		}
 	}
-	return files, nil
+	files = slices.DeleteFunc(files, func(name string) bool { return name == removedList })
+	return slices.Concat(SplitPaths(removed), folders[1:], files), nil
 }
 
-// CopyFiles copies files and links to the same paths in another directory, and replaces what is there.
+// CopyFiles makes some paths in a directory equal to those in another. It copies no folder's contents.
 func CopyFiles(from, to *taskfs.Dir, names []string, uid, gid int) error {
 	left := int64(maxCopyBytes)
 	for _, name := range names {
-		info, err := from.Lstat(name)
-		if err != nil {
-			return err
-		}
-		left -= info.Size()
+		left -= stampOf(from, name).bytes
 		if left < 0 {
 			return fmt.Errorf("with %s, the project has more than %d GiB: move large files to --data", name, maxCopyBytes>>30)
 		}
-		if err := copyFile(from, to, name, uid, gid); err != nil {
+		if err := copyPath(from, to, name, uid, gid); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func copyFile(from, to *taskfs.Dir, name string, uid, gid int) error {
-	if err := to.Mkdir(path.Dir(name), 0o755, uid, gid); err != nil {
+func copyPath(from, to *taskfs.Dir, name string, uid, gid int) error {
+	if err := to.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if err := to.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	switch info, err := from.Lstat(name); {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	case err != nil:
+		return err
+	case info.IsDir():
+		return to.Mkdir(name, 0o755, uid, gid)
+	}
+
+	if err := to.Mkdir(path.Dir(name), 0o755, uid, gid); err != nil {
 		return err
 	}
 	if target := linkTarget(from, name); target != "" {

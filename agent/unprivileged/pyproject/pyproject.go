@@ -211,7 +211,7 @@ func contentLines(text []byte) (lines []string) {
 }
 
 // pin matches the lines that are valid constraints on every node.
-var pin = regexp.MustCompile(`^[\w.-]+(==| @ git\+)\S+$`)
+var pin = regexp.MustCompile(`^[\w.-]+(==| @ git\+)\S+( # \S+)?$`)
 
 // readNote returns the lines of a note. A first attempt has none.
 func (c Code) readNote(name string) []string {
@@ -225,16 +225,9 @@ func isModule(name string) bool { return path.Ext(name) == ".py" }
 func (c Code) digestNames(list []byte) string {
 	sum := sha256.New()
 	fmt.Fprintf(sum, "%x", sha256.Sum256(list))
-	names := map[string]string{}
 	for _, name := range c.Files {
-		target := linkTarget(c.Dir, name)
-		marksPackage := path.Base(name) == "__init__.py" || path.Base(name) == "setup.py"
-		names[path.Dir(name)] = ""
-		if !isModule(name) || marksPackage || target != "" {
-			names[name] = target
-		}
+		fmt.Fprintf(sum, "%q %q\n", name, linkTarget(c.Dir, name))
 	}
-	fmt.Fprintf(sum, "%q", names)
 	return fmt.Sprintf("%x", sum.Sum(nil))
 }
 

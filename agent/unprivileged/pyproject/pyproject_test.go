@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
@@ -75,7 +74,7 @@ func TestDigests(t *testing.T) {
 		return c.digestNames(nil) + c.DigestInputs([]string{"lib/a.py", "setup.py"})
 	}
 	for name, matters := range map[string]bool{
-		"train.py": false, "new.py": false, "setup.py": true, "lib/a.py": true, "lib/new.py": true, "setup.cfg": true,
+		"train.py": false, "new.py": true, "setup.py": true, "lib/a.py": true, "lib/new.py": true, "setup.cfg": true,
 	} {
 		if changed := digest(name, "edited") != digest(); changed != matters {
 			t.Errorf("writing %s changes the digests: got %t, want %t", name, changed, matters)
@@ -84,40 +83,34 @@ func TestDigests(t *testing.T) {
 }
 
 func TestCopy(t *testing.T) {
-	code := newCode(t, "unread", "a", "hidden", "b", "patched", "c", "rewritten", "d", "sub/read", "e")
+	code := newCode(t, "unused", "a", "moved", "b", "patched", "c", "rewritten", "d", "sub/opened", "e")
+	rxtest.Must(t, code.Dir.Symlink("sub/opened", "via", -1, -1))
+	code.Files = append(code.Files, "via")
 	path := t.TempDir()
 	dir := open(t, path)
 	c, err := code.Copy(dir, -1, -1)
 	rxtest.Must(t, err)
+
+	f, err := os.Open(path + "/via") // cloning a file, as cp does on XFS, reads nothing
+	rxtest.Must(t, err)
+	f.Close()
+	rxtest.Must(t, os.Rename(path+"/moved", path+"/sub/moved"))
+	rxtest.Must(t, os.Mkdir(path+"/empty", 0o755))
+	rxtest.Must(t, os.WriteFile(path+"/patched", []byte("new"), 0o644))
+	rxtest.Must(t, os.WriteFile(path+"/rewritten", []byte("d"), 0o644))
+	if got, want := fmt.Sprint(c.Inputs(dir)), "[moved patched rewritten sub/opened]"; got != want {
+		t.Errorf("got the inputs %s, want %s", got, want)
+	}
 	if got := c.Inputs(dir); !slices.Equal(got, code.Files) {
-		t.Errorf("without a recorded read, the inputs are %q, want all files", got)
-	}
-
-	for _, name := range []string{probeFile, "sub/read", "hidden"} {
-		_, err := os.ReadFile(filepath.Join(path, name))
-		rxtest.Must(t, err)
-	}
-	rxtest.Await(t, "the clock of the file system has advanced", func() bool {
-		rxtest.Must(t, dir.SetModTime("hidden", time.Unix(0, c.stamps["hidden"].read)))
-		return stampOf(dir, "hidden").changed > c.stamps[probeFile].changed
-	})
-	for name, text := range map[string]string{"patched": "new", "rewritten": "d", "sub/built": ""} {
-		rxtest.Must(t, os.WriteFile(filepath.Join(path, name), []byte(text), 0o644))
-	}
-
-	want := []string{"hidden", "patched", "rewritten", "sub/read"}
-	if stampOf(dir, probeFile) == c.stamps[probeFile] { // it is mounted with noatime
-		want = code.Files
-	}
-	if got := c.Inputs(dir); !slices.Equal(got, want) {
-		t.Errorf("got the inputs %q, want %q", got, want)
+		t.Errorf("without a record, the inputs are %q, want all files", got)
 	}
 
 	rxtest.Must(t, c.Prune(dir))
 	built, err := ListBuilt(dir)
 	rxtest.Must(t, err)
-	if want := []string{"patched", "sub/built"}; !slices.Equal(built, want) {
-		t.Errorf("got the outputs %q, want %q", built, want)
+	slices.Sort(built)
+	if got, want := fmt.Sprint(built), "[empty moved patched sub sub/moved]"; got != want {
+		t.Errorf("got the outputs %s, want %s", got, want)
 	}
 }
 
@@ -141,6 +134,9 @@ func TestKeysOfPackages(t *testing.T) {
 	}
 	if key(wheel("https://one", "")) == key(wheel("https://two", "")) {
 		t.Error("files without digests have the same key on different servers")
+	}
+	if key(wheel("https://one", "1")) == key(wheel("https://one", "1")+"sdist.hashes.sha256 = '2'") {
+		t.Error("an entry that accepts a further digest has the same key")
 	}
 	for _, source := range []string{
 		wheel("file:///tmp", "1"), wheel("https://one", "1") + "directory.path = '.'", "archive.url = 'https://one/a.zip'",

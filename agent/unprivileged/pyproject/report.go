@@ -45,17 +45,21 @@ type lockFile struct {
 	Hashes       map[string]string `toml:"hashes"`
 }
 
+// A lockUse names a lock, and the part of it to install.
+type lockUse struct {
+	File     string
+	Selected map[string]string   // the versions that apply to the node, by name; nil means all
+	Unhashed map[string]string   // further versions, by name, from an index of the operator's that lists no digests
+	Hashes   map[string][]string // the only SHA-256 digests that the project accepts for some packages, by name
+}
+
 // ReadReport reads the result of a step, which the project's code may have forged.
 func ReadReport(dir *taskfs.Dir) (helper.Report, error) {
 	var report struct {
 		helper.Report
-		// A later lock replaces packages of an earlier one.
-		Locks [2]struct {
-			File     string
-			Selected map[string]string // the versions that apply to the node, by name; nil means all
-		}
+		Locks [2]lockUse // the second replaces packages of the first
 	}
-	text, err := dir.ReadFile("report.json", maxSettingsBytes)
+	text, err := dir.ReadFile("report.json", maxListBytes)
 	if err != nil {
 		return helper.Report{}, err
 	}
@@ -68,7 +72,7 @@ func ReadReport(dir *taskfs.Dir) (helper.Report, error) {
 		if l.File == "" {
 			continue
 		}
-		if err := readLock(dir, l.File, l.Selected, packages); err != nil {
+		if err := readLock(dir, l, packages); err != nil {
 			return helper.Report{}, err
 		}
 	}
@@ -84,14 +88,17 @@ var (
 )
 
 // readLock adds the selected packages of a lock to a map.
-func readLock(dir *taskfs.Dir, name string, selected map[string]string, packages map[string]helper.Package) error {
-	text, err := dir.ReadFile(name, maxListBytes)
+func readLock(dir *taskfs.Dir, use lockUse, packages map[string]helper.Package) error {
+	text, err := dir.ReadFile(use.File, maxListBytes)
 	if err != nil {
 		return err
 	}
 	var l lock
 	if err := toml.Unmarshal(text, &l); err != nil {
 		return err
+	}
+	for name, version := range use.Unhashed {
+		l.Packages = append(l.Packages, lockEntry{Name: name, Version: version})
 	}
 	if len(l.Packages) > maxPackages {
 		return fmt.Errorf("the project has more than %d packages", maxPackages)
@@ -102,9 +109,16 @@ func readLock(dir *taskfs.Dir, name string, selected map[string]string, packages
 		if !packageName.MatchString(e.Name) || !packageVersion.MatchString(e.Version) {
 			return fmt.Errorf("%.100q %.100q is not a normalized name with a version", e.Name, e.Version)
 		}
-		version, applies := selected[e.Name]
+		if use.Unhashed[e.Name] != "" {
+			pin := e.Name + "==" + e.Version
+			packages[e.Name] = helper.Package{
+				Name: e.Name, Version: e.Version, Key: pin, Pin: pin, Requirement: e.Name + "===" + e.Version,
+			}
+			continue
+		}
+		version, applies := use.Selected[e.Name]
 		otherVersion := version != "" && e.Version != "" && version != e.Version
-		if selected != nil && (!applies || otherVersion) {
+		if use.Selected != nil && (!applies || otherVersion) {
 			continue
 		}
 
@@ -114,11 +128,25 @@ func readLock(dir *taskfs.Dir, name string, selected map[string]string, packages
 			continue
 		}
 		seen[e.Name] = true
+		if stated, ok := use.Hashes[e.Name]; ok && !e.keepOnly(stated) {
+			return fmt.Errorf("no file of %s %s has a SHA-256 digest that the project states: check the index, "+
+				"or update the hashes", e.Name, e.Version)
+		}
 		if packages[e.Name], err = e.describe(); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// keepOnly removes the files with other SHA-256 digests, and reports whether any is left.
+func (e *lockEntry) keepOnly(digests []string) bool {
+	isOther := func(f lockFile) bool { return !slices.Contains(digests, f.Hashes["sha256"]) }
+	e.Wheels = slices.DeleteFunc(e.Wheels, isOther)
+	if e.Sdist != nil && isOther(*e.Sdist) {
+		e.Sdist = nil
+	}
+	return len(e.Wheels) > 0 || e.Sdist != nil || (e.Archive != nil && !isOther(*e.Archive))
 }
 
 // isForOtherSystem reports whether a wheel is certainly of no use here. uv chooses among the rest.
@@ -164,6 +192,9 @@ func (e lockEntry) describe() (helper.Package, error) {
 		if folder := e.VCS["subdirectory"]; folder != "" {
 			p.Pin += "#subdirectory=" + folder
 		}
+		if revision := e.VCS["requested-revision"]; revision != "" {
+			p.Pin += " # " + revision
+		}
 	}
 	return p, err
 }
@@ -180,6 +211,9 @@ func (e lockEntry) key() string {
 
 	sum := sha256.New()
 	fmt.Fprintf(sum, "%q %q", e.Name, e.Version)
+	if e.Sdist != nil { // a mirror may supply any file with one of the entry's digests
+		fmt.Fprintf(sum, " %q", e.Sdist.Hashes)
+	}
 	for _, f := range wheels {
 		isRemote := f.Path == "" && (strings.HasPrefix(f.URL, "https://") || strings.HasPrefix(f.URL, "http://"))
 		if !isRemote || path.Ext(f.fileName()) != ".whl" {

@@ -131,6 +131,7 @@ func TestRequirements(t *testing.T) {
 		"pyproject.toml=[project] uv.lock requirements.txt":   `"uv.lock" [requirements.txt] <nil>`,
 		"pyproject.toml=[project] uv.lock .gitignore=uv.lock": `"pyproject.toml" [uv.lock] <nil>`,
 		"pyproject.toml=[tool.ruff] setup.py":                 `"setup.py" [] <nil>`,
+		"environment.yml=-rrequirements.txt requirements.txt": `"environment.yml" [] <nil>`,
 		"environment.yml setup.py":                            `"environment.yml" [] <nil>`,
 		"pyproject.toml=[project] pdm.lock":                   "convert it with `pdm export",
 		"pdm.lock requirements.txt":                           `"requirements.txt" [pdm.lock] <nil>`,

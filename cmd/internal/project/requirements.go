@@ -2,8 +2,10 @@ package project
 
 import (
 	"fmt"
+	"os"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -44,7 +46,7 @@ func (f *Folder) Requirements() (file string, unused []string, _ error) {
 		switch {
 		case file == "" && f.listsPackages(list.name):
 			file = list.name
-		case !isPackage && exists(f.Dir, list.name):
+		case !isPackage && exists(f.Dir, list.name) && !f.condaIncludes(list.name):
 			unused = append(unused, list.name)
 		}
 	}
@@ -78,6 +80,8 @@ func (f *Folder) listsPackages(name string) bool {
 		return false
 	case name == "uv.lock", name == "poetry.lock":
 		return f.Has(settings)
+	case name == "requirements.txt":
+		return !f.condaIncludes(name)
 	case name != settings:
 		return true
 	}
@@ -86,6 +90,15 @@ func (f *Folder) listsPackages(name string) bool {
 	keys, err := toml.DecodeFile(filepath.Join(f.Dir, settings), new(struct{}))
 	hasProject := keys.IsDefined("project") || keys.IsDefined("tool", "poetry")
 	return err != nil || hasProject || (keys.IsDefined("build-system") && f.Has("setup.cfg"))
+}
+
+// condaIncludes reports whether the project's conda environment has pip install a file.
+func (f *Folder) condaIncludes(file string) bool {
+	line := regexp.MustCompile(`(?m)^[^#\n]*(-r|--requirement)[ =]*(file:|\./)?` + regexp.QuoteMeta(file))
+	return slices.ContainsFunc([]string{"environment.yml", "environment.yaml"}, func(name string) bool {
+		text, _ := os.ReadFile(filepath.Join(f.Dir, name)) // most projects have none
+		return f.Has(name) && line.Match(text)
+	})
 }
 
 // looksLikeRequirements reports whether a path is worth a hint, such as requirements/train.txt or conda.yaml.
