@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/rxvision/rxvision/agent/disk"
+	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -185,7 +187,9 @@ func (c *Cache) queueRecount(tenant string) {
 
 		for c.ctx.Err() == nil {
 			if c.Flush() {
+				start := time.Now()
 				c.recount(tenant)
+				sleep.For(c.ctx, 5*time.Since(start)) // a dozen large environments take seconds
 				return
 			}
 		}

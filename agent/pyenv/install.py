@@ -280,11 +280,18 @@ def read_like_pip(first, undo):
                 other = (file.parent / included[1].strip("'\"")).resolve()
                 if other.is_file() and other not in files:
                     files.append(other)
+                elif "://" in included[1]:
+                    say("Warning: hashes in a file of requirements at a URL are not checked. Copy it to the project.")
             elif line.startswith(("-i", "--index-url")):  # uv would prefer its variables to the file
                 os.environ.pop("UV_DEFAULT_INDEX", None)
                 os.environ.pop("UV_INDEX_URL", None)
             elif "--hash" in line:
-                hashes.setdefault(name_in(line), []).extend(re.findall(r"--hash[ =]+sha256:(\w+)", line.lower()))
+                bare_file = re.match(r"(?:\w+://\S*/|[\w./-]*/)?([\w.-]+?)-\d[^\s/]*\.(?:whl|gz|zip)\b", line)
+                name = name_in(bare_file[1] if bare_file else line)
+                digests = re.findall(r"--hash[ =]+sha256:(\w+)", line.lower())
+                if not digests:
+                    raise Refusal(f"{file.name}: state a sha256 hash for {name}, because no other kind is checked")
+                hashes.setdefault(name, []).extend(digests)
     return hashes
 
 

@@ -96,11 +96,20 @@ func (p *project) inspect(in helper.Attached) (helper.Attached, error) {
 func (p *project) addBuilt(in helper.ProjectDir) (helper.None, error) {
 	defer in.Close()
 	built := taskfs.FromFile(in.Files[0])
+	removed, err := pyproject.ListRemoved(built)
+	if err != nil {
+		return helper.None{}, err
+	}
+	err = p.writer.ChangeCode(removed, func(names []string) error { return pyproject.RemoveFiles(p.dir, names) })
+	if err != nil {
+		return helper.None{}, err
+	}
+
 	files, err := pyproject.ListBuilt(built)
 	if err != nil {
 		return helper.None{}, err
 	}
-	return helper.None{}, p.writer.AddCode(files, func(files []string) error {
+	return helper.None{}, p.writer.ChangeCode(files, func(files []string) error {
 		return pyproject.CopyFiles(built, p.dir, files, in.UID, in.GID)
 	})
 }

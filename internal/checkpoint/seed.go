@@ -80,9 +80,9 @@ func (w *Writer) CodeFiles() (names []string) {
 	return names
 }
 
-// AddCode has a function write or remove files and folders that count as code, before the task starts. It leaves out
-// existing folders, the paths that were restored, and those in the place of a link.
-func (w *Writer) AddCode(names []string, write func(names []string) error) error {
+// ChangeCode has a function write or remove files and folders that count as code, before the task starts. It leaves out
+// the files that were restored, and the paths in the place of a link.
+func (w *Writer) ChangeCode(names []string, write func(names []string) error) error {
 	names = slices.DeleteFunc(names, func(name string) bool {
 		for link := range w.Links {
 			if strings.HasPrefix(name+"/", link+"/") {
@@ -90,7 +90,8 @@ func (w *Writer) AddCode(names []string, write func(names []string) error) error
 			}
 		}
 		info, err := w.dir.Lstat(name)
-		return tree.IsNote(name) || (err == nil && w.seed[name] != tree.StatOf(info).Version())
+		isRestored := err == nil && !info.IsDir() && w.seed[name] != tree.StatOf(info).Version()
+		return isRestored || tree.IsNote(name)
 	})
 	if err := write(names); err != nil || len(names) == 0 {
 		return err

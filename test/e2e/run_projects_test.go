@@ -158,7 +158,7 @@ func TestRealRunProjects(t *testing.T) {
 	tools := []string{"PATH=/usr/bin:" + filepath.Dir(uv) + ":" + os.Getenv("PATH"), "UV_SYSTEM_CERTS=1"}
 	for name, layout := range projectLayouts {
 		t.Run(name, func(t *testing.T) {
-			f := newFolder(t, nil, append(layout.files, "list.txt", listPackages, "edited.py", "")...)
+			f := newFolder(t, nil, append(layout.files, "list.txt", listPackages, "edited.py", "first")...)
 			f.with("sh", tools...).run(0, "-c", layout.prepare)
 			want := newFolder(t, nil).with("sh", tools...).
 				run(0, "-c", "cp -a "+f.dir+"/. . && "+layout.readme+" && .venv/bin/python list.txt").find(t, `packages: \(.*`)
@@ -227,8 +227,10 @@ func runPrivateChanges(t *testing.T, f *folder) {
 	f.run(0, small+"-- sh -c", replace+show).has(t, "version 99")
 	f.run(0, small+"--setup", replace, "--", "sh", "-c", show).has(t, "version 99")
 	f.run(0, small+"-- sh -c", show).has(t, shared)
-	f.run(0, small+"--setup", "mkdir empty; mv requirements.txt moved", "--", "sh", "-c", "ls -m; "+show).
-		has(t, shared, "empty, moved\n")
+
+	f.write("old/sub/a", "", "gone/sub/a", "")
+	f.run(0, small+"--setup", "mkdir empty; rm -r gone; mv old new; ln -s new old", "--", "sh", "-c", "ls -mF; "+show).
+		has(t, shared, "empty/, new/, old@, requirements.txt\n")
 }
 
 // runOwnIndex installs from an index of the project's, which stalls for a while.
@@ -276,6 +278,8 @@ func runOwnIndex(t *testing.T, f *folder) {
 	f.write("requirements.txt", fmt.Sprintf(hashed, own.URL, sha256.Sum256(tinyWheel(7))))
 	f.run(0, small+"--requirements requirements.txt -- python -c", show).has(t, "version 7")
 	f.write("requirements.txt", fmt.Sprintf(hashed, own.URL, sha256.Sum256(nil)))
+	f.run(1, small+"--requirements requirements.txt -- true").has(t, "no file of tiny 7 has a SHA-256 digest")
+	f.write("requirements.txt", fmt.Sprintf("%s/%s --hash=sha256:%x", own.URL, wheel, sha256.Sum256(nil)))
 	f.run(1, small+"--requirements requirements.txt -- true").has(t, "no file of tiny 7 has a SHA-256 digest")
 }
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"path"
 	"slices"
 	"strings"
@@ -21,7 +22,7 @@ const (
 	maxBuiltFiles = 15_000
 )
 
-// removedList is the file in a pruned copy with the paths that the step has removed, each followed by a zero byte.
+// removedList is the file in a pruned copy with the paths that the step has removed, separated by zero bytes.
 const removedList = ".rx-removed"
 
 // A Copy is a copy of the code in which a step of the installation runs. It records which files the step uses.
@@ -87,11 +88,14 @@ func (c *Copy) Inputs(dir *taskfs.Dir) []string {
 
 // Prune leaves only the differences from the code in the copy.
 func (c *Copy) Prune(dir *taskfs.Dir) error {
-	var removed []byte
+	removed := map[string]bool{}
 	for name, before := range c.stamps {
 		after := stampOf(dir, name)
-		if after.inode == 0 {
-			removed = append(removed, name+"\x00"...)
+		if after.inode == 0 || isFolder(dir, name) || !isFolder(dir, path.Dir(name)) {
+			removed[name] = true
+			for at := path.Dir(name); at != "." && !isFolder(dir, at); at = path.Dir(at) {
+				removed[at] = true
+			}
 			continue
 		}
 		if after.bytes != before.bytes || (after != before && digestFile(dir, name) != digestFile(c.code.Dir, name)) {
@@ -104,7 +108,15 @@ func (c *Copy) Prune(dir *taskfs.Dir) error {
 	if err := dir.RemoveAll(".git"); err != nil {
 		return err
 	}
-	return dir.WriteFile(removedList, removed, 0o644, -1, -1)
+	list := slices.Sorted(maps.Keys(removed))
+	slices.Reverse(list) // a folder follows its contents
+	return dir.WriteFile(removedList, []byte(strings.Join(list, "\x00")), 0o644, -1, -1)
+}
+
+// isFolder follows no links.
+func isFolder(dir *taskfs.Dir, name string) bool {
+	sub, err := dir.Sub(name)
+	return err == nil && sub.Close() == nil
 }
 
 // DigestInputs returns a text that changes with the given files.
@@ -147,12 +159,25 @@ func linkTarget(dir *taskfs.Dir, name string) string {
 	return target
 }
 
-// ListBuilt returns the paths in a pruned copy, without bytecode. The removed ones come first.
-func ListBuilt(dir *taskfs.Dir) ([]string, error) {
-	removed, err := dir.ReadFile(removedList, maxListBytes)
-	if err != nil {
-		return nil, err
+// ListRemoved returns the paths that the step of a pruned copy has removed.
+func ListRemoved(dir *taskfs.Dir) ([]string, error) {
+	list, err := dir.ReadFile(removedList, maxListBytes)
+	return SplitPaths(list), err
+}
+
+// RemoveFiles removes files, and those folders that are empty by then.
+func RemoveFiles(dir *taskfs.Dir, names []string) error {
+	for _, name := range names {
+		err := dir.Remove(name)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) && !isFolder(dir, name) {
+			return err
+		}
 	}
+	return nil
+}
+
+// ListBuilt returns the folders and then the files in a pruned copy, without bytecode.
+func ListBuilt(dir *taskfs.Dir) ([]string, error) {
 	var files []string
 	folders := []string{"."}
 	for i := 0; i < len(folders); i++ {
@@ -178,10 +203,10 @@ func ListBuilt(dir *taskfs.Dir) ([]string, error) {
 		}
 	}
 	files = slices.DeleteFunc(files, func(name string) bool { return name == removedList })
-	return slices.Concat(SplitPaths(removed), folders[1:], files), nil
+	return slices.Concat(folders[1:], files), nil
 }
 
-// CopyFiles makes some paths in a directory equal to those in another. It copies no folder's contents.
+// CopyFiles copies files, links and folders to the same paths in another directory, but no folder's contents.
 func CopyFiles(from, to *taskfs.Dir, names []string, uid, gid int) error {
 	left := int64(maxCopyBytes)
 	for _, name := range names {
@@ -197,19 +222,13 @@ func CopyFiles(from, to *taskfs.Dir, names []string, uid, gid int) error {
 }
 
 func copyPath(from, to *taskfs.Dir, name string, uid, gid int) error {
-	if err := to.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	switch info, err := from.Lstat(name); {
-	case errors.Is(err, fs.ErrNotExist):
-		return nil
-	case err != nil:
-		return err
-	case info.IsDir():
+	if isFolder(from, name) {
 		return to.Mkdir(name, 0o755, uid, gid)
 	}
-
 	if err := to.Mkdir(path.Dir(name), 0o755, uid, gid); err != nil {
+		return err
+	}
+	if err := to.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	if target := linkTarget(from, name); target != "" {

@@ -226,7 +226,10 @@ func (c Code) digestNames(list []byte) string {
 	sum := sha256.New()
 	fmt.Fprintf(sum, "%x", sha256.Sum256(list))
 	for _, name := range c.Files {
-		fmt.Fprintf(sum, "%q %q\n", name, linkTarget(c.Dir, name))
+		fmt.Fprintf(sum, "%q %q", name, linkTarget(c.Dir, name))
+		if info, err := c.Dir.Lstat(name); err == nil { // tar does not open empty files
+			fmt.Fprintln(sum, info.Size() == 0, info.Mode()&0o100)
+		}
 	}
 	return fmt.Sprintf("%x", sum.Sum(nil))
 }

@@ -69,12 +69,13 @@ func TestRead(t *testing.T) {
 
 func TestDigests(t *testing.T) {
 	digest := func(changes ...string) string {
-		c := newCode(t, append([]string{"setup.py", "", "train.py", "", "lib/a.py", ""}, changes...)...)
+		c := newCode(t, append([]string{"setup.py", "", "train.py", "1", "lib/a.py", "1", "empty", ""}, changes...)...)
 		c.Files = slices.Compact(c.Files)
 		return c.digestNames(nil) + c.DigestInputs([]string{"lib/a.py", "setup.py"})
 	}
 	for name, matters := range map[string]bool{
 		"train.py": false, "new.py": true, "setup.py": true, "lib/a.py": true, "lib/new.py": true, "setup.cfg": true,
+		"empty": true,
 	} {
 		if changed := digest(name, "edited") != digest(); changed != matters {
 			t.Errorf("writing %s changes the digests: got %t, want %t", name, changed, matters)
@@ -109,7 +110,7 @@ func TestCopy(t *testing.T) {
 	built, err := ListBuilt(dir)
 	rxtest.Must(t, err)
 	slices.Sort(built)
-	if got, want := fmt.Sprint(built), "[empty moved patched sub sub/moved]"; got != want {
+	if got, want := fmt.Sprint(built), "[empty patched sub sub/moved]"; got != want {
 		t.Errorf("got the outputs %s, want %s", got, want)
 	}
 }
@@ -137,6 +138,10 @@ func TestKeysOfPackages(t *testing.T) {
 	}
 	if key(wheel("https://one", "1")) == key(wheel("https://one", "1")+"sdist.hashes.sha256 = '2'") {
 		t.Error("an entry that accepts a further digest has the same key")
+	}
+	twins := strings.Replace(wheel("https://one", "1")+wheel("https://two", "2"), "]\nwheels = [", ",", 1)
+	if key(twins) != key(wheel("https://one", "1")) {
+		t.Error("the second wheel of the same name is kept")
 	}
 	for _, source := range []string{
 		wheel("file:///tmp", "1"), wheel("https://one", "1") + "directory.path = '.'", "archive.url = 'https://one/a.zip'",

@@ -132,6 +132,7 @@ func readLock(dir *taskfs.Dir, use lockUse, packages map[string]helper.Package) 
 			return fmt.Errorf("no file of %s %s has a SHA-256 digest that the project states: check the index, "+
 				"or update the hashes", e.Name, e.Version)
 		}
+		e.dropTwins()
 		if packages[e.Name], err = e.describe(); err != nil {
 			return err
 		}
@@ -147,6 +148,15 @@ func (e *lockEntry) keepOnly(digests []string) bool {
 		e.Sdist = nil
 	}
 	return len(e.Wheels) > 0 || e.Sdist != nil || (e.Archive != nil && !isOther(*e.Archive))
+}
+
+// dropTwins keeps the first wheel of each name, which uv would choose. A mirror could otherwise supply the other one.
+func (e *lockEntry) dropTwins() {
+	count := map[string]int{}
+	e.Wheels = slices.DeleteFunc(e.Wheels, func(f lockFile) bool {
+		count[f.fileName()]++
+		return count[f.fileName()] > 1
+	})
 }
 
 // isForOtherSystem reports whether a wheel is certainly of no use here. uv chooses among the rest.
