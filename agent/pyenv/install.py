@@ -475,17 +475,33 @@ def export_uv(job):
 
 def export_poetry(job):
     poetry = ["tool", "run", "--python", PYTHON, "--with", "poetry-plugin-export<2", "--from", "poetry<3", "poetry"]
+    extras = each("--extras", job["Extras"])
     try:
-        text = uv(*poetry, "export", *each("--with", job["Groups"]), *each("--extras", job["Extras"]))
+        text = uv(*poetry, "export", *each("--with", job["Groups"]), *extras)
     except Refusal as error:
-        advice = "Run `poetry export -o requirements.txt`, and add --requirements requirements.txt."
-        raise Refusal(f"{error}\nPoetry cannot read poetry.lock here. {advice}") from None
+        lock = Path("poetry.lock").read_text()
+        if "Dependency walk failed" not in str(error) or "[package.source]" in lock:
+            advice = "Run `poetry lock`. Or run `poetry export -o pins.txt`, and add --requirements pins.txt."
+            raise Refusal(f"{error}\nPoetry cannot export poetry.lock here. {advice}") from None
+        text = planned_by_poetry(uv(*poetry, "install", "--dry-run", "--no-root", "--no-ansi", *extras), lock)
 
     exported = write(Path("rx-poetry.txt"), [text.replace(Path.cwd().as_uri(), ".")])
     with contextlib.ExitStack() as undo:
         job["Hashes"] = read_like_pip(exported, undo)
         compile_lock([exported, "--no-deps"], None)
     return Path(shutil.copy(BUILD / "pylock.toml", "pylock.exported.toml"))
+
+
+def planned_by_poetry(plan, lock):
+    """Return the requirements in a dry run of Poetry. Its export fails for some old locks that it can install."""
+    lines = []
+    step = r"(?m)^ +\S (?:Installing|Updating|Downgrading) (\S+) \((?:.* -> )?(\S+)\)(?:$|.*Already installed)"
+    for name, version in re.findall(step, plan):
+        digests = re.findall(rf'-{re.escape(version)}[-.].*"(sha256:\w+)"', lock)
+        lines.append(" ".join([f"{name}=={version}", *each("--hash", digests)]))
+    if not lines:
+        raise Refusal(f"{plan}\nPoetry lists no packages for poetry.lock: run `poetry lock`")
+    return "\n".join(lines)
 
 
 def build(job):
