@@ -372,8 +372,8 @@ def resolve_requirements(job, files, plan):
         inputs, options = sources(job, files, plan)
         arguments = [*inputs, *options, *present]
         try:
-            job["Unhashed"] = unhashed_packages(job, arguments)
-            return compile_lock(arguments + each("--no-emit-package", job["Unhashed"]), job["Pins"], job["Extras"])
+            job["Unhashed"], without_those = unhashed_packages(job, arguments)
+            return compile_lock(arguments + without_those, job["Pins"], job["Extras"])
         except Refusal as error:
             if overrides or not job["With"] or "No solution found" not in str(error):
                 raise
@@ -382,23 +382,24 @@ def resolve_requirements(job, files, plan):
 def unhashed_packages(job, arguments):
     """Return the versions that come from the operator's index, by name, if that index lists no digests.
 
-    They stay out of the lock. For that, uv would download and unpack all of them each time.
+    Also return the arguments that keep them out of the lock. uv would download all of them to compute the digests.
     """
     index = urllib.parse.urlsplit(os.environ.get("UV_DEFAULT_INDEX", ""))
     pins = job["Pins"] or []
     if not index.netloc or job.get("Hashes") or any(" @ " in pin for pin in pins):
-        return {}
+        return {}, []
     options = ["--no-header", "--no-annotate", "--emit-index-annotation", "--emit-build-options"]
     try:
         text = uv("pip", "compile", "--python", PYTHON, *arguments, *options, "-o", write(BUILD / "chosen.txt", pins))
     except Refusal:  # compile_lock explains it
-        return {}
+        return {}, []
 
     address = index._replace(netloc=index.netloc.rpartition("@")[2]).geturl().rstrip("/")
     versions = dict(re.findall(rf"(?m)^(\S+)==(\S+)\n +# from {re.escape(address)}/?$", text))
     if not versions or "--no-binary" in text or lists_digests(f"{address}/{min(versions)}/", index.password):
-        return {}
-    return versions
+        return {}, []
+    others = [pin for pin in re.findall(r"(?m)^[\w.-]+==\S+", text) if name_in(pin) not in versions]
+    return versions, ["--excludes", write(BUILD / "unhashed.txt", versions), write(BUILD / "others.txt", others)]
 
 
 def lists_digests(page, password):
