@@ -15,7 +15,7 @@ func runLayout(t *testing.T, f *folder) {
 cat data/coco.yaml data/coco/1.jpg ../datasets/voc/2.jpg
 git rev-parse HEAD
 git init -q ../datasets/own
-git clone -q ../datasets/own ../clone
+git clone -q ../datasets/own ../clone 2>&1
 mkdir ../outputs
 head -c $1 /dev/urandom >../outputs/model
 pwd -P >>paths
@@ -26,7 +26,7 @@ echo "paths: $(uniq paths | wc -l)"`)
 
 	const run = small + "--data data/coco --data ../datasets/voc "
 	f.run(0, run+"--name layout -- sh -e train.sh 40M").
-		has(t, "names\nphoto\nother\n"+commit, "MiB in .. are not stored", `ln -s "$PWD/kept/outputs" ..`)
+		has(t, "names\nphoto\nother\n", commit, "MiB in .. are not stored", `ln -s "$PWD/kept/outputs" ..`)
 	again := f.run(0, run+"--resume layout --sweep model/head.size=1 -- sh -e train.sh {model/head.size}")
 	again.has(t, "paths: 1")
 	again.lacks(t, "not stored")
