@@ -24,11 +24,10 @@ job "shop" {
       port "http" {}
     }
     service {
-      port                = "http"
-      address             = "${node.datacenter}.example"
-      tags                = [%[2]q]
-      canary_tags         = ["canary"]
-      enable_tag_override = true
+      port        = "http"
+      address     = "${node.datacenter}.example"
+      tags        = [%[2]q]
+      canary_tags = ["canary"]
       meta {
         role = "${attr.kernel.name}:${NOMAD_PORT_http}"
       }
@@ -55,8 +54,10 @@ job "shop" {
   }
 }`
 
-// consulExtras has fields that are newer than the pinned nomad CLI.
+// consulExtras has fields that are newer than the pinned nomad CLI. It also has enable_tag_override, which the
+// updates must lack: with it, Consul's periodic sync may replace new tags by those in its catalog.
 const consulExtras = `
+enable_tag_override = true
 weights {
   passing = 5
   warning = 2
