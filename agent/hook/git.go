@@ -40,7 +40,7 @@ func commitOf(spec Spec) (commit string, dirty bool) {
 	return commit, dirty
 }
 
-// gitHook gives a run a Git repository that knows only the ID of its commit. GIT_DIR would do without a link, but would
+// gitHook creates a Git repository that knows only the ID of its commit. GIT_DIR would do without a link, but would
 // also apply to the repositories that the run clones.
 type gitHook struct{ base }
 

@@ -107,7 +107,7 @@ func (h *pythonHook) checkGPU(
 	return nil
 }
 
-// activate gives the task a view of its environment, in which it can install further packages for itself.
+// activate adds a view of the environment, in which the task can install further packages for itself.
 func (h *pythonHook) activate(
 	ctx context.Context, c *driver.Config, in *pyenv.Installer, env *pyenv.Environment,
 ) error {

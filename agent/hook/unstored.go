@@ -22,7 +22,7 @@ const (
 	unstoredPoll = 2 * time.Second
 )
 
-// unstoredHook tells a run that has written much to ".." or "~" that those files will be lost.
+// unstoredHook warns a run that has written much to ".." or "~" that those files will be lost.
 type unstoredHook struct {
 	base
 	reported []string // places

@@ -115,7 +115,7 @@ func (s *scratch) close() {
 	s.entry.Release()
 }
 
-// copyProject gives the step a copy of the task's code, as its working directory.
+// copyProject copies the task's code to the step's working directory.
 func (s *scratch) copyProject(ctx context.Context) error {
 	s.project = filepath.Join(s.entry.Dir(), "project")
 	_, err := askAbout(ctx, s.in, helper.CopyProject, s.project, s.in.asProjectDir)
