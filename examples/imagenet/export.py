@@ -20,11 +20,28 @@ REPOSITORY = "timm/resnet18.a1_in1k"
 HERE = Path(__file__).parent
 
 
+def remove_biases(graph):
+    """Removes the zeros that the exporter computes for a convolution without a bias.
+
+    ONNX Runtime does not fold them, and then cannot fuse the convolution with its batch normalization.
+    """
+    weights = {tensor.name for tensor in graph.initializer}
+    used = {output.name for output in graph.output}
+    for node in reversed(list(graph.node)):
+        if node.op_type == "Conv" and node.input[-1] not in weights:
+            del node.input[2:]
+        if used.isdisjoint(node.output):
+            graph.node.remove(node)
+        else:
+            used.update(node.input)
+
+
 def write_graph(model, weights):
     """Exports the model without folding its constants, so that the tensors keep their names."""
     program = torch.onnx.export(model, (torch.zeros(2, 3, 224, 224),), input_names=["images"], output_names=["logits"],
                                 dynamic_shapes=({0: torch.export.Dim("batch")},), optimize=False, verbose=False)
     proto = program.model_proto
+    remove_biases(proto.graph)
     with weights.open("rb") as file:
         (length,) = struct.unpack("<Q", file.read(8))
         header = json.loads(file.read(length))

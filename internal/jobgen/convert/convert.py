@@ -277,7 +277,7 @@ def write_settings(conversion, folder, out):
         is_weights = file.parent == folder and file.name.endswith((".safetensors", ".bin", ".index.json"))
         if file.is_file() and not is_weights:
             copy = out / file.relative_to(folder)
-            copy.parent.mkdir(exist_ok=True)
+            copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(file, copy)
     for name, text in conversion.files.items():
         (out / name).write_text(text, encoding="utf-8")
