@@ -227,7 +227,7 @@ func (a *Agent) openDrivers(ctx context.Context, host node.Host) (err error) {
 		Executable: cfg.Executable, WorkerEnv: cfg.WorkerEnv, ORTLibrary: cfg.ORTLibrary, CoreMHz: host.CoreMHz(),
 		Spares: cfg.SpareWorkers, SpareDir: filepath.Join(a.runRoot, "spare"),
 		CheckDir: cfg.DataDir, Cache: a.cache, Fetch: a.uplink.Fetch, ModelsChanged: func() { a.node.Refresh() },
-		CachedData: func() []string { return dataset.Keys(a.dirs) },
+		CachedData: func() []string { return dataset.Keys(a.dirs) }, Dirs: a.dirs,
 		SharedHost: a.owned.partial, Budgeted: a.owned.limited(), CPUs: a.owned.pinned,
 		IdleGPU: a.idleGPU, SpoolDir: spoolDir, NodeName: cfg.Name, SimulatedGPUs: simulated,
 		Engines: cfg.Engines, NodeID: a.nodeID, DataDir: cfg.DataDir, Log: a.log,

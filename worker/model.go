@@ -49,6 +49,8 @@ type model struct {
 	example   []oip.Tensor        // one row of the model's samples; nil if it has none
 	warmUpErr error               // why the model failed on a made-up input; nil if it did not
 	profile   profile             // the shapes that TensorRT's engine accepts, if the worker has chosen them
+	// badPrepared is set if the model's prepared files did not load, so that it runs from its own.
+	badPrepared bool
 	// textBatches limits the batches of texts. With the zero value, each text runs alone.
 	textBatches text.Limits
 	// pendingCheck finishes checking, in the background, whether the model is safe to batch. It may be nil.
@@ -209,7 +211,7 @@ func open(ctx context.Context, source Model, w *Config, stats *statistics, log *
 		config = proto.CloneOf(source.Config)
 	}
 	s := resolveSettings(config, w)
-	loadWith := func(o ort.Options) (*model, error) { return load(ctx, source, config, w.Library, o, log) }
+	loadWith := func(o ort.Options) (*model, error) { return loadShared(ctx, source, config, w, o, log) }
 	reopen := func(threads int) (*model, error) {
 		o := s.session
 		o.Threads = threads
@@ -265,6 +267,7 @@ func load(
 	if err == nil && info.IsDir() { // Triton's layout for multi-file models
 		file = filepath.Join(file, defaultFile)
 	}
+	o.KeepSubnormals = !modelconfig.BoolParameter(config, modelconfig.FlushSubnormals, true)
 	session, err := ort.Open(file, o)
 	if errors.As(err, new(ort.Refusal)) {
 		return nil, fmt.Errorf("%w; to allow the CPU instead, set the job's meta key rx_cpu_fallback or add cpu to "+

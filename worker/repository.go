@@ -65,6 +65,7 @@ type repository struct {
 	decoders *photo.Decoders
 	bodies   *budget    // shared with the worker
 	broken   chan error // receives the first failure that must stop the worker
+	activity activity
 
 	mu      sync.Mutex                           // serializes changes
 	loading []string                             // stack of models being loaded, to detect ensemble cycles
@@ -78,6 +79,7 @@ func newRepository(c *Config, log *slog.Logger, m *collector, open opener) *repo
 	r := &repository{config: c, log: log, metrics: m, open: open, broken: make(chan error, 1)}
 	r.bodies = &budget{limit: cmp.Or(c.BodyMemory, heldBodies*DefaultMaxBody)}
 	r.decoders = photo.NewDecoders(vision.DecoderLibrary(c.Library), max(1, c.Processors))
+	r.activity.wake = make(chan struct{}, 1)
 	r.models.Store(&map[string][]*served{})
 	return r
 }
@@ -85,6 +87,7 @@ func newRepository(c *Config, log *slog.Logger, m *collector, open opener) *repo
 // find returns the requested version of a model, or the newest if version is empty. The model cannot be closed until
 // the caller releases it by calling life.RUnlock.
 func (r *repository) find(name, version string) (*served, *model, error) {
+	r.activity.note()
 	for last := (*served)(nil); ; {
 		s, err := r.lookup(name, version)
 		if err != nil {

@@ -81,6 +81,9 @@ func (w *worker) routes(reg *prometheus.Registry) http.Handler {
 		case at.Infers():
 			infer.ServeHTTP(rw, r)
 		default:
+			if at.Name == route.Ready {
+				w.repository.addHints(rw.Header())
+			}
 			result, err := describers[at.Name](w, r, at)
 			w.respond(rw, r, result, err)
 		}

@@ -77,6 +77,8 @@ type Config struct {
 	Repository string
 	Explicit   bool
 	Load       []string
+	// Prepared holds the directories that Prepare has written on this host, by NAME/VERSION.
+	Prepared map[string]string
 
 	Listen  string          // host:port; port 0 chooses a free one
 	Library string          // path of ONNX Runtime's shared library
@@ -267,6 +269,7 @@ func run(
 		return errors.Join(fmt.Errorf("worker: %w", err), stop())
 	}
 	w.loaded.Store(true)
+	defer w.repository.restWhenIdle(ctx)()
 	w.log.Info("worker is ready", "address", listener.Addr().String(), "onnxruntime", ort.Version(),
 		"processors", runtime.NumCPU())
 	ready(listener.Addr().String())

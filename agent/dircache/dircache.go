@@ -1,5 +1,5 @@
-// Package dircache keeps directories that the tasks of one tenant share on a node: Python environments, data and
-// downloads. No directory is ever shared between tenants.
+// Package dircache keeps directories that the tasks of one tenant share on a node: Python environments, data,
+// downloads and prepared models. No directory is ever shared between tenants.
 //
 // An entry is ROOT/TENANT/NAME, with its contents in files/ and a record of its size beside that. Only the agent's user
 // can enter ROOT, so tasks reach an entry only through a mount.

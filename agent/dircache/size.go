@@ -76,6 +76,11 @@ func (p *plan) evictWhile(tenant string, lacking func() bool) {
 // ErrFull, nothing has changed.
 func (e *Entry) Resize(bytes, unwritten int64) error { return e.resize(bytes, unwritten, true) }
 
+// ResizeWithinLimit is like Resize for an entry that tasks can do without. It never spills over.
+func (e *Entry) ResizeWithinLimit(bytes, unwritten int64) error {
+	return e.resize(bytes, unwritten, false)
+}
+
 func (e *Entry) resize(bytes, unwritten int64, maySpill bool) error {
 	c := e.cache
 	free, err := c.free()

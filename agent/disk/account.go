@@ -132,7 +132,7 @@ func (a *Account) Watch(ctx context.Context) {
 			due = time.Now().Add(max(pause, measureInterval))
 			before = space
 		}
-		if !sleep.For(ctx, PollInterval) {
+		if !sleep.For(ctx, sleep.UntilTick(PollInterval)) {
 			return
 		}
 	}

@@ -195,7 +195,7 @@ func (a *Account) projects() map[string]uint32 {
 
 // adjustQuotas makes the quotas follow the free space until ctx is canceled.
 func (a *Account) adjustQuotas(ctx context.Context) {
-	for a.ledger.quotas != nil && sleep.For(ctx, PollInterval) {
+	for a.ledger.quotas != nil && sleep.For(ctx, sleep.UntilTick(PollInterval)) {
 		for path, id := range a.projects() {
 			if err := a.adjustQuota(path, id); err != nil {
 				a.ledger.log.Debug("cannot adjust a disk quota", "alloc", a.owner.ID, "error", err)

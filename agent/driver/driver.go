@@ -112,6 +112,8 @@ type State struct {
 	IP       string `json:",omitempty"` // containers: the address on the engine's network
 	// Comparison names the file that records that the worker's answers have matched the CPU's; see RecordComparison.
 	Comparison string `json:",omitempty"`
+	// Prepared names the cache entries that the worker has mapped; see preparedModels.
+	Prepared []string `json:",omitempty"`
 
 	BootID     string         `json:",omitempty"` // containers: they have no Identity of a process
 	StopSignal syscall.Signal `json:",omitempty"` // replaces the driver's default stop signal

@@ -148,6 +148,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 		args = append(args, "-model-config", cfg.model)
 	}
 	s := c.state(DriverONNX)
+	var prepared preparedModels
 	switch devices := allocated(c.Alloc, c.Task.Name); {
 	case len(devices) > 0 && o.d.opts.SimulatedGPUs:
 		c.notice("The GPU is simulated, so the model runs on the CPU")
@@ -157,6 +158,16 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 		if _, err := os.Stat(s.Comparison); err == nil {
 			args = append(args, "-cpu-comparison", "done")
 		}
+	}
+	if onCPU := s.Comparison == ""; onCPU && cfg.batch == nil {
+		prepared = o.d.prepareModels(ctx, c, files, dir, cfg.model)
+		args = append(args, prepared.args...)
+		s.Prepared = prepared.names
+		release = append(prepared.held, release).call
+	}
+	if ctx.Err() != nil {
+		release()
+		return nil, transient{ctx.Err()}
 	}
 	var tls *TLSFiles
 	if c.Certify != nil {
@@ -182,7 +193,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 		spec.Isolation = o.d.workerIsolation()
 		spec.Isolation.Devices = c.Devices
 		spec.Isolation.Mounts = append(spec.Isolation.Mounts, proc.Mount{Source: c.Dir.Root(), Writable: true})
-		spec.Isolation.Mounts = append(spec.Isolation.Mounts, files.mounts(dir)...)
+		spec.Isolation.Mounts = slices.Concat(spec.Isolation.Mounts, files.mounts(dir), prepared.mounts)
 		if tls != nil {
 			spec.Isolation.Mounts = append(spec.Isolation.Mounts, proc.Mount{Source: tls.Dir})
 		}
@@ -272,12 +283,15 @@ func gpuArgs(devices []*cluster.AllocatedDevice, cpuFallback bool) (args []strin
 func (o *onnx) Recover(_ context.Context, s State) (Handle, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	pinned := make(chan func(), 1)
+	unpinPrepared := o.d.pinPrepared(s)
 	p, err := recoverProcess(s, func() {
 		cancel()
+		unpinPrepared()
 		(<-pinned)()
 	})
 	if err != nil || p.p == nil {
 		cancel()
+		unpinPrepared()
 		return handle(p, err)
 	}
 	p.wg.Go(func() {

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"sync"
 
+	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/grant"
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
@@ -63,6 +64,8 @@ type Options struct {
 	CheckDir string
 	Cache    *blob.Cache // cache of model artifacts
 	Fetch    blob.Fetch
+	// Dirs holds the prepared models. If it is nil, none are prepared.
+	Dirs *dircache.Cache
 	// ModelsChanged is called when cluster.AttrCachedModels may have a new entry. It may be nil.
 	ModelsChanged func()
 	// CachedData returns the entries of that attribute for the data of tasks, sorted. It may be nil.

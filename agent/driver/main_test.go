@@ -87,6 +87,9 @@ func fakeWorker(args []string, spare bool) int {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
+	if dir := flagValue(args, "-prepare"); dir != "" {
+		return fakePrepare(string(model), dir)
+	}
 	if slices.Contains(args, "-check") {
 		switch text := string(model); {
 		case strings.HasPrefix(text, "refuse:"):

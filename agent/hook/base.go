@@ -131,6 +131,8 @@ type Services struct {
 	// revokes the token. Both are nil if Consul is disabled.
 	ConsulLogin  func(ctx context.Context, allocID, task, name string) (string, error)
 	ConsulLogout func(ctx context.Context, token string)
+
+	probeConnections sync.Map // see keepProbeConnection
 }
 
 // base is embedded in every hook. It provides access to the task and to persisted state, and a no-op default for each

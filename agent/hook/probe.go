@@ -29,6 +29,13 @@ const (
 	probeBody     = 4 << 10
 )
 
+// An idle worker is probed less often, on a connection that stays open. If it freezes, two timeouts without a pause
+// then reveal that as soon as the usual three do.
+const (
+	idleProbeInterval = probeFailures*probeInterval + probeTimeout
+	idleConnectionAge = time.Minute // only a new connection tests the listener and the certificate
+)
+
 // RouteWait limits the wait for the servers to learn that a worker is about to stop.
 const RouteWait = time.Second
 
@@ -37,8 +44,9 @@ const RouteWait = time.Second
 type probeHook struct {
 	base
 
-	mu        sync.Mutex // serializes h.publish and h.withdraw
-	withdrawn bool       // the current process's endpoint must not be published again
+	mu        sync.Mutex    // serializes h.publish and h.withdraw
+	withdrawn bool          // the current process's endpoint must not be published again
+	loading   driver.Handle // the current process, until it is ready
 }
 
 func newProbe(b base) Hook { return &probeHook{base: b} }
@@ -63,12 +71,17 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 		serving.Ready = was.Ready
 	}
 	h.publish(serving, false)
+	if !serving.Ready {
+		h.swapLoading(run)
+	}
+	defer h.node.keepProbeConnection(spec.Alloc.ID, run.State(), false)
 
 	start := time.Now()
 	failures := 0
+	idle := false // at the last answer
 	frozen := frozenDetector{wasReady: serving.Ready}
 	for {
-		result := h.node.probe(ctx, spec.Alloc.ID, run.State())
+		result, hints := h.node.probe(ctx, spec.Alloc.ID, run.State())
 		if ctx.Err() != nil {
 			return
 		}
@@ -80,7 +93,15 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 		if ok {
 			failures = 0
 		}
-		conclusive := ok || failures >= probeFailures
+		if result != probeTimedOut {
+			idle = ok && hints.Get(route.HeaderIdle) != ""
+		}
+		h.node.keepProbeConnection(spec.Alloc.ID, run.State(), ok && idle)
+		if ok {
+			h.loaded(hints)
+		}
+
+		conclusive := ok || failures >= probeFailures || (idle && failures >= probeFailures-1)
 		if conclusive && serving.Ready != ok {
 			if ok && spec.Task.GPUs() > 0 && spec.Task.Server == nil {
 				if e, err := h.placementEvent(ctx, run.State()); err != nil {
@@ -93,7 +114,12 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 			h.publish(serving, true)
 		}
 		wait := min(max(minProbeDelay, time.Since(start)/8), maxProbeDelay)
-		if serving.Ready {
+		switch {
+		case idle && ok:
+			wait = sleep.UntilTick(idleProbeInterval)
+		case idle:
+			wait = 0
+		case serving.Ready:
 			wait = probeInterval
 		}
 		if !sleep.For(ctx, wait) {
@@ -115,7 +141,35 @@ func (h *probeHook) BeforeKill(ctx context.Context) {
 	}
 }
 
-func (h *probeHook) AfterExit() { h.withdraw() }
+func (h *probeHook) AfterExit() {
+	h.withdraw()
+	// Go turns a crash in C code into an exit code. A signal is a kill from outside.
+	if run := h.swapLoading(nil); run != nil && run.Exit().Code > 0 && run.Exit().Signal == 0 {
+		h.discardPrepared(run.State())
+	}
+}
+
+func (h *probeHook) swapLoading(run driver.Handle) (previous driver.Handle) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	previous, h.loading = h.loading, run
+	return previous
+}
+
+// loaded takes the headers of a successful probe.
+func (h *probeHook) loaded(hints http.Header) {
+	if run := h.swapLoading(nil); run != nil && hints.Get(route.HeaderBadPrepared) != "" {
+		h.discardPrepared(run.State())
+	}
+}
+
+func (h *probeHook) discardPrepared(run driver.State) {
+	if len(run.Prepared) > 0 {
+		h.node.Drivers.DiscardPrepared(run)
+		h.task.Emit(driver.MessageEvent(driver.EventDriver,
+			"The prepared model did not load; the next start on this node prepares it again"))
+	}
+}
 
 // publish reports the endpoint unless it has been withdrawn. If readiness changed, it also emits an event.
 func (h *probeHook) publish(s cluster.Serving, changed bool) {
@@ -144,7 +198,8 @@ func (h *probeHook) withdraw() {
 
 // WorkerReady reports whether an allocation's worker passes its readiness probe.
 func (s *Services) WorkerReady(ctx context.Context, allocID string, run driver.State) bool {
-	return s.probe(ctx, allocID, run) == probeReady
+	result, _ := s.probe(ctx, allocID, run)
+	return result == probeReady
 }
 
 type probeResult int
@@ -156,28 +211,57 @@ const (
 	probeStuck // the proxy of a model server has found it stuck
 )
 
-func (s *Services) probe(ctx context.Context, allocID string, run driver.State) probeResult {
+// A probeConnection is a client that keeps its connection to an idle worker open.
+type probeConnection struct {
+	*http.Client
+	opened time.Time
+}
+
+// keepProbeConnection sets whether a worker's probes share a connection. Calls for one worker must not overlap.
+func (s *Services) keepProbeConnection(allocID string, run driver.State, keep bool) {
+	key := allocID + run.Address
+	if old, ok := s.probeConnections.Load(key); ok {
+		if keep && time.Since(old.(probeConnection).opened) < idleConnectionAge {
+			return
+		}
+		s.probeConnections.Delete(key)
+		old.(probeConnection).CloseIdleConnections()
+	}
+	if keep {
+		client, _ := s.WorkerClient(allocID, run)
+		transport := client.Transport.(*http.Transport)
+		transport.DisableKeepAlives = false
+		transport.IdleConnTimeout = idleConnectionAge
+		s.probeConnections.Store(key, probeConnection{client, time.Now()})
+	}
+}
+
+// probe returns a worker's readiness, and the headers of its answer if it is ready.
+func (s *Services) probe(ctx context.Context, allocID string, run driver.State) (probeResult, http.Header) {
 	client, url := s.WorkerClient(allocID, run)
+	if kept, ok := s.probeConnections.Load(allocID + run.Address); ok {
+		client = kept.(probeConnection).Client
+	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+probePath, nil)
 	if err != nil {
-		return probeFailed
+		return probeFailed, nil
 	}
 	resp, err := client.Do(req)
 	if os.IsTimeout(err) {
-		return probeTimedOut
+		return probeTimedOut, nil
 	}
 	if err != nil {
-		return probeFailed
+		return probeFailed, nil
 	}
 	defer resp.Body.Close()
 	_, _ = io.CopyN(io.Discard, resp.Body, probeBody)
 	switch {
 	case resp.StatusCode == http.StatusOK:
-		return probeReady
+		return probeReady, resp.Header
 	case resp.Header.Get(route.HeaderDeclined) == route.DeclinedStuck:
-		return probeStuck
+		return probeStuck, nil
 	}
-	return probeFailed
+	return probeFailed, nil
 }
 
 // A frozenDetector decides when a worker that still runs has to be restarted.

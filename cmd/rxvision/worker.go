@@ -39,15 +39,16 @@ import (
 
 func newWorker() *cobra.Command {
 	var (
-		c        worker.Config
-		m        worker.Model
-		identity worker.Identity
-		config   string
-		probe    string
-		work     batchFlags
-		check    bool
-		spare    bool
-		selfTest bool
+		c           worker.Config
+		m           worker.Model
+		identity    worker.Identity
+		config      string
+		probe       string
+		prepareInto string
+		work        batchFlags
+		check       bool
+		spare       bool
+		selfTest    bool
 	)
 	cmd := &cobra.Command{
 		Use:   "worker",
@@ -77,8 +78,15 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 		if m.Config, err = modelConfig(config); err != nil {
 			return err
 		}
+		version := m.Version
 		if c.Repository != "" {
 			m, err = fromRepository(c.Repository, m)
+		}
+		if prepareInto != "" && err == nil {
+			if m.Version != version {
+				return printFailure(cmd, fmt.Errorf("the task also uses version %s, and only the newest is prepared", m.Version))
+			}
+			return printFailure(cmd, worker.Prepare(cmd.Context(), m, local.ORTLibrary(c.Library), prepareInto))
 		}
 		if check {
 			return checkModel(cmd, m, err, &c)
@@ -106,6 +114,10 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 	f.StringVar(&work.list, "batch-list", "", "file that names the inputs for --batch (used by evaluations)")
 	f.StringVar(&work.action, "batch-action", "",
 		"what --batch does instead of writing rows: describe, tensors or time (used by evaluations)")
+	f.StringVar(&prepareInto, "prepare", "",
+		"directory to write the model to, optimized for this host, instead of serving it (used by agents)")
+	f.StringToStringVar(&c.Prepared, "prepared", nil,
+		"directory that --prepare has written, as NAME/VERSION=DIR (used by agents)")
 	f.BoolVar(&check, "check", false, "load the model, print its metadata and exit")
 	f.StringVar(&probe, "probe", "", "execution provider to test instead of serving a model (used by agents)")
 	f.BoolVar(&selfTest, "self-test", false, "test the provider with a built-in model (used by rxvision doctor --gpu)")
@@ -172,10 +184,15 @@ func probeProvider(cmd *cobra.Command, library, provider string) error {
 	if err = ort.Load(library, log); err == nil {
 		err = ort.Probe(cmd.Context(), provider)
 	}
-	if err != nil {
-		return errors.Join(err, json.NewEncoder(cmd.OutOrStdout()).Encode(oip.ErrorResponse{Error: err.Error()}))
+	return printFailure(cmd, err)
+}
+
+// printFailure prints an error as JSON for the agent, and returns it. It does nothing for nil.
+func printFailure(cmd *cobra.Command, err error) error {
+	if err == nil {
+		return nil
 	}
-	return nil
+	return errors.Join(err, json.NewEncoder(cmd.OutOrStdout()).Encode(oip.ErrorResponse{Error: err.Error()}))
 }
 
 // awaitModel runs a spare worker, which the agent starts before a task needs it. The worker loads ONNX Runtime, then

@@ -21,3 +21,7 @@ func OrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) bool {
 	}
 	return ctx.Err() == nil
 }
+
+// UntilTick returns the time until the clock reaches the next multiple of d. Goroutines that poll at such times wake
+// the process once for all of them, and waking it often costs more than their work.
+func UntilTick(d time.Duration) time.Duration { return d - time.Duration(time.Now().UnixNano())%d }

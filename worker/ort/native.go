@@ -6,9 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 
 	onnxruntime "github.com/yalue/onnxruntime_go"
+
+	"github.com/rxvision/rxvision/internal/inference/onnxfile"
 )
 
 // loadNative loads the library, with telemetry switched off before any of its code runs.
@@ -49,6 +52,7 @@ type native struct {
 	idle            chan *call
 	shrink          string // arenas to shrink after each run
 	arena           string // the name of the GPU's arena; "" if there is none
+	flush           bool   // treat subnormal numbers as zero
 }
 
 // openNative opens a model file and describes it. With onlyGPU it fails if any node would run on the CPU.
@@ -69,12 +73,17 @@ func openNative(path string, o Options, providers []Provider, gpu int, onlyGPU b
 			return nil, nil, e
 		}
 	}
+	// The process's first session would leave this thread flushing, and only that session would fold constants so.
+	restore := flushSubnormals(!o.KeepSubnormals)
 	session, err := onnxruntime.NewDynamicAdvancedSession(path, nil, nil, options) // each run names its own tensors
+	restore()
+	TrimHeap() // loading has made copies of the weights
 	if err != nil {
 		return nil, nil, bindingError(err)
 	}
 	n := &native{session: session, idle: make(chan *call, maxIdle), shrink: o.arenas(providers, gpu)}
 	n.arena = (&Options{ShrinkGPU: true}).arenas(providers, gpu)
+	n.flush = !o.KeepSubnormals
 	d, err := n.describe()
 	if err != nil {
 		n.close()
@@ -102,7 +111,16 @@ func configure(options *onnxruntime.SessionOptions, o Options, onlyGPU bool) err
 	if o.Parallel > 1 {
 		mode = onnxruntime.ExecutionModeParallel
 	}
+	var saveErr error
+	if o.PrepareInto != "" {
+		saveErr = errors.Join(
+			options.SetOptimizedModelFilePath(filepath.Join(o.PrepareInto, onnxfile.PreparedGraph)),
+			options.AddSessionConfigEntry("session.optimized_model_external_initializers_file_name", onnxfile.PreparedWeights),
+			set("session.save_external_prepacked_constant_initializers", true),
+		)
+	}
 	return errors.Join(
+		saveErr,
 		options.SetIntraOpNumThreads(o.Threads),
 		options.SetInterOpNumThreads(o.Parallel),
 		options.SetExecutionMode(mode),
@@ -113,6 +131,7 @@ func configure(options *onnxruntime.SessionOptions, o Options, onlyGPU bool) err
 		set("session.intra_op.allow_spinning", false),
 		set("session.inter_op.allow_spinning", false),
 		set("session.use_device_allocator_for_initializers", o.WeightsOutsideArena),
+		set("session.set_denormal_as_zero", !o.KeepSubnormals), // for ONNX Runtime's threads; rx_run sets the caller's
 		set("session.record_ep_graph_assignment_info", true),
 		set("session.disable_cpu_ep_fallback", onlyGPU),
 		// On x86 CPUs without the VNNI instructions, ONNX Runtime adds up 8-bit products in 16 bits, and large sums are
@@ -219,4 +238,5 @@ func (n *native) close() {
 	n.inputs.free()
 	n.outputs.free()
 	n.optional.free()
+	TrimHeap()
 }

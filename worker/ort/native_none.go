@@ -13,6 +13,9 @@ var errNoCgo = errors.New(
 
 type native struct{ arena string }
 
+// TrimHeap does nothing without cgo.
+func TrimHeap() {}
+
 func loadNative(string) (string, error) { return "", errNoCgo }
 
 func telemetryOff() bool { return true }
@@ -29,7 +32,7 @@ type call struct{ arguments }
 
 func (*native) take() (*call, error) { return nil, errNoCgo }
 
-func (*native) shrinkingCall() (*call, error) { return nil, errNoCgo }
+func (*native) shrinkingCall(string) (*call, error) { return nil, errNoCgo }
 
 func (*native) put(*call) {}
 

@@ -4,8 +4,7 @@
 // It uses the binding github.com/yalue/onnxruntime_go (native.go), which needs ONNX Runtime 1.31 or newer. A small C
 // shim provides the calls that the binding lacks, including the call that runs a model; worker/DESIGN.md explains why.
 //
-// Load loads the library once per process, and disables its telemetry before any of its code runs. ONNX Runtime does
-// not return memory to the system until the process exits.
+// Load loads the library once per process, and disables its telemetry before any of its code runs.
 package ort
 
 import (
@@ -99,6 +98,13 @@ type Options struct {
 	// MemoryLimit limits CUDA's arena, in bytes per GPU; 0 means no limit. With TensorRT, the arena and the TensorRT
 	// workspace get half each.
 	MemoryLimit int64
+	// KeepSubnormals makes the CPU compute with floats below 1.2e-38, and doubles below 2.3e-308. By default they count
+	// as zero on x86-64, where they can be a hundred times slower.
+	KeepSubnormals bool
+	// PrepareInto names a directory to which Open writes the optimized graph and its weights, in the layout that this
+	// CPU's kernels read. Prepared names such a directory after onnxfile.AlignPrepared. Open maps it instead of loading
+	// the model's own weights. Both require the CPU provider, and the same library, CPU, Optimize and KeepSubnormals.
+	PrepareInto, Prepared string
 }
 
 // Level is a graph optimization level.
@@ -208,6 +214,10 @@ func Open(path string, o Options) (*Session, error) {
 	// smaller Level means more optimization, so min selects OptimizeExtended or better.
 	if info.integers {
 		o.Optimize = min(o.Optimize, OptimizeExtended)
+	}
+	if o.Prepared != "" { // only now, because fused operators would hide from the analysis what they do
+		path = filepath.Join(o.Prepared, onnxfile.PreparedGraph)
+		o.Optimize = OptimizeNothing
 	}
 	var refused []Refusal
 	for i := range o.Providers {
@@ -421,10 +431,25 @@ func (s *Session) runOn(ctx context.Context, d *device, inputs []oip.Tensor, out
 	}
 
 	// The arena never joins its regions, so earlier runs can leave it with enough memory in pieces that are too small.
-	// Only the end of a run can free the unused regions.
-	r, _ = s.runWith(ctx, d, d.shrinkingCall, inputs, outputs) // fails, because the call is canceled
-	r.Release()
+	s.shrink(ctx, d, d.arena, inputs)
 	return s.runWith(ctx, d, d.take, inputs, outputs)
+}
+
+// shrink frees the unused regions of an arena. Only the end of a run can do that, so it needs valid inputs.
+func (s *Session) shrink(ctx context.Context, d *device, arena string, inputs []oip.Tensor) {
+	take := func() (*call, error) { return d.shrinkingCall(arena) }
+	r, _ := s.runWith(ctx, d, take, inputs, nil) // fails, because the call is canceled
+	r.Release()
+}
+
+// Shrink frees the memory that a session on the CPU has kept from earlier runs; see also TrimHeap. It computes
+// nothing, but the inputs must be valid.
+func (s *Session) Shrink(ctx context.Context, inputs []oip.Tensor) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if s.devices != nil && s.placement.Provider == "cpu" {
+		s.shrink(ctx, s.devices[0], "cpu:0", inputs)
+	}
 }
 
 // runWith runs the model once, with the call that take returns.

@@ -43,9 +43,9 @@ func (n *native) take() (*call, error) {
 	}
 }
 
-// shrinkingCall returns a call that computes nothing, and then frees the unused regions of the GPU's arena.
-func (n *native) shrinkingCall() (*call, error) {
-	c, err := n.newCall(n.arena)
+// shrinkingCall returns a call that computes nothing, and then frees the unused regions of an arena.
+func (n *native) shrinkingCall(arena string) (*call, error) {
+	c, err := n.newCall(arena)
 	if err == nil {
 		c.spent = true
 		_ = c.options.Terminate() // only sets a flag
@@ -67,6 +67,7 @@ func (n *native) newCall(shrink string) (*call, error) {
 	c.inputs = make([]oip.Tensor, n.inputs.count)
 	c.c = C.rx_new_call(sessionHandle(n.session), runOptionsHandle(options), unsafe.Pointer(memory),
 		n.inputs.count+n.optional.count, n.outputs.count)
+	c.c.flush = cBool(n.flush)
 	c.terminate = func() {
 		_ = options.Terminate() // only sets a flag
 		c.terminated <- struct{}{}

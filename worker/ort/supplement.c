@@ -7,6 +7,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#ifdef __GLIBC__
+#include <malloc.h>
+#endif
 
 #include "_cgo_export.h"
 
@@ -275,15 +278,37 @@ static void *read_output(void *value, rx_tensor *t) {
 	return CALL(GetTensorMutableData, (void *, void **), value, &t->data);
 }
 
+// rx_flush_subnormals sets whether the calling thread treats subnormal numbers as zero, and returns the old setting.
+// ARM's processors compute them at full speed, and ONNX Runtime's own threads never flush them there.
+int rx_flush_subnormals(int on) {
+#ifdef __x86_64__
+	const unsigned ftz_daz = 0x8040, mode = __builtin_ia32_stmxcsr();
+	__builtin_ia32_ldmxcsr(on ? mode | ftz_daz : mode & ~ftz_daz);
+	return (mode & ftz_daz) != 0;
+#else
+	(void)on;
+	return 0;
+#endif
+}
+
+// rx_trim returns the free pages of the C heap to the system.
+void rx_trim(void) {
+#ifdef __GLIBC__
+	malloc_trim(0);
+#endif
+}
+
 // rx_run runs the model on the first n_in entries of c->in and fills the first n_out entries of c->out. On success the
 // caller owns their values.
 void *rx_run(rx_call *c, size_t n_in, size_t n_out) {
 	void *status = NULL, **outputs = c->values + c->n_in;
 	memset(c->values, 0, (c->n_in + n_out) * sizeof *c->values);
 	for (size_t i = 0; !status && i < n_in; i++) status = make_input(c->memory, &c->in[i], &c->values[i]);
+	int flushed = rx_flush_subnormals(c->flush);
 	if (!status)
 		status = CALL(Run, (void *, void *, const char **, void **, size_t, const char **, size_t, void **),
 			c->session, c->options, c->names, c->values, n_in, c->names + c->n_in, n_out, outputs);
+	rx_flush_subnormals(flushed);
 	for (size_t i = 0; !status && i < n_out; i++) status = read_output(outputs[i], &c->out[i]);
 	rx_release(c->values, status ? c->n_in + n_out : n_in);
 	return status;

@@ -15,6 +15,7 @@ import (
 	"errors"
 	"log/slog"
 	"reflect"
+	"runtime"
 	"strings"
 	"unsafe"
 
@@ -64,6 +65,26 @@ func loadSupplement(path string) error {
 }
 
 func telemetryOff() bool { return C.rx_telemetry_off() == 1 }
+
+// TrimHeap returns the memory that ONNX Runtime has freed to the system. The C library would keep most of it.
+func TrimHeap() { C.rx_trim() }
+
+// flushSubnormals sets whether the calling goroutine treats subnormal numbers as zero, until restore is called.
+func flushSubnormals(on bool) (restore func()) {
+	runtime.LockOSThread()
+	before := C.rx_flush_subnormals(cBool(on))
+	return func() {
+		C.rx_flush_subnormals(before)
+		runtime.UnlockOSThread()
+	}
+}
+
+func cBool(b bool) C.int {
+	if b {
+		return 1
+	}
+	return 0
+}
 
 // statusError converts an ONNX Runtime status to an error and releases the status.
 func statusError(status unsafe.Pointer) error {

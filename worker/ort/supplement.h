@@ -35,6 +35,7 @@ typedef struct {
 	rx_tensor *in, *out;
 	const char **names; // owned by the session's ports
 	void **values;
+	int flush; // see rx_flush_subnormals
 } rx_call;
 
 char *rx_load(const char *path);
@@ -51,6 +52,8 @@ void *rx_run(rx_call *call, size_t n_in, size_t n_out);
 void *rx_strings(const void *value, size_t size, size_t count, char *dst);
 void rx_release(void **values, size_t n);
 
+int rx_flush_subnormals(int on);
+void rx_trim(void);
 int rx_telemetry_off(void);
 
 #endif

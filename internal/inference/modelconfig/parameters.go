@@ -13,7 +13,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
 )
 
-// Supported parameters. All but the last three come from Triton's ONNX Runtime backend.
+// Supported parameters. All but the last four come from Triton's ONNX Runtime backend.
 const (
 	Threads = "intra_op_thread_count" // threads per run; 0 lets the worker choose
 	// InterThreads is the number of concurrent operators if Parallel is set; 0 means one per CPU.
@@ -30,6 +30,8 @@ const (
 	Batching = "dynamic_batching"
 	// CompareWithCPU can be set to false to accept a GPU's answers without comparing them with the CPU's.
 	CompareWithCPU = "compare_with_cpu"
+	// FlushSubnormals can be set to false to compute with subnormal numbers, instead of treating them as zero.
+	FlushSubnormals = "flush_subnormals"
 )
 
 // ImagePrefix is the prefix of parameters that describe a model's image input. They are equivalent to the metadata
@@ -50,7 +52,7 @@ var numberParameters = map[string][2]uint64{
 }
 
 // boolParameters lists the boolean parameters.
-var boolParameters = []string{Arena, Pattern, OutsideArena, Batching, CompareWithCPU, cudaCopy}
+var boolParameters = []string{Arena, Pattern, OutsideArena, Batching, CompareWithCPU, FlushSubnormals, cudaCopy}
 
 // arenas matches the valid values of Shrink.
 var arenas = regexp.MustCompile(`^(cpu|gpu):\d+(;(cpu|gpu):\d+)*$`)

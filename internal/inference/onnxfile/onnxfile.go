@@ -93,8 +93,8 @@ var children = map[string]map[protowire.Number]string{
 func WeightFiles(file string) ([]string, error) {
 	found := map[string]bool{}
 	isModel, err := walkFile(file, "tensor", func(tensor []byte) error {
-		location, err := locationOf(tensor)
-		if location != "" {
+		entries, err := externalData(tensor)
+		if location := entries["location"]; location != "" {
 			found[path.Clean(location)] = true
 		}
 		return err
@@ -167,19 +167,16 @@ func walk(message []byte, kind, wanted string, depth int, visit func([]byte) err
 	})
 }
 
-// locationOf returns the file that holds a tensor's data, or "" if the tensor holds the data itself.
-func locationOf(tensor []byte) (location string, err error) {
+// externalData returns the keys and values that locate a tensor's data, or nil if the tensor holds the data itself.
+func externalData(tensor []byte) (map[string]string, error) {
+	entries := map[string]string{}
 	external := false
-	err = protowalk.Each(tensor, func(f Field) error {
+	err := protowalk.Each(tensor, func(f Field) error {
 		switch f.Number {
-		case 13: // external_data
-			entry := map[protowire.Number]string{}
-			err := protowalk.Each(f.Data, func(f Field) error {
-				entry[f.Number] = string(f.Data)
-				return nil
-			})
-			if entry[1] == "location" {
-				location = entry[2]
+		case fieldExternalData:
+			key, value, err := readEntry(f.Data)
+			if key == "location" || len(entries) < maxConstants {
+				entries[key] = value
 			}
 			return err
 		case 14: // data_location
@@ -188,9 +185,23 @@ func locationOf(tensor []byte) (location string, err error) {
 		return nil
 	})
 	if !external {
-		return "", err
+		return nil, err
 	}
-	return location, err
+	return entries, err
+}
+
+// readEntry decodes a StringStringEntryProto.
+func readEntry(message []byte) (key, value string, err error) {
+	err = protowalk.Each(message, func(f Field) error {
+		switch f.Number {
+		case 1:
+			key = string(f.Data)
+		case 2:
+			value = string(f.Data)
+		}
+		return nil
+	})
+	return key, value, err
 }
 
 // ParseTensor decodes a TensorProto, as written by onnx.save_tensor. The result has passed Tensor.Check.

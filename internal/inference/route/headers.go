@@ -16,3 +16,9 @@ const (
 	DeclinedUnavailable = "unavailable"
 	DeclinedStuck       = "stuck" // the server has to be restarted
 )
+
+// Headers with which a worker answers its agent's readiness probe. Any value means true.
+const (
+	HeaderIdle        = "Rx-Idle"         // it has had no request for some time
+	HeaderBadPrepared = "Rx-Bad-Prepared" // prepared files did not load
+)

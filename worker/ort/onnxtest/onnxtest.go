@@ -5,6 +5,7 @@ package onnxtest
 import (
 	"encoding/binary"
 	"fmt"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -317,6 +318,19 @@ func Slow(n int) Model {
 		last = next
 	}
 	return m
+}
+
+// Dense returns a model that multiplies x, of shape [-1 width], by a square matrix whose elements all equal weight.
+func Dense(width int64, weight float32) Model {
+	element := binary.LittleEndian.AppendUint32(nil, math.Float32bits(weight))
+	return Model{
+		Nodes:   []Node{{Op: "MatMul", Inputs: []string{"x", "w"}, Outputs: []string{"y"}}},
+		Inputs:  []Value{{Name: "x", Elem: Float, Dims: []int64{-1, width}}},
+		Outputs: []Value{{Name: "y", Elem: Float, Dims: []int64{-1, width}}},
+		Initializers: []Tensor{
+			{Name: "w", Elem: Float, Dims: []int64{width, width}, Raw: slices.Repeat(element, int(width*width))},
+		},
+	}
 }
 
 // Write writes the model to a temporary file and returns its path.
