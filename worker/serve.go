@@ -6,7 +6,7 @@
 // of request bodies in memory is also limited. Requests beyond these limits get status 429 with Retry-After. When its
 // context is canceled, the worker reports not ready, finishes in-flight requests and returns.
 //
-// Agents start one worker per model, because ONNX Runtime never returns memory to the system. On a laptop or under
+// Agents start one worker per model, so that each model has its own sandbox and limits. On a laptop or under
 // another orchestrator, one worker can serve an entire Triton model repository. Model configurations use Triton's
 // field names and semantics.
 package worker

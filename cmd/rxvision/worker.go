@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strconv"
 	"strings"
 
@@ -281,6 +282,7 @@ func workerFlags(cmd *cobra.Command, c *worker.Config) func(cmd *cobra.Command, 
 		g.Go(func() error {
 			defer cancel()
 			return worker.Run(ctx, *c, log, reg, func(addr string) {
+				limitGarbage(c.BodyMemory)
 				what := c.Repository
 				for _, m := range c.Models {
 					what = m.Path
@@ -290,6 +292,14 @@ func workerFlags(cmd *cobra.Command, c *worker.Config) func(cmd *cobra.Command, 
 			})
 		})
 		return g.Wait()
+	}
+}
+
+// limitGarbage makes the garbage collector of a loaded worker keep close to its limit for request bodies, in bytes.
+// Otherwise, garbage would double them, and take the half of a task's memory that is meant for the model.
+func limitGarbage(bodyMemory int64) {
+	if bodyMemory > 0 && os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(int64(proc.MappedMemory()) + bodyMemory + bodyMemory/8)
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -11,6 +12,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/server/jobspec"
 )
 
@@ -20,12 +22,20 @@ const (
 	minReplicaMiB = 64
 )
 
+// The default resources of a replica. The CPU is only its weight when the node is busy.
+const (
+	replicaMHz      = 200
+	smallReplicaMHz = 100
+	smallReplicaMiB = 256
+)
+
 // A deployment holds the settings of a job that serves a model.
 type deployment struct {
 	model, alias string
 	min, max     int               // replicas
 	resources    apitype.Resources // as the user has chosen them
 	memoryMiB    int               // unless the user has chosen it; it grows with the versions
+	cpuMHz       int               // likewise
 	bridge       bool
 }
 
@@ -70,9 +80,9 @@ func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
 	if err != nil {
 		return nil, err
 	}
-	d.memoryMiB = max(d.memoryMiB, workerMemory(v, d.resources))
+	d.growFor(v)
 	if current := s.snap.ModelVersion(nil, r.Model, plan.Current); current != nil && plan.Running {
-		d.memoryMiB = max(d.memoryMiB, workerMemory(current, d.resources)) // it runs until the alias moves
+		d.growFor(current) // it runs until the alias moves
 	}
 
 	f, old := d.file(count), before.file(count)
@@ -85,6 +95,34 @@ func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
 		file: f, drivers: []string{jobspec.DriverONNX}, deploy: plan, remembered: d.request(),
 		mayWait: plan.Running && toJSON(f.Resources) == toJSON(old.Resources), // it needs nothing new
 	}, nil
+}
+
+// growFor raises the default resources to what a version needs.
+func (d *deployment) growFor(v *cluster.ModelVersion) {
+	mhz, mib := replicaMHz, workerMemory(v, d.resources)
+	if isSmall(v) && value(d.resources.GPUs) == 0 {
+		mhz, mib = smallReplicaMHz, smallReplicaMiB
+	}
+	d.cpuMHz = max(d.cpuMHz, mhz)
+	d.memoryMiB = max(d.memoryMiB, mib)
+}
+
+// isSmall reports whether a version needs little more memory than a worker without a model.
+func isSmall(v *cluster.ModelVersion) bool {
+	const (
+		maxBytes   = 4 << 20
+		maxPeakMiB = 144 // of which 60 are the programs, which all workers share
+	)
+	// The check has not seen how large such images are.
+	isImageOfAnySize := func(in cluster.TensorSpec) bool { return len(in.Shape) > 3 && slices.Min(in.Shape[1:]) < 0 }
+	if v.Platform == modelconfig.Ensemble || slices.ContainsFunc(v.Inputs, isImageOfAnySize) {
+		return false
+	}
+	peak, err := strconv.Atoi(v.Properties[modelconfig.MemoryProperty])
+	if err != nil {
+		return v.Version == 0 // before a push, only what cannot fit at all is refused
+	}
+	return v.Bytes() <= maxBytes && peak <= maxPeakMiB
 }
 
 // deployed returns the job that the planner has written for a model, and its settings. If there is none, it returns the
@@ -124,6 +162,10 @@ func (s *scope) readDeployment(job *cluster.Job, defaults deployment) (deploymen
 
 	d, err := defaults.with(req.Deploy, req.Resources)
 	d.memoryMiB = int(job.TaskGroups[0].Tasks[0].Resources.MemoryMB)
+	d.cpuMHz = int(job.TaskGroups[0].Tasks[0].Resources.CPU)
+	if job.Request == "" { // an earlier release has written it
+		d.cpuMHz = replicaMHz
+	}
 	d.bridge = job.TaskGroups[0].Network().Mode == cluster.NetworkBridge
 	return d, err == nil && (job.Request != "" || s.matchesTemplate(job, d))
 }
@@ -192,6 +234,9 @@ func (d deployment) with(r *apitype.DeployRequest, changes apitype.Resources) (d
 	if value(d.resources.GPUs) != value(old.GPUs) || old.MemoryMiB != nil {
 		d.memoryMiB = 0
 	}
+	if value(d.resources.GPUs) != value(old.GPUs) || old.CPU != nil || old.Cores != nil {
+		d.cpuMHz = 0
+	}
 	if memory := d.resources.MemoryMiB; memory != nil && *memory < minReplicaMiB {
 		return d, invalid(`--memory %d: use at least %d MiB, or "auto"`, *memory, minReplicaMiB)
 	}
@@ -228,10 +273,9 @@ func (d deployment) request() *apitype.JobRequest {
 
 // file returns the job file, with the allowed number of replicas that is nearest to count, and at least one.
 func (d deployment) file(count int) jobFile {
-	const cpu = 200 // MHz
 	return jobFile{
 		Name: d.model, Meta: map[string]string{metaDeploy: deployQuery(d.request())},
-		Resources: withDefaults(d.resources, cpu, d.memoryMiB), Driver: jobspec.DriverONNX, Bridge: d.bridge,
+		Resources: withDefaults(d.resources, d.cpuMHz, d.memoryMiB), Driver: jobspec.DriverONNX, Bridge: d.bridge,
 		// A canary could wait for a spare GPU or core for ever.
 		Service: &service{Min: d.min, Max: d.max, Canary: d.resources.GPUs == nil && d.resources.Cores == nil},
 		Groups: []group{{

@@ -329,6 +329,31 @@ func TestDeploymentRemembersItsRequest(t *testing.T) {
 	wantText(t, err, "edited by hand")
 }
 
+func TestSmallModelsReserveLittle(t *testing.T) {
+	r := newRegion(t)
+	for i, c := range []struct {
+		model    string
+		bytes    int64
+		side     int64
+		mhz, mib int
+	}{
+		{"small", 1 << 20, 28, 100, 256},
+		{"small", 20 << 20, 28, 200, 512}, // its next version
+		{"any-size", 1 << 20, -1, 200, 512},
+	} {
+		r.MustApply(&state.CreateModelVersion{Namespace: "default", Version: &cluster.ModelVersion{
+			Model: c.model, Digest: fmt.Sprintf("sha256:%064x", i), Size: c.bytes,
+			Inputs:     []cluster.TensorSpec{{Name: "x", Datatype: "FP32", Shape: []int64{-1, 3, c.side, c.side}}},
+			Properties: map[string]string{modelconfig.MemoryProperty: "100"},
+		}})
+		r.MustApply(&state.SetAlias{Model: c.model, Alias: "production", Version: 1})
+		r.submit(fmt.Sprintf(`"Deploy": {"Model": %q}`, c.model))
+		if got := r.job(c.model).TaskGroups[0].Tasks[0].Resources; got.CPU != c.mhz || got.MemoryMB != c.mib {
+			t.Errorf("%+v: got %d MHz and %d MiB", c, got.CPU, got.MemoryMB)
+		}
+	}
+}
+
 // If a change to the template fails this test, matchesTemplate needs to write the earlier form.
 func TestDeploymentOfEarlierRelease(t *testing.T) {
 	r := newRegion(t)
