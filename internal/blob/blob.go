@@ -9,6 +9,8 @@
 // Objects is a bucket whose keys the caller chooses. It holds backups and archives, and lets exactly one of many
 // writers create a key.
 //
+// Links signs requests for single objects in S3, with which nodes bypass the servers.
+//
 // All are safe for concurrent use, and none starts goroutines. Retries are left to the caller, which knows
 // whether to try the same source or a different one.
 package blob

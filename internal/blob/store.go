@@ -179,8 +179,13 @@ func (s *Store) put(
 	if _, err = f.Seek(0, io.SeekStart); err != nil {
 		return d, n, err
 	}
-	return d, n, s.bucket.Upload(ctx, key(d), f, uploadOptions(n))
+	return d, n, s.bucket.Upload(context.WithValue(ctx, hashedKey{}, true), key(d), f, uploadOptions(n))
 }
+
+type hashedKey struct{}
+
+// Hashed reports whether ctx belongs to an upload whose key is its digest. A Provider need not hash that again.
+func Hashed(ctx context.Context) bool { return ctx.Value(hashedKey{}) != nil }
 
 // uploadOptions returns the options for an object of size bytes. S3 takes at most 10,000 parts, so the default of 5 MB
 // would end at 50 GB. Fewer of the larger parts are in memory at once.

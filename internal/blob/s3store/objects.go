@@ -22,9 +22,10 @@ import (
 
 // s3Backend calls the SDK directly, because gocloud does not distinguish a missing bucket from a missing key.
 type s3Backend struct {
-	client  *s3.Client
-	name    *string
-	uploads *cloud.Bucket // for multipart uploads, with the SDK's usual retries
+	client    *s3.Client
+	presigner *s3.PresignClient
+	name      *string
+	uploads   *cloud.Bucket // for multipart uploads, with the SDK's usual retries
 
 	encryption types.ServerSideEncryption // from the URL parameter "ssetype"
 	kmsKey     *string                    // from "kmskeyid"
@@ -42,7 +43,7 @@ func newS3Backend(bucket *cloud.Bucket, u *url.URL) (blob.Backend, error) {
 		o.Backoff = retry.BackoffDelayerFunc(func(int, error) (time.Duration, error) { return blob.RequestBackoff, nil })
 		o.RateLimiter = ratelimit.None
 	})
-	b := &s3Backend{client: s3.New(options), name: &u.Host, uploads: bucket}
+	b := &s3Backend{client: s3.New(options), presigner: newPresigner(options), name: &u.Host, uploads: bucket}
 	for _, known := range b.encryption.Values() {
 		if strings.EqualFold(string(known), u.Query().Get("ssetype")) {
 			b.encryption = known

@@ -41,6 +41,9 @@ func openURL(ctx context.Context, u *url.URL, creds blob.Credentials) (*cloud.Bu
 			return aws.Credentials{AccessKeyID: id, SecretAccessKey: secret, SessionToken: token}, err
 		})
 	}
+	if options.RequestChecksumCalculation != aws.RequestChecksumCalculationWhenRequired {
+		options.APIOptions = append(options.APIOptions, hashOnce)
+	}
 	// Otherwise the SDK prints a warning for each object that another client stored without a checksum.
 	options.DisableLogOutputChecksumValidationSkipped = true
 	options.ExpressCredentials = nil // derived from the new client
