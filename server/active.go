@@ -51,6 +51,7 @@ type active struct {
 
 	// assemble sets the following fields.
 	owner       *ownership.Guard // nil if there is no artifact store
+	links       *blob.Links      // nil unless that store is in S3
 	keyring     *identity.Keyring
 	keeper      *asset.Keeper // nil if the server keeps no backup
 	saves       *checkpoints.Service
@@ -118,6 +119,7 @@ func (a *active) assemble() (err error) {
 	c := a.conf
 	if a.blobs != nil {
 		a.owner = a.newOwner()
+		a.links = a.blobs.Links(a.receipts, a.log.With("part", "blobs"))
 		a.blobs.BeforeWrite = a.owner.CheckWrite
 		for _, objects := range []*blob.Objects{a.checkpointData, a.receipts, a.historyData} {
 			objects.BeforeWrite = a.owner.CheckWrite
@@ -271,6 +273,7 @@ func (a *active) newFleet(artifacts fleet.Blobs) *fleet.Server {
 		Peers:       peerNet{a.store},
 		ReadIndex:   a.store.ReadIndex,
 		Blobs:       artifacts,
+		Links:       a.links,
 		Checkpoints: a.saves.Serve,
 		Signer:      a.keyring,
 		MLflow:      a.conf.MLflow.URL != "",
@@ -294,7 +297,7 @@ func (a *active) newFleet(artifacts fleet.Blobs) *fleet.Server {
 
 func (a *active) newCheckpoints() *checkpoints.Service {
 	conf := checkpoints.Config{
-		Store: verifiedStore{a.store, a.owner}, Objects: a.checkpointData,
+		Store: verifiedStore{a.store, a.owner}, Objects: a.checkpointData, Links: a.links,
 		Logger: a.log.With("part", "checkpoints"), Registerer: a.metrics, Panics: a.panics,
 	}
 	if a.keeper != nil {

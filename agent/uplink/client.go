@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -87,6 +88,7 @@ type Client struct {
 	updates    *updates
 	heartbeats heartbeatTracker
 	pool       *dial.Pool
+	bucket     *bucket
 	samples    chan []*pb.Sample // passes measurements to the current session
 	leaving    chan struct{}     // closed by AnnounceRestart
 	mlflow     atomic.Bool       // see HasMLflow
@@ -100,13 +102,17 @@ type Client struct {
 func New(cfg Config) *Client {
 	c := &Client{
 		cfg: cfg, updates: newUpdates(cfg.Revision), samples: make(chan []*pb.Sample), leaving: make(chan struct{}),
+		bucket: &bucket{log: cfg.Log, servers: cfg.Servers, ahead: semaphore.NewWeighted(maxRangesAhead)},
 	}
 	c.pool = dial.NewPool(cfg.Servers, c.dialOptions)
 	return c
 }
 
 // Close closes all connections. The client must no longer be in use.
-func (c *Client) Close() { c.pool.Close() }
+func (c *Client) Close() {
+	c.pool.Close()
+	c.bucket.close()
+}
 
 // Connected reports whether the client is attached to a server.
 func (c *Client) Connected() bool { return c.attached() != nil }

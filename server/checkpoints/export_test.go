@@ -8,7 +8,7 @@ import (
 
 // Charge lets tests charge for bytes without writing them.
 func (s *Service) Charge(ctx context.Context, key cluster.CheckpointKey, size int64) error {
-	return s.charge(ctx, key, size)
+	return s.charge(ctx, key, "", size)
 }
 
 // Excess recounts the account of a namespace, and returns the bytes that the state does not count.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/taskfs"
 	"github.com/rxvision/rxvision/internal/tree"
@@ -104,18 +105,18 @@ func (s *Service) checkStoredManifest(
 // serveInput returns an object of a tree that a group's workspace names, or else a set with only that tree.
 func (s *Service) serveInput(
 	ctx context.Context, snap *state.Snapshot, namespace string, g *cluster.TaskGroup, req *pb.CheckpointRequest,
-) ([]byte, error) {
+) ([]byte, *blob.Link, error) {
 	if !slices.Contains(g.Workspace.Inputs(), req.Input) {
-		return nil, cluster.Errorf(cluster.CodeForbidden, "the job does not name %.200q", req.Input)
+		return nil, nil, cluster.Errorf(cluster.CodeForbidden, "the job does not name %.200q", req.Input)
 	}
 	key, c, err := snap.Input(namespace, req.Input)
 	switch {
 	case err != nil:
-		return nil, err
+		return nil, nil, err
 	case req.Get != "":
-		return s.Get(ctx, key, req.Get)
+		return s.read(ctx, key, req)
 	}
-	return cluster.Marshal(&cluster.CheckpointSet{Key: key, Stored: []*cluster.StoredCheckpoint{c}}), nil
+	return cluster.Marshal(&cluster.CheckpointSet{Key: key, Stored: []*cluster.StoredCheckpoint{c}}), nil, nil
 }
 
 // StoreFolder stores files as a new version of a folder, and returns its reference. It shares nothing with earlier

@@ -1,5 +1,5 @@
 // Package checkpoints keeps the data of checkpoints in the region's object storage. Nodes reach that storage only
-// through a Service, which confines each allocation to the directory of its own checkpoint set, and lets it
+// through a Service or the links that it signs. It confines each allocation to its own checkpoint set, and lets it
 // read the inputs that its job names. Users upload folders of code and data to the same storage.
 package checkpoints
 
@@ -43,6 +43,7 @@ type Store interface {
 type Config struct {
 	Store   Store
 	Objects *blob.Objects // nil if the server has no object storage
+	Links   *blob.Links   // nil if nodes cannot use Objects directly
 	// Backup reads an object from the region's backup. It is nil if there is none.
 	Backup     func(ctx context.Context, key string) ([]byte, error)
 	Logger     *slog.Logger
@@ -63,7 +64,7 @@ type Service struct {
 
 	// Run owns the following fields.
 	timeline  string                          // of the state that the others describe
-	swept     map[string]uint64               // ModifyIndex of the sets whose directories have no garbage
+	swept     map[string]cleanDir             // the directories that have no garbage
 	rechecked time.Time                       // when the directories of folders were last all swept
 	unused    map[string]map[string]time.Time // when each unneeded object was first seen, by directory and name
 }
@@ -81,15 +82,17 @@ func New(cfg Config) *Service {
 var errNoStorage = cluster.Errorf(cluster.CodeInvalid,
 	"this server has no storage for checkpoints: start all servers with --blobs")
 
-// Serve answers a request of the node that runs allocation a, and returns the data of the reply.
-func (s *Service) Serve(ctx context.Context, a *cluster.Allocation, req *pb.CheckpointRequest) ([]byte, error) {
+// Serve answers a request of the node that runs allocation a, and returns the data of the reply or a link.
+func (s *Service) Serve(
+	ctx context.Context, a *cluster.Allocation, req *pb.CheckpointRequest,
+) ([]byte, *blob.Link, error) {
 	snap := s.cfg.Store.State().Snapshot()
 	g := snap.CheckpointGroup(a)
 	if g == nil {
-		return nil, cluster.Errorf(cluster.CodeForbidden, "allocation %s has no checkpoints", a.ID)
+		return nil, nil, cluster.Errorf(cluster.CodeForbidden, "allocation %s has no checkpoints", a.ID)
 	}
 	if s.cfg.Objects == nil {
-		return nil, errNoStorage
+		return nil, nil, errNoStorage
 	}
 	key, rank, _ := cluster.CheckpointKeyOf(a, g)
 	set := snap.CheckpointSet(key)
@@ -97,43 +100,46 @@ func (s *Service) Serve(ctx context.Context, a *cluster.Allocation, req *pb.Chec
 	var report cluster.CheckpointReport
 	if len(req.Report) > 0 {
 		if err := cluster.UnmarshalReport(req.Report, &report); err != nil {
-			return nil, cluster.Errorf(cluster.CodeInvalid, "decode the report: %v", err)
+			return nil, nil, cluster.Errorf(cluster.CodeInvalid, "decode the report: %v", err)
 		}
 	}
 	if report.Open {
 		if rejected := snap.CheckOpen(set, a); rejected != nil { // keeps the retries out of the log
-			return nil, rejected
+			return nil, nil, rejected
 		}
 	} else if set == nil || rank < 0 || rank >= len(set.Writers) || set.Writers[rank].AllocID != a.ID {
-		return nil, state.ErrReplaced
+		return nil, nil, state.ErrReplaced
 	}
 
 	switch {
 	case req.Input != "":
 		return s.serveInput(ctx, snap, a.Namespace, g, req)
 	case req.Get != "":
-		return s.Get(ctx, key, req.Get)
+		return s.read(ctx, key, req)
+	case req.Offer != nil:
+		link, err := s.acceptOffer(ctx, key, g, req.Offer)
+		return nil, link, err
 	case req.Put != "":
-		return nil, s.putPack(ctx, key, g, req.Put, req.Data)
+		return nil, nil, s.putPack(ctx, key, g, req.Put, req.Data)
 	case len(req.Report) > 0:
 		if add := report.Add; !report.Open && add != nil && add.Manifest != "" && !set.Holds(add.Manifest) {
 			if err := s.putManifest(ctx, key, add, req.Data); err != nil {
-				return nil, err
+				return nil, nil, err
 			}
 		}
 		if _, err := s.cfg.Store.Apply(ctx, &state.ReportCheckpoint{AllocID: a.ID, Report: report}); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		if set = s.cfg.Store.State().Snapshot().CheckpointSet(key); set == nil {
-			return nil, state.ErrReplaced
+			return nil, nil, state.ErrReplaced
 		}
 	}
 	if set.ModifyIndex == req.Known {
-		return nil, nil
+		return nil, nil, nil
 	}
 	sent := *set
 	sent.Timeline = snap.Timeline(nil)
-	return cluster.Marshal(&sent), nil
+	return cluster.Marshal(&sent), nil, nil
 }
 
 // transfer runs one request to the bucket. A failure has cluster.CodeUnavailable. Its text becomes a task event, so it
@@ -196,7 +202,7 @@ func (s *Service) Get(ctx context.Context, key cluster.CheckpointKey, name strin
 
 // create writes an object, but never replaces one. Names are random, so one that exists is from a repeated request.
 func (s *Service) create(ctx context.Context, key cluster.CheckpointKey, name string, data []byte) error {
-	if err := s.charge(ctx, key, max(int64(len(data)), minObjectBytes)); err != nil {
+	if err := s.charge(ctx, key, name, max(int64(len(data)), minObjectBytes)); err != nil {
 		return err
 	}
 	return s.transfer(ctx, func() error {
@@ -224,15 +230,23 @@ func (s *Service) write(ctx context.Context, object string, data []byte) error {
 func (s *Service) putPack(
 	ctx context.Context, key cluster.CheckpointKey, g *cluster.TaskGroup, name string, data []byte,
 ) error {
+	if err := checkPack(g, name, int64(len(data))); err != nil {
+		return err
+	}
+	return s.create(ctx, key, name, data)
+}
+
+// checkPack returns an error unless a task of the group may store a pack with this name and size.
+func checkPack(g *cluster.TaskGroup, name string, size int64) error {
 	id, ok := tree.UploadOf(name)
 	number, err := strconv.Atoi(strings.TrimPrefix(name, id+"-"))
-	if !ok || id == name || err != nil || len(data) > tree.PackBytes {
+	if !ok || id == name || err != nil || size > tree.PackBytes {
 		return cluster.Errorf(cluster.CodeInvalid, "%.40q is not a pack", name)
 	}
 	if limit := g.DiskLimit() >> 20; int64(number) > limit { // two packs in a row hold more than 2 MiB
 		return cluster.Errorf(cluster.CodeTooLarge, "it is larger than the ephemeral_disk of %d MiB", limit)
 	}
-	return s.create(ctx, key, name, data)
+	return nil
 }
 
 // putManifest stores the manifest of a part, if the bucket has all of its packs.

@@ -87,6 +87,12 @@ func (s *Service) expireSet(
 	return err
 }
 
+// A cleanDir is a directory in which a sweep has found no garbage.
+type cleanDir struct {
+	index uint64    // ModifyIndex of its set
+	again time.Time // when to look once more, for packs whose links were still valid; zero after that
+}
+
 // sweep deletes the objects that no checkpoint needs.
 func (s *Service) sweep(ctx context.Context, now time.Time) error {
 	dirs, first := s.cfg.Objects.List(ctx, "")
@@ -105,16 +111,24 @@ func (s *Service) sweep(ctx context.Context, now time.Time) error {
 	if recheck {
 		s.rechecked = now
 	}
-	swept := map[string]uint64{}
+	swept := map[string]cleanDir{}
 	unused := map[string]map[string]time.Time{}
 	for _, dir := range dirs {
 		set := cmp.Or(sets[dir.Name], &cluster.CheckpointSet{})
-		index, clean := s.swept[dir.Name]
+		last, clean := s.swept[dir.Name]
+		switch {
+		case !clean || last.index != set.ModifyIndex:
+			clean = false
+			last = cleanDir{set.ModifyIndex, now.Add(arrivalTime)}
+		case s.cfg.Links != nil && !last.again.IsZero() && now.After(last.again):
+			clean = false
+			last.again = time.Time{}
+		}
 		if recheck && set.Writers == nil {
 			clean = false
 		}
 		// A writer leaves garbage without changing its set if it discards an upload.
-		if !clean || index != set.ModifyIndex || snap.ActiveWriter(set) != nil {
+		if !clean || snap.ActiveWriter(set) != nil {
 			err := s.cfg.Panics.Catch("checkpoints", set.Key, func() (err error) {
 				unused[dir.Name], err = s.sweepDir(ctx, dir.Name, set, now)
 				return err
@@ -123,7 +137,7 @@ func (s *Service) sweep(ctx context.Context, now time.Time) error {
 			first = cmp.Or(first, err)
 		}
 		if clean && snap.ActiveWriter(set) == nil {
-			swept[dir.Name] = set.ModifyIndex
+			swept[dir.Name] = last
 		}
 	}
 	s.swept = swept

@@ -6,6 +6,7 @@ import (
 	"io"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 )
 
@@ -20,12 +21,26 @@ func (s *Server) Artifact(req *pb.ArtifactRequest, stream pb.Fleet_ArtifactServe
 	if _, err := s.identify(stream.Context(), "Artifact"); err != nil {
 		return err
 	}
+	if req.Direct {
+		link, size := s.cfg.Links.Blob(stream.Context(), req.Digest)
+		if link != nil && req.Offset < size {
+			return stream.Send(&pb.ArtifactChunk{Size: size, Link: wireLink(link)})
+		}
+	}
+
 	r, size, err := s.OpenArtifact(stream.Context(), req.Digest, req.Offset)
 	if err != nil {
 		return toStatus(err)
 	}
 	defer r.Close()
 	return sendArtifact(stream, r, size)
+}
+
+func wireLink(l *blob.Link) *pb.BucketLink {
+	if l == nil {
+		return nil
+	}
+	return &pb.BucketLink{Url: l.URL, Header: l.Header, Root: l.Root}
 }
 
 // OpenArtifact opens an artifact at offset, on whichever server stores it, and returns its total size. The caller

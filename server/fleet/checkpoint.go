@@ -26,10 +26,10 @@ func (s *Server) Checkpoint(ctx context.Context, req *pb.CheckpointRequest) (*pb
 		return nil, status.Errorf(codes.PermissionDenied, "allocation %.40q is not live on this node", req.AllocId)
 	}
 
-	data, err := s.cfg.Checkpoints(ctx, alloc, req)
+	data, link, err := s.cfg.Checkpoints(ctx, alloc, req)
 	if err != nil {
 		return &pb.CheckpointReply{Error: &pb.Error{Code: string(cluster.CodeOf(err)), Text: err.Error()}}, nil
 	}
 	bufpool.Put(req.Data) // after a failure, a bucket's client may still be reading it
-	return &pb.CheckpointReply{Data: data}, nil
+	return &pb.CheckpointReply{Data: data, Link: wireLink(link)}, nil
 }

@@ -19,6 +19,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/blob"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
@@ -93,6 +94,7 @@ type Config struct {
 	// server, whose state is always current.
 	ReadIndex  func(ctx context.Context, verify bool) error
 	Blobs      Blobs
+	Links      *blob.Links // nil if nodes cannot read artifacts directly
 	Logger     *slog.Logger
 	Panics     *panics.Guard // may be nil
 	Registerer prometheus.Registerer
@@ -102,7 +104,7 @@ type Config struct {
 	Fenced func() bool
 
 	// Checkpoints answers a request about the checkpoints of an allocation, once the caller is known to be its node.
-	Checkpoints func(ctx context.Context, a *cluster.Allocation, req *pb.CheckpointRequest) ([]byte, error)
+	Checkpoints func(ctx context.Context, a *cluster.Allocation, req *pb.CheckpointRequest) ([]byte, *blob.Link, error)
 
 	// Diagnose answers a peer's DiagnoseServer request. It may be nil.
 	Diagnose func(ctx context.Context, request []byte, response io.Writer) error

@@ -242,7 +242,7 @@ func (x *ClaimConsulNameReply) GetRefusal() string {
 	return ""
 }
 
-// CheckpointRequest sets at most one of get, put and report. Without get and put, the reply holds the
+// CheckpointRequest sets at most one of get, put, offer and report. Without the first three, the reply holds the
 // allocation's cluster.CheckpointSet.
 type CheckpointRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -251,8 +251,10 @@ type CheckpointRequest struct {
 	Put           string                 `protobuf:"bytes,3,opt,name=put,proto3" json:"put,omitempty"`       // name of an object to create from data
 	Report        []byte                 `protobuf:"bytes,4,opt,name=report,proto3" json:"report,omitempty"` // cluster.CheckpointReport; data holds the manifest of a new part
 	Data          []byte                 `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"`
-	Known         uint64                 `protobuf:"varint,6,opt,name=known,proto3" json:"known,omitempty"` // the reply is empty if the set has this ModifyIndex
-	Input         string                 `protobuf:"bytes,7,opt,name=input,proto3" json:"input,omitempty"`  // a reference of the group's workspace; the reply is that tree, or its object named in get
+	Known         uint64                 `protobuf:"varint,6,opt,name=known,proto3" json:"known,omitempty"`   // the reply is empty if the set has this ModifyIndex
+	Input         string                 `protobuf:"bytes,7,opt,name=input,proto3" json:"input,omitempty"`    // a reference of the group's workspace; the reply is that tree, or its object named in get
+	Direct        bool                   `protobuf:"varint,8,opt,name=direct,proto3" json:"direct,omitempty"` // with get: the reply may have a link instead of data
+	Offer         *PackOffer             `protobuf:"bytes,9,opt,name=offer,proto3" json:"offer,omitempty"`    // asks for a link that creates a pack; if the reply has none, the node uses put
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -336,17 +338,153 @@ func (x *CheckpointRequest) GetInput() string {
 	return ""
 }
 
+func (x *CheckpointRequest) GetDirect() bool {
+	if x != nil {
+		return x.Direct
+	}
+	return false
+}
+
+func (x *CheckpointRequest) GetOffer() *PackOffer {
+	if x != nil {
+		return x.Offer
+	}
+	return nil
+}
+
+type PackOffer struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	Crc32C        uint32                 `protobuf:"fixed32,3,opt,name=crc32c,proto3" json:"crc32c,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PackOffer) Reset() {
+	*x = PackOffer{}
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PackOffer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PackOffer) ProtoMessage() {}
+
+func (x *PackOffer) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PackOffer.ProtoReflect.Descriptor instead.
+func (*PackOffer) Descriptor() ([]byte, []int) {
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PackOffer) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *PackOffer) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *PackOffer) GetCrc32C() uint32 {
+	if x != nil {
+		return x.Crc32C
+	}
+	return 0
+}
+
+// BucketLink is a blob.Link: a signed request for one object. It is a secret.
+type BucketLink struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Url           string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	Header        map[string]string      `protobuf:"bytes,2,rep,name=header,proto3" json:"header,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Root          []byte                 `protobuf:"bytes,3,opt,name=root,proto3" json:"root,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BucketLink) Reset() {
+	*x = BucketLink{}
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BucketLink) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BucketLink) ProtoMessage() {}
+
+func (x *BucketLink) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BucketLink.ProtoReflect.Descriptor instead.
+func (*BucketLink) Descriptor() ([]byte, []int) {
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *BucketLink) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *BucketLink) GetHeader() map[string]string {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *BucketLink) GetRoot() []byte {
+	if x != nil {
+		return x.Root
+	}
+	return nil
+}
+
 type CheckpointReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	Error         *Error                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	Link          *BucketLink            `protobuf:"bytes,3,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CheckpointReply) Reset() {
 	*x = CheckpointReply{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[5]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -358,7 +496,7 @@ func (x *CheckpointReply) String() string {
 func (*CheckpointReply) ProtoMessage() {}
 
 func (x *CheckpointReply) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[5]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -371,7 +509,7 @@ func (x *CheckpointReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckpointReply.ProtoReflect.Descriptor instead.
 func (*CheckpointReply) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{5}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CheckpointReply) GetData() []byte {
@@ -388,6 +526,13 @@ func (x *CheckpointReply) GetError() *Error {
 	return nil
 }
 
+func (x *CheckpointReply) GetLink() *BucketLink {
+	if x != nil {
+		return x.Link
+	}
+	return nil
+}
+
 type TunnelData struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
@@ -397,7 +542,7 @@ type TunnelData struct {
 
 func (x *TunnelData) Reset() {
 	*x = TunnelData{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[6]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -409,7 +554,7 @@ func (x *TunnelData) String() string {
 func (*TunnelData) ProtoMessage() {}
 
 func (x *TunnelData) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[6]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -422,7 +567,7 @@ func (x *TunnelData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TunnelData.ProtoReflect.Descriptor instead.
 func (*TunnelData) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{6}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TunnelData) GetData() []byte {
@@ -448,7 +593,7 @@ type SessionsReport struct {
 
 func (x *SessionsReport) Reset() {
 	*x = SessionsReport{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[7]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -460,7 +605,7 @@ func (x *SessionsReport) String() string {
 func (*SessionsReport) ProtoMessage() {}
 
 func (x *SessionsReport) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[7]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -473,7 +618,7 @@ func (x *SessionsReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionsReport.ProtoReflect.Descriptor instead.
 func (*SessionsReport) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{7}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SessionsReport) GetServer() string {
@@ -543,7 +688,7 @@ type NodeHeard struct {
 
 func (x *NodeHeard) Reset() {
 	*x = NodeHeard{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[8]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -555,7 +700,7 @@ func (x *NodeHeard) String() string {
 func (*NodeHeard) ProtoMessage() {}
 
 func (x *NodeHeard) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[8]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -568,7 +713,7 @@ func (x *NodeHeard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHeard.ProtoReflect.Descriptor instead.
 func (*NodeHeard) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{8}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NodeHeard) GetNode() string {
@@ -594,7 +739,7 @@ type SessionsReply struct {
 
 func (x *SessionsReply) Reset() {
 	*x = SessionsReply{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[9]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -606,7 +751,7 @@ func (x *SessionsReply) String() string {
 func (*SessionsReply) ProtoMessage() {}
 
 func (x *SessionsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[9]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -619,7 +764,7 @@ func (x *SessionsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionsReply.ProtoReflect.Descriptor instead.
 func (*SessionsReply) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{9}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SessionsReply) GetSeq() uint64 {
@@ -640,7 +785,7 @@ type PeerCall struct {
 
 func (x *PeerCall) Reset() {
 	*x = PeerCall{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[10]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -652,7 +797,7 @@ func (x *PeerCall) String() string {
 func (*PeerCall) ProtoMessage() {}
 
 func (x *PeerCall) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[10]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -665,7 +810,7 @@ func (x *PeerCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerCall.ProtoReflect.Descriptor instead.
 func (*PeerCall) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{10}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PeerCall) GetNode() string {
@@ -705,7 +850,7 @@ type NodeMessage struct {
 
 func (x *NodeMessage) Reset() {
 	*x = NodeMessage{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[11]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -717,7 +862,7 @@ func (x *NodeMessage) String() string {
 func (*NodeMessage) ProtoMessage() {}
 
 func (x *NodeMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[11]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -730,7 +875,7 @@ func (x *NodeMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeMessage.ProtoReflect.Descriptor instead.
 func (*NodeMessage) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{11}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *NodeMessage) GetMessage() isNodeMessage_Message {
@@ -830,7 +975,7 @@ type Samples struct {
 
 func (x *Samples) Reset() {
 	*x = Samples{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[12]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -842,7 +987,7 @@ func (x *Samples) String() string {
 func (*Samples) ProtoMessage() {}
 
 func (x *Samples) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[12]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -855,7 +1000,7 @@ func (x *Samples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Samples.ProtoReflect.Descriptor instead.
 func (*Samples) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{12}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Samples) GetSamples() []*Sample {
@@ -885,7 +1030,7 @@ type Sample struct {
 
 func (x *Sample) Reset() {
 	*x = Sample{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[13]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -897,7 +1042,7 @@ func (x *Sample) String() string {
 func (*Sample) ProtoMessage() {}
 
 func (x *Sample) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[13]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -910,7 +1055,7 @@ func (x *Sample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sample.ProtoReflect.Descriptor instead.
 func (*Sample) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{13}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Sample) GetOf() string {
@@ -957,7 +1102,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[14]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -969,7 +1114,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[14]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -982,7 +1127,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{14}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Hello) GetProtocol() uint32 {
@@ -1045,7 +1190,7 @@ type KnownAlloc struct {
 
 func (x *KnownAlloc) Reset() {
 	*x = KnownAlloc{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[15]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1057,7 +1202,7 @@ func (x *KnownAlloc) String() string {
 func (*KnownAlloc) ProtoMessage() {}
 
 func (x *KnownAlloc) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[15]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1070,7 +1215,7 @@ func (x *KnownAlloc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KnownAlloc.ProtoReflect.Descriptor instead.
 func (*KnownAlloc) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{15}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *KnownAlloc) GetId() string {
@@ -1097,7 +1242,7 @@ type NodeChanged struct {
 
 func (x *NodeChanged) Reset() {
 	*x = NodeChanged{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[16]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1254,7 @@ func (x *NodeChanged) String() string {
 func (*NodeChanged) ProtoMessage() {}
 
 func (x *NodeChanged) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[16]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1267,7 @@ func (x *NodeChanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeChanged.ProtoReflect.Descriptor instead.
 func (*NodeChanged) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{16}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *NodeChanged) GetNode() []byte {
@@ -1143,7 +1288,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[17]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1155,7 +1300,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[17]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1168,7 +1313,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{17}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Heartbeat) GetAlone() bool {
@@ -1190,7 +1335,7 @@ type AllocUpdates struct {
 
 func (x *AllocUpdates) Reset() {
 	*x = AllocUpdates{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[18]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1202,7 +1347,7 @@ func (x *AllocUpdates) String() string {
 func (*AllocUpdates) ProtoMessage() {}
 
 func (x *AllocUpdates) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[18]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1215,7 +1360,7 @@ func (x *AllocUpdates) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocUpdates.ProtoReflect.Descriptor instead.
 func (*AllocUpdates) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{18}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *AllocUpdates) GetSeq() uint64 {
@@ -1248,7 +1393,7 @@ type ServerMessage struct {
 
 func (x *ServerMessage) Reset() {
 	*x = ServerMessage{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[19]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1260,7 +1405,7 @@ func (x *ServerMessage) String() string {
 func (*ServerMessage) ProtoMessage() {}
 
 func (x *ServerMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[19]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1273,7 +1418,7 @@ func (x *ServerMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerMessage.ProtoReflect.Descriptor instead.
 func (*ServerMessage) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{19}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ServerMessage) GetMessage() isServerMessage_Message {
@@ -1377,7 +1522,7 @@ type Welcome struct {
 
 func (x *Welcome) Reset() {
 	*x = Welcome{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[20]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1389,7 +1534,7 @@ func (x *Welcome) String() string {
 func (*Welcome) ProtoMessage() {}
 
 func (x *Welcome) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[20]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1402,7 +1547,7 @@ func (x *Welcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Welcome.ProtoReflect.Descriptor instead.
 func (*Welcome) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{20}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Welcome) GetTtlMs() int64 {
@@ -1456,7 +1601,7 @@ type Ack struct {
 
 func (x *Ack) Reset() {
 	*x = Ack{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[21]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1468,7 +1613,7 @@ func (x *Ack) String() string {
 func (*Ack) ProtoMessage() {}
 
 func (x *Ack) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[21]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1481,7 +1626,7 @@ func (x *Ack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack.ProtoReflect.Descriptor instead.
 func (*Ack) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{21}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Ack) GetSeq() uint64 {
@@ -1511,7 +1656,7 @@ type Desired struct {
 
 func (x *Desired) Reset() {
 	*x = Desired{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[22]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1523,7 +1668,7 @@ func (x *Desired) String() string {
 func (*Desired) ProtoMessage() {}
 
 func (x *Desired) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[22]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1536,7 +1681,7 @@ func (x *Desired) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Desired.ProtoReflect.Descriptor instead.
 func (*Desired) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{22}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Desired) GetIndex() uint64 {
@@ -1630,7 +1775,7 @@ type Call struct {
 
 func (x *Call) Reset() {
 	*x = Call{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[23]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1787,7 @@ func (x *Call) String() string {
 func (*Call) ProtoMessage() {}
 
 func (x *Call) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[23]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1800,7 @@ func (x *Call) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Call.ProtoReflect.Descriptor instead.
 func (*Call) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{23}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Call) GetId() string {
@@ -1916,7 +2061,7 @@ type LogsRequest struct {
 
 func (x *LogsRequest) Reset() {
 	*x = LogsRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[24]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1928,7 +2073,7 @@ func (x *LogsRequest) String() string {
 func (*LogsRequest) ProtoMessage() {}
 
 func (x *LogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[24]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1941,7 +2086,7 @@ func (x *LogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogsRequest.ProtoReflect.Descriptor instead.
 func (*LogsRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{24}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *LogsRequest) GetAllocId() string {
@@ -2008,7 +2153,7 @@ type ExecRequest struct {
 
 func (x *ExecRequest) Reset() {
 	*x = ExecRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[25]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2020,7 +2165,7 @@ func (x *ExecRequest) String() string {
 func (*ExecRequest) ProtoMessage() {}
 
 func (x *ExecRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[25]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2033,7 +2178,7 @@ func (x *ExecRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExecRequest.ProtoReflect.Descriptor instead.
 func (*ExecRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{25}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ExecRequest) GetAllocId() string {
@@ -2088,7 +2233,7 @@ type FileRequest struct {
 
 func (x *FileRequest) Reset() {
 	*x = FileRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[26]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2100,7 +2245,7 @@ func (x *FileRequest) String() string {
 func (*FileRequest) ProtoMessage() {}
 
 func (x *FileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[26]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2113,7 +2258,7 @@ func (x *FileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileRequest.ProtoReflect.Descriptor instead.
 func (*FileRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{26}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FileRequest) GetAllocId() string {
@@ -2174,7 +2319,7 @@ type NodeStatsRequest struct {
 
 func (x *NodeStatsRequest) Reset() {
 	*x = NodeStatsRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[27]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2331,7 @@ func (x *NodeStatsRequest) String() string {
 func (*NodeStatsRequest) ProtoMessage() {}
 
 func (x *NodeStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[27]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2344,7 @@ func (x *NodeStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatsRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatsRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{27}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{29}
 }
 
 // AllocStatsRequest returns one chunk of JSON in the format of /v1/client/allocation/:id/stats.
@@ -2213,7 +2358,7 @@ type AllocStatsRequest struct {
 
 func (x *AllocStatsRequest) Reset() {
 	*x = AllocStatsRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[28]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2225,7 +2370,7 @@ func (x *AllocStatsRequest) String() string {
 func (*AllocStatsRequest) ProtoMessage() {}
 
 func (x *AllocStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[28]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2238,7 +2383,7 @@ func (x *AllocStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocStatsRequest.ProtoReflect.Descriptor instead.
 func (*AllocStatsRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{28}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AllocStatsRequest) GetAllocId() string {
@@ -2265,7 +2410,7 @@ type ChecksRequest struct {
 
 func (x *ChecksRequest) Reset() {
 	*x = ChecksRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[29]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2422,7 @@ func (x *ChecksRequest) String() string {
 func (*ChecksRequest) ProtoMessage() {}
 
 func (x *ChecksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[29]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2435,7 @@ func (x *ChecksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChecksRequest.ProtoReflect.Descriptor instead.
 func (*ChecksRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{29}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ChecksRequest) GetAllocId() string {
@@ -2312,7 +2457,7 @@ type VolumeRequest struct {
 
 func (x *VolumeRequest) Reset() {
 	*x = VolumeRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2324,7 +2469,7 @@ func (x *VolumeRequest) String() string {
 func (*VolumeRequest) ProtoMessage() {}
 
 func (x *VolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[30]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2337,7 +2482,7 @@ func (x *VolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeRequest.ProtoReflect.Descriptor instead.
 func (*VolumeRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{30}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *VolumeRequest) GetVolume() []byte {
@@ -2366,7 +2511,7 @@ type DiskRequest struct {
 
 func (x *DiskRequest) Reset() {
 	*x = DiskRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2378,7 +2523,7 @@ func (x *DiskRequest) String() string {
 func (*DiskRequest) ProtoMessage() {}
 
 func (x *DiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[31]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2391,7 +2536,7 @@ func (x *DiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskRequest.ProtoReflect.Descriptor instead.
 func (*DiskRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{31}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DiskRequest) GetAllocId() string {
@@ -2418,7 +2563,7 @@ type AttachedVolumeRequest struct {
 
 func (x *AttachedVolumeRequest) Reset() {
 	*x = AttachedVolumeRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2575,7 @@ func (x *AttachedVolumeRequest) String() string {
 func (*AttachedVolumeRequest) ProtoMessage() {}
 
 func (x *AttachedVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[32]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2588,7 @@ func (x *AttachedVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachedVolumeRequest.ProtoReflect.Descriptor instead.
 func (*AttachedVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{32}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *AttachedVolumeRequest) GetAllocId() string {
@@ -2469,7 +2614,7 @@ type AttachedVolumeReply struct {
 
 func (x *AttachedVolumeReply) Reset() {
 	*x = AttachedVolumeReply{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2481,7 +2626,7 @@ func (x *AttachedVolumeReply) String() string {
 func (*AttachedVolumeReply) ProtoMessage() {}
 
 func (x *AttachedVolumeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[33]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2494,7 +2639,7 @@ func (x *AttachedVolumeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachedVolumeReply.ProtoReflect.Descriptor instead.
 func (*AttachedVolumeReply) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{33}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AttachedVolumeReply) GetResult() []byte {
@@ -2514,7 +2659,7 @@ type CollectRequest struct {
 
 func (x *CollectRequest) Reset() {
 	*x = CollectRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2526,7 +2671,7 @@ func (x *CollectRequest) String() string {
 func (*CollectRequest) ProtoMessage() {}
 
 func (x *CollectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[34]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2539,7 +2684,7 @@ func (x *CollectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectRequest.ProtoReflect.Descriptor instead.
 func (*CollectRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{34}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CollectRequest) GetAllocId() string {
@@ -2560,7 +2705,7 @@ type RestartRequest struct {
 
 func (x *RestartRequest) Reset() {
 	*x = RestartRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2572,7 +2717,7 @@ func (x *RestartRequest) String() string {
 func (*RestartRequest) ProtoMessage() {}
 
 func (x *RestartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[35]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2585,7 +2730,7 @@ func (x *RestartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestartRequest.ProtoReflect.Descriptor instead.
 func (*RestartRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{35}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RestartRequest) GetAllocId() string {
@@ -2620,7 +2765,7 @@ type SignalRequest struct {
 
 func (x *SignalRequest) Reset() {
 	*x = SignalRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2632,7 +2777,7 @@ func (x *SignalRequest) String() string {
 func (*SignalRequest) ProtoMessage() {}
 
 func (x *SignalRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[36]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2645,7 +2790,7 @@ func (x *SignalRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignalRequest.ProtoReflect.Descriptor instead.
 func (*SignalRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{36}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SignalRequest) GetAllocId() string {
@@ -2684,7 +2829,7 @@ type CheckModelRequest struct {
 
 func (x *CheckModelRequest) Reset() {
 	*x = CheckModelRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2696,7 +2841,7 @@ func (x *CheckModelRequest) String() string {
 func (*CheckModelRequest) ProtoMessage() {}
 
 func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[37]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2709,7 +2854,7 @@ func (x *CheckModelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckModelRequest.ProtoReflect.Descriptor instead.
 func (*CheckModelRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{37}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CheckModelRequest) GetDigest() string {
@@ -2758,7 +2903,7 @@ type AnswerChunk struct {
 
 func (x *AnswerChunk) Reset() {
 	*x = AnswerChunk{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2770,7 +2915,7 @@ func (x *AnswerChunk) String() string {
 func (*AnswerChunk) ProtoMessage() {}
 
 func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[38]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2783,7 +2928,7 @@ func (x *AnswerChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerChunk.ProtoReflect.Descriptor instead.
 func (*AnswerChunk) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{38}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AnswerChunk) GetCallId() string {
@@ -2867,7 +3012,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +3024,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[39]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +3037,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{39}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Error) GetCode() string {
@@ -2921,7 +3066,7 @@ type AnswerInput struct {
 
 func (x *AnswerInput) Reset() {
 	*x = AnswerInput{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2933,7 +3078,7 @@ func (x *AnswerInput) String() string {
 func (*AnswerInput) ProtoMessage() {}
 
 func (x *AnswerInput) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[40]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2946,7 +3091,7 @@ func (x *AnswerInput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerInput.ProtoReflect.Descriptor instead.
 func (*AnswerInput) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{40}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *AnswerInput) GetData() []byte {
@@ -2989,7 +3134,7 @@ type RoutesRequest struct {
 
 func (x *RoutesRequest) Reset() {
 	*x = RoutesRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3001,7 +3146,7 @@ func (x *RoutesRequest) String() string {
 func (*RoutesRequest) ProtoMessage() {}
 
 func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[41]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3014,7 +3159,7 @@ func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
 func (*RoutesRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{41}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RoutesRequest) GetGateway() string {
@@ -3063,7 +3208,7 @@ type RoutesUpdate struct {
 
 func (x *RoutesUpdate) Reset() {
 	*x = RoutesUpdate{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3075,7 +3220,7 @@ func (x *RoutesUpdate) String() string {
 func (*RoutesUpdate) ProtoMessage() {}
 
 func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[42]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3088,7 +3233,7 @@ func (x *RoutesUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesUpdate.ProtoReflect.Descriptor instead.
 func (*RoutesUpdate) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{42}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RoutesUpdate) GetIndex() uint64 {
@@ -3148,7 +3293,7 @@ type ReportReply struct {
 
 func (x *ReportReply) Reset() {
 	*x = ReportReply{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3160,7 +3305,7 @@ func (x *ReportReply) String() string {
 func (*ReportReply) ProtoMessage() {}
 
 func (x *ReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[43]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3173,7 +3318,7 @@ func (x *ReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportReply.ProtoReflect.Descriptor instead.
 func (*ReportReply) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{43}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
 }
 
 type ModelRoute struct {
@@ -3188,7 +3333,7 @@ type ModelRoute struct {
 
 func (x *ModelRoute) Reset() {
 	*x = ModelRoute{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3200,7 +3345,7 @@ func (x *ModelRoute) String() string {
 func (*ModelRoute) ProtoMessage() {}
 
 func (x *ModelRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[44]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3213,7 +3358,7 @@ func (x *ModelRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelRoute.ProtoReflect.Descriptor instead.
 func (*ModelRoute) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{44}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ModelRoute) GetName() string {
@@ -3263,7 +3408,7 @@ type Trial struct {
 
 func (x *Trial) Reset() {
 	*x = Trial{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3275,7 +3420,7 @@ func (x *Trial) String() string {
 func (*Trial) ProtoMessage() {}
 
 func (x *Trial) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[45]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3288,7 +3433,7 @@ func (x *Trial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trial.ProtoReflect.Descriptor instead.
 func (*Trial) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Trial) GetId() string {
@@ -3362,7 +3507,7 @@ type VersionRoute struct {
 
 func (x *VersionRoute) Reset() {
 	*x = VersionRoute{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3374,7 +3519,7 @@ func (x *VersionRoute) String() string {
 func (*VersionRoute) ProtoMessage() {}
 
 func (x *VersionRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3387,7 +3532,7 @@ func (x *VersionRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRoute.ProtoReflect.Descriptor instead.
 func (*VersionRoute) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *VersionRoute) GetVersion() uint64 {
@@ -3458,7 +3603,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3470,7 +3615,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3483,7 +3628,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Endpoint) GetAllocId() string {
@@ -3560,13 +3705,14 @@ type ArtifactRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Offset        int64                  `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	Direct        bool                   `protobuf:"varint,3,opt,name=direct,proto3" json:"direct,omitempty"` // the answer may be one chunk with a link instead of data
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ArtifactRequest) Reset() {
 	*x = ArtifactRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3578,7 +3724,7 @@ func (x *ArtifactRequest) String() string {
 func (*ArtifactRequest) ProtoMessage() {}
 
 func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3591,7 +3737,7 @@ func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactRequest.ProtoReflect.Descriptor instead.
 func (*ArtifactRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ArtifactRequest) GetDigest() string {
@@ -3608,18 +3754,26 @@ func (x *ArtifactRequest) GetOffset() int64 {
 	return 0
 }
 
+func (x *ArtifactRequest) GetDirect() bool {
+	if x != nil {
+		return x.Direct
+	}
+	return false
+}
+
 // ArtifactChunk holds at most 256 KiB of data. The first chunk also carries the total size.
 type ArtifactChunk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	Link          *BucketLink            `protobuf:"bytes,3,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ArtifactChunk) Reset() {
 	*x = ArtifactChunk{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3631,7 +3785,7 @@ func (x *ArtifactChunk) String() string {
 func (*ArtifactChunk) ProtoMessage() {}
 
 func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3644,7 +3798,7 @@ func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactChunk.ProtoReflect.Descriptor instead.
 func (*ArtifactChunk) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{49}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ArtifactChunk) GetData() []byte {
@@ -3661,6 +3815,13 @@ func (x *ArtifactChunk) GetSize() int64 {
 	return 0
 }
 
+func (x *ArtifactChunk) GetLink() *BucketLink {
+	if x != nil {
+		return x.Link
+	}
+	return nil
+}
+
 type EnrollRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Token         string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
@@ -3674,7 +3835,7 @@ type EnrollRequest struct {
 
 func (x *EnrollRequest) Reset() {
 	*x = EnrollRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3686,7 +3847,7 @@ func (x *EnrollRequest) String() string {
 func (*EnrollRequest) ProtoMessage() {}
 
 func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3699,7 +3860,7 @@ func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnrollRequest.ProtoReflect.Descriptor instead.
 func (*EnrollRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{50}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *EnrollRequest) GetToken() string {
@@ -3749,7 +3910,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3761,7 +3922,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3774,7 +3935,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{51}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -3801,7 +3962,7 @@ type SignWorkerRequest struct {
 
 func (x *SignWorkerRequest) Reset() {
 	*x = SignWorkerRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3813,7 +3974,7 @@ func (x *SignWorkerRequest) String() string {
 func (*SignWorkerRequest) ProtoMessage() {}
 
 func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3826,7 +3987,7 @@ func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignWorkerRequest.ProtoReflect.Descriptor instead.
 func (*SignWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{52}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SignWorkerRequest) GetCsr() []byte {
@@ -3853,7 +4014,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3865,7 +4026,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3878,7 +4039,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{53}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Certificate) GetChain() [][]byte {
@@ -3899,7 +4060,7 @@ type ResolveTokenRequest struct {
 
 func (x *ResolveTokenRequest) Reset() {
 	*x = ResolveTokenRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3911,7 +4072,7 @@ func (x *ResolveTokenRequest) String() string {
 func (*ResolveTokenRequest) ProtoMessage() {}
 
 func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3924,7 +4085,7 @@ func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenRequest.ProtoReflect.Descriptor instead.
 func (*ResolveTokenRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{54}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ResolveTokenRequest) GetSecretHash() string {
@@ -3948,7 +4109,7 @@ type ResolveTokenReply struct {
 
 func (x *ResolveTokenReply) Reset() {
 	*x = ResolveTokenReply{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3960,7 +4121,7 @@ func (x *ResolveTokenReply) String() string {
 func (*ResolveTokenReply) ProtoMessage() {}
 
 func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3973,7 +4134,7 @@ func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenReply.ProtoReflect.Descriptor instead.
 func (*ResolveTokenReply) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{55}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ResolveTokenReply) GetFound() bool {
@@ -4028,7 +4189,7 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"0\n" +
 	"\x14ClaimConsulNameReply\x12\x18\n" +
-	"\arefusal\x18\x01 \x01(\tR\arefusal\"\xaa\x01\n" +
+	"\arefusal\x18\x01 \x01(\tR\arefusal\"\xf6\x01\n" +
 	"\x11CheckpointRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x10\n" +
 	"\x03get\x18\x02 \x01(\tR\x03get\x12\x10\n" +
@@ -4036,10 +4197,25 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06report\x18\x04 \x01(\fR\x06report\x12\x12\n" +
 	"\x04data\x18\x05 \x01(\fR\x04data\x12\x14\n" +
 	"\x05known\x18\x06 \x01(\x04R\x05known\x12\x14\n" +
-	"\x05input\x18\a \x01(\tR\x05input\"U\n" +
+	"\x05input\x18\a \x01(\tR\x05input\x12\x16\n" +
+	"\x06direct\x18\b \x01(\bR\x06direct\x122\n" +
+	"\x05offer\x18\t \x01(\v2\x1c.rxvision.fleet.v1.PackOfferR\x05offer\"K\n" +
+	"\tPackOffer\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x16\n" +
+	"\x06crc32c\x18\x03 \x01(\aR\x06crc32c\"\xb0\x01\n" +
+	"\n" +
+	"BucketLink\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12A\n" +
+	"\x06header\x18\x02 \x03(\v2).rxvision.fleet.v1.BucketLink.HeaderEntryR\x06header\x12\x12\n" +
+	"\x04root\x18\x03 \x01(\fR\x04root\x1a9\n" +
+	"\vHeaderEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x88\x01\n" +
 	"\x0fCheckpointReply\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12.\n" +
-	"\x05error\x18\x02 \x01(\v2\x18.rxvision.fleet.v1.ErrorR\x05error\" \n" +
+	"\x05error\x18\x02 \x01(\v2\x18.rxvision.fleet.v1.ErrorR\x05error\x121\n" +
+	"\x04link\x18\x03 \x01(\v2\x1d.rxvision.fleet.v1.BucketLinkR\x04link\" \n" +
 	"\n" +
 	"TunnelData\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\"\x96\x02\n" +
@@ -4272,13 +4448,15 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\vserved_name\x18\t \x01(\tR\n" +
 	"servedName\x12\x1c\n" +
 	"\tnamespace\x18\n" +
-	" \x01(\tR\tnamespace\"A\n" +
+	" \x01(\tR\tnamespace\"Y\n" +
 	"\x0fArtifactRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\"7\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +
+	"\x06direct\x18\x03 \x01(\bR\x06direct\"j\n" +
 	"\rArtifactChunk\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\"|\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\x121\n" +
+	"\x04link\x18\x03 \x01(\v2\x1d.rxvision.fleet.v1.BucketLinkR\x04link\"|\n" +
 	"\rEnrollRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x10\n" +
 	"\x03csr\x18\x02 \x01(\fR\x03csr\x12\x12\n" +
@@ -4339,145 +4517,152 @@ func file_internal_fleet_pb_fleet_proto_rawDescGZIP() []byte {
 	return file_internal_fleet_pb_fleet_proto_rawDescData
 }
 
-var file_internal_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_internal_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_internal_fleet_pb_fleet_proto_goTypes = []any{
 	(*SignIdentityRequest)(nil),    // 0: rxvision.fleet.v1.SignIdentityRequest
 	(*SignedIdentity)(nil),         // 1: rxvision.fleet.v1.SignedIdentity
 	(*ClaimConsulNameRequest)(nil), // 2: rxvision.fleet.v1.ClaimConsulNameRequest
 	(*ClaimConsulNameReply)(nil),   // 3: rxvision.fleet.v1.ClaimConsulNameReply
 	(*CheckpointRequest)(nil),      // 4: rxvision.fleet.v1.CheckpointRequest
-	(*CheckpointReply)(nil),        // 5: rxvision.fleet.v1.CheckpointReply
-	(*TunnelData)(nil),             // 6: rxvision.fleet.v1.TunnelData
-	(*SessionsReport)(nil),         // 7: rxvision.fleet.v1.SessionsReport
-	(*NodeHeard)(nil),              // 8: rxvision.fleet.v1.NodeHeard
-	(*SessionsReply)(nil),          // 9: rxvision.fleet.v1.SessionsReply
-	(*PeerCall)(nil),               // 10: rxvision.fleet.v1.PeerCall
-	(*NodeMessage)(nil),            // 11: rxvision.fleet.v1.NodeMessage
-	(*Samples)(nil),                // 12: rxvision.fleet.v1.Samples
-	(*Sample)(nil),                 // 13: rxvision.fleet.v1.Sample
-	(*Hello)(nil),                  // 14: rxvision.fleet.v1.Hello
-	(*KnownAlloc)(nil),             // 15: rxvision.fleet.v1.KnownAlloc
-	(*NodeChanged)(nil),            // 16: rxvision.fleet.v1.NodeChanged
-	(*Heartbeat)(nil),              // 17: rxvision.fleet.v1.Heartbeat
-	(*AllocUpdates)(nil),           // 18: rxvision.fleet.v1.AllocUpdates
-	(*ServerMessage)(nil),          // 19: rxvision.fleet.v1.ServerMessage
-	(*Welcome)(nil),                // 20: rxvision.fleet.v1.Welcome
-	(*Ack)(nil),                    // 21: rxvision.fleet.v1.Ack
-	(*Desired)(nil),                // 22: rxvision.fleet.v1.Desired
-	(*Call)(nil),                   // 23: rxvision.fleet.v1.Call
-	(*LogsRequest)(nil),            // 24: rxvision.fleet.v1.LogsRequest
-	(*ExecRequest)(nil),            // 25: rxvision.fleet.v1.ExecRequest
-	(*FileRequest)(nil),            // 26: rxvision.fleet.v1.FileRequest
-	(*NodeStatsRequest)(nil),       // 27: rxvision.fleet.v1.NodeStatsRequest
-	(*AllocStatsRequest)(nil),      // 28: rxvision.fleet.v1.AllocStatsRequest
-	(*ChecksRequest)(nil),          // 29: rxvision.fleet.v1.ChecksRequest
-	(*VolumeRequest)(nil),          // 30: rxvision.fleet.v1.VolumeRequest
-	(*DiskRequest)(nil),            // 31: rxvision.fleet.v1.DiskRequest
-	(*AttachedVolumeRequest)(nil),  // 32: rxvision.fleet.v1.AttachedVolumeRequest
-	(*AttachedVolumeReply)(nil),    // 33: rxvision.fleet.v1.AttachedVolumeReply
-	(*CollectRequest)(nil),         // 34: rxvision.fleet.v1.CollectRequest
-	(*RestartRequest)(nil),         // 35: rxvision.fleet.v1.RestartRequest
-	(*SignalRequest)(nil),          // 36: rxvision.fleet.v1.SignalRequest
-	(*CheckModelRequest)(nil),      // 37: rxvision.fleet.v1.CheckModelRequest
-	(*AnswerChunk)(nil),            // 38: rxvision.fleet.v1.AnswerChunk
-	(*Error)(nil),                  // 39: rxvision.fleet.v1.Error
-	(*AnswerInput)(nil),            // 40: rxvision.fleet.v1.AnswerInput
-	(*RoutesRequest)(nil),          // 41: rxvision.fleet.v1.RoutesRequest
-	(*RoutesUpdate)(nil),           // 42: rxvision.fleet.v1.RoutesUpdate
-	(*ReportReply)(nil),            // 43: rxvision.fleet.v1.ReportReply
-	(*ModelRoute)(nil),             // 44: rxvision.fleet.v1.ModelRoute
-	(*Trial)(nil),                  // 45: rxvision.fleet.v1.Trial
-	(*VersionRoute)(nil),           // 46: rxvision.fleet.v1.VersionRoute
-	(*Endpoint)(nil),               // 47: rxvision.fleet.v1.Endpoint
-	(*ArtifactRequest)(nil),        // 48: rxvision.fleet.v1.ArtifactRequest
-	(*ArtifactChunk)(nil),          // 49: rxvision.fleet.v1.ArtifactChunk
-	(*EnrollRequest)(nil),          // 50: rxvision.fleet.v1.EnrollRequest
-	(*RenewRequest)(nil),           // 51: rxvision.fleet.v1.RenewRequest
-	(*SignWorkerRequest)(nil),      // 52: rxvision.fleet.v1.SignWorkerRequest
-	(*Certificate)(nil),            // 53: rxvision.fleet.v1.Certificate
-	(*ResolveTokenRequest)(nil),    // 54: rxvision.fleet.v1.ResolveTokenRequest
-	(*ResolveTokenReply)(nil),      // 55: rxvision.fleet.v1.ResolveTokenReply
-	nil,                            // 56: rxvision.fleet.v1.ModelRoute.AliasesEntry
+	(*PackOffer)(nil),              // 5: rxvision.fleet.v1.PackOffer
+	(*BucketLink)(nil),             // 6: rxvision.fleet.v1.BucketLink
+	(*CheckpointReply)(nil),        // 7: rxvision.fleet.v1.CheckpointReply
+	(*TunnelData)(nil),             // 8: rxvision.fleet.v1.TunnelData
+	(*SessionsReport)(nil),         // 9: rxvision.fleet.v1.SessionsReport
+	(*NodeHeard)(nil),              // 10: rxvision.fleet.v1.NodeHeard
+	(*SessionsReply)(nil),          // 11: rxvision.fleet.v1.SessionsReply
+	(*PeerCall)(nil),               // 12: rxvision.fleet.v1.PeerCall
+	(*NodeMessage)(nil),            // 13: rxvision.fleet.v1.NodeMessage
+	(*Samples)(nil),                // 14: rxvision.fleet.v1.Samples
+	(*Sample)(nil),                 // 15: rxvision.fleet.v1.Sample
+	(*Hello)(nil),                  // 16: rxvision.fleet.v1.Hello
+	(*KnownAlloc)(nil),             // 17: rxvision.fleet.v1.KnownAlloc
+	(*NodeChanged)(nil),            // 18: rxvision.fleet.v1.NodeChanged
+	(*Heartbeat)(nil),              // 19: rxvision.fleet.v1.Heartbeat
+	(*AllocUpdates)(nil),           // 20: rxvision.fleet.v1.AllocUpdates
+	(*ServerMessage)(nil),          // 21: rxvision.fleet.v1.ServerMessage
+	(*Welcome)(nil),                // 22: rxvision.fleet.v1.Welcome
+	(*Ack)(nil),                    // 23: rxvision.fleet.v1.Ack
+	(*Desired)(nil),                // 24: rxvision.fleet.v1.Desired
+	(*Call)(nil),                   // 25: rxvision.fleet.v1.Call
+	(*LogsRequest)(nil),            // 26: rxvision.fleet.v1.LogsRequest
+	(*ExecRequest)(nil),            // 27: rxvision.fleet.v1.ExecRequest
+	(*FileRequest)(nil),            // 28: rxvision.fleet.v1.FileRequest
+	(*NodeStatsRequest)(nil),       // 29: rxvision.fleet.v1.NodeStatsRequest
+	(*AllocStatsRequest)(nil),      // 30: rxvision.fleet.v1.AllocStatsRequest
+	(*ChecksRequest)(nil),          // 31: rxvision.fleet.v1.ChecksRequest
+	(*VolumeRequest)(nil),          // 32: rxvision.fleet.v1.VolumeRequest
+	(*DiskRequest)(nil),            // 33: rxvision.fleet.v1.DiskRequest
+	(*AttachedVolumeRequest)(nil),  // 34: rxvision.fleet.v1.AttachedVolumeRequest
+	(*AttachedVolumeReply)(nil),    // 35: rxvision.fleet.v1.AttachedVolumeReply
+	(*CollectRequest)(nil),         // 36: rxvision.fleet.v1.CollectRequest
+	(*RestartRequest)(nil),         // 37: rxvision.fleet.v1.RestartRequest
+	(*SignalRequest)(nil),          // 38: rxvision.fleet.v1.SignalRequest
+	(*CheckModelRequest)(nil),      // 39: rxvision.fleet.v1.CheckModelRequest
+	(*AnswerChunk)(nil),            // 40: rxvision.fleet.v1.AnswerChunk
+	(*Error)(nil),                  // 41: rxvision.fleet.v1.Error
+	(*AnswerInput)(nil),            // 42: rxvision.fleet.v1.AnswerInput
+	(*RoutesRequest)(nil),          // 43: rxvision.fleet.v1.RoutesRequest
+	(*RoutesUpdate)(nil),           // 44: rxvision.fleet.v1.RoutesUpdate
+	(*ReportReply)(nil),            // 45: rxvision.fleet.v1.ReportReply
+	(*ModelRoute)(nil),             // 46: rxvision.fleet.v1.ModelRoute
+	(*Trial)(nil),                  // 47: rxvision.fleet.v1.Trial
+	(*VersionRoute)(nil),           // 48: rxvision.fleet.v1.VersionRoute
+	(*Endpoint)(nil),               // 49: rxvision.fleet.v1.Endpoint
+	(*ArtifactRequest)(nil),        // 50: rxvision.fleet.v1.ArtifactRequest
+	(*ArtifactChunk)(nil),          // 51: rxvision.fleet.v1.ArtifactChunk
+	(*EnrollRequest)(nil),          // 52: rxvision.fleet.v1.EnrollRequest
+	(*RenewRequest)(nil),           // 53: rxvision.fleet.v1.RenewRequest
+	(*SignWorkerRequest)(nil),      // 54: rxvision.fleet.v1.SignWorkerRequest
+	(*Certificate)(nil),            // 55: rxvision.fleet.v1.Certificate
+	(*ResolveTokenRequest)(nil),    // 56: rxvision.fleet.v1.ResolveTokenRequest
+	(*ResolveTokenReply)(nil),      // 57: rxvision.fleet.v1.ResolveTokenReply
+	nil,                            // 58: rxvision.fleet.v1.BucketLink.HeaderEntry
+	nil,                            // 59: rxvision.fleet.v1.ModelRoute.AliasesEntry
 }
 var file_internal_fleet_pb_fleet_proto_depIdxs = []int32{
-	39, // 0: rxvision.fleet.v1.CheckpointReply.error:type_name -> rxvision.fleet.v1.Error
-	8,  // 1: rxvision.fleet.v1.SessionsReport.held:type_name -> rxvision.fleet.v1.NodeHeard
-	8,  // 2: rxvision.fleet.v1.SessionsReport.gone:type_name -> rxvision.fleet.v1.NodeHeard
-	13, // 3: rxvision.fleet.v1.SessionsReport.samples:type_name -> rxvision.fleet.v1.Sample
-	23, // 4: rxvision.fleet.v1.PeerCall.call:type_name -> rxvision.fleet.v1.Call
-	40, // 5: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
-	14, // 6: rxvision.fleet.v1.NodeMessage.hello:type_name -> rxvision.fleet.v1.Hello
-	18, // 7: rxvision.fleet.v1.NodeMessage.allocs:type_name -> rxvision.fleet.v1.AllocUpdates
-	17, // 8: rxvision.fleet.v1.NodeMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
-	16, // 9: rxvision.fleet.v1.NodeMessage.node:type_name -> rxvision.fleet.v1.NodeChanged
-	12, // 10: rxvision.fleet.v1.NodeMessage.samples:type_name -> rxvision.fleet.v1.Samples
-	13, // 11: rxvision.fleet.v1.Samples.samples:type_name -> rxvision.fleet.v1.Sample
-	15, // 12: rxvision.fleet.v1.Hello.known:type_name -> rxvision.fleet.v1.KnownAlloc
-	20, // 13: rxvision.fleet.v1.ServerMessage.welcome:type_name -> rxvision.fleet.v1.Welcome
-	22, // 14: rxvision.fleet.v1.ServerMessage.desired:type_name -> rxvision.fleet.v1.Desired
-	21, // 15: rxvision.fleet.v1.ServerMessage.ack:type_name -> rxvision.fleet.v1.Ack
-	23, // 16: rxvision.fleet.v1.ServerMessage.call:type_name -> rxvision.fleet.v1.Call
-	17, // 17: rxvision.fleet.v1.ServerMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
-	24, // 18: rxvision.fleet.v1.Call.logs:type_name -> rxvision.fleet.v1.LogsRequest
-	26, // 19: rxvision.fleet.v1.Call.file:type_name -> rxvision.fleet.v1.FileRequest
-	27, // 20: rxvision.fleet.v1.Call.node_stats:type_name -> rxvision.fleet.v1.NodeStatsRequest
-	28, // 21: rxvision.fleet.v1.Call.alloc_stats:type_name -> rxvision.fleet.v1.AllocStatsRequest
-	35, // 22: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
-	36, // 23: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
-	37, // 24: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
-	29, // 25: rxvision.fleet.v1.Call.checks:type_name -> rxvision.fleet.v1.ChecksRequest
-	25, // 26: rxvision.fleet.v1.Call.exec:type_name -> rxvision.fleet.v1.ExecRequest
-	30, // 27: rxvision.fleet.v1.Call.volume:type_name -> rxvision.fleet.v1.VolumeRequest
-	31, // 28: rxvision.fleet.v1.Call.disk:type_name -> rxvision.fleet.v1.DiskRequest
-	34, // 29: rxvision.fleet.v1.Call.collect:type_name -> rxvision.fleet.v1.CollectRequest
-	39, // 30: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
-	44, // 31: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
-	17, // 32: rxvision.fleet.v1.RoutesUpdate.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
-	56, // 33: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
-	46, // 34: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
-	45, // 35: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
-	47, // 36: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
-	11, // 37: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
-	38, // 38: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
-	41, // 39: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
-	12, // 40: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
-	48, // 41: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	31, // 42: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
-	32, // 43: rxvision.fleet.v1.Fleet.AttachedVolume:input_type -> rxvision.fleet.v1.AttachedVolumeRequest
-	50, // 44: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
-	51, // 45: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
-	52, // 46: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
-	54, // 47: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
-	0,  // 48: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
-	2,  // 49: rxvision.fleet.v1.Fleet.ClaimConsulName:input_type -> rxvision.fleet.v1.ClaimConsulNameRequest
-	4,  // 50: rxvision.fleet.v1.Fleet.Checkpoint:input_type -> rxvision.fleet.v1.CheckpointRequest
-	6,  // 51: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
-	7,  // 52: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
-	10, // 53: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
-	48, // 54: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	19, // 55: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
-	40, // 56: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
-	42, // 57: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
-	43, // 58: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
-	49, // 59: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	49, // 60: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
-	33, // 61: rxvision.fleet.v1.Fleet.AttachedVolume:output_type -> rxvision.fleet.v1.AttachedVolumeReply
-	53, // 62: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
-	53, // 63: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
-	53, // 64: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
-	55, // 65: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
-	1,  // 66: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
-	3,  // 67: rxvision.fleet.v1.Fleet.ClaimConsulName:output_type -> rxvision.fleet.v1.ClaimConsulNameReply
-	5,  // 68: rxvision.fleet.v1.Fleet.Checkpoint:output_type -> rxvision.fleet.v1.CheckpointReply
-	6,  // 69: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
-	9,  // 70: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
-	38, // 71: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
-	49, // 72: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	55, // [55:73] is the sub-list for method output_type
-	37, // [37:55] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	5,  // 0: rxvision.fleet.v1.CheckpointRequest.offer:type_name -> rxvision.fleet.v1.PackOffer
+	58, // 1: rxvision.fleet.v1.BucketLink.header:type_name -> rxvision.fleet.v1.BucketLink.HeaderEntry
+	41, // 2: rxvision.fleet.v1.CheckpointReply.error:type_name -> rxvision.fleet.v1.Error
+	6,  // 3: rxvision.fleet.v1.CheckpointReply.link:type_name -> rxvision.fleet.v1.BucketLink
+	10, // 4: rxvision.fleet.v1.SessionsReport.held:type_name -> rxvision.fleet.v1.NodeHeard
+	10, // 5: rxvision.fleet.v1.SessionsReport.gone:type_name -> rxvision.fleet.v1.NodeHeard
+	15, // 6: rxvision.fleet.v1.SessionsReport.samples:type_name -> rxvision.fleet.v1.Sample
+	25, // 7: rxvision.fleet.v1.PeerCall.call:type_name -> rxvision.fleet.v1.Call
+	42, // 8: rxvision.fleet.v1.PeerCall.input:type_name -> rxvision.fleet.v1.AnswerInput
+	16, // 9: rxvision.fleet.v1.NodeMessage.hello:type_name -> rxvision.fleet.v1.Hello
+	20, // 10: rxvision.fleet.v1.NodeMessage.allocs:type_name -> rxvision.fleet.v1.AllocUpdates
+	19, // 11: rxvision.fleet.v1.NodeMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
+	18, // 12: rxvision.fleet.v1.NodeMessage.node:type_name -> rxvision.fleet.v1.NodeChanged
+	14, // 13: rxvision.fleet.v1.NodeMessage.samples:type_name -> rxvision.fleet.v1.Samples
+	15, // 14: rxvision.fleet.v1.Samples.samples:type_name -> rxvision.fleet.v1.Sample
+	17, // 15: rxvision.fleet.v1.Hello.known:type_name -> rxvision.fleet.v1.KnownAlloc
+	22, // 16: rxvision.fleet.v1.ServerMessage.welcome:type_name -> rxvision.fleet.v1.Welcome
+	24, // 17: rxvision.fleet.v1.ServerMessage.desired:type_name -> rxvision.fleet.v1.Desired
+	23, // 18: rxvision.fleet.v1.ServerMessage.ack:type_name -> rxvision.fleet.v1.Ack
+	25, // 19: rxvision.fleet.v1.ServerMessage.call:type_name -> rxvision.fleet.v1.Call
+	19, // 20: rxvision.fleet.v1.ServerMessage.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
+	26, // 21: rxvision.fleet.v1.Call.logs:type_name -> rxvision.fleet.v1.LogsRequest
+	28, // 22: rxvision.fleet.v1.Call.file:type_name -> rxvision.fleet.v1.FileRequest
+	29, // 23: rxvision.fleet.v1.Call.node_stats:type_name -> rxvision.fleet.v1.NodeStatsRequest
+	30, // 24: rxvision.fleet.v1.Call.alloc_stats:type_name -> rxvision.fleet.v1.AllocStatsRequest
+	37, // 25: rxvision.fleet.v1.Call.restart:type_name -> rxvision.fleet.v1.RestartRequest
+	38, // 26: rxvision.fleet.v1.Call.signal:type_name -> rxvision.fleet.v1.SignalRequest
+	39, // 27: rxvision.fleet.v1.Call.check_model:type_name -> rxvision.fleet.v1.CheckModelRequest
+	31, // 28: rxvision.fleet.v1.Call.checks:type_name -> rxvision.fleet.v1.ChecksRequest
+	27, // 29: rxvision.fleet.v1.Call.exec:type_name -> rxvision.fleet.v1.ExecRequest
+	32, // 30: rxvision.fleet.v1.Call.volume:type_name -> rxvision.fleet.v1.VolumeRequest
+	33, // 31: rxvision.fleet.v1.Call.disk:type_name -> rxvision.fleet.v1.DiskRequest
+	36, // 32: rxvision.fleet.v1.Call.collect:type_name -> rxvision.fleet.v1.CollectRequest
+	41, // 33: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
+	46, // 34: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
+	19, // 35: rxvision.fleet.v1.RoutesUpdate.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
+	59, // 36: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
+	48, // 37: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
+	47, // 38: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
+	49, // 39: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
+	6,  // 40: rxvision.fleet.v1.ArtifactChunk.link:type_name -> rxvision.fleet.v1.BucketLink
+	13, // 41: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
+	40, // 42: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
+	43, // 43: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
+	14, // 44: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
+	50, // 45: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	33, // 46: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
+	34, // 47: rxvision.fleet.v1.Fleet.AttachedVolume:input_type -> rxvision.fleet.v1.AttachedVolumeRequest
+	52, // 48: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
+	53, // 49: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
+	54, // 50: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
+	56, // 51: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
+	0,  // 52: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
+	2,  // 53: rxvision.fleet.v1.Fleet.ClaimConsulName:input_type -> rxvision.fleet.v1.ClaimConsulNameRequest
+	4,  // 54: rxvision.fleet.v1.Fleet.Checkpoint:input_type -> rxvision.fleet.v1.CheckpointRequest
+	8,  // 55: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
+	9,  // 56: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
+	12, // 57: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
+	50, // 58: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	21, // 59: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
+	42, // 60: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
+	44, // 61: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
+	45, // 62: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
+	51, // 63: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	51, // 64: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
+	35, // 65: rxvision.fleet.v1.Fleet.AttachedVolume:output_type -> rxvision.fleet.v1.AttachedVolumeReply
+	55, // 66: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
+	55, // 67: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
+	55, // 68: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
+	57, // 69: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
+	1,  // 70: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
+	3,  // 71: rxvision.fleet.v1.Fleet.ClaimConsulName:output_type -> rxvision.fleet.v1.ClaimConsulNameReply
+	7,  // 72: rxvision.fleet.v1.Fleet.Checkpoint:output_type -> rxvision.fleet.v1.CheckpointReply
+	8,  // 73: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
+	11, // 74: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
+	40, // 75: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
+	51, // 76: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	59, // [59:77] is the sub-list for method output_type
+	41, // [41:59] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_internal_fleet_pb_fleet_proto_init() }
@@ -4485,21 +4670,21 @@ func file_internal_fleet_pb_fleet_proto_init() {
 	if File_internal_fleet_pb_fleet_proto != nil {
 		return
 	}
-	file_internal_fleet_pb_fleet_proto_msgTypes[11].OneofWrappers = []any{
+	file_internal_fleet_pb_fleet_proto_msgTypes[13].OneofWrappers = []any{
 		(*NodeMessage_Hello)(nil),
 		(*NodeMessage_Allocs)(nil),
 		(*NodeMessage_Heartbeat)(nil),
 		(*NodeMessage_Node)(nil),
 		(*NodeMessage_Samples)(nil),
 	}
-	file_internal_fleet_pb_fleet_proto_msgTypes[19].OneofWrappers = []any{
+	file_internal_fleet_pb_fleet_proto_msgTypes[21].OneofWrappers = []any{
 		(*ServerMessage_Welcome)(nil),
 		(*ServerMessage_Desired)(nil),
 		(*ServerMessage_Ack)(nil),
 		(*ServerMessage_Call)(nil),
 		(*ServerMessage_Heartbeat)(nil),
 	}
-	file_internal_fleet_pb_fleet_proto_msgTypes[23].OneofWrappers = []any{
+	file_internal_fleet_pb_fleet_proto_msgTypes[25].OneofWrappers = []any{
 		(*Call_Logs)(nil),
 		(*Call_File)(nil),
 		(*Call_NodeStats)(nil),
@@ -4522,7 +4707,7 @@ func file_internal_fleet_pb_fleet_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_fleet_pb_fleet_proto_rawDesc), len(file_internal_fleet_pb_fleet_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   57,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -208,6 +208,12 @@ func (k *Rank) Reopen() {
 }
 
 func (k *Rank) call(ctx context.Context, req *pb.CheckpointRequest) ([]byte, error) {
+	data, _, err := k.Serve(ctx, req)
+	return data, err
+}
+
+// Serve sends a request as the rank's node does.
+func (k *Rank) Serve(ctx context.Context, req *pb.CheckpointRequest) ([]byte, *blob.Link, error) {
 	return k.region.Service.Serve(ctx, k.region.state.Snapshot().Alloc(nil, k.id), req)
 }
 
