@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -31,6 +32,9 @@ type Client struct {
 	http  *http.Client
 
 	namespace string // for requests that name none
+
+	onWait    func(time.Duration) // may be nil
+	skipQueue bool                // see inTurn
 }
 
 // New returns a client for the server at addr, such as http://127.0.0.1:7646. The token may be empty. A nil client
@@ -103,6 +107,9 @@ func (c *Client) do(
 	if size > apitype.MaxBody { // let the server reject the request before a large body is sent
 		req.Header.Set("Expect", "100-continue")
 	}
+	if c.skipQueue {
+		req.Header.Set("Prefer", "wait=0")
+	}
 	if readOnly[req.URL.Path] {
 		req.Header["Idempotency-Key"] = nil // net/http then repeats the request if a reused connection closes
 	}
@@ -150,7 +157,11 @@ func (c *Client) errorOf(res *http.Response) error {
 	if len(text) == 0 {
 		text = []byte(res.Status)
 	}
-	return &cluster.Error{Code: code, Text: string(text)}
+	err = &cluster.Error{Code: code, Text: string(text)}
+	if res.StatusCode == http.StatusTooManyRequests {
+		return busyError{err}
+	}
+	return err
 }
 
 // simplifyError strips the method and URL from a net/http error and adds a hint to dial errors.

@@ -35,29 +35,34 @@ func (c *Client) PushFolder(
 	}
 
 	var files []cluster.ModelFile
-	counter := &progressReader{report: progress}
+	var sent, total int64
 	for _, file := range f.Files {
 		duplicate := slices.ContainsFunc(files, func(o cluster.ModelFile) bool { return o.Digest == file.Digest })
 		if !duplicate && (f.Resend || slices.Contains(missing, file.Digest)) {
 			files = append(files, file)
-			counter.size += file.Size
+			total += file.Size
 		}
 	}
 	for _, file := range files {
-		err := f.Read(ctx, file.Path, func(body io.Reader) error {
-			if progress != nil {
-				counter.body = body
-				body = counter
-			}
-			return c.upload(ctx, model, opts, file, body)
+		err := c.inTurn(ctx, func(c *Client) error {
+			return f.Read(ctx, file.Path, func(body io.Reader) error {
+				if progress != nil {
+					body = &progressReader{body: body, sent: sent, size: total, report: progress}
+				}
+				return c.upload(ctx, model, opts, file, body)
+			})
 		})
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w; the next push skips the files that have arrived", file.Path, err)
 		}
+		sent += file.Size
 	}
 
 	v := new(cluster.ModelVersion)
-	if err := c.Call(ctx, http.MethodPut, []string{"models", model, "folder"}, opts.query(), f.Folder, v); err != nil {
+	err := c.inTurn(ctx, func(c *Client) error {
+		return c.Call(ctx, http.MethodPut, []string{"models", model, "folder"}, opts.query(), f.Folder, v)
+	})
+	if err != nil {
 		return nil, err
 	}
 	return v, nil

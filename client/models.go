@@ -37,10 +37,29 @@ func (o PushOptions) query() url.Values {
 
 // Push uploads an ONNX file as the next version of a model. The size is in bytes. Push returns the new version, or an
 // existing version with identical content. If progress is not nil, it is called with the number of bytes sent so far.
+//
+// If the server is at its limit of uploads, Push waits for up to an hour. That needs a body that can be read again,
+// such as an *os.File or a *bytes.Reader. Other bodies wait only as long as the server queues them.
 func (c *Client) Push(
 	ctx context.Context, model string, opts PushOptions, body io.Reader, size int64, progress func(sent, size int64),
-) (*cluster.ModelVersion, error) {
-	return c.push(ctx, model, opts, "onnx", body, size, progress)
+) (v *cluster.ModelVersion, err error) {
+	file, ok := body.(interface {
+		io.ReaderAt
+		io.Seeker
+	})
+	var start int64
+	if ok {
+		start, err = file.Seek(0, io.SeekCurrent) // fails for a pipe
+	}
+	if !ok || err != nil {
+		return c.push(ctx, model, opts, "onnx", body, size, progress)
+	}
+
+	err = c.inTurn(ctx, func(c *Client) (err error) {
+		v, err = c.push(ctx, model, opts, "onnx", io.NewSectionReader(file, start, size), size, progress)
+		return err
+	})
+	return v, err
 }
 
 // PushDir is like Push, but uploads a model directory in Triton's layout. The directory holds config.pbtxt, the files
@@ -48,13 +67,17 @@ func (c *Client) Push(
 // directory to local paths.
 func (c *Client) PushDir(
 	ctx context.Context, model string, opts PushOptions, files map[string]string, progress func(sent, size int64),
-) (*cluster.ModelVersion, error) {
-	archive, size, err := tarOf(files)
-	if err != nil {
-		return nil, err
-	}
-	defer archive.Close()
-	return c.push(ctx, model, opts, "tar", archive, size, progress)
+) (v *cluster.ModelVersion, err error) {
+	err = c.inTurn(ctx, func(c *Client) error {
+		archive, size, err := tarOf(files)
+		if err != nil {
+			return err
+		}
+		defer archive.Close()
+		v, err = c.push(ctx, model, opts, "tar", archive, size, progress)
+		return err
+	})
+	return v, err
 }
 
 func (c *Client) push(

@@ -47,7 +47,7 @@ func (c *Client) Upload(ctx context.Context, f Upload) (ref string, sent int64, 
 
 	u := tree.FolderUpload{Dir: dir, Files: f.Files, Progress: f.Progress}
 	u.Put = func(ctx context.Context, object string, data []byte) error {
-		return retry(ctx, func() error { return c.PutFolderObject(ctx, f.Name, object, data) })
+		return c.retry(ctx, func() error { return c.PutFolderObject(ctx, f.Name, object, data) })
 	}
 	base, err := c.uploadBase(ctx, f, u)
 	if err != nil {
@@ -65,7 +65,7 @@ func (c *Client) Upload(ctx context.Context, f Upload) (ref string, sent int64, 
 		done, err := tree.UploadFolder(ctx, u)
 		if err == nil {
 			sent += done.Sent
-			err = retry(ctx, func() (err error) {
+			err = c.retry(ctx, func() (err error) {
 				ref, err = c.PutFolder(ctx, f.Name, apitype.FolderVersion{Parts: done.Parts, Bases: done.Bases})
 				return err
 			})
@@ -92,11 +92,13 @@ func (c *Client) uploadBase(ctx context.Context, f Upload, u tree.FolderUpload) 
 	return base, err
 }
 
-func retry(ctx context.Context, call func() error) error {
+// retry repeats a request that fails temporarily. A folder has many requests, so they use the server's queue at once.
+func (c *Client) retry(ctx context.Context, call func() error) error {
 	pauses := sleep.Backoff(time.Second, time.Minute)
 	for attempt := 1; ; attempt++ {
-		err := call()
-		if !Temporary(err) || attempt == uploadAttempts || !sleep.For(ctx, pauses.Next()) {
+		err := c.inTurn(ctx, func(*Client) error { return call() })
+		final := !Temporary(err) || isBusy(err)
+		if final || attempt == uploadAttempts || !sleep.For(ctx, pauses.Next()) {
 			return err
 		}
 	}

@@ -456,7 +456,7 @@ func (d *Drivers) CheckModel(ctx context.Context, m *cluster.ModelRef) (*cluster
 	if err := d.mayServe(); err != nil {
 		return nil, cluster.Errorf(cluster.CodeUnavailable, "the model was not checked: %v", err)
 	}
-	files, release, err := d.fetchModel(ctx, m, "")
+	files, release, err := d.fetchForCheck(ctx, m)
 	if err != nil {
 		return nil, cluster.Errorf(cluster.CodeUnavailable, "fetch model for check: %v", err)
 	}

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"maps"
 	"sync"
+	"sync/atomic"
 
 	"github.com/rxvision/rxvision/agent/dircache"
 	"github.com/rxvision/rxvision/agent/grant"
@@ -89,6 +90,7 @@ type Drivers struct {
 	opts   Options
 	host   proc.Capabilities
 	byName map[string]Driver
+	checks atomic.Int32 // the checks of models that hold or fetch files
 	spares spares
 	mounts modelMounts
 	shares cacheShares

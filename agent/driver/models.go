@@ -42,6 +42,24 @@ func (d *Drivers) fetchModel(ctx context.Context, m *cluster.ModelRef, namespace
 	return files, releases{unpin, unclaim}.call, nil
 }
 
+// fetchForCheck is like fetchModel. If the cache is full, it waits a while for other checks to release their files.
+func (d *Drivers) fetchForCheck(ctx context.Context, m *cluster.ModelRef) (modelFiles, func(), error) {
+	deadline := time.Now().Add(2 * checkTimeout)
+	for pauses := sleep.Backoff(fetchDelay, 5*time.Second); ; {
+		before := d.checks.Add(1) - 1
+		files, release, err := d.fetchModel(ctx, m, "")
+		if err == nil {
+			return files, releases{release, func() { d.checks.Add(-1) }}.call, nil
+		}
+
+		others := max(before, d.checks.Add(-1))
+		mayFit := errors.Is(err, blob.ErrCacheFull) && others > 0 && time.Now().Before(deadline)
+		if !mayFit || !sleep.For(ctx, pauses.Next()) {
+			return nil, nil, err
+		}
+	}
+}
+
 // fileSizes returns the sizes of a model's artifact and files, by digest.
 func fileSizes(m *cluster.ModelRef, files []cluster.ModelFile) map[string]int64 {
 	sizes := map[string]int64{m.Digest: m.Size}

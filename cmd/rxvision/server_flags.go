@@ -109,7 +109,7 @@ func addLimitFlags(f *pflag.FlagSet, l *api.Limits) {
 	f.IntVar(&l.NodeCalls, "max-node-calls", l.NodeCalls,
 		"maximum number of concurrent log, file, exec and statistics requests per node; excess requests get HTTP 429")
 	f.IntVar(&l.Uploads, "max-uploads", l.Uploads,
-		"maximum number of concurrent model uploads; excess requests get HTTP 429")
+		"maximum number of concurrent model uploads; further pushes wait")
 	f.IntVar(&l.Downloads, "max-downloads", l.Downloads,
 		"maximum number of concurrent artifact and snapshot downloads; excess requests get HTTP 429")
 	f.IntVar(&l.Plans, "max-plans", l.Plans,

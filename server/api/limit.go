@@ -18,7 +18,7 @@ import (
 type Limits struct {
 	BlockingQueries int // queries that wait for a change
 	NodeCalls       int // calls per node: log and file reads, exec sessions, statistics, signals
-	Uploads         int // model pushes
+	Uploads         int // model pushes; excess requests are queued
 	Downloads       int // artifact and snapshot downloads, each of which holds an open file
 	Plans           int // job plans and explanations; excess requests are queued
 	Parses          int // job file evaluations; excess requests are queued
@@ -104,7 +104,7 @@ func (l Limits) withDefaults() Limits {
 const (
 	// queueTimeout is how long a queued request waits for a slot.
 	queueTimeout = 30 * time.Second
-	// maxQueued limits the total number of queued and running plans and parses.
+	// maxQueued limits the total number of queued and running plans, parses and uploads.
 	maxQueued = 400
 )
 

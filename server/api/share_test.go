@@ -55,6 +55,7 @@ func TestOneTenantCannotTakeAll(t *testing.T) {
 					return 0, ""
 				}
 				req.Header.Set("X-Nomad-Token", token)
+				req.Header.Set("Prefer", "wait=0")
 				res, err := srv.Client().Do(req)
 				if err != nil {
 					return 0, err.Error() // canceled

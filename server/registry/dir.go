@@ -53,7 +53,7 @@ func (r *Registry) PushDir(
 	ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, archive io.Reader,
 	allowed func(model string) bool,
 ) (*cluster.ModelVersion, error) {
-	done, err := r.startPush(name)
+	done, err := r.startPush(ctx, name, namespace)
 	if err != nil {
 		return nil, err
 	}

@@ -83,7 +83,7 @@ func (r *Registry) RegisterJob(
 		}
 	}()
 	for _, e := range ensembles {
-		digests, err := r.stage(ctx, e)
+		digests, err := r.stage(ctx, cmd.Job.Namespace, e)
 		held = append(held, digests...)
 		if err == nil {
 			err = r.backUp(ctx, e.Version)
@@ -97,8 +97,8 @@ func (r *Registry) RegisterJob(
 }
 
 // stage stores and checks an ensemble. The caller must release the returned digests, even after an error.
-func (r *Registry) stage(ctx context.Context, e *Ensemble) (held []blob.Digest, err error) {
-	done, err := r.startPush(e.Version.Model)
+func (r *Registry) stage(ctx context.Context, namespace string, e *Ensemble) (held []blob.Digest, err error) {
+	done, err := r.startPush(ctx, e.Version.Model, namespace)
 	if err != nil {
 		return nil, err
 	}

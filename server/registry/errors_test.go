@@ -61,11 +61,12 @@ func TestPushErrors(t *testing.T) {
 	}
 	busy := New(r.cfg)
 	for range DefaultMaxPushes {
-		if _, err := busy.startPush("m"); err != nil {
+		if _, err := busy.startPush(t.Context(), "m", ""); err != nil {
 			t.Fatal(err)
 		}
 	}
-	_, full := busy.startPush("m")
+	busy.resizeQueue("", maxWaiting)
+	_, full := busy.startPush(t.Context(), "m", "")
 	for _, tc := range []struct {
 		err  error
 		want string

@@ -40,7 +40,7 @@ func (r *Registry) Upload(ctx context.Context, name, namespace, digest string, s
 	if size > r.cfg.MaxModel {
 		return r.storeError(blob.ErrTooLarge)
 	}
-	done, err := r.startPush(name)
+	done, err := r.startPush(ctx, name, namespace)
 	if err != nil {
 		return err
 	}
@@ -166,7 +166,7 @@ func (r *Registry) PushFiles(
 	if len(source) > maxSource {
 		return nil, cluster.Errorf(cluster.CodeInvalid, "the source has %d bytes: use at most %d", len(source), maxSource)
 	}
-	done, err := r.startPush(name)
+	done, err := r.startPush(ctx, name, namespace)
 	if err != nil {
 		return nil, err
 	}

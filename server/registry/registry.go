@@ -16,6 +16,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/blob"
@@ -85,13 +87,14 @@ type Backup interface {
 // Registry stores models and serves their artifacts.
 type Registry struct {
 	cfg   Config
-	slots chan struct{}
+	slots *semaphore.Weighted
 
 	// An artifact is never in both pending and deleting. The lock is not held during I/O.
 	mu       sync.Mutex
 	pending  map[blob.Digest]int           // number of holds on each artifact; a hold prevents deletion during a push
 	deleting map[blob.Digest]chan struct{} // artifacts that may be being deleted; the channel is closed afterward
 	fresh    map[blob.Digest]bool          // held artifacts that are new to the store, and that no upload leaves there
+	queues   map[string]*queue             // by namespace
 	inDoubt  time.Time                     // time of the last write with an unknown outcome
 
 	unused unusedList // owned by Sweep
@@ -107,7 +110,8 @@ func New(cfg Config) *Registry {
 	}
 	return &Registry{
 		cfg:      cfg,
-		slots:    make(chan struct{}, cfg.MaxPushes),
+		slots:    semaphore.NewWeighted(int64(cfg.MaxPushes)),
+		queues:   map[string]*queue{},
 		pending:  map[blob.Digest]int{},
 		deleting: map[blob.Digest]chan struct{}{},
 		fresh:    map[blob.Digest]bool{},
@@ -126,7 +130,7 @@ func New(cfg Config) *Registry {
 func (r *Registry) Push(
 	ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, body io.Reader,
 ) (*cluster.ModelVersion, error) {
-	done, err := r.startPush(name)
+	done, err := r.startPush(ctx, name, namespace)
 	if err != nil {
 		return nil, err
 	}
@@ -145,21 +149,6 @@ func (r *Registry) Push(
 	}
 	return r.record(ctx, &cluster.ModelVersion{Model: name, Digest: digest.String(), Size: size, Origin: origin},
 		namespace, description)
-}
-
-// startPush validates the model name and acquires one of the Config.MaxPushes slots.
-func (r *Registry) startPush(name string) (done func(), err error) {
-	if err := cluster.ValidModelName(name); err != nil {
-		return nil, err
-	}
-	select {
-	case r.slots <- struct{}{}:
-		return func() { <-r.slots }, nil
-	default:
-		return nil, cluster.Errorf(cluster.CodeUnavailable,
-			"this server is already receiving %d models, the limit set by --max-uploads; try again in a moment",
-			r.cfg.MaxPushes)
-	}
 }
 
 // put stores an artifact, subject to the given size limit in bytes. It takes a hold on the artifact, which prevents

@@ -266,7 +266,7 @@ func TestServersShareAStore(t *testing.T) {
 func TestConcurrentPushOfOneArtifact(t *testing.T) {
 	r, _ := newRegistry(t)
 	var wg sync.WaitGroup
-	for i := range DefaultMaxPushes {
+	for i := range 2 * DefaultMaxPushes {
 		wg.Add(1)
 		go func() {
 			defer wg.Done()

@@ -71,7 +71,7 @@ func (c *Flags) ClientWith(token string) (*client.Client, error) {
 	// A task has NOMAD_UNIX_ADDR, which names its API socket.
 	address := cmp.Or(c.Address, os.Getenv("NOMAD_ADDR"), os.Getenv("NOMAD_UNIX_ADDR"))
 	if path, ok := strings.CutPrefix(address, "unix://"); ok {
-		return client.New("http://localhost", token, &http.Client{Transport: socketTransport(path)})
+		return newClient("http://localhost", token, &http.Client{Transport: socketTransport(path)})
 	}
 
 	config, savedToken, err := CredentialsFor(c.Addr(), c.CA)
@@ -90,7 +90,18 @@ func (c *Flags) ClientWith(token string) (*client.Client, error) {
 			IdleConnTimeout: 10 * time.Second, // close first: HAProxy does so after 20 s, which can fail a write
 		}}
 	}
-	return client.New(c.Addr(), token, httpClient)
+	return newClient(c.Addr(), token, httpClient)
+}
+
+// newClient returns a client that tells the user why an upload waits.
+func newClient(address, token string, httpClient *http.Client) (*client.Client, error) {
+	api, err := client.New(address, token, httpClient)
+	if err != nil {
+		return nil, err
+	}
+	return api.OnWait(func(waited time.Duration) {
+		fmt.Fprintf(os.Stderr, "waiting for other uploads to finish (%s so far)\n", waited.Round(time.Second))
+	}), nil
 }
 
 // Addr returns the URL of the server that the flags, the environment or the saved login select.

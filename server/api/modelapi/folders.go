@@ -53,7 +53,7 @@ func (h *Handlers) uploadFile(r *endpoint.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := r.Acquire(h.Uploads); err != nil {
+	if err := h.awaitTurn(r); err != nil {
 		return nil, err
 	}
 
@@ -68,6 +68,9 @@ func (h *Handlers) uploadFile(r *endpoint.Request) (any, error) {
 func (h *Handlers) pushFolder(r *endpoint.Request) (any, error) {
 	p, err := h.readFolder(r)
 	if err != nil {
+		return nil, err
+	}
+	if err := h.awaitTurn(r); err != nil {
 		return nil, err
 	}
 	v, err := p.models.PushFiles(

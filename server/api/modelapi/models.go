@@ -82,7 +82,7 @@ func (h *Handlers) pushModel(r *endpoint.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := r.Acquire(h.Uploads); err != nil {
+	if err := h.awaitTurn(r); err != nil {
 		return nil, err
 	}
 	body := r.PacedBody()
@@ -103,6 +103,15 @@ func (h *Handlers) pushModel(r *endpoint.Request) (any, error) {
 		return nil, err
 	}
 	return endpoint.Written{Body: v, Index: v.ModifyIndex}, nil
+}
+
+// awaitTurn takes a slot for an upload, and queues the request unless the client prefers not to wait. It never queues
+// in HTTP/2, where an unread body would stall the other uploads on its connection.
+func (h *Handlers) awaitTurn(r *endpoint.Request) error {
+	if r.ProtoMajor > 1 || r.Header.Get("Prefer") == "wait=0" {
+		return r.Acquire(h.Uploads)
+	}
+	return r.AcquireQueued(h.Uploads)
 }
 
 // admitPush catches up, and returns the namespace that a push is charged to. That is the model's owner, even if the
