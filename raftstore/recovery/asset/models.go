@@ -7,6 +7,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"math"
 	"slices"
@@ -200,33 +201,42 @@ func (k *Keeper) copyArtifact(ctx context.Context, a artifact) error {
 
 func (k *Keeper) uploadArtifact(ctx context.Context, a artifact) error {
 	// Verify the file first. A later upload would keep the parts of a corrupt one.
-	if err := k.readBlob(ctx, a, io.Discard); err != nil {
+	digest, verified := sha256.New(), crc32.NewIEEE()
+	if err := k.readBlob(ctx, a, io.MultiWriter(digest, verified)); err != nil {
 		return err
 	}
+	corrupt := fmt.Errorf("artifact %s is corrupt in the model store: push the model again", a.digest)
+	if hex.EncodeToString(digest.Sum(nil)) != a.name {
+		return corrupt
+	}
+
+	// The upload computes the digest too, but only a CRC is known in time to withhold the last part.
 	parts, err := upload(ctx, k.cfg.Backup, modelData+"/"+a.name, func(w io.Writer) error {
-		return k.readBlob(ctx, a, w)
+		sent := crc32.NewIEEE()
+		err := k.readBlob(ctx, a, io.MultiWriter(w, sent))
+		if err == nil && sent.Sum32() != verified.Sum32() {
+			return corrupt
+		}
+		return err
 	})
 	if err != nil {
 		return err
 	}
+	if parts.SHA256 != a.name {
+		return corrupt
+	}
 	return k.cfg.Backup.PutJSON(ctx, modelIndex+"/"+a.name, parts)
 }
 
-// readBlob writes an artifact from the server's store to w, and verifies it.
+// readBlob writes an artifact from the server's store to w.
 func (k *Keeper) readBlob(ctx context.Context, a artifact, w io.Writer) error {
 	r, _, err := k.cfg.Blobs.Open(ctx, a.digest, 0)
 	if err != nil {
 		return err
 	}
 	defer r.Close()
-	sum := sha256.New()
-	if _, err := io.Copy(io.MultiWriter(w, sum), r); err != nil {
-		return err
-	}
-	if hex.EncodeToString(sum.Sum(nil)) != a.name {
-		return fmt.Errorf("artifact %s is corrupt in the model store: push the model again", a.digest)
-	}
-	return nil
+	_, err = io.Copy(w, r)
+	return err
 }
 
 func artifactParts(ctx context.Context, b *recovery.Backup, d blob.Digest) (parts recovery.Parts, err error) {
