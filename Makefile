@@ -127,7 +127,7 @@ test-embeddings: build ort python #: text models against their libraries
 	@$(call long,Published,./internal/inference/tokenizer ./worker)
 test-training: build ort python out/fashion-mnist #: PyTorch and MLflow, with preemption
 	@$(call long,Training)
-test-run: build ort python clients workflows out/tools/licences #: `rxvision run` with uv, conda, Lightning, Ray, Jupyter and Airflow
+test-run: build ort python clients workflows out/tools/licences out/tools/versitygw out/tools/rxvision-0.3.0 #: `rxvision run` with S3, uv, conda, Lightning, Ray, Jupyter and Airflow
 	@$(call long,RealRun)
 test-batch: build ort out/tools/versitygw #: `rxvision batch` through faults
 	@$(call long,BatchThroughFaults$$)
@@ -296,8 +296,9 @@ bench-training: build ort python #: checkpoints and promotions
 # $(call in_part,NAME,TEXT) is TEXT unless PART selects another part.
 in_part = $(if $(filter $(1) $(1)/%,$(or $(PART),$(1))),$(2))
 RUN_PEERS = $(call in_part,Ray,workflows) $(call in_part,rclone,out/tools/versitygw) \
-  $(call in_part,environments,out/tools/rxvision-0.3.0 out/bench/wheels)
-bench-run: build ort $(RUN_PEERS) #: `rxvision run`; PART=Ray, rclone or environments
+  $(call in_part,environments,out/tools/rxvision-0.3.0 out/bench/wheels) \
+  $(call in_part,bucket,out/tools/rxvision-0.3.0 out/tools/versitygw)
+bench-run: build ort $(RUN_PEERS) #: `rxvision run`; PART=Ray, rclone, environments or bucket
 	@$(call in_part,rclone,tools/debian.sh rclone)
 	@$(call long,BenchRun$$/$(PART),-timeout 1h ./test/e2e)
 bench-batch: build ort quality-data resnet18 out/tools/rxvision-0.3.0 #: `rxvision batch` against Ray Data; PART=photos, memory, optimize or evaluate

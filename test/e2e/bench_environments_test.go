@@ -24,15 +24,22 @@ func benchEnvironments(t *testing.T, compare func(name string, ours, peers float
 	packages := strings.Fields(cmp.Or(os.Getenv("RUN_PACKAGES"), "torch transformers"))
 	index := serveWheels(t, rxtest.Path("out/bench/wheels"))
 
-	// Each subtest deletes its environments when it ends.
-	var ours, old map[string]float64
-	t.Run("current", func(t *testing.T) { ours = measureEnvironments(t, binary, index, packages) })
-	t.Run("release", func(t *testing.T) {
-		old = measureEnvironments(t, rxtest.Path("out/tools/rxvision-0.3.0"), index, packages)
+	compareWithRelease(t, "environment_", compare, func(t *testing.T, program string) map[string]float64 {
+		return measureEnvironments(t, program, index, packages)
 	})
+}
+
+// compareWithRelease measures this build and release 0.3.0. Each has a subtest, which deletes its files when it ends.
+func compareWithRelease(
+	t *testing.T, prefix string, compare func(name string, ours, peers float64),
+	measure func(t *testing.T, program string) map[string]float64,
+) {
+	var ours, old map[string]float64
+	t.Run("current", func(t *testing.T) { ours = measure(t, binary) })
+	t.Run("release", func(t *testing.T) { old = measure(t, rxtest.Path("out/tools/rxvision-0.3.0")) })
 	for name, value := range ours {
 		if before, ok := old[name]; ok {
-			compare("environment_"+name, value, before)
+			compare(prefix+name, value, before)
 		}
 	}
 }

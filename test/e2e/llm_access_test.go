@@ -3,7 +3,6 @@ package e2e
 import (
 	"bufio"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -132,20 +131,8 @@ func TestLLMWithACLs(t *testing.T) {
 // TestLLMWeightsInBucket passes a file of hundreds of parts through a real S3 server to a node, which verifies it.
 func TestLLMWeightsInBucket(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("llm"), rxtest.Root, rxtest.Programs("nft"))
-	secret := rand.Text()
-	t.Setenv("AWS_ACCESS_KEY_ID", "test")
-	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
-	t.Setenv(noNamespaces, "1") // the server must reach this host's loopback address
-	s3 := freeAddr(t)
-	store := &region{t: t, dir: t.TempDir()}
-	rxtest.Must(t, os.Mkdir(store.path("models"), 0o700))
-	store.spawnOn(-1, rxtest.Path("out/tools/versitygw"), []string{"ROOT_ACCESS_KEY=test", "ROOT_SECRET_KEY=" + secret},
-		"--quiet", "--port", s3, "posix", store.dir)
-	store.await("the S3 server is up", func() bool {
-		_, _, err := send(http.MethodGet, "http://"+s3, nil, nil)
-		return err == nil
-	})
-	r, _, _ := startServingRegion(t, "--blobs", "s3://models?region=us-east-1&use_path_style=true&endpoint=http://"+s3)
+	bucket, _ := startRealS3(t, false)
+	r, _, _ := startServingRegion(t, "--blobs", bucket)
 	r.nomad(0, 0, "namespace", "apply", write(t, "ns.hcl", "name = \"default\"\nmeta { rx_max_model_gb = \"3\" }"))
 
 	slowly := func(args ...string) result { // without the time limit of r.run

@@ -431,23 +431,14 @@ http { access_log off; server {
 		return newLLMClient("https://"+addr, 1).stream(b.t.Context(), 1, func() {}) == nil
 	})
 
-	cpu := func(pid int) (seconds float64) {
-		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", pid))
-		for _, file := range threads {
-			var nanos float64
-			_, _ = fmt.Sscan(tail(file, 100), &nanos)
-			seconds += nanos / 1e9
-		}
-		return seconds
-	}
 	spend := func(addr string, pid int) float64 {
-		before := cpu(pid)
+		before := threadSeconds(pid)
 		var all errgroup.Group
 		for range streams {
 			all.Go(func() error { return newLLMClient("https://"+addr, 1).stream(b.t.Context(), tokens, func() {}) })
 		}
 		rxtest.Must(b.t, all.Wait())
-		return cpu(pid) - before
+		return threadSeconds(pid) - before
 	}
 	var ours, theirs float64
 	for range rounds {

@@ -212,6 +212,7 @@ func TestBenchRun(t *testing.T) {
 	t.Run("Ray", func(t *testing.T) { compareWithRay(t, compare) })
 	t.Run("rclone", func(t *testing.T) { compareWithRclone(t, compare) })
 	t.Run("environments", func(t *testing.T) { benchEnvironments(t, compare) })
+	t.Run("bucket", func(t *testing.T) { benchBucket(t, compare) })
 	writeFigures(t, "run", figures)
 }
 
