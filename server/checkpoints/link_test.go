@@ -30,6 +30,7 @@ func linkedRegion(t *testing.T) (*checkpointtest.Region, *checkpointtest.Rank) {
 	r.MustApply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{
 		{Name: "default", Meta: map[string]string{cluster.MetaMaxCheckpointGB: "1"}},
 	}})
+	r.Submit(func(g *cluster.TaskGroup) { g.EphemeralDisk = &cluster.EphemeralDisk{SizeMB: 100} })
 	rank := r.Place()[0]
 	rank.Start()
 	return r, rank

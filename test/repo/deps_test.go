@@ -69,7 +69,6 @@ var rules = []rule{
 	}, "it downloads files and is independent of the registry"},
 	{"internal/blob/azurestore", []string{"blob"}, "it stores bytes, whatever they mean"},
 	{"internal/blob/gcsstore", []string{"blob", "origin"}, "it stores bytes, whatever they mean"},
-	{"internal/blob/linktest", []string{"blob"}, "it stands in for a bucket in tests"},
 	{"internal/blob/s3store", []string{"blob"}, "it stores bytes, whatever they mean"},
 	{"internal/fleet/dial", []string{"pki"}, "it chooses a server and is independent of the protocol"},
 	{"internal/inference/route", []string{"acl", "inference/vision"}, "it lists the routes and serves none"},
