@@ -21,13 +21,16 @@ import (
 )
 
 const (
-	idleTime   = time.Minute // after which an unused decoder process exits
-	decodeTime = time.Minute // limit for one file
-	maxWaiting = 1024        // files that wait for a decoder
+	idleTime = 10 * time.Second // after which an unused decoder process exits
+	// longIdleTime applies to a process that replaces an expired one within this time. Occasional photos then do not each
+	// wait for a start.
+	longIdleTime = time.Minute
+	decodeTime   = time.Minute // limit for one file
+	maxWaiting   = 1024        // files that wait for a decoder
 )
 
 // request and response are the messages between a worker and a decoder process. Each is a line of JSON, followed by the
-// file or by the pixels.
+// file or by the pixels unless they fit into the sharedMemory.
 type (
 	request struct {
 		Bytes     int
@@ -62,8 +65,9 @@ type Decoders struct {
 	slots   chan struct{} // one for each running decode
 	waiting chan struct{} // one for each running or waiting decode
 
-	mu   sync.Mutex
-	idle []*process // most recently used last
+	mu      sync.Mutex
+	idle    []*process // most recently used last
+	expired time.Time  // when an idle process was last stopped
 }
 
 // NewDecoders returns a pool of up to n processes that load libvips from the given path.
@@ -80,6 +84,32 @@ func NewDecoders(library string, n int) *Decoders {
 func (d *Decoders) Decode(
 	ctx context.Context, file []byte, p *vision.Preprocess, maxPixels int, reserve func(size image.Point) error,
 ) (Image, error) {
+	var pixels []byte
+	im, err := d.decode(ctx, file, request{len(file), maxPixels, p}, receiver{reserve, func(im Image, shared bool) {
+		pixels = im.Pixels
+		if shared {
+			pixels = slices.Clone(pixels)
+		}
+	}})
+	im.Pixels = pixels
+	return im, err
+}
+
+// View is like Decode with MaxPixels, but avoids a copy: it passes the image to use, and returns it without its pixels.
+// The pixels are valid only during that call, which occupies a decoder. View can still fail after the call.
+func (d *Decoders) View(
+	ctx context.Context, file []byte, p *vision.Preprocess, reserve func(size image.Point) error, use func(Image),
+) (Image, error) {
+	return d.decode(ctx, file, request{len(file), MaxPixels, p}, receiver{reserve, func(im Image, _ bool) { use(im) }})
+}
+
+// A receiver takes the pixels from a decoder process.
+type receiver struct {
+	reserve func(size image.Point) error // may be nil
+	use     func(im Image, shared bool)  // shared pixels are valid only during the call
+}
+
+func (d *Decoders) decode(ctx context.Context, file []byte, q request, to receiver) (Image, error) {
 	if _, err := formatOf(file); err != nil {
 		return Image{}, err
 	}
@@ -89,12 +119,14 @@ func (d *Decoders) Decode(
 	default:
 		return Image{}, oip.Errorf(http.StatusTooManyRequests, "%d images are waiting to be decoded: retry later", maxWaiting)
 	}
+	arrived := time.Now()
 	select {
 	case d.slots <- struct{}{}:
 		defer func() { <-d.slots }()
 	case <-ctx.Done():
 		return Image{}, context.Cause(ctx)
 	}
+	waited := time.Since(arrived)
 
 	child, err := d.take()
 	if err != nil {
@@ -103,9 +135,10 @@ func (d *Decoders) Decode(
 	limited, cancel := context.WithTimeout(ctx, decodeTime)
 	defer cancel()
 	keepAlive := context.AfterFunc(limited, child.kill)
-	im, refusal, broken := child.decode(request{len(file), maxPixels, p}, file, reserve)
+	im, refusal, broken := child.decode(q, file, to)
 	if keepAlive() && broken == nil {
 		d.put(child)
+		im.Waited = waited
 		return im, refusal
 	}
 	exit := child.stop()
@@ -135,19 +168,24 @@ func (d *Decoders) take() (*process, error) {
 			return child, nil
 		}
 	}
+	keep := idleTime
+	if time.Since(d.expired) < longIdleTime {
+		keep = longIdleTime
+	}
 	d.mu.Unlock()
-	return start(d.library)
+	return start(d.library, keep)
 }
 
 func (d *Decoders) put(child *process) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.idle = append(d.idle, child)
-	child.expiry = time.AfterFunc(idleTime, func() {
+	child.expiry = time.AfterFunc(child.keep, func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		if i := slices.Index(d.idle, child); i >= 0 {
 			d.idle = slices.Delete(d.idle, i, i+1)
+			d.expired = time.Now()
 			child.stop()
 		}
 	})
@@ -170,13 +208,15 @@ type process struct {
 	in     *os.File
 	pipe   *os.File
 	out    *bufio.Reader // reads pipe
+	shared sharedMemory
 	exited chan struct{}
+	keep   time.Duration // while it is idle
 	expiry *time.Timer
 	limits Limits
 }
 
 // start starts a decoder process and waits until it has loaded the library.
-func start(library string) (*process, error) {
+func start(library string, keep time.Duration) (*process, error) {
 	self := "/proc/self/exe" // works even after an upgrade has replaced the file
 	if runtime.GOOS != "linux" {
 		self, _ = os.Executable() // on failure, Start reports the empty name
@@ -184,7 +224,9 @@ func start(library string) (*process, error) {
 	cmd := exec.Command(self, argDecoder, library)
 	cmd.Args[0] = os.Args[0]
 	cmd.Env = []string{
-		"GOMAXPROCS=1", "VIPS_WARNING=0",
+		// One thread decodes. Without a spare processor, Go would wake two more threads for every call of C code.
+		"GOMAXPROCS=2",
+		"VIPS_WARNING=0",
 		"VIPS_DISC_THRESHOLD=100g", // the process cannot make temporary files
 		// Reuse the memory of one file for the next, instead of returning it to the kernel.
 		"MALLOC_ARENA_MAX=1", "MALLOC_TRIM_THRESHOLD_=8388608", "MALLOC_MMAP_THRESHOLD_=2097152",
@@ -194,19 +236,30 @@ func start(library string) (*process, error) {
 		return nil, fmt.Errorf("start an image decoder: %w", err)
 	}
 	defer requests.Close()
+	var shared sharedMemory
+	if f, err := newSharedFile(); err == nil { // otherwise the pipes carry everything
+		defer f.Close()
+		if shared, err = mapShared(f); err == nil {
+			cmd.ExtraFiles = []*os.File{f}
+			cmd.Env = append(cmd.Env, sharedVariable+"=1")
+		}
+	}
 	pipe, responses, err := os.Pipe()
 	if err == nil {
 		cmd.Stdin = requests
 		cmd.Stdout = responses
-		err = cmd.Start()
+		err = startQuietly(cmd)
 		responses.Close()
 	}
 	if err != nil {
 		in.Close()
 		pipe.Close()
+		shared.unmap()
 		return nil, fmt.Errorf("start an image decoder: %w", err)
 	}
-	child := &process{cmd: cmd, in: in, pipe: pipe, out: bufio.NewReader(pipe), exited: make(chan struct{})}
+	child := &process{
+		cmd: cmd, in: in, pipe: pipe, out: bufio.NewReader(pipe), shared: shared, keep: keep, exited: make(chan struct{}),
+	}
 	go func() {
 		_ = cmd.Wait() // stop reports the status
 		close(child.exited)
@@ -225,6 +278,17 @@ func start(library string) (*process, error) {
 	return child, nil
 }
 
+// send passes a request and its file to the process.
+func (c *process) send(q request, file []byte) error {
+	place := c.shared.file(len(file))
+	copy(place, file)
+	err := json.NewEncoder(c.in).Encode(q)
+	if err == nil && place == nil {
+		_, err = c.in.Write(file)
+	}
+	return err
+}
+
 // receive reads a response line. The size of the reader's buffer limits its length.
 func (c *process) receive() (r response, err error) {
 	line, err := c.out.ReadSlice('\n')
@@ -239,11 +303,8 @@ var refusals = []int{http.StatusBadRequest, http.StatusRequestEntityTooLarge, ht
 
 // decode has the process decode a file. If broken is not nil, the process must not be used again. A file could have
 // taken over the process, so its response is checked.
-func (c *process) decode(q request, file []byte, reserve func(image.Point) error) (im Image, refusal, broken error) {
-	if err := json.NewEncoder(c.in).Encode(q); err != nil {
-		return im, nil, err
-	}
-	if _, err := c.in.Write(file); err != nil {
+func (c *process) decode(q request, file []byte, to receiver) (im Image, refusal, broken error) {
+	if err := c.send(q, file); err != nil {
 		return im, nil, err
 	}
 	r, err := c.receive()
@@ -261,15 +322,27 @@ func (c *process) decode(q request, file []byte, reserve func(image.Point) error
 		im.Size = q.Settings.Place(r.Original).Tensor
 	}
 	n := 3 * im.Size.X * im.Size.Y
-	if reserve != nil {
-		if refusal = reserve(im.Size); refusal != nil {
+	view := im
+	view.Pixels = c.shared.pixels(n)
+	shared := view.Pixels != nil
+	if to.reserve != nil {
+		refusal = to.reserve(im.Size)
+	}
+	if refusal != nil {
+		if !shared {
 			_, broken = c.out.Discard(n)
-			return Image{}, refusal, broken
+		}
+		return Image{}, refusal, broken
+	}
+
+	if !shared {
+		view.Pixels = make([]byte, n)
+		if _, err := io.ReadFull(c.out, view.Pixels); err != nil {
+			return Image{}, nil, err
 		}
 	}
-	im.Pixels = make([]byte, n)
-	_, broken = io.ReadFull(c.out, im.Pixels)
-	return im, nil, broken
+	to.use(view, shared)
+	return im, nil, nil
 }
 
 // kill ends the process and interrupts decode, even if the process has passed its pipes to another.
@@ -279,9 +352,10 @@ func (c *process) kill() {
 	c.pipe.Close()
 }
 
-// stop kills the process and returns its exit status.
+// stop kills the process and returns its exit status. Unlike kill, it must not be called during decode.
 func (c *process) stop() string {
 	c.kill()
 	<-c.exited
+	c.shared.unmap()
 	return c.cmd.ProcessState.String()
 }

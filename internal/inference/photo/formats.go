@@ -143,15 +143,22 @@ func (s *fullSize) write(strip []byte, rows int) {
 
 func (s *fullSize) finish() []byte { return s.pixels }
 
-func newSink(p *vision.Preprocess, h header) sink {
-	if p == nil {
-		return &fullSize{header: h, pixels: make([]byte, 3*h.size.X*h.size.Y)}
+// A target describes what to make of a file, and holds the memory for it.
+type target struct {
+	*workspace
+	settings  *vision.Preprocess // nil for the full size
+	maxPixels int
+}
+
+func (t target) newSink(h header) sink {
+	if t.settings == nil {
+		return &fullSize{header: h, pixels: t.pixels(3 * h.size.X * h.size.Y)}
 	}
-	return newResampler(p, h)
+	return newResampler(t.settings, h, t.workspace)
 }
 
 // decode runs in the decoder process. It returns the RGB pixels that Decoders.Decode describes.
-func decode(file []byte, p *vision.Preprocess, maxPixels int) ([]byte, header, error) {
+func decode(file []byte, t target) ([]byte, header, error) {
 	h := header{shrink: 1, turn: upright}
 	f, err := formatOf(file)
 	if err != nil {
@@ -163,7 +170,7 @@ func decode(file []byte, p *vision.Preprocess, maxPixels int) ([]byte, header, e
 	} else if f.decode != nil {
 		method = f.decodeInGo
 	}
-	out, err := method(file, &h, p, maxPixels)
+	out, err := method(file, &h, t)
 	if err != nil {
 		return nil, h, err
 	}
@@ -176,18 +183,18 @@ var errNoHEIC error
 // HEICPackages names what a host needs for HEIC. No release has a decoder for it, because HEVC is patented.
 const HEICPackages = "libheif1, and since Debian 13 and Ubuntu 24.04 also libheif-plugin-libde265"
 
-func (f *format) decodeHEIC(file []byte, h *header, p *vision.Preprocess, maxPixels int) (out sink, err error) {
+func (f *format) decodeHEIC(file []byte, h *header, t target) (out sink, err error) {
 	if errNoHEIC != nil {
 		return nil, oip.Errorf(http.StatusUnsupportedMediaType,
 			"the replica's host cannot decode HEIC: convert the file to JPEG, or have the operator install %s", HEICPackages)
 	}
 	var refusal error
 	err = readHEIC(file, func(size image.Point) error {
-		refusal = checkSize(size, maxPixels)
+		refusal = checkSize(size, t.maxPixels)
 		return refusal
 	}, func(size image.Point, stride int, pixels []byte) {
 		h.size = size
-		out = newSink(p, *h)
+		out = t.newSink(*h)
 		var strip []byte
 		for y := range size.Y {
 			strip = append(strip, pixels[y*stride:][:3*size.X]...)
@@ -203,19 +210,20 @@ func (f *format) decodeHEIC(file []byte, h *header, p *vision.Preprocess, maxPix
 	return out, refusal
 }
 
-func (f *format) decodeWithVips(file []byte, h *header, p *vision.Preprocess, maxPixels int) (sink, error) {
+func (f *format) decodeWithVips(file []byte, h *header, t target) (sink, error) {
 	v, err := openVips(f.loader, file, 1)
 	if err != nil {
 		return nil, f.invalid(err)
 	}
 	defer func() { v.close() }()
 	h.size = v.size()
-	if err := checkSize(h.size, maxPixels); err != nil {
+	if err := checkSize(h.size, t.maxPixels); err != nil {
 		return nil, err
 	}
 	if f.metadata != nil {
 		h.turn = f.metadata(file).orientation()
 	}
+	p := t.settings
 	if f.name == "JPEG" && p != nil && p.Decode == "reduced" {
 		h.shrink = shrinkFactor(h.upright(), p)
 	}
@@ -228,14 +236,18 @@ func (f *format) decodeWithVips(file []byte, h *header, p *vision.Preprocess, ma
 		v = smaller
 	}
 
+	if v.size() != h.decoded() { // missing rows would show the previous image
+		return nil, f.invalid(errors.New("its size has changed while it was read"))
+	}
 	samples, err := samplesOf(v, f, file)
 	if err != nil {
 		return nil, f.invalid(err)
 	}
 	samples.clipped = samples.clipped && (p == nil || p.Gray16 != "scale")
-	out := newSink(p, *h)
-	rgb := make([]byte, 3*stripRows*h.decoded().X)
-	if err := v.read(func(strip []byte, rows int) { out.write(samples.toRGB(rgb, strip), rows) }); err != nil {
+	out := t.newSink(*h)
+	rgb := t.rgb.take(3 * stripRows * h.decoded().X)
+	strip := t.strip.take(samples.pixelBytes() * stripRows * h.decoded().X)
+	if err := v.read(strip, func(strip []byte, rows int) { out.write(samples.toRGB(rgb, strip), rows) }); err != nil {
 		return nil, f.invalid(err)
 	}
 	h.flaw = samples.flaw()
@@ -268,6 +280,13 @@ type samples struct {
 	first        []byte // the first pixel, if it has an alpha channel
 	colorsDiffer bool
 	alphasDiffer bool
+}
+
+func (s *samples) pixelBytes() int {
+	if s.wide {
+		return 2 * s.bands
+	}
+	return s.bands
 }
 
 // colors returns the number of bands that are not alpha.
@@ -414,20 +433,20 @@ func (s *samples) toRGB(dst, src []byte) []byte {
 	return dst[:3*n]
 }
 
-func (f *format) decodeInGo(file []byte, h *header, p *vision.Preprocess, maxPixels int) (sink, error) {
+func (f *format) decodeInGo(file []byte, h *header, t target) (sink, error) {
 	config, err := f.config(bytes.NewReader(file))
 	if err != nil {
 		return nil, f.invalid(err)
 	}
 	h.size = image.Pt(config.Width, config.Height)
-	if err := checkSize(h.size, maxPixels); err != nil {
+	if err := checkSize(h.size, t.maxPixels); err != nil {
 		return nil, err
 	}
 	im, err := f.decode(file)
 	if err != nil {
 		return nil, f.invalid(err)
 	}
-	out := newSink(p, *h)
+	out := t.newSink(*h)
 	var strip []byte
 	for y := range h.size.Y {
 		for x := range h.size.X {

@@ -25,8 +25,14 @@ const decoderMemory = 2 << 30
 // setPipeSize is Linux's F_SETPIPE_SZ. Other systems reject it.
 const setPipeSize = 1031
 
-// keptFileBytes is the size of the largest file whose memory a decoder process keeps for the next one.
-const keptFileBytes = 16 << 20
+// keptBytes limits the size of the workspace that a decoder process keeps for the next file.
+const keptBytes = 16 << 20
+
+// If sharedVariable is set, a decoder process finds the file of its sharedMemory at sharedDescriptor.
+const (
+	sharedVariable   = "RXVISION_SHARED_MEMORY"
+	sharedDescriptor = 3
+)
 
 // Any program that links this package can act as its decoder process. This includes tests. During initialization the
 // goroutine is locked to its thread, as libvips requires.
@@ -56,6 +62,11 @@ func serve(library string, in *bufio.Reader, out io.Writer) {
 		_ = send(response{Error: err.Error()}) // the process exits anyway
 		return
 	}
+	shared, err := inheritShared()
+	if err != nil {
+		_ = send(response{Error: err.Error()}) // the process exits anyway
+		return
+	}
 	var limits Limits
 	if errNoHEIC = loadHEIC(library); errNoHEIC != nil {
 		limits.NoHEIC = errNoHEIC.Error()
@@ -68,28 +79,43 @@ func serve(library string, in *bufio.Reader, out io.Writer) {
 		return
 	}
 
-	var file []byte
+	w := &workspace{shared: shared}
 	for err := send(response{Limits: limits}); err == nil; {
 		var q request
 		line, _ := in.ReadBytes('\n') // an incomplete line is no valid JSON
 		if json.Unmarshal(line, &q) != nil {
 			return
 		}
-		if q.Bytes > cap(file) {
-			file = make([]byte, q.Bytes)
+		file := shared.file(q.Bytes)
+		if file == nil {
+			file = w.file.take(q.Bytes)
+			if _, err := io.ReadFull(in, file); err != nil {
+				return
+			}
 		}
-		if _, err := io.ReadFull(in, file[:q.Bytes]); err != nil {
-			return
-		}
-		pixels, h, refusal := decode(file[:q.Bytes], q.Settings, q.MaxPixels)
+
+		pixels, h, refusal := decode(file, target{w, q.Settings, q.MaxPixels})
 		if refusal != nil {
 			err = send(response{Status: oip.StatusOf(refusal), Error: refusal.Error()})
-		} else if err = send(response{Original: h.upright(), Flaw: h.flaw}); err == nil {
-			_, err = out.Write(pixels)
+		} else {
+			err = send(response{Original: h.upright(), Flaw: h.flaw})
+			if err == nil && shared.pixels(len(pixels)) == nil {
+				_, err = out.Write(pixels)
+			}
 		}
-		if len(pixels)+cap(file) > keptFileBytes {
-			file = nil
+		if w.size() > keptBytes {
+			*w = workspace{shared: shared}
 			debug.FreeOSMemory()
 		}
 	}
+}
+
+// inheritShared maps the memory that the worker shares with this process, if any, and closes its file.
+func inheritShared() (sharedMemory, error) {
+	if os.Getenv(sharedVariable) == "" {
+		return nil, nil
+	}
+	f := os.NewFile(sharedDescriptor, "shared memory")
+	defer f.Close()
+	return mapShared(f)
 }

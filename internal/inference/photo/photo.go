@@ -8,9 +8,10 @@
 package photo
 
 import (
-	"encoding/binary"
 	"image"
 	"math"
+	"time"
+	"unsafe"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/vision"
@@ -21,10 +22,11 @@ const MaxPixels = 89_478_485
 
 // Image is an upright image.
 type Image struct {
-	Pixels   []byte      // RGB, in rows without padding
-	Size     image.Point // of Pixels
-	Original image.Point // before resizing
-	Warning  string      // why the pixels may not show what the file does
+	Pixels   []byte        // RGB, in rows without padding
+	Size     image.Point   // of Pixels
+	Original image.Point   // before resizing
+	Warning  string        // why the pixels may not show what the file does
+	Waited   time.Duration // for a free decoder
 }
 
 // A flaw is a way in which the conversion to RGB of 8 bits ruins an image.
@@ -52,54 +54,79 @@ func TensorBytes(p *vision.Preprocess, size image.Point) int {
 
 // Tensor normalizes one or more resized images of the same size, and returns them as a batch.
 func Tensor(p *vision.Preprocess, images ...Image) oip.Tensor {
-	size := images[0].Size
-	each := TensorBytes(p, size)
-	t := oip.Tensor{
-		Name: p.Input, Datatype: p.Datatype, Shape: p.Shape(int64(len(images)), size), Data: make([]byte, each*len(images)),
-	}
-	width := p.Datatype.Size()
-	pixelStep, channelStep := width, width*size.X*size.Y
-	if p.Layout == "NHWC" {
-		pixelStep, channelStep = width*p.Channels, width
-	}
-	for c := range p.Channels {
-		var encoded [256]uint32
-		for v := range encoded {
-			encoded[v] = encode(p.Datatype, (float64(v)*p.Scale-p.Mean[c])/p.Std[c])
-		}
-		source := c
-		if p.Order == "BGR" {
-			source = 2 - c
-		}
-		for i, im := range images {
-			out := t.Data[i*each+c*channelStep:]
-			if p.Channels == 3 && pixelStep == 4 { // the usual case
-				encodePlane(out[:4*size.X*size.Y], im.Pixels[source:], &encoded)
-				continue
-			}
-			for from, to := 0, 0; from < len(im.Pixels); from, to = from+3, to+pixelStep {
-				v := im.Pixels[from+source]
-				if p.Channels == 1 {
-					v = luma(im.Pixels[from:])
-				}
-				switch width {
-				case 4:
-					binary.LittleEndian.PutUint32(out[to:], encoded[v])
-				case 2:
-					binary.LittleEndian.PutUint16(out[to:], uint16(encoded[v]))
-				default:
-					out[to] = byte(encoded[v])
-				}
-			}
-		}
-	}
-	return t
+	return TensorIn(make([]byte, len(images)*TensorBytes(p, images[0].Size)), p, images...)
 }
 
-// encodePlane looks up every third byte of pixels, and writes the results as words.
-func encodePlane(out, pixels []byte, encoded *[256]uint32) {
-	for i := range len(out) / 4 {
-		binary.LittleEndian.PutUint32(out[4*i:4*i+4], encoded[pixels[3*i]])
+// TensorIn is like Tensor, but overwrites the start of data, which must be large enough and aligned for the elements.
+func TensorIn(data []byte, p *vision.Preprocess, images ...Image) oip.Tensor {
+	e := encoder{Preprocess: p}
+	for c := range p.Channels {
+		for v := range e.tables[c] {
+			e.tables[c][v] = encode(p.Datatype, (float64(v)*p.Scale-p.Mean[c])/p.Std[c])
+		}
+	}
+
+	size := images[0].Size
+	each := TensorBytes(p, size)
+	for i, im := range images {
+		e.write(data[i*each:][:each], im.Pixels[:3*size.X*size.Y])
+	}
+	return oip.Tensor{
+		Name: p.Input, Datatype: p.Datatype, Shape: p.Shape(int64(len(images)), size), Data: data[:each*len(images)],
+	}
+}
+
+// An encoder converts pixels to the elements of a tensor.
+type encoder struct {
+	*vision.Preprocess
+	tables [3][256]uint32 // the bits of an element, by the tensor's channel and the pixel's value
+}
+
+// source returns the position in an RGB pixel of the tensor's channel c. It is its own inverse.
+func (e *encoder) source(c int) int {
+	if e.Order == "BGR" {
+		return 2 - c
+	}
+	return c
+}
+
+// write converts one image.
+func (e *encoder) write(out, pixels []byte) {
+	switch e.Datatype.Size() {
+	case 4:
+		lookUp[uint32](e, out, pixels, e.writeSIMD(out, pixels))
+	case 2:
+		lookUp[uint16](e, out, pixels, 0)
+	default:
+		lookUp[uint8](e, out, pixels, 0)
+	}
+}
+
+// lookUp converts an image from the given pixel on. All supported processors are little-endian, as tensors are.
+func lookUp[T uint8 | uint16 | uint32](e *encoder, data, pixels []byte, from int) {
+	n := len(pixels) / 3
+	out := unsafe.Slice((*T)(unsafe.Pointer(unsafe.SliceData(data))), n*e.Channels)
+	r, b := e.source(0), e.source(2)
+	red, green, blue := &e.tables[r], &e.tables[1], &e.tables[b]
+	switch {
+	case e.Channels == 1:
+		for i := from; i < n; i++ {
+			out[i] = T(e.tables[0][luma(pixels[3*i:])])
+		}
+	case e.Layout == "NHWC":
+		for i := 3 * from; i+2 < len(pixels); i += 3 {
+			out[i+r] = T(red[pixels[i]])
+			out[i+1] = T(green[pixels[i+1]])
+			out[i+b] = T(blue[pixels[i+2]])
+		}
+	default:
+		reds, greens, blues := out[r*n:][:n], out[n:][:n], out[b*n:][:n]
+		for i := from; i < n; i++ {
+			pixel := pixels[3*i : 3*i+3 : 3*i+3]
+			reds[i] = T(red[pixel[0]])
+			greens[i] = T(green[pixel[1]])
+			blues[i] = T(blue[pixel[2]])
+		}
 	}
 }
 

@@ -68,7 +68,7 @@ var filters = map[string]filter{
 type pass struct {
 	first   []int32
 	taps    int
-	stride  int     // taps, rounded up to an even number
+	stride  int     // taps, rounded up to a multiple of 4
 	weights []int32 // stride for each output
 }
 
@@ -81,11 +81,21 @@ type line struct {
 	reversed bool // the source is stored mirrored; the outputs are then mirrored too
 }
 
+func (l *line) keepsSize() bool { return float64(l.resized) == l.extent }
+
+// storedFrom returns the first stored pixel to keep, for a line that keeps its size.
+func (l *line) storedFrom() int {
+	if l.reversed {
+		return l.size - l.to
+	}
+	return l.from
+}
+
 // window returns the first source pixel of resized pixel i, and the weights from there on. The parameter nearest is
 // the source position of i for that filter.
 func (l *line) window(name string, i int, nearest float64) (first int, weights []float64) {
 	f, smooth := filters[name]
-	if !smooth || float64(l.resized) == l.extent {
+	if !smooth || l.keepsSize() {
 		return min(int(nearest), l.size-1), []float64{1}
 	}
 	scale := l.extent / float64(l.resized)
@@ -157,7 +167,7 @@ func (l *line) pass(settings *vision.Preprocess) pass {
 		slices.Reverse(windows)
 	}
 
-	p.stride = p.taps + p.taps%2
+	p.stride = (p.taps + 3) &^ 3
 	p.weights = make([]int32, n*p.stride)
 	for i, window := range windows {
 		first := min(firsts[i], l.size-p.taps)
@@ -212,23 +222,26 @@ func (p *pass) vertical(dst, ring []byte, i int) {
 
 // resampler resizes, crops and turns an image that arrives in strips.
 type resampler struct {
-	x, y          pass        // in the directions of the stored image
-	columns, rows []neighbors // replace the weights of x and y for the filter "opencv"
+	x, y          pass            // in the directions of the stored image
+	columns, rows []neighbors     // replace x and y for the filter "opencv"
+	crop          image.Rectangle // of the stored image; replaces x and y if the size stays
 	turn          orientation
 	at            vision.Placement
 	visible       image.Rectangle // the part of the tensor that the image covers
-	fill          byte
 
 	ring      []byte // the last source rows, after the horizontal pass if that comes first
 	rowBytes  int    // of a row in the ring
 	row       []byte // if the vertical pass comes first: one row after it
-	out       []byte // the visible part, still oriented as stored
-	got, done int    // source rows received, and output rows computed
+	pixels    []byte // the result
+	out       []byte // the visible part, oriented as stored; it lies in pixels if that is upright
+	outSize   image.Point
+	outStride int // bytes from one row of out to the next
+	got, done int // source rows received, and output rows computed
 }
 
 // newResampler returns a resampler for an image whose header is h.
-func newResampler(p *vision.Preprocess, h header) *resampler {
-	r := &resampler{turn: h.turn, at: p.Place(h.upright()), fill: byte(p.Fill)}
+func newResampler(p *vision.Preprocess, h header, w *workspace) *resampler {
+	r := &resampler{turn: h.turn, at: p.Place(h.upright())}
 	r.visible = r.at.Resized.Intersect(image.Rectangle{Max: r.at.Tensor})
 	part := r.visible.Sub(r.at.Resized.Min)
 	x := line{resized: r.at.Resized.Dx(), from: part.Min.X, to: part.Max.X}
@@ -240,29 +253,89 @@ func newResampler(p *vision.Preprocess, h header) *resampler {
 	x.size, y.size = decoded.X, decoded.Y
 	x.extent, y.extent = float64(h.size.X)/float64(h.shrink), float64(h.size.Y)/float64(h.shrink)
 	x.reversed, y.reversed = h.turn.mirrored()
-	if p.Filter == "opencv" {
-		r.columns, r.rows = x.neighbors(!h.turn.transposed()), y.neighbors(h.turn.transposed())
-		r.x, r.y = windows(r.columns, x.size), windows(r.rows, y.size)
-	} else {
-		r.x, r.y = x.pass(p), y.pass(p)
+
+	r.pixels = w.pixels(3 * r.at.Tensor.X * r.at.Tensor.Y)
+	r.fillBorder(byte(p.Fill))
+	r.outSize = image.Pt(x.to-x.from, y.to-y.from)
+	r.out, r.outStride = r.visiblePixels()
+	if r.turn != upright {
+		r.outStride = 3 * r.outSize.X
+		r.out = w.unturned.take(r.outStride * r.outSize.Y)
 	}
 
-	r.rowBytes = 3 * len(r.x.first)
-	r.out = make([]byte, r.rowBytes*len(r.y.first))
-	// The order of the passes shows in the result. Pillow starts with the vertical one if that removes far more pixels.
-	removed := h.upright().Sub(r.at.Resized.Size())
-	verticalFirst := p.Rounding == "pillow" && removed.Y > max(0, 2*removed.X)
-	if verticalFirst != h.turn.transposed() || r.rows != nil {
-		r.rowBytes = 3 * decoded.X
-		r.row = make([]byte, r.rowBytes)
+	switch {
+	case x.keepsSize() && y.keepsSize():
+		r.crop = image.Rectangle{Max: r.outSize}.Add(image.Pt(x.storedFrom(), y.storedFrom()))
+	case p.Filter == "opencv":
+		r.columns, r.rows = x.neighbors(!h.turn.transposed()), y.neighbors(h.turn.transposed())
+		r.ring = w.ring.take(3 * decoded.X)
+	default:
+		r.x, r.y = x.pass(p), y.pass(p)
+		r.orderPasses(p, h, w)
 	}
-	strips := (r.y.taps+stripRows-1)/stripRows + 1
-	r.ring = make([]byte, strips*stripRows*r.rowBytes)
 	return r
 }
 
+// orderPasses decides which pass comes first, and makes the ring for it.
+func (r *resampler) orderPasses(p *vision.Preprocess, h header, w *workspace) {
+	r.rowBytes = 3 * r.outSize.X
+	// The order of the passes shows in the result. Pillow starts with the vertical one if that removes far more pixels.
+	removed := h.upright().Sub(r.at.Resized.Size())
+	verticalFirst := p.Rounding == "pillow" && removed.Y > max(0, 2*removed.X)
+	if verticalFirst != h.turn.transposed() {
+		r.rowBytes = 3 * h.decoded().X
+		r.row = make([]byte, r.rowBytes)
+	}
+	strips := (r.y.taps+stripRows-1)/stripRows + 1
+	r.ring = w.ring.take(strips * stripRows * r.rowBytes)
+}
+
+// visiblePixels returns the result from its first visible pixel on, and the bytes from one row to the next.
+func (r *resampler) visiblePixels() (pixels []byte, stride int) {
+	stride = 3 * r.at.Tensor.X
+	return r.pixels[r.visible.Min.Y*stride+3*r.visible.Min.X:], stride
+}
+
+// fillBorder sets all pixels of the result that the image does not cover.
+func (r *resampler) fillBorder(gray byte) {
+	border := slices.Repeat([]byte{gray}, 3*r.at.Tensor.X)
+	for y := range r.at.Tensor.Y {
+		row := r.pixels[y*len(border):][:len(border)]
+		if y < r.visible.Min.Y || y >= r.visible.Max.Y {
+			copy(row, border)
+			continue
+		}
+		copy(row[:3*r.visible.Min.X], border)
+		copy(row[3*r.visible.Max.X:], border)
+	}
+}
+
+// nextRow returns the first output row that is not done.
+func (r *resampler) nextRow() []byte { return r.out[r.done*r.outStride:][:3*r.outSize.X] }
+
 // write takes the next rows of RGB pixels. Every call but the last must have stripRows rows.
 func (r *resampler) write(strip []byte, rows int) {
+	switch {
+	case !r.crop.Empty():
+		r.cropStrip(strip, rows)
+	case r.rows != nil:
+		r.interpolateStrip(strip, rows)
+	default:
+		r.filterStrip(strip, rows)
+	}
+}
+
+func (r *resampler) cropStrip(strip []byte, rows int) {
+	for row := range slices.Chunk(strip, len(strip)/rows) {
+		if r.got >= r.crop.Min.Y && r.got < r.crop.Max.Y {
+			copy(r.nextRow(), row[3*r.crop.Min.X:])
+			r.done++
+		}
+		r.got++
+	}
+}
+
+func (r *resampler) filterStrip(strip []byte, rows int) {
 	slot := r.ring[r.got*r.rowBytes%len(r.ring):][:rows*r.rowBytes]
 	r.got += rows
 	switch {
@@ -273,36 +346,28 @@ func (r *resampler) write(strip []byte, rows int) {
 	default:
 		r.x.horizontal(slot, strip, rows)
 	}
-	outBytes := 3 * len(r.x.first)
 	for ; r.done < len(r.y.first) && int(r.y.first[r.done])+r.y.taps <= r.got; r.done++ {
-		out := r.out[r.done*outBytes:][:outBytes]
-		switch {
-		case r.rows != nil:
-			r.interpolate(out, r.rows[r.done])
-		case r.row == nil:
-			r.y.vertical(out, r.ring, r.done)
-		default:
+		if r.row == nil {
+			r.y.vertical(r.nextRow(), r.ring, r.done)
+		} else {
 			r.y.vertical(r.row, r.ring, r.done)
-			r.x.horizontal(out, r.row, 1)
+			r.x.horizontal(r.nextRow(), r.row, 1)
 		}
 	}
 }
 
 // finish returns the RGB pixels of the tensor, upright and with any border.
 func (r *resampler) finish() []byte {
-	size := r.at.Tensor
-	if r.turn == upright && r.visible.Size() == size {
-		return r.out
+	if r.turn != upright {
+		pixels, stride := r.visiblePixels()
+		r.turn.copy(pixels, stride, r.out, r.outSize, 0)
 	}
-	pixels := slices.Repeat([]byte{r.fill}, 3*size.X*size.Y)
-	r.turn.copy(pixels[3*(r.visible.Min.Y*size.X+r.visible.Min.X):], 3*size.X, r.out,
-		image.Pt(len(r.x.first), len(r.y.first)), 0)
-	return pixels
+	return r.pixels
 }
 
 // Resize applies the geometry of p to an image.
 func Resize(im Image, p *vision.Preprocess) Image {
-	r := newResampler(p, header{size: im.Size, shrink: 1, turn: upright})
+	r := newResampler(p, header{size: im.Size, shrink: 1, turn: upright}, new(workspace))
 	for strip := range slices.Chunk(im.Pixels, stripRows*3*im.Size.X) {
 		r.write(strip, len(strip)/(3*im.Size.X))
 	}

@@ -10,6 +10,7 @@ package photo
 
 // The library is loaded at run time, so these declarations replace its headers.
 // Source: the C API reference of libvips 8.
+typedef struct { int left, top, width, height; } rect;
 static struct {
 	int (*init)(const char *);
 	void (*cache_set_max)(int);
@@ -21,9 +22,10 @@ static struct {
 	void (*area_unref)(void *);
 	int (*image_get_int)(void *, const char *, int *);
 	void *(*region_new)(void *);
-	void *(*region_fetch)(void *, int, int, int, int, size_t *);
+	int (*region_prepare)(void *, const rect *);
+	int (*region_prepare_to)(void *, void *, const rect *, int, int);
+	void *(*image_new_from_memory)(void *, size_t, int, int, int, int);
 	void (*g_object_unref)(void *);
-	void (*g_free)(void *);
 	void (*add_option_entries)(void *);
 	void *(*g_option_context_new)(const char *);
 	void *(*g_option_group_new)(const char *, const char *, const char *, void *, void *);
@@ -38,8 +40,9 @@ static const char *load(const char *path) {
 	#define FIND(prefix, name) if (!(vips.name = dlsym(library, prefix #name))) return dlerror();
 	FIND("vips_", init) FIND("vips_", cache_set_max) FIND("vips_", concurrency_set) FIND("vips_", error_buffer)
 	FIND("vips_", error_clear) FIND("vips_", call) FIND("vips_", blob_new) FIND("vips_", area_unref)
-	FIND("vips_", image_get_int) FIND("vips_", region_new) FIND("vips_", region_fetch)
-	FIND("", g_object_unref) FIND("", g_free) FIND("vips_", add_option_entries) FIND("", g_option_context_new)
+	FIND("vips_", image_get_int) FIND("vips_", region_new) FIND("vips_", region_prepare)
+	FIND("vips_", region_prepare_to) FIND("vips_", image_new_from_memory)
+	FIND("", g_object_unref) FIND("vips_", add_option_entries) FIND("", g_option_context_new)
 	FIND("", g_option_group_new) FIND("", g_option_context_set_main_group) FIND("", g_option_context_parse)
 	if (vips.init("rxvision")) return vips.error_buffer();
 	vips.cache_set_max(0);
@@ -78,11 +81,25 @@ static int field(void *image, const char *name) {
 
 static const char *last_error(void) { return vips.error_buffer(); }
 static void *new_region(void *image) { return vips.region_new(image); }
-static void *fetch(void *region, int y, int width, int rows, size_t *size) {
-	return vips.region_fetch(region, 0, y, width, rows, size);
-}
 static void release(void *object) { vips.g_object_unref(object); }
-static void release_pixels(void *pixels) { vips.g_free(pixels); }
+
+// new_strip returns a region in the given memory, for rows of an image.
+static void *new_strip(void *image, void *memory, size_t size, int rows) {
+	rect all = {0, 0, field(image, "width"), rows};
+	void *strip = vips.image_new_from_memory(memory, size, all.width, rows, field(image, "bands"), field(image, "format"));
+	if (!strip) return NULL;
+	void *region = vips.region_new(strip);
+	release(strip); // the region keeps it
+	if (region && vips.region_prepare(region, &all)) {
+		release(region);
+		return NULL;
+	}
+	return region;
+}
+
+static int fetch(void *region, void *strip, int y, int width, int rows) {
+	return vips.region_prepare_to(region, strip, &(rect){0, y, width, rows}, 0, 0);
+}
 */
 import "C"
 
@@ -108,7 +125,7 @@ func loadLibrary(path string) error {
 // vipsImage is an image that libvips decodes as its rows are read.
 type vipsImage struct {
 	image  unsafe.Pointer
-	pinner runtime.Pinner // pins the file
+	pinner runtime.Pinner // pins the file and the strip
 }
 
 // openVips reads the header of a file with the named libvips operation. The caller must close the image.
@@ -142,8 +159,14 @@ func (v *vipsImage) field(name string) int {
 
 func (v *vipsImage) size() image.Point { return image.Pt(v.field("width"), v.field("height")) }
 
-// read passes the image to visit in strips of stripRows rows. The samples are valid only during the call.
-func (v *vipsImage) read(visit func(samples []byte, rows int)) error {
+// read passes the image to visit in strips. It writes each to samples, which must have the size of stripRows rows.
+func (v *vipsImage) read(samples []byte, visit func(samples []byte, rows int)) error {
+	v.pinner.Pin(&samples[0])
+	strip := C.new_strip(v.image, unsafe.Pointer(&samples[0]), C.size_t(len(samples)), stripRows)
+	if strip == nil {
+		return vipsError()
+	}
+	defer C.release(strip)
 	region := C.new_region(v.image)
 	if region == nil {
 		return vipsError()
@@ -152,13 +175,10 @@ func (v *vipsImage) read(visit func(samples []byte, rows int)) error {
 	size := v.size()
 	for y := 0; y < size.Y; y += stripRows {
 		rows := min(stripRows, size.Y-y)
-		var n C.size_t
-		samples := C.fetch(region, C.int(y), C.int(size.X), C.int(rows), &n)
-		if samples == nil {
+		if C.fetch(region, strip, C.int(y), C.int(size.X), C.int(rows)) != 0 {
 			return vipsError()
 		}
-		visit(unsafe.Slice((*byte)(samples), n), rows)
-		C.release_pixels(samples)
+		visit(samples[:len(samples)/stripRows*rows], rows)
 	}
 	return nil
 }

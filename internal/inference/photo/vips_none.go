@@ -15,10 +15,10 @@ type vipsImage struct{}
 
 func openVips(string, []byte, int) (*vipsImage, error) { return nil, errNoCgo }
 
-func (*vipsImage) field(string) int             { return 0 }
-func (*vipsImage) size() image.Point            { return image.Point{} }
-func (*vipsImage) read(func([]byte, int)) error { return errNoCgo }
-func (*vipsImage) close()                       {}
+func (*vipsImage) field(string) int                     { return 0 }
+func (*vipsImage) size() image.Point                    { return image.Point{} }
+func (*vipsImage) read([]byte, func([]byte, int)) error { return errNoCgo }
+func (*vipsImage) close()                               {}
 
 func loadHEIC(string) error { return errNoCgo }
 
