@@ -268,8 +268,8 @@ bench-embeddings: build ort python #: MiniLM against sentence-transformers and i
 bench-rest: lab ort #: a worker against a plain Go server
 	@tools/debian.sh wrk
 	@$(rxlab)
-bench-photos: lab ort resnet18 #: photos against Triton and Pillow
-	@$(call rxlab,--triton "$$($(TRITON))")
+bench-photos: lab ort resnet18 out/tools/rxvision-0.3.0 #: photos against Triton and 0.3.0; PART=resnet, feed or lone
+	@$(call rxlab,--triton "$$($(TRITON))" --part "$(PART)")
 bench-tasks: build ort python #: vision tasks against their Python libraries
 	@$(MODELS) yolo-segment siglip
 	@tools/models/run.sh bench $(RX) out/models out/bench/tasks.json

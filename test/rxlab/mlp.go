@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"slices"
 
 	"google.golang.org/protobuf/encoding/protowire"
 )
@@ -30,34 +31,8 @@ func (m mlp) weights(layer int) []float32 {
 // onnx encodes the model as an ONNX ModelProto (IR version 8, opset 17). Input x and output y are FP32 tensors of
 // shape [batch, width].
 func (m mlp) onnx() []byte {
-	const isFloat, batch = 1, "batch"
-	message := func(field protowire.Number, content []byte) []byte {
-		return protowire.AppendBytes(protowire.AppendTag(nil, field, protowire.BytesType), content)
-	}
-	text := func(field protowire.Number, s string) []byte { return message(field, []byte(s)) }
-	number := func(field protowire.Number, v int) []byte {
-		return protowire.AppendVarint(protowire.AppendTag(nil, field, protowire.VarintType), uint64(v))
-	}
-	join := func(parts ...[]byte) (all []byte) {
-		for _, p := range parts {
-			all = append(all, p...)
-		}
-		return all
-	}
-	node := func(op, output string, inputs ...string) []byte {
-		var n []byte
-		for _, in := range inputs {
-			n = append(n, text(1, in)...)
-		}
-		return message(1, join(n, text(2, output), text(3, output), text(4, op)))
-	}
-	value := func(field protowire.Number, name string) []byte {
-		shape := join(message(1, text(2, batch)), message(1, number(1, m.width)))
-		return message(field, join(text(1, name), message(2, message(1, join(number(1, isFloat), message(2, shape))))))
-	}
-
 	graph := make([]byte, 0, m.layers*m.width*m.width*4+64<<10)
-	graph = append(graph, text(2, "mlp")...)
+	graph = append(graph, protoText(2, "mlp")...)
 	last := "x"
 	for i := range m.layers {
 		name := fmt.Sprintf("w%d", i)
@@ -66,12 +41,12 @@ func (m mlp) onnx() []byte {
 		if i == m.layers-1 {
 			product = "y"
 		}
-		graph = append(graph, node("MatMul", product, last, name)...)
+		graph = append(graph, onnxNode("MatMul", product, last, name)...)
 		if i < m.layers-1 {
-			graph = append(graph, node("Relu", next, product)...)
+			graph = append(graph, onnxNode("Relu", next, product)...)
 		}
 		last = next
-		head := join(number(1, m.width), number(1, m.width), number(2, isFloat), text(8, name))
+		head := slices.Concat(protoNumber(1, m.width), protoNumber(1, m.width), protoNumber(2, onnxFloat), protoText(8, name))
 		size := 4 * m.width * m.width
 		raw := protowire.AppendVarint(protowire.AppendTag(nil, 9, protowire.BytesType), uint64(size))
 		graph = protowire.AppendTag(graph, 5, protowire.BytesType)
@@ -81,6 +56,41 @@ func (m mlp) onnx() []byte {
 			graph = binary.LittleEndian.AppendUint32(graph, math.Float32bits(w))
 		}
 	}
-	graph = append(append(graph, value(11, "x")...), value(12, "y")...)
-	return join(number(1, 8), message(8, join(text(1, ""), number(2, 17))), message(7, graph))
+	graph = append(append(graph, onnxValue(11, "x", m.width)...), onnxValue(12, "y", m.width)...)
+	return onnxModel(graph)
+}
+
+// Element types of ONNX.
+const onnxFloat, onnxInt64 = 1, 7
+
+func protoMessage(field protowire.Number, parts ...[]byte) []byte {
+	return protowire.AppendBytes(protowire.AppendTag(nil, field, protowire.BytesType), slices.Concat(parts...))
+}
+
+func protoText(field protowire.Number, s string) []byte { return protoMessage(field, []byte(s)) }
+
+func protoNumber(field protowire.Number, v int) []byte {
+	return protowire.AppendVarint(protowire.AppendTag(nil, field, protowire.VarintType), uint64(v))
+}
+
+func onnxNode(op, output string, inputs ...string) []byte {
+	var names []byte
+	for _, in := range inputs {
+		names = append(names, protoText(1, in)...)
+	}
+	return protoMessage(1, names, protoText(2, output), protoText(3, output), protoText(4, op))
+}
+
+// onnxValue declares an input or an output of FP32, with a batch dimension before dims.
+func onnxValue(field protowire.Number, name string, dims ...int) []byte {
+	shape := protoMessage(1, protoText(2, "batch"))
+	for _, d := range dims {
+		shape = append(shape, protoMessage(1, protoNumber(1, d))...)
+	}
+	tensor := protoMessage(1, protoNumber(1, onnxFloat), protoMessage(2, shape))
+	return protoMessage(field, protoText(1, name), protoMessage(2, tensor))
+}
+
+func onnxModel(graph []byte) []byte {
+	return slices.Concat(protoNumber(1, 8), protoMessage(8, protoText(1, ""), protoNumber(2, 17)), protoMessage(7, graph))
 }

@@ -91,6 +91,10 @@ func (p *benchPlatform) serve(ctx context.Context, m *serveModel, pushFlags ...s
 	if err := p.push(ctx, m.name, m.path, pushFlags...); err != nil {
 		return nil, err
 	}
+	instances := fmt.Sprintf("instance_group { count = %d }", runtime.GOMAXPROCS(0)) // like the other servers
+	if m.defaultInstances {
+		instances = ""
+	}
 	if err := p.run(ctx, m.name, fmt.Sprintf(`job %[1]q {
   group "serve" {
     network {
@@ -100,9 +104,7 @@ func (p *benchPlatform) serve(ctx context.Context, m *serveModel, pushFlags ...s
       driver = "onnx"
       config {
         model = %[1]q
-        instance_group {
-          count = %[2]d # all CPUs, like the other servers
-        }
+        %[2]s
       }
       resources {
         cpu    = 200
@@ -111,7 +113,7 @@ func (p *benchPlatform) serve(ctx context.Context, m *serveModel, pushFlags ...s
     }
   }
 }
-`, m.name, runtime.GOMAXPROCS(0))); err != nil {
+`, m.name, instances)); err != nil {
 		return nil, err
 	}
 	var err error

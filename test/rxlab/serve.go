@@ -142,6 +142,8 @@ type serveModel struct {
 	input      string
 	request    *oip.Request
 	floor      floor
+
+	defaultInstances bool // its job leaves the instances and threads to the worker
 }
 
 // floor is the baseline performance of ONNX Runtime without a server.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # get.sh DIR installs the real Triton Inference Server in DIR, unless it is already there, and prints the path of
-# DIR/tritonserver, which takes Triton's own arguments. Its only backend is Python, with NumPy, Pillow and ONNX Runtime.
-# It needs no GPU.
+# DIR/tritonserver, which takes Triton's own arguments. Its only backend is Python, with NumPy, Pillow, OpenCV and
+# ONNX Runtime. It needs no GPU.
 set -euo pipefail
 
 [ $# = 1 ] || { echo "usage: get.sh DIR" >&2; exit 1; }
