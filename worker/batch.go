@@ -189,6 +189,7 @@ func (b *batch) leave() {
 // delay.
 type batcher struct {
 	runner runner
+	lone   *loneRunner // equals runner if lone requests get several threads; otherwise nil
 	policy policy
 	tuner  *tuner // nil if the policy sets the batch size
 	sizer  *sizer // nil unless the model runs on an NVIDIA GPU, and its rows are independent; guarded by mu
@@ -563,6 +564,7 @@ func (b *batcher) lead(next *batch) {
 	for _, c := range next.calls {
 		c.started = started
 	}
+	wideRuns := b.lone.count()
 	ok := false
 	if plain {
 		b.runSingle(next.calls[0])
@@ -574,9 +576,7 @@ func (b *batcher) lead(next *batch) {
 	if b.turns != nil {
 		<-b.turns
 	}
-	for _, buffer := range held {
-		putBuffer(buffer)
-	}
+	releaseJoined(held)
 
 	rows := next.rows
 	if next.calls[0].unbatched {
@@ -584,6 +584,7 @@ func (b *batcher) lead(next *batch) {
 	}
 	b.stats.ran(rows, took)
 	tuning := b.tuner != nil && !b.tuner.done.Load() && next.calls[0].textRows == 0
+	tuning = tuning && b.lone.count() == wideRuns // several threads would make small batches look faster
 	oneRun := next.size == 0 || next.rows <= next.size
 	if tuning && ok && oneRun && !next.calls[0].unbatched {
 		b.tuner.observe(next.calls[0].kind(), next.rows, took)
@@ -727,8 +728,8 @@ func join(next *batch) (inputs []oip.Tensor, held []*[]byte) {
 		for _, c := range next.calls {
 			size += len(c.inputs[i].Data)
 		}
-		buffer := buffers.Get().(*[]byte)
-		data := slices.Grow((*buffer)[:0], size)
+		buffer := joinBuffer(size)
+		data := (*buffer)[:0]
 		for _, c := range next.calls {
 			data = append(data, c.inputs[i].Data...)
 		}

@@ -92,11 +92,13 @@ func (r *repository) isBusy() bool {
 // releaseMemory returns what earlier requests have left in the arenas, the pools and both heaps to the system.
 func (r *repository) releaseMemory(ctx context.Context) {
 	for m := range r.readyModels {
+		m.photos.empty()
 		if m.session != nil && modelconfig.BoolParameter(m.config, modelconfig.Arena, true) {
 			inputs, _ := zeros(m.session.Inputs(), m.batched, 1)
 			m.session.Shrink(ctx, inputs)
 		}
 	}
+	largeBatches.empty()
 	runtime.GC() // a sync.Pool keeps its items for two collections
 	debug.FreeOSMemory()
 	ort.TrimHeap()
@@ -104,6 +106,9 @@ func (r *repository) releaseMemory(ctx context.Context) {
 
 // addHints adds what the agent learns from its readiness probe.
 func (r *repository) addHints(h http.Header) {
+	if r.shortage.active(time.Now()) {
+		h.Set(route.HeaderDecodersBusy, "1")
+	}
 	if r.activity.idle.Load() {
 		h.Set(route.HeaderIdle, "1")
 	}

@@ -293,11 +293,7 @@ func (m *model) row(inputs []oip.Tensor) (*call, error) {
 // runBatch runs single-row calls as one batch and checks that every output has one row per call.
 func (m *model) runBatch(ctx context.Context, calls ...*call) (*ort.Result, error) {
 	inputs, held := join(&batch{calls: calls, rows: int64(len(calls))})
-	defer func() {
-		for _, b := range held {
-			putBuffer(b)
-		}
-	}()
+	defer releaseJoined(held)
 	result, err := m.runner.Run(ctx, inputs, nil)
 	if err != nil {
 		return nil, err

@@ -63,6 +63,7 @@ type statistics struct {
 	failures       [reasons]atomic.Int64
 	inferences     atomic.Int64
 	last           atomic.Int64 // time of the last request, in Unix milliseconds
+	decoderWait    atomic.Int64 // nanoseconds
 	stages         [4]tally
 	histograms     [4]histogram
 	load           func() (waiting, running int) // returns request counts; nil until the model is loaded
@@ -209,6 +210,7 @@ var counters = []struct {
 	{metric.TritonComputeInputDuration, func(s *statistics) float64 { return microseconds(&s.stages[0]) }},
 	{metric.TritonComputeInferDuration, func(s *statistics) float64 { return microseconds(&s.stages[2]) }},
 	{metric.TritonComputeOutputDuration, func(s *statistics) float64 { return microseconds(&s.stages[3]) }},
+	{metric.InferenceDecoderWait, func(s *statistics) float64 { return time.Duration(s.decoderWait.Load()).Seconds() }},
 }
 
 func microseconds(t *tally) float64 {

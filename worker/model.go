@@ -40,6 +40,7 @@ type model struct {
 	config    *pb.ModelConfig
 	sequences *sequences          // nil if the model keeps no state between requests
 	record    *vision.Record      // image settings; nil if the model takes no images
+	photos    tensorPool          // for the inputs that are made of images
 	tasks     task.Set            // what the model does with photos and texts
 	labels    map[string][]string // class labels, by output name
 	placement ort.Placement       // where the model runs, and why
@@ -102,6 +103,9 @@ func (m *model) close() {
 	defer m.life.Unlock()
 	if !m.closed {
 		m.closed = true
+		if m.batcher != nil && m.batcher.lone != nil {
+			m.batcher.lone.stop()
+		}
 		m.runner.Close()
 	}
 }
@@ -242,6 +246,7 @@ func open(ctx context.Context, source Model, w *Config, stats *statistics, log *
 		m.runner.Close()
 		return nil, err
 	}
+	m.useIdleCores(&s, log)
 	for _, notice := range m.metadata.Execution.Notices {
 		log.Warn("check the model on its provider", "model", source.Name, "reason", notice)
 	}

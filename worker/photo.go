@@ -125,14 +125,19 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 	if err := reserve(image.Pt(cmp.Or(pre.Width, pre.Shorter), cmp.Or(pre.Height, pre.Shorter))); err != nil {
 		return reply{}, t, err
 	}
-	im, err := w.repository.decoders.Decode(ctx, files[0], pre, photo.MaxPixels, reserve)
+	var pixels oip.Tensor
+	defer func() { m.photos.put(pixels.Data) }()
+	im, err := w.repository.decoders.View(ctx, files[0], pre, reserve, func(im photo.Image) {
+		pixels = photo.TensorIn(m.photos.get(m.record.Rows()*photo.TensorBytes(pre, im.Size)), pre, im)
+	})
 	if err != nil {
 		return reply{}, t, err
 	}
-	in := &task.Input{Photo: m.record.Photo(photo.Tensor(pre, im), im.Original, options)}
+	in := &task.Input{Photo: m.record.Photo(pixels, im.Original, options)}
 	in.Photo.Inputs = append(in.Photo.Inputs, r.Inputs[1:]...)
 
 	if len(r.Outputs) == 1 && r.Outputs[0].Name == vision.TensorsOutput {
+		pixels.Data = nil // the reply keeps it
 		a, err := memory.keepFor(in.Photo.Inputs)
 		return a, t, err
 	}
@@ -149,6 +154,7 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 		return reply{}, t, err
 	}
 	t.input = prepared
+	w.recordDecoderWait(m, im.Waited, time.Since(start))
 	result := work.Answer().Photo
 	if im.Warning != "" {
 		result.Warnings = append(result.Warnings, im.Warning)
@@ -159,6 +165,15 @@ func (w *worker) runImage(ctx context.Context, m *model, r *oip.Request) (_ repl
 	}
 	a, err := memory.keepFor(outputs)
 	return a, t, err
+}
+
+// recordDecoderWait records how much of its total time a photo has waited for a decoder.
+func (w *worker) recordDecoderWait(m *model, waited, total time.Duration) {
+	m.batcher.stats.decoderWait.Add(int64(waited))
+	if w.repository.shortage.observe(time.Now(), waited, total) {
+		w.log.Warn("decoders limit the throughput", "model", m.metadata.Name, "decoders", w.config.Decoders,
+			"reason", vision.DecoderShortage)
+	}
 }
 
 // keepFor returns a reply that takes over the reservation, resized for its outputs. Masks and depths can take far more

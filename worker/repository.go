@@ -63,6 +63,7 @@ type repository struct {
 	metrics  *collector
 	open     opener
 	decoders *photo.Decoders
+	shortage decoderShortage
 	bodies   *budget    // shared with the worker
 	broken   chan error // receives the first failure that must stop the worker
 	activity activity
@@ -78,7 +79,7 @@ type opener func(context.Context, Model, *Config, *statistics, *slog.Logger) (*m
 func newRepository(c *Config, log *slog.Logger, m *collector, open opener) *repository {
 	r := &repository{config: c, log: log, metrics: m, open: open, broken: make(chan error, 1)}
 	r.bodies = &budget{limit: cmp.Or(c.BodyMemory, heldBodies*DefaultMaxBody)}
-	r.decoders = photo.NewDecoders(vision.DecoderLibrary(c.Library), max(1, c.Processors))
+	r.decoders = photo.NewDecoders(vision.DecoderLibrary(c.Library), max(1, c.Decoders))
 	r.activity.wake = make(chan struct{}, 1)
 	r.models.Store(&map[string][]*served{})
 	return r

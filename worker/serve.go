@@ -34,6 +34,7 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 	"github.com/rxvision/rxvision/worker/ort"
@@ -99,7 +100,8 @@ type Config struct {
 	// Comparison is CompareWarn (the default), CompareFail or CompareDone.
 	Comparison string
 
-	MaxBody int64 // bytes per request body; default DefaultMaxBody
+	Decoders int   // most processes that decode images; default Processors
+	MaxBody  int64 // bytes per request body; default DefaultMaxBody
 	// BodyMemory limits the total bytes of all request bodies in memory. The default is heldBodies times MaxBody. A
 	// value below MaxBody is raised to MaxBody.
 	BodyMemory int64
@@ -158,6 +160,7 @@ func (c *Config) check() error {
 	}
 	require("--ort-library", c.Library)
 	checkRange(&problems, "--processors", &c.Processors, 1, limitProcessors, runtime.GOMAXPROCS(0))
+	checkRange(&problems, "--decoders", &c.Decoders, 1, limitProcessors, max(1, min(c.Processors, limitProcessors)))
 	// Validate copies of these fields. The originals must stay 0 if unset, so that resolveSettings can choose a value
 	// for each model.
 	threads := c.Threads
@@ -442,6 +445,11 @@ func (w *worker) describe(name, version string) (oip.ModelMetadata, error) {
 	if chosen := strings.Trim(m.threads+"; "+m.batchingSummary(), "; "); chosen != "" {
 		run := *d.Execution
 		run.Batching = chosen
+		d.Execution = &run
+	}
+	if m.record != nil && d.Execution != nil && w.repository.shortage.active(time.Now()) {
+		run := *d.Execution
+		run.Notices = append(slices.Clip(run.Notices), vision.DecoderShortage)
 		d.Execution = &run
 	}
 	if m.record != nil {

@@ -25,6 +25,7 @@ type settings struct {
 	autoBatch     bool   // tune the batch size, up to policy.maxRows
 	unbatched     string // why batching is disabled; "" if it is allowed
 	autoThreads   bool   // tune the threads per run, which also sets the number of instances
+	loneThreads   bool   // a lone request may use several threads
 	autoInstances bool   // the number of instances is not configured
 	session       ort.Options
 }
@@ -58,6 +59,7 @@ func resolveSettings(c *pb.ModelConfig, w *Config) settings {
 	s.policy.objective = time.Duration(modelconfig.Parameter(c, modelconfig.Objective)) * time.Microsecond
 	s.autoInstances = len(c.InstanceGroup) == 0 && w.MaxConcurrent == 0
 	s.autoThreads = s.policy.objective > 0 && s.session.Threads == 0 && s.autoInstances
+	s.loneThreads = s.policy.objective == 0 && s.session.Threads == 0 && s.autoInstances
 	s.session.Threads = max(1, s.session.Threads)
 	s.policy.instances = cmp.Or(modelconfig.Instances(c, w.GPUs), w.MaxConcurrent,
 		min(limitConcurrent, max(1, w.processors()/s.session.Threads)))

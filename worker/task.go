@@ -1,12 +1,10 @@
 package worker
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
-	"slices"
 	"time"
 
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -44,12 +42,7 @@ func (m *model) probe(ctx context.Context) text.Probe {
 			return nil, err
 		}
 		defer result.Release()
-		outputs := slices.Clone(selectOutputs(result.Outputs, names))
-		for i := range outputs {
-			outputs[i].Data = bytes.Clone(outputs[i].Data)
-			outputs[i].Shape = slices.Clone(outputs[i].Shape)
-		}
-		return outputs, nil
+		return cloneTensors(selectOutputs(result.Outputs, names)), nil
 	}
 }
 

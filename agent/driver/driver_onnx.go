@@ -154,6 +154,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 		c.notice("The GPU is simulated, so the model runs on the CPU")
 	case len(devices) > 0:
 		args = append(args, gpuArgs(devices, c.CPUFallback)...)
+		args = append(args, c.decoderArgs(devices, o.d.opts.CoreMHz)...)
 		s.Comparison = o.d.comparisonFile(c.Alloc.Namespace, m.Digest, cfg.model, devices[0].Name)
 		if _, err := os.Stat(s.Comparison); err == nil {
 			args = append(args, "-cpu-comparison", "done")

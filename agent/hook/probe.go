@@ -9,9 +9,12 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/inference/route"
+	"github.com/rxvision/rxvision/internal/inference/vision"
 	"github.com/rxvision/rxvision/internal/pki"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -78,6 +81,7 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 
 	start := time.Now()
 	failures := 0
+	shortage := rate.Sometimes{Interval: vision.DecodersBusyInterval}
 	idle := false // at the last answer
 	frozen := frozenDetector{wasReady: serving.Ready}
 	for {
@@ -99,6 +103,9 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 		h.node.keepProbeConnection(spec.Alloc.ID, run.State(), ok && idle)
 		if ok {
 			h.loaded(hints)
+		}
+		if hints.Get(route.HeaderDecodersBusy) != "" {
+			shortage.Do(func() { h.task.Emit(driver.MessageEvent(vision.EventDecodersBusy, vision.DecoderShortage)) })
 		}
 
 		conclusive := ok || failures >= probeFailures || (idle && failures >= probeFailures-1)

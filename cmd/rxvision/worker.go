@@ -242,6 +242,7 @@ func workerFlags(cmd *cobra.Command, c *worker.Config) func(cmd *cobra.Command, 
 		"memory limit per GPU, in bytes, shared among the worker's models (default: no limit)")
 	f.IntVar(&c.Processors, "processors", 0,
 		"number of CPUs available to the worker (default: all CPUs that the process may run on)")
+	f.IntVar(&c.Decoders, "decoders", 0, "maximum number of processes that decode images (default: --processors)")
 	f.IntVar(&c.Threads, "threads", 0, "number of threads per model execution (default: 1)")
 	f.IntVar(&c.MaxConcurrent, "max-concurrent", 0,
 		"maximum number of concurrent model executions (default: --processors divided by --threads, "+

@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
+	"github.com/rxvision/rxvision/internal/inference/vision"
 )
 
 const resourceFlags = "--gpus, --gpu-model, --gpu-memory, --cores, --cpu, --memory, --node-pool or --spot"
@@ -128,7 +129,15 @@ func workerMemory(v *cluster.ModelVersion, r apitype.Resources) int {
 
 	need := 2*min(peak, maxMemoryMiB) + decodingMiB // a worker lets request bodies take half of its memory
 	if value(r.GPUs) > 0 {
-		need += cudaMiB
+		need += cudaMiB + gpuDecodersMiB(v, *r.GPUs)
 	}
 	return (need + stepMiB - 1) / stepMiB * stepMiB
+}
+
+// gpuDecodersMiB returns the memory for the further image decoders that keep GPUs busy.
+func gpuDecodersMiB(v *cluster.ModelVersion, gpus float64) int {
+	if !vision.HasSettings(v.Properties) {
+		return 0
+	}
+	return int(gpus * vision.DecodersPerGPU * vision.DecoderMiB)
 }

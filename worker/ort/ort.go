@@ -164,6 +164,8 @@ type Session struct {
 	coupling   []string
 	last       map[string]string
 	classical  bool
+	path       string // the file that ONNX Runtime has read
+	options    Options
 
 	turn    chan struct{} // semaphore that serializes runs; nil if they may overlap
 	mu      sync.RWMutex  // held for reading during a run
@@ -232,6 +234,7 @@ func Open(path string, o Options) (*Session, error) {
 				s.coupling = info.coupling
 				s.last = info.last
 				s.classical = info.classical
+				s.path, s.options = path, o
 			}
 			return s, err
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/attach"
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/cli"
+	"github.com/rxvision/rxvision/internal/inference/vision"
 )
 
 // Limits on what is shown of failing tasks.
@@ -90,7 +91,7 @@ func NewFailureLog(out io.Writer) *FailureLog {
 	return &FailureLog{Out: out, seen: map[[4]string]bool{}}
 }
 
-// ReportProviders prints where the running models with a GPU run, and what may make them slow or wrong.
+// ReportProviders prints where the running models with a GPU run, and what may make a model slow or wrong.
 func (l *FailureLog) ReportProviders(allocs []*client.AllocationStub) {
 	for _, a := range allocs {
 		for _, task := range slices.Sorted(maps.Keys(a.TaskStates)) {
@@ -100,13 +101,21 @@ func (l *FailureLog) ReportProviders(allocs []*client.AllocationStub) {
 			}
 			for _, e := range s.Events {
 				key := [4]string{e.Type, e.DisplayMessage}
-				if (e.Type == cluster.EventProvider || e.Type == cluster.EventCPUFallback) && !l.seen[key] {
+				if describesModel(e) && !l.seen[key] {
 					l.seen[key] = true
 					fmt.Fprintln(l.Out, cli.Escape(e.Type+": "+e.DisplayMessage))
 				}
 			}
 		}
 	}
+}
+
+// describesModel reports whether an event describes how a model runs now.
+func describesModel(e *nomad.TaskEvent) bool {
+	if e.Type == vision.EventDecodersBusy {
+		return time.Since(time.Unix(0, e.Time)) < vision.DecodersBusyInterval
+	}
+	return e.Type == cluster.EventProvider || e.Type == cluster.EventCPUFallback
 }
 
 // Report prints the failures among allocs that it has not printed yet.

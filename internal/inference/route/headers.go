@@ -19,6 +19,7 @@ const (
 
 // Headers with which a worker answers its agent's readiness probe. Any value means true.
 const (
-	HeaderIdle        = "Rx-Idle"         // it has had no request for some time
-	HeaderBadPrepared = "Rx-Bad-Prepared" // prepared files did not load
+	HeaderIdle         = "Rx-Idle"          // it has had no request for some time
+	HeaderBadPrepared  = "Rx-Bad-Prepared"  // prepared files did not load
+	HeaderDecodersBusy = "Rx-Decoders-Busy" // its image decoders limit its throughput
 )

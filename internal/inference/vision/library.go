@@ -3,6 +3,7 @@ package vision
 import (
 	"os"
 	"path/filepath"
+	"time"
 )
 
 // DecoderLibrary returns the libvips library with which workers decode images. It looks beside the ONNX Runtime library
@@ -26,3 +27,20 @@ func DecoderLibrary(ortLibrary string) string {
 	}
 	return name
 }
+
+// Planning figures for the processes that decode images.
+const (
+	DecodersPerGPU = 16
+	DecoderMiB     = 32 // for one process that decodes a camera's JPEG files
+)
+
+// DecoderShortage explains that the decoders limit a worker's throughput, and what helps.
+const DecoderShortage = "photos spend most of their time waiting for a decoder: raise the replica's --cpu and " +
+	"--memory, add replicas, send smaller photos, or give the model --decode reduced"
+
+// EventDecodersBusy is the type of the task event with DecoderShortage. It is repeated every DecodersBusyInterval while
+// the shortage lasts.
+const (
+	EventDecodersBusy    = "Decoders Busy"
+	DecodersBusyInterval = time.Hour
+)

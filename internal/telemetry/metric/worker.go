@@ -31,6 +31,8 @@ var (
 	InferenceProviderInfo = gauge(Worker, "rxvision_inference_provider_info", Boolean,
 		"ONNX Runtime execution provider of each model, and the reason for any fallback.", model, version, provider,
 		fallback)
+	InferenceDecoderWait = counter(Worker, "rxvision_inference_decoder_wait_seconds_total", Seconds,
+		"Time that answered photos spent waiting for a free decoder.", model, version)
 	InferenceRunningRequestCount = gauge(Worker, "rxvision_inference_running_request_count", Count,
 		"Inference requests currently running.", model, version)
 	InferenceStageSeconds = histogram(Worker, "rxvision_inference_stage_duration_seconds", Seconds,
