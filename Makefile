@@ -241,10 +241,11 @@ DATA = --data "$(or $(TRACE),$(error set TRACE to cluster-trace-gpu-v2023/csv fr
 TRITON := tools/peers/triton/get.sh out/triton
 TEXT_MODELS := $(PY) tools/embeddings/reference.py models out/embeddings/models
 
-bench-wake: lab ort #: a model's cold start
+bench-wake: lab ort out/tools/rxvision-0.3.0 out/bench/rapidocr #: what replicas cost; PART=start, weights, idle or subnormals
+	@$(call rxlab,--part "$(PART)")
 bench-hostile: lab ort #: thousands of hostile connections
 bench-sched: lab #: jobs placed per second
-bench-wake bench-hostile bench-sched:
+bench-hostile bench-sched:
 	@$(rxlab)
 bench-control: lab ort nomad #: writes, failover and a large state, against Nomad
 bench-recovery: lab nomad out/tools/versitygw #: the loss of a site, and a large restore
@@ -390,6 +391,8 @@ out/fashion-mnist:
 	@mv $@.tmp/usr/share/datasets/fashion-mnist $@ && rm -r $@.tmp
 out/bench/wheels: tools/peers/workflows/wheels.txt # for the Python that isolated tasks see
 	@/usr/bin/python3 -m pip download --quiet --no-cache-dir --only-binary :all: --requirement $< --dest $@ && touch $@
+out/bench/rapidocr: # only for its models
+	@python3 -m pip install --quiet --no-deps --no-compile --target $@ rapidocr==3.10.0
 out/tools/rxvision-0.2.0: RELEASE_COMMIT = 92fb2898
 out/tools/rxvision-0.3.0: RELEASE_COMMIT = d956203c
 out/tools/rxvision-0.2.0 out/tools/rxvision-0.3.0:

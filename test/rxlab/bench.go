@@ -24,6 +24,7 @@ type benchFlags struct {
 	bench.Flags
 	binary          binaryPath
 	dir, nomad, ort string
+	earlier         string
 }
 
 func newBench() *cobra.Command {
@@ -39,6 +40,7 @@ afterwards. Run it in the project's directory.`,
 	f := cmd.PersistentFlags()
 	b.Register(f)
 	f.StringVar((*string)(&b.binary), "binary", "", "rxvision binary to measure; default: the one next to rxlab")
+	f.StringVar(&b.earlier, "earlier", "out/tools/rxvision-0.3.0", "earlier rxvision binary, for photos and wake")
 	f.StringVar(&b.dir, "dir", ".", "project directory")
 	f.StringVar(&b.ort, "ort-library", "", "path of the ONNX Runtime library")
 	cmd.AddCommand(

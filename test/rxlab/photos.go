@@ -34,7 +34,7 @@ import (
 type photoBench struct {
 	*benchFlags
 	models, triton, beside string
-	earlier, part          string
+	part                   string
 	runs                   int
 	each                   time.Duration
 	client                 *http.Client
@@ -59,7 +59,6 @@ The part "lone" compares ResNet-18 with that build, for one client and under loa
 	f.StringVar(&p.models, "models", "out/models", "directory written by tools/models/run.sh")
 	f.StringVar(&p.triton, "triton", "out/triton/tritonserver", "program installed by tools/peers/triton/get.sh")
 	f.StringVar(&p.beside, "beside", "", "another rxvision binary whose memory to compare; default: none")
-	f.StringVar(&p.earlier, "earlier", "out/tools/rxvision-0.3.0", "earlier rxvision binary for the parts feed and lone")
 	f.StringVar(&p.part, "part", "", "part to run: resnet, feed or lone; default: all")
 	f.IntVar(&p.runs, "runs", 5, "number of turns per server")
 	f.DurationVar(&p.each, "each", 4*time.Second, "duration of each turn, plus 20 % for warm-up")

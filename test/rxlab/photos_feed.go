@@ -47,24 +47,6 @@ var (
 	}
 )
 
-// withBuilds starts a platform of this build and one of the earlier build, and passes them to f by their names.
-func (p *photoBench) withBuilds(ctx context.Context, dir string, f func(map[string]*benchPlatform) error) (err error) {
-	ours, err := p.startPlatform(ctx, filepath.Join(dir, "this"))
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, ours.stop()) }()
-
-	flags := *p.benchFlags
-	flags.binary = binaryPath(p.earlier)
-	earlier, err := flags.startPlatform(ctx, filepath.Join(dir, "earlier"))
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, earlier.stop()) }()
-	return f(map[string]*benchPlatform{thisBuild: ours, earlierBuild: earlier})
-}
-
 // compareFeeding measures what photos cost with a model that costs nothing, as on a fast GPU.
 func (p *photoBench) compareFeeding(ctx context.Context, dir string, large []byte, r *bench.Report) error {
 	source, err := jpeg.Decode(bytes.NewReader(large))

@@ -67,6 +67,24 @@ func (b *benchFlags) startPlatform(ctx context.Context, dir string, flags ...str
 	return p, nil
 }
 
+// withBuilds starts a platform of this build and one of the earlier build, and passes them to f by their names.
+func (b *benchFlags) withBuilds(ctx context.Context, dir string, f func(map[string]*benchPlatform) error) (err error) {
+	ours, err := b.startPlatform(ctx, filepath.Join(dir, "this"))
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, ours.stop()) }()
+
+	flags := *b
+	flags.binary = binaryPath(b.earlier)
+	earlier, err := flags.startPlatform(ctx, filepath.Join(dir, "earlier"))
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, earlier.stop()) }()
+	return f(map[string]*benchPlatform{thisBuild: ours, earlierBuild: earlier})
+}
+
 // push registers an ONNX file as the next version of a model.
 func (p *benchPlatform) push(ctx context.Context, name, file string, flags ...string) error {
 	file, err := filepath.Abs(file)

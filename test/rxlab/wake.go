@@ -26,6 +26,7 @@ type wakeFlags struct {
 	*benchFlags
 	times, crowds, crowd int
 	pause                time.Duration
+	part, detector       string
 }
 
 func newBenchWake(b *benchFlags) *cobra.Command {
@@ -35,11 +36,17 @@ func newBenchWake(b *benchFlags) *cobra.Command {
 		Short: "Measure the cold-start latency of a model scaled to zero, for single requests and bursts",
 		Long: `Starts a temporary platform and serves the sample model from a group that can scale to zero ("min = 0").
 It repeatedly measures the latency of the first request after scaling to zero, and then does the same
-for bursts of concurrent requests. The command fails if any request fails.`,
+for bursts of concurrent requests. The command fails if any request fails.
+
+The other parts compare with an earlier build: "weights" a model of 1 GiB, "idle" 30 small models without requests,
+and "subnormals" a published detector.`,
 		Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return runBenchWake(cmd.Context(), w, cmd.OutOrStdout()) },
+		RunE: func(cmd *cobra.Command, _ []string) error { return w.run(cmd.Context(), cmd.OutOrStdout()) },
 	}
 	f := cmd.Flags()
+	f.StringVar(&w.part, "part", "", "part to run: start, weights, idle or subnormals; default: all")
+	f.StringVar(&w.detector, "detector", "out/bench/rapidocr/rapidocr/models/PP-OCRv6_det_small.onnx",
+		"model for the part subnormals")
 	f.IntVar(&w.times, "times", 50, "number of cold starts triggered by a single request")
 	f.IntVar(&w.crowds, "crowds", 3, "number of cold starts triggered by a burst of requests")
 	f.IntVar(&w.crowd, "crowd", 1000, "number of concurrent requests per burst")
@@ -50,7 +57,7 @@ for bursts of concurrent requests. The command fails if any request fails.`,
 
 const wakeModel = "wake"
 
-func runBenchWake(ctx context.Context, w wakeFlags, out io.Writer) (err error) {
+func (w wakeFlags) run(ctx context.Context, out io.Writer) (err error) {
 	validBurst := w.crowd >= 1 && w.crowd <= bench.MaxClients
 	if w.times < 1 || w.crowds < 0 || !validBurst {
 		return fmt.Errorf("got --times %d, --crowds %d, --crowd %d; want --times ≥ 1, "+
@@ -61,7 +68,28 @@ func runBenchWake(ctx context.Context, w wakeFlags, out io.Writer) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	platform, err := w.startPlatform(ctx, filepath.Join(dir, "platform"))
+
+	fmt.Fprintln(out, bench.Machine())
+	r := &bench.Report{Out: out}
+	for _, part := range []struct {
+		name string
+		run  func(ctx context.Context, dir string, r *bench.Report) error
+	}{{"start", w.coldStarts}, {"weights", w.compareWeights}, {"idle", w.compareIdle}, {"subnormals", w.compareDetector}} {
+		if w.part != "" && w.part != part.name {
+			continue
+		}
+		if err := part.run(ctx, filepath.Join(dir, part.name), r); err != nil {
+			return err
+		}
+	}
+	if len(r.Figures) == 0 {
+		return fmt.Errorf("unknown part %q: use start, weights, idle or subnormals", w.part)
+	}
+	return r.Save(w.Flags)
+}
+
+func (w wakeFlags) coldStarts(ctx context.Context, dir string, r *bench.Report) (err error) {
+	platform, err := w.startPlatform(ctx, dir)
 	if err != nil {
 		return err
 	}
@@ -70,13 +98,11 @@ func runBenchWake(ctx context.Context, w wakeFlags, out io.Writer) (err error) {
 		return err
 	}
 	m := &serveModel{name: wakeModel, input: "images", shape: []int64{1, 1, 28, 28}}
-	dial, err := bench.Target{Base: &url.URL{Scheme: "http", Host: platform.GatewayAddr}, Model: wakeModel}.Dial(
-		oip.Request{Inputs: []oip.Tensor{m.batch(1)}}, bench.BodyBinary)
+	dial, err := platform.dialModel(m)
 	if err != nil {
 		return err
 	}
-	fmt.Fprintln(out, bench.Machine())
-	progress := cli.NewProgress(out, "wake", func(total int64) string { return fmt.Sprintf("of %d cold starts", total) })
+	progress := cli.NewProgress(r.Out, "wake", func(total int64) string { return fmt.Sprintf("of %d cold starts", total) })
 	var alone, burst loadtest.Histogram
 	for i := range w.times + w.crowds {
 		into := &alone
@@ -90,7 +116,7 @@ func runBenchWake(ctx context.Context, w wakeFlags, out io.Writer) (err error) {
 				return err
 			}
 		}
-		if err := platform.sleep(ctx, w.pause); err != nil {
+		if err := platform.sleep(ctx, w.pause, 256); err != nil {
 			return err
 		}
 		if err := wake(ctx, dial, clients, into); err != nil {
@@ -100,7 +126,6 @@ func runBenchWake(ctx context.Context, w wakeFlags, out io.Writer) (err error) {
 		progress.Set(int64(i+1), int64(w.times+w.crowds))
 	}
 	progress.Clear()
-	r := &bench.Report{Out: out}
 	add := func(what string, h *loadtest.Histogram, q float64, target bench.Goal) {
 		f := bench.Milliseconds(what, h.Quantile(q))
 		f.Target = target
@@ -113,12 +138,18 @@ func runBenchWake(ctx context.Context, w wakeFlags, out io.Writer) (err error) {
 		add(what+"p50", &burst, 0.5, noTarget)
 		add(what+"p99", &burst, 0.99, noTarget)
 	}
-	return r.Save(w.Flags)
+	return nil
+}
+
+// dialModel returns a way to send one row to a model, through the gateway.
+func (p *benchPlatform) dialModel(m *serveModel) (loadtest.Dial, error) {
+	return bench.Target{Base: &url.URL{Scheme: "http", Host: p.GatewayAddr}, Model: m.name}.Dial(
+		oip.Request{Inputs: []oip.Tensor{m.batch(1)}}, bench.BodyBinary)
 }
 
 // sleep prepares a cold start. The caller must have stopped the previous job, if any. The method waits until no
 // allocation is running, registers the job with a count of zero, and then pauses for the given time.
-func (p *benchPlatform) sleep(ctx context.Context, pause time.Duration) error {
+func (p *benchPlatform) sleep(ctx context.Context, pause time.Duration, memoryMiB int) error {
 	for running := true; running; {
 		allocs, err := p.client.JobAllocations(ctx, wakeModel)
 		if err != nil {
@@ -158,12 +189,12 @@ func (p *benchPlatform) sleep(ctx context.Context, pause time.Duration) error {
       }
       resources {
         cpu    = 200
-        memory = 256
+        memory = %[2]d
       }
     }
   }
 }
-`, wakeModel))
+`, wakeModel, memoryMiB))
 	if err != nil {
 		return err
 	}
