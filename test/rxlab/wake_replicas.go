@@ -53,10 +53,6 @@ func (f *footprint) add(pid int) {
 	f.pss += kib / 1024
 }
 
-func (p *benchPlatform) deploy(ctx context.Context, args ...string) error {
-	return p.command(ctx, append([]string{"model", "deploy", "--address", "http://" + p.ServerAddr}, args...)...)
-}
-
 // timeRequest sends one request, and adds its milliseconds and those of the node's CPU to the series of a build.
 func (p *benchPlatform) timeRequest(ctx context.Context, m *serveModel, build string, wall, cpu series) error {
 	dial, err := p.dialModel(m)
@@ -103,7 +99,7 @@ func (w wakeFlags) compareWeights(ctx context.Context, dir string, r *bench.Repo
 			return err
 		}
 		start := time.Now()
-		if err := p.deploy(ctx, m.name, "--replicas", "2"); err != nil {
+		if err := p.command(ctx, "model", "deploy", "--address=http://"+p.ServerAddr, m.name, "--replicas=2"); err != nil {
 			return err
 		}
 		first[build] = []float64{time.Since(start).Seconds()}
@@ -136,6 +132,19 @@ func (w wakeFlags) compareWeights(ctx context.Context, dir string, r *bench.Repo
 	})
 }
 
+// smallJob has the resources that `model deploy` chooses. With those of 0.3.0, 30 models do not fit on two cores.
+const smallJob = `job %[1]q {
+  update { min_healthy_time = "1ms" }
+  task "model" {
+    driver = "onnx"
+    config { model = %[1]q }
+    resources {
+      cpu    = 100
+      memory = 256
+    }
+  }
+}`
+
 // compareIdle measures a node with 30 small models, each of which has answered one photo.
 func (w wakeFlags) compareIdle(ctx context.Context, dir string, r *bench.Report) error {
 	const (
@@ -155,7 +164,7 @@ func (w wakeFlags) compareIdle(ctx context.Context, dir string, r *bench.Report)
 		if err := p.push(ctx, name, file); err != nil {
 			return err
 		}
-		if err := p.deploy(ctx, name, "--detach"); err != nil {
+		if err := p.run(ctx, name, fmt.Sprintf(smallJob, name)); err != nil {
 			return err
 		}
 		return eventually(ctx, func() error {
