@@ -2,6 +2,7 @@ package worker
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"hash/maphash"
@@ -33,18 +34,28 @@ func (m *model) useIdleCores(s *settings, log *slog.Logger) {
 	if !s.loneThreads || !m.session.Mapped() || reshaped || threads < 2 {
 		return
 	}
-	open := func() (runner, error) { return m.session.WithThreads(threads) }
-	m.batcher.lone = &loneRunner{runner: m.session, open: open, log: log.With("model", m.metadata.Name)}
+	open := func() (loneSession, error) { return m.session.WithThreads(threads) }
+	m.batcher.lone = &loneRunner{loneSession: m.session, open: open, log: log.With("model", m.metadata.Name)}
 	m.batcher.runner = m.batcher.lone
+}
+
+// A loneSession is one of the two sessions of a loneRunner.
+type loneSession interface {
+	runner
+	Shrink(ctx context.Context, inputs []oip.Tensor)
 }
 
 // A loneRunner runs a model on one thread under load. While requests come one at a time, it runs them in a second,
 // "wide" session with several threads. ONNX Runtime cannot choose the threads for each run.
+//
+// Each session keeps the memory of its largest run, and a task may have room for that only once. A change of sessions
+// therefore shrinks the other one, and the wide session never runs in the background.
 type loneRunner struct {
-	runner
-	open     func() (runner, error) // opens the wide session
+	loneSession
+	open     func() (loneSession, error) // opens the wide session
 	log      *slog.Logger
 	wideRuns atomic.Int64
+	verified atomic.Bool // the wide session has repeated a run bit for bit
 	opener   sync.WaitGroup
 
 	mu      sync.Mutex
@@ -53,10 +64,11 @@ type loneRunner struct {
 	ended   time.Time // of the last run
 	pace    float64   // nanoseconds per input byte, in the last run on one thread
 	misses  int
-	resume  time.Time          // end of the pause
-	cancel  context.CancelFunc // set from the opening of the wide session until it expires; a failure leaves it set
-	wide    runner             // nil unless it is open and verified
-	inWide  bool               // a run is using it
+	resume  time.Time   // end of the pause
+	opened  bool        // set from the opening of the wide session until it expires; a failure leaves it set
+	wide    loneSession // nil unless it is open
+	inWide  bool        // a run is using it
+	wasWide bool        // it has run since it was last shrunk
 	expiry  *time.Timer
 }
 
@@ -66,27 +78,38 @@ func (l *loneRunner) Run(ctx context.Context, inputs []oip.Tensor, outputs []str
 	for _, in := range inputs {
 		size += float64(len(in.Data))
 	}
+	chosen, left := l.begin(time.Now(), size)
+	wide := chosen != l.loneSession
+	verify := wide && !l.verified.Load()
+	if left != nil && !verify {
+		left.Shrink(ctx, inputs)
+	}
+
 	start := time.Now()
-	chosen, wide := l.begin(start, size)
 	defer func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		l.running--
 		l.ended = time.Now()
 		l.inWide = l.inWide && !wide
-		if r == nil {
+		if r == nil || verify {
 			return
 		}
 		l.observe(wide, float64(l.ended.Sub(start))/size)
-		if l.cancel == nil && l.wantsThreads(l.ended, size) {
-			l.openWide(inputs, outputs, hashOutputs(r))
+		if !l.opened && l.wantsThreads(l.ended, size) {
+			l.opened = true
+			l.opener.Go(l.openWide)
 		}
 	}()
+	if verify {
+		return l.runBoth(ctx, chosen, inputs, outputs)
+	}
 	return chosen.Run(ctx, inputs, outputs)
 }
 
-// begin counts a run with inputs of the given size, and chooses its session.
-func (l *loneRunner) begin(now time.Time, size float64) (_ runner, wide bool) {
+// begin counts a run with inputs of the given size, and chooses its session. It also returns the session to shrink
+// first, or nil.
+func (l *loneRunner) begin(now time.Time, size float64) (chosen, left loneSession) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if now.Sub(l.ended) > loneIdleTime {
@@ -98,13 +121,21 @@ func (l *loneRunner) begin(now time.Time, size float64) (_ runner, wide bool) {
 		l.streak = 0
 	}
 	if l.wide == nil || !l.wantsThreads(now, size) {
-		return l.runner, false
+		if l.wasWide && !l.inWide {
+			l.wasWide = false
+			left = l.wide
+		}
+		return l.loneSession, left
 	}
 
+	if !l.wasWide {
+		left = l.loneSession
+	}
+	l.wasWide = true
 	l.inWide = true
 	l.wideRuns.Add(1)
 	l.expiry.Reset(loneIdleTime)
-	return l.wide, true
+	return l.wide, left
 }
 
 // wantsThreads reports whether the wide session suits a run. l.mu must be held.
@@ -130,43 +161,56 @@ func (l *loneRunner) observe(wide bool, pace float64) {
 	}
 }
 
-// openWide opens the wide session in the background. The session must repeat the given run, whose outputs have the hash
-// want. l.mu must be held.
-func (l *loneRunner) openWide(inputs []oip.Tensor, outputs []string, want uint64) {
-	inputs = cloneTensors(inputs)
-	outputs = slices.Clone(outputs)
-	ctx, cancel := context.WithCancel(context.Background())
-	l.cancel = cancel
-	l.opener.Go(func() {
-		wide, err := l.openVerified(ctx, inputs, outputs, want)
-		if err != nil {
-			l.log.Info("lone requests stay on one thread", "reason", err)
-			return
-		}
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		l.wide = wide
-		l.expiry = time.AfterFunc(loneIdleTime, l.closeWide)
-	})
-}
-
-func (l *loneRunner) openVerified(
-	ctx context.Context, inputs []oip.Tensor, outputs []string, want uint64,
-) (runner, error) {
+func (l *loneRunner) openWide() {
 	wide, err := l.open()
 	if err != nil {
+		l.log.Info("lone requests stay on one thread", "reason", err)
+		return
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.wide = wide
+	l.expiry = time.AfterFunc(loneIdleTime, l.closeWide)
+}
+
+// runBoth runs a request in one session after the other. If the answers differ, it closes the wide session for good.
+func (l *loneRunner) runBoth(
+	ctx context.Context, wide loneSession, inputs []oip.Tensor, outputs []string,
+) (*ort.Result, error) {
+	r, err := l.loneSession.Run(ctx, inputs, outputs)
+	if err != nil {
 		return nil, err
 	}
-	r, err := wide.Run(ctx, inputs, outputs)
-	if err == nil && hashOutputs(r) != want {
-		err = errors.New("more threads change the model's outputs")
+	want := hashOutputs(r)
+	r.Release()
+	l.Shrink(ctx, inputs)
+
+	r, err = wide.Run(ctx, inputs, outputs)
+	if err == nil && hashOutputs(r) == want {
+		l.verified.Store(true)
+		return r, nil
 	}
 	r.Release()
-	if err != nil {
-		wide.Close()
+	if err != nil && ctx.Err() != nil {
+		wide.Shrink(context.WithoutCancel(ctx), inputs)
 		return nil, err
 	}
-	return wide, nil
+
+	l.log.Info("lone requests stay on one thread", "reason", cmp.Or(err, errThreadsDiffer))
+	l.mu.Lock()
+	l.dropWide()
+	l.mu.Unlock()
+	return l.loneSession.Run(ctx, inputs, outputs)
+}
+
+var errThreadsDiffer = errors.New("more threads change the model's outputs")
+
+// dropWide closes the open wide session. l.mu must be held.
+func (l *loneRunner) dropWide() {
+	l.expiry.Stop()
+	l.wide.Close()
+	l.wide = nil
+	l.wasWide = false
 }
 
 // closeWide closes the wide session, or tries again later if it is in use.
@@ -176,21 +220,13 @@ func (l *loneRunner) closeWide() {
 	if l.inWide {
 		l.expiry.Reset(loneIdleTime)
 	} else if l.wide != nil {
-		l.expiry.Stop()
-		l.wide.Close()
-		l.wide = nil
-		l.cancel()
-		l.cancel = nil
+		l.dropWide()
+		l.opened = false
 	}
 }
 
 // stop closes the wide session, and leaves the other one open. No run may be in progress.
 func (l *loneRunner) stop() {
-	l.mu.Lock()
-	if l.cancel != nil {
-		l.cancel()
-	}
-	l.mu.Unlock()
 	l.opener.Wait()
 	l.closeWide()
 }

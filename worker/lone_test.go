@@ -21,14 +21,21 @@ type steady struct {
 	took     time.Duration
 	answer   byte
 	sessions atomic.Int32
+	grown    atomic.Bool // it holds the memory of a run
 }
 
 func (s *steady) Run(context.Context, []oip.Tensor, []string) (*ort.Result, error) {
+	s.grown.Store(true)
 	time.Sleep(s.took)
 	return ort.NewResult([]oip.Tensor{{Data: []byte{s.answer}}}, nil), nil
 }
 
-func (s *steady) Close() { s.sessions.Add(-1) }
+func (s *steady) Shrink(context.Context, []oip.Tensor) { s.grown.Store(false) }
+
+func (s *steady) Close() {
+	s.sessions.Add(-1)
+	s.grown.Store(false)
+}
 
 func TestLoneRequestsGetThreads(t *testing.T) {
 	const requests, ms = 20, time.Millisecond
@@ -42,12 +49,13 @@ func TestLoneRequestsGetThreads(t *testing.T) {
 		"under load":    {narrow: 80 * ms, wide: 40 * ms, clients: 2},
 		"small model":   {narrow: 2 * ms, wide: ms, clients: 1},
 		"rare requests": {narrow: 80 * ms, wide: 40 * ms, pause: time.Hour, clients: 1},
-		"busy host":     {narrow: 80 * ms, wide: 90 * ms, clients: 1, want: loneMisses},
-		"other answers": {narrow: 80 * ms, wide: 40 * ms, wideAnswer: 1, clients: 1},
+		"busy host":     {narrow: 80 * ms, wide: 90 * ms, clients: 1, want: 1 + loneMisses},
+		"other answers": {narrow: 80 * ms, wide: 40 * ms, wideAnswer: 1, clients: 1, want: 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			wide := &steady{took: tc.wide, answer: tc.wideAnswer}
-			l := &loneRunner{runner: &steady{took: tc.narrow}, log: testLog(t), open: func() (runner, error) {
+			narrow := &steady{took: tc.narrow}
+			l := &loneRunner{loneSession: narrow, log: testLog(t), open: func() (loneSession, error) {
 				wide.sessions.Add(1)
 				return wide, nil
 			}}
@@ -56,7 +64,12 @@ func TestLoneRequestsGetThreads(t *testing.T) {
 			for range tc.clients {
 				clients.Go(func() {
 					for range requests {
-						_, _ = l.Run(t.Context(), nil, nil)
+						if r, _ := l.Run(t.Context(), nil, nil); r.Outputs[0].Data[0] != narrow.answer {
+							t.Errorf("%s: threads have changed the answer", name)
+						}
+						if narrow.grown.Load() && wide.grown.Load() {
+							t.Errorf("%s: both sessions hold the memory of a run", name)
+						}
 						time.Sleep(tc.pause)
 					}
 				})
