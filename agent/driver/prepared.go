@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/rxvision/rxvision/agent/dircache"
@@ -67,6 +68,7 @@ type preparedRecord struct {
 	Failure string    `json:",omitempty"`
 	Failed  time.Time `json:",omitzero"`
 	Memory  int64     `json:",omitempty"` // the limit at that time, in bytes
+	Config  string    `json:",omitempty"` // the job's overrides, which may have been the cause
 }
 
 // prepareModels prepares those of a task's models that the node has not prepared yet. It leaves out a model if that
@@ -200,7 +202,8 @@ func (p *preparation) ensure(ctx context.Context) error {
 		if r.Failure == "" && p.isIntact(r) {
 			return nil
 		}
-		if time.Since(r.Failed) < prepareRetry && p.c.Memory() <= r.Memory {
+		wouldFailAgain := p.c.Memory() <= r.Memory && p.config == r.Config
+		if wouldFailAgain && time.Since(r.Failed) < prepareRetry {
 			return errors.New(r.Failure)
 		}
 	}
@@ -232,9 +235,11 @@ func (p *preparation) createFiles(bytes int64) error {
 	return p.eachFile(os.O_CREATE, func(f *os.File) error { return f.Chmod(0o666) })
 }
 
+// eachFile opens each file in turn. A process that runs as root owns the directory, and could have left a link or a
+// pipe there.
 func (p *preparation) eachFile(flag int, use func(*os.File) error) error {
 	for _, name := range preparedFiles {
-		f, err := os.OpenFile(filepath.Join(p.entry.Dir(), name), flag, 0o600)
+		f, err := os.OpenFile(filepath.Join(p.entry.Dir(), name), flag|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0o600)
 		if err != nil {
 			return err
 		}
@@ -295,7 +300,7 @@ func (p *preparation) hasReached(bytes int64) bool {
 // rememberFailure keeps later replicas from waiting for the same failure.
 func (p *preparation) rememberFailure(ctx context.Context, failure string) error {
 	return p.entry.Fill(ctx, func() error {
-		return p.save(preparedRecord{Failure: failure, Failed: time.Now(), Memory: p.c.Memory()})
+		return p.save(preparedRecord{Failure: failure, Failed: time.Now(), Memory: p.c.Memory(), Config: p.config})
 	})
 }
 

@@ -121,6 +121,26 @@ func TestModelThatIsNotPrepared(t *testing.T) {
 	}
 }
 
+func TestCorrectedJobIsPreparedAgain(t *testing.T) {
+	t.Parallel()
+	n := newPreparingNode(t, "refuse", 1<<30)
+	n.start("a", `{"max_batch_size": 4}`, true)
+	n.start("a", `{"max_batch_size": 4}`, false)
+	n.start("a", "", true)
+}
+
+func TestPreparedLinkIsNotFollowed(t *testing.T) {
+	t.Parallel()
+	n := newPreparingNode(t, "", 1<<30)
+	p := preparation{entry: n.opts.Dirs.Use("a", "prepared")}
+	defer p.entry.Release()
+	rxtest.Must(t, p.entry.Reset(0o755))
+	rxtest.Must(t, os.Symlink(n.files["m/7/model.onnx"], filepath.Join(p.entry.Dir(), onnxfile.PreparedGraph)))
+	if err := p.commit(t.Context()); err == nil {
+		t.Error("the agent has changed the mode of a file outside the entry")
+	}
+}
+
 func TestFilesByVersion(t *testing.T) {
 	files := modelFiles{"a/config.pbtxt": "", "a/warmup/x": "", "a/1/model.onnx": "", "a/2/model.onnx": "", "ab/1/x": ""}
 	versions := files.byVersion()
