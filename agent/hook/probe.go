@@ -150,8 +150,9 @@ func (h *probeHook) BeforeKill(ctx context.Context) {
 
 func (h *probeHook) AfterExit() {
 	h.withdraw()
-	// Go turns a crash in C code into an exit code. A signal is a kill from outside.
-	if run := h.swapLoading(nil); run != nil && run.Exit().Code > 0 && run.Exit().Signal == 0 {
+	// Go turns a crash in C code into exit code 2. Code 1 is a refusal, such as of the job's settings, and a signal is a
+	// kill from outside.
+	if run := h.swapLoading(nil); run != nil && run.Exit().Code > 1 && run.Exit().Signal == 0 {
 		h.discardPrepared(run.State())
 	}
 }

@@ -27,6 +27,27 @@ func (p *platform) mappedWeights() (inodes []string) {
 	return inodes
 }
 
+const mistakenJob = `job "mistaken" {
+  update {
+    min_healthy_time  = "1ms"
+    healthy_deadline  = "3s"
+    progress_deadline = "4s"
+  }
+  group "g" {
+    network {
+      port "http" {}
+    }
+    restart { attempts = 0 }
+    task "t" {
+      driver = "onnx"
+      config {
+        model      = "dense"
+        parameters = { "rxvision.preprocess" = "{\"width\": 5}" }
+      }
+    }
+  }
+}`
+
 func TestReplicasShareWeights(t *testing.T) {
 	rxtest.Require(t, rxtest.Integration)
 	t.Parallel()
@@ -52,6 +73,11 @@ func TestReplicasShareWeights(t *testing.T) {
 	}
 	deploy(2)
 	awaitShared(2)
+
+	// A job with a mistake in its settings leaves the files to the others.
+	p.rxvision(1, "job", "run", write(t, "mistaken.hcl", mistakenJob))
+	deploy(3)
+	awaitShared(3)
 	p.rxvision(0, "model", "undeploy", "dense")
 	awaitShared(0)
 
