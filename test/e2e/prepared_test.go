@@ -76,8 +76,13 @@ func TestReplicasShareWeights(t *testing.T) {
 
 	// A job with a mistake in its settings leaves the files to the others.
 	p.rxvision(1, "job", "run", write(t, "mistaken.hcl", mistakenJob))
+	p.rxvision(0, "job", "stop", "mistaken")
+	before := p.mappedWeights()
 	deploy(3)
 	awaitShared(3)
+	if after := p.mappedWeights(); len(before) == 0 || !slices.Contains(after, before[0]) {
+		t.Errorf("the replicas mapped the inodes %q, and now %q", before, after)
+	}
 	p.rxvision(0, "model", "undeploy", "dense")
 	awaitShared(0)
 
@@ -93,6 +98,7 @@ func TestReplicasShareWeights(t *testing.T) {
 	rxtest.Must(t, os.Chtimes(graphs[0], info.ModTime(), info.ModTime()))
 	deploy(1)
 	awaitShared(0)
-	deploy(2)
+	p.rxvision(0, "model", "undeploy", "dense")
+	deploy(1)
 	awaitShared(1)
 }
