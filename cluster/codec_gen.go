@@ -1024,6 +1024,7 @@ var (
 		Files    []ModelFile
 		Models   []*ModelRef
 		Platform string
+		Program  *ModelProgram
 	}{})
 	_ = ModelOrigin(struct {
 		Namespace  string
@@ -1031,6 +1032,23 @@ var (
 		JobVersion uint64
 		AllocID    string
 		EvalID     string
+		Commit     string
+		Data       []DataSource
+	}{})
+	_ = ModelProgram(struct {
+		Engine       string
+		Image        string
+		Command      []string
+		Env          map[string]string
+		Packages     PythonRequest
+		Protocol     string
+		Name         string
+		Health       string
+		Paths        string
+		Slots        int
+		Trial        *TrialRequest
+		MemoryMiB    int
+		GPUMemoryMiB int
 	}{})
 	_ = ModelRef(struct {
 		Reference string
@@ -1052,6 +1070,7 @@ var (
 		Name     string
 		Health   string
 		Drain    time.Duration
+		Program  *ModelProgram
 	}{})
 	_ = ModelVersion(struct {
 		Model       string
@@ -1300,6 +1319,13 @@ var (
 		Total   int64
 		Failed  int64
 		PerHour int64
+	}{})
+	_ = PythonRequest(struct {
+		File    string
+		Version string
+		Extras  []string
+		With    []string
+		Setup   string
 	}{})
 	_ = Quota(struct {
 		Name        string
@@ -1708,6 +1734,11 @@ var (
 		ExcludeUIDs          []string
 		NoDNS                bool
 	}{})
+	_ = TrialRequest(struct {
+		Path        string
+		ContentType string
+		Body        []uint8
+	}{})
 	_ = UpdateStrategy(struct {
 		Stagger          time.Duration
 		MaxParallel      int
@@ -2065,6 +2096,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendModelManifest(b, v), true
 	case *ModelOrigin:
 		return appendModelOrigin(b, v), true
+	case *ModelProgram:
+		return appendModelProgram(b, v), true
 	case *ModelRef:
 		return appendModelRef(b, v), true
 	case *ModelRetention:
@@ -2135,6 +2168,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendPreemptionConfig(b, v), true
 	case *Progress:
 		return appendProgress(b, v), true
+	case *PythonRequest:
+		return appendPythonRequest(b, v), true
 	case *Quota:
 		return appendQuota(b, v), true
 	case *QuotaDevice:
@@ -2219,6 +2254,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendTensorSpec(b, v), true
 	case *TransparentProxy:
 		return appendTransparentProxy(b, v), true
+	case *TrialRequest:
+		return appendTrialRequest(b, v), true
 	case *UpdateStrategy:
 		return appendUpdateStrategy(b, v), true
 	case *Upstream:
@@ -2571,6 +2608,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeModelManifest(d, v)
 	case *ModelOrigin:
 		decodeModelOrigin(d, v)
+	case *ModelProgram:
+		decodeModelProgram(d, v)
 	case *ModelRef:
 		decodeModelRef(d, v)
 	case *ModelRetention:
@@ -2641,6 +2680,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodePreemptionConfig(d, v)
 	case *Progress:
 		decodeProgress(d, v)
+	case *PythonRequest:
+		decodePythonRequest(d, v)
 	case *Quota:
 		decodeQuota(d, v)
 	case *QuotaDevice:
@@ -2725,6 +2766,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeTensorSpec(d, v)
 	case *TransparentProxy:
 		decodeTransparentProxy(d, v)
+	case *TrialRequest:
+		decodeTrialRequest(d, v)
 	case *UpdateStrategy:
 		decodeUpdateStrategy(d, v)
 	case *Upstream:
@@ -2998,6 +3041,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyModelManifest)
 	case *ModelOrigin:
 		return codec.CopyPtr(v, copyModelOrigin)
+	case *ModelProgram:
+		return codec.CopyPtr(v, copyModelProgram)
 	case *ModelRef:
 		return codec.CopyPtr(v, copyModelRef)
 	case *ModelRetention:
@@ -3068,6 +3113,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyPreemptionConfig)
 	case *Progress:
 		return codec.CopyPtr(v, copyProgress)
+	case *PythonRequest:
+		return codec.CopyPtr(v, copyPythonRequest)
 	case *Quota:
 		return codec.CopyPtr(v, copyQuota)
 	case *QuotaDevice:
@@ -3152,6 +3199,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyTensorSpec)
 	case *TransparentProxy:
 		return codec.CopyPtr(v, copyTransparentProxy)
+	case *TrialRequest:
+		return codec.CopyPtr(v, copyTrialRequest)
 	case *UpdateStrategy:
 		return codec.CopyPtr(v, copyUpdateStrategy)
 	case *Upstream:
@@ -11066,6 +11115,9 @@ func appendModelManifest(b []byte, v *ModelManifest) []byte {
 	if v.Platform != "" {
 		n++
 	}
+	if v.Program != nil {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendList(append(b, "\xa5"+"Files"...), v.Files, func(b []byte, v ModelFile) []byte { return appendModelFile(b, &v) })
 	if len(v.Models) > 0 {
@@ -11074,6 +11126,9 @@ func appendModelManifest(b []byte, v *ModelManifest) []byte {
 	if v.Platform != "" {
 		b = codec.AppendStr(append(b, "\xa8"+"Platform"...), v.Platform)
 	}
+	if v.Program != nil {
+		b = appendModelProgram(append(b, "\xa7"+"Program"...), v.Program)
+	}
 	return b
 }
 
@@ -11081,6 +11136,7 @@ var keysOfModelManifest = []string{
 	"Files",
 	"Models",
 	"Platform",
+	"Program",
 }
 
 func decodeModelManifest(d *codec.Decoder, v *ModelManifest) {
@@ -11093,6 +11149,8 @@ func decodeModelManifest(d *codec.Decoder, v *ModelManifest) {
 			v.Models = codec.DecodeBlock(d, decodeModelRef)
 		case 2: // Platform
 			v.Platform = d.Str()
+		case 3: // Program
+			v.Program = codec.DecodePtr(d, decodeModelProgram)
 		default:
 			d.Skip()
 		}
@@ -11102,14 +11160,28 @@ func decodeModelManifest(d *codec.Decoder, v *ModelManifest) {
 func copyModelManifest(v *ModelManifest) {
 	v.Files = codec.CopyList(v.Files, nil)
 	v.Models = codec.CopyList(v.Models, func(v **ModelRef) { *v = codec.CopyPtr(*v, nil) })
+	v.Program = codec.CopyPtr(v.Program, copyModelProgram)
 }
 
 func appendModelOrigin(b []byte, v *ModelOrigin) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 5)
+	n := 5
+	if v.Commit != "" {
+		n++
+	}
+	if len(v.Data) > 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa7"+"AllocID"...), v.AllocID)
+	if v.Commit != "" {
+		b = codec.AppendStr(append(b, "\xa6"+"Commit"...), v.Commit)
+	}
+	if len(v.Data) > 0 {
+		b = codec.AppendList(append(b, "\xa4"+"Data"...), v.Data, func(b []byte, v DataSource) []byte { return appendDataSource(b, &v) })
+	}
 	b = codec.AppendStr(append(b, "\xa6"+"EvalID"...), v.EvalID)
 	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
 	b = codec.AppendUint(append(b, "\xaa"+"JobVersion"...), v.JobVersion)
@@ -11119,6 +11191,8 @@ func appendModelOrigin(b []byte, v *ModelOrigin) []byte {
 
 var keysOfModelOrigin = []string{
 	"AllocID",
+	"Commit",
+	"Data",
 	"EvalID",
 	"JobID",
 	"JobVersion",
@@ -11131,13 +11205,17 @@ func decodeModelOrigin(d *codec.Decoder, v *ModelOrigin) {
 		switch d.Field(keysOfModelOrigin, &next) {
 		case 0: // AllocID
 			v.AllocID = d.Str()
-		case 1: // EvalID
+		case 1: // Commit
+			v.Commit = d.Str()
+		case 2: // Data
+			v.Data = codec.DecodeList(d, decodeDataSource)
+		case 3: // EvalID
 			v.EvalID = d.Str()
-		case 2: // JobID
+		case 4: // JobID
 			v.JobID = d.Str()
-		case 3: // JobVersion
+		case 5: // JobVersion
 			v.JobVersion = d.Uint()
-		case 4: // Namespace
+		case 6: // Namespace
 			v.Namespace = d.Str()
 		default:
 			d.Skip()
@@ -11146,6 +11224,130 @@ func decodeModelOrigin(d *codec.Decoder, v *ModelOrigin) {
 }
 
 func copyModelOrigin(v *ModelOrigin) {
+	v.Data = codec.CopyList(v.Data, nil)
+}
+
+func appendModelProgram(b []byte, v *ModelProgram) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 5
+	if len(v.Env) > 0 {
+		n++
+	}
+	if v.GPUMemoryMiB != 0 {
+		n++
+	}
+	if v.Health != "" {
+		n++
+	}
+	if v.Image != "" {
+		n++
+	}
+	if v.Name != "" {
+		n++
+	}
+	if v.Paths != "" {
+		n++
+	}
+	if v.Slots != 0 {
+		n++
+	}
+	if v.Trial != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	b = codec.AppendList(append(b, "\xa7"+"Command"...), v.Command, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa6"+"Engine"...), v.Engine)
+	if len(v.Env) > 0 {
+		b = codec.AppendMap(append(b, "\xa3"+"Env"...), v.Env, codec.AppendStr)
+	}
+	if v.GPUMemoryMiB != 0 {
+		b = codec.AppendInt(append(b, "\xac"+"GPUMemoryMiB"...), int64(v.GPUMemoryMiB))
+	}
+	if v.Health != "" {
+		b = codec.AppendStr(append(b, "\xa6"+"Health"...), v.Health)
+	}
+	if v.Image != "" {
+		b = codec.AppendStr(append(b, "\xa5"+"Image"...), v.Image)
+	}
+	b = codec.AppendInt(append(b, "\xa9"+"MemoryMiB"...), int64(v.MemoryMiB))
+	if v.Name != "" {
+		b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	}
+	b = appendPythonRequest(append(b, "\xa8"+"Packages"...), &v.Packages)
+	if v.Paths != "" {
+		b = codec.AppendStr(append(b, "\xa5"+"Paths"...), v.Paths)
+	}
+	b = codec.AppendStr(append(b, "\xa8"+"Protocol"...), v.Protocol)
+	if v.Slots != 0 {
+		b = codec.AppendInt(append(b, "\xa5"+"Slots"...), int64(v.Slots))
+	}
+	if v.Trial != nil {
+		b = appendTrialRequest(append(b, "\xa5"+"Trial"...), v.Trial)
+	}
+	return b
+}
+
+var keysOfModelProgram = []string{
+	"Command",
+	"Engine",
+	"Env",
+	"GPUMemoryMiB",
+	"Health",
+	"Image",
+	"MemoryMiB",
+	"Name",
+	"Packages",
+	"Paths",
+	"Protocol",
+	"Slots",
+	"Trial",
+}
+
+func decodeModelProgram(d *codec.Decoder, v *ModelProgram) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfModelProgram, &next) {
+		case 0: // Command
+			v.Command = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // Engine
+			v.Engine = d.Str()
+		case 2: // Env
+			v.Env = codec.DecodeShared(d, func(d *codec.Decoder) map[string]string {
+				return codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+			})
+		case 3: // GPUMemoryMiB
+			v.GPUMemoryMiB = int(d.Int())
+		case 4: // Health
+			v.Health = d.Str()
+		case 5: // Image
+			v.Image = d.Str()
+		case 6: // MemoryMiB
+			v.MemoryMiB = int(d.Int())
+		case 7: // Name
+			v.Name = d.Str()
+		case 8: // Packages
+			decodePythonRequest(d, &v.Packages)
+		case 9: // Paths
+			v.Paths = d.Str()
+		case 10: // Protocol
+			v.Protocol = d.Str()
+		case 11: // Slots
+			v.Slots = int(d.Int())
+		case 12: // Trial
+			v.Trial = codec.DecodePtr(d, decodeTrialRequest)
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyModelProgram(v *ModelProgram) {
+	v.Command = codec.CopyList(v.Command, nil)
+	v.Env = codec.CopyMap(v.Env, nil)
+	copyPythonRequest(&v.Packages)
+	v.Trial = codec.CopyPtr(v.Trial, copyTrialRequest)
 }
 
 func appendModelRef(b []byte, v *ModelRef) []byte {
@@ -11242,11 +11444,18 @@ func appendModelServer(b []byte, v *ModelServer) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 6)
+	n := 6
+	if v.Program != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendInt(append(b, "\xa5"+"Drain"...), int64(v.Drain))
 	b = codec.AppendStr(append(b, "\xa6"+"Health"...), v.Health)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
 	b = codec.AppendStr(append(b, "\xa4"+"Port"...), v.Port)
+	if v.Program != nil {
+		b = appendModelProgram(append(b, "\xa7"+"Program"...), v.Program)
+	}
 	b = codec.AppendStr(append(b, "\xa8"+"Protocol"...), v.Protocol)
 	b = codec.AppendInt(append(b, "\xa5"+"Slots"...), int64(v.Slots))
 	return b
@@ -11257,6 +11466,7 @@ var keysOfModelServer = []string{
 	"Health",
 	"Name",
 	"Port",
+	"Program",
 	"Protocol",
 	"Slots",
 }
@@ -11273,9 +11483,11 @@ func decodeModelServer(d *codec.Decoder, v *ModelServer) {
 			v.Name = d.Str()
 		case 3: // Port
 			v.Port = d.Str()
-		case 4: // Protocol
+		case 4: // Program
+			v.Program = codec.DecodePtr(d, decodeModelProgram)
+		case 5: // Protocol
 			v.Protocol = d.Str()
-		case 5: // Slots
+		case 6: // Slots
 			v.Slots = int(d.Int())
 		default:
 			d.Skip()
@@ -11284,6 +11496,7 @@ func decodeModelServer(d *codec.Decoder, v *ModelServer) {
 }
 
 func copyModelServer(v *ModelServer) {
+	v.Program = codec.CopyPtr(v.Program, copyModelProgram)
 }
 
 func appendModelVersion(b []byte, v *ModelVersion) []byte {
@@ -11388,7 +11601,7 @@ func copyModelVersion(v *ModelVersion) {
 	v.Inputs = codec.CopyList(v.Inputs, copyTensorSpec)
 	v.MLflow = codec.CopyList(v.MLflow, func(v **MLflowImport) { *v = codec.CopyPtr(*v, nil) })
 	v.Manifest = codec.CopyPtr(v.Manifest, copyModelManifest)
-	v.Origin = codec.CopyPtr(v.Origin, nil)
+	v.Origin = codec.CopyPtr(v.Origin, copyModelOrigin)
 	v.Outputs = codec.CopyList(v.Outputs, copyTensorSpec)
 	v.Properties = codec.CopyMap(v.Properties, nil)
 }
@@ -13481,6 +13694,52 @@ func storeProgress(b []byte, v *Progress) []byte {
 		n++
 	}
 	return codec.EndMap(b, at, n)
+}
+
+func appendPythonRequest(b []byte, v *PythonRequest) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 5)
+	b = codec.AppendList(append(b, "\xa6"+"Extras"...), v.Extras, codec.AppendStr)
+	b = codec.AppendStr(append(b, "\xa4"+"File"...), v.File)
+	b = codec.AppendStr(append(b, "\xa5"+"Setup"...), v.Setup)
+	b = codec.AppendStr(append(b, "\xa7"+"Version"...), v.Version)
+	b = codec.AppendList(append(b, "\xa4"+"With"...), v.With, codec.AppendStr)
+	return b
+}
+
+var keysOfPythonRequest = []string{
+	"Extras",
+	"File",
+	"Setup",
+	"Version",
+	"With",
+}
+
+func decodePythonRequest(d *codec.Decoder, v *PythonRequest) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfPythonRequest, &next) {
+		case 0: // Extras
+			v.Extras = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // File
+			v.File = d.Str()
+		case 2: // Setup
+			v.Setup = d.Str()
+		case 3: // Version
+			v.Version = d.Str()
+		case 4: // With
+			v.With = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyPythonRequest(v *PythonRequest) {
+	v.Extras = codec.CopyList(v.Extras, nil)
+	v.With = codec.CopyList(v.With, nil)
 }
 
 func appendQuota(b []byte, v *Quota) []byte {
@@ -15646,7 +15905,7 @@ func copyTask(v *Task) {
 	v.Resources = codec.CopyPtr(v.Resources, copyResources)
 	v.RestartPolicy = codec.CopyPtr(v.RestartPolicy, nil)
 	v.Secrets = codec.CopyList(v.Secrets, func(v **Secret) { *v = codec.CopyPtr(*v, copySecret) })
-	v.Server = codec.CopyPtr(v.Server, nil)
+	v.Server = codec.CopyPtr(v.Server, copyModelServer)
 	v.Services = codec.CopyList(v.Services, func(v **Service) { *v = codec.CopyPtr(*v, copyService) })
 	v.Templates = codec.CopyList(v.Templates, func(v **Template) { *v = codec.CopyPtr(*v, copyTemplate) })
 	v.Vault = codec.CopyPtr(v.Vault, copyVault)
@@ -16584,6 +16843,43 @@ func copyTransparentProxy(v *TransparentProxy) {
 	v.ExcludeOutboundCIDRs = codec.CopyList(v.ExcludeOutboundCIDRs, nil)
 	v.ExcludeOutboundPorts = codec.CopyList(v.ExcludeOutboundPorts, nil)
 	v.ExcludeUIDs = codec.CopyList(v.ExcludeUIDs, nil)
+}
+
+func appendTrialRequest(b []byte, v *TrialRequest) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 3)
+	b = codec.AppendBin(append(b, "\xa4"+"Body"...), v.Body)
+	b = codec.AppendStr(append(b, "\xab"+"ContentType"...), v.ContentType)
+	b = codec.AppendStr(append(b, "\xa4"+"Path"...), v.Path)
+	return b
+}
+
+var keysOfTrialRequest = []string{
+	"Body",
+	"ContentType",
+	"Path",
+}
+
+func decodeTrialRequest(d *codec.Decoder, v *TrialRequest) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfTrialRequest, &next) {
+		case 0: // Body
+			v.Body = d.Bin()
+		case 1: // ContentType
+			v.ContentType = d.Str()
+		case 2: // Path
+			v.Path = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyTrialRequest(v *TrialRequest) {
+	v.Body = codec.CopyList(v.Body, nil)
 }
 
 func appendUpdateStrategy(b []byte, v *UpdateStrategy) []byte {

@@ -39,6 +39,7 @@ var features = []struct {
 	}},
 	{34, "rx_links or a nested folder in rx_data", (*TaskGroup).PlacesFolders},
 	{35, "rx_python_* or this kind of file in rx_python", (*TaskGroup).TunesPython},
+	{36, "rx_model_program or rx_python_lock", (*TaskGroup).usesPrograms},
 }
 
 // ListsInputsKey is in the meta block of a task whose workers must know the flag --batch-list.

@@ -40,14 +40,17 @@ const (
 	MetaMinRuntime          = "rx_min_runtime"
 	MetaModel               = "rx_model"
 	MetaModelDrain          = "rx_model_drain"
+	MetaModelEngine         = "rx_model_engine"
 	MetaModelHealth         = "rx_model_health"
 	MetaModelName           = "rx_model_name"
 	MetaModelPaths          = "rx_model_paths"
 	MetaModelPort           = "rx_model_port"
+	MetaModelProgram        = "rx_model_program"
 	MetaModelProtocol       = "rx_model_protocol"
 	MetaModelQueueTimeout   = "rx_model_queue_timeout"
 	MetaModelSlots          = "rx_model_slots"
 	MetaModelSource         = "rx_model_source"
+	MetaModelStartTimeout   = "rx_model_start_timeout"
 	MetaModelTimeout        = "rx_model_timeout"
 	MetaMovable             = "rx_movable"
 	MetaNetwork             = "rx_network"
@@ -57,6 +60,7 @@ const (
 	MetaPreemptible         = "rx_preemptible"
 	MetaPython              = "rx_python"
 	MetaPythonExtras        = "rx_python_extras"
+	MetaPythonLock          = "rx_python_lock"
 	MetaPythonSetup         = "rx_python_setup"
 	MetaPythonVersion       = "rx_python_version"
 	MetaPythonWith          = "rx_python_with"
@@ -151,6 +155,8 @@ var MetaKeys = []MetaKey{
 			"keys, it requires the `exec` or `raw_exec` driver."),
 	metaKey(MetaPythonExtras, LevelGroup, textOf("names, separated by spaces"), "none",
 		"The project's optional dependencies to install."),
+	metaKey(MetaPythonLock, LevelGroup, trueOrFalse, "`false`",
+		"Also writes the installed packages to `.rxvision`, pinned by hash. A model's version gets them from there."),
 	metaKey(MetaPythonSetup, LevelGroup, textOf("shell command"), "none",
 		"Runs at the end of the installation. Its result is cached."),
 	metaKey(MetaPythonVersion, LevelGroup, textOf("version or range, such as `3.10`"), "the project's",
@@ -184,6 +190,8 @@ var MetaKeys = []MetaKey{
 			"listen on `RX_MODEL_HOST` and `RX_MODEL_PORT`, where a proxy connects it to the gateways."),
 	metaKey(MetaModelDrain, LevelTask, duration(time.Hour), "`5m`",
 		"How long a stop waits for open requests before the task gets its signal."),
+	metaKey(MetaModelEngine, LevelTask, textOf("`llama.cpp`, `vllm`, `transformers` or `mlflow`"), "none",
+		"Names the server, so that gateways can allow for its habits."),
 	metaKey(MetaModelHealth, LevelTask, textOf("path"), "`/health`, or `/v2/models/NAME/ready` for `oip`",
 		"Route of the server that returns status 200 while it is ready."),
 	metaKey(MetaModelName, LevelTask, textOf("text"), "the name in the registry",
@@ -192,6 +200,8 @@ var MetaKeys = []MetaKey{
 		"What callers may reach in a plain HTTP service, such as `POST /predict, GET /items/*`."),
 	metaKey(MetaModelPort, LevelTask, textOf("port label"), "`http`",
 		"Port on which gateways reach the proxy. The default port is added to the group if necessary."),
+	metaKey(MetaModelProgram, LevelTask, trueOrFalse, "`false`",
+		"Runs the server that the model's version brings, with its command, packages, image and protocol."),
 	metaKey(MetaModelProtocol, LevelTask, textOf("`openai`, `oip` or `http`"), "required",
 		"What the server speaks: the OpenAI API, the Open Inference Protocol over HTTP, or plain HTTP."),
 	metaKey(MetaModelQueueTimeout, LevelTask, duration(time.Hour), "half of the gateway's `--timeout`",
@@ -201,6 +211,8 @@ var MetaKeys = []MetaKey{
 	metaKey(MetaModelSource, LevelTask, textOf("text"), "none",
 		"Names the weights of a server that brings its own. The job then registers the model, with a new version "+
 			"for each new text."),
+	metaKey(MetaModelStartTimeout, LevelTask, duration(time.Hour), "`10m`",
+		"How long a request may wait for the first replica to start."),
 	metaKey(MetaModelTimeout, LevelTask, duration(time.Hour), "the gateway's `--timeout`",
 		"How long the server may send nothing for a request that it works on. Not for `oip`."),
 	metaKey(MetaWorker, LevelTask, textOf("`NAME:VERSION`"), "none",

@@ -102,6 +102,8 @@ type ModelManifest struct {
 	Models []*ModelRef `json:",omitempty"`
 	// Platform is PlatformFiles for a folder of weights, whose paths are not in Triton's layout. Otherwise it is empty.
 	Platform string `json:",omitempty"`
+	// Program is the server for such a folder. It is nil if a job must bring one.
+	Program *ModelProgram `json:",omitempty"`
 }
 
 // ModelFile is a file in a model directory, stored as a separate artifact. Path is slash-separated and relative to
@@ -199,6 +201,10 @@ type ModelOrigin struct {
 	JobVersion uint64
 	AllocID    string // "": only the job is known
 	EvalID     string // the evaluation that placed the allocation
+
+	// The following fields are copied from a run.
+	Commit string       `json:",omitempty"` // of its code, in Git
+	Data   []DataSource `json:",omitempty"`
 }
 
 // DigestRef returns a reference that identifies v by its digest, for use before v has a version number. Job files have

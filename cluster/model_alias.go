@@ -107,6 +107,9 @@ func (v *ModelVersion) BreakingChanges(old *ModelVersion) (changes []string) {
 	}
 	// A dynamic size of an output is only unknown, and usually follows the input.
 	compare("output", old.Outputs, v.Outputs, func(was, now int64) bool { return was < 0 || now < 0 || now == was })
+	if was, now := old.Program(), v.Program(); was != nil && now != nil && was.Protocol != now.Protocol {
+		changes = append(changes, fmt.Sprintf("its protocol changes from %s to %s", was.Protocol, now.Protocol))
+	}
 	if old.Properties[PreprocessProperty] != "" && v.Properties[PreprocessProperty] == "" {
 		changes = append(changes, "it takes no images")
 	}

@@ -21,4 +21,6 @@ type ModelServer struct {
 	Name     string        // the server's own name for the model
 	Health   string        // path that returns status 200 while the server is ready
 	Drain    time.Duration // how long a stop waits for open requests before the task gets its signal
+	// Program is that of the pinned version, if the task runs it; see Task.Pin.
+	Program *ModelProgram `json:",omitempty"`
 }

@@ -46,6 +46,11 @@ func (v *ModelVersion) TrialWarning() string {
 			"add a sample in test_data_set_0, or model_warmup in config.pbtxt (%s)", name, reason)
 	case outcome != "":
 		return name + " was not tried, because " + reason
+	case v.Program() != nil && v.Program().Trial != nil:
+		return "" // each replica must answer it
+	case v.Program() != nil:
+		return name + " takes traffic as soon as its server is healthy, because it has no request to try: push it with " +
+			"--trial"
 	case v.Platform == PlatformFiles:
 		return name + " was not tried, because a job's own server runs it"
 	}

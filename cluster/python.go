@@ -81,6 +81,9 @@ func (g *TaskGroup) PythonRequest() PythonRequest {
 	if g == nil || g.Workspace == nil {
 		return PythonRequest{}
 	}
+	if t := g.ProgramTask(); t != nil && t.Server.Program != nil {
+		return t.Server.Program.Packages
+	}
 	r := PythonRequest{
 		File: g.Workspace.Python, Version: g.Meta[MetaPythonVersion], Extras: strings.Fields(g.Meta[MetaPythonExtras]),
 		Setup: g.Meta[MetaPythonSetup],

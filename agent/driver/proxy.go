@@ -28,7 +28,7 @@ func (c *Config) proxyAddresses() (address string, p modelproxy.Config, err erro
 	t := c.Task
 	p = modelproxy.Config{Model: t.Model.Name, Version: t.Model.Version, Server: *t.Server}
 	if t.Server.Protocol == cluster.ProtocolHTTP {
-		if p.Paths, err = route.ParseServicePaths(t.Meta[cluster.MetaModelPaths]); err != nil {
+		if p.Paths, err = route.ParseServicePaths(t.ServicePaths()); err != nil {
 			return "", p, fmt.Errorf("%s: %w", cluster.MetaModelPaths, err)
 		}
 	}

@@ -6,7 +6,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// A JobRequest asks the servers' planner for a job. Exactly one of its kinds, from Run to Convert, must be set.
+// A JobRequest asks the servers' planner for a job. Exactly one of its kinds, from Run to Package, must be set.
 //
 // A data location is folder/NAME@ID for an uploaded folder, s3://BUCKET/PREFIX, s3::https://HOST/BUCKET/PREFIX or
 // job/RUN/PATH. In a check, it may be empty for a folder that has yet to be uploaded.
@@ -20,6 +20,7 @@ type JobRequest struct {
 	Evaluate *EvaluateRequest `json:",omitempty"`
 	Optimize *OptimizeRequest `json:",omitempty"`
 	Convert  *ConvertRequest  `json:",omitempty"`
+	Package  *PackageRequest  `json:",omitempty"`
 }
 
 // Resources holds what each task of a job needs. A zero value selects the default. So does nil, except that a
@@ -122,6 +123,11 @@ type DeployRequest struct {
 	// Version is a number, VersionCurrent or VersionNext. By default, a running job gets the newest version unless the
 	// request names other settings.
 	Version string `json:",omitempty"`
+	// Program is that of VersionNext, if it will have one.
+	Program *cluster.ModelProgram `json:",omitempty"`
+	// Secrets holds the paths of variables whose items become environment variables of a version's program. Nil keeps
+	// the earlier ones, and a single empty path removes them.
+	Secrets []string `json:",omitempty"`
 }
 
 // Values of DeployRequest.Version.
@@ -162,6 +168,26 @@ type ConvertRequest struct {
 	Parameters  map[string]string `json:",omitempty"` // for its config.pbtxt
 
 	JobID, AllocID string `json:",omitempty"` // the version's origin; default: the conversion itself
+}
+
+// A PackageRequest asks for a version that brings its own server. A job pins and installs the server's packages, and the
+// servers register them with the model's files. The request must be sent to the model's namespace.
+type PackageRequest struct {
+	Model   string
+	Program cluster.ModelProgram
+	// Added holds small files that list the packages, by path. Without them, the job runs in Location.
+	Added map[string]string `json:",omitempty"`
+
+	// Files lists the model's files, which must have been uploaded as for the push of a folder. Otherwise, they are in
+	// Location: an uploaded folder, or job/RUN/PATH. Paths then selects among them; the default is all.
+	Files    []cluster.ModelFile `json:",omitempty"`
+	Location string              `json:",omitempty"`
+	Paths    []string            `json:",omitempty"`
+
+	Source      string `json:",omitempty"` // where the files came from, such as hf://ORG/MODEL@COMMIT
+	Description string `json:",omitempty"` // of the model
+
+	JobID, AllocID string `json:",omitempty"` // the version's origin; default: the run of Location, or else this job
 }
 
 // A JobPlan is the planner's response.

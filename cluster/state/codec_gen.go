@@ -342,6 +342,7 @@ var (
 		Force    bool
 		Rollback bool
 		Expect   *uint64
+		MayRunIn []string
 	}{})
 	_ = SetAliasRequirement(struct {
 		Stamp
@@ -3788,6 +3789,9 @@ func appendSetAlias(b []byte, v *SetAlias) []byte {
 	if v.Force {
 		n++
 	}
+	if len(v.MayRunIn) > 0 {
+		n++
+	}
 	if v.Rollback {
 		n++
 	}
@@ -3801,6 +3805,9 @@ func appendSetAlias(b []byte, v *SetAlias) []byte {
 	}
 	if v.Force {
 		b = codec.AppendBool(append(b, "\xa5"+"Force"...), v.Force)
+	}
+	if len(v.MayRunIn) > 0 {
+		b = codec.AppendList(append(b, "\xa8"+"MayRunIn"...), v.MayRunIn, codec.AppendStr)
 	}
 	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
 	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
@@ -3818,6 +3825,7 @@ var keysOfSetAlias = []string{
 	"By",
 	"Expect",
 	"Force",
+	"MayRunIn",
 	"Model",
 	"RequestID",
 	"Rollback",
@@ -3838,17 +3846,19 @@ func decodeSetAlias(d *codec.Decoder, v *SetAlias) {
 			v.Expect = codec.DecodePtr(d, func(d *codec.Decoder, v *uint64) { *v = d.Uint() })
 		case 3: // Force
 			v.Force = d.Bool()
-		case 4: // Model
+		case 4: // MayRunIn
+			v.MayRunIn = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 5: // Model
 			v.Model = d.Str()
-		case 5: // RequestID
+		case 6: // RequestID
 			v.RequestID = d.Text()
-		case 6: // Rollback
+		case 7: // Rollback
 			v.Rollback = d.Bool()
-		case 7: // Rules
+		case 8: // Rules
 			v.Rules = d.Uint()
-		case 8: // Time
+		case 9: // Time
 			v.Time = d.Int()
-		case 9: // Version
+		case 10: // Version
 			v.Version = d.Uint()
 		default:
 			d.Skip()
@@ -3858,6 +3868,7 @@ func decodeSetAlias(d *codec.Decoder, v *SetAlias) {
 
 func copySetAlias(v *SetAlias) {
 	v.Expect = codec.CopyPtr(v.Expect, nil)
+	v.MayRunIn = codec.CopyList(v.MayRunIn, nil)
 }
 
 func appendSetAliasRequirement(b []byte, v *SetAliasRequirement) []byte {

@@ -104,6 +104,7 @@ func (t *tx) createModelVersion(c *CreateModelVersion) (Result, *cluster.Error) 
 		if err := t.resolveOrigin(v.Origin); err != nil {
 			return Result{}, err
 		}
+		t.describeRun(v.Origin)
 	}
 	n := *m
 	n.LatestVersion = m.LastNumber() + 1
@@ -236,6 +237,19 @@ func (s *Snapshot) resolveOrigin(o *cluster.ModelOrigin) *cluster.Error {
 	return nil
 }
 
+// describeRun adds the commit and the data of a job to an origin that has been resolved. The job can be purged later.
+func (t *tx) describeRun(o *cluster.ModelOrigin) {
+	o.Commit, o.Data = "", nil
+	j := t.Job(nil, cluster.JobKey{Namespace: o.Namespace, ID: o.JobID})
+	if t.stamp.Rules < fifthRules || j == nil || j.Version != o.JobVersion || j.Output != nil {
+		return
+	}
+	if len(j.TaskGroups) > 0 && j.TaskGroups[0].Workspace != nil { // the items of a sweep share their data
+		o.Commit = j.Meta[cluster.CommitKey]
+		o.Data = slices.Clone(j.TaskGroups[0].Workspace.Data)
+	}
+}
+
 // CheckOrigin returns an error if o is not a valid origin. Call it before accepting the model's upload. The error
 // reveals nothing about other namespaces than that of o.
 func (s *Snapshot) CheckOrigin(o cluster.ModelOrigin) error {
@@ -356,8 +370,8 @@ func (s *Snapshot) PinModels(j *cluster.Job) *cluster.Error {
 				continue
 			}
 			v, err := s.ResolveModel(task.Model)
-			if err == nil && v.Platform == cluster.PlatformFiles && !task.MountsModel() {
-				err = errNotONNX(v)
+			if err == nil {
+				err = task.CheckLoadable(v)
 			}
 			if err != nil {
 				problems = append(problems, fmt.Sprintf("%s: %v", modelField(g, task), err))
@@ -366,7 +380,7 @@ func (s *Snapshot) PinModels(j *cluster.Job) *cluster.Error {
 			if byDigest(task.Model) {
 				task.Model.Reference = fmt.Sprintf("%s:%d", v.Model, v.Version)
 			}
-			task.Model.Pin(v)
+			task.Pin(v)
 		}
 	}
 	if problems != nil {
@@ -381,11 +395,6 @@ func modelField(g *cluster.TaskGroup, t *cluster.Task) string {
 		return fmt.Sprintf("group.%s.task.%s.meta.rx_model", g.Name, t.Name)
 	}
 	return fmt.Sprintf("group.%s.task.%s.config.model", g.Name, t.Name)
-}
-
-func errNotONNX(v *cluster.ModelVersion) error {
-	return fmt.Errorf("version %d of model %q is a folder of weights, which the onnx driver cannot load: push an ONNX "+
-		"export, or run a server such as llama.cpp or vLLM in a task of another driver", v.Version, v.Model)
 }
 
 func byDigest(r *cluster.ModelRef) bool { return strings.Contains(r.Reference, "@sha256:") }

@@ -35,9 +35,16 @@ type SetAlias struct {
 	Force    bool    `json:",omitempty"` // accept a version that breaks clients
 	Rollback bool    `json:",omitempty"` // ignore Version, and undo the promotion of the current version
 	Expect   *uint64 `json:",omitempty"` // the version that the alias must point at now; 0: it must not exist
+	// MayRunIn lists the namespaces in which the sender may submit jobs, or holds cluster.AllNamespaces. A version with a
+	// program needs the owner's, and reaches only the jobs of those.
+	MayRunIn []string `json:",omitempty"`
 }
 
 func (*SetAlias) kind() Kind { return KindSetAlias }
+
+func (c *SetAlias) mayRunIn(namespace string) bool {
+	return slices.Contains(c.MayRunIn, namespace) || slices.Contains(c.MayRunIn, cluster.AllNamespaces)
+}
 
 // AliasMoves returns the history of a model's aliases, newest first.
 func (s *Snapshot) AliasMoves(ws WatchSet, model string) []*cluster.AliasMove {
@@ -96,7 +103,7 @@ func (t *tx) setAlias(c *SetAlias) (Result, *cluster.Error) {
 	if t.stamp.Rules < thirdRules {
 		return Result{}, t.repinAll(followers)
 	}
-	t.startMove(m, move, followers)
+	t.startMove(m, move, followers, func(j *cluster.Job) bool { return c.mayRunIn(j.Namespace) })
 	if latest := t.LatestAliasMove(nil, c.Model, c.Alias); latest != nil {
 		return Result{Version: latest.Index}, nil
 	}
@@ -146,6 +153,10 @@ func (t *tx) requestedMove(m *cluster.Model, c *SetAlias) (*cluster.AliasMove, *
 	served := t.ModelVersion(nil, m.Name, move.Fallback)
 	if t.stamp.Rules < thirdRules {
 		return move, nil
+	}
+	if v.Program() != nil && !c.mayRunIn(m.Owner()) {
+		return nil, cluster.Errorf(cluster.CodeForbidden, "Permission denied: version %d of model %q is code, so moving "+
+			"an alias to it needs submit-job in namespace %q", v.Version, m.Name, m.Owner())
 	}
 	if rejected := t.checkLoadable(m, c.Alias, v); rejected != nil {
 		return nil, rejected
@@ -231,22 +242,30 @@ func (s *Snapshot) checkTrials(j *cluster.Job) *cluster.Error {
 	return nil
 }
 
-// checkLoadable rejects a folder of weights as the version of an alias that an onnx task follows.
+// checkLoadable rejects a version that a task which follows the alias cannot serve. Another namespace's task that runs
+// the versions' programs cannot prevent a move; see whyKept.
 func (s *Snapshot) checkLoadable(m *cluster.Model, alias string, v *cluster.ModelVersion) *cluster.Error {
-	if v.Platform != cluster.PlatformFiles {
-		return nil
-	}
-	loads := func(t *cluster.Task) bool {
-		return t.Model != nil && !t.MountsModel() && t.Model.Name == m.Name && t.Model.Alias == alias
-	}
 	for _, j := range s.aliasFollowers(m, alias) {
-		for _, g := range j.TaskGroups {
-			if slices.ContainsFunc(g.Tasks, loads) {
-				return cluster.Errorf(cluster.CodeInvalid, "%s follows alias %q: %v", describeJob(j, m), alias, errNotONNX(v))
+		for _, task := range followingTasks(j, m.Name, alias) {
+			decides := j.Namespace == m.Owner() || !task.RunsProgram()
+			if err := task.CheckLoadable(v); err != nil && decides {
+				return cluster.Errorf(cluster.CodeInvalid, "%s follows alias %q: %v", describeJob(j, m), alias, err)
 			}
 		}
 	}
 	return nil
+}
+
+// followingTasks returns the tasks of j that refer to a model by an alias.
+func followingTasks(j *cluster.Job, model, alias string) (tasks []*cluster.Task) {
+	for _, g := range j.TaskGroups {
+		for _, task := range g.Tasks {
+			if task.Model != nil && task.Model.Name == model && task.Model.Alias == alias {
+				tasks = append(tasks, task)
+			}
+		}
+	}
+	return tasks
 }
 
 // putAlias stores a model with one alias changed. Version 0 removes the alias.
@@ -315,10 +334,8 @@ func followedVersion(j *cluster.Job, model, alias string) *cluster.ModelRef {
 
 // pinAlias pins those references of j that follow an alias of v's model to v.
 func pinAlias(j *cluster.Job, alias string, v *cluster.ModelVersion) {
-	for _, r := range j.Models() {
-		if r.Name == v.Model && r.Alias == alias {
-			r.Pin(v)
-		}
+	for _, task := range followingTasks(j, v.Model, alias) {
+		task.Pin(v)
 	}
 }
 
@@ -354,8 +371,31 @@ func (s *Snapshot) mountsNewStep(j *cluster.Job, alias string, to *cluster.Model
 	return false
 }
 
-// startMove updates the followers of an alias that has just been stored, and adds the move to the history.
-func (t *tx) startMove(m *cluster.Model, move *cluster.AliasMove, followers []*cluster.Job) {
+// whyKept returns why a job keeps its version although its alias moves, or "".
+func (t *tx) whyKept(j *cluster.Job, alias string, to *cluster.ModelVersion, mayRun bool) string {
+	if t.stamp.Rules >= fourthRules && t.mountsNewStep(j, alias, to) {
+		return "its task would get the files of further steps: run the job again, with a token that may read them"
+	}
+	for _, task := range followingTasks(j, to.Model, alias) {
+		if !task.RunsProgram() {
+			continue
+		}
+		if err := task.CheckLoadable(to); err != nil {
+			return err.Error()
+		}
+		if !mayRun {
+			return "the version is code, and the alias was moved without the right to run code in the job's namespace: " +
+				"to accept it, deploy or run the job again"
+		}
+	}
+	return ""
+}
+
+// startMove updates the followers of an alias that has just been stored, and adds the move to the history. The function
+// mayRun reports whether the move may change the code that a job runs.
+func (t *tx) startMove(
+	m *cluster.Model, move *cluster.AliasMove, followers []*cluster.Job, mayRun func(*cluster.Job) bool,
+) {
 	followers = slices.DeleteFunc(followers, func(j *cluster.Job) bool {
 		return followedVersion(j, m.Name, move.Alias).Version == move.To
 	})
@@ -371,8 +411,8 @@ func (t *tx) startMove(m *cluster.Model, move *cluster.AliasMove, followers []*c
 	for _, old := range followers {
 		j := old
 		to := t.ModelVersion(nil, m.Name, move.To)
-		exposes := t.stamp.Rules >= fourthRules && t.mountsNewStep(old, move.Alias, to)
-		if !exposes {
+		kept := t.whyKept(old, move.Alias, to, mayRun(old))
+		if kept == "" {
 			j = cluster.Clone(old)
 			pinAlias(j, move.Alias, to)
 			j = t.updateJob(j, old)
@@ -385,10 +425,10 @@ func (t *tx) startMove(m *cluster.Model, move *cluster.AliasMove, followers []*c
 		if unfinished := previous.Running(j.Key()); unfinished != nil {
 			r.From = unfinished.From
 		}
-		if exposes {
+		if kept != "" {
 			r.Status = cluster.MoveFailed
 			r.From = followedVersion(old, m.Name, move.Alias).Version
-			r.Description = "its task would get the files of further steps: run the job again, with a token that may read them"
+			r.Description = kept
 		} else if deploysAlias(j, m.Name, move.Alias) {
 			r.Status = cluster.MoveRunning
 		}
@@ -564,9 +604,14 @@ func (t *tx) undoMove(move *cluster.AliasMove, failed *cluster.AliasRollout) str
 	followers := slices.DeleteFunc(t.aliasFollowers(m, move.Alias), func(j *cluster.Job) bool {
 		return j.Key() == failed.JobKey()
 	})
+	ranFallback := func(j *cluster.Job) bool {
+		return j.Namespace == m.Owner() || slices.ContainsFunc(undone.Rollouts, func(r *cluster.AliasRollout) bool {
+			return r.JobKey() == j.Key() && r.From == move.Fallback
+		})
+	}
 	t.startMove(m, &cluster.AliasMove{
 		Model: m.Name, Alias: move.Alias, Kind: cluster.MoveAutoRollback,
 		From: move.To, To: move.Fallback, Fallback: move.Fallback,
-	}, followers)
+	}, followers, ranFallback)
 	return fmt.Sprintf(" - alias %q of model %q is back at version %d", move.Alias, m.Name, move.Fallback)
 }

@@ -75,6 +75,8 @@ func needsFifthRules(c Command) bool {
 	case *SetAliasRequirement:
 		r := c.Requirement
 		return r != nil && (r.Tolerance != nil || r.KeepClasses || specNeedsFifthRules(&r.Spec))
+	case *CreateModelVersion:
+		return c.Version.Program() != nil
 	case *FinishJobOutput:
 		return true
 	}
@@ -91,7 +93,7 @@ func jobNeedsFifthRules(j *cluster.Job) bool {
 		return false
 	}
 	isNew := func(g *cluster.TaskGroup) bool {
-		return g.TunesRestore() || g.SelectsData() || g.PlacesFolders() || g.TunesPython()
+		return g.TunesRestore() || g.SelectsData() || g.PlacesFolders() || g.TunesPython() || g.ProgramTask() != nil
 	}
 	return j.Request != "" || j.Output != nil || slices.ContainsFunc(j.TaskGroups, isNew)
 }
