@@ -1,12 +1,14 @@
 package driver
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
 	"strconv"
+	"time"
 
 	"github.com/rxvision/rxvision/agent/modelproxy"
 	"github.com/rxvision/rxvision/cluster"
@@ -27,6 +29,13 @@ const (
 func (c *Config) proxyAddresses() (address string, p modelproxy.Config, err error) {
 	t := c.Task
 	p = modelproxy.Config{Model: t.Model.Name, Version: t.Model.Version, Server: *t.Server}
+	if program := t.Server.Program; program != nil {
+		p.Server.Program = nil // its command and environment may hold secrets
+		p.HealthIsOptional = program.Health == ""
+		p.Trial = program.Trial
+		limit, _ := time.ParseDuration(t.Meta[cluster.MetaModelStartTimeout]) // checked at submission
+		p.TrialTimeout = cmp.Or(limit, route.DefaultStartTimeout)
+	}
 	if t.Server.Protocol == cluster.ProtocolHTTP {
 		if p.Paths, err = route.ParseServicePaths(t.ServicePaths()); err != nil {
 			return "", p, fmt.Errorf("%s: %w", cluster.MetaModelPaths, err)
@@ -37,17 +46,17 @@ func (c *Config) proxyAddresses() (address string, p modelproxy.Config, err erro
 	}
 	host, _, _ := net.SplitHostPort(address) // both have just been joined
 	_, port, _ := net.SplitHostPort(p.Listen)
+	p.Backend = net.JoinHostPort("127.0.0.1", port) // some servers refuse other loopback addresses
 
 	if c.Network.Namespace == "" {
 		if c.Certify != nil {
 			return "", p, errors.New(`in network mode "host", every task on the node could reach the model server: ` +
 				`set mode = "bridge" in the group's network block`)
 		}
-		p.Backend = net.JoinHostPort("127.0.0.2", port)
-		if host == "127.0.0.2" {
-			p.Backend = net.JoinHostPort("127.0.0.3", port)
+		if p.Listen == p.Backend {
+			p.Listen = net.JoinHostPort("127.0.0.2", port)
 		}
-		return address, p, nil
+		return p.Listen, p, nil
 	}
 
 	own := c.Network.Address
@@ -58,7 +67,6 @@ func (c *Config) proxyAddresses() (address string, p modelproxy.Config, err erro
 		return "", p, errors.New("the group's network has no address, so gateways could not reach the model server")
 	}
 	p.Listen = net.JoinHostPort(own, port)
-	p.Backend = net.JoinHostPort("127.0.0.1", port)
 	return address, p, nil
 }
 
@@ -80,6 +88,10 @@ func (d *Drivers) StartProxy(ctx context.Context, c *Config, save func(State) er
 		StatusFile: c.StatusFile + ".proxy", NetNamespace: c.Network.Namespace, CPUs: c.CPUs,
 		Stderr: proc.LogFiles{Dir: c.Dir.Logs(), Name: c.Task.Name + ".proxy", MaxFiles: 2, MaxBytes: proxyLogBytes},
 		Cgroup: d.cgroup(c.Alloc.ID+"-proxy", c.Task.Name),
+	}
+	if p.Trial != nil {
+		trial, _ := json.Marshal(p.Trial) // cannot fail
+		spec.Env = append(spec.Env, modelproxy.TrialVariable+"="+string(trial))
 	}
 	if spec.Cgroup != "" && d.host.Limits {
 		spec.Limits = proc.Limits{MemoryBytes: proxyMemory, PIDs: maxProcesses}
@@ -107,7 +119,13 @@ func (d *Drivers) StartProxy(ctx context.Context, c *Config, save func(State) er
 		"RX_MODEL_HOST": host, "RX_MODEL_PORT": port,
 		"RX_MODEL_NAME": p.Server.Name, "RX_MODEL_SLOTS": strconv.Itoa(p.Server.Slots),
 	})
-	c.notice("The model server must listen on %s only. It is ready once GET %s succeeds", p.Backend, p.Server.Health)
+	condition := "GET " + p.Server.Health + " succeeds"
+	if p.Trial != nil {
+		condition = "a trial request to " + p.Trial.Path + " succeeds"
+	} else if p.HealthIsOptional {
+		condition += " or is not found"
+	}
+	c.notice("The model server must listen on %s only. It is ready once %s", p.Backend, condition)
 	c.proxyAddress = address
 	return handle(startProcess(proc.Start, spec, c.state(c.Task.Driver), save, nil))
 }

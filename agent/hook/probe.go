@@ -89,6 +89,11 @@ func (h *probeHook) WhileRunning(ctx context.Context, run driver.Handle) {
 		if ctx.Err() != nil {
 			return
 		}
+		if why := hints.Get(route.HeaderTrialFailed); why != "" { // a restart would only delay the end of a deployment
+			h.task.Fail(cluster.CauseExit, driver.MessageEvent(driver.EventDriver,
+				fmt.Sprintf("The model's server failed its trial request, %.*s", probeBody, why)))
+			return
+		}
 		if reason := frozen.observe(result); reason != "" {
 			h.task.RestartUnhealthy(reason)
 		}
@@ -243,7 +248,7 @@ func (s *Services) keepProbeConnection(allocID string, run driver.State, keep bo
 	}
 }
 
-// probe returns a worker's readiness, and the headers of its answer if it is ready.
+// probe returns a worker's readiness, and the headers of its answer if it is ready or never will be.
 func (s *Services) probe(ctx context.Context, allocID string, run driver.State) (probeResult, http.Header) {
 	client, url := s.WorkerClient(allocID, run)
 	if kept, ok := s.probeConnections.Load(allocID + run.Address); ok {
@@ -267,6 +272,8 @@ func (s *Services) probe(ctx context.Context, allocID string, run driver.State) 
 		return probeReady, resp.Header
 	case resp.Header.Get(route.HeaderDeclined) == route.DeclinedStuck:
 		return probeStuck, nil
+	case resp.Header.Get(route.HeaderTrialFailed) != "":
+		return probeFailed, resp.Header
 	}
 	return probeFailed, nil
 }

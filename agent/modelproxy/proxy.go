@@ -51,6 +51,11 @@ type Config struct {
 	Version uint64
 	Server  cluster.ModelServer
 	Paths   route.ServicePaths // of a plain HTTP service
+
+	HealthIsOptional bool // a server without the health route is healthy
+	// Trial must succeed within TrialTimeout before the proxy is ready, unless it is nil. See TrialVariable.
+	Trial        *cluster.TrialRequest `json:"-"`
+	TrialTimeout time.Duration
 }
 
 type proxy struct {
@@ -61,10 +66,12 @@ type proxy struct {
 	memory    *semaphore.Weighted // bytes of buffered requests
 	stats     statistics
 	stuck     stuckDetector
+	trial     trialState
 
-	open     atomic.Int64 // requests that run or wait
-	draining atomic.Bool
-	binary   atomic.Pointer[bool] // whether the server takes binary tensors; nil until known
+	lacksHealth atomic.Bool  // the server has no health route
+	open        atomic.Int64 // requests that run or wait
+	draining    atomic.Bool
+	binary      atomic.Pointer[bool] // whether the server takes binary tensors; nil until known
 }
 
 // Run serves gateways on l until ctx is done. It then declines new requests, and returns once the open ones have
@@ -72,6 +79,7 @@ type proxy struct {
 func Run(ctx context.Context, c Config, l net.Listener, secure *tls.Config, log *slog.Logger) error {
 	p := &proxy{
 		Config: c, log: log, stuck: stuckDetector{after: stuckAfter},
+		trial:  trialState{begin: make(chan struct{}), ended: make(chan struct{})},
 		slots:  semaphore.NewWeighted(int64(cmp.Or(c.Server.Slots, maxRequests))),
 		memory: semaphore.NewWeighted(maxBody),
 		transport: &http.Transport{
@@ -82,6 +90,9 @@ func Run(ctx context.Context, c Config, l net.Listener, secure *tls.Config, log 
 		},
 	}
 	defer p.transport.CloseIdleConnections()
+	if c.Trial != nil {
+		go p.runTrial(ctx)
+	}
 
 	handler := p.routes()
 	if secure != nil {
@@ -245,19 +256,39 @@ func (p *proxy) ready(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), healthTimeout)
 	defer cancel()
-	err := p.query(ctx, p.Server.Health, nil)
-	if p.stuck.checked(err == nil, errors.Is(err, context.DeadlineExceeded), p.stats.running.Load() > 0) {
-		p.decline(w, r, route.DeclinedStuck)
-	} else if err != nil {
-		p.fail(w, oip.Errorf(http.StatusServiceUnavailable, "GET %s: %v", p.Server.Health, err))
+	if p.trial.begun.Load() && !p.awaitTrial(ctx, w) { // a server that loads its model may ignore health checks
+		return
 	}
+
+	err := p.query(ctx, p.Server.Health, nil)
+	status := oip.StatusOf(err)
+	if p.HealthIsOptional && (status == http.StatusNotFound || status == http.StatusMethodNotAllowed) {
+		p.lacksHealth.Store(true)
+		err = nil
+	}
+	switch {
+	case p.stuck.checked(err == nil, errors.Is(err, context.DeadlineExceeded), p.stats.running.Load() > 0):
+		p.decline(w, r, route.DeclinedStuck)
+	case err != nil:
+		p.fail(w, oip.Errorf(http.StatusServiceUnavailable, "GET %s: %v", p.Server.Health, err))
+	case p.Trial != nil:
+		if !p.trial.begun.Swap(true) {
+			close(p.trial.begin)
+		}
+		p.awaitTrial(ctx, w)
+	}
+}
+
+// request returns a request to the server. No path can redirect it to another host.
+func (p *proxy) request(ctx context.Context, method, path string, body io.Reader) (*http.Request, error) {
+	return http.NewRequestWithContext(ctx, method, "http://"+p.Backend+"/"+strings.TrimPrefix(path, "/"), body)
 }
 
 // query sends a GET request to the server, and decodes the JSON response unless into is nil.
 func (p *proxy) query(ctx context.Context, path string, into any) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+p.Backend+path, nil)
+	req, err := p.request(ctx, http.MethodGet, path, nil)
 	if err != nil {
 		return err
 	}
@@ -296,7 +327,7 @@ func serverError(status int, body []byte) error {
 
 // post returns a request to the server on behalf of r. It carries the IDs for tracing, but no credentials.
 func (p *proxy) post(r *http.Request, path string, body io.Reader, length int64) (*http.Request, error) {
-	req, err := http.NewRequestWithContext(r.Context(), http.MethodPost, "http://"+p.Backend+path, body)
+	req, err := p.request(r.Context(), http.MethodPost, path, body)
 	if err != nil {
 		return nil, err
 	}

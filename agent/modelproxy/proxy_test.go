@@ -37,7 +37,7 @@ type fixture struct {
 }
 
 // start runs a proxy with one slot in front of a handler.
-func start(t *testing.T, protocol string, handler http.HandlerFunc) *fixture {
+func start(t *testing.T, protocol string, handler http.HandlerFunc, changes ...func(*Config)) *fixture {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	rxtest.Must(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -45,6 +45,9 @@ func start(t *testing.T, protocol string, handler http.HandlerFunc) *fixture {
 	c := Config{
 		Backend: f.server.Listener.Addr().String(), Model: "outer", Version: 3, Paths: []string{"GET /items/*"},
 		Server: cluster.ModelServer{Protocol: protocol, Slots: 1, Name: "inner", Health: "/health"},
+	}
+	for _, change := range changes {
+		change(&c)
 	}
 	go func() {
 		defer close(f.done)

@@ -105,7 +105,7 @@ func (p *proxy) test(of *route.Route) func(context.Context) bool {
 	}
 	return func(ctx context.Context) bool {
 		body := `{"model":` + strconv.Quote(p.Server.Name) + `,` + testRequests[of.Name] + `}`
-		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+p.Backend+of.Pattern, strings.NewReader(body))
+		req, err := p.request(ctx, http.MethodPost, of.Pattern, strings.NewReader(body))
 		if err != nil {
 			return true
 		}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 	"net"
+	"os"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
@@ -27,6 +28,11 @@ func newModelProxy() *cobra.Command {
 			var c modelproxy.Config
 			if err := json.Unmarshal([]byte(args[0]), &c); err != nil {
 				return err
+			}
+			if trial := os.Getenv(modelproxy.TrialVariable); trial != "" {
+				if err := json.Unmarshal([]byte(trial), &c.Trial); err != nil {
+					return err
+				}
 			}
 			log, err := cli.NewLogger(cmd.ErrOrStderr(), "info")
 			if err != nil {

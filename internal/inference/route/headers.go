@@ -1,5 +1,10 @@
 package route
 
+import "time"
+
+// DefaultStartTimeout is the default of rx_model_start_timeout, which both gateways and proxies apply.
+const DefaultStartTimeout = 10 * time.Minute
+
 // Headers between gateways and a node's proxy.
 const (
 	// HeaderPatience is how long the gateway waits for a sign of progress, in the format of Grpc-Timeout. Unlike that
@@ -23,3 +28,7 @@ const (
 	HeaderBadPrepared  = "Rx-Bad-Prepared"  // prepared files did not load
 	HeaderDecodersBusy = "Rx-Decoders-Busy" // its image decoders limit its throughput
 )
+
+// HeaderTrialFailed is in a proxy's answer to a readiness probe if the server has failed its trial request. It holds the
+// reason.
+const HeaderTrialFailed = "Rx-Trial-Failed"
