@@ -1,4 +1,5 @@
-# Serves a GGUF file with llama.cpp's server, behind the gateway's OpenAI API:
+# Serves a GGUF file with your own build of llama.cpp's server, behind the gateway's OpenAI API. Without such a build,
+# `rxvision model deploy chat model.gguf` needs no job file.
 #
 #   rxvision model push chat model.gguf
 #   rxvision job run -var llama_server="$(command -v llama-server)" -var file=model.gguf jobs/examples/llama.nomad.hcl
@@ -22,6 +23,7 @@ job "llama" {
       meta {
         rx_model          = var.model
         rx_model_protocol = "openai"
+        rx_model_engine   = "llama.cpp"
         rx_model_slots    = "4"
       }
 
@@ -31,6 +33,7 @@ job "llama" {
           "--model", "${RXVISION_MODEL_DIR}/${var.file}", "--alias", "${RX_MODEL_NAME}",
           "--host", "${RX_MODEL_HOST}", "--port", "${RX_MODEL_PORT}",
           "--parallel", "${RX_MODEL_SLOTS}", "--ctx-size", "8192", # the slots divide the context
+          "--cache-ram", "128", # MiB of finished prompts; the default is 8192
           "--threads-http", "8", # more than the slots, so that health checks get through
           "--threads", "1", # raise it together with cpu
           "--no-ui",
@@ -39,7 +42,7 @@ job "llama" {
 
       resources {
         cpu    = 1000
-        memory = 1024
+        memory = 1024 # the weights, the context, --cache-ram and about 300 MiB
       }
     }
   }

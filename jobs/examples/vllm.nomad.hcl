@@ -2,8 +2,8 @@
 #
 # NOT TESTED: this job needs an NVIDIA GPU, vLLM's image and internet access. Only its syntax is checked.
 #
-# Each replica downloads the weights. To download them once per node instead, run `rxvision model push hf://Qwen/Qwen3-8B`,
-# remove rx_model_source, and pass "${RXVISION_MODEL_DIR}" as --model.
+# Each replica downloads the weights. To download them once per node instead, and without a job file, run
+# `rxvision model deploy qwen hf://Qwen/Qwen3-8B --gpus 1`.
 job "vllm" {
   group "serve" {
     ephemeral_disk {
@@ -22,6 +22,7 @@ job "vllm" {
         rx_model          = "Qwen/Qwen3-8B"
         rx_model_source   = "hf://Qwen/Qwen3-8B"
         rx_model_protocol = "openai"
+        rx_model_engine   = "vllm"
         rx_model_slots    = "64"
       }
 
@@ -32,12 +33,13 @@ job "vllm" {
       }
 
       config {
-        image              = "vllm/vllm-openai:v0.10.1"
+        image              = "vllm/vllm-openai:v0.36.0"
         image_pull_timeout = "20m"
         args = [
-          "--model", "Qwen/Qwen3-8B", "--served-model-name", "${RX_MODEL_NAME}",
+          "Qwen/Qwen3-8B", "--served-model-name", "${RX_MODEL_NAME}",
           "--host", "${RX_MODEL_HOST}", "--port", "${RX_MODEL_PORT}",
           "--max-num-seqs", "${RX_MODEL_SLOTS}", "--max-model-len", "16384",
+          "--enable-auto-tool-choice", "--tool-call-parser", "hermes", # the parser depends on the model
         ]
       }
 
