@@ -56,6 +56,7 @@ type active struct {
 	keeper      *asset.Keeper // nil if the server keeps no backup
 	saves       *checkpoints.Service
 	evaluations *evaluations.Service
+	planner     *planner.Planner
 	outputs     *planner.Registrar
 	nodes       *fleet.Server
 	sched       *scheduler.Scheduler
@@ -164,7 +165,8 @@ func (a *active) serve(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	server := a.newAPI(a.apiConfig(stop))
-	a.evaluations.Start = server.JobPlanner().Evaluate
+	a.planner = server.JobPlanner()
+	a.evaluations.Start = a.planner.Evaluate
 	a.outputs = &planner.Registrar{
 		Store: a.store, Trees: a.saves, Registry: a.models, IsLeader: a.store.IsLeader, Rights: server.RightsOf,
 		Logger: a.log.With("part", "planner"), Panics: a.panics,

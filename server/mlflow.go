@@ -1,12 +1,14 @@
 package server
 
 import (
+	"context"
 	"fmt"
 	"net"
 	"net/http"
 	"net/url"
 	"strings"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/bootstrap"
 	"github.com/rxvision/rxvision/internal/transport/http1"
@@ -71,6 +73,9 @@ func (a *active) newBridge() *mlflow.Bridge {
 	conf := mlflow.Config{
 		Upstream: a.conf.MLflow.Upstream, Store: a.store, MaxFile: a.conf.MaxModelBytes,
 		Await: a.evaluations.Await, Logger: a.log.With("part", "mlflow"), Panics: a.panics,
+		Package: func(ctx context.Context, namespace, key string, r *apitype.PackageRequest) (string, error) {
+			return a.planner.PackageForLink(ctx, namespace, key, r) // it is created later
+		},
 	}
 	if a.models != nil {
 		conf.Registry = a.models

@@ -158,6 +158,7 @@ type Config struct {
 	Dir         Dir
 	Env         *Env
 	WorkDir     string            // the default working directory, as the task sees it; "" means the driver's
+	ModelDir    string            // on the host; see Drivers.MountModel
 	ExtraArgs   []string          // follow the arguments in the config block
 	Sandbox     Sandbox           // from Drivers.Admit
 	Owner       Owner             // user that the task runs as

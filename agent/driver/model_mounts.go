@@ -120,13 +120,20 @@ func (d *Drivers) MountModel(ctx context.Context, c *Config, progress func(text 
 		d.opts.ModelsChanged()
 	}
 
-	seen := filepath.Join(dir, filesDir)
+	c.ModelDir = filepath.Join(dir, filesDir)
 	if c.Task.Driver != DriverRawExec {
-		c.Mounts = append(c.Mounts, Mount{Source: seen, Target: MountModel, ReadOnly: true, SELinuxLabel: "z"})
-		seen = MountModel
+		c.Mounts = append(c.Mounts, Mount{Source: c.ModelDir, Target: MountModel, ReadOnly: true, SELinuxLabel: "z"})
 	}
-	c.Env.Add(map[string]string{"RXVISION_MODEL_DIR": seen})
+	c.Env.Add(map[string]string{"RXVISION_MODEL_DIR": c.ModelDirSeen()})
 	return nil
+}
+
+// ModelDirSeen returns ModelDir as the task sees it.
+func (c *Config) ModelDirSeen() string {
+	if c.Task.Driver == DriverRawExec {
+		return c.ModelDir
+	}
+	return MountModel
 }
 
 // watchFetch reports how much of a model the node has, now and then periodically until stop is called.

@@ -1,6 +1,7 @@
 package driver
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -60,7 +61,7 @@ func (d *Drivers) Admit(namespace string, g *cluster.TaskGroup, t *cluster.Task,
 
 // check returns an error if a task asks for something that its sandbox does not allow.
 func (s Sandbox) check(g *cluster.TaskGroup, t *cluster.Task) error {
-	worker := g.CheckpointTask()
+	worker := cmp.Or(g.ProgramTask(), g.CheckpointTask())
 	installs := g.PythonRequest().Installs() && worker != nil && worker.Name == t.Name
 	runsScript := slices.ContainsFunc(t.Templates, func(template *cluster.Template) bool {
 		return template.ChangeMode == cluster.ChangeRun

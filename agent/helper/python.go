@@ -2,8 +2,8 @@ package helper
 
 import "github.com/rxvision/rxvision/cluster"
 
-// The methods for installing the Python project in a checkpoint directory. They need Restore. An error with
-// cluster.CodeInvalid is permanent.
+// The methods for installing the Python project in a checkpoint directory. They need Restore or CopyModel. An error
+// with cluster.CodeInvalid is permanent.
 const (
 	// ReadProject returns a Project as JSON.
 	ReadProject Method[cluster.PythonRequest, Attached] = "read-project"
@@ -21,6 +21,17 @@ const (
 	// ReadTorch describes PyTorch in an environment.
 	ReadTorch Method[SitePackages, Torch] = "read-torch"
 )
+
+// CopyModel fills a working directory with the files of a model.
+const CopyModel Method[ModelCopy, None] = "copy-model"
+
+// A ModelCopy has the model's directory and the working directory attached, and the files' paths separated by zero bytes.
+type ModelCopy struct {
+	UID, GID int    // -1 means the helper's
+	Seen     string // where the task sees the model's directory
+	Command  string // is copied even if it is large
+	Attached
+}
 
 // Names of the files in cluster.NotesDir with the versions of a run's packages.
 const (
@@ -65,8 +76,9 @@ type Conda struct {
 	Channels  []string
 	Specs     []string // such as "numpy>=2" or "pytorch::pytorch"
 	Variables map[string]string
-	Header    string   // the first line of a CondaNote that belongs to these settings
-	Pins      []string // from such a note
+	Header    string            // the first line of a CondaNote that belongs to these settings
+	Pins      []string          // from such a note, or from a lock
+	Digests   map[string]string // from a lock: the SHA-256 of each of Pins
 }
 
 // A Report is the result of a step in package pyenv.
@@ -76,6 +88,7 @@ type Report struct {
 	Site         string            // the relative path of site-packages
 	Installed    map[string]string // versions, by package
 	Conda        []string          // packages, as NAME=VERSION=BUILD
+	CondaDigests map[string]string // the SHA-256 of each of those
 	Variables    map[string]string // that the activation of those sets
 
 	// The steps "resolve" and "build" describe the project.

@@ -24,6 +24,7 @@ var hooks = []entry{
 	{"env", newEnv},
 	{"progress", newProgress},
 	{"model", newModel},
+	{"program_files", newProgramFiles},
 	{"cores", newCores},
 	{"mesh", newMesh},
 	{"identity", newIdentity},
@@ -49,6 +50,7 @@ var hooks = []entry{
 	{"certificate", newCertificate},
 	{"probe", newProbe},
 	{"proxy", newProxy},
+	{"program", newProgram},
 	{"watchdog", newWatchdog},
 	{"notice", newNotice},
 }

@@ -162,6 +162,7 @@ func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
 	return &pyenv.Installer{
 		Sources: h.node.Python, Cache: h.node.Cache, Tenant: tenantOf(spec), Request: spec.Group.PythonRequest(),
 		Fresh:    spec.Group.Gang != nil && spec.Group.Count > 1,
+		Lock:     spec.Group.LocksPython(),
 		Isolated: isolated, UID: uid, GID: gid, WorkDir: c.WorkDir, Workers: installWorkers(c),
 		CUDA: h.node.Record().Attributes["nvidia.cuda_version"], OwnNetwork: ownNetwork(spec, c),
 		Reader: h.reader.get, StartHelper: h.startIndexHelper,

@@ -22,7 +22,7 @@ import (
 
 // workspaceOf returns the workspace of a task, or nil.
 func workspaceOf(spec Spec) *cluster.Workspace {
-	if spec.Task == nil || !hasCheckpointDir(spec) {
+	if spec.Task == nil || (!hasCheckpointDir(spec) && !spec.Task.RunsProgram()) {
 		return nil
 	}
 	return spec.Group.Workspace
@@ -31,7 +31,10 @@ func workspaceOf(spec Spec) *cluster.Workspace {
 // runsProject reports whether a task runs a user's own command in a workspace.
 func runsProject(spec Spec) bool {
 	w := workspaceOf(spec)
-	return w != nil && spec.Sandbox().Commands && w.Tenant&cluster.TrustedTenant == 0
+	if w == nil || spec.Task.RunsProgram() {
+		return false
+	}
+	return spec.Sandbox().Commands && w.Tenant&cluster.TrustedTenant == 0
 }
 
 // linksOf returns the targets of a workspace's links, by their paths in the working directory and in its parent.
@@ -118,7 +121,7 @@ func newWorkDir(b base) Hook { return &workDirHook{b} }
 
 func (h *workDirHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 	spec := h.task.Spec()
-	if workspaceOf(spec) == nil {
+	if workspaceOf(spec) == nil || spec.Task.RunsProgram() {
 		return nil
 	}
 	before := c.Dir.CheckpointsFor(c.Sandbox)

@@ -78,6 +78,9 @@ func (s Sources) condaArgs(wanted, specs []string) (args, skipped []string, _ er
 func (in *Installer) getBase(ctx context.Context) (result, error) {
 	if in.project.Conda != nil {
 		base, err := in.getCondaBase(ctx)
+		if err == nil {
+			err = checkCondaDigests(base.CondaDigests, in.project.Conda.Digests)
+		}
 		if err != nil {
 			return base, fmt.Errorf("cannot install the conda packages of %s: %w", in.Request.File, err)
 		}

@@ -121,7 +121,7 @@ def installed():
 
 def base(_):
     """Finish an environment that bootstrap.sh has created, and describe it."""
-    conda = sorted("=".join(path.stem.rsplit("-", 2)) for path in ENV.glob("conda-meta/*.json"))
+    conda = {"=".join(path.stem.rsplit("-", 2)): path for path in ENV.glob("conda-meta/*.json")}
     if not conda:
         add_pip()
     make_scripts_portable(ENV)
@@ -132,7 +132,8 @@ def base(_):
         "ABI": sysconfig.get_config_var("SOABI"),
         "Site": str(SITE.resolve().relative_to(ENV.resolve())),
         "Installed": installed(),
-        "Conda": conda,
+        "Conda": sorted(conda),
+        "CondaDigests": {name: json.loads(path.read_bytes()).get("sha256") for name, path in conda.items()},
         "Variables": activation_variables(),
     }
 
@@ -386,7 +387,7 @@ def unhashed_packages(job, arguments):
     """
     index = urllib.parse.urlsplit(os.environ.get("UV_DEFAULT_INDEX", ""))
     pins = job["Pins"] or []
-    if not index.netloc or job.get("Hashes") or any(" @ " in pin for pin in pins):
+    if not index.netloc or job["Lock"] or job.get("Hashes") or any(" @ " in pin for pin in pins):
         return {}, []
     options = ["--no-header", "--no-annotate", "--emit-index-annotation", "--emit-build-options"]
     try:

@@ -32,6 +32,7 @@ type job struct {
 	Format   cluster.PythonFormat
 	Root     string // where the step sees the project
 	Moves    bool   // the task sees it elsewhere
+	Lock     bool   // each package needs its digest
 	Plan     helper.Plan
 	Packages []helper.Package
 }
@@ -40,6 +41,7 @@ type job struct {
 func (in *Installer) newJob(pins []string) job {
 	j := job{PythonRequest: in.Request, Project: in.project, Format: in.format(), Moves: !in.Isolated}
 	j.Pins = pins
+	j.Lock = in.Lock
 	if j.Conda != nil { // the base stands for the rest
 		j.Conda = &helper.Conda{Variables: j.Conda.Variables}
 	}

@@ -38,6 +38,8 @@ type Installer struct {
 	Request cluster.PythonRequest
 	// Fresh forbids the reuse of another run's versions. Several nodes then agree, because each asks the index.
 	Fresh bool
+	// Lock adds the files that pin all packages by hash to Environment.Notes.
+	Lock bool
 
 	Isolated bool   // the steps and the task have mounts of their own
 	UID, GID int    // of the steps; -1 means the caller's
@@ -153,6 +155,9 @@ func (in *Installer) describe(resolved helper.Report, installed result) *Environ
 
 	if conda := in.project.Conda; conda != nil {
 		env.Notes[helper.CondaNote] = note(conda.Header, in.base.Conda)
+	}
+	if in.Lock {
+		maps.Copy(env.Notes, in.lockNotes(resolved))
 	}
 	return env
 }

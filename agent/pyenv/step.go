@@ -31,7 +31,7 @@ var (
 )
 
 // cacheFormat is a part of each entry's name. Raise it if a change to the steps makes their old results wrong.
-const cacheFormat = 1
+const cacheFormat = 2
 
 // Exit codes of the scripts.
 const (

@@ -49,6 +49,7 @@ func serve(openBucket BucketOpener) error {
 
 	a := &agent{Conn: helper.NewConn(socket)}
 	offerWorkDir(a, boot)
+	offerModelCopy(a)
 	offerData(a, openBucket)
 	helper.ParseAnnouncement.Handle(a.Conn, func(_ context.Context, in helper.Attached) (cluster.Checkpoint, error) {
 		return parseAnnouncement(in.Data)

@@ -20,11 +20,18 @@ const maxDocumentBytes = 4 << 20
 // A project is the code in a workDir.
 type project struct {
 	*workDir
+	files  codeList
 	copied *pyproject.Copy // for the current step
 }
 
-func offerProject(w *workDir) {
-	p := &project{workDir: w}
+// A codeList tracks which files of a workDir are code; see checkpoint.Writer.
+type codeList interface {
+	CodeFiles() []string
+	ChangeCode(names []string, change func(names []string) error) error
+}
+
+func offerProject(w *workDir, files codeList) {
+	p := &project{workDir: w, files: files}
 	offer(w, helper.ReadProject, func(r cluster.PythonRequest) (helper.Attached, error) {
 		return document(p.code().Read(r))
 	})
@@ -73,7 +80,7 @@ func document[T any](result T, err error) (helper.Attached, error) {
 }
 
 func (p *project) code() pyproject.Code {
-	return pyproject.Code{Dir: p.dir, Files: p.writer.CodeFiles()}
+	return pyproject.Code{Dir: p.dir, Files: p.files.CodeFiles()}
 }
 
 func (p *project) copy(in helper.ProjectDir) (_ helper.None, err error) {
@@ -100,7 +107,7 @@ func (p *project) addBuilt(in helper.ProjectDir) (helper.None, error) {
 	if err != nil {
 		return helper.None{}, err
 	}
-	err = p.writer.ChangeCode(removed, func(names []string) error { return pyproject.RemoveFiles(p.dir, names) })
+	err = p.files.ChangeCode(removed, func(names []string) error { return pyproject.RemoveFiles(p.dir, names) })
 	if err != nil {
 		return helper.None{}, err
 	}
@@ -109,7 +116,7 @@ func (p *project) addBuilt(in helper.ProjectDir) (helper.None, error) {
 	if err != nil {
 		return helper.None{}, err
 	}
-	return helper.None{}, p.writer.ChangeCode(files, func(files []string) error {
+	return helper.None{}, p.files.ChangeCode(files, func(files []string) error {
 		return pyproject.CopyFiles(built, p.dir, files, in.UID, in.GID)
 	})
 }

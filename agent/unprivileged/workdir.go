@@ -38,7 +38,7 @@ func offerWorkDir(a *agent, boot string) {
 		helper.Sync.Handle(a.Conn, w.sync)
 		helper.AwaitPause.Handle(a.Conn, w.awaitPause)
 		helper.Finish.Handle(a.Conn, w.finish)
-		offerProject(w)
+		offerProject(w, w.writer)
 		return helper.None{}, nil
 	})
 }

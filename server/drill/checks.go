@@ -249,10 +249,30 @@ func (d *drill) checkModels(ctx context.Context) (text string, err error) {
 		}
 		names = append(names, name)
 	}
+	loaded := "loaded and ran " + strings.Join(names, ", ")
 	if names == nil {
-		return "found " + errtext.Count(files, "file") + "; loaded no model", nil
+		loaded = "loaded no model"
 	}
-	return fmt.Sprintf("found %s; loaded and ran %s", errtext.Count(files, "file"), strings.Join(names, ", ")), nil
+	return fmt.Sprintf("found %s; %s%s", errtext.Count(files, "file"), loaded, outsideBackup(d.snap)), nil
+}
+
+// outsideBackup names the models that a restored site cannot start from the backup alone.
+func outsideBackup(snap *state.Snapshot) string {
+	needsMore := func(v *cluster.ModelVersion) bool {
+		p := v.Program()
+		return p != nil && (p.Image != "" || p.Packages.Installs())
+	}
+	var names []string
+	for _, m := range snap.Models(nil) {
+		if slices.ContainsFunc(snap.ModelVersions(nil, m.Name), needsMore) {
+			names = append(names, m.Name)
+		}
+	}
+	if names == nil {
+		return ""
+	}
+	return "; the packages or images of " + errtext.Names(names) + " are not in the backup: a restored site needs " +
+		"a package index, a conda channel or an image registry that has them"
 }
 
 // sampleModels returns up to n versions that a worker can load: the newest, and others at random.

@@ -49,7 +49,7 @@ func (c *checker) canaryAnalysis(job *cluster.Job, g *cluster.TaskGroup, path st
 		case name == "shadow" && slices.ContainsFunc(g.Tasks, speaks(cluster.ProtocolOpenAI)):
 			c.errorf(at(name),
 				"has no effect with the OpenAI API: answers differ even at temperature 0, so they are not compared")
-		case name == "shadow" && slices.ContainsFunc(g.Tasks, speaks(cluster.ProtocolHTTP)):
+		case name == "shadow" && (g.ProgramTask() != nil || slices.ContainsFunc(g.Tasks, speaks(cluster.ProtocolHTTP))):
 			c.errorf(at(name), "has no effect with a plain HTTP service: its requests may have side effects")
 		}
 	}

@@ -316,7 +316,11 @@ func (c *checker) task(
 	t.Actions = c.actions(in.Actions, path)
 	c.notNegative(t.KillTimeout, join(path, "kill_timeout"))
 	c.notNegative(t.ShutdownDelay, join(path, "shutdown_delay"))
-	c.driver(g, t, in.Config, path)
+	if metaBool(t.Meta, cluster.MetaModelProgram) {
+		c.programDriver(g, t, in.Config, path)
+	} else {
+		c.driver(g, t, in.Config, path)
+	}
 	c.modelServer(t, path)
 	artifacts := nonNil(in.Artifacts)
 	for i, a := range artifacts {

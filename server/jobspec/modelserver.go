@@ -50,6 +50,10 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 		c.errorf(join(path, cluster.MetaModel), "%v", err)
 		return
 	}
+	if metaBool(t.Meta, cluster.MetaModelProgram) {
+		t.Model, t.Server = model, c.programServer(t, path)
+		return
+	}
 	if t.Meta[cluster.MetaModelSource] != "" && (model.Alias != "" || model.Version != 0) {
 		c.errorf(join(path, cluster.MetaModel),
 			"%s: expected a name without a version or alias, because %s registers a version",

@@ -17,7 +17,7 @@ const PythonFiles = "pyproject.toml, setup.py, uv.lock, pylock.toml, poetry.lock
 
 var pythonKeys = []string{
 	cluster.MetaPython, cluster.MetaPythonExtras, cluster.MetaPythonSetup, cluster.MetaPythonVersion,
-	cluster.MetaPythonWith,
+	cluster.MetaPythonWith, cluster.MetaPythonLock,
 }
 
 var (

@@ -101,6 +101,10 @@ func (c *checker) checkLinks(list string, data []cluster.DataSource, at string) 
 
 // checkWorkspaceTask checks that the task with the checkpoint directory can use it as its working directory.
 func (c *checker) checkWorkspaceTask(g *cluster.TaskGroup, at string) {
+	if g.ProgramTask() != nil {
+		c.programWorkspace(g, at)
+		return
+	}
 	t := g.CheckpointTask()
 	if g.Workspace == nil || t == nil {
 		return

@@ -146,11 +146,8 @@ func (c Caller) checkNamespace(need right, namespace string) error {
 // for each model that is linked to it. If there is none, it takes that right for a model of the same name.
 func (c Caller) checkAliases(snap *state.Snapshot, namespace, name string) error {
 	var models []string
-	for _, l := range snap.ModelLinks() {
-		// MySQL ignores case and trailing spaces.
-		if l.Namespace == namespace && strings.EqualFold(strings.TrimSpace(l.Name), strings.TrimSpace(name)) {
-			models = append(models, l.Model)
-		}
+	for _, l := range linksTo(snap, namespace, name) {
+		models = append(models, l.Model)
 	}
 	if models == nil {
 		if err := c.checkNamespace(rightWrite, namespace); err != nil {
@@ -163,6 +160,13 @@ func (c Caller) checkAliases(snap *state.Snapshot, namespace, name string) error
 			name, acl.ModelAlias)
 	}
 	return nil
+}
+
+// linksTo returns the links to a registered model. MySQL ignores case and trailing spaces in its name.
+func linksTo(snap *state.Snapshot, namespace, name string) []*cluster.ModelLink {
+	return slices.DeleteFunc(snap.ModelLinks(), func(l *cluster.ModelLink) bool {
+		return l.Namespace != namespace || !strings.EqualFold(strings.TrimSpace(l.Name), strings.TrimSpace(name))
+	})
 }
 
 var artifactRoot = regexp.MustCompile(`^([\w-]+)(?:/([^/]*)|$)`)

@@ -23,7 +23,7 @@ const maxManifest = 1 << 20
 
 // pythonFiles lists what MLflow stores beside a model for Python's sake.
 var pythonFiles = []string{
-	modeldir.MLflowManifest, "conda.yaml", "python_env.yaml", "requirements.txt", "registered_model_meta",
+	"conda.yaml", "python_env.yaml", "requirements.txt", "registered_model_meta",
 	"input_example.json", "serving_input_example.json", "environment_variables.txt", "code", "metadata",
 }
 
@@ -75,47 +75,72 @@ func (s *aliasSync) push(ctx context.Context, origin *cluster.ModelOrigin) (*clu
 	if s.remote.Status != "READY" {
 		return nil, fmt.Errorf("MLflow's version %s has the status %.40s", s.remote.Version, s.remote.Status)
 	}
-	root, err := s.locate(ctx)
+	root, onnx, files, err := s.readManifest(ctx)
+	if errors.Is(err, modeldir.ErrOtherFlavor) {
+		return s.pushProgram(ctx, root, origin)
+	}
 	if err != nil {
 		return nil, err
 	}
-	files, err := s.list(ctx, root)
-	if err != nil {
-		return nil, err
+
+	var v *cluster.ModelVersion
+	write := func(ctx context.Context, w io.Writer) error { return s.writeArchive(ctx, w, root, onnx, files) }
+	readErr, writeErr := s.stream(ctx, write, func(archive io.Reader) (err error) {
+		noSteps := func(string) bool { return false } // a link grants no right to other models
+		v, err = s.cfg.Registry.PushDir(ctx, s.link.Model, s.link.Namespace, "", origin, archive, noSteps)
+		return err
+	})
+	return v, cmp.Or(writeErr, refusalOf(readErr))
+}
+
+// readManifest returns the directory of s.remote, its ONNX file and all files for a worker. With
+// modeldir.ErrOtherFlavor, it returns only the directory.
+func (s *aliasSync) readManifest(ctx context.Context) (root, onnx string, files []remoteFile, err error) {
+	if root, err = s.locate(ctx); err != nil {
+		return "", "", nil, err
 	}
-	var manifest strings.Builder
+	if files, err = s.list(ctx, root, pythonFiles); err != nil {
+		return "", "", nil, err
+	}
 	i := slices.IndexFunc(files, func(f remoteFile) bool { return f.Path == modeldir.MLflowManifest })
 	if i < 0 || files[i].Size > maxManifest {
-		return nil, refusef("it has no %s file of at most %d bytes: log the model with mlflow.onnx.log_model",
+		return "", "", nil, refusef("it has no %s file of at most %d bytes: log the model with a flavor's log_model",
 			modeldir.MLflowManifest, maxManifest)
 	}
+	var manifest strings.Builder
 	if err := s.download(ctx, &manifest, root, files[i]); err != nil {
-		return nil, err
+		return "", "", nil, err
 	}
-	onnx, err := modeldir.MLflowFile([]byte(manifest.String()))
-	if err != nil {
-		return nil, refusal{err}
-	}
-	files = slices.Delete(files, i, i+1)
 
+	onnx, err = modeldir.MLflowFile([]byte(manifest.String()))
+	if err != nil && !errors.Is(err, modeldir.ErrOtherFlavor) {
+		err = refusal{err}
+	}
+	return root, onnx, slices.Delete(files, i, i+1), err
+}
+
+// stream passes what one function writes to another, which may stop early. It returns the writer's error only if that
+// may have caused the reader's: a failed download looks like a damaged file.
+func (s *aliasSync) stream(
+	ctx context.Context, write func(context.Context, io.Writer) error, read func(io.Reader) error,
+) (readErr, writeErr error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	archive, w := io.Pipe()
+	r, w := io.Pipe()
 	written := make(chan error, 1)
 	go func() {
-		err := s.cfg.Panics.Catch("mlflow", s.link.Model, func() error { return s.writeArchive(ctx, w, root, onnx, files) })
+		err := s.cfg.Panics.Catch("mlflow", s.link.Model, func() error { return write(ctx, w) })
 		written <- err
 		w.CloseWithError(err)
 	}()
-	noSteps := func(string) bool { return false } // a link grants no right to other models
-	v, err := s.cfg.Registry.PushDir(ctx, s.link.Model, s.link.Namespace, "", origin, archive, noSteps)
-	if err != nil && len(written) > 0 { // a failed download looks like a damaged archive to the registry
-		return nil, cmp.Or(<-written, refusalOf(err))
+
+	if readErr = read(r); readErr != nil && len(written) > 0 {
+		return readErr, <-written
 	}
 	cancel()
-	archive.Close()
+	r.Close()
 	<-written
-	return v, refusalOf(err)
+	return readErr, nil
 }
 
 // locate returns the directory of s.remote in the artifact store.
@@ -148,8 +173,8 @@ func (s *aliasSync) locate(ctx context.Context) (string, error) {
 	return root, nil
 }
 
-// list returns the files below root, with relative paths. It leaves out pythonFiles, except the manifest.
-func (s *aliasSync) list(ctx context.Context, root string) (files []remoteFile, err error) {
+// list returns the files below root, with relative paths. It leaves out the skipped files and folders.
+func (s *aliasSync) list(ctx context.Context, root string, skipped []string) (files []remoteFile, err error) {
 	entries := 0
 	for dirs := []string{""}; len(dirs) > 0; dirs = dirs[1:] {
 		var got struct{ Files []remoteFile }
@@ -163,7 +188,7 @@ func (s *aliasSync) list(ctx context.Context, root string) (files []remoteFile, 
 			switch {
 			case entries > modelconfig.MaxFiles:
 				return nil, refusef("it has more than %d files: save the weights in one file", modelconfig.MaxFiles)
-			case f.Path != modeldir.MLflowManifest && slices.Contains(pythonFiles, f.Path):
+			case slices.Contains(skipped, f.Path):
 			case f.Dir:
 				dirs = append(dirs, f.Path)
 			default:

@@ -27,6 +27,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/panics"
@@ -108,6 +109,7 @@ type Registry interface {
 		ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, archive io.Reader,
 		allowed func(model string) bool,
 	) (*cluster.ModelVersion, error)
+	Receive(ctx context.Context, name, namespace string, size int64, body io.Reader) (digest string, err error)
 }
 
 // Config configures a Bridge.
@@ -116,7 +118,9 @@ type Config struct {
 	Store    Store
 	Registry Registry // nil if the server stores no models
 	// Await starts the evaluations that an alias requires; see evaluations.Service.
-	Await   func(ctx context.Context, model, alias string, version uint64, retry bool) error
+	Await func(ctx context.Context, model, alias string, version uint64, retry bool) error
+	// Package starts the job that makes a version with MLflow's server; see planner.Planner.PackageForLink.
+	Package func(ctx context.Context, namespace, key string, r *apitype.PackageRequest) (job string, err error)
 	MaxFile int64 // size limit of an uploaded artifact, in bytes
 	Logger  *slog.Logger
 	Panics  *panics.Guard // may be nil

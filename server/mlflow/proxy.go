@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -143,6 +144,9 @@ func (b *Bridge) checkBody(r Request, need right, body object) error {
 				return err
 			}
 		}
+	}
+	if need == rightAlias && r.Method == http.MethodPost {
+		return b.checkCode(r, snap, fmt.Sprint(body["name"]), body["version"])
 	}
 	return nil
 }

@@ -202,6 +202,7 @@ func (s *aliasSync) unmoved(ctx context.Context) error {
 // request applies a change that was made in MLflow.
 func (s *aliasSync) request(ctx context.Context, registered registeredModel, last cluster.LinkedAlias) error {
 	move := &state.SetAlias{Alias: s.alias, By: "MLflow", Expect: &s.local}
+	move.MayRunIn = []string{s.link.Namespace} // see checkCode
 	cmd := &state.PutModelLink{}
 	if s.remote != nil {
 		if err := cluster.ValidAlias(s.alias); err != nil {
@@ -366,15 +367,11 @@ func (s *aliasSync) tag(ctx context.Context, version, key, value string) {
 // importVersion returns the number of the version that has the files of s.remote. If there is none, it imports them.
 // Files that change in MLflow after their import thus have no effect.
 func (s *aliasSync) importVersion(ctx context.Context) (uint64, error) {
-	imported := &cluster.MLflowImport{Namespace: s.link.Namespace, Name: s.link.Name, From: s.remote.id()}
-	for _, v := range s.cfg.Store.State().Snapshot().ModelVersions(nil, s.link.Model) {
-		for _, known := range v.MLflow {
-			if known.Namespace == imported.Namespace && known.Name == imported.Name && known.From == imported.From {
-				return v.Version, nil
-			}
-		}
+	if v := s.imported(); v != nil {
+		return v.Version, nil
 	}
 
+	imported := &cluster.MLflowImport{Namespace: s.link.Namespace, Name: s.link.Name, From: s.remote.id()}
 	origin, err := s.trace(ctx, imported)
 	if err != nil {
 		return 0, err

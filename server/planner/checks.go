@@ -42,7 +42,8 @@ func (s *scope) findVersion(ref string) (*cluster.Model, *cluster.ModelVersion, 
 
 	v, err := (&apitype.ModelInfo{Model: *m, Versions: s.snap.ModelVersions(nil, name)}).Find(which)
 	if err == nil && v.Platform == cluster.PlatformFiles {
-		err = invalid("version %d of model %q is no ONNX model, so a worker cannot run it", v.Version, name)
+		err = invalid("version %d of model %q is no ONNX model, so a worker cannot run it: batch, evaluate, optimize "+
+			"and require need an ONNX export. To score it, call its deployment from a script in `rxvision run`", v.Version, name)
 	}
 	return m, v, err
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/inference/engine"
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/server/jobspec"
 )
@@ -29,6 +30,23 @@ const (
 	smallReplicaMiB = 256
 )
 
+// What runs a version. A job can serve only versions of one kind.
+const (
+	inWorker    = "the ONNX worker"
+	inSandbox   = "its own server"
+	inContainer = "a container"
+)
+
+func runtimeOf(p *cluster.ModelProgram) string {
+	switch {
+	case p == nil:
+		return inWorker
+	case p.Image == "":
+		return inSandbox
+	}
+	return inContainer
+}
+
 // A deployment holds the settings of a job that serves a model.
 type deployment struct {
 	model, alias string
@@ -37,6 +55,10 @@ type deployment struct {
 	memoryMiB    int               // unless the user has chosen it; it grows with the versions
 	cpuMHz       int               // likewise
 	bridge       bool
+
+	runtime string   // such as inWorker
+	gpuMiB  int      // that the versions' programs need on all GPUs of a replica
+	secrets []string // paths of variables
 }
 
 // deploy returns the job that serves a model, with the settings of an earlier deployment that r does not name.
@@ -80,27 +102,77 @@ func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := d.checkRuntime(v, plan.Running && s.purpose != ToPrint); err != nil {
+		return nil, err
+	}
+	if runtime := runtimeOf(v.Program()); runtime != d.runtime {
+		d.runtime = runtime
+		d.memoryMiB, d.cpuMHz = 0, 0
+	}
+	d.gpuMiB = 0
 	d.growFor(v)
 	if current := s.snap.ModelVersion(nil, r.Model, plan.Current); current != nil && plan.Running {
 		d.growFor(current) // it runs until the alias moves
 	}
 
-	f, old := d.file(count), before.file(count)
+	f, old := d.file(count, s.planner.TLS), before.file(count, s.planner.TLS)
 	plan.Changed = toJSON(f) != toJSON(old) || count == 0 // a rollout needs a replica to prove the version
 	plan.Summary = summary(f)
 	if s.purpose == ToPrint {
 		f.Meta = nil
 	}
-	return &draft{
+	written := &draft{
 		file: f, drivers: []string{jobspec.DriverONNX}, deploy: plan, remembered: d.request(),
 		mayWait: plan.Running && toJSON(f.Resources) == toJSON(old.Resources), // it needs nothing new
-	}, nil
+	}
+	if p := v.Program(); p != nil {
+		written.drivers = s.programDrivers(p)
+		written.needs = fmt.Sprintf("the model needs %d MiB of memory and %d MiB on GPUs, and ", p.MemoryMiB, p.GPUMemoryMiB)
+		written.notices = d.programWarnings(p)
+	}
+	return written, s.checkSecrets(d.secrets)
+}
+
+// checkRuntime returns an error if the job cannot serve a version.
+func (d deployment) checkRuntime(v *cluster.ModelVersion, isRunning bool) error {
+	p := v.Program()
+	isUnknown := v.Version == 0 && p == nil // the client has not looked at the files yet
+	switch {
+	case isUnknown:
+		return nil
+	case isRunning && runtimeOf(p) != d.runtime:
+		return cluster.Errorf(cluster.CodeConflict, "job %[1]q serves the model with %[2]s, but this version needs %[3]s: "+
+			"run `rxvision model undeploy %[1]s` first, or use another name", d.model, d.runtime, runtimeOf(p))
+	case p == nil && len(d.secrets) > 0:
+		return invalid(`--secrets applies only to a model with its own server: remove them with --secrets ""`)
+	case p == nil:
+		return nil
+	case p.GPUMemoryMiB > 0 && value(d.resources.GPUs) == 0:
+		return invalid("this version has %s for GPUs: add --gpus, or deploy the model from its path again", p.Engine)
+	}
+	return checkProgram(p)
+}
+
+// programWarnings returns the resources that the user has chosen, and that do not suit a program.
+func (d deployment) programWarnings(p *cluster.ModelProgram) (warnings []string) {
+	isEstimated := p.Engine != engine.Command && p.Engine != engine.MLflow
+	if mib := d.resources.MemoryMiB; isEstimated && mib != nil && *mib < p.MemoryMiB {
+		warnings = append(warnings, fmt.Sprintf("warning: --memory is %d MiB, but %s may take %d: lower --context or --slots",
+			*mib, p.Engine, p.MemoryMiB))
+	}
+	if isEstimated && p.GPUMemoryMiB == 0 && value(d.resources.GPUs) > 0 {
+		warnings = append(warnings, "warning: this version was made for CPUs: to use the GPU, deploy it from its path again")
+	}
+	return warnings
 }
 
 // growFor raises the default resources to what a version needs.
 func (d *deployment) growFor(v *cluster.ModelVersion) {
 	mhz, mib := replicaMHz, workerMemory(v, d.resources)
-	if isSmall(v) && value(d.resources.GPUs) == 0 {
+	if p := v.Program(); p != nil {
+		mhz, mib = batchCPU, max(p.MemoryMiB, smallReplicaMiB)
+		d.gpuMiB = max(d.gpuMiB, p.GPUMemoryMiB)
+	} else if isSmall(v) && value(d.resources.GPUs) == 0 {
 		mhz, mib = smallReplicaMHz, smallReplicaMiB
 	}
 	d.cpuMHz = max(d.cpuMHz, mhz)
@@ -128,7 +200,7 @@ func isSmall(v *cluster.ModelVersion) bool {
 // deployed returns the job that the planner has written for a model, and its settings. If there is none, it returns the
 // default settings and nil.
 func (s *scope) deployed(model string) (deployment, *cluster.Job, error) {
-	defaults := deployment{model: model, alias: apitype.DefaultAlias, min: 1, max: 1}
+	defaults := deployment{model: model, alias: apitype.DefaultAlias, min: 1, max: 1, runtime: inWorker}
 	job := s.snap.Job(nil, cluster.JobKey{Namespace: s.Namespace, ID: model})
 	if job == nil {
 		return defaults, nil, nil
@@ -167,6 +239,11 @@ func (s *scope) readDeployment(job *cluster.Job, defaults deployment) (deploymen
 		d.cpuMHz = replicaMHz
 	}
 	d.bridge = job.TaskGroups[0].Network().Mode == cluster.NetworkBridge
+	if t := job.TaskGroups[0].ProgramTask(); t != nil {
+		d.runtime = runtimeOf(t.Server.Program)
+		d.gpuMiB = value(t.Server.Program).GPUMemoryMiB
+		d.bridge = needsBridge(s.snap.Namespace(nil, s.Namespace))
+	}
 	return d, err == nil && (job.Request != "" || s.matchesTemplate(job, d))
 }
 
@@ -185,7 +262,8 @@ func (s *scope) chooseVersion(r *apitype.DeployRequest, plan *apitype.DeployPlan
 			"model %q belongs to namespace %q: deploy it there, or allow %q with `rxvision model share`",
 			m.Name, m.Namespace, s.Namespace)
 	case r.Version == apitype.VersionNext && s.purpose != ToSubmit:
-		return new(cluster.ModelVersion), cmp.Or(s.needForModel(acl.ModelPush, r.Model), s.mayMoveAlias(r.Model))
+		next := &cluster.ModelVersion{Manifest: &cluster.ModelManifest{Program: r.Program}}
+		return next, cmp.Or(s.needForModel(acl.ModelPush, r.Model), s.mayMoveAlias(r.Model))
 	case m == nil:
 		return nil, cluster.Errorf(cluster.CodeNotFound,
 			"model %q is not registered: add the path of its file, folder or hf:// address", r.Model)
@@ -193,7 +271,7 @@ func (s *scope) chooseVersion(r *apitype.DeployRequest, plan *apitype.DeployPlan
 
 	plan.Current = m.Aliases[plan.Alias]
 	plan.Latest = m.LatestVersion
-	namesSettings := r.Replicas != "" || s.resources != apitype.Resources{}
+	namesSettings := r.Replicas != "" || r.Secrets != nil || s.resources != apitype.Resources{}
 	switch isRollout := plan.Running && !namesSettings; {
 	case r.Version == "" && isRollout:
 		plan.Version = plan.Latest
@@ -210,9 +288,9 @@ func (s *scope) chooseVersion(r *apitype.DeployRequest, plan *apitype.DeployPlan
 	if v == nil {
 		return nil, cluster.Errorf(cluster.CodeNotFound, "model %q has no version %d", m.Name, plan.Version)
 	}
-	if v.Platform == cluster.PlatformFiles {
-		return nil, invalid("version %d of model %q holds weights for another server, and no ONNX file: run a job with "+
-			"rx_model for it, such as jobs/examples/llama.nomad.hcl", v.Version, m.Name)
+	if v.Platform == cluster.PlatformFiles && v.Program() == nil {
+		return nil, invalid("version %d of model %q holds only files, and no server for them: give their path to "+
+			"`rxvision model deploy %[2]s`, or run a job with rx_model", v.Version, m.Name)
 	}
 	if outcome, _ := v.TrialOutcome(); outcome == cluster.TrialFailed && v.Version != plan.Current {
 		return nil, invalid("%s", v.TrialWarning())
@@ -241,6 +319,9 @@ func (d deployment) with(r *apitype.DeployRequest, changes apitype.Resources) (d
 		return d, invalid(`--memory %d: use at least %d MiB, or "auto"`, *memory, minReplicaMiB)
 	}
 
+	if r.Secrets != nil {
+		d.secrets = slices.DeleteFunc(slices.Clone(r.Secrets), func(path string) bool { return path == "" })
+	}
 	d.alias = cmp.Or(r.Alias, d.alias)
 	if err := cluster.ValidAlias(d.alias); err != nil {
 		return d, invalid("--alias: %v", err)
@@ -267,13 +348,15 @@ func (d deployment) with(r *apitype.DeployRequest, changes apitype.Resources) (d
 func (d deployment) request() *apitype.JobRequest {
 	return &apitype.JobRequest{
 		Resources: d.resources,
-		Deploy:    &apitype.DeployRequest{Model: d.model, Alias: d.alias, Replicas: fmt.Sprintf("%d:%d", d.min, d.max)},
+		Deploy: &apitype.DeployRequest{
+			Model: d.model, Alias: d.alias, Replicas: fmt.Sprintf("%d:%d", d.min, d.max), Secrets: d.secrets,
+		},
 	}
 }
 
 // file returns the job file, with the allowed number of replicas that is nearest to count, and at least one.
-func (d deployment) file(count int) jobFile {
-	return jobFile{
+func (d deployment) file(count int, hasTLS bool) jobFile {
+	f := jobFile{
 		Name: d.model, Meta: map[string]string{metaDeploy: deployQuery(d.request())},
 		Resources: withDefaults(d.resources, d.cpuMHz, d.memoryMiB), Driver: jobspec.DriverONNX, Bridge: d.bridge,
 		// A canary could wait for a spare GPU or core for ever.
@@ -283,6 +366,19 @@ func (d deployment) file(count int) jobFile {
 			Config: "model = " + quote(d.model+"@"+d.alias),
 		}},
 	}
+	if d.runtime == inWorker {
+		return f
+	}
+
+	f.Groups[0].Config = ""
+	f.Groups[0].TaskMeta = map[string]string{cluster.MetaModel: d.model + "@" + d.alias, cluster.MetaModelProgram: "true"}
+	f.Service.Program = true
+	f.Secrets = d.secrets
+	f.Bridge = f.Bridge || hasTLS || d.runtime == inContainer // only the proxy may reach the server
+	if gpus := value(d.resources.GPUs); d.gpuMiB > 0 && gpus > 0 {
+		f.Resources.GPUMemoryMiB = new(max(value(f.Resources.GPUMemoryMiB), int(float64(d.gpuMiB)/gpus), minGPUMiB))
+	}
+	return f
 }
 
 func summary(f jobFile) string {

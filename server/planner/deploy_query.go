@@ -76,7 +76,7 @@ func requestInMeta(job *cluster.Job) (req apitype.JobRequest) {
 
 // matchesTemplate reports whether a job has only the settings. Stopping, scaling and moving the alias are no edits.
 func (s *scope) matchesTemplate(job *cluster.Job, d deployment) bool {
-	f := d.file(0)
+	f := d.file(0, s.planner.TLS)
 	f.Namespace = s.Namespace
 	written, err := s.planner.Parse(f.HCL())
 	if err != nil {

@@ -27,6 +27,7 @@ type jobFile struct {
 	Resources       apitype.Resources
 	Driver          string
 	Bridge          bool
+	NeedsCUDA       bool // the node must have NVIDIA's driver
 	Groups          []group
 	Mounts          []mount
 
@@ -51,6 +52,7 @@ type group struct {
 type service struct {
 	Min, Max int // replicas
 	Canary   bool
+	Program  bool // a start may install packages and load a large model
 }
 
 // HCL returns the job file.

@@ -69,6 +69,11 @@ type Registry interface {
 		ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, archive io.Reader,
 		mayUseStep func(model string) bool,
 	) (*cluster.ModelVersion, error)
+	Receive(ctx context.Context, name, namespace string, size int64, body io.Reader) (digest string, err error)
+	PushManifest(
+		ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, source string,
+		m cluster.ModelManifest,
+	) (*cluster.ModelVersion, error)
 }
 
 // A Registrar registers the model versions that jobs produce, on behalf of their submitters.
@@ -162,13 +167,22 @@ type product struct {
 // register makes one attempt to push a job's output.
 func (r *Registrar) register(ctx context.Context, j *cluster.Job) (_ *cluster.ModelVersion, text string, _ error) {
 	snap := r.Store.State().Snapshot()
-	p, err := r.productOf(ctx, snap, j)
+	results, err := r.resultsOf(ctx, snap, j)
 	if err != nil {
 		return nil, "", err
 	}
 	owner, err := r.authorize(snap, j)
 	if err != nil {
 		return nil, "", fmt.Errorf("%w; `rxvision job download %s` gets the files", err, j.ID)
+	}
+
+	if req := requestOf(j).Package; req != nil {
+		v, err := r.registerPackage(ctx, snap, j, req, results)
+		return v, "", err
+	}
+	p, err := productOf(ctx, j, results)
+	if err != nil {
+		return nil, "", err
 	}
 
 	archive, w := io.Pipe()
@@ -189,8 +203,8 @@ func (r *Registrar) register(ctx context.Context, j *cluster.Job) (_ *cluster.Mo
 	return v, p.text, err
 }
 
-// productOf returns what a job has produced, if it has succeeded as the planner wrote it.
-func (r *Registrar) productOf(ctx context.Context, snap *state.Snapshot, j *cluster.Job) (*product, error) {
+// resultsOf returns the files of a job, if it has succeeded as the planner wrote it.
+func (r *Registrar) resultsOf(ctx context.Context, snap *state.Snapshot, j *cluster.Job) (*tree.Contents, error) {
 	if now := snap.Job(nil, j.Key()); now == nil || now.JobModifyIndex != j.CreateIndex || now.Stop {
 		return nil, invalid("its job was stopped or changed")
 	}
@@ -201,11 +215,11 @@ func (r *Registrar) productOf(ctx context.Context, snap *state.Snapshot, j *clus
 	if err != nil {
 		return nil, err
 	}
-	files, err := r.Trees.Contents(ctx, key, stored)
-	if err != nil {
-		return nil, err
-	}
+	return r.Trees.Contents(ctx, key, stored)
+}
 
+// productOf returns the ONNX model among a job's files.
+func productOf(ctx context.Context, j *cluster.Job, files *tree.Contents) (*product, error) {
 	if req := requestOf(j); req.Convert != nil {
 		return converted(j.Namespace, req.Convert, files)
 	}
@@ -215,6 +229,12 @@ func (r *Registrar) productOf(ctx context.Context, snap *state.Snapshot, j *clus
 // authorize checks that a job's submitter may still push to the model that it has named. It returns the model's owner.
 func (r *Registrar) authorize(snap *state.Snapshot, j *cluster.Job) (owner string, _ error) {
 	o := j.Output
+	if o.Submitter == linkSubmitter {
+		if l := snap.ModelLink(nil, o.Model); l == nil || l.Namespace != j.Namespace || snap.CheckModelLink(l) != nil {
+			return "", invalid("model %q is no longer linked to MLflow", o.Model)
+		}
+		return j.Namespace, nil
+	}
 	rights, err := r.Rights(o.Submitter)
 	if err != nil {
 		return "", fmt.Errorf("the submitter's token is no longer valid: %w", err)
@@ -226,7 +246,8 @@ func (r *Registrar) authorize(snap *state.Snapshot, j *cluster.Job) (owner strin
 
 	m := cmp.Or(snap.Model(nil, o.Model), &cluster.Model{Namespace: j.Namespace})
 	createdByTenant := o.ModelIndex == 0 && m.Namespace == j.Namespace
-	if m.CreateIndex != o.ModelIndex && !createdByTenant {
+	isForeignCode := m.Owner() != j.Namespace && requestOf(j).Package != nil
+	if isForeignCode || (m.CreateIndex != o.ModelIndex && !createdByTenant) {
 		return "", invalid("model %q was deleted meanwhile, or another namespace has taken its name", o.Model)
 	}
 	return m.Namespace, nil

@@ -103,6 +103,8 @@ type draft struct {
 	deploy     *apitype.DeployPlan
 	remembered *apitype.JobRequest // replaces the request in the job
 	mayWait    bool                // the job is accepted even if it fits on no node
+	needs      string              // explains the resources, if the job does not fit
+	fromUser   bool                // the user has supplied the files of program, so the job is not trusted
 }
 
 // A program is code that the servers store for a job. Users can neither enter such a job nor share its caches.
@@ -125,6 +127,7 @@ func (s *scope) draft(req *apitype.JobRequest) (*draft, error) {
 	kind(req.Evaluate != nil, func() (*draft, error) { return s.evaluate(req.Evaluate) })
 	kind(req.Optimize != nil, func() (*draft, error) { return s.optimize(req.Optimize) })
 	kind(req.Convert != nil, func() (*draft, error) { return s.convert(req.Convert) })
+	kind(req.Package != nil, func() (*draft, error) { return s.pack(req.Package) })
 
 	switch {
 	case len(chosen) != 1:
@@ -172,7 +175,7 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 	if err != nil {
 		return nil, err
 	}
-	if d.program != nil && p.Trees == nil {
+	if (d.program != nil || req.Package != nil) && p.Trees == nil {
 		return nil, errInactive
 	}
 
@@ -197,6 +200,9 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 	if req.Queue || d.mayWait || purpose == ToPrint {
 		unfit = nil
 	}
+	if unfit != nil {
+		unfit.Text = d.needs + unfit.Text
+	}
 	if unfit != nil && purpose == ToSubmit {
 		return nil, invalid("%s", unfit.Text)
 	}
@@ -204,6 +210,12 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 	// This reads a list of files into memory, so it must not be left to Carry, which callers do not limit.
 	if req.Convert != nil && purpose == ToSubmit {
 		if d.output.Key, err = s.conversionKey(ctx, *req.Convert); err != nil {
+			return nil, err
+		}
+	}
+
+	if req.Package != nil && purpose == ToSubmit {
+		if d.output.Key, err = s.packageKey(ctx, *req.Package); err != nil {
 			return nil, err
 		}
 	}
@@ -268,7 +280,7 @@ func (p *Plan) storeProgram(ctx context.Context) (err error) {
 	if d.file.Code, err = p.planner.Trees.StoreFolder(ctx, p.Namespace, d.program.folder, d.program.files); err != nil {
 		return fmt.Errorf("store the job's program: %w", err)
 	}
-	if p.job, _, err = p.admit(d); err != nil {
+	if p.job, _, err = p.admit(d); err != nil || d.fromUser {
 		return err
 	}
 	for _, g := range p.job.TaskGroups {

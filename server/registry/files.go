@@ -33,50 +33,61 @@ func receiptKey(model string, d blob.Digest) string {
 
 // Upload stores one file of a folder, which must have the given digest and size in bytes.
 func (r *Registry) Upload(ctx context.Context, name, namespace, digest string, size int64, body io.Reader) error {
-	want, err := blob.ParseDigest(digest)
-	if err != nil {
+	if _, err := blob.ParseDigest(digest); err != nil {
 		return cluster.Errorf(cluster.CodeInvalid, "%v", err)
 	}
-	if size > r.cfg.MaxModel {
-		return r.storeError(blob.ErrTooLarge)
+	_, err := r.upload(ctx, name, namespace, cluster.ModelFile{Digest: digest, Size: size}, body)
+	return err
+}
+
+// Receive is like Upload for a file whose digest is not known yet, and returns that.
+func (r *Registry) Receive(ctx context.Context, name, namespace string, size int64, body io.Reader) (string, error) {
+	return r.upload(ctx, name, namespace, cluster.ModelFile{Size: size}, body)
+}
+
+func (r *Registry) upload(
+	ctx context.Context, name, namespace string, want cluster.ModelFile, body io.Reader,
+) (digest string, _ error) {
+	if want.Size > r.cfg.MaxModel {
+		return "", r.storeError(blob.ErrTooLarge)
 	}
 	done, err := r.startPush(ctx, name, namespace)
 	if err != nil {
-		return err
+		return "", err
 	}
 	defer done()
-	if err := r.cfg.Blobs.Fits(size); err != nil {
-		return r.storeError(err)
+	if err := r.cfg.Blobs.Fits(want.Size); err != nil {
+		return "", r.storeError(err)
 	}
 	b, err := r.budgetOf(ctx, name, namespace)
 	if err != nil {
-		return err
+		return "", err
 	}
-	if err := b.check(cluster.ModelFile{Digest: digest, Size: size}); err != nil {
-		return err
+	if err := b.check(want); err != nil {
+		return "", err
 	}
 
-	got, _, err := r.putCharged(ctx, b, body, size)
+	got, _, err := r.putCharged(ctx, b, body, want.Size)
 	if err != nil {
-		return err
+		return "", err
 	}
-	if got != want {
+	if want.Digest != "" && got.String() != want.Digest {
 		r.release(got)
-		return cluster.Errorf(cluster.CodeInvalid,
-			"expected a file with the digest %s, got %s: push again once the file no longer changes", want, got)
+		return "", cluster.Errorf(cluster.CodeInvalid,
+			"expected a file with the digest %s, got %s: push again once the file no longer changes", want.Digest, got)
 	}
 	defer r.unhold(got)
 	if err := r.cfg.Receipts.Put(ctx, receiptKey(name, got), nil); err != nil {
-		return r.storeError(err)
+		return "", r.storeError(err)
 	}
-	return nil
+	return got.String(), nil
 }
 
 // MissingFiles checks a folder's list of files, and returns the digests that must be uploaded before PushFiles.
 func (r *Registry) MissingFiles(
 	ctx context.Context, name, namespace string, files []cluster.ModelFile,
 ) ([]string, error) {
-	if _, _, err := r.manifestOf(name, files); err != nil {
+	if _, _, err := r.manifestOf(name, files, nil); err != nil {
 		return nil, err
 	}
 	b, err := r.budgetOf(ctx, name, namespace)
@@ -123,8 +134,10 @@ func (r *Registry) findUpload(ctx context.Context, name string, f cluster.ModelF
 }
 
 // manifestOf checks a folder's list of files, and returns its manifest with the manifest's JSON.
-func (r *Registry) manifestOf(name string, files []cluster.ModelFile) (*cluster.ModelManifest, []byte, error) {
-	m := &cluster.ModelManifest{Platform: cluster.PlatformFiles, Files: slices.Clone(files)}
+func (r *Registry) manifestOf(
+	name string, files []cluster.ModelFile, program *cluster.ModelProgram,
+) (*cluster.ModelManifest, []byte, error) {
+	m := &cluster.ModelManifest{Platform: cluster.PlatformFiles, Files: slices.Clone(files), Program: program}
 	slices.SortFunc(m.Files, func(a, b cluster.ModelFile) int { return strings.Compare(a.Path, b.Path) })
 	if err := cluster.ValidModelName(name); err != nil {
 		return nil, nil, err
@@ -159,7 +172,16 @@ func (r *Registry) PushFiles(
 	ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, source string,
 	files []cluster.ModelFile,
 ) (*cluster.ModelVersion, error) {
-	manifest, text, err := r.manifestOf(name, files)
+	return r.PushManifest(ctx, name, namespace, description, origin, source, cluster.ModelManifest{Files: files})
+}
+
+// PushManifest is like PushFiles, and also records m.Program. The sender must be allowed to run code in the namespace.
+func (r *Registry) PushManifest(
+	ctx context.Context, name, namespace, description string, origin *cluster.ModelOrigin, source string,
+	m cluster.ModelManifest,
+) (*cluster.ModelVersion, error) {
+	files := m.Files
+	manifest, text, err := r.manifestOf(name, files, m.Program)
 	if err != nil {
 		return nil, err
 	}

@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 
@@ -28,6 +29,7 @@ func (c Code) readConda(p *helper.Project, text []byte, python string) error {
 		Channels     []string
 		Dependencies []yaml.Node
 		Variables    map[string]string
+		Digests      map[string]string `yaml:"rxvision-sha256"` // only in a cluster.CondaLockNote
 	}
 	if len(text) > maxSettingsBytes {
 		return fmt.Errorf("it has more than %d bytes", maxSettingsBytes)
@@ -64,9 +66,17 @@ func (c Code) readConda(p *helper.Project, text []byte, python string) error {
 	digest := sha256.Sum256(fmt.Appendf(nil, "%q %q", conda.Channels, conda.Specs))
 	conda.Header = fmt.Sprintf("# The conda packages of this run, for the dependencies with the digest %.8x.", digest)
 	note := c.readNote(helper.CondaNote)
-	damaged := slices.ContainsFunc(note[1:], func(line string) bool { return !condaSpec.MatchString(line) })
+	isDamaged := func(line string) bool { return !condaSpec.MatchString(line) }
+	damaged := slices.ContainsFunc(note[1:], isDamaged)
 	if note[0] == conda.Header && !damaged && len(note) <= maxCondaSpecs {
 		conda.Pins = note[1:]
+	}
+	if len(file.Digests) > 0 {
+		conda.Digests = file.Digests
+		conda.Pins = slices.Sorted(maps.Keys(file.Digests))
+		if len(conda.Pins) > maxCondaSpecs || slices.ContainsFunc(conda.Pins, isDamaged) {
+			return errors.New("rxvision-sha256 is not a map from NAME=VERSION=BUILD to digests")
+		}
 	}
 	p.Conda = conda
 	return nil

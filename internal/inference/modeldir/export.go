@@ -106,6 +106,9 @@ func mlflowFile(dir string) (string, error) {
 // MLflowManifest is the file that describes an MLflow model folder.
 const MLflowManifest = "MLmodel"
 
+// ErrOtherFlavor means that an MLflow model has no ONNX file.
+var ErrOtherFlavor = errors.New("not onnx")
+
 // MLflowFile returns the relative path of the ONNX file that the text of an MLflowManifest names.
 func MLflowFile(text []byte) (string, error) {
 	const manifest = MLflowManifest
@@ -116,8 +119,8 @@ func MLflowFile(text []byte) (string, error) {
 
 	name, _ := model.Flavors["onnx"]["data"].(string)
 	if name == "" {
-		return "", fmt.Errorf("%s has the flavors %q, but not onnx: convert the model, and save it with mlflow.onnx",
-			manifest, slices.Sorted(maps.Keys(model.Flavors)))
+		return "", fmt.Errorf("%s has the flavors %q, but %w: serve it with `rxvision model deploy`",
+			manifest, slices.Sorted(maps.Keys(model.Flavors)), ErrOtherFlavor)
 	}
 	if !filepath.IsLocal(name) {
 		return "", fmt.Errorf("%s: expected a file in the folder, got %q", manifest, name)

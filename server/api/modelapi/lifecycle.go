@@ -1,6 +1,7 @@
 package modelapi
 
 import (
+	"cmp"
 	"fmt"
 	"strconv"
 
@@ -46,7 +47,7 @@ func (h *Handlers) moveAlias(r *endpoint.Request, req apitype.AliasRequest) (any
 	alias := r.Params["alias"]
 	res, err := h.Store.Apply(r.Context(), &state.SetAlias{
 		Model: name, Alias: alias, Version: req.Version, Rollback: req.Rollback, Force: req.Force, Expect: req.Expect,
-		By: actor(r),
+		By: actor(r), MayRunIn: h.mayRunIn(r, name),
 	})
 	if cluster.CodeOf(err) == cluster.CodePending && h.Evaluations != nil {
 		if err = r.CatchUp(); err == nil {
@@ -71,6 +72,21 @@ func (h *Handlers) moveAlias(r *endpoint.Request, req apitype.AliasRequest) (any
 		}
 	}
 	return endpoint.Written{Body: body, Index: m.ModifyIndex}, nil
+}
+
+// mayRunIn returns state.SetAlias.MayRunIn. It leaves out the namespaces that have no use for the model.
+func (h *Handlers) mayRunIn(r *endpoint.Request, model string) (namespaces []string) {
+	if r.Caller.ACL.IsManagement() {
+		return []string{cluster.AllNamespaces}
+	}
+	snap := h.snapshot()
+	m := cmp.Or(snap.Model(nil, model), new(cluster.Model)) // this server may not know a new model yet
+	for _, n := range snap.Namespaces(nil, "") {
+		if m.Allows(n.Name) && r.May(acl.SubmitJob, n.Name, "") {
+			namespaces = append(namespaces, n.Name)
+		}
+	}
+	return namespaces
 }
 
 // actor names the caller for a history. Names of tokens are not unique, so it adds the start of the accessor ID.
