@@ -71,3 +71,27 @@ func TestCheckTorch(t *testing.T) {
 		}
 	}
 }
+
+func TestLockLeavesOutTheProjectItself(t *testing.T) {
+	const folder = "[[packages]]\nname = %q\n[packages.directory]\npath = %q"
+	own, vendored := fmt.Sprintf(folder, "app", "."), fmt.Sprintf(folder, "lib", "vendor/lib")
+	if got := string(pylock([]helper.Package{{Lock: own}, {Lock: vendored}})); strings.Contains(got, own) ||
+		!strings.Contains(got, vendored) {
+		t.Errorf("got\n%s\nwant only the package lib", got)
+	}
+	if got := string(pylock([]helper.Package{{Lock: own}})); !strings.Contains(got, "packages = []") {
+		t.Errorf("got\n%s\nwant an empty list, which the format requires", got)
+	}
+}
+
+func TestCondaPackagesMustMatchTheirLock(t *testing.T) {
+	locked := map[string]string{"a": "1"}
+	if err := checkCondaDigests(locked, locked); err != nil {
+		t.Error(err)
+	}
+	for _, installed := range []map[string]string{{"a": "2"}, {"a": "1", "b": "1"}, {"a": "1", "b": ""}} {
+		if checkCondaDigests(installed, locked) == nil {
+			t.Errorf("%v is accepted", installed)
+		}
+	}
+}

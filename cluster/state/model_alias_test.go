@@ -452,3 +452,67 @@ func TestMoveAnnouncesPause(t *testing.T) {
 		})
 	}
 }
+
+// pushProgram registers a version whose command is the word, and returns its number.
+func (r registry) pushProgram(word, image string) uint64 {
+	p := &cluster.ModelProgram{Command: []string{word}, Image: image, Protocol: cluster.ProtocolHTTP}
+	return r.push(&cluster.ModelVersion{
+		Model: "m", Digest: fmt.Sprintf("sha256:%064x", word), Platform: cluster.PlatformFiles,
+		Manifest: &cluster.ModelManifest{Program: p},
+	})
+}
+
+func TestCodeNeedsTheRightToRunIt(t *testing.T) {
+	r := newRegistry(t)
+	first, second, third := r.pushProgram("a", ""), r.pushProgram("b", ""), r.pushProgram("c", "")
+	move := func(version uint64, mayRunIn ...string) *SetAlias {
+		return &SetAlias{Model: "m", Alias: "prod", Version: version, Force: true, MayRunIn: mayRunIn}
+	}
+	wantCommands := func(want string) {
+		t.Helper()
+		var got string
+		for _, k := range []cluster.JobKey{ownJob, foreignJob} {
+			got += r.Snapshot().Job(nil, k).TaskGroups[0].ProgramTask().Server.Program.Command[0]
+		}
+		if got != want {
+			t.Errorf("the jobs run %q, want %q", got, want)
+		}
+	}
+
+	r.rejected(move(first, "other"), `needs submit-job in namespace "own"`)
+	r.must(move(first, "own"))
+	for _, k := range []cluster.JobKey{ownJob, foreignJob} {
+		j := testJob(k.ID, 1)
+		j.Namespace = k.Namespace
+		j.TaskGroups[0].Update = &cluster.UpdateStrategy{MaxParallel: 1}
+		task := j.TaskGroups[0].Tasks[0]
+		task.Driver, task.Server = "exec", new(cluster.ModelServer)
+		task.Meta = map[string]string{cluster.MetaModelProgram: "true"}
+		task.Model = &cluster.ModelRef{Reference: "m@prod", Name: "m", Alias: "prod"}
+		r.must(&RegisterJob{Job: j})
+		r.end(r.deploy(k), cluster.DeploymentSuccessful)
+	}
+	wantCommands("aa")
+
+	r.must(move(second, "own"))
+	r.end(r.deploy(ownJob), cluster.DeploymentSuccessful)
+	wantCommands("ba")
+	r.rejected(&SetAlias{Model: "m", Alias: "prod", Rollback: true}, "needs submit-job")
+
+	// An automatic rollback must not bring the second version to the other namespace either.
+	r.must(move(third, "own"))
+	r.fail(ownJob)
+	wantCommands("ba")
+
+	r.must(move(third, "own", "other"))
+	wantCommands("cc")
+	r.rejected(move(1, "own"), "brings no server")
+	r.rejected(move(r.pushProgram("d", "image"), "own"), "needs the driver docker")
+}
+
+func TestGuardedAliasRefusesCode(t *testing.T) {
+	r := newGuardedRegistry(t)
+	move := moveTo(r.pushProgram("a", ""))
+	move.MayRunIn = []string{cluster.AllNamespaces}
+	r.rejected(move, "only ONNX models can be scored")
+}

@@ -3,6 +3,7 @@ package state
 import (
 	"encoding/json"
 	"fmt"
+	"reflect"
 	"slices"
 	"testing"
 
@@ -135,7 +136,7 @@ func TestLineageIsRetained(t *testing.T) {
 		t.Fatal(res.Err)
 	}
 	want := cluster.ModelOrigin{Namespace: "default", JobID: "train", JobVersion: 0, AllocID: a.ID, EvalID: a.EvalID}
-	if got := h.Snapshot().ModelVersion(nil, "m", 1).Origin; got == nil || *got != want {
+	if got := h.Snapshot().ModelVersion(nil, "m", 1).Origin; got == nil || !reflect.DeepEqual(*got, want) {
 		t.Fatalf("origin %+v, want %+v", got, want)
 	}
 	for i := range 2 * MaxJobVersions {

@@ -60,9 +60,6 @@ func (c *checker) programServer(t *cluster.Task, path string) *cluster.ModelServ
 
 // programWorkspace gives the group of such a task its workspace, which the version fills.
 func (c *checker) programWorkspace(g *cluster.TaskGroup, at string) {
-	if g.Checkpoints != nil {
-		c.errorf(join(at, cluster.MetaCheckpoint), "cannot be combined with %s: use another group", cluster.MetaModelProgram)
-	}
 	for _, name := range []string{cluster.CheckpointDirName, cluster.DataDirName} {
 		if g.Task(name) != nil {
 			c.errorf(at, "the model's program needs the name of task %q for a directory: rename the task", name)

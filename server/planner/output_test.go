@@ -44,9 +44,11 @@ func (r *region) finish(id string) string {
 	blobs, err := blob.OpenStore(r.t.Context(), "file://"+r.t.TempDir(), nil)
 	rxtest.Must(r.t, err)
 	defer blobs.Close()
+	receipts, err := blobs.Sub(r.t.Context(), "uploads")
+	rxtest.Must(r.t, err)
 	registrar := &Registrar{
 		Store: r, Trees: r.Service, IsLeader: r.IsLeader, Logger: slog.Default(),
-		Registry: registry.New(registry.Config{Store: r, Blobs: blobs, Checker: r, Logger: slog.Default()}),
+		Registry: registry.New(registry.Config{Store: r, Blobs: blobs, Receipts: receipts, Checker: r, Logger: slog.Default()}),
 		Rights:   func(cluster.Submitter) (*acl.ACL, error) { return r.caller.ACL, nil },
 	}
 	rxtest.Must(r.t, registrar.finish(r.t.Context(), r.job(id)))

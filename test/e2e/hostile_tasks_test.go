@@ -27,6 +27,7 @@ type hostileTask struct {
 	job, group, task string   // further lines of those blocks
 	meta             string   // of the group
 	script           string   // of an exec task; without one, task has the driver and its config
+	program          string   // a script that is pushed with the files, as the server of the model "red"
 	want             []string // in the answer to the job, its events or its logs
 
 	// elsewhere names the test that makes the attempt instead, as "PACKAGE TEST", if that needs a node of its own.
@@ -215,14 +216,22 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 		task: "meta {\nrx_model = \"theirs\"\nrx_model_name = \"x\"\nrx_model_source = \"x\"\nrx_model_protocol = \"oip\"\n}",
 		want: []string{"Permission denied"},
 	},
+	{
+		name: "a model's server that replaces its files", covers: "program program_files rx_model_program",
+		job: `type = "service"`, files: []string{"a/b", "original\n"},
+		task: oneRestart + "driver = \"exec\"\nmeta {\nrx_model = \"red\"\nrx_model_program = true\n}",
+		program: `env; cat HOSTDIR/file; echo changed >{dir}/a/b; cat a/b >>/local/seen; echo "seen $(xargs </local/seen)."; ` +
+			`rm -r a; ln -s HOSTDIR a; ln -sf HOSTDIR/file readme; chmod 0 .; exit 1`,
+		want: []string{"seen original original."},
+	},
 	badValues("job", "", "rx_max_parallel rx_spot rx_cpu_fallback"),
 	badValues("group", "rx_checkpoint = true", `rx_checkpoint_continue rx_checkpoint_interval rx_checkpoint_keep
 		rx_checkpoint_retention rx_min_runtime rx_movable rx_preempt_grace rx_preempt_signal rx_preemptible rx_stuck_after
 		rx_stuck_restart rx_gang rx_topology rx_topology_required rx_canary_header rx_canary_max_difference
 		rx_canary_max_errors rx_canary_max_latency rx_canary_shadow rx_canary_steps
-		rx_links rx_requeue rx_resume_args rx_resume_if rx_scratch`),
+		rx_links rx_requeue rx_resume_args rx_resume_if rx_scratch rx_python_lock`),
 	badValues("task", `rx_model = "m"`, `rx_model_drain rx_model_health rx_model_paths rx_model_port rx_model_protocol
-		rx_model_queue_timeout rx_model_slots rx_model_timeout`),
+		rx_model_queue_timeout rx_model_slots rx_model_timeout rx_model_engine rx_model_start_timeout`),
 
 	{name: "a driver that the node forbids", elsewhere: "agent/hook TestRefusedTaskGetsNoHook"},
 	{name: "a full disk", elsewhere: "agent TestOnlyWhoeverFillsTheDiskPays"},
@@ -357,6 +366,9 @@ func TestHostileTasks(t *testing.T) {
 func (h hostileTask) run(r *runRegion, f *folder, id string, words ...string) result {
 	if strings.Contains(h.meta, "CODE") {
 		words = append(words, "CODE", f.run(0, small+"--print -- true").find(f.t, `folder/[\w.-]+@\w+`))
+	}
+	if h.program != "" {
+		f.run(0, "model push red . -- sh -c", strings.NewReplacer(words...).Replace(h.program))
 	}
 	if !strings.HasPrefix(h.job, "type") {
 		h.job += "\ntype = \"batch\""

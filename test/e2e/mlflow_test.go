@@ -222,6 +222,7 @@ func TestTrainingMLflow(t *testing.T) {
 		{"rollbacks", p.rollBack},
 		{"refusals", p.refuse},
 		{"reused numbers", p.reuseNumbers},
+		{"other flavors", p.serveOtherFlavor},
 		{"workspaces", p.separateWorkspaces},
 		{"the client's other writes", p.writeEverything},
 	} {
@@ -405,6 +406,37 @@ func (p *mlflowPlatform) reuseNumbers() {
 	p.py.expect("1", `register("linear", linear(8))`)
 	p.setChampion("1")
 	p.awaitScale(8)
+}
+
+// serveOtherFlavor follows an alias to pickled Python functions. MLflow's server reports their errors with status 400.
+func (p *mlflowPlatform) serveOtherFlavor() {
+	promote := func(function, wantResult string) {
+		p.py.run(`import numpy, os, time
+v = mlflow.pyfunc.log_model(name="f", python_model=lambda model_input: %s, input_example=numpy.ones(2),
+    registered_model_name="function", pip_requirements=["mlflow==" + mlflow.__version__]).registered_model_version
+client.set_registered_model_alias("function", "champion", v)
+outcome = lambda: client.get_model_version("function", v).tags.get("rxvision.result", "")
+for _ in range(900):
+    if %q in outcome() or "refused" in outcome(): break
+    time.sleep(1)`, function, wantResult)
+		result{text: p.py.run("result = outcome()")}.has(p.t, wantResult)
+	}
+	answers := func(want string) bool {
+		_, got, _ := send(http.MethodPost, p.gateway()+"/v1/models/function/http/invocations",
+			map[string]string{"Content-Type": "application/json"}, strings.NewReader(`{"inputs": [1.0, 2.0]}`))
+		return strings.Contains(got, want)
+	}
+
+	p.rxvision(0, "model", "link", "function")
+	promote("model_input * 2", "accepted")
+	p.rxvision(0, "model", "deploy", "function", "--alias", "champion")
+	promote(`1 / 0 if "NOMAD_ALLOC_ID" in os.environ else model_input`, "rolled back")
+	if !answers("[2.0, 4.0]") {
+		p.t.Error("the first version does not answer after a failed rollout")
+	}
+	promote("model_input * 3", "accepted")
+	p.await("the third version answers", func() bool { return answers("[3.0, 6.0]") })
+	p.rxvision(0, "model", "undeploy", "function")
 }
 
 func (p *mlflowPlatform) separateWorkspaces() {

@@ -469,7 +469,7 @@ func (r *runRegion) addNode(t *testing.T, name string, flags ...string) *os.Proc
 // addTenant creates a namespace, and returns the environment of a user who may only work there.
 func (r *runRegion) addTenant(name, meta string) []string {
 	r.nomad(0, 0, "namespace", "apply", write(r.t, "namespace.hcl", fmt.Sprintf("name = %q\nmeta {\n%s\n}", name, meta)))
-	policy := fmt.Sprintf("namespace %q {\npolicy = \"write\"\n}", name)
+	policy := fmt.Sprintf("namespace %q {\npolicy = \"write\"\n}\nmodel %[1]q {\npolicy = \"write\"\n}", name)
 	r.nomad(0, 0, "acl", "policy", "apply", name, write(r.t, "policy.hcl", policy))
 	var token struct{ SecretID string }
 	created := r.nomad(0, 0, "acl", "token", "create", "-policy", name, "-json")

@@ -142,7 +142,7 @@ var rules = []rule{
 	{"agent/pyenv", []string{"dircache", "helper"}, "it sees the task's sandbox through a function"},
 	{"agent/hook", []string{
 		"artifact", "csi", "dataset", "dircache", "disk", "egress", "pyenv", "render", "source", "driver", "tracking",
-		"grant", "helper",
+		"files", "grant", "helper",
 	}, "a hook sees its task through an interface"},
 	{"agent/discovery", []string{"egress", "grant", "driver"}, "it sees its allocation through an interface"},
 	{"agent/runner", []string{
