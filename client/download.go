@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/url"
 	"os"
 	"path"
 	"path/filepath"
@@ -39,10 +40,7 @@ func (c *Client) Download(
 		return nil, err
 	}
 	defer dir.Close()
-	source := func(ctx context.Context, name string) ([]byte, error) {
-		return c.CheckpointObject(ctx, from.Namespace, from.ID, name)
-	}
-	contents, err := tree.Reader{Source: source, Rank: o.Rank}.Read(ctx, &from.StoredCheckpoint)
+	contents, err := c.contents(ctx, from, o.Rank)
 	if err != nil {
 		return nil, fmt.Errorf("checkpoint %s: %w", from.Label(), err)
 	}
@@ -73,6 +71,30 @@ func (c *Client) Download(
 		paths = append(paths, filepath.Join(output, name))
 	}
 	return paths, nil
+}
+
+// StoredFiles lists the files of a checkpoint. Its methods fetch and verify their data.
+type StoredFiles = tree.Contents
+
+// OpenLocation returns the checkpoint that job/RUN/PATH stands for now, and all its files. The checkpoint's Location is
+// set.
+func (c *Client) OpenLocation(ctx context.Context, location string) (*apitype.Checkpoint, *StoredFiles, error) {
+	var list []apitype.Checkpoint
+	if err := c.get(ctx, []string{"checkpoints"}, url.Values{"location": {location}}, &list); err != nil {
+		return nil, nil, err
+	}
+	if len(list) != 1 || list[0].Location == "" {
+		return nil, nil, fmt.Errorf("server %s cannot look up a run's files: upgrade it, or download them", c.addr)
+	}
+	files, err := c.contents(ctx, list[0], 0)
+	return &list[0], files, err
+}
+
+func (c *Client) contents(ctx context.Context, from apitype.Checkpoint, rank int) (*StoredFiles, error) {
+	source := func(ctx context.Context, name string) ([]byte, error) {
+		return c.CheckpointObject(ctx, from.Namespace, from.ID, name)
+	}
+	return tree.Reader{Source: source, Rank: rank}.Read(ctx, &from.StoredCheckpoint)
 }
 
 type downloadReport struct {

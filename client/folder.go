@@ -25,13 +25,31 @@ type Folder struct {
 func (c *Client) PushFolder(
 	ctx context.Context, model string, opts PushOptions, f Folder, progress func(sent, size int64),
 ) (*cluster.ModelVersion, error) {
-	if err := cluster.ValidModelName(model); err != nil {
+	if err := c.UploadFolder(ctx, model, opts, f, progress); err != nil {
 		return nil, err
+	}
+
+	v := new(cluster.ModelVersion)
+	err := c.inTurn(ctx, func(c *Client) error {
+		return c.Call(ctx, http.MethodPut, []string{"models", model, "folder"}, opts.query(), f.Folder, v)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return v, nil
+}
+
+// UploadFolder is like PushFolder, but records no version. An apitype.PackageRequest can then name the files.
+func (c *Client) UploadFolder(
+	ctx context.Context, model string, opts PushOptions, f Folder, progress func(sent, size int64),
+) error {
+	if err := cluster.ValidModelName(model); err != nil {
+		return err
 	}
 	var missing []string
 	path := []string{"models", model, "uploads"}
 	if err := c.Call(ctx, http.MethodPut, path, opts.query(), f.Folder, &missing); err != nil {
-		return nil, err
+		return err
 	}
 
 	var files []cluster.ModelFile
@@ -53,19 +71,11 @@ func (c *Client) PushFolder(
 			})
 		})
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w; the next push skips the files that have arrived", file.Path, err)
+			return fmt.Errorf("%s: %w; the next push skips the files that have arrived", file.Path, err)
 		}
 		sent += file.Size
 	}
-
-	v := new(cluster.ModelVersion)
-	err := c.inTurn(ctx, func(c *Client) error {
-		return c.Call(ctx, http.MethodPut, []string{"models", model, "folder"}, opts.query(), f.Folder, v)
-	})
-	if err != nil {
-		return nil, err
-	}
-	return v, nil
+	return nil
 }
 
 func (c *Client) upload(

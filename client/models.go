@@ -80,6 +80,16 @@ func (c *Client) PushDir(
 	return v, err
 }
 
+// PushStored is like Push for a model among the files of a run, which the servers copy. The token needs read-fs.
+func (c *Client) PushStored(
+	ctx context.Context, model string, opts PushOptions, m apitype.StoredModel,
+) (*cluster.ModelVersion, error) {
+	v := new(cluster.ModelVersion)
+	return v, c.inTurn(ctx, func(c *Client) error {
+		return c.Call(ctx, http.MethodPut, []string{"models", model, "stored"}, opts.query(), m, v)
+	})
+}
+
 func (c *Client) push(
 	ctx context.Context, model string, opts PushOptions, format string, body io.Reader, size int64,
 	progress func(sent, size int64),

@@ -7,6 +7,8 @@ type Checkpoint struct {
 	ID string
 	cluster.CheckpointKey
 	cluster.StoredCheckpoint
+	// Location is the request's parameter of that name, if any, in the form job/RUN@ID/PATH.
+	Location string `json:",omitempty"`
 }
 
 // FolderVersion is the request of PUT /v1/folder/:name. Its objects have been uploaded before.

@@ -14,7 +14,8 @@ type DeployPlan struct {
 	JobModifyIndex uint64 // 0 if there is no job
 	Running        bool   // the job exists and has not been stopped
 	Changed        bool
-	Summary        string // of the settings, for people
+	Summary        string  // of the settings, for people
+	GPUs           float64 `json:",omitempty"` // of each replica
 }
 
 // Region describes a region to a host that is about to join it or log in. Reading it needs no token.

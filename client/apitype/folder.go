@@ -8,3 +8,10 @@ type Folder struct {
 	Files  []cluster.ModelFile
 	Source string // where the files came from, such as an hf:// address; may be empty
 }
+
+// A StoredModel is the request of PUT /v1/models/NAME/stored, which registers an ONNX model that a run has written.
+type StoredModel struct {
+	Location   string            // job/RUN/PATH of the ONNX file or its folder, in the request's namespace
+	Source     string            `json:",omitempty"` // see Folder
+	Parameters map[string]string `json:",omitempty"` // for its config.pbtxt
+}

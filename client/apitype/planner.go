@@ -161,14 +161,20 @@ type OptimizeRequest struct {
 type ConvertRequest struct {
 	Model       string
 	Kind        string            // the library and task, such as "classify", "timm" or "text-embeddings"
-	Weights     string            `json:",omitempty"` // an uploaded folder, with the model's settings
+	Weights     string            `json:",omitempty"` // an uploaded folder or job/RUN/PATH, with the model's settings
 	WeightBytes int64             `json:",omitempty"` // decides the default memory
 	Source      string            `json:",omitempty"` // where the weights came from, such as hf://ORG/MODEL@COMMIT
 	Description string            `json:",omitempty"` // of the model
 	Parameters  map[string]string `json:",omitempty"` // for its config.pbtxt
 
+	// LibraryVersion is the version that a checkpoint of the kind ConvertUltralytics states, such as 8.4.1.
+	LibraryVersion string `json:",omitempty"`
+
 	JobID, AllocID string `json:",omitempty"` // the version's origin; default: the conversion itself
 }
+
+// ConvertUltralytics is the ConvertRequest.Kind of a .pt file of Ultralytics. The job runs the code in that file.
+const ConvertUltralytics = "ultralytics"
 
 // A PackageRequest asks for a version that brings its own server. A job pins and installs the server's packages, and the
 // servers register them with the model's files. The request must be sent to the model's namespace.

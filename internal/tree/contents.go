@@ -154,19 +154,57 @@ func (c *Contents) WriteTar(ctx context.Context, w io.Writer, prefix string, lim
 // ReadFile returns a regular file. The error has cluster.CodeNotFound if there is none, and cluster.CodeTooLarge if it
 // has more than limit bytes.
 func (c *Contents) ReadFile(ctx context.Context, path string, limit int64) ([]byte, error) {
-	i := slices.IndexFunc(c.Files, func(f StoredFile) bool { return f.Path == path && !f.Dir && f.Link == "" })
-	if i < 0 {
-		return nil, cluster.Errorf(cluster.CodeNotFound, "there is no file %.200q", path)
+	f, err := c.regularFile(path)
+	if err != nil {
+		return nil, err
 	}
 	var size int64
-	for _, chunk := range c.Files[i].Chunks {
+	for _, chunk := range f.Chunks {
 		if size += int64(chunk.Size) + chunk.Hole; size > limit {
 			return nil, cluster.Errorf(cluster.CodeTooLarge, "%s has more than %d bytes", path, limit)
 		}
 	}
 	data := bytes.NewBuffer(make([]byte, 0, size))
-	err := (&packReader{source: c.source}).copy(ctx, data, c.Files[i])
+	err = (&packReader{source: c.source}).copy(ctx, data, f)
 	return data.Bytes(), err
+}
+
+// Stream calls read with the content of a regular file, and returns its error. If read stops early, the rest of the
+// file is not fetched.
+func (c *Contents) Stream(ctx context.Context, path string, read func(io.Reader) error) error {
+	f, err := c.regularFile(path)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	r, w := io.Pipe()
+	defer r.Close()
+	go func() { w.CloseWithError((&packReader{source: c.source}).copy(ctx, w, f)) }()
+	return read(r)
+}
+
+func (c *Contents) regularFile(path string) (StoredFile, error) {
+	i := slices.IndexFunc(c.Files, func(f StoredFile) bool { return f.Path == path && !f.Dir && f.Link == "" })
+	if i < 0 {
+		return StoredFile{}, cluster.Errorf(cluster.CodeNotFound, "there is no file %.200q", path)
+	}
+	return c.Files[i], nil
+}
+
+// Regular returns the paths of the regular files, and their sizes including holes.
+func (c *Contents) Regular() (files []cluster.ModelFile) {
+	for _, f := range c.Files {
+		file := cluster.ModelFile{Path: f.Path}
+		for _, chunk := range f.Chunks {
+			file.Size += int64(chunk.Size) + chunk.Hole
+		}
+		if !f.Dir && f.Link == "" {
+			files = append(files, file)
+		}
+	}
+	return files
 }
 
 type archiver struct {

@@ -54,14 +54,15 @@ func (s *Server) createHandlers() {
 	folderUploads := cfg.Limits.limiter("uploads of folders", maxFolderUploads)
 	archives := cfg.Limits.limiter("archives of checkpoints", maxArchives)
 
-	s.modelAPI = &modelapi.Handlers{
-		Store: cfg.Store, Registry: cfg.Models, Evaluations: cfg.Evaluations, Keyring: cfg.Keyring, MLflow: cfg.MLflow,
-		Uploads: s.uploads, Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,
-	}
 	s.plannerAPI = &plannerapi.Handlers{Plans: s.plans, Planner: &planner.Planner{
 		Store: cfg.Store, Trees: cfg.Trees, Scheduler: cfg.Planner, Parse: s.parseGenerated,
 		SingleUser: cfg.SingleUser, TLS: cfg.TLS,
 	}}
+	s.modelAPI = &modelapi.Handlers{
+		Store: cfg.Store, Registry: cfg.Models, Evaluations: cfg.Evaluations, Keyring: cfg.Keyring, MLflow: cfg.MLflow,
+		Uploads: s.uploads, Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,
+		Planner: s.JobPlanner(),
+	}
 	s.checkpointAPI = &checkpointapi.Handlers{
 		Store: cfg.Store, Files: cfg.Checkpoints,
 		Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,

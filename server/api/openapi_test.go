@@ -79,7 +79,7 @@ var operations = map[string]operation{
 	"GET /v1/enrollments":               {"prefix", nil, []cluster.Enrollment{}},
 	"DELETE /v1/enrollment/:role/:name": {},
 
-	"GET /v1/checkpoints":                   {"namespace job", nil, []apitype.Checkpoint{}},
+	"GET /v1/checkpoints":                   {"namespace job location", nil, []apitype.Checkpoint{}},
 	"DELETE /v1/checkpoint/:id":             {"namespace", nil, nil},
 	"GET /v1/checkpoint/:id/object/:object": {"namespace", nil, binary{}},
 
@@ -98,6 +98,7 @@ var operations = map[string]operation{
 	"PUT /v1/models/:model":                      {pushQuery, binary{}, cluster.ModelVersion{}},
 	"PUT /v1/models/:model/uploads":              {"namespace job alloc", apitype.Folder{}, []string{}},
 	"PUT /v1/models/:model/uploads/:digest":      {"", binary{}, struct{}{}},
+	"PUT /v1/models/:model/stored":               {folderQuery, apitype.StoredModel{}, cluster.ModelVersion{}},
 	"PUT /v1/models/:model/folder":               {folderQuery, apitype.Folder{}, cluster.ModelVersion{}},
 	"DELETE /v1/models/:model":                   {"", nil, struct{}{}},
 	"GET /v1/models/:model/versions/:version":    {"", nil, cluster.ModelVersion{}},

@@ -118,6 +118,7 @@ func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
 	f, old := d.file(count, s.planner.TLS), before.file(count, s.planner.TLS)
 	plan.Changed = toJSON(f) != toJSON(old) || count == 0 // a rollout needs a replica to prove the version
 	plan.Summary = summary(f)
+	plan.GPUs = value(f.Resources.GPUs)
 	if s.purpose == ToPrint {
 		f.Meta = nil
 	}

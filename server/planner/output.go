@@ -185,6 +185,19 @@ func (r *Registrar) register(ctx context.Context, j *cluster.Job) (_ *cluster.Mo
 		return nil, "", err
 	}
 
+	origin := cmp.Or(p.origin, &cluster.ModelOrigin{Namespace: j.Namespace, JobID: j.ID})
+	noSteps := func(string) bool { return false }
+	v, err := p.send(ctx, func(archive io.Reader) (*cluster.ModelVersion, error) {
+		return r.Registry.PushDir(ctx, j.Output.Model, owner, p.description, origin, archive, noSteps)
+	})
+	return v, p.text, err
+}
+
+// A PushFunc registers the archive of a model directory.
+type PushFunc func(archive io.Reader) (*cluster.ModelVersion, error)
+
+// send streams the product to push. An error in reading its files takes precedence.
+func (p *product) send(ctx context.Context, push PushFunc) (*cluster.ModelVersion, error) {
 	archive, w := io.Pipe()
 	written := make(chan error, 1)
 	go func() {
@@ -192,15 +205,13 @@ func (r *Registrar) register(ctx context.Context, j *cluster.Job) (_ *cluster.Mo
 		w.CloseWithError(err)
 		written <- err
 	}()
-	origin := cmp.Or(p.origin, &cluster.ModelOrigin{Namespace: j.Namespace, JobID: j.ID})
-	noSteps := func(string) bool { return false }
-	v, err := r.Registry.PushDir(ctx, j.Output.Model, owner, p.description, origin, archive, noSteps)
+	v, err := push(archive)
 	archive.Close()
 
 	if readErr := <-written; readErr != nil && !errors.Is(readErr, io.ErrClosedPipe) {
 		err = readErr
 	}
-	return v, p.text, err
+	return v, err
 }
 
 // resultsOf returns the files of a job, if it has succeeded as the planner wrote it.

@@ -182,15 +182,7 @@ func (s *scope) packageKey(ctx context.Context, r apitype.PackageRequest) (strin
 func locatedFiles(
 	ctx context.Context, snap *state.Snapshot, trees Trees, namespace string, r *apitype.PackageRequest,
 ) (_ *tree.Contents, run string, _ error) {
-	l, err := snap.Locate(namespace, r.Location)
-	if err != nil {
-		return nil, "", invalid("%v", err)
-	}
-	key, stored, err := snap.Input(namespace, l.Root())
-	if err != nil {
-		return nil, "", err
-	}
-	all, err := trees.Contents(ctx, key, stored)
+	all, l, key, err := openTree(ctx, snap, trees, namespace, r.Location)
 	if err != nil {
 		return nil, "", err
 	}

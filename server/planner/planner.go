@@ -104,7 +104,7 @@ type draft struct {
 	remembered *apitype.JobRequest // replaces the request in the job
 	mayWait    bool                // the job is accepted even if it fits on no node
 	needs      string              // explains the resources, if the job does not fit
-	fromUser   bool                // the user has supplied the files of program, so the job is not trusted
+	fromUser   bool                // program is or runs the user's code, so the job is not trusted
 }
 
 // A program is code that the servers store for a job. Users can neither enter such a job nor share its caches.
@@ -209,7 +209,7 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 
 	// This reads a list of files into memory, so it must not be left to Carry, which callers do not limit.
 	if req.Convert != nil && purpose == ToSubmit {
-		if d.output.Key, err = s.conversionKey(ctx, *req.Convert); err != nil {
+		if d.output.Key, err = s.conversionKey(ctx, *req.Convert, d.program.files); err != nil {
 			return nil, err
 		}
 	}

@@ -80,13 +80,14 @@ func TestConvertRefusals(t *testing.T) {
 	}
 	f := newFolder(t, env,
 		"vit/config.json", `{"architectures": ["ViTForImageClassification"]}`, "vit/model.safetensors", "weights",
-		"llm/config.json", `{"architectures": ["LlamaForCausalLM"]}`, "llm/model.safetensors", "weights")
+		"llm/config.json", `{"architectures": ["LlamaForCausalLM"]}`, "llm/model.safetensors", "weights",
+		"bert/config.json", `{"architectures": ["BertModel"]}`, "bert/model.safetensors", "weights")
 
 	allow("write")
 	f.run(1, "model push vit vit").has(t, "no node can run the conversion", "--files")
 	f.run(0, "model push vit vit --files").has(t, "stored as files")
 	f.run(0, "model push llm llm").has(t, "not converting", "LlamaForCausalLM", "stored as files")
-	f.run(1, "model deploy other llm --queue").has(t, "cannot be converted", "LlamaForCausalLM")
+	f.run(1, "model deploy other bert --queue").has(t, "cannot be converted", "BertModel")
 
 	allow("read")
 	f.run(1, "model push vit vit").has(t, `needs the policy "write" in the namespace`)

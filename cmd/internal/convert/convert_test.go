@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/rxvision/rxvision/cmd/internal/modelfiles"
+	"github.com/rxvision/rxvision/internal/inference/modeldir"
 	"github.com/rxvision/rxvision/internal/jobgen"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
@@ -36,7 +38,36 @@ func list(t *testing.T, dir string) string {
 	return strings.Join(names, " ")
 }
 
-func TestInFolder(t *testing.T) {
+func recognize(t *testing.T, path string) (*Model, error) {
+	files, err := modelfiles.ListLocal(path, modeldir.Selection{})
+	if err != nil {
+		return nil, err
+	}
+	return Recognize(t.Context(), files)
+}
+
+func TestUltralytics(t *testing.T) {
+	const (
+		archive = "PK\x03\x04best/data.pkl\x80\x02"
+		class   = "cultralytics.nn.tasks\nDetectionModel\n"
+		version = "X\x07\x00\x00\x00versionr\xff\x0a\x00\x00X\x06\x00\x00\x008.4.12r"
+	)
+	dir := write(t, t.TempDir(), "best.pt", archive+class+version, "old.pt", archive+class, "state.pt", archive+version)
+	for name, want := range map[string]string{
+		"best.pt": `ultralytics "8.4.12"`, "old.pt": `ultralytics ""`, "state.pt": "<nil>", ".": `add one of ["best.pt"`,
+	} {
+		m, err := recognize(t, filepath.Join(dir, name))
+		got := fmt.Sprint(err)
+		if m != nil {
+			got = fmt.Sprintf("%s %q", m.Kind, m.LibraryVersion)
+		}
+		if !strings.Contains(got, want) {
+			t.Errorf("%s: got %s, want %s", name, got, want)
+		}
+	}
+}
+
+func TestRecognize(t *testing.T) {
 	class := func(name, modelType string) string {
 		return fmt.Sprintf(`{"architectures": [%q], "model_type": %q}`, name, modelType)
 	}
@@ -77,7 +108,7 @@ func TestInFolder(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := write(t, t.TempDir(), append(c.files, configFile, c.config, "model.safetensors", "weights")...)
-			m, err := InFolder(t.Context(), dir)
+			m, err := recognize(t, dir)
 			refusal, _ := err.(Unsupported) //nolint:errorlint // it is not wrapped
 			if (err == nil) != (c.refusal == "") || !strings.Contains(string(refusal), c.refusal) {
 				t.Fatalf("got error %v, want refusal %q", err, c.refusal)
@@ -95,7 +126,7 @@ func TestInFolder(t *testing.T) {
 func TestLargeWeightsAreNotConverted(t *testing.T) {
 	dir := write(t, t.TempDir(), configFile, classifier, "model.safetensors", "")
 	rxtest.Must(t, os.Truncate(filepath.Join(dir, "model.safetensors"), maxWeights+1))
-	if _, err := InFolder(t.Context(), dir); !strings.Contains(fmt.Sprint(err), "the limit is") {
+	if _, err := recognize(t, dir); !strings.Contains(fmt.Sprint(err), "the limit is") {
 		t.Errorf("got error %v, want one about the size", err)
 	}
 }
@@ -104,7 +135,7 @@ func TestLinkOutOfTheFolderIsRefused(t *testing.T) {
 	secret := filepath.Join(write(t, t.TempDir(), "secret", "x"), "secret")
 	dir := write(t, t.TempDir(), configFile, classifier, "model.safetensors", "")
 	rxtest.Must(t, os.Symlink(secret, filepath.Join(dir, "vocab.txt")))
-	if _, err := InFolder(t.Context(), dir); !strings.Contains(fmt.Sprint(err), "outside") {
+	if _, err := recognize(t, dir); !strings.Contains(fmt.Sprint(err), "outside") {
 		t.Errorf("got error %v, want one about the link", err)
 	}
 }
@@ -112,7 +143,7 @@ func TestLinkOutOfTheFolderIsRefused(t *testing.T) {
 func TestGather(t *testing.T) {
 	dir := write(t, t.TempDir(), configFile, classifier, "model.safetensors", "weights", "pytorch_model.bin", "",
 		"modeling.py", "", "credentials.json", "", "checkpoint-5/config.json", "", "1_Pooling/config.json", "")
-	m, err := InFolder(t.Context(), dir)
+	m, err := recognize(t, dir)
 	rxtest.Must(t, err)
 	to := t.TempDir()
 	rxtest.Must(t, m.Gather(t.Context(), to))

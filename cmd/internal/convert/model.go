@@ -1,22 +1,19 @@
-// Package convert recognizes the models of transformers, timm and sentence-transformers that a job can export to ONNX.
-// It gathers the files for that job. The program itself is in internal/jobgen/convert.
+// Package convert recognizes the models of transformers, timm, sentence-transformers and Ultralytics that a job can
+// export to ONNX. It gathers the files for that job. The programs themselves are in internal/jobgen.
 package convert
 
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"os"
 	"path"
 	"path/filepath"
 	"slices"
 	"strings"
 
-	"github.com/rxvision/rxvision/cmd/internal/private"
+	"github.com/rxvision/rxvision/cmd/internal/modelfiles"
 	"github.com/rxvision/rxvision/cmd/internal/project"
 	"github.com/rxvision/rxvision/internal/cli"
-	"github.com/rxvision/rxvision/internal/inference/hub"
 	"github.com/rxvision/rxvision/internal/inference/modeldir"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/task"
@@ -58,70 +55,35 @@ func (u Unsupported) Error() string { return string(u) }
 
 // A Model is a folder with weights that can be converted.
 type Model struct {
-	Kind        string // as convert.py names it
-	Title       string // such as "an image classifier of transformers"
-	Address     string // on the hub, with the commit; empty for a local folder
-	WeightBytes int64
+	Kind           string // as convert.py names it
+	Title          string // such as "an image classifier of transformers"
+	LibraryVersion string // see apitype.ConvertRequest
+	WeightBytes    int64
+	Files          *modelfiles.Listing
 
 	names []string // of the files that a conversion gets
-	files folder
 }
 
-// folder holds the files of a model. Their names are slash-separated.
-type folder interface {
-	Names() []string
-	Size(name string) int64
-	// Download returns the local path of a file.
-	Download(ctx context.Context, name string) (string, error)
+// Recognize returns the model in some files, of which it reads only the descriptions. It returns nil if they hold an
+// ONNX model, or no model of these libraries. For one that cannot be converted, the error is an Unsupported.
+func Recognize(ctx context.Context, files *modelfiles.Listing) (*Model, error) {
+	if files.HasONNX(ctx) || files.Size(modeldir.MLflowManifest) > 0 {
+		return nil, nil
+	}
+	if m, err := recognizePretrained(ctx, files); m != nil || err != nil {
+		return m, err
+	}
+	return recognizeUltralytics(ctx, files)
 }
 
-type localFolder struct {
-	dir   string
-	names []string
-}
-
-func (f localFolder) Names() []string { return f.names }
-
-func (f localFolder) Size(name string) int64 {
-	info, err := os.Stat(filepath.Join(f.dir, name))
-	if err != nil {
-		return 0 // reading the file reports the error
+// Generates reports whether the files describe a model that generates text, and have no ONNX file at their top.
+func Generates(ctx context.Context, files *modelfiles.Listing) bool {
+	m := &Model{Files: files, names: files.Names()}
+	var c config
+	if len(matching(m.names, []string{"*.onnx", modulesFile})) > 0 || m.readJSON(ctx, configFile, &c) != nil {
+		return false
 	}
-	return info.Size()
-}
-
-func (f localFolder) Download(_ context.Context, name string) (string, error) {
-	return filepath.Join(f.dir, name), nil
-}
-
-// InFolder returns the model at a local path. It returns nil if the path holds an ONNX model, or no model of these
-// libraries. For one that cannot be converted, the error is an Unsupported.
-func InFolder(ctx context.Context, dir string) (*Model, error) {
-	_, configErr := os.Stat(filepath.Join(dir, configFile))
-	if _, err := modeldir.Locate(dir); configErr != nil || !errors.Is(err, modeldir.ErrNoModel) {
-		return nil, nil //nolint:nilerr // the push reports other errors
-	}
-	if err := private.Check(dir); err != nil {
-		return nil, err
-	}
-	_, names, err := modeldir.ListFolder(dir, modeldir.Selection{})
-	if err != nil {
-		return nil, err
-	}
-	return recognize(ctx, localFolder{dir, names})
-}
-
-// OnHub is InFolder for an address on the hub. It downloads only the files that describe the model.
-func OnHub(ctx context.Context, c *hub.Client, from hub.Address) (*Model, error) {
-	remote, err := c.Folder(ctx, from)
-	if err != nil || slices.ContainsFunc(remote.Names(), func(name string) bool { return path.Ext(name) == ".onnx" }) {
-		return nil, err
-	}
-	m, err := recognize(ctx, remote)
-	if m != nil {
-		m.Address = remote.Address.String()
-	}
-	return m, err
+	return c.HasSuffix("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
 }
 
 // config holds the keys of configFile that decide whether and how a model is converted.
@@ -135,8 +97,8 @@ type config struct {
 // module is an entry of modulesFile.
 type module struct{ Type, Path string }
 
-func recognize(ctx context.Context, files folder) (*Model, error) {
-	m := &Model{files: files, names: matching(files.Names(), settingsFiles)}
+func recognizePretrained(ctx context.Context, files *modelfiles.Listing) (*Model, error) {
+	m := &Model{Files: files, names: matching(files.Names(), settingsFiles)}
 	var weights []string
 	for i := 0; i < len(weightsFiles) && len(weights) == 0; i++ {
 		weights = matching(files.Names(), weightsFiles[i])
@@ -189,14 +151,10 @@ func (m *Model) readJSON(ctx context.Context, name string, into any) error {
 	if !slices.Contains(m.names, name) {
 		return nil
 	}
-	if m.files.Size(name) > maxSettings {
+	if m.Files.Size(name) > maxSettings {
 		return Unsupported(fmt.Sprintf("%s is larger than %s", name, cli.FormatBytes(maxSettings)))
 	}
-	file, err := m.files.Download(ctx, name)
-	if err != nil {
-		return err
-	}
-	text, err := os.ReadFile(file)
+	text, err := m.Files.Head(ctx, name, maxSettings)
 	if err != nil {
 		return err
 	}
@@ -262,7 +220,7 @@ func (m *Model) checkModules(modules []module) error {
 // Gather links or copies the files that a conversion gets into a folder. It downloads them if necessary.
 func (m *Model) Gather(ctx context.Context, dir string) error {
 	for _, name := range m.names {
-		file, err := m.files.Download(ctx, name)
+		file, err := m.Files.Download(ctx, name)
 		if err != nil {
 			return err
 		}

@@ -84,6 +84,9 @@ type FailureLog struct {
 	Out   io.Writer
 	seen  map[[4]string]bool
 	Found []*TaskFailure
+
+	ShowsStarts bool // Report also prints the progress of a replica that starts
+	logRead     time.Time
 }
 
 // NewFailureLog returns a FailureLog that prints to out.
@@ -121,6 +124,9 @@ func describesModel(e *nomad.TaskEvent) bool {
 // Report prints the failures among allocs that it has not printed yet.
 func (l *FailureLog) Report(ctx context.Context, api *client.Client, allocs []*client.AllocationStub) {
 	l.ReportProviders(allocs)
+	if l.ShowsStarts && len(l.Found) == 0 {
+		l.reportStart(ctx, api, allocs)
+	}
 	for _, a := range slices.SortedFunc(slices.Values(allocs), NewestFirst) {
 		for _, task := range slices.Sorted(maps.Keys(a.TaskStates)) {
 			key := [4]string{a.Namespace, a.JobID, a.TaskGroup, task}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net/url"
@@ -19,7 +18,6 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/connect"
-	"github.com/rxvision/rxvision/cmd/internal/explain"
 	"github.com/rxvision/rxvision/cmd/internal/jobcmd"
 	"github.com/rxvision/rxvision/cmd/internal/login"
 	"github.com/rxvision/rxvision/cmd/internal/modelfiles"
@@ -40,7 +38,7 @@ func newModelDeploy() *cobra.Command {
 		req              = &apitype.JobRequest{Deploy: &settings}
 	)
 	cmd := &cobra.Command{
-		Use:   "deploy NAME [FILE|DIR|hf://ORG/MODEL]",
+		Use:   "deploy NAME [FILE|DIR|hf://ORG/MODEL|job/RUN/PATH] [-- COMMAND|ARGS]",
 		Short: "Serve a model: push it if needed, run its job and wait",
 		Long: `Pushes the model if a path is given, points an alias at the version, and runs an ordinary job that
 follows the alias. It waits until the replicas have loaded the model, and prints a request.
@@ -50,19 +48,23 @@ NAME:VERSION, it takes the newest version. If it changes settings or follows an 
 A version that lacks image settings of the served one is refused, unless you give NAME:VERSION.
 A job of the same name that somebody wrote or edited by hand is never changed.
 
-` + modelfiles.SourceHelp + "\n\n" + runcmd.ConvertHelp,
+` + modelfiles.SourceHelp + runHelp + "\n\n" + runcmd.ConvertHelp + "\n\n" + serverHelp,
 		Example: `  rxvision model deploy shop model.onnx
   rxvision model deploy r50 hf://microsoft/resnet-50
   rxvision model deploy minilm hf://Xenova/all-MiniLM-L6-v2 --gpus 0.5 --replicas 0:10
+  rxvision model deploy pills job/train-7/runs/detect/train/weights/best.pt
+  rxvision model deploy chat hf://HuggingFaceTB/SmolLM2-135M-Instruct
+  rxvision model deploy pricing ./app -- uvicorn app:api --port {port}
   rxvision model deploy shop --print > shop.nomad.hcl`,
-		Args: cobra.RangeArgs(1, 2),
+		Args: push.server.beforeDash(cobra.RangeArgs(1, 2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			args = args[:len(args)-len(push.server.options.Args)]
 			name, version, err := deployArguments(args)
 			if err != nil {
 				return err
 			}
-			if len(args) == 1 && (push.images != modelfiles.ImageFlags{} || push.opts.Description != "") {
-				return errors.New("--description and the flags for images apply to a push: add the path of the model")
+			if given := push.given(); len(args) == 1 && given != "" {
+				return fmt.Errorf("only a new version can get %s: add the path of the model", given)
 			}
 			api, err := c.ClientForModel(cmd.Context(), push.opts.Namespace, name)
 			if err != nil {
@@ -75,13 +77,11 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 			}
 
 			if len(args) == 2 {
-				settings.Version = apitype.VersionNext // a refusal comes before the upload
-				if _, err := ask(cmd.Context(), api, req); err != nil {
+				source, err := push.newPusher(cmd, &c, name, args[1], out)
+				if err != nil {
 					return err
 				}
-				push.conversion.Resources = apitype.Resources{NodePool: req.Resources.NodePool, Spot: req.Resources.Spot}
-				push.conversion.Queue = req.Queue
-				v, err := push.push(cmd, &c, api, name, args[1], out)
+				v, err := source.pushToDeploy(api, *req, ask)
 				if err != nil {
 					return err
 				}
@@ -127,10 +127,59 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 	f.BoolVar(&printOnly, "print", false, `write the job file for "nomad job run", and run no job; a path is still pushed`)
 	f.StringVar(&push.opts.Namespace, "namespace", "", deployNamespaceHelp)
 	f.StringVar(&push.opts.Description, "description", "", "description of the model")
+	f.StringArrayVar(&settings.Secrets, "secrets", nil, "path of a stored variable whose items become environment "+
+		`variables of the model's own server, or "" for none; repeatable (default: unchanged)`)
 	push.images.Add(f)
+	push.folders.addSelection(f)
+	push.server.add(f)
 	addForce(cmd, &force)
 	c.Add(cmd)
 	return cmd
+}
+
+// given names flags of a deployment that are set and apply only to its push. It returns "" if there are none.
+func (f *pushFlags) given() string {
+	switch {
+	case f.images != modelfiles.ImageFlags{} || f.opts.Description != "":
+		return "--description and the flags for images"
+	case f.folders.requested():
+		return "--include and --exclude"
+	}
+	return f.server.given()
+}
+
+// An askFunc returns the plan for a request, and runs nothing.
+type askFunc func(context.Context, *client.Client, *apitype.JobRequest) (*apitype.JobPlan, error)
+
+// pushToDeploy is like push, but refuses a version that the request could not deploy, before any upload.
+func (p *pusher) pushToDeploy(api *client.Client, req apitype.JobRequest, ask askFunc) (*cluster.ModelVersion, error) {
+	ctx := p.cmd.Context()
+	next := *req.Deploy
+	next.Version = apitype.VersionNext
+	req.Deploy = &next
+
+	// The choice of an engine needs the GPUs, which an earlier call may have set. The fit depends on that choice.
+	job, err := ask(ctx, api, &apitype.JobRequest{Deploy: &next, Resources: req.Resources, Queue: true})
+	if err != nil {
+		return nil, err
+	}
+	r := req.Resources
+	p.job.Resources = apitype.Resources{NodePool: r.NodePool, Spot: r.Spot, MemoryMiB: r.MemoryMiB, GPUs: &job.Deploy.GPUs}
+	p.job.Queue = req.Queue
+
+	if m, err := api.Model(ctx, p.name); err == nil && job.Deploy.Running {
+		served, _ := m.Find(job.Deploy.Alias) // optional
+		p.served = served.Program()
+	}
+	p.checkDeploy = func(program *cluster.ModelProgram) error {
+		if program == nil && strings.Join(next.Secrets, "") != "" {
+			return fmt.Errorf("%s goes to the ONNX worker: remove --secrets", p.address)
+		}
+		next.Program = program
+		_, err := ask(ctx, api, &req)
+		return err
+	}
+	return p.push()
 }
 
 const deployNamespaceHelp = `namespace of the job (default: $NOMAD_NAMESPACE, then the model's, then "default")`
@@ -205,7 +254,7 @@ func Deploy(
 		for _, line := range r.Notices {
 			fmt.Fprintln(out, cli.Escape(line))
 		}
-		return jobcmd.WatchJob(ctx, api, r.EvalID, explain.NewFailureLog(out))
+		return jobcmd.WatchJob(ctx, api, r.EvalID, rolloutLog(ctx, api, out, name, plan.Version))
 	}
 	move := func() error {
 		if plan.Current == plan.Version {
@@ -258,6 +307,22 @@ func sampleRequest(ctx context.Context, api *client.Client, name string, version
 	}
 
 	infer := show.ShortSelf() + " infer " + target
+	if p := v.Program(); p != nil {
+		if chats(p) {
+			return infer + " --text 'Where do cats sleep?'", nil
+		}
+		if target != name {
+			usual = region.Gateway
+		}
+		curl := "curl "
+		if cmp.Or(os.Getenv("NOMAD_TOKEN"), saved.For(api.Addr()).Token) != "" {
+			curl += `-H "Authorization: Bearer $NOMAD_TOKEN" `
+		}
+		if os.Getenv("NOMAD_CACERT") != "" {
+			curl += `--cacert "$NOMAD_CACERT" `
+		}
+		return curl + cli.Escape(curlArguments(connect.AddressURL(usual), name, p)), nil
+	}
 	if texts := task.OfTexts(v.Properties); len(texts) > 0 {
 		if texts[0].About().HasQuery {
 			infer += " --query 'Where do cats sleep?'"

@@ -145,11 +145,14 @@ func (w *moveWatcher) read(ctx context.Context) (move, next *cluster.AliasMove, 
 // follow prints the progress of each job until the move has a result. The error describes any result but success.
 func (w *moveWatcher) follow(ctx context.Context) (*cluster.AliasMove, error) {
 	last := map[int]string{}
-	failures := explain.NewFailureLog(w.out)
+	var failures *explain.FailureLog
 	for {
 		move, next, err := w.read(ctx)
 		if err != nil {
 			return nil, err
+		}
+		if failures == nil {
+			failures = rolloutLog(ctx, w.api, w.out, w.model, move.To)
 		}
 		for i, r := range move.Rollouts {
 			api := w.api.InNamespace(r.Namespace)
@@ -185,6 +188,14 @@ func (w *moveWatcher) follow(ctx context.Context) (*cluster.AliasMove, error) {
 			return nil, fmt.Errorf("the rollout continues; see `rxvision model history %s`: %w", w.model, err)
 		}
 	}
+}
+
+// rolloutLog returns the log for the rollout of a version. A server of its own can take minutes to start.
+func rolloutLog(ctx context.Context, api *client.Client, out io.Writer, model string, v uint64) *explain.FailureLog {
+	log := explain.NewFailureLog(out)
+	version, _ := api.ModelVersion(ctx, model, v) // optional
+	log.ShowsStarts = version.Program() != nil
+	return log
 }
 
 // rolloutText describes the part that one job has in a move.

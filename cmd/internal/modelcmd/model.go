@@ -4,7 +4,6 @@ package modelcmd
 import (
 	"cmp"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -14,11 +13,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/connect"
-	"github.com/rxvision/rxvision/cmd/internal/convert"
 	"github.com/rxvision/rxvision/cmd/internal/modelfiles"
 	"github.com/rxvision/rxvision/cmd/internal/runcmd"
 	"github.com/rxvision/rxvision/cmd/internal/show"
@@ -53,17 +50,18 @@ func newModelPush() *cobra.Command {
 		p pushFlags
 	)
 	cmd := &cobra.Command{
-		Use:   "push NAME FILE|DIR|hf://ORG/MODEL",
+		Use:   "push NAME FILE|DIR|hf://ORG/MODEL|job/RUN/PATH [-- COMMAND]",
 		Short: "Register an ONNX model or other weights as the next version of a model",
 		Long: `Uploads a model, checks it in a sandboxed process on a node, and registers it as the next
 version. A model that cannot be served is rejected with the reason, and nothing is kept.
 Pushing identical content again returns the existing version.
 
-` + modelfiles.SourceHelp + `
+` + modelfiles.SourceHelp + runHelp + `
 
 ` + runcmd.ConvertHelp + `
 
 ` + folderHelp + `
+With --engine or a command, the version gets a server of its own; see "rxvision model deploy".
 A NAME such as Org/Name is stored as Org--Name.
 
 Of a directory in Triton's layout, the latest version is pushed, with the files beside config.pbtxt.
@@ -84,17 +82,17 @@ They keep the job, job version, allocation and evaluation as long as the model v
   rxvision model push smol hf://HuggingFaceTB/SmolLM2-135M-Instruct --files
   rxvision model push ocr out/ocr-repository/ocr
   rxvision model push -alloc $NOMAD_ALLOC_ID fashion out.onnx      # from a training task`,
-		Args: cobra.ExactArgs(2),
+		Args: p.server.beforeDash(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			api, err := c.Client()
-			if err != nil {
-				return err
-			}
 			out := cmd.OutOrStdout()
 			if c.JSON {
 				out = io.Discard
 			}
-			v, err := p.push(cmd, &c, api, args[0], args[1], out)
+			source, err := p.newPusher(cmd, &c, args[0], args[1], out)
+			if err != nil {
+				return err
+			}
+			v, err := source.push()
 			if err == nil && c.JSON {
 				return cli.PrintJSON(cmd.OutOrStdout(), v)
 			}
@@ -102,7 +100,7 @@ They keep the job, job version, allocation and evaluation as long as the model v
 		},
 	}
 	f := cmd.Flags()
-	runcmd.AddResourceFlags(f, &p.conversion, "from the weights")
+	runcmd.AddResourceFlags(f, &p.job, "from the weights")
 	c.Add(cmd)
 	f.StringVar(&p.opts.Description, "description", "", "description of the model")
 	f.StringVar(&p.opts.AllocID, "alloc", "", "ID of the allocation that produced the model")
@@ -114,90 +112,9 @@ They keep the job, job version, allocation and evaluation as long as the model v
 		"features that an input holds, as INPUT=VIEW:FEATURE,... in the order of training; repeat it for each input")
 	p.images.Add(f)
 	p.folders.add(f)
+	p.server.add(f)
 	return cmd
 }
-
-// pushFlags holds the flags of a push.
-type pushFlags struct {
-	opts     client.PushOptions
-	images   modelfiles.ImageFlags
-	folders  folderFlags
-	features []string
-
-	conversion apitype.JobRequest // for weights that a job must export
-}
-
-// push pushes what a path or an address names, and prints each new version to out.
-func (p *pushFlags) push(
-	cmd *cobra.Command, c *connect.Flags, api *client.Client, name, path string, out io.Writer,
-) (*cluster.ModelVersion, error) {
-	opts := p.opts
-	opts.Namespace = connect.Namespace(opts.Namespace)
-	if err := cluster.ValidModelName(name); err != nil {
-		return nil, err
-	}
-	parameters, err := p.images.Parameters()
-	if err != nil {
-		return nil, err
-	}
-	if parameters, err = addFeatureOrder(parameters, p.features); err != nil {
-		return nil, err
-	}
-	report := func(v *cluster.ModelVersion) {
-		modelfiles.PrintWarnings(cmd.ErrOrStderr(), v)
-		printVersion(out, v)
-	}
-
-	if !p.folders.requested() {
-		model, err := runcmd.FindConvertible(cmd, path)
-		switch unsupported, isUnsupported := errors.AsType[convert.Unsupported](err); {
-		case model != nil:
-			p.conversion.Convert = &apitype.ConvertRequest{
-				Model: name, Description: opts.Description, Parameters: parameters, JobID: opts.JobID, AllocID: opts.AllocID,
-			}
-			v, err := runcmd.Convert(cmd, *c, opts.Namespace, model, p.conversion)
-			if err == nil {
-				report(v)
-			}
-			return v, err
-		case isUnsupported && cmd.Name() == "deploy":
-			return nil, fmt.Errorf("%s has no ONNX file, and cannot be converted, because %w: %s",
-				path, unsupported, weightsAdvice)
-		case isUnsupported:
-			fmt.Fprintln(cmd.ErrOrStderr(), "not converting the model to ONNX, because", unsupported)
-		case err != nil:
-			return nil, err
-		}
-	}
-
-	switch folder, err := p.folders.find(cmd, path); {
-	case err != nil:
-		return nil, err
-	case folder != nil && cmd.Name() == "deploy":
-		return nil, fmt.Errorf("%s holds weights, but no ONNX file: %s", path, weightsAdvice)
-	case folder != nil && len(parameters) > 0:
-		return nil, fmt.Errorf("%s is no ONNX model: remove the flags for images and features", path)
-	case folder != nil:
-		return pushFolder(cmd, api, name, folder, opts, out)
-	}
-
-	source, err := modelfiles.Find(cmd, path)
-	if err != nil {
-		return nil, err
-	}
-	if source.File == "" {
-		return modelfiles.PushDir(cmd, api, name, source.Dir, opts, parameters, report)
-	}
-	progress := show.Bar(cmd.ErrOrStderr(), "push "+name).Set
-	v, err := modelfiles.PushFile(cmd.Context(), api, name, source.File, opts, parameters, progress)
-	if err == nil {
-		report(v)
-	}
-	return v, err
-}
-
-const weightsAdvice = "export the model to ONNX, or push it with `rxvision model push` and run a server for it, " +
-	"as jobs/examples/llama.nomad.hcl does"
 
 // addFeatureOrder adds the values of --features to the parameters of a model configuration, which may be nil.
 func addFeatureOrder(parameters map[string]string, flags []string) (map[string]string, error) {
@@ -305,6 +222,9 @@ func newModelShow() *cobra.Command {
 				return err
 			}
 			newest := m.Versions[0]
+			if err := printDetails(out, newest); err != nil {
+				return err
+			}
 			if newest.Platform == cluster.PlatformFiles {
 				return printFiles(out, newest)
 			}

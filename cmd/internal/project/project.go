@@ -46,6 +46,8 @@ const (
 	reasonSpecial     = "not a file"
 	reasonHidden      = "hidden"
 	reasonUntracked   = "hidden, and neither tracked by Git nor listed with ! in " + IgnoreFile
+	reasonGitWeights  = "has weights, but is in .gitignore: if the server needs it, list it with ! in " + IgnoreFile
+	reasonUnselected  = "not selected"
 	reasonOutput      = "the output"
 )
 

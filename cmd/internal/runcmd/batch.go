@@ -91,7 +91,7 @@ func (r *batchFlags) run(cmd *cobra.Command, args []string) error {
 		query.Set("labels", r.options.Labels)
 	}
 	req.Options = query.Encode()
-	if req.Env, err = readEnv(r.env, s.out); err != nil {
+	if req.Env, err = ReadEnv(r.env, s.out); err != nil {
 		return err
 	}
 

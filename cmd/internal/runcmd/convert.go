@@ -6,72 +6,56 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/cmd/internal/attach"
-	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/convert"
 	"github.com/rxvision/rxvision/cmd/internal/modelfiles"
 	"github.com/rxvision/rxvision/cmd/internal/project"
-	"github.com/rxvision/rxvision/internal/inference/hub"
 )
 
 // ConvertHelp describes the conversion in a command's help.
 const ConvertHelp = `A model of transformers, timm or sentence-transformers without an ONNX file is converted, if the
 worker serves its task. A batch job exports it with PyTorch, and runs no code from the model's
 repository. The export must reproduce the original's answers at two batch sizes. The job takes
-the flags for resources of a push, and --node-pool, --spot and --queue of a deployment.`
+the flags for resources of a push, and --node-pool, --spot and --queue of a deployment.
+A .pt file of Ultralytics is exported by that library. It is a pickle, so its job does run its code.`
 
 const convertAdvice = "export the model to ONNX yourself, or store its weights with `rxvision model push --files`"
 
-// FindConvertible returns the model that an argument names, as convert.InFolder does.
-func FindConvertible(cmd *cobra.Command, address string) (*convert.Model, error) {
-	if !strings.HasPrefix(address, hub.Scheme) {
-		return convert.InFolder(cmd.Context(), address)
-	}
-	from, err := hub.Parse(address)
-	if err != nil {
-		return nil, err
-	}
-	c, err := modelfiles.NewHub(cmd)
-	if err != nil {
-		return nil, err
-	}
-	return convert.OnHub(cmd.Context(), c, from)
-}
-
-// Convert lets the servers export a model to ONNX and register it. job.Convert holds the settings of the push. An empty
-// namespace means that of the model in the registry.
+// Convert lets the servers export a model to ONNX and register it. job.Convert holds the settings of the push.
 func Convert(
-	cmd *cobra.Command, c connect.Flags, namespace string, model *convert.Model, job apitype.JobRequest,
+	cmd *cobra.Command, api *client.Client, model *convert.Model, job apitype.JobRequest,
 ) (*cluster.ModelVersion, error) {
 	ctx := cmd.Context()
 	req := job.Convert
 	req.Kind = model.Kind
 	req.WeightBytes = model.WeightBytes
-	req.Source = model.Address
-	api, err := c.ClientForModel(ctx, namespace, req.Model)
-	if err != nil {
-		return nil, err
+	req.LibraryVersion = model.LibraryVersion
+	req.Source = model.Files.Source
+	if run := model.Files.Run; run != nil {
+		req.Weights = run.Named.String()
 	}
-	s := &session{cmd: cmd, api: api, out: &attach.Printer{Err: cmd.ErrOrStderr()}}
-	s.JSON = true // which keeps the job's output from the standard output
+	s := sessionAside(cmd, api)
 	s.out.Notice("this is %s without an ONNX file, so a job converts it", model.Title)
 
 	// Everything that can be refused comes before the download.
 	if _, err := api.CheckJob(ctx, &job); err != nil {
 		return nil, explainRefusal(err)
 	}
-	weights, cleanUp, err := gather(cmd, model)
-	defer cleanUp()
-	if err != nil {
-		return nil, err
+	var uploads []upload
+	if req.Weights == "" {
+		weights, cleanUp, err := gather(cmd, model)
+		defer cleanUp()
+		if err != nil {
+			return nil, err
+		}
+		uploads = []upload{{what: "weights", folder: weights, location: &req.Weights, identity: req.Model}}
 	}
-	plan, err := s.start(&job, []upload{{what: "weights", folder: weights, location: &req.Weights, identity: req.Model}})
+	plan, err := s.start(&job, uploads)
 	if err != nil {
 		return nil, err
 	}

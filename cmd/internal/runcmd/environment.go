@@ -8,55 +8,68 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/attach"
 	"github.com/rxvision/rxvision/cmd/internal/project"
 )
 
-// addEnvironment adds the flags for a run's Python environment.
-func (r *runFlags) addEnvironment(f *pflag.FlagSet) {
-	f.StringVar(&r.requirements, "requirements", "", `file that lists the Python packages, or "none" (default: a lock `+
+// PythonFlags holds the flags for a Python environment.
+type PythonFlags struct{ given cluster.PythonRequest }
+
+// Add adds the flags.
+func (p *PythonFlags) Add(f *pflag.FlagSet) {
+	f.StringVar(&p.given.File, "requirements", "", `file that lists the Python packages, or "none" (default: a lock `+
 		"file, requirements.txt, environment.yml, pyproject.toml or setup.py)")
-	f.StringVar(&r.request.Python, "python", "", "version of Python, such as 3.10 (default: the project's, or the node's)")
-	f.StringSliceVar(&r.request.Extras, "extra", nil, "optional dependencies of the project to install; repeatable")
-	f.StringArrayVar(&r.request.With, "with", nil, `further packages to install, such as "tqdm,numpy<2"; repeatable`)
-	f.StringVar(&r.request.Setup, "setup", "",
+	f.StringVar(&p.given.Version, "python", "", "version of Python, such as 3.10 (default: the project's, or the node's)")
+	f.StringSliceVar(&p.given.Extras, "extra", nil, "optional dependencies of the project to install; repeatable")
+	f.StringArrayVar(&p.given.With, "with", nil, `further packages to install, such as "tqdm,numpy<2"; repeatable`)
+	f.StringVar(&p.given.Setup, "setup", "",
 		`shell command that ends the installation, such as "pip install --no-build-isolation -e ."; its result is cached`)
-	f.BoolVar(&r.request.CPUFallback, "cpu-fallback", false, "start even if PyTorch cannot use the run's GPUs")
 }
 
-// readEnvironment completes the request's settings for Python.
-func (r *runFlags) readEnvironment(code *project.Folder, out *attach.Printer) (err error) {
-	req := &r.request
-	var packages []string
-	for _, list := range req.With {
-		packages = append(packages, splitPackages(list)...)
+// Request returns the packages that the flags name.
+func (p *PythonFlags) Request() cluster.PythonRequest {
+	req := p.given
+	req.With = nil
+	for _, list := range p.given.With {
+		req.With = append(req.With, splitPackages(list)...)
 	}
-	req.With = packages
+	if req.File == "none" {
+		req.File = ""
+	} else if req.File != "" {
+		req.File = filepath.ToSlash(filepath.Clean(req.File))
+	}
+	return req
+}
 
-	if r.requirements != "" && r.requirements != "none" {
-		req.Requirements = filepath.ToSlash(filepath.Clean(r.requirements))
-		if err := code.Require(req.Requirements); err != nil {
-			return fmt.Errorf("--requirements: %w", err)
+// For returns the packages for a command in a folder. Without a flag or an image, it looks for the file that lists them.
+func (p *PythonFlags) For(
+	code *project.Folder, command []string, image string, out *attach.Printer,
+) (req cluster.PythonRequest, err error) {
+	req = p.Request()
+	if req.File != "" {
+		if err := code.Require(req.File); err != nil {
+			return req, fmt.Errorf("--requirements: %w", err)
 		}
-		return project.CheckRequirements(req.Requirements)
+		return req, project.CheckRequirements(req.File)
 	}
-	if r.requirements == "none" || req.Image != "" {
-		return nil
+	if p.given.File == "none" || image != "" {
+		return req, nil
 	}
 
 	var unused []string
-	if req.Requirements, unused, err = code.Requirements(); err != nil {
-		return err
+	if req.File, unused, err = code.Requirements(); err != nil {
+		return req, err
 	}
 	if len(unused) > 0 {
 		const most = 5
 		out.Notice("not installed: %s; --requirements chooses the file", strings.Join(unused[:min(len(unused), most)], ", "))
 	}
-	needsEnvironment := code.Has(".python-version") || slices.Contains([]string{"uv", "pip"}, req.Command[0])
-	if needsEnvironment && req.Requirements == "" && len(req.With) == 0 {
+	needsEnvironment := code.Has(".python-version") || slices.Contains([]string{"uv", "pip"}, command[0])
+	if needsEnvironment && req.File == "" && len(req.With) == 0 {
 		req.With = []string{"pip"}
 	}
-	return nil
+	return req, nil
 }
 
 // splitPackages splits a list at the commas between packages, as uv does. "a[x,y]>=1,<2,b" has two packages.

@@ -45,8 +45,8 @@ func (u *userJobFlags) add(cmd *cobra.Command, o *apitype.JobOptions, defaultMem
 
 var secretName = regexp.MustCompile(`(?i)SECRET|PASSWORD|TOKEN$|API_KEY`)
 
-// readEnv returns the variables of --env.
-func readEnv(entries []string, out *attach.Printer) (map[string]string, error) {
+// ReadEnv returns the variables of --env.
+func ReadEnv(entries []string, out *attach.Printer) (map[string]string, error) {
 	env := map[string]string{}
 	for _, entry := range entries {
 		name, value, found := strings.Cut(entry, "=")
@@ -67,9 +67,10 @@ func readEnv(entries []string, out *attach.Printer) (map[string]string, error) {
 // runFlags holds the flags of `rxvision run`.
 type runFlags struct {
 	userJobFlags
-	request                       apitype.RunRequest
-	dir, requirements, resumeArgs string
-	data, mounts, portList        []string
+	request                apitype.RunRequest
+	python                 PythonFlags
+	dir, resumeArgs        string
+	data, mounts, portList []string
 }
 
 // New returns the command `rxvision run`.
@@ -96,7 +97,8 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 	f.SetInterspersed(false)
 	f.StringVar(&r.request.Name, "name", "", "ID of the new job (default: the folder's name with a random suffix)")
 	f.StringVar(&r.dir, "dir", ".", "folder with the code")
-	r.addEnvironment(f)
+	r.python.Add(f)
+	f.BoolVar(&r.request.CPUFallback, "cpu-fallback", false, "start even if PyTorch cannot use the run's GPUs")
 	f.StringVar(&r.request.Image, "image", "", "container image to run in, which must have the packages")
 	f.StringArrayVar(&r.data, "data", nil,
 		"data to appear as a folder, as [PATH=]SOURCE: a local folder, s3://BUCKET/PREFIX or job/RUN/PATH; repeatable")
@@ -136,7 +138,7 @@ func (r *runFlags) run(cmd *cobra.Command, command []string) error {
 	if req.Nodes < 1 {
 		return fmt.Errorf("--nodes is %d: use 1 or more", req.Nodes)
 	}
-	if req.Env, err = readEnv(r.env, s.out); err != nil {
+	if req.Env, err = ReadEnv(r.env, s.out); err != nil {
 		return err
 	}
 	if req.ResumeArgs, err = shellquote.Split(r.resumeArgs); err != nil {
@@ -156,9 +158,15 @@ func (r *runFlags) run(cmd *cobra.Command, command []string) error {
 	}
 	req.Project = code.Name()
 	req.Commit = code.Commit()
-	if err := r.readEnvironment(code, s.out); err != nil {
+	packages, err := r.python.For(code, command, req.Image, s.out)
+	if err != nil {
 		return err
 	}
+	req.Requirements = packages.File
+	req.Python = packages.Version
+	req.Extras = packages.Extras
+	req.With = packages.With
+	req.Setup = packages.Setup
 
 	if req.Listens {
 		region, err := s.api.Region(cmd.Context())

@@ -65,7 +65,7 @@ func TestRefusedBeforeAnyRequest(t *testing.T) {
 func TestEnvWarnsOfSecrets(t *testing.T) {
 	t.Setenv("HF_TOKEN", "hidden")
 	var notices strings.Builder
-	env, err := readEnv([]string{"ARGS=a=b", "MAX_TOKENS=", "HF_TOKEN"}, &attach.Printer{Err: &notices})
+	env, err := ReadEnv([]string{"ARGS=a=b", "MAX_TOKENS=", "HF_TOKEN"}, &attach.Printer{Err: &notices})
 	rxtest.Must(t, err)
 
 	if want := map[string]string{"ARGS": "a=b", "MAX_TOKENS": "", "HF_TOKEN": "hidden"}; !maps.Equal(env, want) {

@@ -67,7 +67,7 @@ func Locate(from string) (file string, err error) {
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", from, err)
 	}
-	return filepath.Join(from, name), checkInside(from, name)
+	return filepath.Join(from, name), CheckInside(from, name)
 }
 
 // Choose returns the model among the slash-separated names of a folder's files. That is model.onnx, onnx/model.onnx or
@@ -154,7 +154,7 @@ func Files(file string) (map[string]string, error) {
 	files := map[string]string{ModelFile: file}
 	add := func(as, folder, name string) error {
 		files[as] = filepath.Join(folder, name)
-		return checkInside(folder, name)
+		return CheckInside(folder, name)
 	}
 	for _, name := range weights {
 		if name == defaultFile {
@@ -188,10 +188,10 @@ func Files(file string) (map[string]string, error) {
 	return files, err
 }
 
-// checkInside returns an error unless name is a regular file that stays in dir when links are followed. Otherwise a
+// CheckInside returns an error unless name is a regular file that stays in dir when links are followed. Otherwise a
 // downloaded folder could make a push upload any of the user's files. In Hugging Face's cache, links may also lead to
 // the blobs.
-func checkInside(dir, name string) error {
+func CheckInside(dir, name string) error {
 	file, err := filepath.Abs(filepath.Join(dir, name))
 	if err != nil {
 		return err

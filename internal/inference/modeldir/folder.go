@@ -17,6 +17,14 @@ const maxListed = 100_000
 // IsWeights reports whether a file holds weights for a server other than the ONNX worker.
 func IsWeights(name string) bool { return isSafetensors(name) || isGGUF(name) }
 
+// MayBeWeights reports whether a file has an extension that is usual for the weights of any library.
+func MayBeWeights(name string) bool {
+	const others = ".onnx .onnx_data .pt .pt2 .pth .ckpt .bin .pkl .pickle .joblib .skops .h5 .keras .pb .tflite " +
+		".npz .ubj .cbm .model"
+	return IsWeights(name) || strings.HasSuffix(name, ".onnx.data") ||
+		slices.Contains(strings.Fields(others), path.Ext(name))
+}
+
 func isSafetensors(name string) bool { return path.Ext(name) == ".safetensors" }
 func isGGUF(name string) bool        { return path.Ext(name) == ".gguf" }
 
@@ -121,7 +129,7 @@ func ListFolder(from string, s Selection) (dir string, names []string, err error
 		return "", nil, fmt.Errorf("%s: %w", from, err)
 	}
 	for _, name := range names {
-		if err := checkInside(from, name); err != nil {
+		if err := CheckInside(from, name); err != nil {
 			return "", nil, err
 		}
 	}

@@ -90,24 +90,41 @@ var children = map[string]map[protowire.Number]string{
 // WeightFiles returns the sorted names of the files in which a model keeps tensors, including those of subgraphs,
 // functions and attributes. The names are relative to the model's directory. It is an error if one leads out of that
 // directory. A file that is not a model has no weights files; loading it explains what it is.
-func WeightFiles(file string) ([]string, error) {
+func WeightFiles(file string) (names []string, _ error) {
+	f, err := os.Open(file)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+
+	err = Map(f, func(model []byte) (err error) {
+		if names, err = WeightFilesOf(model); err != nil {
+			return fmt.Errorf("%s %w", file, err)
+		}
+		return nil
+	})
+	return names, err
+}
+
+// WeightFilesOf is like WeightFiles for a file's content. The text of its error follows the file's name.
+func WeightFilesOf(model []byte) ([]string, error) {
 	found := map[string]bool{}
-	isModel, err := walkFile(file, "tensor", func(tensor []byte) error {
+	err := walk(model, "model", "tensor", 0, func(tensor []byte) error {
 		entries, err := externalData(tensor)
 		if location := entries["location"]; location != "" {
 			found[path.Clean(location)] = true
 		}
 		return err
 	})
-	if !isModel {
-		return nil, err
+	if err != nil {
+		return nil, nil //nolint:nilerr // it is not a model
 	}
 
 	names := slices.Sorted(maps.Keys(found))
 	for _, name := range names {
 		if !filepath.IsLocal(name) {
-			return nil, fmt.Errorf("%s refers to the weights file %q outside its folder: "+
-				"export the model with its weights beside it", file, errtext.Clip(name))
+			return nil, fmt.Errorf("refers to the weights file %q outside its folder: "+
+				"export the model with its weights beside it", errtext.Clip(name))
 		}
 	}
 	return names, nil

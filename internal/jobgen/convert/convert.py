@@ -273,8 +273,8 @@ def write_graph(conversion, out):
 
 def write_settings(conversion, folder, out):
     """Copies all files but the model's weights. The weights of a Dense module are in a folder of their own."""
-    for file in folder.rglob("*"):
-        is_weights = file.parent == folder and file.name.endswith((".safetensors", ".bin", ".index.json"))
+    for file in [*folder.glob("*"), *folder.glob("[1-9]_*/*")]:  # a run's folder may also hold checkpoints
+        is_weights = file.parent == folder and file.name.endswith((".safetensors", ".bin", ".pt", ".index.json"))
         if file.is_file() and not is_weights:
             copy = out / file.relative_to(folder)
             copy.parent.mkdir(parents=True, exist_ok=True)

@@ -13,8 +13,12 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/query"
 )
 
-// listCheckpoints returns the stored checkpoints of a namespace or, with the parameter job, of one job.
+// listCheckpoints returns the stored checkpoints of a namespace or, with the parameter job, of one job. With the
+// parameter location, it returns the checkpoint that job/RUN/PATH stands for.
 func (h *Handlers) listCheckpoints(r *endpoint.Request) (any, error) {
+	if r.Query.Has("location") {
+		return h.locateCheckpoint(r)
+	}
 	job := r.Query.Get("job")
 	return r.Read(func(snap *state.Snapshot, ws state.WatchSet) query.Result {
 		visible := r.Visible()
@@ -29,6 +33,26 @@ func (h *Handlers) listCheckpoints(r *endpoint.Request) (any, error) {
 		}
 		return query.Result{Body: list, Index: snap.Index(ws, state.TableCheckpoints)}
 	})
+}
+
+func (h *Handlers) locateCheckpoint(r *endpoint.Request) ([]apitype.Checkpoint, error) {
+	if err := r.Allow(r.Namespace, ""); err != nil {
+		return nil, err
+	}
+	if err := r.CatchUp(); err != nil {
+		return nil, err
+	}
+	snap, location := h.snapshot(), r.Query.Get("location")
+	l, err := snap.Locate(r.Namespace, location)
+	if err != nil {
+		return nil, endpoint.BadRequest("location: %v", err)
+	}
+	key, c, err := snap.Data(r.Namespace, location)
+	if err != nil {
+		return nil, err
+	}
+	l.Version = c.ID()
+	return []apitype.Checkpoint{{ID: c.ID(), CheckpointKey: key, StoredCheckpoint: *c, Location: l.String()}}, nil
 }
 
 // ResumeNotes states for each group with checkpoints whether a submission resumes from them.

@@ -14,6 +14,7 @@ import (
 	"github.com/rxvision/rxvision/server/evaluations"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/mlflow"
+	"github.com/rxvision/rxvision/server/planner"
 )
 
 // Store is the part of the replicated store that the handlers use.
@@ -49,6 +50,7 @@ type Registry interface {
 // Handlers holds what the routes need. Without one of the optional parts, its routes return an error.
 type Handlers struct {
 	Store       Store
+	Planner     *planner.Planner
 	Registry    Registry             // optional
 	Evaluations *evaluations.Service // optional
 	Keyring     *identity.Keyring    // optional
@@ -66,6 +68,7 @@ var Routes = []endpoint.Route[*Handlers]{
 	endpoint.Put("/v1/models/:model", (*Handlers).pushModel, access.Need(access.Model, acl.ModelPush)),
 	endpoint.Put("/v1/models/:model/uploads", (*Handlers).missingUploads, access.Need(access.Model, acl.ModelPush)),
 	endpoint.Put("/v1/models/:model/uploads/:digest", (*Handlers).uploadFile, access.Need(access.Model, acl.ModelPush)),
+	endpoint.Put("/v1/models/:model/stored", (*Handlers).pushStored, access.Need(access.Model, acl.ModelPush)),
 	endpoint.Put("/v1/models/:model/folder", (*Handlers).pushFolder, access.Need(access.Model, acl.ModelPush)),
 	endpoint.Get("/v1/models/:model/versions/:version", (*Handlers).readModelVersion,
 		access.Need(access.Model, acl.ModelRead)),

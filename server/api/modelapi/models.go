@@ -3,6 +3,7 @@ package modelapi
 import (
 	"cmp"
 	"fmt"
+	"io"
 	"strconv"
 	"strings"
 
@@ -66,23 +67,54 @@ func (h *Handlers) models() (Registry, error) {
 	return h.Registry, nil
 }
 
-func (h *Handlers) pushModel(r *endpoint.Request) (any, error) {
-	models, err := h.models()
-	if err != nil {
-		return nil, err
+// startPush checks the push of an ONNX model, and waits for its turn. It returns the results of admitPush and origin.
+func (h *Handlers) startPush(r *endpoint.Request) (owner string, origin *cluster.ModelOrigin, err error) {
+	if _, err := h.models(); err != nil {
+		return "", nil, err
 	}
 	if err := cluster.ValidModelName(r.Params["model"]); err != nil {
+		return "", nil, err
+	}
+	if owner, err = h.admitPush(r); err != nil {
+		return "", nil, err
+	}
+	if origin, err = h.origin(r, owner); err != nil {
+		return "", nil, err
+	}
+	return owner, origin, h.awaitTurn(r)
+}
+
+// pushStored registers an ONNX model from the files of a run.
+func (h *Handlers) pushStored(r *endpoint.Request) (any, error) {
+	var req apitype.StoredModel
+	if err := r.Decode(&req); err != nil {
 		return nil, err
 	}
-	owner, err := h.admitPush(r)
+	if req.Location == "" {
+		return nil, endpoint.BadRequest("Location is empty: use job/RUN/PATH")
+	}
+	if !r.May(acl.ReadFS, r.Namespace, "") {
+		return nil, cluster.Errorf(cluster.CodeForbidden,
+			"Permission denied: the files of a run need %s in namespace %q", acl.ReadFS, r.Namespace)
+	}
+	owner, origin, err := h.startPush(r)
 	if err != nil {
 		return nil, err
 	}
-	origin, err := h.origin(r, owner)
+
+	noSteps := func(string) bool { return false }
+	v, err := h.Planner.PushStored(r.Context(), r.Namespace, req, func(archive io.Reader) (*cluster.ModelVersion, error) {
+		return h.Registry.PushDir(r.Context(), r.Params["model"], owner, r.Query.Get("description"), origin, archive, noSteps)
+	})
 	if err != nil {
 		return nil, err
 	}
-	if err := h.awaitTurn(r); err != nil {
+	return endpoint.Written{Body: v, Index: v.ModifyIndex}, nil
+}
+
+func (h *Handlers) pushModel(r *endpoint.Request) (any, error) {
+	owner, origin, err := h.startPush(r)
+	if err != nil {
 		return nil, err
 	}
 	body := r.PacedBody()
@@ -90,9 +122,9 @@ func (h *Handlers) pushModel(r *endpoint.Request) (any, error) {
 	var v *cluster.ModelVersion
 	switch name, description := r.Params["model"], r.Query.Get("description"); r.Query.Get("format") {
 	case "", "onnx":
-		v, err = models.Push(r.Context(), name, owner, description, origin, body)
+		v, err = h.Registry.Push(r.Context(), name, owner, description, origin, body)
 	case "tar":
-		v, err = models.PushDir(r.Context(), name, owner, description, origin, body, mayRead)
+		v, err = h.Registry.PushDir(r.Context(), name, owner, description, origin, body, mayRead)
 	default:
 		return nil, endpoint.BadRequest("format must be onnx or tar, not %q", r.Query.Get("format"))
 	}
