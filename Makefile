@@ -138,9 +138,10 @@ test-quality: build ort quality-data nomad #: `model evaluate` and `model optimi
 test-convert: build ort python #: models without an ONNX file
 	@$(PY) internal/jobgen/convert/test_convert.py
 	@$(call long,Convert$$)
-test-llm: build ort llm out/tools/versitygw #: real language model servers, updated under load
-	@tools/debian.sh haproxy varnish
-	@$(call long,(LLM|Llama))
+test-llm: build ort llm out/tools/versitygw #: real model servers, updated under load; PART=gguf or another row of TestLLMEngines
+	@tools/debian.sh haproxy varnish espeak-ng
+	@$(PY) -m uv pip install --quiet --no-deps --target out/tools/llm-libraries -r tools/llm/requirements.txt
+	@$(call long,$(if $(PART),LLMEngines/$(PART),(LLM|Llama)))
 test-features: build ort feast #: served features against Feast
 	@$(call long,Features)
 test-platform: platform-programs feast #: jobs/platform under Nomad, with faults and upgrades
@@ -312,9 +313,10 @@ bench-gpu: ort cuda resnet18 out/tools/rxvision-0.2.0 #: device memory and paddi
 bench-overload: build ort llm resnet18 #: 3 and 10 times the capacity; OVERLOAD_TIMEOUT=6s shortens it
 	@$(TEXT_MODELS)
 	@$(call long,Bench(Overload|HostileTenant)$$)
-bench-llm: build ort llm bench-embeddings #: streams against nginx
-	@tools/debian.sh haproxy nginx-light
-	@$(call long,BenchLLM$$)
+bench-llm: build ort llm $(if $(PART),,bench-embeddings) #: against nginx, llama-server and Ollama; PART=streams or engine
+	@$(call in_part,streams,tools/debian.sh haproxy nginx-light)
+	@$(call in_part,engine,tools/conda.sh 'ollama=0.24.0=cpu*' out/tools/ollama)
+	@$(call long,BenchLLM$$/$(PART))
 bench-go: #: the Go benchmarks
 	@mkdir -p out/bench
 	@go test -run '^$$' -bench . -benchmem -timeout 60m $(BENCHFLAGS) $(PKG) | awk '!/^(PASS|ok|\?) *\t?/' | tee out/bench/go.txt

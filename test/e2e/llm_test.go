@@ -270,9 +270,14 @@ func (b *balancer) updateUnderStreams(old []*balancedGateway) (streams, broken i
 	return opened.Load(), failed.Load()
 }
 
-// TestBenchLLM writes out/bench/llm.json.
+// TestBenchLLM writes out/bench/llm.json and llm-engine.json.
 func TestBenchLLM(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("bench-llm"))
+	t.Run("streams", benchStreams)
+	t.Run("engine", benchEngine)
+}
+
+func benchStreams(t *testing.T) {
 	b, gateways := startTinyLLM(t)
 	figures := map[string]float64{}
 	logs := b.dev.runLlama("tiny", "tiny.gguf", 4, 4)
