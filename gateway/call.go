@@ -23,6 +23,7 @@ import (
 type call struct {
 	ctx          context.Context
 	timeout      time.Duration // the gateway's limit on ctx; 0 if the call has a stream
+	limit        queue.Limit   // extends the timeout; nil for gRPC
 	startedAt    time.Time
 	route        *route.Route
 	method, path string
@@ -75,7 +76,7 @@ func (c *call) forAdmission() admission.Request {
 func (c *call) forQueue(p queue.Policy) queue.Request {
 	return queue.Request{
 		Policy: p, Model: c.model, Ref: c.ref, Rollout: c.grant.Rollout, Tenant: c.grant.Tenant, Arrived: c.startedAt,
-		Slots: &stateOf(c.grant.Model).slots,
+		Slots: &stateOf(c.grant.Model).slots, Limit: c.limit,
 	}
 }
 

@@ -111,7 +111,9 @@ func (f *failure) deliver(to responder) (int, error) {
 		body = r.Body
 	}
 	if s, ok := to.(*clientStream); ok && s.streaming {
-		_ = s.writeEvents(openai.FailureEvent(c.route, body))
+		if c.route.Codec != route.Opaque {
+			_ = s.writeEvents(openai.FailureEvent(c.route, body))
+		}
 		return f.status, withoutPrompt(f.err)
 	}
 

@@ -53,7 +53,7 @@ func (g *Gateway) forward(c *call, p policy, encode encoder) (*wire.Response, er
 // answering notes that a replica has begun to serve the call. Events may follow at once.
 func (c *call) answering(a *wire.Response) {
 	c.ticket.Answering(a)
-	if c.route.NamesModelInBody() {
+	if c.route.NamesModelInBody() && !c.route.OnlyCounts() {
 		stateOf(c.grant.Model).counts.AddFirstToken(time.Since(c.startedAt))
 		c.result.Version = a.Version.Number
 		c.describeAnswer(c.stream)

@@ -109,7 +109,7 @@ func (g *Gateway) runOpenAI(c *call, p policy, r *openai.Request) ([]byte, error
 func (g *Gateway) chargeTokens(c *call, r *openai.Request, reply *openai.Reply, err error) {
 	interrupted := c.ctx.Err() != nil || oip.StatusOf(err) == http.StatusGatewayTimeout
 	switch {
-	case c.result.Attempts == 0: // refused, or answered from the cache
+	case c.result.Attempts == 0, c.route.OnlyCounts(): // no model has run
 		return
 	case reply != nil:
 		c.result.Tokens = reply.Usage()

@@ -39,7 +39,7 @@ const (
 func llmRoutes(addrs ...string) *pb.RoutesUpdate {
 	u := routesFor(nil, addrs...)
 	v := u.Models[0].Versions[0]
-	v.Config = []byte(`{"protocol":"openai"}`)
+	v.Config = []byte(`{"protocol":"openai","engine":"llama.cpp"}`)
 	for _, e := range v.Endpoints {
 		e.Protocol = "openai"
 		e.Slots = 1

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/gateway/attempt"
 	"github.com/rxvision/rxvision/gateway/mirror"
@@ -16,9 +18,6 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/route"
 )
-
-// wholeFactor is how much longer a generated answer may take if it is not streamed, and thus shows no progress.
-const wholeFactor = 10
 
 // A policy holds all that differs between kinds of requests. An adapter chooses it once, with one of the functions in
 // this file, and each stage gets its own part.
@@ -77,11 +76,14 @@ func (g *Gateway) openAIPolicy(c *call, r *openai.Request) (policy, error) {
 	p.attempt.Generates = generates
 	p.mirror.Compare = !generates && c.route.Codec == route.JSON
 
+	if g.allServing(c, func(v *routing.Version) bool { return v.Traits.StreamIsEqual }) {
+		r.PreferEvents()
+	}
 	if r.Events {
 		p.attempt.Events = &attempt.Events{Request: r, Write: c.stream.writeEvents}
 	} else if generates {
-		p.attempt.Silence = min(wholeFactor*p.attempt.Silence, attempt.MaxAnswerTime)
-		p.attempt.SilenceSetting = fmt.Sprintf("%d times %s, up to an hour", wholeFactor, p.attempt.SilenceSetting)
+		p.attempt.Silence = min(route.WholeFactor*p.attempt.Silence, attempt.MaxAnswerTime)
+		p.attempt.SilenceSetting = fmt.Sprintf("%d times %s, up to an hour", route.WholeFactor, p.attempt.SilenceSetting)
 	}
 	if beginning := r.Beginning(); beginning != nil {
 		p.queue.Affinity = routing.Hash(beginning)
@@ -90,11 +92,19 @@ func (g *Gateway) openAIPolicy(c *call, r *openai.Request) (policy, error) {
 	return p, nil
 }
 
+// allServing reports whether some version may serve a call, and all such versions meet a condition.
+func (g *Gateway) allServing(c *call, meets func(*routing.Version) bool) bool {
+	versions, _ := g.router.Table().Candidates(c.model, c.ref, c.grant.Rollout) // the queue reports the error
+	fails := func(v *routing.Version) bool { return v.Served() && !meets(v) }
+	return slices.ContainsFunc(versions, meets) && !slices.ContainsFunc(versions, fails)
+}
+
 // servicePolicy returns the policy for a plain HTTP service. Unlike inference, its requests may have side effects.
-func (g *Gateway) servicePolicy(c *call) (policy, error) {
+func (g *Gateway) servicePolicy(c *call, accept string) (policy, error) {
 	p, err := g.slotPolicy(c)
 	p.attempt.Repeatable = c.method == http.MethodGet || c.method == http.MethodHead
-	p.attempt.Hedge = p.attempt.Repeatable
+	p.attempt.Hedge = p.attempt.Repeatable && !strings.Contains(accept, "text/event-stream")
+	p.attempt.Events = &attempt.Events{Begin: c.beginParts, Write: c.stream.writeEvents}
 	return p, err
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/rxvision/rxvision/gateway/observe"
+	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
@@ -102,6 +103,7 @@ func (g *Gateway) serve(x *http1.Exchange) {
 
 	c := g.begin(x.Context(), m)
 	defer g.free(c)
+	c.limit = x
 	c.method = x.Method()
 	c.path = x.Path()
 	c.client = g.clientAddress(x.RemoteAddr(), x.Header)
@@ -131,6 +133,9 @@ func (g *Gateway) serve(x *http1.Exchange) {
 	c.describeAnswer(to)
 	status, err := a.deliver(to)
 	g.finish(c, status, err)
+	if c.route.Codec == route.Opaque && c.stream.streaming && err != nil {
+		panic(http.ErrAbortHandler) // only a broken connection tells the client that the answer is incomplete
+	}
 }
 
 // find returns the route of a request. If there is none, or it has another method, find responds with an error.
@@ -197,6 +202,11 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
 		if err := c.reservation.ReserveTensors(body, length); err != nil {
 			return nil, err
 		}
+		if outline := g.outlineForServer(c, body, length); outline != nil {
+			head := []http1.Field{{Name: "Content-Type", Value: "application/json"}}
+			message := wire.Request{Header: head, Body: [][]byte{body}}
+			return asTensors(g.forward(c, tensorPolicy(c, outline), unchanged(message)))
+		}
 		r, err := oip.DecodeRequest(body, length)
 		if err != nil {
 			return nil, err
@@ -223,6 +233,14 @@ func (g *Gateway) infer(x *http1.Exchange, c *call) (answer, error) {
 	}
 	message := wire.Request{Header: head, Body: [][]byte{body}}
 	return asTensors(g.forward(c, tensorPolicy(c, &oip.Request{}), unchanged(message)))
+}
+
+// outlineForServer returns the options of a request that a job's own server is to get unchanged, or else nil.
+func (g *Gateway) outlineForServer(c *call, body []byte, headerLen int) *oip.Request {
+	if !g.allServing(c, func(v *routing.Version) bool { return v.Protocol != "" }) {
+		return nil
+	}
+	return oip.Outline(body, headerLen)
 }
 
 // predict serves a KServe V1 inference.

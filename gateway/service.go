@@ -18,7 +18,7 @@ func (g *Gateway) service(x *http1.Exchange, c *call) (answer, error) {
 	if strings.ContainsFunc(query, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return nil, oip.Errorf(http.StatusBadRequest, "the query has characters that need percent-encoding")
 	}
-	p, err := g.servicePolicy(c)
+	p, err := g.servicePolicy(c, x.Header("Accept"))
 	if err != nil {
 		return nil, err
 	}
@@ -38,7 +38,19 @@ func (g *Gateway) service(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil {
 		return nil, err
 	}
+	if c.stream.streaming {
+		return streamed{}, nil
+	}
 	return &foreignAnswer{a.Status, a.Header("Content-Type"), a.Header("Retry-After"), a.Body}, nil
+}
+
+// beginParts starts the client's stream for a service's answer.
+func (c *call) beginParts(a *wire.Response) {
+	c.result.Version = a.Version.Number
+	c.describeAnswer(c.stream)
+	confine(c.stream, a.Header("Content-Type"))
+	c.stream.begin()
+	c.stream.w.WriteHeader(a.Status)
 }
 
 // A foreignAnswer comes from a tenant's server. A browser must never take it for a page or a script of the gateway.
@@ -49,13 +61,18 @@ type foreignAnswer struct {
 }
 
 func (a *foreignAnswer) deliver(to responder) (int, error) {
-	to.SetHeader("Content-Type", passiveType(a.contentType))
-	to.SetHeader("X-Content-Type-Options", "nosniff")
-	to.SetHeader("Content-Security-Policy", "sandbox; default-src 'none'")
+	confine(to, a.contentType)
 	if a.retryAfter != "" {
 		to.SetHeader("Retry-After", a.retryAfter)
 	}
 	return a.status, to.Respond(a.status, a.body)
+}
+
+// confine sets the headers of a foreignAnswer.
+func confine(to responder, contentType string) {
+	to.SetHeader("Content-Type", passiveType(contentType))
+	to.SetHeader("X-Content-Type-Options", "nosniff")
+	to.SetHeader("Content-Security-Policy", "sandbox; default-src 'none'")
 }
 
 var passiveTypes = []string{

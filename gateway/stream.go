@@ -53,12 +53,17 @@ func (s *clientStream) writeEvents(events []byte) error {
 		return nil
 	}
 	if !s.streaming {
-		s.streaming = true
 		s.SetHeader("Content-Type", "text/event-stream")
-		s.SetHeader("Cache-Control", "no-store")
-		s.SetHeader("X-Accel-Buffering", "no") // for nginx
+		s.begin()
 	}
 	return s.write(events)
+}
+
+// begin sets the headers that all streams have.
+func (s *clientStream) begin() {
+	s.streaming = true
+	s.SetHeader("Cache-Control", "no-store")
+	s.SetHeader("X-Accel-Buffering", "no") // for nginx
 }
 
 func (s *clientStream) write(parts ...[]byte) (err error) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent/modelproxy"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/inference/engine"
 	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/proc"
 )
@@ -29,6 +30,8 @@ const (
 func (c *Config) proxyAddresses() (address string, p modelproxy.Config, err error) {
 	t := c.Task
 	p = modelproxy.Config{Model: t.Model.Name, Version: t.Model.Version, Server: *t.Server}
+	traits, _ := engine.TraitsOf(t.Engine())
+	p.StopsAbandoned = traits.StopsAbandoned
 	if program := t.Server.Program; program != nil {
 		p.Server.Program = nil // its command and environment may hold secrets
 		p.HealthIsOptional = program.Health == ""

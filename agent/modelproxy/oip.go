@@ -38,7 +38,15 @@ func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
 		return p.fail(w, oip.Errorf(http.StatusTooManyRequests, "request memory limit reached; retry later"))
 	}
 	defer p.memory.Release(r.ContentLength)
-	request, err := readRequest(r)
+	body := make([]byte, r.ContentLength)
+	if _, err := io.ReadFull(r.Body, body); err != nil {
+		return p.fail(w, err)
+	}
+	binary, err := p.takesBinary(r.Context())
+	if err != nil {
+		return p.failCall(w, r, err)
+	}
+	request, unchanged, err := planRequest(r, body, binary)
 	if err != nil {
 		return p.fail(w, err)
 	}
@@ -50,24 +58,17 @@ func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
 	}
 	defer release()
 	queued := time.Since(start).Microseconds()
-	response, err := p.call(r, request)
+	var parts net.Buffers
+	if unchanged {
+		parts, err = p.pass(w.Header(), r, body, request.ID)
+	} else {
+		parts, err = p.translate(w.Header(), r, request, binary)
+	}
 	release()
-	switch {
-	case notSent(err):
-		return p.decline(w, r, route.DeclinedUnavailable)
-	case oip.StatusOf(err) != 0:
-		return p.fail(w, err)
-	case err != nil:
-		p.abort(r, err) // as when a worker crashes
+	if err != nil {
+		return p.failCall(w, r, err)
 	}
 
-	response.ModelName = p.Model
-	response.ModelVersion = p.version()
-	response.ID = request.ID
-	parts, err := encodeResponse(w.Header(), r, request, response)
-	if err != nil {
-		return p.fail(w, err)
-	}
 	if p.Server.Slots > 0 { // otherwise the queue is the server's, and unknown
 		w.Header().Set(oip.HeaderQueueTime, strconv.FormatInt(queued, 10))
 		p.stats.queued.Add(queued)
@@ -75,6 +76,17 @@ func (p *proxy) infer(w http.ResponseWriter, r *http.Request) int {
 	w.Header().Set("Content-Length", strconv.FormatInt(size(parts), 10))
 	_, _ = parts.WriteTo(w) // fails only if the gateway has left
 	return http.StatusOK
+}
+
+// failCall is like fail for the error of a call to the server. One without a status means that the connection failed.
+func (p *proxy) failCall(w http.ResponseWriter, r *http.Request, err error) int {
+	if notSent(err) {
+		return p.decline(w, r, route.DeclinedUnavailable)
+	}
+	if oip.StatusOf(err) == 0 {
+		p.abort(r, err) // as when a worker crashes
+	}
+	return p.fail(w, err)
 }
 
 // awaitSlot is like acquire, but gives up after the request's own queue timeout, unless that is 0. It also leaves half
@@ -100,11 +112,24 @@ func (p *proxy) awaitSlot(r *http.Request, timeout time.Duration) (release func(
 
 func isMessage(r *http.Request) bool { return r.Header.Get("Content-Type") == oip.ContentProtobuf }
 
-func readRequest(r *http.Request) (*oip.Request, error) {
-	body := make([]byte, r.ContentLength)
-	if _, err := io.ReadFull(r.Body, body); err != nil {
-		return nil, err
+// planRequest decodes a request, or returns only its outline if the server is to get it unchanged. JSON is converted only
+// for a server that takes binary tensors, and only if they can hold it.
+func planRequest(r *http.Request, body []byte, binary bool) (request *oip.Request, unchanged bool, err error) {
+	if binary {
+		if request, err = decodeRequest(r, body); err == nil {
+			return request, false, nil
+		}
 	}
+	if length, err := oip.ParseHeaderLength(r.Header.Get(oip.HeaderLength)); err == nil && !isMessage(r) {
+		if outline := oip.Outline(body, length); outline != nil {
+			return outline, true, nil
+		}
+	}
+	request, err = decodeRequest(r, body)
+	return request, false, err
+}
+
+func decodeRequest(r *http.Request, body []byte) (*oip.Request, error) {
 	if isMessage(r) {
 		call, err := oip.DecodeCall(body)
 		if err != nil {
@@ -165,12 +190,24 @@ func (p *proxy) takesBinary(ctx context.Context) (bool, error) {
 	return binary, nil
 }
 
-// call runs a request on the server. An error without a status means that the connection failed.
-func (p *proxy) call(r *http.Request, request *oip.Request) (*oip.Response, error) {
-	binary, err := p.takesBinary(r.Context())
+// pass runs a JSON request on the server. It returns the response, of which only the names change, and sets its headers.
+func (p *proxy) pass(h http.Header, r *http.Request, body []byte, id string) (net.Buffers, error) {
+	answer, _, err := p.call(r, body, nil)
 	if err != nil {
 		return nil, err
 	}
+	if answer, err = oip.Rename(answer, p.Model, p.version(), id); err != nil {
+		return nil, undecodable(err)
+	}
+	return joinParts(h, answer, nil), nil
+}
+
+func undecodable(err error) error {
+	return oip.Errorf(http.StatusBadGateway, "cannot decode the model server's response: %v", err)
+}
+
+// translate is like pass, but converts between the encodings of the gateway and the server.
+func (p *proxy) translate(h http.Header, r *http.Request, request *oip.Request, binary bool) (net.Buffers, error) {
 	sent := *request
 	sent.BinaryOutput = binary
 	sent.Outputs = slices.Clone(request.Outputs)
@@ -182,9 +219,30 @@ func (p *proxy) call(r *http.Request, request *oip.Request) (*oip.Response, erro
 		return nil, oip.Errorf(http.StatusBadRequest, "%s", err)
 	}
 
-	req, err := p.post(r, p.serverPath()+"/infer", nil, 0)
+	answer, length, err := p.call(r, head, tail)
 	if err != nil {
 		return nil, err
+	}
+	response, err := oip.DecodeForeignResponse(answer, length)
+	if err != nil {
+		return nil, undecodable(err)
+	}
+
+	response.ModelName = p.Model
+	response.ModelVersion = p.version()
+	response.ID = request.ID
+	parts, err := encodeResponse(h, r, request, response)
+	if err != nil && oip.StatusOf(err) == 0 {
+		err = undecodable(err)
+	}
+	return parts, err
+}
+
+// call sends the server an encoded request, and returns its response.
+func (p *proxy) call(r *http.Request, head []byte, tail [][]byte) (_ []byte, headerLen int, _ error) {
+	req, err := p.post(r, p.serverPath()+"/infer", nil, 0)
+	if err != nil {
+		return nil, 0, err
 	}
 	parts := joinParts(req.Header, head, tail)
 	req.ContentLength = size(parts)
@@ -193,7 +251,7 @@ func (p *proxy) call(r *http.Request, request *oip.Request) (*oip.Response, erro
 	req.Header["Idempotency-Key"] = nil // not sent; lets the transport retry if the server has closed an idle connection
 	resp, err := p.transport.RoundTrip(req)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	defer resp.Body.Close()
 
@@ -201,21 +259,16 @@ func (p *proxy) call(r *http.Request, request *oip.Request) (*oip.Response, erro
 	_, err = body.ReadFrom(http.MaxBytesReader(nil, resp.Body, maxBody))
 	switch {
 	case errors.As(err, new(*http.MaxBytesError)):
-		return nil, oip.Errorf(http.StatusBadGateway, "the model's response exceeds the limit of %d bytes", maxBody)
+		return nil, 0, oip.Errorf(http.StatusBadGateway, "the model's response exceeds the limit of %d bytes", maxBody)
 	case err != nil:
-		return nil, err
+		return nil, 0, err
 	case resp.StatusCode != http.StatusOK:
-		return nil, serverError(resp.StatusCode, body.Bytes())
+		return nil, 0, serverError(resp.StatusCode, body.Bytes())
 	}
-	length, err := oip.ParseHeaderLength(resp.Header.Get(oip.HeaderLength))
-	var response *oip.Response
-	if err == nil {
-		response, err = oip.DecodeResponse(body.Bytes(), length)
+	if headerLen, err = oip.ParseHeaderLength(resp.Header.Get(oip.HeaderLength)); err != nil {
+		return nil, 0, undecodable(err)
 	}
-	if err != nil {
-		return nil, oip.Errorf(http.StatusBadGateway, "cannot decode the model server's response: %v", err)
-	}
-	return response, nil
+	return body.Bytes(), headerLen, nil
 }
 
 // describe returns a handler for the model's metadata, or for the JSON object at a path below it.

@@ -52,6 +52,7 @@ type Config struct {
 	Server  cluster.ModelServer
 	Paths   route.ServicePaths // of a plain HTTP service
 
+	StopsAbandoned   bool // see engine.Traits
 	HealthIsOptional bool // a server without the health route is healthy
 	// Trial must succeed within TrialTimeout before the proxy is ready, unless it is nil. See TrialVariable.
 	Trial        *cluster.TrialRequest `json:"-"`

@@ -185,7 +185,8 @@ func echo(t *testing.T, binary bool, proceed chan struct{}) http.HandlerFunc {
 			http.NotFound(w, r)
 			return
 		}
-		request, err := readRequest(r)
+		body, _ := io.ReadAll(r.Body)
+		request, err := decodeRequest(r, body)
 		if err != nil || (r.Header.Get(oip.HeaderLength) != "") != binary {
 			t.Errorf("the server got the headers %v (error: %v), want binary = %v", r.Header, err, binary)
 			return
@@ -251,5 +252,30 @@ func TestInferencesWaitForSlot(t *testing.T) {
 		if err := <-results; err != nil {
 			t.Error(err)
 		}
+	}
+}
+
+func TestMissingValuesPass(t *testing.T) {
+	t.Parallel()
+	const tensors = `[{"name":"x","datatype":"FP32","shape":[-1],"parameters":{"a":[1]},"data":[null,2]}]`
+	received := make(chan string, 2)
+	f := start(t, cluster.ProtocolOIP, func(w http.ResponseWriter, r *http.Request) {
+		if body, _ := io.ReadAll(r.Body); len(body) > 0 {
+			received <- string(body)
+		}
+		fmt.Fprint(w, `{"model_name":"inner","model_version":null,"parameters":null,"outputs":`+tensors+`}`)
+	})
+	const request = `{"id":null,"parameters":{"b":{}},"inputs":` + tensors + `}`
+	f.expect(`{"model_name":"outer","model_version":"3","parameters":null,"outputs":`+tensors, "POST "+inferPath, request)
+	if got := <-received; got != request {
+		t.Errorf("the server got %s, want %s", got, request)
+	}
+	f.expect("shared memory", "POST "+inferPath, `{"inputs":[{"parameters":{"shared_memory_region":"a"}}]}`)
+
+	binary := &oip.Request{Inputs: []oip.Tensor{oip.FromFloat32("x", []int64{1}, []float32{1})}, BinaryOutput: true}
+	response, err := (&oip.Client{BaseURL: f.url}).Infer(t.Context(), "outer", "3", binary, true)
+	rxtest.Must(t, err)
+	if y := response.Outputs[0]; fmt.Sprint(y.Shape, y.ElementText(0)) != "[2]NaN" {
+		t.Errorf("got %+v, want two elements, of which the first is NaN", y)
 	}
 }

@@ -35,6 +35,9 @@ func (p *proxy) service(w http.ResponseWriter, r *http.Request, m route.Match) i
 
 // relay passes a request on, and each part of the response as soon as it arrives.
 func (p *proxy) relay(w http.ResponseWriter, r *http.Request, of *route.Route, target string) int {
+	if p.stuck.isStalled() {
+		return p.decline(w, r, route.DeclinedBusy)
+	}
 	waiting, cancel := context.WithTimeout(r.Context(), slotPatience)
 	release, err := p.acquire(waiting)
 	cancel()
@@ -65,8 +68,17 @@ func (p *proxy) relay(w http.ResponseWriter, r *http.Request, of *route.Route, t
 	}
 	copyHeaders(req.Header, r.Header, "Content-Type", "Accept")
 
-	// A server finishes a whole answer even if nobody waits for it, so its slot is not free before then.
-	if isPatient && req.Header.Get("Accept") != "text/event-stream" {
+	isWhole := isPatient && req.Header.Get("Accept") != "text/event-stream"
+	if isWhole && of.Streams {
+		defer time.AfterFunc(patience/route.WholeFactor, func() {
+			if p.slots.TryAcquire(1) {
+				defer p.slots.Release(1)
+				p.stuck.overdue(start, patience, p.test(of))
+			}
+		}).Stop()
+	}
+	// Most servers finish a whole answer even if nobody waits for it, so its slot is not free before then.
+	if isWhole && !p.StopsAbandoned {
 		ctx, cancel := context.WithCancel(context.WithoutCancel(r.Context()))
 		defer cancel()
 		defer context.AfterFunc(r.Context(), func() { time.AfterFunc(patience-time.Since(start), cancel) })()

@@ -29,6 +29,7 @@ type stuckDetector struct {
 	answered     time.Time // when the server last sent a part of an answer
 	silent       int       // requests since then that it has ignored
 	testing      bool
+	stalled      bool      // the server has answered nothing since the start of a test by overdue
 	failed       bool      // the test request got no answer either
 	frozenSince  time.Time // since when the health route has timed out, with no request running
 	everAnswered bool      // the health route has succeeded, so the server is no longer loading
@@ -41,6 +42,7 @@ func (d *stuckDetector) progress() {
 	d.answered = time.Now()
 	d.silent = 0
 	d.failed = false
+	d.stalled = false
 }
 
 // ignored records that a request has got nothing from its start until the gateway's patience ended. It may start test,
@@ -57,19 +59,44 @@ func (d *stuckDetector) ignored(start time.Time, test func(context.Context) bool
 	}
 
 	d.testing = true
-	began := time.Now()
-	go func() {
-		// The test may have to wait for another slow request's slot.
-		ctx, cancel := context.WithTimeout(context.Background(), d.after+began.Sub(start))
-		defer cancel()
-		answered := test(ctx)
+	go d.run(test, time.Since(start)) // it may have to wait for another slow request's slot
+}
 
-		d.mu.Lock()
-		defer d.mu.Unlock()
-		d.testing = false
-		d.silent = 0
-		d.failed = !answered && d.answered.Before(began)
-	}()
+// overdue tests a server that has a free slot, but has answered nothing since the start of a request for a whole answer.
+// That answer may just be long, so the server is stuck only if the test outlasts the patience for all open requests.
+// Until then, it is stalled, and new requests go to other replicas.
+func (d *stuckDetector) overdue(start time.Time, patience time.Duration, test func(context.Context) bool) {
+	d.mu.Lock()
+	needed := !d.testing && !d.answered.After(start)
+	if needed {
+		d.testing = true
+		d.stalled = true
+	}
+	d.mu.Unlock()
+	if needed {
+		d.run(test, silentRequests*patience)
+	}
+}
+
+func (d *stuckDetector) isStalled() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.stalled
+}
+
+// run runs a test that may be queued for the given time. The caller has set d.testing.
+func (d *stuckDetector) run(test func(context.Context) bool, queued time.Duration) {
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(context.Background(), d.after+queued)
+	defer cancel()
+	answered := test(ctx)
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.testing = false
+	d.silent = 0
+	d.failed = !answered && d.answered.Before(began)
+	d.stalled = d.stalled && d.failed
 }
 
 // checked records a health check, and reports whether the server has to be restarted. Some servers cannot answer the

@@ -86,3 +86,18 @@ func TestServiceGetsOnlyListedPaths(t *testing.T) {
 	f.expect("its job lists GET /items/*", "GET /v1/models/outer/http/docs", "")
 	f.expect("400", "GET /items/a", "")
 }
+
+func TestLongWholeAnswerIsNotStuck(t *testing.T) {
+	for _, answers := range []bool{true, false} {
+		var d stuckDetector
+		d.overdue(time.Now(), time.Hour, func(context.Context) bool {
+			if !d.isStalled() || d.checked(true, false, true) {
+				t.Error("during its test, want the server to be stalled, but not stuck")
+			}
+			return answers
+		})
+		if stuck := d.checked(true, false, true); stuck == answers || d.isStalled() == answers {
+			t.Errorf("the test was answered: %v; got stuck = %v and stalled = %v", answers, stuck, d.isStalled())
+		}
+	}
+}

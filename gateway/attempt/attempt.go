@@ -42,9 +42,10 @@ type Policy struct {
 	Events *Events // nil if the answer arrives whole
 }
 
-// Events describes the delivery of an answer that the replica sends as server-sent events.
+// Events describes the delivery of an answer that the replica sends as server-sent events, or in parts.
 type Events struct {
-	Request *openai.Request
+	Request *openai.Request           // nil for a plain HTTP service, whose parts pass unchanged
+	Begin   func(*wire.Response)      // called before the first of those parts
 	Write   func(events []byte) error // sends events to the client; its errors wrap wire.ErrClientGone
 }
 

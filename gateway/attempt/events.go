@@ -62,14 +62,19 @@ func (c *Client) open(ctx context.Context, at attempt, to *Events) (o outcome) {
 	a := &wire.Response{
 		Reply: &http1.Reply{Status: response.StatusCode}, Fields: response.Header, Version: at.version, Replica: at.replica,
 	}
-	if a.Status == http.StatusOK && strings.HasPrefix(a.Header("Content-Type"), "text/event-stream") {
-		s := &eventStream{client: c, to: to, at: at, ctx: ctx, span: span, response: a, body: response.Body}
+	s := &eventStream{client: c, to: to, at: at, ctx: ctx, span: span, response: a, body: response.Body}
+	isService := to.Request == nil
+	switch {
+	case isService && a.Status/100 == 2 && response.ContentLength < 0:
+		return s.beginParts()
+	case !isService && a.Status == http.StatusOK && strings.HasPrefix(a.Header("Content-Type"), "text/event-stream"):
 		return s.begin()
 	}
 
 	defer response.Body.Close()
 	a.Body, err = http1.ReadAll(response.Body, c.cfg.MaxBody, at.memory.Reserve)
-	if err == nil && a.Status == http.StatusOK && to.Request.Stream { // the client would read an empty stream
+	wantsEvents := !isService && to.Request.Stream
+	if err == nil && a.Status == http.StatusOK && wantsEvents { // the client would read an empty stream
 		err = oip.Errorf(http.StatusBadGateway, `the server of model %q does not stream: remove "stream"`, at.model)
 	}
 	return c.judge(ctx, &at, facts{response: a, err: err}, 0)
@@ -92,8 +97,13 @@ func (c *Client) roundTrip(ctx context.Context, span *tracing.Span, at attempt) 
 	for _, part := range at.message.Body {
 		r.ContentLength += int64(len(part))
 	}
+	if r.ContentLength == 0 {
+		r.Body = http.NoBody
+	}
 	r.Host = e.Address
-	r.Header["Idempotency-Key"] = nil // not sent; lets net/http replace an idle connection that has just closed
+	if at.repeatable {
+		r.Header["Idempotency-Key"] = nil // not sent; lets net/http replace an idle connection that has just closed
+	}
 	for _, f := range at.message.Header {
 		r.Header.Set(f.Name, f.Value)
 	}
@@ -103,7 +113,7 @@ func (c *Client) roundTrip(ctx context.Context, span *tracing.Span, at attempt) 
 	return c.streams.RoundTrip(r)
 }
 
-// An eventStream is a replica's answer that arrives as server-sent events.
+// An eventStream is a replica's answer that arrives as server-sent events, or in parts.
 type eventStream struct {
 	client   *Client
 	to       *Events
@@ -134,7 +144,7 @@ func (s *eventStream) begin() outcome {
 			s.first = time.Since(s.at.since)
 			return outcome{response: s.response, events: s}
 		case s.reply.Failure != nil:
-			s.response.Status = http.StatusBadGateway
+			s.response.Status = openai.StatusOfEvent(s.reply.Failure)
 			s.response.Body = s.reply.Failure
 			f.errorEvent = true
 		default:
@@ -206,6 +216,9 @@ func (s *eventStream) deliver(keep bool) ([]byte, error) {
 }
 
 func (s *eventStream) copyEvents(keep bool) (body []byte, _ error) {
+	if s.reply == nil {
+		return s.copyParts(keep)
+	}
 	for {
 		if s.complete() && s.to.Request.Stream {
 			s.out = s.reply.End(s.out)
@@ -219,7 +232,7 @@ func (s *eventStream) copyEvents(keep bool) (body []byte, _ error) {
 
 		switch {
 		case s.reply.Failure != nil:
-			return nil, wire.NewRejection(http.StatusBadGateway, s.reply.Failure)
+			return nil, wire.NewRejection(openai.StatusOfEvent(s.reply.Failure), s.reply.Failure)
 		case s.complete() && s.to.Request.Stream:
 			return body, nil
 		case s.complete():

@@ -30,6 +30,7 @@ type series struct {
 	doubt      *doubt
 	suspect    *suspect  // set if the request may have crashed a replica
 	watchdog   *watchdog // of the latest attempt
+	awaited    time.Time // when the request last waited for a replica
 }
 
 // A doubt is an attempt's failure that may be the fault of the replica or of the request. Servers answer some mistakes
@@ -95,7 +96,9 @@ func (s *series) take(ctx context.Context) (attempt, error) {
 		case e != nil:
 			return attempt{
 				model: s.Model, version: v, replica: e, since: time.Now(),
-				repeatable: s.Repeatable, inSequence: s.InSequence, span: s.IDs.Span, memory: s.Memory,
+				inSequence: s.InSequence, span: s.IDs.Span, memory: s.Memory,
+				// Such an engine only runs a model, and only a second opinion shows whose fault its status 400 is.
+				repeatable: s.Repeatable || v.Traits.BlamesClient,
 			}, nil
 		case s.doubt != nil:
 			return attempt{}, errNoSecondOpinion
@@ -107,6 +110,7 @@ func (s *series) take(ctx context.Context) (attempt, error) {
 		if err := s.Replicas.Await(ctx); err != nil {
 			return attempt{}, err
 		}
+		s.awaited = time.Now()
 	}
 }
 
@@ -140,10 +144,10 @@ func (s *series) try(ctx context.Context, at attempt) (o outcome) {
 
 	c := s.client
 	switch {
-	case s.Events != nil:
-		o = c.open(ctx, at, s.Events)
 	case s.Hedge && c.cfg.HedgeAfter > 0 && len(at.version.Ready) > 1:
 		o = c.hedge(ctx, at, s.Budget)
+	case s.Events != nil:
+		o = c.open(ctx, at, s.Events)
 	default:
 		o = c.send(ctx, at)
 	}
@@ -182,6 +186,9 @@ func (s *series) deadline(ctx context.Context, e *routing.Replica) (time.Time, b
 	}
 	// The gateway's own limit must end the attempt first. A replica's timeout would pass for the client's.
 	const margin = time.Second
+	if e.Protocol != "" && !s.awaited.IsZero() { // the start of a server has its own limit
+		return s.awaited.Add(s.Timeout + margin), true
+	}
 	return s.Arrived.Add(s.Timeout + margin), true
 }
 

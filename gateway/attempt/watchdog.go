@@ -46,7 +46,7 @@ func (w *watchdog) explain(model string, p Policy) error {
 		return oip.Errorf(http.StatusGatewayTimeout, "the answer of model %q took more than %s", model, MaxAnswerTime)
 	}
 	what := "made no progress"
-	if p.Events != nil {
+	if p.Events != nil && p.Events.Request != nil {
 		what = "sent no token"
 	}
 	return oip.Errorf(http.StatusGatewayTimeout, "model %q %s for %s (%s)", model, what, w.silence, p.SilenceSetting)

@@ -50,7 +50,7 @@ func (t *Ticket) Hold(ctx context.Context, table *routing.Table, reason error, o
 		left = routing.UnreachableEjection
 	}
 	if t.request.Timeout > 0 {
-		left = min(left, t.request.Timeout-time.Since(t.request.Arrived))
+		left = min(left, t.starting+t.request.Timeout-time.Since(t.request.Arrived))
 	}
 	if left <= 0 {
 		return reason
@@ -79,6 +79,7 @@ func (t *Ticket) enter() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.byModel[model]++
+	t.crowded = q.byModel[model] > max(1, q.capacity()/2)
 	if q.byModel[model] == 1 {
 		select {
 		case q.demand <- struct{}{}:

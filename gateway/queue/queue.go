@@ -34,6 +34,13 @@ type Request struct {
 	Tenant     share.Tenant
 	Arrived    time.Time
 	Slots      *Slots // of the model
+	Limit      Limit  // nil unless the request has a limit that can be extended
+}
+
+// A Limit is the gateway's time limit on a whole request.
+type Limit interface {
+	// Extend restarts the limit.
+	Extend()
 }
 
 // A Ticket holds a request's place in the queue, and its replica. It is not safe for concurrent use.
@@ -46,6 +53,9 @@ type Ticket struct {
 	queuedAt time.Time        // when the request began to wait for a slot
 	replica  *routing.Replica // set while the request adds to its load
 	takenAt  time.Time        // when the request got its slot
+
+	starting time.Duration // from arrival until the request last waited for a server to start
+	crowded  bool          // its model had filled half of the queue when it entered
 }
 
 // Ticket returns a ticket for r. The caller must close it.
@@ -104,6 +114,26 @@ func (r *Request) pick(versions []*routing.Version, skip []*routing.Replica) (*r
 func (t *Ticket) Await(ctx context.Context) error {
 	versions, _ := t.candidates() // Take has found them in the same table
 	why, outlook := routing.Unavailable(t.request.Model, t.request.Ref, versions)
+	var limit time.Duration
+	for _, v := range versions {
+		limit = max(limit, v.StartTimeout)
+	}
+	awaitsServer := limit > 0 && outlook == routing.ReplicaExpected
+	if !awaitsServer || !t.enter() || t.crowded {
+		return t.Hold(ctx, t.table, why, outlook)
+	}
+
+	// A start has its own limit. The others begin afterwards, except for a timeout in the request itself.
+	waited := time.Since(t.request.Arrived)
+	if waited >= limit {
+		return oip.Errorf(503, "%s after %s (its rx_model_start_timeout)", why, limit)
+	}
+	t.heldAt = time.Now()
+	if t.request.NeedsSlot {
+		t.starting = waited
+	} else if t.request.Limit != nil {
+		t.request.Limit.Extend()
+	}
 	return t.Hold(ctx, t.table, why, outlook)
 }
 

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"sync/atomic"
@@ -13,7 +14,9 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/inference/engine"
 	"github.com/rxvision/rxvision/internal/inference/oip"
+	inference "github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
@@ -99,6 +102,8 @@ func newVersion(model string, route *pb.VersionRoute) (*Version, []*Features, er
 	}
 	var server struct {
 		Protocol     string
+		Engine       string
+		StartTimeout time.Duration `json:"rx_model_start_timeout"`
 		Timeout      time.Duration `json:"rx_model_timeout"`
 		QueueTimeout time.Duration `json:"rx_model_queue_timeout"`
 	}
@@ -108,6 +113,14 @@ func newVersion(model string, route *pb.VersionRoute) (*Version, []*Features, er
 	v.Protocol = server.Protocol
 	v.Timeout = server.Timeout
 	v.QueueTimeout = server.QueueTimeout
+	v.Traits, _ = engine.TraitsOf(server.Engine)
+	if v.Protocol != "" {
+		v.StartTimeout = cmp.Or(server.StartTimeout, inference.DefaultStartTimeout)
+	}
+	if v.Protocol == cluster.ProtocolOpenAI {
+		v.Metadata.Properties = map[string]string{inference.ProtocolProperty: v.Protocol}
+		maps.Copy(v.Metadata.Properties, record.Properties)
+	}
 	v.OpenAI = v.Protocol == cluster.ProtocolOpenAI || len(task.OfTexts(record.Properties)) > 0
 	v.Created = time.Unix(0, record.CreateTime)
 	if v.Cached {
@@ -174,10 +187,9 @@ func metadataOf(v *cluster.ModelVersion) oip.ModelMetadata {
 
 // haveSeveralTenants reports whether requests of several tenants can run or wait.
 func haveSeveralTenants(models map[string]*Model) bool {
-	served := func(v *Version) bool { return len(v.Ready) > 0 || v.Starting > 0 || v.Wakes }
 	first := ""
 	for _, m := range models {
-		if slices.ContainsFunc(m.All, served) {
+		if slices.ContainsFunc(m.All, (*Version).Served) {
 			if first = cmp.Or(first, m.Tenant); first != m.Tenant {
 				return true
 			}

@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/canary"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/inference/engine"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 )
 
@@ -68,6 +69,8 @@ type Version struct {
 	Created  time.Time
 
 	Timeout, QueueTimeout time.Duration // set by the job of its servers, or 0
+	StartTimeout          time.Duration // how long a request may wait for the first server; 0 for workers
+	Traits                engine.Traits
 
 	// Described is nil unless the replicas are other servers of the Open Inference Protocol. Only they know the model's
 	// inputs and outputs, and it caches their answer.
@@ -81,6 +84,9 @@ type Version struct {
 	Rollout *canary.Rollout // set if the replicas are canaries
 	Shadows []*Version      // canaries that receive copies of this version's requests
 }
+
+// Served reports whether v has replicas, or will get some.
+func (v *Version) Served() bool { return len(v.Ready) > 0 || v.Starting > 0 || v.Wakes }
 
 // RolloutID returns the ID of v's rollout, or "" if its replicas are not canaries.
 func (v *Version) RolloutID() string {
@@ -216,8 +222,10 @@ func Unavailable(name, ref string, versions []*Version) (*oip.Error, Outlook) {
 	obstacle := ""
 	for _, v := range versions {
 		ready += len(v.Ready)
-		starting += v.Starting
-		wakes = wakes || v.Wakes
+		if v.Obstacle == "" { // otherwise they keep exiting
+			starting += v.Starting
+		}
+		wakes = wakes || v.Wakes || v.Starting > 0
 		obstacle = cmp.Or(obstacle, v.Obstacle)
 	}
 	switch {

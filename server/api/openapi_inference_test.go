@@ -80,6 +80,8 @@ func inferenceOperations() map[string]operation {
 		route.Completions: generate("prompt"),
 		route.Responses:   generate("input"),
 		route.Messages:    generate("messages"),
+		route.CountTokens: {"", record(object{"model": "string", "messages": "array"}), nil},
+		route.InputTokens: {"", record(object{"model": "string", "input": "string array"}), nil},
 		"transcriptions":  {"", record(object{"model": "string", "file": schema{"type": "string", "format": "binary"}}), nil},
 		"http":            {"", binary{}, nil},
 

@@ -301,6 +301,7 @@ type routeBuilder struct {
 	features  map[versionKey][][]byte // see pb.VersionRoute
 	wakes     map[versionKey]bool     // replicas are about to start, or will start on demand
 	obstacles map[versionKey]string   // why there are no replicas
+	exiting   map[versionKey]int      // endpoints of own servers that keep exiting
 
 	// standIns holds, by model and alias, the newest version that a job which follows the alias has ready.
 	standIns map[[2]string]uint64
@@ -316,6 +317,7 @@ func newRouteBuilder(snap *state.Snapshot, watch state.WatchSet, guard *panics.G
 		features:  map[versionKey][][]byte{},
 		wakes:     map[versionKey]bool{},
 		obstacles: map[versionKey]string{},
+		exiting:   map[versionKey]int{},
 		standIns:  map[[2]string]uint64{},
 	}
 	allocs := slices.DeleteFunc(snap.AllocsServing(watch, ""), func(a *cluster.Allocation) bool {
@@ -395,18 +397,39 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 		e.Slots = uint32(s.Slots)
 		e.ServedName = s.Name
 	}
+	if task.Server != nil && !e.Ready && keepsExiting(a.TaskStates[task.Name]) {
+		b.exiting[k]++
+	}
 	b.endpoints[k] = append(b.endpoints[k], e)
 }
 
+// keepsExiting reports whether a task has exited twice in the minutes before its latest event. The state may be nil.
+func keepsExiting(s *cluster.TaskState) bool {
+	const recently = 10 * time.Minute
+	if s == nil {
+		return false
+	}
+	exits := 0
+	for _, e := range s.Events {
+		if e.Type == "Terminated" && time.Duration(s.Events[len(s.Events)-1].Time-e.Time) < recently {
+			exits++
+		}
+	}
+	return exits >= 2
+}
+
 // modelConfig returns the model configuration that gateways get for a task. The config of a task with its own server
-// describes a command, which may hold secrets and is of no use to them. They learn only the protocol and the time
-// limits, which they need even while there are no replicas.
+// describes a command, which may hold secrets and is of no use to them. They learn only the protocol, the engine
+// and the time limits, which they need even while there are no replicas.
 func modelConfig(t *cluster.Task) []byte {
 	if t.Server == nil {
 		return t.Config
 	}
 	config := []byte(`{"protocol":"` + t.Server.Protocol + `"`)
-	for _, key := range []string{cluster.MetaModelTimeout, cluster.MetaModelQueueTimeout} {
+	if name := t.Engine(); name != "" {
+		config = fmt.Appendf(config, `,"engine":%q`, name)
+	}
+	for _, key := range []string{cluster.MetaModelTimeout, cluster.MetaModelQueueTimeout, cluster.MetaModelStartTimeout} {
 		if limit, err := time.ParseDuration(t.Meta[key]); err == nil {
 			config = fmt.Appendf(config, `,%q:%d`, key, int64(limit))
 		}
@@ -442,6 +465,8 @@ func (b *routeBuilder) addGroup(j *cluster.Job, g *cluster.TaskGroup) {
 		obstacle := ""
 		if g.Count > 0 && len(b.endpoints[k]) == 0 {
 			coming, obstacle = replicasExpected(b.snap, b.watch, j, g, scaled)
+		} else if n := b.exiting[k]; n > 0 && n == len(b.endpoints[k]) {
+			obstacle = reasonFailing
 		}
 		// Report an obstacle only if every group that serves this version is blocked.
 		if previous, seen := b.obstacles[k]; !seen || previous != "" {

@@ -105,6 +105,7 @@ func (c *checker) workerModel(t *cluster.Task, path string) {
 
 // checkRelayKeys checks the keys that only some protocols have.
 func (c *checker) checkRelayKeys(meta map[string]string, protocol, path string) {
+	c.checkEngine(meta, path)
 	for _, key := range []string{cluster.MetaModelTimeout, cluster.MetaModelQueueTimeout} {
 		if metaDuration(meta, key) > 0 && protocol == cluster.ProtocolOIP {
 			c.errorf(join(path, key), `has no effect with "oip": set the gateway's --timeout, or a timeout in each request`)

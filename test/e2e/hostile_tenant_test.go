@@ -60,7 +60,8 @@ func TestBenchHostileTenant(t *testing.T) {
 	p := newPlatform(t, "--mlflow-url", mlflow.URL, "--mlflow-addr", proxy)
 	p.env = []string{"GOMEMLIMIT=409MiB", "RXVISION_CLIENT_TOKENS_PER_MINUTE=1000000000"} // as jobs/platform sets it
 	p.start()
-	p.rxvision(0, "job", "run", testModelJob(t, "raw_exec", ownHost, `rx_model_protocol = "openai"`, ""))
+	const meta = "rx_model_protocol = \"openai\"\nrx_model_engine = \"llama.cpp\"" // the gateway assembles its answers
+	p.rxvision(0, "job", "run", testModelJob(t, "raw_exec", ownHost, meta, ""))
 	p.nomad(0, "namespace", "apply", "other")
 	p.rxvision(0, "model", "push", "--namespace", "other", "fashion", "examples/fashion/fashion.onnx")
 	p.rxvision(0, "job", "run", "--namespace", "other", "jobs/examples/fashion.nomad.hcl")

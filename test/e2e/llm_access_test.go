@@ -79,7 +79,8 @@ func TestLLMThroughCDN(t *testing.T) {
 func TestLLMWithACLs(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("llm"), rxtest.Root, rxtest.Programs("nft"))
 	r, gateway, _ := startServingRegion(t)
-	r.run("job", "run", "--detach", testModelJob(t, "exec", ownHost, `rx_model_protocol = "openai"`, ""))
+	const meta = "rx_model_protocol = \"openai\"\nrx_model_engine = \"llama.cpp\"" // this server only streams
+	r.run("job", "run", "--detach", testModelJob(t, "exec", ownHost, meta, ""))
 	issue := func(model, capability string) (accessor, secret string) {
 		rules := fmt.Sprintf("model %q { capabilities = [%q] }", model, capability)
 		r.nomad(0, 0, "acl", "policy", "apply", model+capability, write(t, "policy.hcl", rules))

@@ -42,6 +42,7 @@ func (p *platform) runLlama(model, file string, count, slots int) (logs string) 
       meta {
         rx_model          = %[2]q
         rx_model_protocol = "openai"
+        rx_model_engine   = "llama.cpp"
         rx_model_slots    = "%[3]d"
       }
       config {

@@ -95,6 +95,10 @@ one row per detected object and the first values of larger tensors. Use --json t
 With --text, the command prints the embedding or the classes of each text. With --query too, it
 ranks the texts by their relevance to the query.
 
+A language model answers each --text as a chat message, and the answer is printed as it comes.
+For embeddings from such a server, add --task embed. Files for it, as for Whisper, are sound
+files: the command prints their transcripts.
+
 With --tensors, the command sends an Open Inference Protocol request from a JSON file and prints
 the response.`,
 		Example: "  rxvision infer fashion examples/fashion/images\n  rxvision infer ocr photo.png\n  rxvision infer " +
@@ -114,6 +118,10 @@ the response.`,
 			}
 			client := target.Client()
 			model, version := apitype.SplitModel(args[0])
+			embed := texts != nil && photos.task == "embed"
+			if embed {
+				photos.task = ""
+			}
 			switch {
 			case texts != nil && (tensors != "" || len(args) > 1):
 				return errors.New("--text cannot be combined with files or --tensors: repeat --text for each text")
@@ -123,7 +131,7 @@ the response.`,
 				return errors.New("options such as --threshold and --labels apply only to images")
 			case texts != nil:
 				q := task.Question{Model: args[0], Query: query, Texts: texts, Top: photos.TopK}
-				return inferTexts(cmd.Context(), client, q, asJSON, cmd.OutOrStdout())
+				return inferTexts(cmd.Context(), client, q, embed, asJSON, cmd.OutOrStdout())
 			case tensors != "" && len(args) > 1:
 				return fmt.Errorf("expected files or --tensors, got %s and --tensors %s", strings.Join(args[1:], " "), tensors)
 			case tensors != "":
@@ -143,6 +151,12 @@ the response.`,
 				return fmt.Errorf("model %s returns tensors: omit the options for images, such as --threshold", model)
 			}
 			call := fileCall{cmd, client, meta, version, parallel, asJSON}
+			if hasOpenAIServer(meta) {
+				if photos != (PhotoOptions{}) {
+					return fmt.Errorf("model %s takes texts or sound files: omit the options for images", model)
+				}
+				return call.transcribe(args[0], args[1:])
+			}
 			if takesFiles {
 				return call.sendUnchanged(args[1:])
 			}
@@ -152,7 +166,7 @@ the response.`,
 	f := cmd.Flags()
 	server.add(f)
 	f.StringVar(&tensors, "tensors", "", "file containing a JSON inference request, or - for standard input")
-	f.StringArrayVar(&texts, "text", nil, "text to embed, classify or rank; repeat the flag for several texts")
+	f.StringArrayVar(&texts, "text", nil, "text to answer, embed, classify or rank; repeat the flag for several texts")
 	f.StringVar(&query, "query", "", "query by which a reranker ranks the texts")
 	f.IntVar(&photos.TopK, "top-k", 0,
 		"number of classes, detections or ranked texts to print (default: the best class, or all)")
@@ -452,10 +466,14 @@ func inferTensors(ctx context.Context, client *oip.Client, model, version, file 
 	if err != nil {
 		return err
 	}
-	if _, err := oip.DecodeRequest(body, -1); err != nil {
-		return fmt.Errorf("%s: %w", file, err)
+	_, invalid := oip.DecodeRequest(body, -1)
+	if invalid != nil && oip.Outline(body, -1) == nil { // a job's own server may take more than a worker
+		return fmt.Errorf("%s: %w", file, invalid)
 	}
 	response, err := post(ctx, client, bench.ModelPath("/v2", model, version, "infer"), "application/json", body)
+	if invalid != nil && oip.StatusOf(err) == http.StatusBadRequest {
+		return fmt.Errorf("%s: %w", file, err)
+	}
 	if err != nil {
 		return err
 	}
@@ -471,6 +489,22 @@ func post(ctx context.Context, client *oip.Client, path, contentType string, bod
 // call sends a request with the given header name-value pairs and returns the response body. Any status other than
 // 200 becomes an error with the server's message.
 func call(ctx context.Context, client *oip.Client, method, path string, body []byte, header ...string) ([]byte, error) {
+	answer, err := open(ctx, client, method, path, body, header...)
+	if err != nil {
+		return nil, err
+	}
+	defer answer.Close()
+	response, err := io.ReadAll(io.LimitReader(answer, maxInferResponse+1))
+	if len(response) > maxInferResponse {
+		return nil, fmt.Errorf("the response from %s is larger than %s", client.BaseURL+path, cli.FormatBytes(maxInferResponse))
+	}
+	return response, err
+}
+
+// open is like call, but returns the body unread. The caller must close it.
+func open(
+	ctx context.Context, client *oip.Client, method, path string, body []byte, header ...string,
+) (io.ReadCloser, error) {
 	req, err := http.NewRequestWithContext(ctx, method, client.BaseURL+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
@@ -483,15 +517,9 @@ func call(ctx context.Context, client *oip.Client, method, path string, body []b
 		return nil, fmt.Errorf("%s cannot be reached; check that it is running, or set --address: %w",
 			client.BaseURL, errors.Unwrap(err))
 	}
-	defer resp.Body.Close()
-	response, err := io.ReadAll(io.LimitReader(resp.Body, maxInferResponse+1))
-	if err != nil {
-		return nil, err
-	}
-	if len(response) > maxInferResponse {
-		return nil, fmt.Errorf("the response from %s is larger than %s", req.URL, cli.FormatBytes(maxInferResponse))
-	}
 	if resp.StatusCode != http.StatusOK {
+		defer resp.Body.Close()
+		response, _ := io.ReadAll(io.LimitReader(resp.Body, maxEvent)) // the status is enough
 		var e oip.ErrorResponse
 		if json.Unmarshal(response, &e) == nil && e.Error != "" {
 			return nil, oip.Errorf(resp.StatusCode, "%s", e.Error)
@@ -502,7 +530,7 @@ func call(ctx context.Context, client *oip.Client, method, path string, body []b
 		}
 		return nil, oip.Errorf(resp.StatusCode, "%s: %s", resp.Status, bytes.TrimSpace(response))
 	}
-	return response, nil
+	return resp.Body, nil
 }
 
 // isHTTPURL reports whether u is an http or https URL with a host.

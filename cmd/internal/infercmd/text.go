@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net/http"
 	"slices"
 	"strings"
 
@@ -17,9 +18,35 @@ import (
 	"github.com/rxvision/rxvision/internal/inference/task"
 )
 
-// inferTexts sends texts to the model's task, and prints the results.
-func inferTexts(ctx context.Context, client *oip.Client, q task.Question, asJSON bool, w io.Writer) error {
-	t := chooseTextTask(ctx, client, q)
+// inferTexts sends texts to the model's task, and prints the results. A language model answers them, unless embed
+// is set.
+func inferTexts(ctx context.Context, client *oip.Client, q task.Question, embed, asJSON bool, w io.Writer) error {
+	model, version := apitype.SplitModel(q.Model)
+	meta, _ := fetchMetadata(ctx, client, model, version) // the request itself reports any problem
+	if !hasOpenAIServer(meta) || embed || q.Query != "" {
+		return askTask(ctx, client, chooseTextTask(meta, q), q, asJSON, w)
+	}
+
+	for i, text := range q.Texts {
+		err := chat(ctx, client, q.Model, text, asJSON, w)
+		// No server tells what its model is for. One that refuses a chat may have embeddings.
+		refused := i == 0 && slices.Contains(refusals, oip.StatusOf(err))
+		if refused && askTask(ctx, client, chooseTextTask(meta, q), q, asJSON, w) == nil {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// refusals lists the statuses with which servers refuse a route that their model lacks.
+var refusals = []int{
+	http.StatusBadRequest, http.StatusNotFound, http.StatusInternalServerError, http.StatusNotImplemented,
+}
+
+func askTask(ctx context.Context, client *oip.Client, t task.TextTask, q task.Question, asJSON bool, w io.Writer) error {
 	request, _ := json.Marshal(t.Ask(q)) // cannot fail
 	body, err := post(ctx, client, route.Named(t.Name()).Pattern, "application/json", request)
 	if err != nil {
@@ -44,9 +71,7 @@ func inferTexts(ctx context.Context, client *oip.Client, q task.Question, asJSON
 
 // chooseTextTask returns the first task of the model that takes the parts of q. If the model lists none, it returns the
 // first of all such tasks: a job's own server may still offer it, and a worker explains why it does not.
-func chooseTextTask(ctx context.Context, client *oip.Client, q task.Question) task.TextTask {
-	model, version := apitype.SplitModel(q.Model)
-	meta, _ := fetchMetadata(ctx, client, model, version) // the request itself reports any problem
+func chooseTextTask(meta oip.ModelMetadata, q task.Question) task.TextTask {
 	tasks := slices.Concat(task.OfTexts(meta.Properties), task.Texts)
 	return tasks[slices.IndexFunc(tasks, func(t task.TextTask) bool { return t.About().HasQuery == (q.Query != "") })]
 }

@@ -29,6 +29,8 @@ type Traits struct {
 	StreamIsEqual bool
 	// BlamesClient is set if the engine reports a failure of the model itself with status 400.
 	BlamesClient bool
+	// StopsAbandoned is set if the engine stops work on a whole answer when the connection closes.
+	StopsAbandoned bool
 }
 
 // An entry describes an engine.
@@ -71,7 +73,8 @@ var table = []entry{
 		fixed:    "-m --model-uri --env-manager -h -p --enable-mlserver",
 	},
 	{
-		name: VLLM, takes: "a language model or Whisper in safetensors, with --gpus",
+		name: VLLM, traits: Traits{StopsAbandoned: true},
+		takes: "a language model or Whisper in safetensors, with --gpus",
 		// An image may hold a build for CPUs.
 		recognizes: func(d *draft) bool {
 			isOwnBuild := d.Engine == VLLM && d.Image != ""

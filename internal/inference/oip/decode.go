@@ -80,6 +80,10 @@ func DecodeRequest(body []byte, headerLen int) (*Request, error) {
 
 // DecodeResponse decodes the body of an inference response. See DecodeRequest for headerLen, aliasing and errors.
 func DecodeResponse(body []byte, headerLen int) (*Response, error) {
+	return decodeResponse(body, headerLen, false)
+}
+
+func decodeResponse(body []byte, headerLen int, foreign bool) (*Response, error) {
 	var r Response
 	var seen keySet
 	m, err := newMessage(body, headerLen)
@@ -87,6 +91,7 @@ func DecodeResponse(body []byte, headerLen int) (*Response, error) {
 		return nil, err
 	}
 	s := &m.scanner
+	s.foreign = foreign
 	s.object("an inference response", func(key []byte) {
 		seen.add(s, key, "model_name", "model_version", "id", "parameters", "outputs")
 		switch string(key) {
@@ -291,7 +296,7 @@ func (s *scanner) shape() []int64 {
 		case s.err != nil:
 		case i == MaxRank:
 			s.fail("shape has more than %d dimensions", MaxRank)
-		case !ok || d < 0:
+		case !ok || d < -1 || (d == -1 && !s.foreign):
 			s.fail("shape: expected a non-negative integer, got %s", errtext.ClipTo(string(n.text), 32))
 		}
 		shape = append(shape, d)
@@ -308,6 +313,9 @@ func (s *scanner) data(t *Tensor) {
 	if size < 0 {
 		s.fail(unknownDatatype, quote(string(t.Datatype)))
 		return
+	}
+	if s.foreign {
+		s.inferDimension(t.Shape)
 	}
 	n, err := Elements(t.Shape)
 	if err != nil {
@@ -421,12 +429,12 @@ func (e *elements) element() {
 		}
 		e.out = append(le.AppendUint32(e.out, uint32(len(b))), b...)
 	case FP32:
-		n := e.number()
+		n := e.float()
 		f, ok := n.float32()
 		e.check(&n, ok)
 		e.out = le.AppendUint32(e.out, math.Float32bits(f))
 	case FP16, BF16:
-		n := e.number()
+		n := e.float()
 		f, ok := n.float64()
 		bits, infinity := Half(f), uint16(0x7c00)
 		if d == BF16 {
@@ -436,7 +444,7 @@ func (e *elements) element() {
 		e.check(&n, ok && !overflows)
 		e.out = le.AppendUint16(e.out, bits)
 	case FP64:
-		n := e.number()
+		n := e.float()
 		f, ok := n.float64()
 		e.check(&n, ok)
 		e.out = le.AppendUint64(e.out, math.Float64bits(f))
@@ -542,6 +550,10 @@ func (s *scanner) parameters(what string, handle func(key string, value any) boo
 			return
 		}
 		if s.peek() == 'n' && s.literal("null") {
+			return
+		}
+		if s.foreign && (s.peek() == '[' || s.peek() == '{') {
+			s.skip(0)
 			return
 		}
 		value := s.scalar()

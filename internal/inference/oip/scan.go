@@ -16,6 +16,8 @@ const maxDepth = 64
 // scanner is a cursor over a JSON document. Errors are sticky: after the first one, every method immediately returns
 // a zero value. Callers therefore need to check err only before looping or allocating.
 type scanner struct {
+	foreign bool // the message is for or from another server; see foreign.go
+
 	b   []byte
 	i   int
 	err error
@@ -114,7 +116,9 @@ func (s *scanner) object(what string, member func(key []byte)) {
 		if !s.take(':', `":"`) {
 			return
 		}
-		member(key)
+		if !s.foreign || !s.skipNull() {
+			member(key)
+		}
 		if !s.more('}') {
 			return
 		}

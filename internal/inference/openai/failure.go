@@ -3,6 +3,7 @@ package openai
 import (
 	"encoding/json"
 	"net/http"
+	"strconv"
 	"strings"
 
 	"github.com/rxvision/rxvision/internal/errtext"
@@ -37,7 +38,7 @@ func Failure(status int, message string) []byte {
 // FailureOn is like Failure, but adds what the clients of a route expect.
 func FailureOn(of *route.Route, status int, message string) []byte {
 	failure := Failure(status, message)
-	if of.Name == route.Messages {
+	if of.Name == route.Messages || of.Name == route.CountTokens {
 		return append([]byte(`{"type":"error",`), failure[1:]...)
 	}
 	return failure
@@ -75,6 +76,16 @@ func ReadFailure(status int, body []byte) (message string, failure []byte) {
 	}
 	message = errtext.ClipTo(message, maxMessage)
 	return message, Failure(status, message)
+}
+
+// StatusOfEvent returns the status for an error that a server has sent in a stream. vLLM and llama.cpp give the status
+// of the whole answer as its code.
+func StatusOfEvent(failure []byte) int {
+	code, _ := strconv.Atoi(string(member(member(failure, "error"), "code")))
+	if code < http.StatusBadRequest || code > http.StatusInternalServerError {
+		return http.StatusBadGateway
+	}
+	return code
 }
 
 // FailureEvent returns the event that ends a broken stream. Clients raise an error when they read it.

@@ -45,6 +45,9 @@ type Request struct {
 	Rest        []byte
 	Head        func(model string) []byte // does not refer to the client's body
 
+	stream  *bool                      // nil if the client has left it out
+	options map[string]json.RawMessage // for a stream
+
 	wantsUsage bool
 	choices    int64  // for each prompt
 	fields     []byte // a JSON object, without the fields in Head
@@ -65,10 +68,9 @@ func ParseRequest(of *route.Route, body []byte) (*Request, error) {
 	}
 
 	r := &Request{Route: of, ContentType: "application/json", choices: 1}
-	var options map[string]json.RawMessage
 	taken := []field{{"model", "a string", &r.Model}}
 	if of.Streams {
-		taken = append(taken, field{"stream", "true or false", &r.Stream}, field{"stream_options", "an object", &options})
+		taken = append(taken, field{"stream", "true or false", &r.stream}, field{"stream_options", "an object", &r.options})
 	}
 	var err error
 	if r.fields, err = takeFields(body, taken); err != nil {
@@ -81,11 +83,21 @@ func ParseRequest(of *route.Route, body []byte) (*Request, error) {
 		return nil, err
 	}
 
-	r.wantsUsage = string(options["include_usage"]) == "true"
-	r.Events = r.Stream || r.streamHasWholeAnswer()
+	r.wantsUsage = string(r.options["include_usage"]) == "true"
+	r.Stream = r.stream != nil && *r.stream
+	r.Events = r.Stream
 	r.Rest = r.fields[1:]
-	r.Head = r.jsonHead(options)
+	r.Head = r.jsonHead()
 	return r, nil
+}
+
+// PreferEvents asks the server for events if the whole answer can be assembled from them. Call it only for a server
+// whose streams are known to equal its whole answers.
+func (r *Request) PreferEvents() {
+	if !r.Events && r.streamHasWholeAnswer() {
+		r.Events = true
+		r.Head = r.jsonHead()
+	}
 }
 
 func badRequest(format string, args ...any) error {
@@ -153,10 +165,13 @@ func takeFields(object []byte, taken []field) (rest []byte, err error) {
 }
 
 // jsonHead returns the value for r.Head.
-func (r *Request) jsonHead(options map[string]json.RawMessage) func(model string) []byte {
+func (r *Request) jsonHead() func(model string) []byte {
+	options := r.options
 	var more []byte
 	if r.Events {
 		more = append(more, `,"stream":true`...)
+	} else if r.stream != nil {
+		more = append(more, `,"stream":false`...)
 	}
 	if r.Events && r.hasChoices() {
 		if options == nil {
@@ -164,7 +179,7 @@ func (r *Request) jsonHead(options map[string]json.RawMessage) func(model string
 		}
 		options["include_usage"] = []byte("true")
 	}
-	if r.Events && options != nil {
+	if options != nil {
 		more = append(append(more, `,"stream_options":`...), marshal(options)...)
 	}
 	if len(r.fields) > len("{}") {

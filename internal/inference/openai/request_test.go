@@ -47,6 +47,7 @@ func TestRequestForServer(t *testing.T) {
 			if err != nil {
 				got = err.Error()
 			} else {
+				r.PreferEvents()
 				got = string(forServer(r))
 			}
 			if got != c.want {

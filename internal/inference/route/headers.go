@@ -5,6 +5,12 @@ import "time"
 // DefaultStartTimeout is the default of rx_model_start_timeout, which both gateways and proxies apply.
 const DefaultStartTimeout = 10 * time.Minute
 
+// WholeFactor is how much longer a generated answer may take if it is not streamed, and thus shows no progress.
+const WholeFactor = 10
+
+// ProtocolProperty is in a gateway's metadata of a model with its own server of the OpenAI API.
+const ProtocolProperty = "rx_model_protocol"
+
 // Headers between gateways and a node's proxy.
 const (
 	// HeaderPatience is how long the gateway waits for a sign of progress, in the format of Grpc-Timeout. Unlike that

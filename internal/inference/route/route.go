@@ -75,6 +75,9 @@ func (b Backends) Example(model string) string {
 // Infers reports whether the route runs a model.
 func (r *Route) Infers() bool { return r.Codec != NoModel }
 
+// OnlyCounts reports whether the route counts the tokens of a prompt without using any.
+func (r *Route) OnlyCounts() bool { return r.Name == CountTokens || r.Name == InputTokens }
+
 // NamesModelInBody reports whether a request's body, and not its path, names the model.
 func (r *Route) NamesModelInBody() bool { return r.Codec == JSON || r.Codec == Form }
 

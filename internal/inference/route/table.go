@@ -30,7 +30,9 @@ var Table = build([]Route{
 	generate(Completions, "/v1/completions", JSON),
 	generate(Responses, "/v1/responses", JSON),
 	generate(Messages, "/v1/messages", JSON),
-	generate("transcriptions", "/v1/audio/transcriptions", Form),
+	infer(CountTokens, "/v1/messages/count_tokens", JSON, OpenAI),
+	infer(InputTokens, "/v1/responses/input_tokens", JSON, OpenAI),
+	generate(Transcriptions, "/v1/audio/transcriptions", Form),
 	{Name: "http", Method: ServiceMethods, Pattern: v1Model + "/http/{path...}", Needs: mayInfer, Codec: Opaque, On: HTTP},
 
 	// Routes that describe a server or its models.
@@ -88,6 +90,10 @@ const (
 	ClassifyText = "classify_text"
 	Embeddings   = "embeddings"
 	Rerank       = "rerank"
+
+	CountTokens    = "count_tokens"
+	InputTokens    = "input_tokens"
+	Transcriptions = "transcriptions"
 
 	Server         = "server"
 	Live           = "live"

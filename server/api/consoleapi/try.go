@@ -1,6 +1,7 @@
 package consoleapi
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
@@ -81,7 +82,7 @@ func textRequest(at inference.Match, text string) any {
 	t := task.Named(task.Texts, at.Name)
 	if t == nil {
 		messages := []map[string]string{{"role": "user", "content": text}}
-		return map[string]any{"model": model, "messages": messages, "max_tokens": maxTryTokens}
+		return map[string]any{"model": model, "messages": messages, "max_tokens": maxTryTokens, "stream": true}
 	}
 	q := task.Question{Model: model, Texts: []string{text}}
 	if t.About().HasQuery {
@@ -93,6 +94,7 @@ func textRequest(at inference.Match, text string) any {
 }
 
 // tryModel sends a photo, a text or tensors to a gateway with the caller's token, and returns the gateway's JSON.
+// The answer to a chat comes as events.
 func (h *Handlers) tryModel(r *endpoint.Request) (any, error) {
 	c := h.cfg
 	if c.Gateway == nil {
@@ -110,7 +112,7 @@ func (h *Handlers) tryModel(r *endpoint.Request) (any, error) {
 	}
 
 	ctx, cancel := context.WithTimeout(r.Context(), tryTimeout)
-	defer cancel()
+	context.AfterFunc(r.Context(), cancel)                                               // a stream outlasts this function
 	_ = http.NewResponseController(r.Writer).SetReadDeadline(time.Now().Add(tryTimeout)) // unsupported by test recorders
 	req, err := gatewayRequest(ctx, r, c.Gateway, version)
 	if err != nil {
@@ -123,8 +125,28 @@ func (h *Handlers) tryModel(r *endpoint.Request) (any, error) {
 	if err != nil {
 		return nil, fmt.Errorf("call the gateway at %s: %w", c.Gateway.Host, err)
 	}
+	if res.StatusCode == http.StatusOK && r.Query.Get("task") == inference.Chat {
+		return relayEvents(res.Body), nil
+	}
 	defer res.Body.Close()
 	return relayAnswer(res)
+}
+
+// relayEvents passes a gateway's events on as they come, and closes them.
+func relayEvents(events io.ReadCloser) endpoint.Stream {
+	return func(w http.ResponseWriter) error {
+		defer events.Close()
+		w.Header().Set("Content-Type", "text/event-stream")
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		lines := bufio.NewScanner(io.LimitReader(events, maxTryResponse))
+		for lines.Scan() {
+			if _, err := fmt.Fprintln(w, lines.Text()); err != nil {
+				return err
+			}
+			_ = http.NewResponseController(w).Flush() // an error shows in the next write
+		}
+		return lines.Err()
+	}
 }
 
 // relayAnswer returns a gateway's response as JSON or as an error. Its headers are dropped: a model's owner controls

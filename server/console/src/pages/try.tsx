@@ -6,7 +6,7 @@ import trousers from "../../../../examples/fashion/images/0002-1.png";
 import cat from "../../../../examples/imagenet/photos/cat.jpg";
 import coffee from "../../../../examples/imagenet/photos/coffee.jpg";
 import tripod from "../../../../examples/imagenet/photos/tripod.jpg";
-import { request, type Schema, url } from "../api";
+import { readStream, request, type Schema, url } from "../api";
 import { count, number, operands, shell } from "../format";
 import { Card, Command, Meter, Problem, Select } from "../parts";
 import { type Answer, colorOf, Picture } from "../picture";
@@ -20,16 +20,42 @@ const maxShown = 20_000; // characters of a response
 const maxExample = 4096; // values in an example request
 const maxClasses = 100;
 
+/** Returns the text in a stream of chat events, and calls back whenever it has grown. */
+async function readChat(response: Response, show: (text: string) => void): Promise<string> {
+  let text = "";
+  let rest = "";
+  let done = false;
+  await readStream(response, (piece) => {
+    const lines = (rest + piece).split("\n");
+    rest = lines.pop()!;
+    for (const line of lines) {
+      done ||= line === "data: [DONE]";
+      if (done || !line.startsWith("data: ")) continue;
+      const { error, choices } = JSON.parse(line.slice("data: ".length));
+      if (error) throw new Error(error.message);
+      text = (text + (choices?.[0]?.delta?.content ?? "")).trimStart();
+      if (choices?.[0]?.finish_reason === "length") text = text.trimEnd() + "… (cut off at the token limit)";
+      show(text);
+    }
+  });
+  if (!done) throw new Error("The answer broke off.");
+  return text;
+}
+
 /** Sends a body to a version of a model. Version 0 is the one that a client gets by default. */
 function useTry(model: string, version: number, task: string, labels = "") {
-  return useMutation({
+  const [partial, setPartial] = useState(""); // of a chat answer
+  const attempt = useMutation({
     async mutationFn(body: BodyInit) {
+      setPartial("");
       const start = performance.now();
       const path = url`/v1/console/model/${model}/try?task=${task}&version=${version}&labels=${labels}`;
       const response = await request(path, { method: "POST", body });
-      return { text: await response.text(), ms: performance.now() - start };
+      const text = await (task === "chat" ? readChat(response, setPartial) : response.text());
+      return { text, ms: performance.now() - start };
     },
   });
+  return { ...attempt, partial };
 }
 
 export function Drop({ take: setFile, small }: { take: (file: File) => void; small?: boolean }) {
@@ -207,7 +233,8 @@ function Ask(
 ) {
   const [body = props.example, setBody] = useState<string>();
   const attempt = useTry(props.model, props.version, props.task);
-  const text = attempt.data && (props.show ? interpret(attempt.data.text, props.show) : attempt.data.text);
+  const received = attempt.data?.text ?? attempt.partial;
+  const text = props.show ? interpret(received, props.show) : received;
   return (
     <form
       onSubmit={(event) => {
@@ -219,7 +246,7 @@ function Ask(
         {props.label}
         <textarea
           required
-          rows={props.show ? 3 : 6}
+          rows={props.task === "infer" ? 6 : 3}
           spellCheck={false}
           value={body}
           onChange={(event) => setBody(event.target.value)}
@@ -229,7 +256,7 @@ function Ask(
         <button className="primary" disabled={attempt.isPending}>
           Send
         </button>
-        {attempt.isPending && <span className="muted">Waiting for the model…</span>}
+        {attempt.isPending && !text && <span className="muted">Waiting for the model…</span>}
         {attempt.data && <span className="muted">{number(attempt.data.ms)} ms</span>}
       </div>
       <Problem error={attempt.error} />
@@ -280,9 +307,6 @@ const Chat = (target: Target) => (
     task="chat"
     label="Message"
     example="What is the capital of France?"
-    show={({ choices: [first] }) =>
-      first.message.content.trim() + (first.finish_reason === "length" ? "… (cut off at the token limit)" : "")
-    }
     command={(content) => callOpenAI(target, "chat/completions", { messages: [{ role: "user", content }] })}
   />
 );
