@@ -50,6 +50,10 @@ func (c *checker) modelServer(t *cluster.Task, path string) {
 		c.errorf(join(path, cluster.MetaModel), "%v", err)
 		return
 	}
+	if metaBool(t.Meta, cluster.MetaModelProgram) {
+		t.Model, t.Server = model, c.programServer(t, path)
+		return
+	}
 	if t.Meta[cluster.MetaModelSource] != "" && (model.Alias != "" || model.Version != 0) {
 		c.errorf(join(path, cluster.MetaModel),
 			"%s: expected a name without a version or alias, because %s registers a version",
@@ -101,6 +105,7 @@ func (c *checker) workerModel(t *cluster.Task, path string) {
 
 // checkRelayKeys checks the keys that only some protocols have.
 func (c *checker) checkRelayKeys(meta map[string]string, protocol, path string) {
+	c.checkEngine(meta, path)
 	for _, key := range []string{cluster.MetaModelTimeout, cluster.MetaModelQueueTimeout} {
 		if metaDuration(meta, key) > 0 && protocol == cluster.ProtocolOIP {
 			c.errorf(join(path, key), `has no effect with "oip": set the gateway's --timeout, or a timeout in each request`)

@@ -42,6 +42,7 @@ func (p *platform) runLlama(model, file string, count, slots int) (logs string) 
       meta {
         rx_model          = %[2]q
         rx_model_protocol = "openai"
+        rx_model_engine   = "llama.cpp"
         rx_model_slots    = "%[3]d"
       }
       config {
@@ -270,9 +271,14 @@ func (b *balancer) updateUnderStreams(old []*balancedGateway) (streams, broken i
 	return opened.Load(), failed.Load()
 }
 
-// TestBenchLLM writes out/bench/llm.json.
+// TestBenchLLM writes out/bench/llm.json and llm-engine.json.
 func TestBenchLLM(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("bench-llm"))
+	t.Run("streams", benchStreams)
+	t.Run("engine", benchEngine)
+}
+
+func benchStreams(t *testing.T) {
 	b, gateways := startTinyLLM(t)
 	figures := map[string]float64{}
 	logs := b.dev.runLlama("tiny", "tiny.gguf", 4, 4)

@@ -67,7 +67,7 @@ func Locate(from string) (file string, err error) {
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", from, err)
 	}
-	return filepath.Join(from, name), checkInside(from, name)
+	return filepath.Join(from, name), CheckInside(from, name)
 }
 
 // Choose returns the model among the slash-separated names of a folder's files. That is model.onnx, onnx/model.onnx or
@@ -106,6 +106,9 @@ func mlflowFile(dir string) (string, error) {
 // MLflowManifest is the file that describes an MLflow model folder.
 const MLflowManifest = "MLmodel"
 
+// ErrOtherFlavor means that an MLflow model has no ONNX file.
+var ErrOtherFlavor = errors.New("not onnx")
+
 // MLflowFile returns the relative path of the ONNX file that the text of an MLflowManifest names.
 func MLflowFile(text []byte) (string, error) {
 	const manifest = MLflowManifest
@@ -116,8 +119,8 @@ func MLflowFile(text []byte) (string, error) {
 
 	name, _ := model.Flavors["onnx"]["data"].(string)
 	if name == "" {
-		return "", fmt.Errorf("%s has the flavors %q, but not onnx: convert the model, and save it with mlflow.onnx",
-			manifest, slices.Sorted(maps.Keys(model.Flavors)))
+		return "", fmt.Errorf("%s has the flavors %q, but %w: serve it with `rxvision model deploy`",
+			manifest, slices.Sorted(maps.Keys(model.Flavors)), ErrOtherFlavor)
 	}
 	if !filepath.IsLocal(name) {
 		return "", fmt.Errorf("%s: expected a file in the folder, got %q", manifest, name)
@@ -151,7 +154,7 @@ func Files(file string) (map[string]string, error) {
 	files := map[string]string{ModelFile: file}
 	add := func(as, folder, name string) error {
 		files[as] = filepath.Join(folder, name)
-		return checkInside(folder, name)
+		return CheckInside(folder, name)
 	}
 	for _, name := range weights {
 		if name == defaultFile {
@@ -185,10 +188,10 @@ func Files(file string) (map[string]string, error) {
 	return files, err
 }
 
-// checkInside returns an error unless name is a regular file that stays in dir when links are followed. Otherwise a
+// CheckInside returns an error unless name is a regular file that stays in dir when links are followed. Otherwise a
 // downloaded folder could make a push upload any of the user's files. In Hugging Face's cache, links may also lead to
 // the blobs.
-func checkInside(dir, name string) error {
+func CheckInside(dir, name string) error {
 	file, err := filepath.Abs(filepath.Join(dir, name))
 	if err != nil {
 		return err
