@@ -179,7 +179,7 @@ api.post("/")(lambda: f"%s {six.__version__} {sys.argv[-1]}")
 	}
 	deploy(second)
 	awaitOnly(second)
-	d.must(binary, "model", "rollback", "rolled")
+	d.must(binary, "model", "rollback", "rolled", "production")
 	awaitOnly(first)
 	t.Logf("MEASURED %d requests during a rollout and a rollback", requests.Load())
 }
