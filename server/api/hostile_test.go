@@ -193,6 +193,7 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/models/:model/versions/:version/urls": {"/v1/models/fashion/versions/1/urls", `{"TTL":60000000000}`},
 	"/v1/models/:model/uploads":                {"/v1/models/folder/uploads", folderBody},
 	"/v1/models/:model/uploads/:digest":        {"", ""},
+	"/v1/models/:model/stored":                 {"/v1/models/folder/stored", `{"Location":"job/a/b"}`},
 	"/v1/models/:model/folder":                 {"/v1/models/folder/folder", folderBody},
 }
 

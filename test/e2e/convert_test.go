@@ -81,7 +81,7 @@ func TestConvertRefusals(t *testing.T) {
 	f := newFolder(t, env,
 		"vit/config.json", `{"architectures": ["ViTForImageClassification"]}`, "vit/model.safetensors", "weights",
 		"llm/config.json", `{"architectures": ["LlamaForCausalLM"]}`, "llm/model.safetensors", "weights",
-		"bert/config.json", `{"architectures": ["BertModel"]}`, "bert/model.safetensors", "weights")
+		"bert/config.json", `{"architectures": ["BertModel"], "model_type": "bert"}`, "bert/model.safetensors", "weights")
 
 	allow("write")
 	f.run(1, "model push vit vit").has(t, "no node can run the conversion", "--files")

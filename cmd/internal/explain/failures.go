@@ -86,12 +86,12 @@ type FailureLog struct {
 	Found []*TaskFailure
 
 	ShowsStarts bool // Report also prints the progress of a replica that starts
-	logRead     time.Time
+	lastLook    time.Time
 }
 
 // NewFailureLog returns a FailureLog that prints to out.
 func NewFailureLog(out io.Writer) *FailureLog {
-	return &FailureLog{Out: out, seen: map[[4]string]bool{}}
+	return &FailureLog{Out: out, seen: map[[4]string]bool{}, lastLook: time.Now()}
 }
 
 // ReportProviders prints where the running models with a GPU run, and what may make a model slow or wrong.

@@ -25,12 +25,6 @@ func (l *FailureLog) reportStart(ctx context.Context, api *client.Client, allocs
 		return
 	}
 	a := allocs[i]
-	printOnce := func(line string) {
-		if key := [4]string{line}; !l.seen[key] {
-			l.seen[key] = true
-			fmt.Fprintln(l.Out, " ", attach.Clean(show.Truncate(show.Printable(line), failureLineWidth)))
-		}
-	}
 
 	for task, s := range a.TaskStates {
 		if s == nil || failing(s) {
@@ -39,22 +33,44 @@ func (l *FailureLog) reportStart(ctx context.Context, api *client.Client, allocs
 		for _, e := range s.Events {
 			isRoutine := e.Type == nomad.TaskReceived || e.DisplayMessage == nomad.TaskBuildingTaskDir
 			if !isRoutine && !describesModel(e) {
-				printOnce(e.Type + ": " + e.DisplayMessage)
+				l.printOnce(e.Type + ": " + e.DisplayMessage)
 			}
 		}
-		if time.Since(l.logRead) < logInterval {
+		if time.Since(l.lastLook) < logInterval {
 			continue
 		}
 
-		l.logRead = time.Now()
+		l.lastLook = time.Now()
 		logs := &TaskFailure{AllocID: a.ID, Task: task}
 		logs.readLogs(ctx, api, a.JobID)
 		isBlank := func(line string) bool { return strings.TrimSpace(line) == "" }
 		for stream, lines := range map[string][]string{"stdout": logs.Stdout, "stderr": logs.Stderr} {
 			for _, line := range lastOf(slices.DeleteFunc(lines, isBlank), 1) {
-				printOnce(stream + " | " + line)
+				l.printOnce(stream + " | " + line)
 			}
 		}
+	}
+}
+
+// ReportWaiting prints why a job has no new replica yet. It asks the servers only now and then.
+func (l *FailureLog) ReportWaiting(ctx context.Context, api *client.Client, namespace, job string) {
+	if time.Since(l.lastLook) < logInterval {
+		return
+	}
+	l.lastLook = time.Now()
+	x, err := api.Explain(ctx, namespace, job)
+	if err != nil {
+		return // optional
+	}
+	for _, line := range WhyWaiting(x, false) {
+		l.printOnce(line)
+	}
+}
+
+func (l *FailureLog) printOnce(line string) {
+	if key := [4]string{line}; !l.seen[key] {
+		l.seen[key] = true
+		fmt.Fprintln(l.Out, " ", show.Printable(attach.Clean(show.Truncate(line, failureLineWidth))))
 	}
 }
 

@@ -168,7 +168,11 @@ func (w *moveWatcher) follow(ctx context.Context) (*cluster.AliasMove, error) {
 			}
 			if r.JobID != "" && (r.Status == cluster.MoveRunning || r.Status == cluster.MoveFailed) {
 				allocs, _ := api.JobAllocations(ctx, r.JobID) // optional: the history decides the result
-				failures.Report(ctx, api, explain.SinceVersion(allocs, r.JobVersion))
+				allocs = explain.SinceVersion(allocs, r.JobVersion)
+				failures.Report(ctx, api, allocs)
+				if len(allocs) == 0 {
+					failures.ReportWaiting(ctx, api, r.Namespace, r.JobID)
+				}
 			}
 		}
 

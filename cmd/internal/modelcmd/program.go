@@ -33,9 +33,10 @@ func (p *pusher) checkCommandIsRepeated() error {
 	if !isLocalFolder(p.address) && !isFolderOfRun {
 		return nil
 	}
-	line := append([]string{"rxvision", "model", "deploy", p.name, p.address, "--"}, p.served.Command...)
-	return fmt.Errorf("the command is missing: each version of %s has its own, so repeat it with its flags:\n  %s\n"+
-		"To serve the model without it, name its file or add --engine", p.name, cli.Escape(show.ShellWords(line)))
+	line := show.ShellWords([]string{p.name, p.address}) + " -- " + show.ShellWords(p.served.Command)
+	return fmt.Errorf("the command is missing: each version of %s has its own, so repeat it with its flags:\n"+
+		"  rxvision model deploy %s\nTo serve the model without it, name its file or add --engine",
+		p.name, cli.Escape(line))
 }
 
 // pushCode pushes a local folder with the user's command.

@@ -113,8 +113,14 @@ func (d *draft) checkOptions(e entry) error {
 		return invalid("--context does not apply to the engine %s", e.name)
 	case d.Image != "" && (len(d.Packages.With) > 0 || d.Packages.Setup != ""):
 		return invalid("nothing is installed in an image: leave out --image, or --with and --setup")
+	case d.Image != "" && (d.Packages.File+d.Packages.Version != "" || len(d.Packages.Extras) > 0):
+		return invalid("nothing is installed in an image: leave out --image, or --requirements, --python and --extra")
+	case d.TrustRemoteCode && e.name != VLLM && e.name != Transformers:
+		return invalid("--trust-remote-code does not apply to the engine %s", e.name)
 	case e.name == Command:
 		return nil
+	case d.Packages.File+d.Packages.Setup != "" || len(d.Packages.Extras) > 0:
+		return invalid("--requirements, --extra and --setup do not apply to the engine %s: add packages with --with", e.name)
 	case cmp.Or(d.Protocol, e.protocol) != e.protocol:
 		return invalid("the protocol of %s is %s, not %.50q", e.name, e.protocol, d.Protocol)
 	case d.Paths != "" && e.protocol != cluster.ProtocolHTTP:
