@@ -82,6 +82,9 @@ func (p *pusher) pushForEngine(files *modelfiles.Listing, notConverted error) (*
 		return nil, err
 	}
 	if p.server.hasCommand() {
+		if files.Run != nil {
+			p.notices.Notice("the command gets only what the run has written, and not the run's code")
+		}
 		if o.Packages, err = p.findPackages(files, o); err != nil {
 			return nil, err
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/inference/hub"
 	"github.com/rxvision/rxvision/internal/inference/modeldir"
+	"github.com/rxvision/rxvision/internal/tree"
 )
 
 // A Listing holds the paths and sizes of a model's files. One of Dir, Hub and Run is set.
@@ -199,7 +200,7 @@ func listRun(cmd *cobra.Command, api *client.Client, address string) (*Listing, 
 	var similar []string
 	for _, f := range all {
 		name, inside := strings.CutPrefix("/"+f.Path, strings.TrimSuffix("/"+run.Folder.Path, "/")+"/")
-		if inside && (!l.IsFile || sameModel(f.Path, named.Path)) {
+		if inside && !tree.IsNote(f.Path) && (!l.IsFile || sameModel(f.Path, named.Path)) {
 			l.Files = append(l.Files, cluster.ModelFile{Path: name, Size: f.Size})
 		}
 		if modeldir.MayBeWeights(f.Path) {
@@ -207,7 +208,7 @@ func listRun(cmd *cobra.Command, api *client.Client, address string) (*Listing, 
 		}
 	}
 	if len(l.Files) == 0 {
-		return nil, fmt.Errorf("%s has no file or folder %q; its weights are %s",
+		return nil, fmt.Errorf("%s has no file or folder %q: a run stores only what it writes, and its weights are %s",
 			named.Root(), named.Path, modeldir.Summary(similar))
 	}
 	l.Read = func(ctx context.Context, name string, read func(io.Reader) error) error {

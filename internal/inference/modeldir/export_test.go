@@ -112,7 +112,7 @@ func TestFolders(t *testing.T) {
 		{
 			"MLflow without ONNX", "",
 			map[string]string{"MLmodel": "flavors: {sklearn: {}}"},
-			`DIR: MLmodel has the flavors ["sklearn"], but not onnx: convert the model, and save it with mlflow.onnx`,
+			`DIR: MLmodel has the flavors ["sklearn"], but not onnx: serve it with ` + "`rxvision model deploy`",
 		},
 		{
 			"MLflow leads out", "m",
