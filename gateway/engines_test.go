@@ -15,7 +15,7 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// startEngine runs a gateway for one replica with the given config. A second replica is a canary that gets all requests.
+// startEngine runs a gateway for one replica with the given config. A second replica is a canary for all requests.
 func startEngine(t *testing.T, config string, replicas ...http.HandlerFunc) (*Gateway, *testGateway) {
 	var addrs []string
 	for _, f := range replicas {

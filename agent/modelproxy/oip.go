@@ -112,8 +112,8 @@ func (p *proxy) awaitSlot(r *http.Request, timeout time.Duration) (release func(
 
 func isMessage(r *http.Request) bool { return r.Header.Get("Content-Type") == oip.ContentProtobuf }
 
-// planRequest decodes a request, or returns only its outline if the server is to get it unchanged. JSON is converted only
-// for a server that takes binary tensors, and only if they can hold it.
+// planRequest decodes a request, or returns only its outline if the server is to get it unchanged. JSON is converted
+// only for a server that takes binary tensors, and only if they can hold it.
 func planRequest(r *http.Request, body []byte, binary bool) (request *oip.Request, unchanged bool, err error) {
 	if binary {
 		if request, err = decodeRequest(r, body); err == nil {
@@ -190,7 +190,7 @@ func (p *proxy) takesBinary(ctx context.Context) (bool, error) {
 	return binary, nil
 }
 
-// pass runs a JSON request on the server. It returns the response, of which only the names change, and sets its headers.
+// pass runs a JSON request on the server. It returns the renamed response, and sets its headers.
 func (p *proxy) pass(h http.Header, r *http.Request, body []byte, id string) (net.Buffers, error) {
 	answer, _, err := p.call(r, body, nil)
 	if err != nil {

@@ -62,7 +62,7 @@ func (d *stuckDetector) ignored(start time.Time, test func(context.Context) bool
 	go d.run(test, time.Since(start)) // it may have to wait for another slow request's slot
 }
 
-// overdue tests a server that has a free slot, but has answered nothing since the start of a request for a whole answer.
+// overdue tests a server that has a free slot, but has answered nothing since a request for a whole answer began.
 // That answer may just be long, so the server is stuck only if the test outlasts the patience for all open requests.
 // Until then, it is stalled, and new requests go to other replicas.
 func (d *stuckDetector) overdue(start time.Time, patience time.Duration, test func(context.Context) bool) {

@@ -496,7 +496,8 @@ func call(ctx context.Context, client *oip.Client, method, path string, body []b
 	defer answer.Close()
 	response, err := io.ReadAll(io.LimitReader(answer, maxInferResponse+1))
 	if len(response) > maxInferResponse {
-		return nil, fmt.Errorf("the response from %s is larger than %s", client.BaseURL+path, cli.FormatBytes(maxInferResponse))
+		return nil, fmt.Errorf("the response from %s is larger than %s",
+			client.BaseURL+path, cli.FormatBytes(maxInferResponse))
 	}
 	return response, err
 }

@@ -105,7 +105,8 @@ func (c *fileCall) transcribe(model string, paths []string) error {
 		_, _ = file.Write(sound)
 		_ = form.Close()
 
-		answer, err := post(ctx, c.client, route.Named(route.Transcriptions).Pattern, form.FormDataContentType(), body.Bytes())
+		path := route.Named(route.Transcriptions).Pattern
+		answer, err := post(ctx, c.client, path, form.FormDataContentType(), body.Bytes())
 		if err == nil {
 			err = json.Unmarshal(answer, &t)
 		}

@@ -46,7 +46,9 @@ var refusals = []int{
 	http.StatusBadRequest, http.StatusNotFound, http.StatusInternalServerError, http.StatusNotImplemented,
 }
 
-func askTask(ctx context.Context, client *oip.Client, t task.TextTask, q task.Question, asJSON bool, w io.Writer) error {
+func askTask(
+	ctx context.Context, client *oip.Client, t task.TextTask, q task.Question, asJSON bool, w io.Writer,
+) error {
 	request, _ := json.Marshal(t.Ask(q)) // cannot fail
 	body, err := post(ctx, client, route.Named(t.Name()).Pattern, "application/json", request)
 	if err != nil {

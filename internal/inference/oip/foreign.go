@@ -80,8 +80,8 @@ func Rename(body []byte, model, version, id string) ([]byte, error) {
 	return append(out, '}'), nil
 }
 
-// DecodeForeignResponse is like DecodeResponse, but reads a missing float as NaN, computes a dimension of -1, and leaves
-// out the parameters that are not scalars.
+// DecodeForeignResponse is like DecodeResponse, but reads a missing float as NaN, computes a dimension of -1, and
+// leaves out the parameters that are not scalars.
 func DecodeForeignResponse(body []byte, headerLen int) (*Response, error) {
 	return decodeResponse(body, headerLen, true)
 }

@@ -35,6 +35,6 @@ const (
 	HeaderDecodersBusy = "Rx-Decoders-Busy" // its image decoders limit its throughput
 )
 
-// HeaderTrialFailed is in a proxy's answer to a readiness probe if the server has failed its trial request. It holds the
-// reason.
+// HeaderTrialFailed is in a proxy's answer to a readiness probe if the server has failed its trial request. It holds
+// the reason.
 const HeaderTrialFailed = "Rx-Trial-Failed"
