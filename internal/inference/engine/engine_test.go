@@ -191,7 +191,7 @@ func TestOtherFiles(t *testing.T) {
 	expect(t, "long command", nil, args(strings.Repeat("a", cluster.MaxProgram)), "shorten them")
 	expect(t, "command and engine", nil, Options{Engine: VLLM, Args: []string{"a"}}, "must start with a flag")
 	expect(t, "state dict", folder{"m.pt": zip + "m/data.pkl"}, none, `torch.load("m.pt"`)
-	expect(t, "TorchScript", folder{"m.pt": zip + "m/data/0"}, none, `torch.jit.load("m.pt"`)
+	expect(t, "TorchScript", folder{"m.pt": zip + "m/data/0"}, none, "m.pt is a TorchScript")
 	expect(t, "unknown", folder{"a.csv": ""}, none, "error: <nil>")
 }
 

@@ -41,7 +41,8 @@ transformers.AutoProcessor.from_pretrained(".").save_pretrained("converted")`,
 	}
 	torchScriptRecipe = recipe{
 		kind: "a TorchScript program", packages: "torch onnx", result: "model.onnx",
-		code: "import torch\n" + exampleInput + `model = torch.jit.load(FILE, map_location="cpu").eval()
+		code: "import torch\nfrom torch.jit._serialization import load  # torch.jit.load, which new versions hide\n" +
+			exampleInput + `model = load(FILE, map_location="cpu").eval()
 torch.onnx.export(model, (example,), "model.onnx", dynamo=False, input_names=["x"], dynamic_axes={"x": {0: "batch"}})`,
 	}
 )

@@ -49,7 +49,7 @@ def check_modules():
         "last.ckpt": lambda path: torch.save({"state_dict": net.state_dict(), "epoch": 1}, path),
         "state.safetensors": lambda path: safetensors.torch.save_model(net, path),
         "exported.pt2": lambda path: torch.export.save(torch.export.export(net, (x,)), path),
-        "script.pt": lambda path: torch.jit.trace(net, x).save(path),
+        "script.pt": lambda path: torch.jit._trace.trace(net, x).save(path),
     }.items():
         check(name, save, predict, net(x))
 
