@@ -94,8 +94,11 @@ var table = []entry{
 		recognizes: (*draft).hasSafetensors, plan: (*draft).planTransformers,
 		packages: "transformers[serving]==5.27.1 torch==2.16.0",
 		// Without a model here, the server would load any path that a request names.
-		command:  "transformers serve " + transformersName + " --host {host} --port {port}",
-		env:      map[string]string{"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_UPDATE_CHECK": "1"},
+		command: "transformers serve " + transformersName + " --host {host} --port {port}",
+		env: map[string]string{
+			"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_UPDATE_CHECK": "1",
+			"OMP_WAIT_POLICY": "PASSIVE", // on a busy node, a spinning thread delays the one that it waits for
+		},
 		protocol: cluster.ProtocolOpenAI,
 		fixed:    "--trust-remote-code",
 		fallback: regexp.MustCompile(`were offloaded to the (?:cpu|disk)|CUDA initialization: .{1,100}`),

@@ -215,7 +215,7 @@ func (d *draft) planTransformers(ctx context.Context) error {
 	d.pass("--device", device)
 	// The cache grows by copying, and a prompt is read in one step.
 	model := loaded + tokens*width*(2*c.cachedPerToken()+32*c.width())
-	p.MemoryMiB = reserve(gib + model)
+	p.MemoryMiB = reserve(1.5*gib + model) // two processes import PyTorch
 	if d.GPUs > 0 {
 		p.Env["PYTORCH_CUDA_ALLOC_CONF"] = "per_process_memory_fraction:{gpu_share}"
 		p.GPUMemoryMiB = reserve(gib + model)
