@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"reflect"
 	"strings"
 	"testing"
 
@@ -166,7 +167,7 @@ func TestPushRecordsOrigin(t *testing.T) {
 	want := cluster.ModelOrigin{
 		Namespace: "default", JobID: "train", JobVersion: a.JobVersion, AllocID: a.ID, EvalID: a.EvalID,
 	}
-	if v.Origin == nil || *v.Origin != want {
+	if !reflect.DeepEqual(v.Origin, &want) {
 		t.Errorf("origin %+v, want %+v", v.Origin, want)
 	}
 	if v, err = c.Push(ctx, "m", client.PushOptions{JobID: "train"}, strings.NewReader("two"), 3, nil); err != nil ||

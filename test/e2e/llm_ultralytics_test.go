@@ -7,7 +7,6 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/rxvision/rxvision/internal/jobgen"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -17,7 +16,8 @@ func TestLLMUltralytics(t *testing.T) {
 	p := newPlatform(t)
 	p.start()
 	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http(), "RXVISION_GATEWAY=" + p.gateway()})
-	rxtest.Must(t, os.CopyFS(f.dir, jobgen.Ultralytics())) // with the same packages, the node downloads them once
+	// With the packages of the conversion, the node downloads them once.
+	rxtest.Must(t, os.CopyFS(f.dir, os.DirFS(rxtest.Path("internal/jobgen/ultralytics"))))
 	rxtest.Must(t, os.CopyFS(f.dir, os.DirFS(rxtest.Path("test/e2e/testdata/ultralytics"))))
 
 	type object struct {
@@ -26,12 +26,12 @@ func TestLLMUltralytics(t *testing.T) {
 		Box         []float64
 	}
 	var want []object
-	trained := f.run(0, "run --name train --memory 2G --env YOLO_OFFLINE=true --env YOLO_VERBOSE=false --with ultralytics=="+
-		jobgen.UltralyticsVersion+" -- python train.py")
+	trained := f.run(0, "run --name train --memory 2G --env YOLO_OFFLINE=true --env YOLO_VERBOSE=false "+
+		"--with ultralytics==8.4.190 -- python train.py")
 	rxtest.Must(t, json.Unmarshal([]byte(trained.find(t, `\[\{"label".*`)), &want))
 
 	f.run(0, "model deploy pills job/train/runs/detect/train/weights/best.pt").
-		has(t, "with Ultralytics "+jobgen.UltralyticsVersion, "serves version 1")
+		has(t, "with Ultralytics 8.4.190", "serves version 1")
 	f.run(0, "model show pills").has(t, "train version 0")
 
 	f.run(0, "checkpoint get train --output results")

@@ -189,7 +189,7 @@ var rules = []rule{
 	}, "it defines what a handler sees, and serves nothing"},
 	{"server/api/modelapi", []string{
 		"api/internal/access", "api/internal/endpoint", "api/internal/limit", "api/internal/query", "evaluations",
-		"identity", "jobspec", "mlflow",
+		"identity", "jobspec", "mlflow", "planner",
 	}, "it sees the API only through a request"},
 	{"server/api/checkpointapi", []string{
 		"api/internal/access", "api/internal/endpoint", "api/internal/limit", "api/internal/query",
@@ -216,7 +216,7 @@ var rules = []rule{
 	{"cmd/internal/project", []string{"internal/private"}, "it chooses files, and uploads none"},
 	{"cmd/internal/sendfiles", []string{"internal/private"}, "it sends files through a function"},
 	{"cmd/internal/convert", []string{
-		"internal/private", "internal/project",
+		"internal/modelfiles", "internal/project",
 	}, "it gathers the files of a job, and submits none"},
 	{"cmd/internal/connect", []string{"internal/login", "internal/show"}, "it serves every command, and knows none"},
 	{"cmd/internal/explain", []string{"internal/attach", "internal/show"}, "it prints, and parses no flags"},
@@ -235,8 +235,8 @@ var rules = []rule{
 		"internal/jobcmd", "internal/jobfiles", "internal/modelfiles", "internal/project", "internal/show",
 	}, "the model commands build on it"},
 	{"cmd/internal/modelcmd", []string{
-		"internal/connect", "internal/convert", "internal/explain", "internal/jobcmd", "internal/login",
-		"internal/modelfiles", "internal/runcmd", "internal/show",
+		"internal/attach", "internal/connect", "internal/convert", "internal/explain", "internal/jobcmd", "internal/login",
+		"internal/modelfiles", "internal/project", "internal/runcmd", "internal/show",
 	}, "it must build for laptops"},
 	{"cmd/internal/recoverycmd", []string{
 		"internal/connect", "internal/show", "internal/tlscmd",

@@ -46,6 +46,20 @@ func recognize(t *testing.T, path string) (*Model, error) {
 	return Recognize(t.Context(), files)
 }
 
+func TestGenerates(t *testing.T) {
+	const llama = `{"architectures": ["LlamaForCausalLM"]}`
+	for _, c := range []struct {
+		config, export string
+		want           bool
+	}{{llama, "onnx/model.onnx", true}, {llama, "model.onnx", false}, {classifier, "onnx/model.onnx", false}} {
+		files, err := modelfiles.ListLocal(write(t, t.TempDir(), configFile, c.config, c.export, ""), modeldir.Selection{})
+		rxtest.Must(t, err)
+		if got := Generates(t.Context(), files); got != c.want {
+			t.Errorf("%s with %s: got %t, want %t", c.config, c.export, got, c.want)
+		}
+	}
+}
+
 func TestUltralytics(t *testing.T) {
 	const (
 		archive = "PK\x03\x04best/data.pkl\x80\x02"

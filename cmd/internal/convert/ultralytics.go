@@ -32,7 +32,8 @@ func recognizeUltralytics(ctx context.Context, files *modelfiles.Listing) (*Mode
 	}
 	// Loading it runs code, so the user must name it.
 	if !files.IsFile {
-		return nil, fmt.Errorf("the folder has checkpoints of Ultralytics: add one of %s to the path", modeldir.Summary(names))
+		return nil, fmt.Errorf("the folder has checkpoints of Ultralytics: add one of %s to the path",
+			modeldir.Summary(names))
 	}
 
 	m := &Model{

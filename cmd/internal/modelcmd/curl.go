@@ -14,8 +14,8 @@ func chats(p *cluster.ModelProgram) bool {
 	return p.Protocol == cluster.ProtocolOpenAI && (p.Trial == nil || strings.HasSuffix(p.Trial.Path, "/chat/completions"))
 }
 
-// curlArguments returns the arguments with which curl calls a version's own server through a gateway. The request is the
-// program's trial, if that fits on a line.
+// curlArguments returns the arguments with which curl calls a version's own server through a gateway. The request is
+// the program's trial, if that fits on a line.
 func curlArguments(gateway, model string, p *cluster.ModelProgram) string {
 	const maxBody = 400 // bytes
 

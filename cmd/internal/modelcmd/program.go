@@ -95,8 +95,8 @@ func (p *pusher) pushForEngine(files *modelfiles.Listing, notConverted error) (*
 	case isUnknown && notConverted != nil:
 		return nil, fmt.Errorf("%w. It cannot be converted, because %w", err, notConverted)
 	case isUnknown && p.folders.requested():
-		return nil, fmt.Errorf("no engine recognizes the selected files of %s: for the ONNX worker, name the model's file or "+
-			"folder without --include and --exclude", p.address)
+		return nil, fmt.Errorf("no engine recognizes the selected files of %s: for the ONNX worker, name the model's "+
+			"file or folder without --include and --exclude", p.address)
 	case isUnknown && files.IsFile:
 		return p.pushONNX(files) // an ONNX file may have any name
 	case err != nil:

@@ -42,7 +42,7 @@ func (p *PythonFlags) Request() cluster.PythonRequest {
 	return req
 }
 
-// For returns the packages for a command in a folder. Without a flag or an image, it looks for the file that lists them.
+// For returns the packages for a command in a folder. Without a flag or an image, it looks for their list.
 func (p *PythonFlags) For(
 	code *project.Folder, command []string, image string, out *attach.Printer,
 ) (req cluster.PythonRequest, err error) {
