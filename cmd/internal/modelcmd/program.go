@@ -33,9 +33,10 @@ func (p *pusher) checkCommandIsRepeated() error {
 	if !isLocalFolder(p.address) && !isFolderOfRun {
 		return nil
 	}
-	line := append([]string{"rxvision", "model", "deploy", p.name, p.address, "--"}, p.served.Command...)
-	return fmt.Errorf("the command is missing: each version of %s has its own, so repeat it with its flags:\n  %s\n"+
-		"To serve the model without it, name its file or add --engine", p.name, cli.Escape(show.ShellWords(line)))
+	line := show.ShellWords([]string{p.name, p.address}) + " -- " + show.ShellWords(p.served.Command)
+	return fmt.Errorf("the command is missing: each version of %s has its own, so repeat it with its flags:\n"+
+		"  rxvision model deploy %s\nTo serve the model without it, name its file or add --engine",
+		p.name, cli.Escape(line))
 }
 
 // pushCode pushes a local folder with the user's command.
@@ -81,6 +82,9 @@ func (p *pusher) pushForEngine(files *modelfiles.Listing, notConverted error) (*
 		return nil, err
 	}
 	if p.server.hasCommand() {
+		if files.Run != nil {
+			p.notices.Notice("the command gets only what the run has written, and not the run's code")
+		}
 		if o.Packages, err = p.findPackages(files, o); err != nil {
 			return nil, err
 		}
@@ -91,8 +95,8 @@ func (p *pusher) pushForEngine(files *modelfiles.Listing, notConverted error) (*
 	case isUnknown && notConverted != nil:
 		return nil, fmt.Errorf("%w. It cannot be converted, because %w", err, notConverted)
 	case isUnknown && p.folders.requested():
-		return nil, fmt.Errorf("no engine recognizes the selected files of %s: for the ONNX worker, name the model's file or "+
-			"folder without --include and --exclude", p.address)
+		return nil, fmt.Errorf("no engine recognizes the selected files of %s: for the ONNX worker, name the model's "+
+			"file or folder without --include and --exclude", p.address)
 	case isUnknown && files.IsFile:
 		return p.pushONNX(files) // an ONNX file may have any name
 	case err != nil:
