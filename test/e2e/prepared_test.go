@@ -10,14 +10,13 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/internal/inference/onnxfile"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
 
 // mappedWeights returns the inode of the prepared weights for each process that has mapped some.
 func (p *platform) mappedWeights() (inodes []string) {
-	mapping := regexp.MustCompile(`(?m)(\d+) +\S+/` + onnxfile.PreparedWeights + `$`)
+	mapping := regexp.MustCompile(`(?m)(\d+) +\S+/prepared\.weights$`)
 	for pid := range p.processes() {
 		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/maps", pid))
 		if found := mapping.FindSubmatch(text); found != nil {
@@ -87,7 +86,7 @@ func TestReplicasShareWeights(t *testing.T) {
 	awaitShared(0)
 
 	// Damage that changes neither the size nor the time shows only when a replica loads the file.
-	graphs, err := filepath.Glob(filepath.Join(p.data, "agent/cache/default/*/files", onnxfile.PreparedGraph))
+	graphs, err := filepath.Glob(filepath.Join(p.data, "agent/cache/default/*/files/prepared.onnx"))
 	if err != nil || len(graphs) != 1 {
 		t.Fatalf("got the prepared graphs %q and the error %v, want one", graphs, err)
 	}

@@ -115,7 +115,7 @@ var rules = []rule{
 	{"raftstore/recovery/memcluster", []string{"raftstore"}, "it stands in for a Raft cluster in tests"},
 
 	{"agent/driver", []string{
-		"disk", "engine", "grant", "helper", "modelproxy",
+		"dircache", "disk", "engine", "grant", "helper", "modelproxy",
 	}, "a driver starts one task and is independent of the servers"},
 	{"agent/artifact", []string{
 		"disk", "egress", "grant",
