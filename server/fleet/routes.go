@@ -397,7 +397,7 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 		e.Slots = uint32(s.Slots)
 		e.ServedName = s.Name
 	}
-	if task.Server != nil && !e.Ready && keepsExiting(a.TaskStates[task.Name]) {
+	if task.Server != nil && !e.Ready && keepsExiting(a.Unpacked().TaskStates[task.Name]) {
 		b.exiting[k]++
 	}
 	b.endpoints[k] = append(b.endpoints[k], e)
