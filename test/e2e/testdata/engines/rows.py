@@ -53,7 +53,9 @@ def openai(path, files=None, **body):
     def call(url, name):
         fields = {"data" if files else "json": {"model": name, **body}}
         status, answer = content(requests.post(f"{url}/v1/{path}", files=files, **fields))
-        if row == "vllm" and isinstance(answer, list):  # it joins the tokens that are ready into one event
+        if status >= 400:  # the gateway gives all errors OpenAI's form
+            answer = answer.get("detail") or answer["error"]["message"]
+        elif row == "vllm" and isinstance(answer, list):  # it joins the tokens that are ready into one event
             choices = [choice for event in answer for choice in event["choices"]]
             answer = "".join(c["delta"].get("content") or "" for c in choices), choices[-1]["finish_reason"]
         return status, answer
