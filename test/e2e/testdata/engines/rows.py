@@ -152,7 +152,7 @@ def check_vllm():
     equal(chat(call, tools=TOOLS, max_tokens=99)[1]["choices"][0]["finish_reason"], "tool_calls")
     equal(chat(call, tools=TOOLS, max_tokens=22)[1]["choices"][0]["finish_reason"], "length")
     equal(chat(response_format={"type": "json_schema", "json_schema": {"name": "a", "schema": {"type": "no"}}})[0], 400)
-    equal(chat(quote("Twice"), n=2)[0], 200)
+    equal(chat(quote("Twice"), n=2, temperature=1)[0], 200)
     equal(openai("messages/count_tokens", messages=QUESTION)[0], 200)
 
 
