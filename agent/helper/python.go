@@ -25,7 +25,8 @@ const (
 // CopyModel fills a working directory with the files of a model.
 const CopyModel Method[ModelCopy, None] = "copy-model"
 
-// A ModelCopy has the model's directory and the working directory attached, and the files' paths separated by zero bytes.
+// A ModelCopy has the model's directory and the working directory attached, and the files' paths, which zero bytes
+// separate.
 type ModelCopy struct {
 	UID, GID int    // -1 means the helper's
 	Seen     string // where the task sees the model's directory

@@ -176,7 +176,7 @@ type ConvertRequest struct {
 // ConvertUltralytics is the ConvertRequest.Kind of a .pt file of Ultralytics. The job runs the code in that file.
 const ConvertUltralytics = "ultralytics"
 
-// A PackageRequest asks for a version that brings its own server. A job pins and installs the server's packages, and the
+// A PackageRequest asks for a version that brings its own server. A job pins and installs its packages, and the
 // servers register them with the model's files. The request must be sent to the model's namespace.
 type PackageRequest struct {
 	Model   string

@@ -225,8 +225,8 @@ func (s *Snapshot) checkRequirement(m *cluster.Model, move *cluster.AliasMove) *
 	case goesBack:
 		return nil
 	case s.ModelVersion(nil, m.Name, move.To).Program() != nil:
-		return cluster.Errorf(cluster.CodeInvalid, "alias %q of model %q requires an evaluation, but only ONNX models can be "+
-			"scored, and version %d brings its own server: use another alias", move.Alias, m.Name, move.To)
+		return cluster.Errorf(cluster.CodeInvalid, "alias %q of model %q requires an evaluation, but only ONNX models can "+
+			"be scored, and version %d brings its own server: use another alias", move.Alias, m.Name, move.To)
 	case s.Unevaluated(m, move.Alias, move.To) != nil:
 		return cluster.Errorf(cluster.CodePending, "alias %q of model %q waits for an evaluation", move.Alias, m.Name)
 	}

@@ -35,6 +35,7 @@ func TestMLflowAccess(t *testing.T) {
 		secrets := r.Header.Get("Authorization") + r.Header.Get("X-Nomad-Token") + r.Header.Get("Cookie")
 		_ = json.NewEncoder(w).Encode(map[string]any{
 			"presigned_urls": true,
+			"model_version":  map[string]string{"version": "1"},
 			"got":            fmt.Sprintf("in<%s> secrets<%s> %s", r.Header.Get("X-Mlflow-Workspace"), secrets, body),
 		})
 	}))
@@ -106,7 +107,7 @@ func TestMLflowAccess(t *testing.T) {
 		{"admin", mlflow.Workspace("Other"), "GET " + v2 + "runs/get", "", 200, "in<ns--"},
 		{"admin", "unknown", "GET " + v2 + "runs/get", "", 403, "not that of a namespace"},
 
-		{"promoter", "team", "POST " + alias, `{"name": "a b"}`, 200, ""},
+		{"promoter", "team", "POST " + alias, `{"name": "a b", "version": "1"}`, 200, ""},
 		{"promoter", "team", "POST " + alias, `{"name": "served"}`, 403, "submit-job"},
 		{"writer", "team", "POST " + alias, `{"name": "free"}`, 200, ""},
 		{"writer", "team", "POST " + alias, `{"name": "a b"}`, 403, "model:alias"},

@@ -332,6 +332,36 @@ func TestRoutesOfWaking(t *testing.T) {
 	check("no pending evaluation", false, reasonStopped)
 }
 
+// Requests must not wait for the start of a server that keeps exiting.
+func TestRoutesOfFailingServer(t *testing.T) {
+	f := start(t, Config{})
+	f.attach(nodeA)
+	f.push("fashion", 1)
+	f.must(&state.RegisterJob{EvalID: "eval-web", Job: &cluster.Job{
+		Region: "global", Namespace: cluster.DefaultNamespace, ID: "web", Name: "web", Type: cluster.JobTypeService,
+		Priority: cluster.DefaultPriority, Datacenters: []string{"*"}, NodePool: cluster.DefaultNodePool,
+		TaskGroups: []*cluster.TaskGroup{{Name: "web", Count: 1, Tasks: []*cluster.Task{{
+			Name: "x", Driver: "exec", Model: &cluster.ModelRef{Name: "fashion"},
+			Server: &cluster.ModelServer{Protocol: cluster.ProtocolHTTP}, Resources: &cluster.Resources{CPU: 1, MemoryMB: 1},
+		}}}},
+	}})
+	f.plan("eval-web", &cluster.Plan{Place: []*cluster.Allocation{{
+		ID: "a", Namespace: cluster.DefaultNamespace, EvalID: "eval-web", Name: "web.web[0]", NodeID: nodeA, JobID: "web",
+		TaskGroup: "web", DesiredStatus: cluster.AllocDesiredRun, AllocatedResources: new(cluster.AllocatedResources),
+	}}})
+
+	var events []*cluster.TaskEvent
+	for _, want := range []string{"", reasonFailing} {
+		events = append(events, &cluster.TaskEvent{Type: "Terminated"})
+		f.must(&state.UpdateAllocs{Allocs: []*cluster.Allocation{{
+			ID: "a", ClientStatus: cluster.AllocClientRunning, TaskStates: map[string]*cluster.TaskState{"x": {Events: events}},
+		}}})
+		if v := derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message.Versions[0]; v.Obstacle != want {
+			t.Errorf("after %d exits: got %v, want the obstacle %q", len(events), v, want)
+		}
+	}
+}
+
 // An alias whose version nobody serves is answered by the jobs that follow it.
 func TestRoutesOfAliasWithoutReplicas(t *testing.T) {
 	f := start(t, Config{})

@@ -48,8 +48,10 @@ func (r *region) finish(id string) string {
 	rxtest.Must(r.t, err)
 	registrar := &Registrar{
 		Store: r, Trees: r.Service, IsLeader: r.IsLeader, Logger: slog.Default(),
-		Registry: registry.New(registry.Config{Store: r, Blobs: blobs, Receipts: receipts, Checker: r, Logger: slog.Default()}),
-		Rights:   func(cluster.Submitter) (*acl.ACL, error) { return r.caller.ACL, nil },
+		Registry: registry.New(registry.Config{
+			Store: r, Blobs: blobs, Receipts: receipts, Checker: r, Logger: slog.Default(),
+		}),
+		Rights: func(cluster.Submitter) (*acl.ACL, error) { return r.caller.ACL, nil },
 	}
 	rxtest.Must(r.t, registrar.finish(r.t.Context(), r.job(id)))
 

@@ -216,7 +216,9 @@ func locatedFiles(
 }
 
 // PackageForLink submits a request for a model's link to MLflow. The job's Output has the given key.
-func (p *Planner) PackageForLink(ctx context.Context, namespace, key string, r *apitype.PackageRequest) (string, error) {
+func (p *Planner) PackageForLink(
+	ctx context.Context, namespace, key string, r *apitype.PackageRequest,
+) (string, error) {
 	admit := func(*cluster.Job) ([]string, error) { return nil, nil } // it names nothing outside itself
 	c := Caller{Namespace: namespace, ACL: acl.All, Submitter: linkSubmitter, Admit: admit}
 	plan, err := p.Plan(ctx, c, &apitype.JobRequest{Package: r}, ToSubmit)
@@ -297,7 +299,7 @@ func readLock(
 }
 
 // eachFile streams the files of a tree that has only regular ones.
-func eachFile(ctx context.Context, files *tree.Contents, use func(name string, size int64, body io.Reader) error) error {
+func eachFile(ctx context.Context, files *tree.Contents, use func(name string, size int64, r io.Reader) error) error {
 	r, w := io.Pipe()
 	written := make(chan error, 1)
 	go func() {

@@ -220,8 +220,8 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 		name: "a model's server that replaces its files", covers: "program program_files rx_model_program",
 		job: `type = "service"`, files: []string{"a/b", "original\n"},
 		task: oneRestart + "driver = \"exec\"\nmeta {\nrx_model = \"red\"\nrx_model_program = true\n}",
-		program: `env; cat HOSTDIR/file; echo changed >{dir}/a/b; cat a/b >>/local/seen; echo "seen $(xargs </local/seen)."; ` +
-			`rm -r a; ln -s HOSTDIR a; ln -sf HOSTDIR/file readme; chmod 0 .; exit 1`,
+		program: `env; cat HOSTDIR/file; echo changed >{dir}/a/b; cat a/b >>/local/seen; ` +
+			`echo "seen $(xargs </local/seen)."; rm -r a; ln -s HOSTDIR a; ln -sf HOSTDIR/file readme; chmod 0 .; exit 1`,
 		want: []string{"seen original original."},
 	},
 	badValues("job", "", "rx_max_parallel rx_spot rx_cpu_fallback"),
