@@ -138,13 +138,18 @@ func (l *FailureLog) Report(ctx context.Context, api *client.Client, allocs []*c
 			f := &TaskFailure{
 				AllocID: a.ID, Node: a.NodeName, Group: a.TaskGroup, Task: task, Events: lastOf(s.Events, failureEvents),
 			}
-			if !s.StartedAt.IsZero() {
+			if !s.StartedAt.IsZero() || slices.ContainsFunc(f.Events, refersToLog) {
 				f.readLogs(ctx, api, a.JobID)
 			}
 			l.Found = append(l.Found, f)
 			f.print(l.Out)
 		}
 	}
+}
+
+// refersToLog reports whether an event is the failure of an installation, which writes to the log before any start.
+func refersToLog(e *nomad.TaskEvent) bool {
+	return e.Type == nomad.TaskSetupFailure && strings.Contains(e.DisplayMessage, "standard error")
 }
 
 func lastOf[T any](items []T, n int) []T { return items[max(len(items)-n, 0):] }
