@@ -243,6 +243,10 @@ func Deploy(
 	api = api.InNamespace(plan.Namespace)
 	fmt.Fprintf(out, "job %s at %s: %s\n", name, api.Addr(), plan.Summary)
 
+	// New settings are tried with the old version first, unless that version does not work anyway.
+	replaces := plan.Running && plan.Current != 0 && plan.Current != plan.Version
+	repairs := replaces && plan.Changed && failsToStart(ctx, api, name)
+
 	register := func() error {
 		if plan.Running && !plan.Changed && plan.Current != plan.Version {
 			return nil
@@ -253,6 +257,9 @@ func Deploy(
 		}
 		for _, line := range r.Notices {
 			fmt.Fprintln(out, cli.Escape(line))
+		}
+		if repairs {
+			return nil
 		}
 		return jobcmd.WatchJob(ctx, api, r.EvalID, rolloutLog(ctx, api, out, name, plan.Version))
 	}
@@ -284,6 +291,25 @@ func Deploy(
 		return err
 	}
 	return move()
+}
+
+// failsToStart reports whether a job's latest deployment has not succeeded, and no healthy replica is left. It returns
+// false if that is unknown.
+func failsToStart(ctx context.Context, api *client.Client, job string) bool {
+	d, err := api.JobDeployment(ctx, job)
+	if err != nil || d == nil {
+		return false
+	}
+	if d.Status == cluster.DeploymentSuccessful {
+		return false
+	}
+
+	allocs, err := api.JobAllocations(ctx, job)
+	return err == nil && !slices.ContainsFunc(allocs, func(a *client.AllocationStub) bool {
+		s := a.DeploymentStatus
+		wasHealthy := s != nil && s.Healthy != nil && *s.Healthy
+		return wasHealthy && a.ClientStatus == cluster.AllocClientRunning
+	})
 }
 
 // sampleRequest returns a command that calls a model.
