@@ -8,6 +8,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -210,6 +211,9 @@ func (p *pusher) pushPlan(
 	for _, line := range append([]string{plan.Summary}, plan.Notices...) {
 		p.notices.Notice("%s", line)
 	}
+	if warning := addressWarning(plan.Program.Command); warning != "" {
+		p.notices.Notice("warning: %s", warning)
+	}
 	if dropped := p.server.dropped(p.served, &plan.Program); len(dropped) > 0 {
 		p.notices.Notice("warning: the served version has %s, and the new one does not", strings.Join(dropped, ", "))
 	}
@@ -258,6 +262,23 @@ func (p *pusher) pushPlan(
 		printVersion(p.out, v)
 	}
 	return v, err
+}
+
+var (
+	anyAddress = regexp.MustCompile(`[ =]0\.0\.0\.0\b`)
+	fixedPort  = regexp.MustCompile(`(--port[ =]|(localhost|127\.0\.0\.1|0\.0\.0\.0|\{host\}| ):)\d+\b`)
+)
+
+// addressWarning returns why the proxy will probably not reach a command's server, or "".
+func addressWarning(command []string) string {
+	line := strings.Join(command, " ")
+	if fixedPort.MatchString(line) && !strings.Contains(line, "{port}") {
+		return "a server on a fixed port never becomes ready: use {host} and {port} in the command"
+	}
+	if anyAddress.MatchString(line) {
+		return `a server on 0.0.0.0 fails with "address already in use": use {host} in the command`
+	}
+	return ""
 }
 
 // dropped returns the settings of the old program, which may be nil, whose flags were probably forgotten.
