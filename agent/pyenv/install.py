@@ -243,7 +243,7 @@ def requirements(job):
             file = write(Path("rx-pip-section.txt"), [line.replace("-r file:", "-r ") for line in job["Pip"] or []])
             undo.callback(file.absolute().unlink)
         if job["Format"] in ("conda", "requirements"):
-            job["Hashes"] = read_like_pip(file, undo)
+            job["Hashes"], job["Lines"] = read_like_pip(file, undo)
         yield [f"./{file}"] if job["Format"] in ("conda", "requirements") or job["ListsDependencies"] else []
 
 
@@ -268,14 +268,17 @@ def omit(file, pattern, undo):
 def read_like_pip(first, undo):
     """Have uv treat a file of requirements, and those that it includes, as pip would.
 
-    Return the digests that they state, by package. The helper checks the resolved files against those.
+    Return the digests that they state, by package, and all their lines. The helper checks the resolved files against
+    the digests.
     """
     os.environ["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # pip considers the versions of all indexes
     hashes = {}
+    lines = []
     files = [first.resolve()]
     for file in files:
         omit(file, EDITABLE_CHECKOUT, undo)  # uv installs only local folders in that way
         for line in logical_lines(file):
+            lines.append(line)
             included = re.match(r"(?:-[rc]|--requirement|--constraint)[ =]*(.+)", line)
             if included:
                 other = (file.parent / included[1].strip("'\"")).resolve()
@@ -293,7 +296,7 @@ def read_like_pip(first, undo):
                 if not digests:
                     raise Refusal(f"{file.name}: state a sha256 hash for {name}, because no other kind is checked")
                 hashes.setdefault(name, []).extend(digests)
-    return hashes
+    return hashes, lines
 
 
 def logical_lines(file):
@@ -345,6 +348,55 @@ def with_optional_project(job, plan, attempt):
 
 def resolve(job):
     """Choose the versions, and write them in the format of PEP 751."""
+    report = choose_versions(job)
+    if job["Lock"]:
+        for lock in report["Locks"]:
+            file = BUILD / lock["File"]
+            text = with_relative_paths(file.read_text("utf-8"), Path(job["Root"]).resolve())
+            file.write_text(with_logins(text, urls_with_logins(job)), "utf-8")
+    return report
+
+
+def with_relative_paths(lock, root):
+    """Return a lock that finds the project's own wheels and folders, wherever a replica has the project."""
+
+    def relative(match):
+        path = Path(urllib.parse.unquote(match[1]) if match[1] else match[2])
+        if root not in path.parents:
+            return match[0]
+        return "path = " + json.dumps(str(path.relative_to(root)), ensure_ascii=False)
+
+    return re.sub(r'\burl = "file://(/[^"]*)"|\bpath = "(/[^"]*)"', relative, lock)
+
+
+def urls_with_logins(job):
+    """Return the project's URLs that hold a password or a token. The operator's index is never among them."""
+    lines = job.get("Lines", []) + (job["With"] or [])
+    for name in "pyproject.toml", "uv.toml":
+        settings = Path(job["Root"], name)
+        if settings.is_file():
+            lines += logical_lines(settings)
+    return re.findall(r"""(https?://)([^\s/"'\\]+@)([^\s"']+)""", "\n".join(lines))
+
+
+def with_logins(lock, urls):
+    """Return a lock with the logins that uv has removed. A replica reads no other list of packages.
+
+    Each of the urls is a scheme, a login and the rest. Among those of one host, the most similar wins.
+    """
+
+    def add_login(match):
+        scheme, rest = match.groups()
+        same_host = [url for url in urls if url[0] == scheme and url[2].split("/")[0] == rest.split("/")[0]]
+        if not same_host:
+            return match[0]
+        _, login, _ = max(same_host, key=lambda url: len(os.path.commonprefix([url[2], rest])))
+        return f'url = "{scheme}{login}{rest}"'
+
+    return re.sub(r'\burl = "(https?://)([^"]*)"', add_login, lock)
+
+
+def choose_versions(job):
     plan = {"Own": bool(job["Own"]), "Overrides": False, "OwnFailed": False}
     export = {"uv": export_uv, "poetry": export_poetry, "pylock": lambda job: Path(job["File"])}.get(job["Format"])
     with requirements(job) as files:
@@ -489,7 +541,7 @@ def export_poetry(job):
 
     exported = write(Path("rx-poetry.txt"), [text.replace(Path.cwd().as_uri(), ".")])
     with contextlib.ExitStack() as undo:
-        job["Hashes"] = read_like_pip(exported, undo)
+        job["Hashes"], job["Lines"] = read_like_pip(exported, undo)
         compile_lock([exported, "--no-deps"], None)
     return Path(shutil.copy(BUILD / "pylock.toml", "pylock.exported.toml"))
 

@@ -66,3 +66,28 @@ func TestDeployCommandAndRun(t *testing.T) {
 	p.rxvision(0, "infer", "shop", "examples/fashion/images/0000-9.png").has(t, "Ankle boot")
 	f.run(0, "model show shop").has(t, "train version 0", "job/train@", "in=folder/")
 }
+
+func TestDeployPrivatePackages(t *testing.T) {
+	rxtest.Require(t, rxtest.Integration, rxtest.Programs("python3", rxtest.Path("out/clients/bin/uv")))
+	t.Parallel()
+	index := newPackageIndex(t)
+	p := newPlatform(t)
+	p.env = append(p.env, "PATH="+rxtest.Path("out/clients/bin")+":/usr/bin:/bin:/usr/sbin:/sbin")
+	p.start()
+	f := newFolder(t, []string{"NOMAD_ADDR=" + p.http()},
+		"app/server.py", "import tiny\n"+priceServer, "app/price.bin", "1",
+		"app/wheels/tiny-2-py3-none-any.whl", string(tinyWheel(2)),
+		"app/requirements.txt", "--no-index\n--find-links wheels\ntiny")
+	const command = "-- python3 server.py {port} euro"
+
+	// Only a replica has the lock among its files, so the first version is packaged but cannot start.
+	const setup = "test ! -e pylock.rxvision.toml"
+	f.run(1, "model deploy price app --setup", setup, "--", "python3", "server.py").
+		has(t, "stderr | The command of --setup has ended")
+
+	// New settings must not wait for that version.
+	f.run(0, "model deploy price app --memory 600 "+command).has(t, "serves version 2")
+
+	f.write("app/requirements.txt", "--index-url "+index.url+"\ntiny")
+	f.run(0, "model deploy price app "+command).has(t, "serves version 3")
+}
