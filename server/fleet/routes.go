@@ -302,6 +302,7 @@ type routeBuilder struct {
 	wakes     map[versionKey]bool     // replicas are about to start, or will start on demand
 	obstacles map[versionKey]string   // why there are no replicas
 	exiting   map[versionKey]int      // endpoints of own servers that keep exiting
+	stale     map[versionKey]bool     // all its jobs have kept its program, although their aliases have moved
 
 	// standIns holds, by model and alias, the newest version that a job which follows the alias has ready.
 	standIns map[[2]string]uint64
@@ -318,6 +319,7 @@ func newRouteBuilder(snap *state.Snapshot, watch state.WatchSet, guard *panics.G
 		wakes:     map[versionKey]bool{},
 		obstacles: map[versionKey]string{},
 		exiting:   map[versionKey]int{},
+		stale:     map[versionKey]bool{},
 		standIns:  map[[2]string]uint64{},
 	}
 	allocs := slices.DeleteFunc(snap.AllocsServing(watch, ""), func(a *cluster.Allocation) bool {
@@ -461,6 +463,10 @@ func (b *routeBuilder) addGroup(j *cluster.Job, g *cluster.TaskGroup) {
 			continue
 		}
 		k := versionKey{t.Model.Name, t.Model.Version}
+		if stale, seen := b.stale[k]; stale || !seen {
+			b.stale[k] = b.keepsProgram(t)
+		}
+
 		coming := scaled
 		obstacle := ""
 		if g.Count > 0 && len(b.endpoints[k]) == 0 {
@@ -480,6 +486,26 @@ func (b *routeBuilder) addGroup(j *cluster.Job, g *cluster.TaskGroup) {
 			}
 		}
 	}
+}
+
+// keepsProgram reports whether a task runs the program of a version that its alias has left.
+func (b *routeBuilder) keepsProgram(t *cluster.Task) bool {
+	if !t.RunsProgram() || t.Model.Alias == "" {
+		return false
+	}
+	m := b.snap.Model(nil, t.Model.Name)
+	return m != nil && m.Aliases[t.Model.Alias] != t.Model.Version
+}
+
+// sortStaleLast makes requests without a version follow a rollback that another namespace's job has not followed.
+func (b *routeBuilder) sortStaleLast(versions []*cluster.ModelVersion) {
+	rank := func(v *cluster.ModelVersion) int {
+		if b.stale[versionKey{v.Model, v.Version}] {
+			return 1
+		}
+		return 0
+	}
+	slices.SortStableFunc(versions, func(x, y *cluster.ModelVersion) int { return rank(x) - rank(y) })
 }
 
 // aliases returns the version that answers for each alias. While the alias's own version has no ready replica, the jobs
@@ -530,6 +556,7 @@ func (b *routeBuilder) modelRoute(m *cluster.Model, old *modelRoute) *modelRoute
 		versions: b.snap.ModelVersions(nil, m.Name),
 		message:  &pb.ModelRoute{Name: m.Name, Aliases: b.aliases(m), Trials: b.canaries.analyses[m.Name]},
 	}
+	b.sortStaleLast(r.versions)
 	b.canaries.sortLast(m.Name, r.versions)
 	if m.Requirements != nil {
 		b.guard(m, r)

@@ -2,6 +2,7 @@ package fleet
 
 import (
 	"encoding/json"
+	"fmt"
 	"maps"
 	"testing"
 	"time"
@@ -48,6 +49,39 @@ func TestRoutesOfCanaries(t *testing.T) {
 	check("before the promotion", 1, 1)
 	f.must(&state.PromoteDeployment{DeploymentID: "d"})
 	check("after the promotion", 2, 2)
+}
+
+func TestRoutesFollowRollbackOfSharedProgram(t *testing.T) {
+	f := start(t, Config{})
+	f.attach(nodeA)
+	f.must(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "own"}}})
+	for i := range 2 {
+		f.must(&state.CreateModelVersion{Namespace: "own", Version: &cluster.ModelVersion{
+			Model: "fashion", Digest: fmt.Sprintf("sha256:%064d", i), Platform: cluster.PlatformFiles,
+			Manifest: &cluster.ModelManifest{Program: &cluster.ModelProgram{Protocol: cluster.ProtocolHTTP}},
+		}})
+	}
+	f.must(&state.SetModelNamespaces{Model: "fashion", Allowed: []string{"default"}})
+	move := func(version uint64) {
+		t.Helper()
+		f.must(&state.SetAlias{Model: "fashion", Alias: "production", Version: version, MayRunIn: []string{"own"}})
+		route := derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message
+		if got := route.Versions[0].Version; got != version {
+			t.Errorf("requests without a version prefer %d, want %d", got, version)
+		}
+	}
+	move(2)
+
+	f.place("web", nodeA, f.serving(2))
+	j := cluster.Clone(f.store.State().Snapshot().Job(nil, cluster.JobKey{Namespace: "default", ID: "web"}))
+	task := j.TaskGroups[0].Tasks[0]
+	task.Driver = "exec"
+	task.Server = new(cluster.ModelServer)
+	task.Meta = map[string]string{cluster.MetaModelProgram: "true"}
+	task.Model = &cluster.ModelRef{Reference: "fashion@production", Name: "fashion", Alias: "production"}
+	f.must(&state.RegisterJob{Job: j})
+	move(1)
+	move(2)
 }
 
 // TestRoutesOfGuardedAlias has jobs that try to answer for an alias with a version that it has never had.
