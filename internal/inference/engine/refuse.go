@@ -72,8 +72,9 @@ model.load_state_dict(saved.get("state_dict", saved))
 	}},
 	{".keras .h5", recipe{
 		kind: "a Keras model, without a list of its packages", packages: "mlflow keras", result: "mlflow-model",
-		code: `import keras, mlflow
-mlflow.keras.save_model(keras.saving.load_model(FILE, compile=False), "mlflow-model")`,
+		code: `import importlib.metadata, keras, mlflow
+pins = [f"{name}=={importlib.metadata.version(name)}" for name in ("keras", keras.backend.backend())]
+mlflow.keras.save_model(keras.saving.load_model(FILE, compile=False), "mlflow-model", pip_requirements=pins)`,
 	}},
 	{".pkl .pickle .joblib", recipe{
 		kind: "a pickle, without a list of its packages", packages: "mlflow joblib", result: "mlflow-model",
