@@ -89,8 +89,8 @@ func TestGGUF(t *testing.T) {
 	one := changed(nil)
 	first := folder{"q/m-00001-of-00002.gguf": gguf(nil)}
 
-	expect(t, "defaults", one, none, "--parallel 4 --ctx-size 16384 --cache-ram 96 … 360 MiB for 4 × 4096 … =cpu* … "+
-		"Files:[m.gguf] … /v1/chat/completions … MemoryMiB:672 GPUMemoryMiB:0")
+	expect(t, "defaults", one, none, "--parallel 4 --ctx-size 16384 --cache-ram 96 … 360 MiB for 4 × 4096 … "+
+		"=cpu* … Files:[m.gguf] … /v1/chat/completions … MemoryMiB:672 GPUMemoryMiB:0")
 	expect(t, "GPU", one, Options{GPUs: 0.5}, "=cuda* … GPUMemoryMiB:1536")
 	expect(t, "image", one, Options{Image: "i"}, "Image:i … Added:map[]")
 	expect(t, "large cache", changed(metadata{"x.block_count": 150}), none, "for 2 × 4096")

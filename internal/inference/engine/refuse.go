@@ -18,7 +18,8 @@ type recipe struct {
 const (
 	exampleInput = "example = torch.rand(2, 3, 224, 224)  # a batch in your model's shape\n"
 	buildModule  = "from model import Net  # your model's class\nmodel = Net()\n"
-	exportModule = exampleInput + `torch.onnx.export(model.eval(), (example,), "model.onnx", dynamic_shapes=[{0: "batch"}])`
+	exportModule = exampleInput +
+		`torch.onnx.export(model.eval(), (example,), "model.onnx", dynamic_shapes=[{0: "batch"}])`
 )
 
 var (
