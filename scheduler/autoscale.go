@@ -382,11 +382,12 @@ func (o *observation) delay(want, stable int) string {
 		cooldown = o.policy.CooldownUp
 	}
 	changedWithin := func(d time.Duration) bool { return o.changed != 0 && o.now < o.changed.Add(d) }
+	wakes := o.count == 0 && o.held > 0
 
 	switch {
 	case want == o.count:
 		return ""
-	case changedWithin(cooldown):
+	case changedWithin(cooldown) && !wakes:
 		return "the cooldown ends"
 	case o.deploying:
 		return "the current deployment finishes"

@@ -117,6 +117,10 @@ func TestAutoscaling(t *testing.T) {
 	if out := d.step(0, false); out.count != 1 || out.reason != "requests are waiting for a replica" {
 		t.Errorf("with a waiting request: %+v", out)
 	}
+	d.count = 0
+	if out := d.step(0, false); out.count != 1 {
+		t.Errorf("with a waiting request during the cooldown: %+v", out)
+	}
 	p := inFlightPolicy(1, 20)
 	p.Checks[0].MaxUp = 2
 	if d = begin(p, 4); d.step(100, true).count != 6 {

@@ -306,6 +306,7 @@ type routeBuilder struct {
 
 	// standIns holds, by model and alias, the newest version that a job which follows the alias has ready.
 	standIns map[[2]string]uint64
+	followed map[[2]string]bool // one of those jobs has not kept an earlier program
 }
 
 func newRouteBuilder(snap *state.Snapshot, watch state.WatchSet, guard *panics.Guard) *routeBuilder {
@@ -321,6 +322,7 @@ func newRouteBuilder(snap *state.Snapshot, watch state.WatchSet, guard *panics.G
 		exiting:   map[versionKey]int{},
 		stale:     map[versionKey]bool{},
 		standIns:  map[[2]string]uint64{},
+		followed:  map[[2]string]bool{},
 	}
 	allocs := slices.DeleteFunc(snap.AllocsServing(watch, ""), func(a *cluster.Allocation) bool {
 		return a.Terminal() || !b.owners.allow(a.Serving.Model, a.Namespace)
@@ -382,6 +384,7 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 		for g, r := range j.Models() {
 			if key := [2]string{r.Name, r.Alias}; g.Name == a.TaskGroup && r.Name == k.model {
 				b.standIns[key] = max(b.standIns[key], k.version)
+				b.followed[key] = b.followed[key] || !b.keepsProgram(g.ProgramTask())
 			}
 		}
 	}
@@ -514,7 +517,10 @@ func (b *routeBuilder) aliases(m *cluster.Model) map[string]uint64 {
 	aliases := maps.Clone(b.canaries.aliases(m))
 	for alias, version := range aliases {
 		ready := slices.ContainsFunc(b.endpoints[versionKey{m.Name, version}], (*pb.Endpoint).GetReady)
-		if standIn := b.standIns[[2]string{m.Name, alias}]; standIn != 0 && !ready {
+		standIn := b.standIns[[2]string{m.Name, alias}]
+		// A job that keeps its program must not answer for as long as the others are scaled to zero.
+		mustWake := !b.followed[[2]string{m.Name, alias}] && b.wakes[versionKey{m.Name, version}]
+		if standIn != 0 && !ready && !mustWake {
 			aliases[alias] = standIn
 		}
 		if !b.admits(m, alias, aliases[alias]) {

@@ -82,6 +82,19 @@ func TestRoutesFollowRollbackOfSharedProgram(t *testing.T) {
 	f.must(&state.RegisterJob{Job: j})
 	move(1)
 	move(2)
+
+	move(1)
+	j = cluster.Clone(j)
+	j.Namespace = "own"
+	j.TaskGroups[0].Tasks[0].Model = &cluster.ModelRef{Name: "fashion", Alias: "production"}
+	j.TaskGroups[0].Count = 0
+	j.TaskGroups[0].Scaling = &cluster.ScalingPolicy{
+		Max: 1, Enabled: true, Checks: []*cluster.ScalingCheck{{Name: "load", Query: cluster.MetricInFlight, Target: 1000}},
+	}
+	f.must(&state.RegisterJob{Job: j})
+	if got := derive(f.store.State().Snapshot(), nil, nil).models["fashion"].message.Aliases["production"]; got != 1 {
+		t.Errorf("with the owner's job at zero replicas, version %d answers for the alias, want 1", got)
+	}
 }
 
 // TestRoutesOfGuardedAlias has jobs that try to answer for an alias with a version that it has never had.
