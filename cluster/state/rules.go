@@ -92,8 +92,12 @@ func jobNeedsFifthRules(j *cluster.Job) bool {
 	if j == nil {
 		return false
 	}
+	hasProgram := func(t *cluster.Task) bool {
+		return t.RunsProgram() || (t != nil && t.Server != nil && t.Server.Program != nil)
+	}
 	isNew := func(g *cluster.TaskGroup) bool {
-		return g.TunesRestore() || g.SelectsData() || g.PlacesFolders() || g.TunesPython() || g.ProgramTask() != nil
+		runsProgram := g != nil && slices.ContainsFunc(g.Tasks, hasProgram)
+		return g.TunesRestore() || g.SelectsData() || g.PlacesFolders() || g.TunesPython() || runsProgram
 	}
 	return j.Request != "" || j.Output != nil || slices.ContainsFunc(j.TaskGroups, isNew)
 }
