@@ -383,8 +383,7 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 	if j := b.snap.Job(nil, a.JobKey()); j != nil && a.Serving.Ready && !a.Canary() {
 		for g, r := range j.Models() {
 			if key := [2]string{r.Name, r.Alias}; g.Name == a.TaskGroup && r.Name == k.model {
-				b.standIns[key] = max(b.standIns[key], k.version)
-				b.followed[key] = b.followed[key] || !b.keepsProgram(g.ProgramTask())
+				b.addStandIn(key, k.version, !b.keepsProgram(g.ProgramTask()))
 			}
 		}
 	}
@@ -406,6 +405,16 @@ func (b *routeBuilder) addEndpoint(a *cluster.Allocation) {
 		b.exiting[k]++
 	}
 	b.endpoints[k] = append(b.endpoints[k], e)
+}
+
+// addStandIn records a ready version of a job with an alias. Jobs that have followed the alias's moves come first.
+func (b *routeBuilder) addStandIn(key [2]string, version uint64, follows bool) {
+	if follows == b.followed[key] {
+		b.standIns[key] = max(b.standIns[key], version)
+	} else if follows {
+		b.followed[key] = true
+		b.standIns[key] = version
+	}
 }
 
 // keepsExiting reports whether a task has exited twice in the minutes before its latest event. The state may be nil.

@@ -272,7 +272,8 @@ func TestOwnServerIsPrivate(t *testing.T) {
 
 	_, port, _ := net.SplitHostPort(replica.Serving.Address)
 	for _, address := range []string{
-		replica.Serving.Address, net.JoinHostPort(replica.NetworkStatus.Address, port), "127.0.0.2:" + port,
+		replica.Serving.Address, net.JoinHostPort(replica.NetworkStatus.Address, port),
+		"127.0.0.1:" + port, "127.0.0.2:" + port,
 	} {
 		if status, _, _ := send("GET", "http://"+address+"/v2/models/inner", nil, nil); status == http.StatusOK {
 			t.Errorf("the server answers at %s", address)

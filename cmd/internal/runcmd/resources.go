@@ -24,7 +24,7 @@ func AddResourceFlags(f *pflag.FlagSet, req *apitype.JobRequest, defaultMemory s
 	optional(f, &r.GPUMemoryMiB, parseMiB, "gpu-memory", "least `size` of each GPU's memory, such as 20G (default: any)")
 	optional(f, &r.Cores, parseCount, "cores", "`number` of CPU cores that each task has to itself, instead of --cpu")
 	optional(f, &r.CPU, parseCount, "cpu",
-		"`MHz` to reserve for each task, which may use more (default 500; 200 to serve; more for a run with GPUs)")
+		"`MHz` to reserve for each task, which may use more (default 500; less to serve ONNX; more for a run with GPUs)")
 	optional(f, &r.MemoryMiB, parseMiB, "memory",
 		"`size` of each task's memory, such as 16G, a number of MiB, or auto (default: "+defaultMemory+")")
 	optional(f, &r.NodePool, text, "node-pool", "`name` of the node pool; also --pool (default: the namespace's)")
