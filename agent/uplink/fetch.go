@@ -52,7 +52,7 @@ func (f *fetcher) Read(p []byte) (int, error) {
 	for {
 		n, err := f.ReadCloser.Read(p)
 		f.offset += int64(n)
-		if err == nil || err == io.EOF || !f.linked { //nolint:errorlint // a wrapped EOF is a closed connection
+		if err == nil || err == io.EOF || !f.linked { // a wrapped EOF is a closed connection
 			return n, err
 		}
 
