@@ -218,8 +218,9 @@ test-gpu: build ort resnet18 ## on a GPU host: run doctor --gpu, and compare rea
 	@export RXVISION_ORT_LIBRARY=$(abspath $(GPU_RUNTIME))/libonnxruntime.so.1; status=0; \
 	  $(RX) doctor --gpu agent || status=1; \
 	  $(call go_test,long/cuda,-run '^Test(GPUAnswers|RealGPU)$$' ./agent/gpu ./test/e2e) || status=1; exit $$status
-test-python: checks #: the unit tests of the programs in internal/jobgen that need no PyTorch
+test-python: checks #: the unit tests of the programs in internal/jobgen and jobs/addons that need no PyTorch
 	for file in quality/test_program.py convert/test_files.py; do out/tools/checks/bin/python -B internal/jobgen/$$file -b; done
+	out/tools/checks/bin/python -B jobs/addons/test_store.py
 test-quiet-hour: build ort #: normal load must cause no alert for QUIET_FOR (1h)
 	@$(call long,QuietHour$$,-timeout 0 ./test/e2e -quiet.duration $(or $(QUIET_FOR),1h))
 nomad-api-suite: build #: the core tests of Nomad's Go client; RUN=REGEX selects

@@ -154,6 +154,7 @@ func New(ctx context.Context, cfg Config) (_ *Agent, err error) {
 	if err := a.registerHealth(); err != nil {
 		return nil, err
 	}
+	a.exposeMetrics()
 	return a, nil
 }
 

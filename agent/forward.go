@@ -19,6 +19,13 @@ func forward(ctx context.Context, alloc *runner.Alloc, q *pb.ExecRequest, out *u
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	context.AfterFunc(ctx, func() { conn.Close() })
+	if q.Confirm {
+		if err := out.Send(&pb.AnswerChunk{Connected: true}); err != nil {
+			cancel()
+			return err
+		}
+	}
+
 	var wg sync.WaitGroup
 	wg.Go(func() { forwardInput(ctx, out, halfCloser{conn}, nil) })
 	_, _ = io.Copy(execOutput{out: out}, conn) // the client's own protocol detects a truncated stream

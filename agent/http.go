@@ -12,7 +12,6 @@ import (
 	"regexp"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/rxvision/rxvision/internal/acl"
@@ -23,14 +22,12 @@ import (
 // serveHTTP serves /metrics, /health and the API until ctx is canceled. With access control, only a caller with
 // operator:read gets the series that name tenants.
 func (a *Agent) serveHTTP(ctx context.Context) {
-	workers := &scraper{allocs: a.allocs, client: a.hooks.WorkerClient, log: a.log}
-	gatherers := prometheus.Gatherers{a.cfg.Metrics, prometheus.GathererFunc(workers.gatherWorkers)}
 	mux := http.NewServeMux()
 	opts := promhttp.HandlerOpts{
 		ErrorHandling:       promhttp.ContinueOnError, // serve the agent's metrics even if a worker's are invalid
 		MaxRequestsInFlight: maxMetricsRequests,
 	}
-	all := promhttp.HandlerFor(gatherers, opts)
+	all := promhttp.HandlerFor(a.metrics.all, opts)
 	public := promhttp.HandlerFor(metric.Public(a.cfg.Metrics), opts)
 	readers := newMetricsReaders(a.uplink.MayReadMetrics)
 	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) {

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"context"
 	"errors"
 	"strconv"
 	"sync"
@@ -17,6 +18,8 @@ import (
 
 // metrics holds the agent's metrics. The artifact cache registers its metrics separately.
 type metrics struct {
+	all prometheus.Gatherer // with the workers' metrics; set by exposeMetrics
+
 	restarts  prometheus.Counter
 	connected prometheus.Gauge
 	selfTests *prometheus.CounterVec // by result
@@ -39,6 +42,13 @@ func (m *metrics) register(reg prometheus.Registerer, collector *nodeCollector, 
 		}
 	}
 	return nil
+}
+
+// exposeMetrics makes the metrics of the agent and its workers available to its listener and to the servers.
+func (a *Agent) exposeMetrics() {
+	workers := &scraper{allocs: a.allocs, client: a.hooks.WorkerClient, log: a.log}
+	a.metrics.all = prometheus.Gatherers{a.cfg.Metrics, prometheus.GathererFunc(workers.gatherWorkers)}
+	a.process.SetMetrics(func(context.Context, string) ([]byte, error) { return diag.MetricsText(a.metrics.all) })
 }
 
 // registerHealth registers the metrics that identify the agent, and those about its disk and Vault.

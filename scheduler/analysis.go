@@ -239,12 +239,11 @@ func (s *Scheduler) queryVerdict(ctx context.Context, namespace, query string) (
 			waits: []string{"an operator to allow rx_canary_query with the namespace's meta." + cluster.MetaAllowCanaryQuery},
 		}, nil
 	}
+	unconfigured := verdict{
+		waits: []string{"the result of rx_canary_query, but the leader has no Prometheus configured (--prometheus-address)"},
+	}
 	if s.prometheus == nil {
-		return verdict{
-			waits: []string{
-				"the result of rx_canary_query, but the leader has no Prometheus configured (--prometheus-address)",
-			},
-		}, nil
+		return unconfigured, nil
 	}
 	values, err := s.prometheus.Query(ctx, query)
 	if err != nil {
@@ -258,6 +257,8 @@ func (s *Scheduler) queryVerdict(ctx context.Context, namespace, query string) (
 		}
 	}
 	switch {
+	case cluster.CodeOf(err) == cluster.CodeUnsupported:
+		return unconfigured, nil
 	case cluster.CodeOf(err) == cluster.CodeInvalid:
 		return verdict{waits: []string{"rx_canary_query, which is invalid: " + err.Error()}}, nil
 	case err != nil:

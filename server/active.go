@@ -62,7 +62,8 @@ type active struct {
 	sched       *scheduler.Scheduler
 	syncer      *setupsync.Syncer
 	meter       *cost.Meter
-	mlflow      *mlflow.Bridge     // nil if the region has no MLflow
+	mlflow      *mlflow.Bridge
+	prometheus *promquery.Client
 	history     *history.Service   // nil if there is no artifact store
 	models      *registry.Registry // nil if there is no artifact store
 }
@@ -147,6 +148,11 @@ func (a *active) assemble() (err error) {
 	}
 
 	a.mlflow = a.newBridge()
+	a.nodes.OfferMLflow(a.mlflow.Enabled())
+	a.diag.SetMetrics(a.readMetrics)
+	if a.prometheus, err = a.newPrometheus(); err != nil {
+		return err
+	}
 	if a.sched, err = a.newScheduler(); err != nil {
 		return err
 	}
@@ -199,6 +205,8 @@ func (a *active) serve(ctx context.Context) error {
 	if proxy != nil {
 		g.Go(func() error { return api.Serve(ctx, a.certs.https(proxy), a.mlflowHandler(server), c.Limits) })
 		g.Go(func() error { return a.mlflow.Run(ctx) })
+	} else {
+		g.Go(func() error { return a.followMLflowAddon(ctx, server) })
 	}
 	g.Go(func() error {
 		<-ctx.Done()
@@ -278,7 +286,6 @@ func (a *active) newFleet(artifacts fleet.Blobs) *fleet.Server {
 		Links:       a.links,
 		Checkpoints: a.saves.Serve,
 		Signer:      a.keyring,
-		MLflow:      a.conf.MLflow.URL != "",
 		TTL:         a.conf.HeartbeatTTL,
 		LostAfter:   a.conf.LostAfter,
 		Diagnose:    a.diag.ServeJSON,
@@ -336,15 +343,8 @@ func (a *active) newRegistry() *registry.Registry {
 
 func (a *active) newScheduler() (*scheduler.Scheduler, error) {
 	conf := scheduler.Config{
-		Store: a.store, Retention: a.conf.Retention, Metrics: a.nodes,
+		Store: a.store, Retention: a.conf.Retention, Metrics: a.nodes, Prometheus: a.prometheus,
 		Logger: a.log.With("part", "scheduler"), Registerer: a.metrics, Panics: a.panics,
-	}
-	if a.conf.Prometheus != "" {
-		queries, err := promquery.New(a.conf.Prometheus)
-		if err != nil {
-			return nil, err
-		}
-		conf.Prometheus = queries
 	}
 	return scheduler.New(conf)
 }
@@ -364,6 +364,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		Volumes:     caller,
 		Agents:      caller,
 		Controllers: a.nodes,
+		Gateways: a.nodes.Gateways,
 		Planner:     plans,
 		Autoscaler:  plans,
 		Collector:   a.sched,

@@ -7,7 +7,6 @@ import (
 	"net/url"
 
 	"github.com/rxvision/rxvision/internal/pki"
-	"github.com/rxvision/rxvision/scheduler/promquery"
 	"github.com/rxvision/rxvision/server/api/consoleapi"
 )
 
@@ -50,11 +49,13 @@ func (a *active) consoleConfig() consoleapi.Config {
 	if conf.Gateway, _ = c.gatewayURL(); conf.Gateway != nil {
 		conf.GatewayTransport = c.gatewayTransport()
 	}
-	if prometheus, err := promquery.New(c.Prometheus); err == nil {
-		conf.History = prometheus.Range
-	}
-	if c.MLflow.URL != "" {
-		_, conf.MLflowPort, _ = net.SplitHostPort(c.mlflowAddress())
+	conf.History = a.prometheus.Range
+	conf.HasPrometheus = a.hasPrometheus
+	conf.MLflowPort = func() (port string) {
+		if a.mlflow.Enabled() {
+			_, port, _ = net.SplitHostPort(c.mlflowAddress())
+		}
+		return port
 	}
 	conf.BackupProblems = a.storageProblems
 	return conf

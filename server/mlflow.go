@@ -1,6 +1,7 @@
 package server
 
 import (
+	"time"
 	"context"
 	"fmt"
 	"net"
@@ -8,6 +9,10 @@ import (
 	"net/url"
 	"strings"
 
+	"golang.org/x/sync/errgroup"
+
+	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/addon"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/bootstrap"
@@ -19,7 +24,7 @@ import (
 // DefaultMLflowPort is the port of MLflow's proxy.
 const DefaultMLflowPort = api.DefaultMLflowPort
 
-// MLflowConfig holds the settings of the bridge to MLflow. Without a URL, the region has no MLflow.
+// MLflowConfig holds the settings of the bridge to MLflow. Without a URL, the bridge leads to the add-on.
 type MLflowConfig struct {
 	mlflow.Upstream
 	Listen string // address of the proxy; "" means DefaultMLflowPort on the host of the HTTP API
@@ -51,10 +56,10 @@ func (c *Config) checkMLflow() error {
 			p.addf("--mlflow-artifacts: want a bucket, not a directory, and a slash at the end of any prefix")
 		}
 	}
-	if c.MLflow.URL == "" {
+	if c.MLflow.URL == "" && c.MLflow.Listen == "" {
 		return p.err()
 	}
-	if err := c.MLflow.Check(); err != nil {
+	if err := c.MLflow.Check(); err != nil && c.MLflow.URL != "" {
 		p.addf("--mlflow-url: %w", err)
 	}
 	if _, port, err := net.SplitHostPort(c.mlflowAddress()); err != nil || !bootstrap.IsPort(port) {
@@ -65,11 +70,8 @@ func (c *Config) checkMLflow() error {
 	return p.err()
 }
 
-// newBridge returns the bridge to MLflow, or nil if the region has none.
+// newBridge returns the bridge to the operator's MLflow, or else to the add-on.
 func (a *active) newBridge() *mlflow.Bridge {
-	if a.conf.MLflow.URL == "" {
-		return nil
-	}
 	conf := mlflow.Config{
 		Upstream: a.conf.MLflow.Upstream, Store: a.store, MaxFile: a.conf.MaxModelBytes,
 		Await: a.evaluations.Await, Logger: a.log.With("part", "mlflow"), Panics: a.panics,
@@ -80,12 +82,19 @@ func (a *active) newBridge() *mlflow.Bridge {
 	if a.models != nil {
 		conf.Registry = a.models
 	}
+	if conf.Upstream.URL == "" {
+		conf.Upstream = mlflow.Upstream{URL: "http://localhost"}
+		conf.Job = &mlflow.Job{
+			Started: func() bool { return hasAddon(a.store.State().Snapshot(), nil, addon.MLflow) },
+			Dial: func(ctx context.Context) (net.Conn, error) { return a.dialAddon(ctx, addon.MLflow) },
+		}
+	}
 	return mlflow.New(conf)
 }
 
-// listenMLflow opens the listener of MLflow's proxy. It returns nil if the region has no MLflow.
+// listenMLflow opens the listener of MLflow's proxy. It returns nil unless the operator has set MLflow's URL.
 func (a *active) listenMLflow() (net.Listener, error) {
-	if a.mlflow == nil {
+	if a.conf.MLflow.URL == "" {
 		return nil, nil
 	}
 	l, err := net.Listen("tcp", a.conf.mlflowAddress())
@@ -93,6 +102,44 @@ func (a *active) listenMLflow() (net.Listener, error) {
 		return nil, fmt.Errorf("listen for MLflow's proxy: %w", err)
 	}
 	return l, nil
+}
+
+// followMLflowAddon runs the bridge and its proxy whenever the region has the add-on, until ctx is done.
+func (a *active) followMLflowAddon(ctx context.Context, s *api.Server) error {
+	for {
+		a.nodes.OfferMLflow(a.mlflow.Enabled())
+		if !a.awaitAddon(ctx, addon.MLflow, true) {
+			return nil
+		}
+		a.nodes.OfferMLflow(true)
+
+		running, stop := context.WithCancel(ctx)
+		g, running := errgroup.WithContext(running)
+		g.Go(func() error { return a.mlflow.Run(running) })
+		g.Go(func() error { return a.serveAddonProxy(running, s) })
+		a.awaitAddon(running, addon.MLflow, false)
+		stop()
+		if err := g.Wait(); err != nil {
+			return err
+		}
+	}
+}
+
+// serveAddonProxy serves MLflow's proxy until ctx is done. It retries after errors, because a job must not be able to
+// stop a server whose port is taken.
+func (a *active) serveAddonProxy(ctx context.Context, s *api.Server) error {
+	const retry = 10 * time.Second
+	for ctx.Err() == nil {
+		l, err := net.Listen("tcp", a.conf.mlflowAddress())
+		if err == nil {
+			err = api.Serve(ctx, a.certs.https(l), a.mlflowHandler(s), a.conf.Limits)
+		}
+		if err != nil {
+			a.log.Warn("cannot serve MLflow's proxy: free its port, or set --mlflow-addr", "error", err)
+		}
+		sleep.For(ctx, retry)
+	}
+	return nil
 }
 
 // mlflowHandler returns the handler of MLflow's proxy. A browser remembers the token for this origin, so other pages

@@ -73,7 +73,7 @@ func (a *Response) SendJSON(v any) error {
 }
 
 // maxCalls limits the concurrent calls from the servers.
-const maxCalls = 256
+const maxCalls = 512
 
 // calls handles the calls that arrive during one session.
 type calls struct {

@@ -1,6 +1,7 @@
 package uplink
 
 import (
+	"sync/atomic"
 	"context"
 	"errors"
 	"fmt"
@@ -23,6 +24,7 @@ type session struct {
 	heartbeats *heartbeatTracker
 	samples    <-chan []*pb.Sample
 	leaving    <-chan struct{}
+	mlflow *atomic.Bool // see Client.HasMLflow
 	stream     pb.Fleet_AttachClient
 	ttls       chan time.Duration // passes the newest TTL to the sender; capacity 1
 
@@ -51,6 +53,7 @@ func (c *Client) runSession(ctx context.Context, local Local, server dial.Choice
 		heartbeats: &c.heartbeats,
 		samples:    c.samples,
 		leaving:    c.leaving,
+		mlflow: &c.mlflow,
 		ttls:       make(chan time.Duration, 1),
 		calls:      &calls{handle: local.Handle, log: c.cfg.Log, client: client},
 		attempt:    at,
@@ -169,6 +172,7 @@ func (s *session) receive(ctx context.Context) error {
 		case *pb.ServerMessage_Call:
 			s.calls.start(ctx, m.Call)
 		case *pb.ServerMessage_Welcome:
+			s.mlflow.Store(m.Welcome.GetMlflow())
 			err = s.onWelcome(m.Welcome)
 		}
 		if err != nil {

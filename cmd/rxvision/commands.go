@@ -5,6 +5,7 @@ package main
 import (
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/cmd/internal/addoncmd"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/agent/unprivileged/download"
@@ -40,7 +41,8 @@ func addCommands(root *cobra.Command) {
 		runcmd.New(), jobcmd.New(), jobcmd.NewCheckpoint(), modelcmd.New(), newFeature(),
 		infercmd.New(), runcmd.NewBatch(), jobcmd.NewLogs(), infercmd.NewBench())
 	addGroup(root, "Run a cluster",
-		newServer(), newAgent(), newGateway(), newWorker(), newFirstBoot(), newRuntime(), newDoctor())
+		newServer(), newAgent(), newGateway(), newWorker(), newFirstBoot(), newRuntime(), newDoctor(),
+		addoncmd.NewMLflow(), addoncmd.NewMonitoring())
 	addGroup(root, "Administer a cluster",
 		newNode(), newCost(), recoverycmd.NewSnapshot(), recoverycmd.New(), tlscmd.New(), tlscmd.NewKeyring(), newImport())
 	root.AddCommand(newVersion(), newModelProxy())

@@ -164,6 +164,10 @@ func (p *process) serve(ctx context.Context, gw *gateway.Gateway) error {
 	ctx = c.Consul.Announce(ctx, g, p.consulProcess(gw.Ready, web, rpc), c.Enrollment.Region, c.Gateway.Version, p.log)
 	p.servers.Follow(ctx, g, func() {})
 	p.keepCertificates(ctx, g)
+	g.Go(func() error {
+		p.offerMetrics(ctx)
+		return nil
+	})
 	serving, drained := context.WithCancel(context.WithoutCancel(ctx))
 	g.Go(func() error {
 		defer drained()

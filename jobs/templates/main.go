@@ -1,11 +1,12 @@
-// Command templates writes the jobs in jobs/platform from the templates in this directory. Run it with
-// `go generate ./jobs`.
+// Command templates writes the jobs in jobs/platform from the templates in this directory. Those whose names
+// start with "addon-" go to jobs/addons. Run it with `go generate ./jobs`.
 //
-// The templates use text/template with the delimiters [[ and ]], because {{ and }} belong to Nomad. They have two
+// The templates use text/template with the delimiters [[ and ]], because {{ and }} belong to Nomad. They have three
 // more functions:
 //
 //	[[ variables "NAME"… ]]  inserts declarations from variables.tmpl
 //	[[ use "NAME" "ARG"… ]]  inserts a fragment from fragments.tmpl, indented like the line that calls it
+//	[[ include "PATH" ]]     inserts a file of the repository, indented likewise
 package main
 
 import (
@@ -54,6 +55,10 @@ func generate() (map[string]string, error) {
 	all := template.New("").Delims("[[", "]]")
 	all.Funcs(template.FuncMap{
 		"variables": func(names ...string) (string, error) { return declare(string(variables), names) },
+		"include": func(path string) (string, error) {
+			text, err := os.ReadFile(filepath.Join("../..", path))
+			return strings.ReplaceAll(strings.TrimSpace(string(text)), "\n", lineBreak), err
+		},
 		"use": func(name string, args ...string) (string, error) {
 			text, err := execute(all, name, args)
 			return strings.ReplaceAll(strings.TrimSpace(text), "\n", lineBreak), err
@@ -73,6 +78,9 @@ func generate() (map[string]string, error) {
 			return nil, err
 		}
 		path := filepath.Join("../platform", strings.TrimSuffix(t.Name(), ".tmpl"))
+		if name, ok := strings.CutPrefix(filepath.Base(path), "addon-"); ok {
+			path = filepath.Join("../addons", name)
+		}
 		jobs[path] = fmt.Sprintf(header, t.Name()) + text
 	}
 	return jobs, nil

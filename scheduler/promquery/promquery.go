@@ -2,6 +2,7 @@
 package promquery
 
 import (
+	"net"
 	"context"
 	"encoding/json"
 	"errors"
@@ -22,6 +23,7 @@ import (
 const (
 	timeout     = 5 * time.Second // per query
 	maxResponse = 1 << 20         // bytes per response
+	maxConnections = 8 // of a client from Through
 )
 
 // Client runs canary analysis queries against a Prometheus-compatible HTTP API.
@@ -40,6 +42,15 @@ func New(address string) (*Client, error) {
 		return nil, errors.New("want a URL such as http://prometheus:9090")
 	}
 	return &Client{http.Client{Transport: transport, Timeout: timeout}, u.JoinPath("api/v1/query").String()}, nil
+}
+
+// Through returns a client that gets a connection from dial for each query.
+func Through(dial func(context.Context) (net.Conn, error)) *Client {
+	transport := &http.Transport{
+		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return dial(ctx) },
+		DisableKeepAlives: true, MaxConnsPerHost: maxConnections,
+	}
+	return &Client{http.Client{Transport: transport, Timeout: timeout}, "http://localhost/api/v1/query"}
 }
 
 // Query implements scheduler.Prometheus.

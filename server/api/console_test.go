@@ -110,7 +110,7 @@ func TestConsoleJobsFollowChanges(t *testing.T) {
 }
 
 func TestConsoleLinksToMLflow(t *testing.T) {
-	g := newACLServer(t, func(c *api.Config) { c.Console.MLflowPort = "31145" })
+	g := newACLServer(t, func(c *api.Config) { c.Console.MLflowPort = func() string { return "31145" } })
 	for forwarded, want := range map[string]string{"": "31145", "192.0.2.1": "7649"} {
 		r := httptest.NewRequest(http.MethodGet, "http://127.0.0.1/v1/console/session", nil)
 		r.Header.Set("X-Forwarded-For", forwarded)

@@ -103,19 +103,8 @@ func (s *Server) host(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer frames.Close()
-	var data []byte
-	for len(data) <= maxHostData {
-		f, err := frames.Next()
-		if errors.Is(err, io.EOF) {
-			return map[string]any{"AgentID": id, "HostData": json.RawMessage(data)}, nil
-		}
-		if err != nil {
-			return nil, err
-		}
-		data = append(data, f.Data...)
-	}
-	return nil, cluster.Errorf(cluster.CodeInternal, "the host's description is over the limit of %d bytes", maxHostData)
+	data, err := joinFrames(frames, maxHostData)
+	return map[string]any{"AgentID": id, "HostData": json.RawMessage(data)}, err
 }
 
 // diagnose sends req to the node or server that the query names, or else to this server. It also returns the node's ID

@@ -33,7 +33,7 @@ func (s *Server) jobItems(r *request) (any, error) {
 		}
 	}
 	var metrics map[string]map[string]string
-	if withMetrics && s.cfg.MLflow != nil {
+	if withMetrics && s.cfg.MLflow.Enabled() {
 		if _, err = s.acquire(r, s.mlflowCalls, ""); err == nil {
 			metrics, err = s.cfg.MLflow.Metrics(r.Context(), r.jobKey())
 		}

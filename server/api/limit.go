@@ -38,7 +38,7 @@ type Limits struct {
 // DefaultLimits holds the default for each limit.
 var DefaultLimits = Limits{
 	BlockingQueries: 10_000,
-	NodeCalls:       80, // a node accepts a total of 256 concurrent calls from all servers
+	NodeCalls:       80, // a node accepts 512 concurrent calls from all servers, including those to add-ons
 	Uploads:         registry.DefaultMaxPushes,
 	Downloads:       1000,
 	Plans:           2, // kept low because planning a very large job is expensive

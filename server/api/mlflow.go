@@ -17,12 +17,8 @@ import (
 	"github.com/rxvision/rxvision/server/mlflow"
 )
 
-const (
-	// maxMLflowCalls limits the concurrent requests to MLflow's proxy.
-	maxMLflowCalls = 512
-	// mlflowHintPath receives MLflow's webhooks. They only hasten the next poll, so they need no token.
-	mlflowHintPath = "/rxvision/webhook"
-)
+// mlflowHintPath receives MLflow's webhooks. They only hasten the next poll, so they need no token.
+const mlflowHintPath = "/rxvision/webhook"
 
 // ServeMLflow serves MLflow's API and UI. It must not share an origin with ServeHTTP, because artifacts can be HTML.
 func (s *Server) ServeMLflow(w http.ResponseWriter, hr *http.Request) {
@@ -40,7 +36,7 @@ func (s *Server) ServeMLflow(w http.ResponseWriter, hr *http.Request) {
 
 func (s *Server) proxyMLflow(r *request) (any, error) {
 	bridge := s.cfg.MLflow
-	if bridge == nil {
+	if !bridge.Enabled() {
 		return nil, endpoint.ErrNoMLflow
 	}
 	if r.URL.Path == mlflowHintPath && r.Method == http.MethodPost {

@@ -67,6 +67,8 @@ var operations = map[string]operation{
 	"GET /v1/operator/recovery":         {"", nil, recovery.Status{}},
 	"PUT /v1/operator/recovery/promote": {"", apitype.PromoteRequest{}, recovery.Promotion{}},
 	"GET /v1/operator/demand":           {"", nil, capacity.Demand{}},
+	"GET /v1/operator/metrics": {"server_id node_id gateway", nil, binary{}},
+	"GET /v1/operator/metrics/targets": {"", nil, []api.ScrapeTarget{}},
 	"GET /v1/operator/hold":             {"", nil, apitype.Hold{}},
 	"DELETE /v1/operator/hold":          {},
 	"GET /v1/operator/blobs/owner":      {"", nil, apitype.BlobOwner{}},

@@ -51,7 +51,10 @@ func (s *Server) consoleSession(r *request) (any, error) {
 	c := s.cfg.Console
 	out := &Session{
 		Region: s.cfg.Region, Version: s.cfg.Version, ACL: s.cfg.ACL.Enabled, LoggedIn: r.caller.Token != nil,
-		Gateway: c.Gateway != nil, History: c.History != nil, MLflowPort: c.MLflowPort,
+		Gateway: c.Gateway != nil, History: c.HasHistory(),
+	}
+	if c.MLflowPort != nil {
+		out.MLflowPort = c.MLflowPort()
 	}
 	if out.MLflowPort != "" && r.Header.Get("X-Forwarded-For") != "" {
 		out.MLflowPort = DefaultMLflowPort // the load balancer's; this server's own may be dynamic and closed

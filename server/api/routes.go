@@ -265,6 +265,8 @@ var operatorRoutes = []route{
 	put("/v1/operator/recovery/promote", (*Server).promoteSite, need(access.Region, acl.Management).OrBackupKey()),
 	get("/v1/costs", (*Server).readCosts, need(access.Anywhere, acl.ListJobs)),
 	get("/v1/operator/demand", (*Server).readDemand, need(access.Region).OrAll(acl.OperatorRead, acl.NodeRead)),
+	get(scrapePath, (*Server).scrape, need(access.Region, acl.OperatorRead)),
+	get(scrapePath+"/targets", (*Server).listScrapeTargets, need(access.Region, acl.OperatorRead)),
 	get("/v1/operator/hold", (*Server).readHold, need(access.Region, acl.OperatorRead)),
 	del("/v1/operator/hold", (*Server).releaseHold, need(access.Region, acl.OperatorWrite)),
 	get("/v1/operator/blobs/owner", (*Server).readBlobOwner, need(access.Region, acl.Management)),

@@ -144,6 +144,7 @@ type Config struct {
 	Workers   Workers
 	Agents    Agents
 	Process   *diag.Process
+	Gateways func() []string // names of those that are connected to this server
 	Recovery  Recovery
 	// ServerProblems describes the servers that cannot use the store or the backup. It may be nil.
 	ServerProblems func() []string
@@ -246,7 +247,7 @@ func New(cfg Config) *Server {
 
 		logSearches: l.limiter("log searches", l.LogSearches),
 		logFollows:  l.limiter("log follows", l.LogFollows),
-		mlflowCalls: l.limiter("calls to MLflow", maxMLflowCalls),
+		mlflowCalls: l.limiter("calls to MLflow", cfg.MLflow.MaxCalls()),
 
 		logins:         l.limiter("logins", maxLogins),
 		loginRate:      rate.NewLimiter(loginsPerSecond, loginBurst),

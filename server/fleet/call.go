@@ -319,9 +319,9 @@ func (s *Server) Answer(stream pb.Fleet_AnswerServer) error {
 			if c.InputAck && len(a.unacked) > 0 {
 				<-a.unacked
 			}
-			isLast := c.Error != nil || c.Exited
+			hasStatus := c.Error != nil || c.Exited || c.Connected
 			hasFileInfo := c.FileEvent != "" || c.File != ""
-			if len(c.Data) == 0 && !isLast && !hasFileInfo {
+			if len(c.Data) == 0 && !hasStatus && !hasFileInfo {
 				continue // the opening chunk, an acknowledgment or a heartbeat
 			}
 			select {

@@ -31,7 +31,7 @@ const (
 	// MaxMessage is the maximum message size in either direction, in bytes.
 	MaxMessage = 8 << 20
 	// MaxCalls is the maximum number of concurrent calls to one node.
-	MaxCalls = 256
+	MaxCalls = 512
 
 	// DefaultTTL is how long a node in a small region may be silent before it is disconnected. With DefaultRate,
 	// this TTL applies to regions of up to 1,750 nodes. It is short enough to detect a dead node within 5 s, even if
@@ -125,8 +125,6 @@ type Config struct {
 	HoldShare       int           // percentage of silent nodes above which a hold starts; 100 disables holds
 	HoldNodes       int           // minimum number of silent nodes for a hold
 	HoldLimit       time.Duration // maximum duration of a hold
-
-	MLflow bool // the server proxies MLflow for tasks
 }
 
 func (c *Config) defaults() {
@@ -159,6 +157,8 @@ type Server struct {
 	enrolling chan struct{} // semaphore for concurrent enrollments
 	tunnels   *tunnelListener
 	signing   signLimiter
+	scrapes sync.Map // of *scrapeStream, by the name of the gateway
+	mlflow atomic.Bool // see OfferMLflow
 
 	mu       sync.Mutex
 	sessions map[string]*session  // by node ID
@@ -237,6 +237,18 @@ func NewServer(cfg Config) *Server {
 
 // TTL returns how long a node may currently be silent before it is disconnected.
 func (s *Server) TTL() time.Duration { return time.Duration(s.ttl.Load()) }
+
+// OfferMLflow announces to the nodes whether this server proxies MLflow for their tasks.
+func (s *Server) OfferMLflow(offered bool) {
+	if s.mlflow.Swap(offered) == offered {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, sess := range s.sessions {
+		sess.announceTTL() // the same message carries both
+	}
+}
 
 // fenced reports whether another site may have been promoted.
 func (s *Server) fenced() bool { return s.cfg.Fenced != nil && s.cfg.Fenced() }

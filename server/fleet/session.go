@@ -196,7 +196,7 @@ func (c *session) send(stream pb.Fleet_AttachServer) error {
 		case <-c.ttlChanged:
 			m.Message = &pb.ServerMessage_Welcome{Welcome: &pb.Welcome{
 				TtlMs: c.server.TTL().Milliseconds(), Server: c.server.cfg.Name, Answers: true, Alone: c.server.isCutOff(),
-				Epoch: c.server.epoch(), Mlflow: c.server.cfg.MLflow,
+				Epoch: c.server.epoch(), Mlflow: c.server.mlflow.Load(),
 			}}
 			out = c.out
 		case m = <-out:

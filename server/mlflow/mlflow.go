@@ -45,6 +45,12 @@ const (
 	// smallJSON is how much memory a body may take without a reservation, in bytes.
 	smallJSON = 64 << 10
 
+	// maxCalls limits the concurrent requests to the proxy. Each connection to a Job takes one of its node's calls, so
+	// there are fewer, and some are left for the bridge's own requests.
+	maxCalls = 512
+	maxJobCalls = 56
+	maxJobConnections = 64
+
 	pollInterval = time.Second
 	// minPollPause is the shortest time between polls, however many hints arrive.
 	minPollPause = 200 * time.Millisecond
@@ -112,9 +118,16 @@ type Registry interface {
 	Receive(ctx context.Context, name, namespace string, size int64, body io.Reader) (digest string, err error)
 }
 
+// A Job is an MLflow that runs in the region itself, and can be started and stopped at any time.
+type Job struct {
+	Started func() bool
+	Dial func(context.Context) (net.Conn, error)
+}
+
 // Config configures a Bridge.
 type Config struct {
 	Upstream Upstream // must have passed Check
+	Job *Job // if set, it gets the connections to Upstream
 	Store    Store
 	Registry Registry // nil if the server stores no models
 	// Await starts the evaluations that an alias requires; see evaluations.Service.
@@ -170,7 +183,28 @@ func New(cfg Config) *Bridge {
 			return dialSocket(ctx, socket)
 		}
 	}
+	if cfg.Job != nil {
+		b.transport.MaxConnsPerHost = maxJobConnections
+		b.transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
+			conn, err := cfg.Job.Dial(ctx)
+			if err != nil { // a code such as "not found" must not become the status of the response
+				return nil, &net.OpError{Op: "dial", Err: errors.New(err.Error())}
+			}
+			return conn, nil
+		}
+	}
 	return b
+}
+
+// Enabled reports whether the region has an MLflow now, even if that is down. The bridge may be nil.
+func (b *Bridge) Enabled() bool { return b != nil && (b.cfg.Job == nil || b.cfg.Job.Started()) }
+
+// MaxCalls returns how many calls of Serve may run at once. The bridge may be nil.
+func (b *Bridge) MaxCalls() int {
+	if b != nil && b.cfg.Job != nil {
+		return maxJobCalls
+	}
+	return maxCalls
 }
 
 // dialSocket connects to a Unix socket, even if its path exceeds the 107 bytes of a socket address.

@@ -17,7 +17,7 @@ const module = "github.com/rxvision/rxvision/"
 // layers lists the top-level folders from the bottom up. A package may import from the layers below its own. Folders
 // in one layer never import each other: the layer above connects them through small interfaces.
 var layers = [][]string{
-	{"cluster", "examples", "jobs"},
+	{"cluster", "examples", "jobs", "monitoring"},
 	{"internal"},
 	{"client"},
 	{"scheduler", "raftstore", "agent", "gateway", "worker"},
@@ -208,6 +208,7 @@ var rules = []rule{
 	}, "it wires its parts together"},
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},
 
+	{"cmd/internal/addoncmd", []string{"internal/connect", "internal/explain"}, "it submits ordinary jobs"},
 	{"cmd/internal/aws", []string{"internal/firstboot"}, "it implements interfaces that are independent of any cloud"},
 	{"cmd/internal/firstboot", []string{"internal/login", "internal/settings"}, "it sets up a host and parses no flags"},
 	{"cmd/internal/doctor", []string{"internal/cuda"}, "it checks a host and parses no flags"},
@@ -242,6 +243,7 @@ var rules = []rule{
 		"internal/connect", "internal/show", "internal/tlscmd",
 	}, "it is independent of the commands for jobs and models"},
 	{"cmd/rxvision", []string{
+		"internal/addoncmd",
 		"internal/aws", "internal/connect", "internal/cuda", "internal/doctor", "internal/explain", "internal/firstboot",
 		"internal/importer", "internal/infercmd", "internal/jobcmd", "internal/login", "internal/modelcmd",
 		"internal/modelfiles", "internal/recoverycmd", "internal/runcmd", "internal/settings", "internal/show",

@@ -21,6 +21,7 @@ const (
 	KindLog     Kind = "log"     // new log lines, until the request is canceled
 	KindProfile Kind = "profile" // a runtime profile
 	KindHost    Kind = "host"    // a Host as JSON
+	KindMetrics Kind = "metrics" // all metrics, as from MetricsText
 )
 
 // A Request asks a process for information about itself. It is sent to other processes as JSON.
@@ -35,6 +36,8 @@ type Request struct {
 	Seconds int    // duration of a CPU profile or trace
 	Debug   int    // format, as for pprof.Profile.WriteTo
 	GC      bool   // collect garbage before taking a heap profile
+
+	Gateway string `json:",omitempty"` // selects the metrics of a gateway that is connected to the server
 }
 
 // maxChunk is the size limit for one write of a response, in bytes.
@@ -44,6 +47,7 @@ const maxChunk = 64 << 10
 type Process struct {
 	log       *slog.Logger
 	profiling chan struct{} // one element for each profile in progress
+	metrics atomic.Pointer[MetricsSource]
 
 	mu      sync.Mutex                // serializes changes to readers
 	readers atomic.Pointer[[]*reader] // replaced, never modified
@@ -67,6 +71,8 @@ func (p *Process) Serve(ctx context.Context, req Request, w io.Writer) error {
 		return p.streamLog(ctx, req, w)
 	case KindProfile:
 		return p.profile(ctx, req, w)
+	case KindMetrics:
+		return p.writeMetrics(ctx, req, w)
 	case KindHost:
 		b, err := json.Marshal(readHost())
 		if err != nil {

@@ -27,7 +27,13 @@ type Config struct {
 	// Gateway receives the requests with which users try a model, through GatewayTransport.
 	Gateway          *url.URL
 	GatewayTransport http.RoundTripper
-	MLflowPort       string // of this server's proxy
+	MLflowPort func() string // of this server's proxy; "" while the region has no MLflow
+	HasPrometheus func() bool // whether History can be used now; nil means always
+}
+
+// HasHistory reports whether charts can reach back further than the servers' own samples.
+func (c Config) HasHistory() bool {
+	return c.History != nil && (c.HasPrometheus == nil || c.HasPrometheus())
 }
 
 // Limits of the console's routes.

@@ -207,9 +207,9 @@ func (h *Handlers) showTraffic(r *endpoint.Request, _ filter) (any, error) {
 		return nil, endpoint.NotImplemented("this server receives no measurements from gateways")
 	case period == console.Recent:
 		return console.RecentTraffic(c.Samples, models, time.Now()), nil
-	case c.History == nil:
+	case !c.HasHistory():
 		return nil, endpoint.NotImplemented(
-			"servers keep ten minutes of traffic: for more, start them with --prometheus-address")
+			"servers keep ten minutes of traffic: for more, run `rxvision monitoring start` or set --prometheus-address")
 	}
 	if err := r.Acquire(h.historyCalls); err != nil {
 		return nil, err

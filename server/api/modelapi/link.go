@@ -36,7 +36,7 @@ func (h *Handlers) linkModel(r *endpoint.Request) (any, error) {
 	if err := r.Decode(&req); err != nil {
 		return nil, err
 	}
-	if h.MLflow == nil {
+	if !h.MLflow.Enabled() {
 		return nil, endpoint.ErrNoMLflow
 	}
 	l := &cluster.ModelLink{Model: r.Params["model"], Namespace: r.Namespace, Name: cmp.Or(req.Name, r.Params["model"])}

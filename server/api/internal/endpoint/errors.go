@@ -40,7 +40,7 @@ var (
 	ErrDenied    = cluster.Errorf(cluster.CodeForbidden, "Permission denied")
 	ErrNoKeyring = NotImplemented("this server has no keyring")
 	ErrNoMLflow  = NotImplemented(
-		"this server has no MLflow: start the servers with --mlflow-url, or run `rxvision dev --mlflow`")
+		"this server has no MLflow: run `rxvision mlflow start` or `rxvision dev --mlflow`, or set --mlflow-url")
 	ErrSlow = WithStatus(http.StatusRequestTimeout,
 		cluster.Errorf(cluster.CodeUnavailable, "the upload was too slow and was aborted: retry over a faster connection"))
 )

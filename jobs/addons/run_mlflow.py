@@ -1,0 +1,144 @@
+"""Runs MLflow on the folder live/data, and keeps a consistent copy of that in the folder saved."""
+
+import collections
+import contextlib
+import hashlib
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+import time
+import zipfile
+from pathlib import Path
+
+from supervise import building, running, supervise
+
+SAVE_INTERVAL = 10  # seconds
+IDLE_INTERVAL = 1800  # seconds between saves without a change; they keep RxvisionCheckpointOverdue quiet
+LARGE_FILE = 32 << 20  # bytes
+UPLOADING = ".artifact.uploading."  # MLflow's prefix for unfinished files
+
+
+def archive_of(name, size):
+    """Return the name of an artifact's archive. Small files share 4,096 archives, and a large one has its own."""
+    digest = hashlib.sha256(os.fsencode(name)).hexdigest()
+    return f"{digest if size >= LARGE_FILE else digest[:3]}.zip"
+
+
+def copy_database(source, target):
+    with contextlib.closing(sqlite3.connect(source)) as old, contextlib.closing(sqlite3.connect(target)) as new:
+        old.backup(new)
+
+
+class Store:
+    """MLflow's database and artifacts. It restores them from the saved copy, unless they are still there."""
+
+    def __init__(self, root):
+        self.scratch = root / "live"
+        self.data = self.scratch / "data"
+        self.saved = root / "saved"
+        self.saved.mkdir(exist_ok=True)
+        if not self.data.exists():
+            with building(self.data, self.scratch / "new") as draft:
+                self.restore(draft)
+
+        # In this mode, a copy does not block MLflow's writes.
+        self.database = sqlite3.connect(self.data / "mlflow.db")
+        self.database.execute("PRAGMA journal_mode=WAL")
+        self.saved_version = None
+        self.archived = {}  # like the result of scan
+        for path in self.saved.glob("*.zip"):
+            with zipfile.ZipFile(path) as archive:
+                self.archived[path.name] = {f.filename: (f.file_size, int(f.comment)) for f in archive.infolist()}
+
+    def restore(self, folder):
+        if (self.saved / "mlflow.db").exists():
+            shutil.copyfile(self.saved / "mlflow.db", folder / "mlflow.db")
+        for path in self.saved.glob("*.zip"):
+            with zipfile.ZipFile(path) as archive:
+                for file in archive.infolist():
+                    # In a state from the middle of a save, a path can be both a file and a folder.
+                    with contextlib.suppress(FileExistsError, IsADirectoryError, NotADirectoryError):
+                        os.utime(archive.extract(file, folder / "artifacts"), ns=(int(file.comment),) * 2)
+
+    def scan(self):
+        """Return the size and the modification time of each artifact, by its archive and then by its path."""
+        archives = collections.defaultdict(dict)
+        root = self.data / "artifacts"
+        folders = [root]  # os.walk is recursive, and tenants choose the depth
+        while folders:
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(folders.pop()) as entries:
+                for entry in entries:
+                    if entry.is_dir():
+                        folders.append(entry.path)
+                    elif not entry.name.startswith(UPLOADING):
+                        with contextlib.suppress(FileNotFoundError):
+                            status = entry.stat()
+                            name = entry.path.removeprefix(f"{root}/")
+                            archives[archive_of(name, status.st_size)][name] = status.st_size, status.st_mtime_ns
+        return archives
+
+    def write_archive(self, name, files):
+        draft = self.scratch / "draft.zip"
+        with zipfile.ZipFile(draft, "w") as archive:
+            for path, (_, modified) in sorted(files.items()):
+                entry = zipfile.ZipInfo(path)
+                entry.comment = str(modified).encode()
+                with (
+                    contextlib.suppress(FileNotFoundError, IsADirectoryError, NotADirectoryError),  # deleted since
+                    open(self.data / "artifacts" / path, "rb") as source,
+                    archive.open(entry, "w", force_zip64=True) as target,
+                ):
+                    shutil.copyfileobj(source, target)
+        draft.replace(self.saved / name)
+        self.archived[name] = files
+
+    def save(self):
+        """Update the saved copy. The database is read first and replaced last, so that it names no missing file."""
+        draft = self.scratch / "draft.db"
+        version = self.database.execute("PRAGMA data_version").fetchone(), time.time() // IDLE_INTERVAL
+        if version != self.saved_version:
+            draft.unlink(missing_ok=True)
+            copy_database(self.data / "mlflow.db", draft)
+
+        archives = self.scan()
+        for name, files in archives.items():
+            if files != self.archived.get(name):
+                self.write_archive(name, files)
+
+        if version != self.saved_version:
+            draft.replace(self.saved / "mlflow.db")
+            self.saved_version = version
+        for name in self.archived.keys() - archives.keys():
+            (self.saved / name).unlink()
+            del self.archived[name]
+
+
+def main():
+    sys.setrecursionlimit(10_000)  # a restore creates folders recursively, and a path can have 2,048 of them
+    store = Store(Path(os.environ["RX_CHECKPOINT_DIR"]))
+    database = f"sqlite:///{store.data}/mlflow.db"
+    command = [
+        "mlflow",
+        "server",
+        "--host=127.0.0.1",
+        "--port=5000",
+        "--workers=1",
+        "--enable-workspaces",
+        f"--backend-store-uri={database}",
+        f"--artifacts-destination={store.data}/artifacts",
+        "--uvicorn-opts=--no-access-log",
+    ]
+
+    # This creates or migrates the tables before any save can see them half done.
+    subprocess.run(["mlflow", "db", "upgrade", database], cwd=store.scratch, check=True)
+    try:
+        with running(command, store.scratch) as server:
+            supervise([server], store.save, SAVE_INTERVAL)
+    finally:
+        store.save()
+
+
+if __name__ == "__main__":
+    main()
