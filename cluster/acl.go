@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"fmt"
 	"regexp"
 	"slices"
@@ -36,6 +37,11 @@ type ACLToken struct {
 	Roles      []string `json:",omitempty"` // role IDs; a deleted role grants nothing
 	Global     bool
 	AuthMethod string `json:",omitempty"` // of the login that created the token, if any
+
+	// Person is the user that the auth method has identified. See Holder.
+	Person string `json:",omitempty"`
+	// Key is set if the token is an API key.
+	Key *APIKey `json:",omitempty"`
 	// CreateTime is in Unix nanoseconds. If a command leaves it zero, the command's timestamp is used.
 	CreateTime     int64
 	ExpirationTime int64 // unix nanoseconds; 0: never
@@ -43,6 +49,10 @@ type ACLToken struct {
 	CreateIndex    uint64
 	ModifyIndex    uint64
 }
+
+// Holder returns the name under which the token's jobs and requests are listed. Several tokens can have the same
+// holder, so it must not decide about access.
+func (t *ACLToken) Holder() string { return Printable(cmp.Or(t.Person, t.Name, t.AccessorID)) }
 
 // Expired reports whether the token has expired at now (unix nanoseconds).
 func (t *ACLToken) Expired(now int64) bool { return t.ExpirationTime != 0 && t.ExpirationTime <= now }

@@ -36,11 +36,18 @@ var (
 		Roles          []string
 		Global         bool
 		AuthMethod     string
+		Person         string
+		Key            *APIKey
 		CreateTime     int64
 		ExpirationTime int64
 		ExpirationTTL  int64
 		CreateIndex    uint64
 		ModifyIndex    uint64
+	}{})
+	_ = APIKey(struct {
+		Creator   string
+		Models    []string
+		PerMinute int64
 	}{})
 	_ = Action(struct {
 		Name    string
@@ -392,6 +399,7 @@ var (
 		Time             GPUTime
 		PromptTokens     int64
 		CompletionTokens int64
+		Requests         int64
 	}{})
 	_ = CheckRestart(struct {
 		Limit          int
@@ -523,6 +531,7 @@ var (
 		Period           uint64
 		PromptTokens     int64
 		CompletionTokens int64
+		Requests         int64
 	}{})
 	_ = CostAccount(struct {
 		Namespace string
@@ -530,6 +539,8 @@ var (
 		Model     string
 		GPU       string
 		Client    string
+		Person    string
+		Key       string
 	}{})
 	_ = CostLedger(struct {
 		Period   uint64
@@ -867,6 +878,7 @@ var (
 		After                    []string
 		Request                  string
 		Output                   *JobOutput
+		Submitter                string
 		Stop                     bool
 		Status                   string
 		StatusDescription        string
@@ -1085,6 +1097,7 @@ var (
 		Manifest    *ModelManifest
 		MLflow      []*MLflowImport
 		Evaluations []*ModelEvaluation
+		Submitter   string
 		CreateTime  int64
 		CreateIndex uint64
 		ModifyIndex uint64
@@ -1862,6 +1875,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendACLRole(b, v), true
 	case *ACLToken:
 		return appendACLToken(b, v), true
+	case *APIKey:
+		return appendAPIKey(b, v), true
 	case *Action:
 		return appendAction(b, v), true
 	case *Affinity:
@@ -2374,6 +2389,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeACLRole(d, v)
 	case *ACLToken:
 		decodeACLToken(d, v)
+	case *APIKey:
+		decodeAPIKey(d, v)
 	case *Action:
 		decodeAction(d, v)
 	case *Affinity:
@@ -2807,6 +2824,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyACLRole)
 	case *ACLToken:
 		return codec.CopyPtr(v, copyACLToken)
+	case *APIKey:
+		return codec.CopyPtr(v, copyAPIKey)
 	case *Action:
 		return codec.CopyPtr(v, copyAction)
 	case *Affinity:
@@ -3341,6 +3360,12 @@ func appendACLToken(b []byte, v *ACLToken) []byte {
 	if v.AuthMethod != "" {
 		n++
 	}
+	if v.Key != nil {
+		n++
+	}
+	if v.Person != "" {
+		n++
+	}
 	if len(v.Roles) > 0 {
 		n++
 	}
@@ -3354,8 +3379,14 @@ func appendACLToken(b []byte, v *ACLToken) []byte {
 	b = codec.AppendInt(append(b, "\xad"+"ExpirationTTL"...), v.ExpirationTTL)
 	b = codec.AppendInt(append(b, "\xae"+"ExpirationTime"...), v.ExpirationTime)
 	b = codec.AppendBool(append(b, "\xa6"+"Global"...), v.Global)
+	if v.Key != nil {
+		b = appendAPIKey(append(b, "\xa3"+"Key"...), v.Key)
+	}
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendStr(append(b, "\xa4"+"Name"...), v.Name)
+	if v.Person != "" {
+		b = codec.AppendStr(append(b, "\xa6"+"Person"...), v.Person)
+	}
 	b = codec.AppendList(append(b, "\xa8"+"Policies"...), v.Policies, codec.AppendStr)
 	if len(v.Roles) > 0 {
 		b = codec.AppendList(append(b, "\xa5"+"Roles"...), v.Roles, codec.AppendStr)
@@ -3373,8 +3404,10 @@ var keysOfACLToken = []string{
 	"ExpirationTTL",
 	"ExpirationTime",
 	"Global",
+	"Key",
 	"ModifyIndex",
 	"Name",
+	"Person",
 	"Policies",
 	"Roles",
 	"SecretHash",
@@ -3399,17 +3432,21 @@ func decodeACLToken(d *codec.Decoder, v *ACLToken) {
 			v.ExpirationTime = d.Int()
 		case 6: // Global
 			v.Global = d.Bool()
-		case 7: // ModifyIndex
+		case 7: // Key
+			v.Key = codec.DecodePtr(d, decodeAPIKey)
+		case 8: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 8: // Name
+		case 9: // Name
 			v.Name = d.Str()
-		case 9: // Policies
+		case 10: // Person
+			v.Person = d.Str()
+		case 11: // Policies
 			v.Policies = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 10: // Roles
+		case 12: // Roles
 			v.Roles = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 11: // SecretHash
+		case 13: // SecretHash
 			v.SecretHash = d.Str()
-		case 12: // Type
+		case 14: // Type
 			v.Type = d.Str()
 		default:
 			d.Skip()
@@ -3418,8 +3455,52 @@ func decodeACLToken(d *codec.Decoder, v *ACLToken) {
 }
 
 func copyACLToken(v *ACLToken) {
+	v.Key = codec.CopyPtr(v.Key, copyAPIKey)
 	v.Policies = codec.CopyList(v.Policies, nil)
 	v.Roles = codec.CopyList(v.Roles, nil)
+}
+
+func appendAPIKey(b []byte, v *APIKey) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 2
+	if v.PerMinute != 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	b = codec.AppendStr(append(b, "\xa7"+"Creator"...), v.Creator)
+	b = codec.AppendList(append(b, "\xa6"+"Models"...), v.Models, codec.AppendStr)
+	if v.PerMinute != 0 {
+		b = codec.AppendInt(append(b, "\xa9"+"PerMinute"...), v.PerMinute)
+	}
+	return b
+}
+
+var keysOfAPIKey = []string{
+	"Creator",
+	"Models",
+	"PerMinute",
+}
+
+func decodeAPIKey(d *codec.Decoder, v *APIKey) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfAPIKey, &next) {
+		case 0: // Creator
+			v.Creator = d.Str()
+		case 1: // Models
+			v.Models = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 2: // PerMinute
+			v.PerMinute = d.Int()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyAPIKey(v *APIKey) {
+	v.Models = codec.CopyList(v.Models, nil)
 }
 
 func appendAction(b []byte, v *Action) []byte {
@@ -6276,6 +6357,9 @@ func appendCharge(b []byte, v *Charge) []byte {
 	if v.PromptTokens != 0 {
 		n++
 	}
+	if v.Requests != 0 {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = appendCostAccount(append(b, "\xa7"+"Account"...), &v.Account)
 	if v.CompletionTokens != 0 {
@@ -6283,6 +6367,9 @@ func appendCharge(b []byte, v *Charge) []byte {
 	}
 	if v.PromptTokens != 0 {
 		b = codec.AppendInt(append(b, "\xac"+"PromptTokens"...), v.PromptTokens)
+	}
+	if v.Requests != 0 {
+		b = codec.AppendInt(append(b, "\xa8"+"Requests"...), v.Requests)
 	}
 	b = appendGPUTime(append(b, "\xa4"+"Time"...), &v.Time)
 	return b
@@ -6292,6 +6379,7 @@ var keysOfCharge = []string{
 	"Account",
 	"CompletionTokens",
 	"PromptTokens",
+	"Requests",
 	"Time",
 }
 
@@ -6305,7 +6393,9 @@ func decodeCharge(d *codec.Decoder, v *Charge) {
 			v.CompletionTokens = d.Int()
 		case 2: // PromptTokens
 			v.PromptTokens = d.Int()
-		case 3: // Time
+		case 3: // Requests
+			v.Requests = d.Int()
+		case 4: // Time
 			decodeGPUTime(d, &v.Time)
 		default:
 			d.Skip()
@@ -7234,6 +7324,9 @@ func appendCost(b []byte, v *Cost) []byte {
 	if v.PromptTokens != 0 {
 		n++
 	}
+	if v.Requests != 0 {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = appendCostAccount(append(b, "\xa7"+"Account"...), &v.Account)
 	if v.CompletionTokens != 0 {
@@ -7243,6 +7336,9 @@ func appendCost(b []byte, v *Cost) []byte {
 	b = codec.AppendUint(append(b, "\xa6"+"Period"...), v.Period)
 	if v.PromptTokens != 0 {
 		b = codec.AppendInt(append(b, "\xac"+"PromptTokens"...), v.PromptTokens)
+	}
+	if v.Requests != 0 {
+		b = codec.AppendInt(append(b, "\xa8"+"Requests"...), v.Requests)
 	}
 	b = appendGPUTime(append(b, "\xa4"+"Time"...), &v.Time)
 	return b
@@ -7254,6 +7350,7 @@ var keysOfCost = []string{
 	"Month",
 	"Period",
 	"PromptTokens",
+	"Requests",
 	"Time",
 }
 
@@ -7271,7 +7368,9 @@ func decodeCost(d *codec.Decoder, v *Cost) {
 			v.Period = d.Uint()
 		case 4: // PromptTokens
 			v.PromptTokens = d.Int()
-		case 5: // Time
+		case 5: // Requests
+			v.Requests = d.Int()
+		case 6: // Time
 			decodeGPUTime(d, &v.Time)
 		default:
 			d.Skip()
@@ -7290,14 +7389,26 @@ func appendCostAccount(b []byte, v *CostAccount) []byte {
 	if v.Client != "" {
 		n++
 	}
+	if v.Key != "" {
+		n++
+	}
+	if v.Person != "" {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	if v.Client != "" {
 		b = codec.AppendStr(append(b, "\xa6"+"Client"...), v.Client)
 	}
 	b = codec.AppendStr(append(b, "\xa3"+"GPU"...), v.GPU)
 	b = codec.AppendStr(append(b, "\xa3"+"Job"...), v.Job)
+	if v.Key != "" {
+		b = codec.AppendStr(append(b, "\xa3"+"Key"...), v.Key)
+	}
 	b = codec.AppendStr(append(b, "\xa5"+"Model"...), v.Model)
 	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	if v.Person != "" {
+		b = codec.AppendStr(append(b, "\xa6"+"Person"...), v.Person)
+	}
 	return b
 }
 
@@ -7305,8 +7416,10 @@ var keysOfCostAccount = []string{
 	"Client",
 	"GPU",
 	"Job",
+	"Key",
 	"Model",
 	"Namespace",
+	"Person",
 }
 
 func decodeCostAccount(d *codec.Decoder, v *CostAccount) {
@@ -7319,10 +7432,14 @@ func decodeCostAccount(d *codec.Decoder, v *CostAccount) {
 			v.GPU = d.Str()
 		case 2: // Job
 			v.Job = d.Str()
-		case 3: // Model
+		case 3: // Key
+			v.Key = d.Str()
+		case 4: // Model
 			v.Model = d.Str()
-		case 4: // Namespace
+		case 5: // Namespace
 			v.Namespace = d.Str()
+		case 6: // Person
+			v.Person = d.Str()
 		default:
 			d.Skip()
 		}
@@ -9900,6 +10017,9 @@ func appendJob(b []byte, v *Job) []byte {
 	if len(v.Spreads) > 0 {
 		n++
 	}
+	if v.Submitter != "" {
+		n++
+	}
 	if v.UI != nil {
 		n++
 	}
@@ -9958,6 +10078,9 @@ func appendJob(b []byte, v *Job) []byte {
 	b = codec.AppendStr(append(b, "\xb1"+"StatusDescription"...), v.StatusDescription)
 	b = codec.AppendBool(append(b, "\xa4"+"Stop"...), v.Stop)
 	b = codec.AppendInt(append(b, "\xaa"+"SubmitTime"...), v.SubmitTime)
+	if v.Submitter != "" {
+		b = codec.AppendStr(append(b, "\xa9"+"Submitter"...), v.Submitter)
+	}
 	b = codec.AppendList(append(b, "\xaa"+"TaskGroups"...), v.TaskGroups, appendTaskGroup)
 	b = codec.AppendStr(append(b, "\xa4"+"Type"...), v.Type)
 	if v.UI != nil {
@@ -10000,6 +10123,7 @@ var keysOfJob = []string{
 	"StatusDescription",
 	"Stop",
 	"SubmitTime",
+	"Submitter",
 	"TaskGroups",
 	"Type",
 	"UI",
@@ -10073,15 +10197,17 @@ func decodeJob(d *codec.Decoder, v *Job) {
 			v.Stop = d.Bool()
 		case 28: // SubmitTime
 			v.SubmitTime = d.Int()
-		case 29: // TaskGroups
+		case 29: // Submitter
+			v.Submitter = d.Str()
+		case 30: // TaskGroups
 			v.TaskGroups = codec.DecodeBlock(d, decodeTaskGroup)
-		case 30: // Type
+		case 31: // Type
 			v.Type = d.Str()
-		case 31: // UI
+		case 32: // UI
 			v.UI = codec.DecodePtr(d, decodeJobUI)
-		case 32: // Version
+		case 33: // Version
 			v.Version = d.Uint()
-		case 33: // VersionTag
+		case 34: // VersionTag
 			v.VersionTag = codec.DecodePtr(d, decodeJobVersionTag)
 		default:
 			d.Skip()
@@ -11513,6 +11639,9 @@ func appendModelVersion(b []byte, v *ModelVersion) []byte {
 	if v.Manifest != nil {
 		n++
 	}
+	if v.Submitter != "" {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
 	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
@@ -11534,6 +11663,9 @@ func appendModelVersion(b []byte, v *ModelVersion) []byte {
 	b = codec.AppendStr(append(b, "\xa8"+"Platform"...), v.Platform)
 	b = codec.AppendMap(append(b, "\xaa"+"Properties"...), v.Properties, codec.AppendStr)
 	b = codec.AppendInt(append(b, "\xa4"+"Size"...), v.Size)
+	if v.Submitter != "" {
+		b = codec.AppendStr(append(b, "\xa9"+"Submitter"...), v.Submitter)
+	}
 	b = codec.AppendUint(append(b, "\xa7"+"Version"...), v.Version)
 	return b
 }
@@ -11553,6 +11685,7 @@ var keysOfModelVersion = []string{
 	"Platform",
 	"Properties",
 	"Size",
+	"Submitter",
 	"Version",
 }
 
@@ -11588,7 +11721,9 @@ func decodeModelVersion(d *codec.Decoder, v *ModelVersion) {
 			v.Properties = codec.DecodeMap(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
 		case 13: // Size
 			v.Size = d.Int()
-		case 14: // Version
+		case 14: // Submitter
+			v.Submitter = d.Str()
+		case 15: // Version
 			v.Version = d.Uint()
 		default:
 			d.Skip()

@@ -42,14 +42,19 @@ type CostAccount struct {
 	Job       string // the parent, for a child of a periodic or parameterized job
 	Model     string // the model that the task serves, if any
 	GPU       string // the product name, such as "NVIDIA H100 80GB HBM3"
-	// Client is set only in the accounts of tokens, which have no job or GPU. It is the caller of the model.
+	// Client is set only in the accounts of requests, which have no job or GPU. It is the caller of the model.
 	Client string `json:",omitempty"`
+	// Person is the job's submitter or the client's holder. If the client is an API key, Key is its name, and Person
+	// its creator.
+	Person string `json:",omitempty"`
+	Key    string `json:",omitempty"`
 }
 
-// Compare orders accounts by namespace, job, model, GPU and client.
+// Compare orders accounts by namespace, job, model, GPU, client, person and key.
 func (a CostAccount) Compare(b CostAccount) int {
 	return cmp.Or(cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.Job, b.Job), cmp.Compare(a.Model, b.Model),
-		cmp.Compare(a.GPU, b.GPU), cmp.Compare(a.Client, b.Client))
+		cmp.Compare(a.GPU, b.GPU), cmp.Compare(a.Client, b.Client),
+		cmp.Compare(a.Person, b.Person), cmp.Compare(a.Key, b.Key))
 }
 
 // GPUTime is an amount of GPU time in milliseconds. One whole GPU provides 1,000 per second.
@@ -68,16 +73,17 @@ func (t GPUTime) Plus(o GPUTime) GPUTime {
 	return GPUTime{t.Used + o.Used, t.Idle + o.Idle, t.Unmeasured + o.Unmeasured, t.Unrequested + o.Unrequested}
 }
 
-// Charge is the GPU time or the tokens of one account.
+// Charge is the GPU time or the requests of one account.
 type Charge struct {
 	Account CostAccount
 	Time    GPUTime
 
 	PromptTokens     int64 `json:",omitempty"`
 	CompletionTokens int64 `json:",omitempty"`
+	Requests         int64 `json:",omitempty"`
 }
 
-// Cost is the total GPU time or tokens of one account in one month.
+// Cost is the total GPU time or requests of one account in one month.
 type Cost struct {
 	Month   string
 	Account CostAccount
@@ -86,6 +92,7 @@ type Cost struct {
 
 	PromptTokens     int64 `json:",omitempty"`
 	CompletionTokens int64 `json:",omitempty"`
+	Requests         int64 `json:",omitempty"`
 }
 
 // GPUHolding describes the GPUs that an allocation holds or has held.

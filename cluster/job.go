@@ -75,6 +75,9 @@ type Job struct {
 	Request string `json:",omitempty"`
 	// Output is set if the servers register the job's files as a model version. It is not part of the specification.
 	Output *JobOutput `json:",omitempty"`
+	// Submitter is the ACLToken.Holder who submitted this version, or "" without access control. It is not part of the
+	// specification. Stopping or scaling a job keeps it.
+	Submitter string `json:",omitempty"`
 
 	// The remaining fields are set when commands are applied.
 	Stop              bool
@@ -527,6 +530,7 @@ func specBytes(j *Job) []byte {
 	c.JobModifyIndex = 0
 	c.VersionTag = nil
 	c.Output = nil
+	c.Submitter = ""
 	return Marshal(&c)
 }
 

@@ -88,6 +88,7 @@ type ModelVersion struct {
 	Manifest    *ModelManifest     `json:",omitempty"` // nil: the artifact is an ONNX file
 	MLflow      []*MLflowImport    `json:",omitempty"` // oldest first; changes, like Evaluations
 	Evaluations []*ModelEvaluation `json:",omitempty"` // oldest first
+	Submitter   string             `json:",omitempty"` // like Job.Submitter
 	CreateTime  int64
 	CreateIndex uint64
 	ModifyIndex uint64

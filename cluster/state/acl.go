@@ -39,7 +39,7 @@ type DeleteACLPolicies struct {
 }
 
 // UpsertACLTokens creates or updates tokens. If an element of Tokens has a SecretHash, a new token is created.
-// Otherwise the element updates the name, type, policies and roles of an existing token.
+// Otherwise the element updates the name, type, policies and roles of an existing token, or the creator of a key.
 type UpsertACLTokens struct {
 	Stamp
 	Tokens  []*cluster.ACLToken
@@ -79,6 +79,12 @@ var aclTokenTable = &Table{
 	by: map[string]func(any) string{
 		"secret": func(v any) string { return v.(*cluster.ACLToken).SecretHash },
 		"method": func(v any) string { return v.(*cluster.ACLToken).AuthMethod },
+		"creator": func(v any) string {
+			if key := v.(*cluster.ACLToken).Key; key != nil {
+				return key.Creator
+			}
+			return ""
+		},
 		"expires": func(v any) string {
 			if t := v.(*cluster.ACLToken); t.ExpirationTime != 0 {
 				return seq(uint64(t.ExpirationTime))
@@ -240,6 +246,10 @@ func (t *tx) createACLToken(i int, token *cluster.ACLToken) *cluster.Error {
 	if token.CreateTime == 0 {
 		token.CreateTime = t.stamp.Time
 	}
+	token.Person = sinceFifth(t, token.Person)
+	if token.Key != nil {
+		return t.createKey(token)
+	}
 	t.put(TableACLTokens, token)
 	return nil
 }
@@ -249,6 +259,9 @@ func (t *tx) updateACLToken(i int, token *cluster.ACLToken) *cluster.Error {
 	old := t.ACLToken(nil, token.AccessorID)
 	if old == nil {
 		return cluster.Errorf(cluster.CodeInvalid, "cannot find token %s", token.AccessorID)
+	}
+	if old.Key != nil {
+		return t.handOverKey(old, token.Key)
 	}
 	problems := token.Problems()
 	if token.Global != old.Global {
@@ -274,8 +287,7 @@ func (t *tx) deleteACLTokens(c *DeleteACLTokens) *cluster.Error {
 		case token == nil:
 			missing = append(missing, id)
 		case !c.OnlyExpired || token.Expired(t.stamp.Time):
-			t.delete(TableACLTokens, token)
-			t.deleteTokenSecrets(id)
+			t.deleteToken(token)
 		}
 	}
 	if len(missing) > 0 && !c.OnlyExpired {
@@ -294,6 +306,9 @@ func (s *Snapshot) checkACL(maxIndex uint64, report func(format string, args ...
 		secrets[token.SecretHash] = token.AccessorID
 		if !secretHashRe.MatchString(token.SecretHash) || token.Problems() != nil {
 			report("ACL token %s: secret hash %q, %v", token.AccessorID, token.SecretHash, token.Problems())
+		}
+		if token.Key != nil && s.ACLToken(nil, token.Key.Creator) == nil {
+			report("API key %s has no creator", token.AccessorID)
 		}
 		if token.ModifyIndex > maxIndex {
 			report("ACL token %s has index %d, beyond the state's %d", token.AccessorID, token.ModifyIndex, maxIndex)

@@ -118,8 +118,7 @@ func (t *tx) deleteAuthMethod(c *DeleteAuthMethod) *cluster.Error {
 		t.delete(TableBindingRules, rule)
 	}
 	for _, token := range list[cluster.ACLToken](t.txn, nil, TableACLTokens, "method", m.Name) {
-		t.delete(TableACLTokens, token)
-		t.deleteTokenSecrets(token.AccessorID)
+		t.deleteToken(token)
 	}
 	t.delete(TableAuthMethods, m)
 	t.deleteSealedSecret(cluster.AuthMethodOwner(m.Name))

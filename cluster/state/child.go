@@ -48,6 +48,7 @@ type DispatchJob struct {
 	Priority         int               // 0: the job's priority
 	IdempotencyToken string
 	EvalID           string
+	Submitter        string `json:",omitempty"` // of the child
 }
 
 // LaunchJob creates a child of a periodic job, and an evaluation for the child. The child's ID is
@@ -114,6 +115,7 @@ func (t *tx) dispatchJob(c *DispatchJob) (Result, *cluster.Error) {
 	}
 	child := *parent
 	child.Dispatched = true
+	child.Submitter = sinceFifth(t, c.Submitter)
 	child.Payload = c.Payload
 	child.DispatchIdempotencyToken = c.IdempotencyToken
 	if c.Priority != 0 {

@@ -153,6 +153,7 @@ var (
 		Priority         int
 		IdempotencyToken string
 		EvalID           string
+		Submitter        string
 	}{})
 	_ = ExpireModelVersions(struct {
 		Stamp
@@ -2312,7 +2313,11 @@ func appendDispatchJob(b []byte, v *DispatchJob) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 11)
+	n := 11
+	if v.Submitter != "" {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa6"+"EvalID"...), v.EvalID)
 	b = codec.AppendStr(append(b, "\xa8"+"IDPrefix"...), v.IDPrefix)
 	b = codec.AppendStr(append(b, "\xb0"+"IdempotencyToken"...), v.IdempotencyToken)
@@ -2323,6 +2328,9 @@ func appendDispatchJob(b []byte, v *DispatchJob) []byte {
 	b = codec.AppendInt(append(b, "\xa8"+"Priority"...), int64(v.Priority))
 	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
 	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	if v.Submitter != "" {
+		b = codec.AppendStr(append(b, "\xa9"+"Submitter"...), v.Submitter)
+	}
 	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
 	return b
 }
@@ -2338,6 +2346,7 @@ var keysOfDispatchJob = []string{
 	"Priority",
 	"RequestID",
 	"Rules",
+	"Submitter",
 	"Time",
 }
 
@@ -2367,7 +2376,9 @@ func decodeDispatchJob(d *codec.Decoder, v *DispatchJob) {
 			v.RequestID = d.Text()
 		case 9: // Rules
 			v.Rules = d.Uint()
-		case 10: // Time
+		case 10: // Submitter
+			v.Submitter = d.Str()
+		case 11: // Time
 			v.Time = d.Int()
 		default:
 			d.Skip()

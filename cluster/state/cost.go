@@ -53,7 +53,10 @@ var gpuHoldingTable = &Table{
 
 func costKey(month string, a cluster.CostAccount) string {
 	key := month + sep + a.Namespace + sep + a.Job + sep + a.Model + sep + a.GPU
-	if a.Client != "" {
+	switch {
+	case a.Person != "" || a.Key != "":
+		key += sep + a.Client + sep + a.Person + sep + a.Key
+	case a.Client != "":
 		key += sep + a.Client
 	}
 	return key
@@ -128,6 +131,7 @@ func (s *Snapshot) costAccount(a *cluster.Allocation, task string) cluster.CostA
 	if j == nil {
 		return account
 	}
+	account.Person = j.Submitter
 	if j.ParentID != "" {
 		account.Job = j.ParentID
 		// The parent of a launched job can itself be a dispatched job.
@@ -213,6 +217,7 @@ func (t *tx) addCharges(c *RecordCosts) {
 		total := &cluster.Cost{
 			Month: c.Month, Account: charge.Account, Time: charge.Time, Period: c.Period,
 			PromptTokens: charge.PromptTokens, CompletionTokens: charge.CompletionTokens,
+			Requests: sinceFifth(t, charge.Requests),
 		}
 		if old := t.Cost(c.Month, charge.Account); old != nil {
 			if old.Period == c.Period {
@@ -221,6 +226,7 @@ func (t *tx) addCharges(c *RecordCosts) {
 			total.Time = total.Time.Plus(old.Time)
 			total.PromptTokens += old.PromptTokens
 			total.CompletionTokens += old.CompletionTokens
+			total.Requests += old.Requests
 		}
 		t.put(TableCosts, total)
 	}

@@ -146,6 +146,9 @@ func (t *tx) registerJob(c *RegisterJob) (Result, *cluster.Error) {
 		return Result{}, rejected
 	}
 	for _, v := range c.Ensembles { // rolled back if the job is rejected below
+		if v != nil {
+			v.Submitter = j.Submitter
+		}
 		create := &CreateModelVersion{Version: v, Namespace: j.Namespace, Description: "of job " + cluster.Printable(j.ID)}
 		if _, rejected := t.createModelVersion(create); rejected != nil {
 			return Result{}, rejected
@@ -266,6 +269,7 @@ func (t *tx) putJob(j, old *cluster.Job) *cluster.Job {
 	j.JobModifyIndex = t.index
 	j.Version = 0
 	j.SubmitTime = t.stamp.Time
+	j.Submitter = sinceFifth(t, j.Submitter)
 	j.Status = cluster.JobStatusPending
 	j.Stable = false
 	j.VersionTag = nil
@@ -284,6 +288,7 @@ func (t *tx) putJob(j, old *cluster.Job) *cluster.Job {
 			j.JobModifyIndex = old.JobModifyIndex
 			j.Stable = old.Stable
 			j.SubmitTime = old.SubmitTime
+			j.Submitter = old.Submitter
 			j.VersionTag = old.VersionTag
 		}
 	}

@@ -90,7 +90,7 @@ func (t *tx) createModelVersion(c *CreateModelVersion) (Result, *cluster.Error) 
 		if c.Namespace != "" {
 			if t.Namespace(nil, c.Namespace) == nil {
 				return Result{}, cluster.Errorf(cluster.CodeInvalid,
-					"nonexistent namespace %q: create it first with `nomad namespace apply %s`", c.Namespace, c.Namespace)
+					"nonexistent namespace %q: create it first with `rxvision team add %s`", c.Namespace, c.Namespace)
 			}
 			m.Namespace = c.Namespace
 		}
@@ -113,6 +113,7 @@ func (t *tx) createModelVersion(c *CreateModelVersion) (Result, *cluster.Error) 
 		n.Description = c.Description
 	}
 	v.Version = n.LatestVersion
+	v.Submitter = sinceFifth(t, v.Submitter)
 	v.CreateTime = t.stamp.Time
 	v.CreateIndex = t.index
 	v.ModifyIndex = t.index

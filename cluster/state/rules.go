@@ -77,6 +77,10 @@ func needsFifthRules(c Command) bool {
 		return r != nil && (r.Tolerance != nil || r.KeepClasses || specNeedsFifthRules(&r.Spec))
 	case *CreateModelVersion:
 		return c.Version.Program() != nil
+	case *UpsertACLTokens:
+		return slices.ContainsFunc(c.Tokens, func(t *cluster.ACLToken) bool { return t != nil && t.Key != nil })
+	case *RecordCosts:
+		return slices.ContainsFunc(c.Charges, func(x cluster.Charge) bool { return x.Account.Person+x.Account.Key != "" })
 	case *FinishJobOutput:
 		return true
 	}

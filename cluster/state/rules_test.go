@@ -139,6 +139,9 @@ func TestNewFieldsNeedNewRules(t *testing.T) {
 			if f.Name == "Draining" || f.Name == "TakenBy" || path+"."+f.Name == "Node.Interruption.Code" {
 				continue // see TestOlderRulesDropNodeFields
 			}
+			if path+"."+f.Name == "Job.Submitter" {
+				continue // see TestSubmitter
+			}
 			setNonZero(value)
 			if minRules(c) <= OldestRules || !strings.Contains(f.Tag.Get("json"), "omitempty") {
 				t.Errorf("%s.%s is new: tag it with omitempty and check it in minRules", path, f.Name)

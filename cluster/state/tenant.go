@@ -344,7 +344,7 @@ func (s *Snapshot) checkTenant(j *cluster.Job) *cluster.Error {
 	n := s.Namespace(nil, j.Namespace)
 	if n == nil {
 		return cluster.Errorf(cluster.CodeInvalid,
-			"nonexistent namespace %q: create it first with `nomad namespace apply %s`",
+			"nonexistent namespace %q: create it first with `rxvision team add %s`",
 			j.Namespace, j.Namespace)
 	}
 	problems := slices.Concat(n.JobProblems(j), priorityProblems(n, j.Priority), s.forbiddenModels(j))

@@ -213,3 +213,15 @@ func matches(glob, name string) bool {
 	}
 	return strings.Trim(glob[g:], "*") == ""
 }
+
+// Patterns returns the names and globs of the rules that grant c, sorted. It returns none for a management token.
+func (a *ACL) Patterns(c Capability) (patterns []string) {
+	req := requirements[c]
+	for pattern, s := range cmp.Or(a.rules[req.kind], noRules).byName {
+		if s&denied == 0 && s&req.bits != 0 {
+			patterns = append(patterns, pattern)
+		}
+	}
+	slices.Sort(patterns)
+	return patterns
+}

@@ -38,7 +38,7 @@ func (r *Registry) budgetOf(ctx context.Context, model, namespace string) (*budg
 	namespace = cmp.Or(namespace, cluster.DefaultNamespace)
 	if snap.Namespace(nil, namespace) == nil {
 		return nil, cluster.Errorf(cluster.CodeInvalid,
-			"nonexistent namespace %q: create it first with `nomad namespace apply %s`", namespace, namespace)
+			"nonexistent namespace %q: create it first with `rxvision team add %s`", namespace, namespace)
 	}
 	limit := snap.ModelLimit(namespace)
 	if limit == 0 || r.cfg.Receipts == nil {

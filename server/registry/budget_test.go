@@ -99,7 +99,7 @@ func TestBudget(t *testing.T) {
 	})
 	t.Run("small files and invented namespaces", func(t *testing.T) {
 		r := nearlyFull(t, "mem://")
-		wantError(t, push(r, "m", "x", "a"), "nonexistent namespace \"x\": create it first with `nomad namespace apply x`")
+		wantError(t, push(r, "m", "x", "a"), "nonexistent namespace \"x\": create it first with `rxvision team add x`")
 		for i := range maxCharges {
 			rxtest.Must(t, r.cfg.Receipts.Put(ctx, fmt.Sprint(chargesDir, "small/", i, ".0"), nil))
 		}

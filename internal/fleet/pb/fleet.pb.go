@@ -4103,6 +4103,10 @@ type ResolveTokenReply struct {
 	Rules         []string               `protobuf:"bytes,3,rep,name=rules,proto3" json:"rules,omitempty"`            // the rules of its policies, in the syntax of package acl
 	Expires       int64                  `protobuf:"varint,4,opt,name=expires,proto3" json:"expires,omitempty"`       // unix nanoseconds; 0: never
 	Accessor      string                 `protobuf:"bytes,5,opt,name=accessor,proto3" json:"accessor,omitempty"`
+	Person        string                 `protobuf:"bytes,6,opt,name=person,proto3" json:"person,omitempty"`                         // the token's holder, or the creator of an API key
+	Key           string                 `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`                               // the name of an API key
+	PerMinute     int64                  `protobuf:"varint,8,opt,name=per_minute,json=perMinute,proto3" json:"per_minute,omitempty"` // requests that the key may make; 0: unlimited
+	LimitedAs     string                 `protobuf:"bytes,9,opt,name=limited_as,json=limitedAs,proto3" json:"limited_as,omitempty"`  // accessor of the token whose client limits the key shares
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4168,6 +4172,34 @@ func (x *ResolveTokenReply) GetExpires() int64 {
 func (x *ResolveTokenReply) GetAccessor() string {
 	if x != nil {
 		return x.Accessor
+	}
+	return ""
+}
+
+func (x *ResolveTokenReply) GetPerson() string {
+	if x != nil {
+		return x.Person
+	}
+	return ""
+}
+
+func (x *ResolveTokenReply) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ResolveTokenReply) GetPerMinute() int64 {
+	if x != nil {
+		return x.PerMinute
+	}
+	return 0
+}
+
+func (x *ResolveTokenReply) GetLimitedAs() string {
+	if x != nil {
+		return x.LimitedAs
 	}
 	return ""
 }
@@ -4473,7 +4505,7 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\"6\n" +
 	"\x13ResolveTokenRequest\x12\x1f\n" +
 	"\vsecret_hash\x18\x01 \x01(\tR\n" +
-	"secretHash\"\x95\x01\n" +
+	"secretHash\"\xfd\x01\n" +
 	"\x11ResolveTokenReply\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x1e\n" +
 	"\n" +
@@ -4481,7 +4513,13 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"management\x12\x14\n" +
 	"\x05rules\x18\x03 \x03(\tR\x05rules\x12\x18\n" +
 	"\aexpires\x18\x04 \x01(\x03R\aexpires\x12\x1a\n" +
-	"\baccessor\x18\x05 \x01(\tR\baccessor2\xf4\t\n" +
+	"\baccessor\x18\x05 \x01(\tR\baccessor\x12\x16\n" +
+	"\x06person\x18\x06 \x01(\tR\x06person\x12\x10\n" +
+	"\x03key\x18\a \x01(\tR\x03key\x12\x1d\n" +
+	"\n" +
+	"per_minute\x18\b \x01(\x03R\tperMinute\x12\x1d\n" +
+	"\n" +
+	"limited_as\x18\t \x01(\tR\tlimitedAs2\xf4\t\n" +
 	"\x05Fleet\x12N\n" +
 	"\x06Attach\x12\x1e.rxvision.fleet.v1.NodeMessage\x1a .rxvision.fleet.v1.ServerMessage(\x010\x01\x12L\n" +
 	"\x06Answer\x12\x1e.rxvision.fleet.v1.AnswerChunk\x1a\x1e.rxvision.fleet.v1.AnswerInput(\x010\x01\x12M\n" +
