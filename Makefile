@@ -197,10 +197,10 @@ test-release: release #: install, run and upgrade the release
 	@$(call apt,release-test)
 	@tools/release/fixtures.sh out/release
 	@$(call long,Release$$)
-test-hosts: build ort #: three hosts with systemd through reboots, new addresses and the loss of their server
+test-hosts: build ort #: three hosts with systemd: a month of faults, and two teams' day; STORY=month|day selects
 	@$(call apt,hosts)
 	@tools/release/hosts.sh out/hosts
-	@$(call long,Hosts$$)
+	@$(call long,Hosts$$/$(STORY))
 test-image: build ort cuda otelcol out/tools/victoria-logs out/tools/packer #: build and boot the machine images; x86-64 only
 	@$(call apt,image)
 	@packer/base-disk.sh out/image/base

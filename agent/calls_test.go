@@ -329,11 +329,11 @@ func TestTooManyCalls(t *testing.T) {
 	stopTasksOnCleanup(t, s, startAgent(t, testConfig(t, s)))
 	s.run(service(t, shell("t", "exec sleep 600")))
 	s.waitStatus(t, allocID, cluster.AllocClientRunning)
-	for range 256 {
+	for range 512 {
 		<-s.call(t, logsCall("t", true))
 	}
 	_, _, err := s.request(t, logsCall("t", false))
-	if cluster.CodeOf(err) != cluster.CodeUnavailable || !strings.Contains(err.Error(), "256 calls in progress") {
+	if cluster.CodeOf(err) != cluster.CodeUnavailable || !strings.Contains(err.Error(), "512 calls in progress") {
 		t.Errorf("got %v, want an error that names the limit", err)
 	}
 }

@@ -63,7 +63,7 @@ type active struct {
 	syncer      *setupsync.Syncer
 	meter       *cost.Meter
 	mlflow      *mlflow.Bridge
-	prometheus *promquery.Client
+	prometheus  *promquery.Client
 	history     *history.Service   // nil if there is no artifact store
 	models      *registry.Registry // nil if there is no artifact store
 }
@@ -364,7 +364,7 @@ func (a *active) apiConfig(stop func()) api.Config {
 		Volumes:     caller,
 		Agents:      caller,
 		Controllers: a.nodes,
-		Gateways: a.nodes.Gateways,
+		Gateways:    a.nodes.Gateways,
 		Planner:     plans,
 		Autoscaler:  plans,
 		Collector:   a.sched,

@@ -1,21 +1,21 @@
 package server
 
 import (
-	"time"
 	"context"
 	"fmt"
 	"net"
 	"net/http"
 	"net/url"
 	"strings"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/rxvision/rxvision/internal/sleep"
-	"github.com/rxvision/rxvision/internal/addon"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/addon"
 	"github.com/rxvision/rxvision/internal/bootstrap"
+	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/transport/http1"
 	"github.com/rxvision/rxvision/server/api"
 	"github.com/rxvision/rxvision/server/mlflow"
@@ -86,7 +86,7 @@ func (a *active) newBridge() *mlflow.Bridge {
 		conf.Upstream = mlflow.Upstream{URL: "http://localhost"}
 		conf.Job = &mlflow.Job{
 			Started: func() bool { return hasAddon(a.store.State().Snapshot(), nil, addon.MLflow) },
-			Dial: func(ctx context.Context) (net.Conn, error) { return a.dialAddon(ctx, addon.MLflow) },
+			Dial:    func(ctx context.Context) (net.Conn, error) { return a.dialAddon(ctx, addon.MLflow) },
 		}
 	}
 	return mlflow.New(conf)

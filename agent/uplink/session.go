@@ -1,13 +1,13 @@
 package uplink
 
 import (
-	"sync/atomic"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/google/uuid"
@@ -24,7 +24,7 @@ type session struct {
 	heartbeats *heartbeatTracker
 	samples    <-chan []*pb.Sample
 	leaving    <-chan struct{}
-	mlflow *atomic.Bool // see Client.HasMLflow
+	mlflow     *atomic.Bool // see Client.HasMLflow
 	stream     pb.Fleet_AttachClient
 	ttls       chan time.Duration // passes the newest TTL to the sender; capacity 1
 
@@ -53,7 +53,7 @@ func (c *Client) runSession(ctx context.Context, local Local, server dial.Choice
 		heartbeats: &c.heartbeats,
 		samples:    c.samples,
 		leaving:    c.leaving,
-		mlflow: &c.mlflow,
+		mlflow:     &c.mlflow,
 		ttls:       make(chan time.Duration, 1),
 		calls:      &calls{handle: local.Handle, log: c.cfg.Log, client: client},
 		attempt:    at,

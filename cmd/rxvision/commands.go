@@ -5,10 +5,10 @@ package main
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/rxvision/rxvision/cmd/internal/addoncmd"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/agent/unprivileged/download"
+	"github.com/rxvision/rxvision/cmd/internal/addoncmd"
 	"github.com/rxvision/rxvision/cmd/internal/infercmd"
 	"github.com/rxvision/rxvision/cmd/internal/jobcmd"
 	"github.com/rxvision/rxvision/cmd/internal/modelcmd"

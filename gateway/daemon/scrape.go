@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/rxvision/rxvision/internal/telemetry/diag"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/sleep"
+	"github.com/rxvision/rxvision/internal/telemetry/diag"
 )
 
 const (

@@ -2,13 +2,13 @@
 package promquery
 
 import (
-	"net"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"math"
+	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -21,9 +21,9 @@ import (
 )
 
 const (
-	timeout     = 5 * time.Second // per query
-	maxResponse = 1 << 20         // bytes per response
-	maxConnections = 8 // of a client from Through
+	timeout        = 5 * time.Second // per query
+	maxResponse    = 1 << 20         // bytes per response
+	maxConnections = 8               // of a client from Through
 )
 
 // Client runs canary analysis queries against a Prometheus-compatible HTTP API.
@@ -47,7 +47,7 @@ func New(address string) (*Client, error) {
 // Through returns a client that gets a connection from dial for each query.
 func Through(dial func(context.Context) (net.Conn, error)) *Client {
 	transport := &http.Transport{
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return dial(ctx) },
+		DialContext:       func(ctx context.Context, _, _ string) (net.Conn, error) { return dial(ctx) },
 		DisableKeepAlives: true, MaxConnsPerHost: maxConnections,
 	}
 	return &Client{http.Client{Transport: transport, Timeout: timeout}, "http://localhost/api/v1/query"}

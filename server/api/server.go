@@ -144,7 +144,7 @@ type Config struct {
 	Workers   Workers
 	Agents    Agents
 	Process   *diag.Process
-	Gateways func() []string // names of those that are connected to this server
+	Gateways  func() []string // names of those that are connected to this server
 	Recovery  Recovery
 	// ServerProblems describes the servers that cannot use the store or the backup. It may be nil.
 	ServerProblems func() []string

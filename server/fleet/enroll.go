@@ -52,7 +52,7 @@ var callers = map[string][]pki.Role{
 	"Tunnel":       {pki.RoleNode},
 	"Routes":       {pki.RoleGateway},
 	"Report":       {pki.RoleGateway},
-	"Scrape": {pki.RoleGateway},
+	"Scrape":       {pki.RoleGateway},
 	"ResolveToken": {pki.RoleGateway, pki.RoleNode},
 	"Renew":        nil,
 	"Enroll":       nil,

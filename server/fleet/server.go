@@ -157,8 +157,8 @@ type Server struct {
 	enrolling chan struct{} // semaphore for concurrent enrollments
 	tunnels   *tunnelListener
 	signing   signLimiter
-	scrapes sync.Map // of *scrapeStream, by the name of the gateway
-	mlflow atomic.Bool // see OfferMLflow
+	scrapes   sync.Map    // of *scrapeStream, by the name of the gateway
+	mlflow    atomic.Bool // see OfferMLflow
 
 	mu       sync.Mutex
 	sessions map[string]*session  // by node ID

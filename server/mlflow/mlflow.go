@@ -47,8 +47,8 @@ const (
 
 	// maxCalls limits the concurrent requests to the proxy. Each connection to a Job takes one of its node's calls, so
 	// there are fewer, and some are left for the bridge's own requests.
-	maxCalls = 512
-	maxJobCalls = 56
+	maxCalls          = 512
+	maxJobCalls       = 56
 	maxJobConnections = 64
 
 	pollInterval = time.Second
@@ -121,13 +121,13 @@ type Registry interface {
 // A Job is an MLflow that runs in the region itself, and can be started and stopped at any time.
 type Job struct {
 	Started func() bool
-	Dial func(context.Context) (net.Conn, error)
+	Dial    func(context.Context) (net.Conn, error)
 }
 
 // Config configures a Bridge.
 type Config struct {
 	Upstream Upstream // must have passed Check
-	Job *Job // if set, it gets the connections to Upstream
+	Job      *Job     // if set, it gets the connections to Upstream
 	Store    Store
 	Registry Registry // nil if the server stores no models
 	// Await starts the evaluations that an alias requires; see evaluations.Service.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # hosts.sh DIR prepares what `make test-hosts` needs:
 #
-#   DIR/debian                a minimal Debian with systemd and Python
+#   DIR/debian                a minimal Debian with systemd, Python and ssh
 #   DIR/files/rxvision.deb    the package, with the program and the libraries in out/
 #   DIR/files/nvml.so         a stand-in for NVIDIA's driver
 set -euo pipefail
@@ -10,7 +10,8 @@ source "$(dirname "$0")/common.sh"
 [ $# = 1 ] || die "usage: hosts.sh DIR"
 [ "$(id -u)" = 0 ] || die "booting hosts needs root"
 mkdir -p "$1/files"
-minimal_debian "$1/debian" python3 nftables ca-certificates
+[ -e "$1/debian/usr/bin/ssh" ] || rm -rf "$1/debian" # from an older version of this script
+minimal_debian "$1/debian" python3 python3-pip nftables ca-certificates openssh-client
 
 install -D -t "$work/bin" out/bin/rxvision
 install -D -m 644 -t "$work/lib" out/lib/{libonnxruntime.so.1,libvips.so.42}

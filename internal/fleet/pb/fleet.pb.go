@@ -1507,7 +1507,7 @@ func (*ServerMessage_Call) isServerMessage_Message() {}
 
 func (*ServerMessage_Heartbeat) isServerMessage_Message() {}
 
-// Welcome is the server's first message. It is sent again when the TTL changes.
+// Welcome is the server's first message. It is sent again when ttl_ms or mlflow changes.
 type Welcome struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	TtlMs         int64                  `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"` // a node that is silent for longer is marked down
@@ -2146,7 +2146,8 @@ type ExecRequest struct {
 	Task          string                 `protobuf:"bytes,2,opt,name=task,proto3" json:"task,omitempty"`
 	Args          []string               `protobuf:"bytes,3,rep,name=args,proto3" json:"args,omitempty"`
 	Terminal      bool                   `protobuf:"varint,4,opt,name=terminal,proto3" json:"terminal,omitempty"`
-	Port          uint32                 `protobuf:"varint,5,opt,name=port,proto3" json:"port,omitempty"` // instead of running a command, connect the streams to this TCP port on the task's loopback
+	Port          uint32                 `protobuf:"varint,5,opt,name=port,proto3" json:"port,omitempty"`        // instead of running a command, connect the streams to this TCP port on the task's loopback
+	Confirm       bool                   `protobuf:"varint,15,opt,name=confirm,proto3" json:"confirm,omitempty"` // with port: the response starts with a chunk that sets connected
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2214,6 +2215,13 @@ func (x *ExecRequest) GetPort() uint32 {
 		return x.Port
 	}
 	return 0
+}
+
+func (x *ExecRequest) GetConfirm() bool {
+	if x != nil {
+		return x.Confirm
+	}
+	return false
 }
 
 // FileRequest reads from the allocation's directory. For stat and ls, the response is one chunk of
@@ -2897,6 +2905,7 @@ type AnswerChunk struct {
 	Stderr        bool                   `protobuf:"varint,8,opt,name=stderr,proto3" json:"stderr,omitempty"`                     // exec: data is from standard error
 	Exited        bool                   `protobuf:"varint,9,opt,name=exited,proto3" json:"exited,omitempty"`                     // exec: the command has exited with exit_code
 	ExitCode      int32                  `protobuf:"varint,10,opt,name=exit_code,json=exitCode,proto3" json:"exit_code,omitempty"`
+	Connected     bool                   `protobuf:"varint,11,opt,name=connected,proto3" json:"connected,omitempty"` // exec: the port has accepted the connection
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2999,6 +3008,13 @@ func (x *AnswerChunk) GetExitCode() int32 {
 		return x.ExitCode
 	}
 	return 0
+}
+
+func (x *AnswerChunk) GetConnected() bool {
+	if x != nil {
+		return x.Connected
+	}
+	return false
 }
 
 // Error is a cluster.Error.
@@ -3321,6 +3337,94 @@ func (*ReportReply) Descriptor() ([]byte, []int) {
 	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{45}
 }
 
+type ScrapeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScrapeRequest) Reset() {
+	*x = ScrapeRequest{}
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrapeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrapeRequest) ProtoMessage() {}
+
+func (x *ScrapeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrapeRequest.ProtoReflect.Descriptor instead.
+func (*ScrapeRequest) Descriptor() ([]byte, []int) {
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
+}
+
+type ScrapeChunk struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Gateway       string                 `protobuf:"bytes,1,opt,name=gateway,proto3" json:"gateway,omitempty"` // its name; that of its certificate takes precedence
+	Text          []byte                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`       // in the text format of Prometheus
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScrapeChunk) Reset() {
+	*x = ScrapeChunk{}
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScrapeChunk) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScrapeChunk) ProtoMessage() {}
+
+func (x *ScrapeChunk) ProtoReflect() protoreflect.Message {
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScrapeChunk.ProtoReflect.Descriptor instead.
+func (*ScrapeChunk) Descriptor() ([]byte, []int) {
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *ScrapeChunk) GetGateway() string {
+	if x != nil {
+		return x.Gateway
+	}
+	return ""
+}
+
+func (x *ScrapeChunk) GetText() []byte {
+	if x != nil {
+		return x.Text
+	}
+	return nil
+}
+
 type ModelRoute struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -3333,7 +3437,7 @@ type ModelRoute struct {
 
 func (x *ModelRoute) Reset() {
 	*x = ModelRoute{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3345,7 +3449,7 @@ func (x *ModelRoute) String() string {
 func (*ModelRoute) ProtoMessage() {}
 
 func (x *ModelRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[46]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3358,7 +3462,7 @@ func (x *ModelRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ModelRoute.ProtoReflect.Descriptor instead.
 func (*ModelRoute) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{46}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ModelRoute) GetName() string {
@@ -3408,7 +3512,7 @@ type Trial struct {
 
 func (x *Trial) Reset() {
 	*x = Trial{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3420,7 +3524,7 @@ func (x *Trial) String() string {
 func (*Trial) ProtoMessage() {}
 
 func (x *Trial) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[47]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3433,7 +3537,7 @@ func (x *Trial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trial.ProtoReflect.Descriptor instead.
 func (*Trial) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{47}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Trial) GetId() string {
@@ -3507,7 +3611,7 @@ type VersionRoute struct {
 
 func (x *VersionRoute) Reset() {
 	*x = VersionRoute{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3519,7 +3623,7 @@ func (x *VersionRoute) String() string {
 func (*VersionRoute) ProtoMessage() {}
 
 func (x *VersionRoute) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[48]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3532,7 +3636,7 @@ func (x *VersionRoute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionRoute.ProtoReflect.Descriptor instead.
 func (*VersionRoute) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{48}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *VersionRoute) GetVersion() uint64 {
@@ -3603,7 +3707,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3615,7 +3719,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[49]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3628,7 +3732,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{49}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Endpoint) GetAllocId() string {
@@ -3712,7 +3816,7 @@ type ArtifactRequest struct {
 
 func (x *ArtifactRequest) Reset() {
 	*x = ArtifactRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3724,7 +3828,7 @@ func (x *ArtifactRequest) String() string {
 func (*ArtifactRequest) ProtoMessage() {}
 
 func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[50]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3737,7 +3841,7 @@ func (x *ArtifactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactRequest.ProtoReflect.Descriptor instead.
 func (*ArtifactRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{50}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ArtifactRequest) GetDigest() string {
@@ -3773,7 +3877,7 @@ type ArtifactChunk struct {
 
 func (x *ArtifactChunk) Reset() {
 	*x = ArtifactChunk{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3785,7 +3889,7 @@ func (x *ArtifactChunk) String() string {
 func (*ArtifactChunk) ProtoMessage() {}
 
 func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[51]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3798,7 +3902,7 @@ func (x *ArtifactChunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArtifactChunk.ProtoReflect.Descriptor instead.
 func (*ArtifactChunk) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{51}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ArtifactChunk) GetData() []byte {
@@ -3835,7 +3939,7 @@ type EnrollRequest struct {
 
 func (x *EnrollRequest) Reset() {
 	*x = EnrollRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3847,7 +3951,7 @@ func (x *EnrollRequest) String() string {
 func (*EnrollRequest) ProtoMessage() {}
 
 func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[52]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3860,7 +3964,7 @@ func (x *EnrollRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnrollRequest.ProtoReflect.Descriptor instead.
 func (*EnrollRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{52}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *EnrollRequest) GetToken() string {
@@ -3910,7 +4014,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3922,7 +4026,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[53]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3935,7 +4039,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{53}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -3962,7 +4066,7 @@ type SignWorkerRequest struct {
 
 func (x *SignWorkerRequest) Reset() {
 	*x = SignWorkerRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3974,7 +4078,7 @@ func (x *SignWorkerRequest) String() string {
 func (*SignWorkerRequest) ProtoMessage() {}
 
 func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[54]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3987,7 +4091,7 @@ func (x *SignWorkerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignWorkerRequest.ProtoReflect.Descriptor instead.
 func (*SignWorkerRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{54}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SignWorkerRequest) GetCsr() []byte {
@@ -4014,7 +4118,7 @@ type Certificate struct {
 
 func (x *Certificate) Reset() {
 	*x = Certificate{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4026,7 +4130,7 @@ func (x *Certificate) String() string {
 func (*Certificate) ProtoMessage() {}
 
 func (x *Certificate) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[55]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4039,7 +4143,7 @@ func (x *Certificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Certificate.ProtoReflect.Descriptor instead.
 func (*Certificate) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{55}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Certificate) GetChain() [][]byte {
@@ -4060,7 +4164,7 @@ type ResolveTokenRequest struct {
 
 func (x *ResolveTokenRequest) Reset() {
 	*x = ResolveTokenRequest{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[56]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4072,7 +4176,7 @@ func (x *ResolveTokenRequest) String() string {
 func (*ResolveTokenRequest) ProtoMessage() {}
 
 func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[56]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4085,7 +4189,7 @@ func (x *ResolveTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenRequest.ProtoReflect.Descriptor instead.
 func (*ResolveTokenRequest) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{56}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ResolveTokenRequest) GetSecretHash() string {
@@ -4113,7 +4217,7 @@ type ResolveTokenReply struct {
 
 func (x *ResolveTokenReply) Reset() {
 	*x = ResolveTokenReply{}
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[57]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4125,7 +4229,7 @@ func (x *ResolveTokenReply) String() string {
 func (*ResolveTokenReply) ProtoMessage() {}
 
 func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
-	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[57]
+	mi := &file_internal_fleet_pb_fleet_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4138,7 +4242,7 @@ func (x *ResolveTokenReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTokenReply.ProtoReflect.Descriptor instead.
 func (*ResolveTokenReply) Descriptor() ([]byte, []int) {
-	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{57}
+	return file_internal_fleet_pb_fleet_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ResolveTokenReply) GetFound() bool {
@@ -4358,13 +4462,14 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06follow\x18\x04 \x01(\bR\x06follow\x12\x16\n" +
 	"\x06origin\x18\x05 \x01(\tR\x06origin\x12\x16\n" +
 	"\x06offset\x18\x06 \x01(\x03R\x06offset\x12\x12\n" +
-	"\x04file\x18\a \x01(\tR\x04file\"\x80\x01\n" +
+	"\x04file\x18\a \x01(\tR\x04file\"\x9a\x01\n" +
 	"\vExecRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x12\n" +
 	"\x04task\x18\x02 \x01(\tR\x04task\x12\x12\n" +
 	"\x04args\x18\x03 \x03(\tR\x04args\x12\x1a\n" +
 	"\bterminal\x18\x04 \x01(\bR\bterminal\x12\x12\n" +
-	"\x04port\x18\x05 \x01(\rR\x04port\"\xaa\x01\n" +
+	"\x04port\x18\x05 \x01(\rR\x04port\x12\x18\n" +
+	"\aconfirm\x18\x0f \x01(\bR\aconfirm\"\xaa\x01\n" +
 	"\vFileRequest\x12\x19\n" +
 	"\balloc_id\x18\x01 \x01(\tR\aallocId\x12\x0e\n" +
 	"\x02op\x18\x02 \x01(\tR\x02op\x12\x12\n" +
@@ -4404,7 +4509,7 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x12\n" +
 	"\x04name\x18\x03 \x01(\tR\x04name\x12\x1a\n" +
-	"\bmanifest\x18\x04 \x01(\bR\bmanifest\"\x9f\x02\n" +
+	"\bmanifest\x18\x04 \x01(\bR\bmanifest\"\xbd\x02\n" +
 	"\vAnswerChunk\x12\x17\n" +
 	"\acall_id\x18\x01 \x01(\tR\x06callId\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12\x12\n" +
@@ -4417,7 +4522,8 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x06stderr\x18\b \x01(\bR\x06stderr\x12\x16\n" +
 	"\x06exited\x18\t \x01(\bR\x06exited\x12\x1b\n" +
 	"\texit_code\x18\n" +
-	" \x01(\x05R\bexitCode\"/\n" +
+	" \x01(\x05R\bexitCode\x12\x1c\n" +
+	"\tconnected\x18\v \x01(\bR\tconnected\"/\n" +
 	"\x05Error\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\"e\n" +
@@ -4441,7 +4547,11 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\x04more\x18\x05 \x01(\bR\x04more\x12\x14\n" +
 	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\x12:\n" +
 	"\theartbeat\x18\a \x01(\v2\x1c.rxvision.fleet.v1.HeartbeatR\theartbeat\"\r\n" +
-	"\vReportReply\"\x91\x02\n" +
+	"\vReportReply\"\x0f\n" +
+	"\rScrapeRequest\";\n" +
+	"\vScrapeChunk\x12\x18\n" +
+	"\agateway\x18\x01 \x01(\tR\agateway\x12\x12\n" +
+	"\x04text\x18\x02 \x01(\fR\x04text\"\x91\x02\n" +
 	"\n" +
 	"ModelRoute\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12D\n" +
@@ -4519,12 +4629,14 @@ const file_internal_fleet_pb_fleet_proto_rawDesc = "" +
 	"\n" +
 	"per_minute\x18\b \x01(\x03R\tperMinute\x12\x1d\n" +
 	"\n" +
-	"limited_as\x18\t \x01(\tR\tlimitedAs2\xf4\t\n" +
+	"limited_as\x18\t \x01(\tR\tlimitedAs2\xc4\n" +
+	"\n" +
 	"\x05Fleet\x12N\n" +
 	"\x06Attach\x12\x1e.rxvision.fleet.v1.NodeMessage\x1a .rxvision.fleet.v1.ServerMessage(\x010\x01\x12L\n" +
 	"\x06Answer\x12\x1e.rxvision.fleet.v1.AnswerChunk\x1a\x1e.rxvision.fleet.v1.AnswerInput(\x010\x01\x12M\n" +
 	"\x06Routes\x12 .rxvision.fleet.v1.RoutesRequest\x1a\x1f.rxvision.fleet.v1.RoutesUpdate0\x01\x12D\n" +
-	"\x06Report\x12\x1a.rxvision.fleet.v1.Samples\x1a\x1e.rxvision.fleet.v1.ReportReply\x12R\n" +
+	"\x06Report\x12\x1a.rxvision.fleet.v1.Samples\x1a\x1e.rxvision.fleet.v1.ReportReply\x12N\n" +
+	"\x06Scrape\x12\x1e.rxvision.fleet.v1.ScrapeChunk\x1a .rxvision.fleet.v1.ScrapeRequest(\x010\x01\x12R\n" +
 	"\bArtifact\x12\".rxvision.fleet.v1.ArtifactRequest\x1a .rxvision.fleet.v1.ArtifactChunk0\x01\x12R\n" +
 	"\fPreviousDisk\x12\x1e.rxvision.fleet.v1.DiskRequest\x1a .rxvision.fleet.v1.ArtifactChunk0\x01\x12b\n" +
 	"\x0eAttachedVolume\x12(.rxvision.fleet.v1.AttachedVolumeRequest\x1a&.rxvision.fleet.v1.AttachedVolumeReply\x12J\n" +
@@ -4555,7 +4667,7 @@ func file_internal_fleet_pb_fleet_proto_rawDescGZIP() []byte {
 	return file_internal_fleet_pb_fleet_proto_rawDescData
 }
 
-var file_internal_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_internal_fleet_pb_fleet_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_internal_fleet_pb_fleet_proto_goTypes = []any{
 	(*SignIdentityRequest)(nil),    // 0: rxvision.fleet.v1.SignIdentityRequest
 	(*SignedIdentity)(nil),         // 1: rxvision.fleet.v1.SignedIdentity
@@ -4603,24 +4715,26 @@ var file_internal_fleet_pb_fleet_proto_goTypes = []any{
 	(*RoutesRequest)(nil),          // 43: rxvision.fleet.v1.RoutesRequest
 	(*RoutesUpdate)(nil),           // 44: rxvision.fleet.v1.RoutesUpdate
 	(*ReportReply)(nil),            // 45: rxvision.fleet.v1.ReportReply
-	(*ModelRoute)(nil),             // 46: rxvision.fleet.v1.ModelRoute
-	(*Trial)(nil),                  // 47: rxvision.fleet.v1.Trial
-	(*VersionRoute)(nil),           // 48: rxvision.fleet.v1.VersionRoute
-	(*Endpoint)(nil),               // 49: rxvision.fleet.v1.Endpoint
-	(*ArtifactRequest)(nil),        // 50: rxvision.fleet.v1.ArtifactRequest
-	(*ArtifactChunk)(nil),          // 51: rxvision.fleet.v1.ArtifactChunk
-	(*EnrollRequest)(nil),          // 52: rxvision.fleet.v1.EnrollRequest
-	(*RenewRequest)(nil),           // 53: rxvision.fleet.v1.RenewRequest
-	(*SignWorkerRequest)(nil),      // 54: rxvision.fleet.v1.SignWorkerRequest
-	(*Certificate)(nil),            // 55: rxvision.fleet.v1.Certificate
-	(*ResolveTokenRequest)(nil),    // 56: rxvision.fleet.v1.ResolveTokenRequest
-	(*ResolveTokenReply)(nil),      // 57: rxvision.fleet.v1.ResolveTokenReply
-	nil,                            // 58: rxvision.fleet.v1.BucketLink.HeaderEntry
-	nil,                            // 59: rxvision.fleet.v1.ModelRoute.AliasesEntry
+	(*ScrapeRequest)(nil),          // 46: rxvision.fleet.v1.ScrapeRequest
+	(*ScrapeChunk)(nil),            // 47: rxvision.fleet.v1.ScrapeChunk
+	(*ModelRoute)(nil),             // 48: rxvision.fleet.v1.ModelRoute
+	(*Trial)(nil),                  // 49: rxvision.fleet.v1.Trial
+	(*VersionRoute)(nil),           // 50: rxvision.fleet.v1.VersionRoute
+	(*Endpoint)(nil),               // 51: rxvision.fleet.v1.Endpoint
+	(*ArtifactRequest)(nil),        // 52: rxvision.fleet.v1.ArtifactRequest
+	(*ArtifactChunk)(nil),          // 53: rxvision.fleet.v1.ArtifactChunk
+	(*EnrollRequest)(nil),          // 54: rxvision.fleet.v1.EnrollRequest
+	(*RenewRequest)(nil),           // 55: rxvision.fleet.v1.RenewRequest
+	(*SignWorkerRequest)(nil),      // 56: rxvision.fleet.v1.SignWorkerRequest
+	(*Certificate)(nil),            // 57: rxvision.fleet.v1.Certificate
+	(*ResolveTokenRequest)(nil),    // 58: rxvision.fleet.v1.ResolveTokenRequest
+	(*ResolveTokenReply)(nil),      // 59: rxvision.fleet.v1.ResolveTokenReply
+	nil,                            // 60: rxvision.fleet.v1.BucketLink.HeaderEntry
+	nil,                            // 61: rxvision.fleet.v1.ModelRoute.AliasesEntry
 }
 var file_internal_fleet_pb_fleet_proto_depIdxs = []int32{
 	5,  // 0: rxvision.fleet.v1.CheckpointRequest.offer:type_name -> rxvision.fleet.v1.PackOffer
-	58, // 1: rxvision.fleet.v1.BucketLink.header:type_name -> rxvision.fleet.v1.BucketLink.HeaderEntry
+	60, // 1: rxvision.fleet.v1.BucketLink.header:type_name -> rxvision.fleet.v1.BucketLink.HeaderEntry
 	41, // 2: rxvision.fleet.v1.CheckpointReply.error:type_name -> rxvision.fleet.v1.Error
 	6,  // 3: rxvision.fleet.v1.CheckpointReply.link:type_name -> rxvision.fleet.v1.BucketLink
 	10, // 4: rxvision.fleet.v1.SessionsReport.held:type_name -> rxvision.fleet.v1.NodeHeard
@@ -4653,51 +4767,53 @@ var file_internal_fleet_pb_fleet_proto_depIdxs = []int32{
 	33, // 31: rxvision.fleet.v1.Call.disk:type_name -> rxvision.fleet.v1.DiskRequest
 	36, // 32: rxvision.fleet.v1.Call.collect:type_name -> rxvision.fleet.v1.CollectRequest
 	41, // 33: rxvision.fleet.v1.AnswerChunk.error:type_name -> rxvision.fleet.v1.Error
-	46, // 34: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
+	48, // 34: rxvision.fleet.v1.RoutesUpdate.models:type_name -> rxvision.fleet.v1.ModelRoute
 	19, // 35: rxvision.fleet.v1.RoutesUpdate.heartbeat:type_name -> rxvision.fleet.v1.Heartbeat
-	59, // 36: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
-	48, // 37: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
-	47, // 38: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
-	49, // 39: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
+	61, // 36: rxvision.fleet.v1.ModelRoute.aliases:type_name -> rxvision.fleet.v1.ModelRoute.AliasesEntry
+	50, // 37: rxvision.fleet.v1.ModelRoute.versions:type_name -> rxvision.fleet.v1.VersionRoute
+	49, // 38: rxvision.fleet.v1.ModelRoute.trials:type_name -> rxvision.fleet.v1.Trial
+	51, // 39: rxvision.fleet.v1.VersionRoute.endpoints:type_name -> rxvision.fleet.v1.Endpoint
 	6,  // 40: rxvision.fleet.v1.ArtifactChunk.link:type_name -> rxvision.fleet.v1.BucketLink
 	13, // 41: rxvision.fleet.v1.Fleet.Attach:input_type -> rxvision.fleet.v1.NodeMessage
 	40, // 42: rxvision.fleet.v1.Fleet.Answer:input_type -> rxvision.fleet.v1.AnswerChunk
 	43, // 43: rxvision.fleet.v1.Fleet.Routes:input_type -> rxvision.fleet.v1.RoutesRequest
 	14, // 44: rxvision.fleet.v1.Fleet.Report:input_type -> rxvision.fleet.v1.Samples
-	50, // 45: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	33, // 46: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
-	34, // 47: rxvision.fleet.v1.Fleet.AttachedVolume:input_type -> rxvision.fleet.v1.AttachedVolumeRequest
-	52, // 48: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
-	53, // 49: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
-	54, // 50: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
-	56, // 51: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
-	0,  // 52: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
-	2,  // 53: rxvision.fleet.v1.Fleet.ClaimConsulName:input_type -> rxvision.fleet.v1.ClaimConsulNameRequest
-	4,  // 54: rxvision.fleet.v1.Fleet.Checkpoint:input_type -> rxvision.fleet.v1.CheckpointRequest
-	8,  // 55: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
-	9,  // 56: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
-	12, // 57: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
-	50, // 58: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
-	21, // 59: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
-	42, // 60: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
-	44, // 61: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
-	45, // 62: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
-	51, // 63: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	51, // 64: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
-	35, // 65: rxvision.fleet.v1.Fleet.AttachedVolume:output_type -> rxvision.fleet.v1.AttachedVolumeReply
-	55, // 66: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
-	55, // 67: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
-	55, // 68: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
-	57, // 69: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
-	1,  // 70: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
-	3,  // 71: rxvision.fleet.v1.Fleet.ClaimConsulName:output_type -> rxvision.fleet.v1.ClaimConsulNameReply
-	7,  // 72: rxvision.fleet.v1.Fleet.Checkpoint:output_type -> rxvision.fleet.v1.CheckpointReply
-	8,  // 73: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
-	11, // 74: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
-	40, // 75: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
-	51, // 76: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
-	59, // [59:77] is the sub-list for method output_type
-	41, // [41:59] is the sub-list for method input_type
+	47, // 45: rxvision.fleet.v1.Fleet.Scrape:input_type -> rxvision.fleet.v1.ScrapeChunk
+	52, // 46: rxvision.fleet.v1.Fleet.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	33, // 47: rxvision.fleet.v1.Fleet.PreviousDisk:input_type -> rxvision.fleet.v1.DiskRequest
+	34, // 48: rxvision.fleet.v1.Fleet.AttachedVolume:input_type -> rxvision.fleet.v1.AttachedVolumeRequest
+	54, // 49: rxvision.fleet.v1.Fleet.Enroll:input_type -> rxvision.fleet.v1.EnrollRequest
+	55, // 50: rxvision.fleet.v1.Fleet.Renew:input_type -> rxvision.fleet.v1.RenewRequest
+	56, // 51: rxvision.fleet.v1.Fleet.SignWorker:input_type -> rxvision.fleet.v1.SignWorkerRequest
+	58, // 52: rxvision.fleet.v1.Fleet.ResolveToken:input_type -> rxvision.fleet.v1.ResolveTokenRequest
+	0,  // 53: rxvision.fleet.v1.Fleet.SignIdentity:input_type -> rxvision.fleet.v1.SignIdentityRequest
+	2,  // 54: rxvision.fleet.v1.Fleet.ClaimConsulName:input_type -> rxvision.fleet.v1.ClaimConsulNameRequest
+	4,  // 55: rxvision.fleet.v1.Fleet.Checkpoint:input_type -> rxvision.fleet.v1.CheckpointRequest
+	8,  // 56: rxvision.fleet.v1.Fleet.Tunnel:input_type -> rxvision.fleet.v1.TunnelData
+	9,  // 57: rxvision.fleet.v1.Peers.Sessions:input_type -> rxvision.fleet.v1.SessionsReport
+	12, // 58: rxvision.fleet.v1.Peers.Call:input_type -> rxvision.fleet.v1.PeerCall
+	52, // 59: rxvision.fleet.v1.Peers.Artifact:input_type -> rxvision.fleet.v1.ArtifactRequest
+	21, // 60: rxvision.fleet.v1.Fleet.Attach:output_type -> rxvision.fleet.v1.ServerMessage
+	42, // 61: rxvision.fleet.v1.Fleet.Answer:output_type -> rxvision.fleet.v1.AnswerInput
+	44, // 62: rxvision.fleet.v1.Fleet.Routes:output_type -> rxvision.fleet.v1.RoutesUpdate
+	45, // 63: rxvision.fleet.v1.Fleet.Report:output_type -> rxvision.fleet.v1.ReportReply
+	46, // 64: rxvision.fleet.v1.Fleet.Scrape:output_type -> rxvision.fleet.v1.ScrapeRequest
+	53, // 65: rxvision.fleet.v1.Fleet.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	53, // 66: rxvision.fleet.v1.Fleet.PreviousDisk:output_type -> rxvision.fleet.v1.ArtifactChunk
+	35, // 67: rxvision.fleet.v1.Fleet.AttachedVolume:output_type -> rxvision.fleet.v1.AttachedVolumeReply
+	57, // 68: rxvision.fleet.v1.Fleet.Enroll:output_type -> rxvision.fleet.v1.Certificate
+	57, // 69: rxvision.fleet.v1.Fleet.Renew:output_type -> rxvision.fleet.v1.Certificate
+	57, // 70: rxvision.fleet.v1.Fleet.SignWorker:output_type -> rxvision.fleet.v1.Certificate
+	59, // 71: rxvision.fleet.v1.Fleet.ResolveToken:output_type -> rxvision.fleet.v1.ResolveTokenReply
+	1,  // 72: rxvision.fleet.v1.Fleet.SignIdentity:output_type -> rxvision.fleet.v1.SignedIdentity
+	3,  // 73: rxvision.fleet.v1.Fleet.ClaimConsulName:output_type -> rxvision.fleet.v1.ClaimConsulNameReply
+	7,  // 74: rxvision.fleet.v1.Fleet.Checkpoint:output_type -> rxvision.fleet.v1.CheckpointReply
+	8,  // 75: rxvision.fleet.v1.Fleet.Tunnel:output_type -> rxvision.fleet.v1.TunnelData
+	11, // 76: rxvision.fleet.v1.Peers.Sessions:output_type -> rxvision.fleet.v1.SessionsReply
+	40, // 77: rxvision.fleet.v1.Peers.Call:output_type -> rxvision.fleet.v1.AnswerChunk
+	53, // 78: rxvision.fleet.v1.Peers.Artifact:output_type -> rxvision.fleet.v1.ArtifactChunk
+	60, // [60:79] is the sub-list for method output_type
+	41, // [41:60] is the sub-list for method input_type
 	41, // [41:41] is the sub-list for extension type_name
 	41, // [41:41] is the sub-list for extension extendee
 	0,  // [0:41] is the sub-list for field type_name
@@ -4745,7 +4861,7 @@ func file_internal_fleet_pb_fleet_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_internal_fleet_pb_fleet_proto_rawDesc), len(file_internal_fleet_pb_fleet_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   60,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

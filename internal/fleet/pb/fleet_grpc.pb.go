@@ -28,6 +28,7 @@ const (
 	Fleet_Answer_FullMethodName          = "/rxvision.fleet.v1.Fleet/Answer"
 	Fleet_Routes_FullMethodName          = "/rxvision.fleet.v1.Fleet/Routes"
 	Fleet_Report_FullMethodName          = "/rxvision.fleet.v1.Fleet/Report"
+	Fleet_Scrape_FullMethodName          = "/rxvision.fleet.v1.Fleet/Scrape"
 	Fleet_Artifact_FullMethodName        = "/rxvision.fleet.v1.Fleet/Artifact"
 	Fleet_PreviousDisk_FullMethodName    = "/rxvision.fleet.v1.Fleet/PreviousDisk"
 	Fleet_AttachedVolume_FullMethodName  = "/rxvision.fleet.v1.Fleet/AttachedVolume"
@@ -57,6 +58,9 @@ type FleetClient interface {
 	Routes(ctx context.Context, in *RoutesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RoutesUpdate], error)
 	// Report receives a gateway's samples.
 	Report(ctx context.Context, in *Samples, opts ...grpc.CallOption) (*ReportReply, error)
+	// Scrape lets the server read a gateway's metrics. The gateway sends a chunk without text at the start,
+	// and at the end of its response to each request.
+	Scrape(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ScrapeChunk, ScrapeRequest], error)
 	// Artifact streams the artifact with the given digest, starting at an offset.
 	Artifact(ctx context.Context, in *ArtifactRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ArtifactChunk], error)
 	// PreviousDisk streams the data that one of the calling node's allocations inherits from its
@@ -151,9 +155,22 @@ func (c *fleetClient) Report(ctx context.Context, in *Samples, opts ...grpc.Call
 	return out, nil
 }
 
+func (c *fleetClient) Scrape(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ScrapeChunk, ScrapeRequest], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[3], Fleet_Scrape_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ScrapeChunk, ScrapeRequest]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Fleet_ScrapeClient = grpc.BidiStreamingClient[ScrapeChunk, ScrapeRequest]
+
 func (c *fleetClient) Artifact(ctx context.Context, in *ArtifactRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ArtifactChunk], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[3], Fleet_Artifact_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[4], Fleet_Artifact_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -172,7 +189,7 @@ type Fleet_ArtifactClient = grpc.ServerStreamingClient[ArtifactChunk]
 
 func (c *fleetClient) PreviousDisk(ctx context.Context, in *DiskRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ArtifactChunk], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[4], Fleet_PreviousDisk_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[5], Fleet_PreviousDisk_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -271,7 +288,7 @@ func (c *fleetClient) Checkpoint(ctx context.Context, in *CheckpointRequest, opt
 
 func (c *fleetClient) Tunnel(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[TunnelData, TunnelData], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[5], Fleet_Tunnel_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Fleet_ServiceDesc.Streams[6], Fleet_Tunnel_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -298,6 +315,9 @@ type FleetServer interface {
 	Routes(*RoutesRequest, grpc.ServerStreamingServer[RoutesUpdate]) error
 	// Report receives a gateway's samples.
 	Report(context.Context, *Samples) (*ReportReply, error)
+	// Scrape lets the server read a gateway's metrics. The gateway sends a chunk without text at the start,
+	// and at the end of its response to each request.
+	Scrape(grpc.BidiStreamingServer[ScrapeChunk, ScrapeRequest]) error
 	// Artifact streams the artifact with the given digest, starting at an offset.
 	Artifact(*ArtifactRequest, grpc.ServerStreamingServer[ArtifactChunk]) error
 	// PreviousDisk streams the data that one of the calling node's allocations inherits from its
@@ -348,6 +368,9 @@ func (UnimplementedFleetServer) Routes(*RoutesRequest, grpc.ServerStreamingServe
 }
 func (UnimplementedFleetServer) Report(context.Context, *Samples) (*ReportReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Report not implemented")
+}
+func (UnimplementedFleetServer) Scrape(grpc.BidiStreamingServer[ScrapeChunk, ScrapeRequest]) error {
+	return status.Error(codes.Unimplemented, "method Scrape not implemented")
 }
 func (UnimplementedFleetServer) Artifact(*ArtifactRequest, grpc.ServerStreamingServer[ArtifactChunk]) error {
 	return status.Error(codes.Unimplemented, "method Artifact not implemented")
@@ -445,6 +468,13 @@ func _Fleet_Report_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	return interceptor(ctx, in, info, handler)
 }
+
+func _Fleet_Scrape_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(FleetServer).Scrape(&grpc.GenericServerStream[ScrapeChunk, ScrapeRequest]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Fleet_ScrapeServer = grpc.BidiStreamingServer[ScrapeChunk, ScrapeRequest]
 
 func _Fleet_Artifact_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ArtifactRequest)
@@ -680,6 +710,12 @@ var Fleet_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Routes",
 			Handler:       _Fleet_Routes_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "Scrape",
+			Handler:       _Fleet_Scrape_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 		{
 			StreamName:    "Artifact",

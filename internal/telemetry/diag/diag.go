@@ -47,7 +47,7 @@ const maxChunk = 64 << 10
 type Process struct {
 	log       *slog.Logger
 	profiling chan struct{} // one element for each profile in progress
-	metrics atomic.Pointer[MetricsSource]
+	metrics   atomic.Pointer[MetricsSource]
 
 	mu      sync.Mutex                // serializes changes to readers
 	readers atomic.Pointer[[]*reader] // replaced, never modified

@@ -1,9 +1,9 @@
 package diag
 
 import (
-	"io"
-	"context"
 	"bytes"
+	"context"
+	"io"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/expfmt"

@@ -27,8 +27,8 @@ type Config struct {
 	// Gateway receives the requests with which users try a model, through GatewayTransport.
 	Gateway          *url.URL
 	GatewayTransport http.RoundTripper
-	MLflowPort func() string // of this server's proxy; "" while the region has no MLflow
-	HasPrometheus func() bool // whether History can be used now; nil means always
+	MLflowPort       func() string // of this server's proxy; "" while the region has no MLflow
+	HasPrometheus    func() bool   // whether History can be used now; nil means always
 }
 
 // HasHistory reports whether charts can reach back further than the servers' own samples.

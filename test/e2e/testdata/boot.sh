@@ -17,5 +17,6 @@ systemctl --quiet --root root mask systemd-sysctl.service systemd-binfmt.service
 
 # The agent needs all privileges to isolate tasks.
 export SYSTEMD_SECCOMP=0 SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1
+[[ $* != *--network-namespace-path* ]] || export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network # for bridge mode
 exec systemd-nspawn --quiet --boot --directory root --register no --keep-unit --console passive \
 	--capability all --drop-capability CAP_SYS_TIME,CAP_SYS_MODULE --link-journal no "$@"
