@@ -14,6 +14,7 @@ import (
 	"github.com/rxvision/rxvision/gateway/wire"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/route"
 	"github.com/rxvision/rxvision/internal/telemetry/tracing"
@@ -114,10 +115,25 @@ func (g *Gateway) finish(c *call, status int, err error) {
 	g.admitter.Leave(&c.grant)
 	c.result.Status = status
 	c.result.Err = err
+	if answered := err == nil && c.route.Infers(); answered && c.grant.Caller.Accessor != "" {
+		stateOf(c.grant.Model).counts.AddRequest(c.account())
+	}
 	g.observer.Finish(c.ctx, &observe.Request{
 		Arrived: c.startedAt, Route: c.route, Method: c.method, Path: c.path, Client: c.client,
-		Model: c.model, Target: c.grant.Model, IDs: c.ids,
+		Model: c.model, Target: c.grant.Model, IDs: c.ids, Person: c.grant.Caller.Person, Key: c.grant.Caller.Key,
 	}, &c.result)
+}
+
+// account returns the account that pays for an admitted call.
+func (c *call) account() pb.TokenAccount {
+	namespace := c.grant.Model.Namespace // for an answer from the cache
+	if replica := c.attempts.Replica; replica != nil {
+		namespace = replica.Namespace
+	}
+	caller := c.grant.Caller
+	return pb.TokenAccount{
+		Namespace: namespace, Model: c.model, Client: caller.Accessor, Person: caller.Person, Key: caller.Key,
+	}
 }
 
 // free releases the memory of a finished call. It also releases anything else that the call still holds, such as its

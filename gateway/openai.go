@@ -9,7 +9,6 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/routing"
 	"github.com/rxvision/rxvision/gateway/wire"
-	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	"github.com/rxvision/rxvision/internal/inference/openai"
 	"github.com/rxvision/rxvision/internal/inference/route"
@@ -119,8 +118,7 @@ func (g *Gateway) chargeTokens(c *call, r *openai.Request, reply *openai.Reply, 
 		return
 	}
 	g.admitter.SpendTokens(c.grant, c.result.Tokens.Prompt+c.result.Tokens.Completion)
-	account := pb.TokenAccount{Namespace: c.attempts.Replica.Namespace, Model: c.model, Client: c.grant.Caller}
-	stateOf(c.grant.Model).counts.AddTokens(account, c.result.Tokens)
+	stateOf(c.grant.Model).counts.AddTokens(c.account(), c.result.Tokens)
 }
 
 // withoutPrompt returns an error that is safe to log. The message of a model's server may quote the prompt.

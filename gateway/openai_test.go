@@ -323,14 +323,14 @@ func TestOpenAICanaryThatRejectsEverything(t *testing.T) {
 // onlyModel lets the token "key" call one model.
 type onlyModel string
 
-func (m onlyModel) Authorize(_ context.Context, secret, model string, _ ...acl.Capability) (string, error) {
+func (m onlyModel) Authorize(_ context.Context, secret, model string, _ ...acl.Capability) (auth.Caller, error) {
 	switch {
 	case secret != "key":
-		return "", auth.ErrUnknownToken
+		return auth.Caller{}, auth.ErrUnknownToken
 	case model != auth.AnyModel && model != string(m):
-		return "", oip.Errorf(403, "Permission denied: the token may call no model")
+		return auth.Caller{}, oip.Errorf(403, "Permission denied: the token may call no model")
 	}
-	return "alice", nil
+	return auth.Caller{Accessor: "alice"}, nil
 }
 
 func TestOpenAIAccess(t *testing.T) {

@@ -115,6 +115,7 @@ func TestMoreModelsThanMemory(t *testing.T) {
 			j.TaskGroups[0].Update = nil
 			j.TaskGroups[0].Tasks[0].Resources.MemoryMB = 2000
 		}))
+		time.Sleep(time.Second) // of virtual time; evaluations with equal times are in random order
 		measured.values[[2]string{"older", cluster.MetricHeld}] = 1
 		at = at.Add(minIdleTime)
 		for range 20 {

@@ -5,26 +5,16 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
-	"strconv"
 	"strings"
 )
 
-// bootstrapReset returns a function that reads the ACL reset index from the file at path. An operator writes this file
-// to allow ACLs to be bootstrapped again. The function is called on every bootstrap, and returns 0 if there is no
-// index.
-func bootstrapReset(path string, log *slog.Logger) func() uint64 {
-	return func() uint64 {
+// bootstrapReset returns a function for api.ACL.BootstrapReset that reads the file at path.
+func bootstrapReset(path string, log *slog.Logger) func() string {
+	return func() string {
 		text, err := os.ReadFile(path)
-		if errors.Is(err, fs.ErrNotExist) {
-			return 0
-		}
-		var index uint64
-		if err == nil {
-			index, err = strconv.ParseUint(strings.TrimSpace(string(text)), 10, 64)
-		}
-		if err != nil {
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			log.Warn("failed to read the ACL bootstrap reset index", "file", path, "error", err)
 		}
-		return index
+		return strings.TrimSpace(string(text))
 	}
 }

@@ -12,15 +12,15 @@ import (
 func TestBootstrapReset(t *testing.T) {
 	path := filepath.Join(t.TempDir(), local.BootstrapResetFile)
 	read := bootstrapReset(path, slog.New(slog.DiscardHandler))
-	if got := read(); got != 0 {
-		t.Errorf("missing file: got %d, want 0", got)
+	if got := read(); got != "" {
+		t.Errorf("missing file: got %q, want nothing", got)
 	}
-	for text, want := range map[string]uint64{"17\n": 17, " 3": 3, "": 0, "x": 0, "-1": 0} {
+	for text, want := range map[string]string{"17\n": "17", " 3": "3", "": ""} {
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		if got := read(); got != want {
-			t.Errorf("%q: got %d, want %d", text, got, want)
+			t.Errorf("%q: got %q, want %q", text, got, want)
 		}
 	}
 }

@@ -178,3 +178,32 @@ func setNonZero(v reflect.Value) reflect.Value {
 	}
 	return v
 }
+
+// A job keeps its submitter until somebody changes it. Older servers drop the field, so older rules must too.
+func TestSubmitter(t *testing.T) {
+	by := func(name string, count int) Command {
+		job := testJob("a", count)
+		job.Submitter = name
+		return &RegisterJob{Job: job}
+	}
+	key := testJob("a", 1).Key()
+	s := NewState()
+	for i, step := range []struct {
+		cmd   Command
+		rules uint64
+		want  string
+	}{
+		{by("ann", 1), fourthRules, ""},
+		{by("ann", 2), fifthRules, "ann"},
+		{by("bob", 2), fifthRules, "ann"},
+		{by("bob", 3), fifthRules, "bob"},
+		{&DeregisterJob{Namespace: key.Namespace, JobID: key.ID}, fifthRules, "bob"},
+	} {
+		if _, err := s.Apply(uint64(i+1), encodeCommand(step.cmd, step.rules)); err != nil {
+			t.Fatal(err)
+		}
+		if got := s.Snapshot().Job(nil, key).Submitter; got != step.want {
+			t.Errorf("step %d: got submitter %q, want %q", i, got, step.want)
+		}
+	}
+}

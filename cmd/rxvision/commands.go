@@ -14,6 +14,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/recoverycmd"
 	"github.com/rxvision/rxvision/cmd/internal/runcmd"
 	"github.com/rxvision/rxvision/cmd/internal/settings"
+	"github.com/rxvision/rxvision/cmd/internal/teamcmd"
 	"github.com/rxvision/rxvision/cmd/internal/tlscmd"
 	_ "github.com/rxvision/rxvision/internal/blob/azurestore" // registers azblob://
 	_ "github.com/rxvision/rxvision/internal/blob/gcsstore"   // registers gs://
@@ -39,6 +40,7 @@ func addCommands(root *cobra.Command) {
 	addGroup(root, "Work with jobs and models",
 		runcmd.New(), jobcmd.New(), jobcmd.NewCheckpoint(), modelcmd.New(), newFeature(),
 		infercmd.New(), runcmd.NewBatch(), jobcmd.NewLogs(), infercmd.NewBench())
+	addGroup(root, "Work in a team", teamcmd.NewTeam(), teamcmd.NewUser(), teamcmd.NewKey(), teamcmd.NewSecret())
 	addGroup(root, "Run a cluster",
 		newServer(), newAgent(), newGateway(), newWorker(), newFirstBoot(), newRuntime(), newDoctor())
 	addGroup(root, "Administer a cluster",

@@ -9,6 +9,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/jobcmd"
 	"github.com/rxvision/rxvision/cmd/internal/modelcmd"
 	"github.com/rxvision/rxvision/cmd/internal/runcmd"
+	"github.com/rxvision/rxvision/cmd/internal/teamcmd"
 	"github.com/rxvision/rxvision/internal/cli"
 )
 
@@ -21,6 +22,7 @@ func addCommands(root *cobra.Command) {
 	addGroup(root, "Work with jobs and models",
 		runcmd.New(), jobcmd.New(), jobcmd.NewCheckpoint(), modelcmd.New(),
 		infercmd.New(), runcmd.NewBatch(), jobcmd.NewLogs(), newCost())
+	addGroup(root, "Work in a team", teamcmd.NewTeam(), teamcmd.NewUser(), teamcmd.NewKey(), teamcmd.NewSecret())
 	root.AddCommand(newVersion())
 }
 

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,23 +16,26 @@ import (
 
 func newCost() *cobra.Command {
 	var (
-		c                connect.Flags
-		month, namespace string
+		c                    connect.Flags
+		month, namespace, by string
 	)
 	cmd := &cobra.Command{
 		Use:   "cost",
-		Short: "Print a month's GPU seconds and tokens by namespace, job and model, as CSV",
+		Short: "Print a month's GPU seconds, requests and tokens by job, person and key, as CSV",
 		Long: `Prints the GPU seconds that each job requested in a month, and how many of them it used or left
 idle. Lines without a namespace hold the GPU seconds that no job requested. Months begin and end
 at midnight UTC. A note on standard error states how much of the month the report covers.
 
-Lines with a client hold the tokens that a namespace's language models served to that caller.
+Lines with a client hold the requests and tokens that a namespace's models served to that caller.
 
 The report includes the namespaces in which the token has list-jobs. The lines without a
 namespace also require node:read.`,
 		Example: "  rxvision cost --month 2026-12 > gpu-2026-12.csv",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if !slices.Contains([]string{"", "person", "key"}, by) {
+				return fmt.Errorf("--by %q: use person or key", by)
+			}
 			client, err := c.Client()
 			if err != nil {
 				return err
@@ -39,6 +43,9 @@ namespace also require node:read.`,
 			report, err := client.Costs(cmd.Context(), month, namespace)
 			if err != nil {
 				return err
+			}
+			if by != "" {
+				report.SumByPerson(by == "key")
 			}
 			if c.JSON {
 				return cli.PrintJSON(cmd.OutOrStdout(), report)
@@ -53,6 +60,7 @@ namespace also require node:read.`,
 	c.Add(cmd)
 	cmd.Flags().StringVar(&month, "month", "", "month of the report, as YYYY-MM (default: the current month)")
 	cmd.Flags().StringVar(&namespace, "namespace", cluster.AllNamespaces, `namespace of the report, or "*" for all`)
+	cmd.Flags().StringVar(&by, "by", "", "person or key, for their totals (default: a line for each job and model)")
 	return cmd
 }
 

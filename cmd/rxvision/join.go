@@ -81,7 +81,7 @@ func (s *setupFlags) agentToken(cmd *cobra.Command, cfg firstboot.Config, addres
 	if oldAddress == "" || s.tokenFile+os.Getenv(joinTokenEnv) != "" {
 		return s.token(cmd)
 	}
-	if address != oldAddress && isInteractive(cmd) {
+	if address != oldAddress && connect.IsInteractive(cmd) {
 		return old, nil
 	}
 	text, _ := readSecret(cmd, "join token (optional)", "", joinTokenEnv) // there may be none
@@ -286,6 +286,10 @@ It asks for this token, which is valid for an hour; "rxvision agent token" makes
 To add a server, run this here:
   rxvision server token
 
+To add a team and a colleague, run:
+  rxvision team add TEAM --gpus 4
+  rxvision user add NAME --team TEAM
+
 To work from another machine, run this there, and enter an ACL token. The first one is in
 %[4]s/operator.json; move that file off this host.
   rxvision login %[1]s --ca-pin %[3]s
@@ -478,7 +482,7 @@ follow its server to a new address.`,
 // confirm asks a question on the terminal, and reports whether the answer is yes.
 func confirm(ctx context.Context, cmd *cobra.Command, question string) (bool, error) {
 	fmt.Fprint(cmd.ErrOrStderr(), question, " [y/N] ")
-	answer, err := prompt(ctx, func() ([]byte, error) { return bufio.NewReader(os.Stdin).ReadBytes('\n') })
+	answer, err := connect.Prompt(ctx, func() ([]byte, error) { return bufio.NewReader(os.Stdin).ReadBytes('\n') })
 	return err == nil && strings.HasPrefix(strings.ToLower(string(answer)), "y"), err
 }
 
@@ -493,7 +497,7 @@ func offerCUDA(ctx context.Context, cmd *cobra.Command, choice string) error {
 		return err
 	}
 	if choice == "ask" {
-		if !isInteractive(cmd) {
+		if !connect.IsInteractive(cmd) {
 			fmt.Fprintln(cmd.ErrOrStderr(), "this host has NVIDIA's driver: add --cuda yes to run ONNX models on its GPUs")
 			return nil
 		}

@@ -4,24 +4,25 @@ import (
 	"bufio"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/login"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/pki"
 )
 
 func newLogin() *cobra.Command {
-	var caFile, pin, gateway, tokenFile string
+	var caFile, pin, gateway, tokenFile, team string
 	cmd := &cobra.Command{
 		Use:   "login ADDRESS",
 		Short: "Save a region's address, CA, gateway and token for later commands",
@@ -59,7 +60,12 @@ Flags and the NOMAD_* variables still win. The saved token goes only to the save
 				}
 			}
 
-			if region.CA != "" { // without TLS there are no tokens
+			needsToken := region.CA != ""
+			if !needsToken && team != "" { // a server on loopback can have ACLs without TLS
+				_, err := chooseTeam(cmd.Context(), l, team)
+				needsToken = err != nil
+			}
+			if needsToken {
 				if l.Token, err = readSecret(cmd, "ACL token", tokenFile, "NOMAD_TOKEN"); err != nil {
 					return err
 				}
@@ -67,12 +73,18 @@ Flags and the NOMAD_* variables still win. The saved token goes only to the save
 					return err
 				}
 			}
+			if l.Team, err = chooseTeam(cmd.Context(), l, team); err != nil {
+				return err
+			}
 			path, err := l.Save()
 			if err != nil {
 				return err
 			}
 			fmt.Fprintf(cmd.OutOrStdout(), "logged in to %s, gateway %s; saved in %s\n",
 				l.Address, cmp.Or(l.Gateway, "unknown"), path)
+			if l.Team != "" {
+				fmt.Fprintf(cmd.OutOrStdout(), "your jobs and models go to namespace %s\n", l.Team)
+			}
 			return l.Export(cmd.Context(), cmd.OutOrStdout(), filepath.Dir(path), region.BrowserCA)
 		},
 	}
@@ -80,6 +92,7 @@ Flags and the NOMAD_* variables still win. The saved token goes only to the save
 	f.StringVar(&pin, "ca-pin", "", `fingerprint of the region's CA, as "rxvision server init" prints it`)
 	f.StringVar(&caFile, "ca-cert", "", "PEM file of the region's CA (default: $NOMAD_CACERT, then the system's CAs)")
 	f.StringVar(&gateway, "gateway-url", "", "URL of the inference API (default: the one that the server names)")
+	f.StringVar(&team, "team", "", `namespace for later commands (default: the token's only one, or else "default")`)
 	f.StringVar(&tokenFile, "token-file", "", "file with the ACL token")
 	return cmd
 }
@@ -124,6 +137,30 @@ func checkToken(ctx context.Context, l login.Login) error {
 	return nil
 }
 
+// chooseTeam checks that a login may use the given team. Without one, it returns the login's only namespace, or "".
+func chooseTeam(ctx context.Context, l login.Login, team string) (string, error) {
+	api, err := l.Client()
+	if err != nil {
+		return "", err
+	}
+	var namespaces []struct{ Name string }
+	err = api.Call(ctx, http.MethodGet, []string{"namespaces"}, nil, nil, &namespaces)
+	var names []string
+	for _, n := range namespaces {
+		names = append(names, n.Name)
+	}
+
+	switch {
+	case team == "" && len(names) == 1 && names[0] != cluster.DefaultNamespace:
+		return names[0], nil
+	case team == "" || slices.Contains(names, team):
+		return team, nil
+	case err != nil:
+		return "", err
+	}
+	return "", fmt.Errorf("the token has no rights in team %q; its teams: %s", team, errtext.Names(names))
+}
+
 func newLogout() *cobra.Command {
 	return &cobra.Command{
 		Use: "logout", Short: `Delete what "rxvision login" has saved`, Args: cobra.NoArgs,
@@ -140,10 +177,8 @@ func readSecret(cmd *cobra.Command, what, file, variable string) (secret string,
 		text, err = os.ReadFile(file)
 	case os.Getenv(variable) != "":
 		text = []byte(os.Getenv(variable))
-	case isInteractive(cmd):
-		fmt.Fprintf(cmd.ErrOrStderr(), "%s: ", what)
-		text, err = prompt(cmd.Context(), func() ([]byte, error) { return term.ReadPassword(int(os.Stdin.Fd())) })
-		fmt.Fprintln(cmd.ErrOrStderr())
+	case connect.IsInteractive(cmd):
+		text, err = connect.AskSecret(cmd, what)
 	default:
 		text, _ = bufio.NewReader(io.LimitReader(cmd.InOrStdin(), maxBytes)).ReadBytes('\n') // the end is as good
 	}
@@ -151,29 +186,4 @@ func readSecret(cmd *cobra.Command, what, file, variable string) (secret string,
 		err = fmt.Errorf("no %s: enter it at the prompt, or use --token-file or %s", what, variable)
 	}
 	return secret, err
-}
-
-func isInteractive(cmd *cobra.Command) bool {
-	return cmd.InOrStdin() == io.Reader(os.Stdin) && term.IsTerminal(int(os.Stdin.Fd()))
-}
-
-// prompt reads from the terminal until ctx ends, as it does with Ctrl-C.
-func prompt(ctx context.Context, read func() ([]byte, error)) ([]byte, error) {
-	state, err := term.GetState(int(os.Stdin.Fd()))
-	if err != nil {
-		return nil, err
-	}
-	var text []byte
-	done := make(chan error, 1)
-	go func() {
-		var err error
-		text, err = read()
-		done <- err
-	}()
-	select {
-	case err := <-done:
-		return text, err
-	case <-ctx.Done():
-		return nil, errors.Join(ctx.Err(), term.Restore(int(os.Stdin.Fd()), state))
-	}
 }

@@ -19,8 +19,9 @@ import (
 )
 
 func newNode() *cobra.Command {
-	cmd := &cobra.Command{Use: "node", Short: "Show nodes; manage enrollment, autoscaling, GPUs and holds"}
-	cmd.AddCommand(newNodeStatus(), newIntro(), newEnrolled(), newHold(), newNodeGPU(), newInterrupt(), newAutoscale())
+	cmd := &cobra.Command{Use: "node", Short: "Show, drain and remove nodes; manage their enrollment and GPUs"}
+	cmd.AddCommand(newNodeStatus(), newNodeDrain(), newNodeRemove())
+	cmd.AddCommand(newIntro(), newEnrolled(), newHold(), newNodeGPU(), newInterrupt(), newAutoscale())
 	return cmd
 }
 

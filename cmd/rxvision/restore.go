@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/firstboot"
 )
 
@@ -44,7 +45,7 @@ Run it as root, after installing the package. It refuses a host whose server has
 	return s.command(cmd, func(ctx context.Context, cfg firstboot.Config, args []string) error {
 		o.File = args[0]
 		o.Confirm = func(evidence string) (err error) {
-			if !yes && isInteractive(cmd) {
+			if !yes && connect.IsInteractive(cmd) {
 				yes, err = confirm(ctx, cmd, "The old site is alive: "+evidence+". Take the region from it?")
 			}
 			if yes {

@@ -58,7 +58,7 @@ member of the region. To remove it, use "rxvision server leave" or --leave-on-te
 	f.BoolVar(&leave.terminate, "leave-on-terminate", false, "leave the region before exiting on SIGTERM")
 	f.StringVar(&logLevel, "log-level", "info", "log level: debug, info, warn or error")
 	settings.AddConfig(cmd, func() error { return errors.Join(c.Check(), checkLogLevel(logLevel)) }, "log-level")
-	cmd.AddCommand(newServerInit(), newServerJoin(), newServerToken(), newServerRestore())
+	cmd.AddCommand(newServerInit(), newServerJoin(), newServerToken(), newServerResetToken(), newServerRestore())
 	cmd.AddCommand(recoverycmd.NewServerRebuild(), recoverycmd.NewServerRebuildLog(), recoverycmd.NewServerRecover(),
 		newServerLeave(), recoverycmd.NewServerAdopt())
 	return cmd

@@ -3,6 +3,7 @@
 package admission
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -37,11 +38,12 @@ type Admitter struct {
 	authorizer auth.Authorizer
 	table      func() *routing.Table
 	clients    *clientLimiter
+	keys       *keyLimiter
 }
 
 // New returns an Admitter.
 func New(cfg Config) *Admitter {
-	return &Admitter{authorizer: cfg.Authorizer, table: cfg.Table, clients: &clientLimiter{
+	return &Admitter{authorizer: cfg.Authorizer, table: cfg.Table, keys: newKeyLimiter(), clients: &clientLimiter{
 		rate: cfg.Rate, burst: cfg.Burst, inFlight: cfg.InFlight, perMinute: cfg.TokensPerMinute,
 		all: lru.New[string, *clientUsage](maxClients),
 	}}
@@ -63,7 +65,7 @@ type Grant struct {
 	Model   *routing.Model  // nil if the model is unknown
 	Rollout *canary.Rollout // whose canaries should answer, or nil
 	Tenant  share.Tenant
-	Caller  string // identity of the token; empty for anonymous callers
+	Caller  auth.Caller
 
 	drawn bool // the model has rollouts, and no header chose one
 	usage *clientUsage
@@ -81,6 +83,9 @@ func (a *Admitter) Admit(ctx context.Context, r Request, header Header) (g Grant
 	table := a.table()
 	g.Model = table.Models[r.Model]
 	if g.Caller, err = a.authorize(ctx, r, header); err != nil {
+		return g, err
+	}
+	if err := a.keys.check(g.Caller, r, true); err != nil {
 		return g, err
 	}
 	identity := r.identity(g.Caller)
@@ -120,6 +125,9 @@ func (a *Admitter) SpendTokens(g Grant, tokens int64) {
 func (a *Admitter) Precheck(ctx context.Context, r Request, header Header) (share.Tenant, error) {
 	caller, err := a.authorize(ctx, r, header)
 	if err != nil {
+		return share.Tenant{}, err
+	}
+	if err := a.keys.check(caller, r, false); err != nil {
 		return share.Tenant{}, err
 	}
 	identity := r.identity(caller)
@@ -163,18 +171,18 @@ func (a *Admitter) unknownModel(ctx context.Context, model, secret string) error
 	return oip.Errorf(http.StatusNotFound, "unknown model %q; available: %s", errtext.Clip(model), errtext.Names(names))
 }
 
-// authorize returns the identity of the request's token, or "" for an anonymous caller.
-func (a *Admitter) authorize(ctx context.Context, r Request, header Header) (caller string, err error) {
+// authorize returns the identity of the request's token.
+func (a *Admitter) authorize(ctx context.Context, r Request, header Header) (auth.Caller, error) {
 	if a.authorizer == nil {
-		return "", nil
+		return auth.Caller{}, nil
 	}
 	return a.authorizer.Authorize(ctx, oip.TokenOf(header), r.Model, r.Route.Needs...)
 }
 
 // identity returns the name under which the client's limits apply.
-func (r Request) identity(caller string) string {
-	if caller != "" {
-		return caller
+func (r Request) identity(caller auth.Caller) string {
+	if caller.Accessor != "" {
+		return cmp.Or(caller.LimitedAs, caller.Accessor)
 	}
 	return hostOf(r.Client)
 }

@@ -170,10 +170,10 @@ func readKeys(file string) (*oidc.StaticKeySet, error) {
 }
 
 // Authorize implements Authorizer. The identity consists of the token's issuer and subject.
-func (j *JWTs) Authorize(ctx context.Context, secret, model string, anyOf ...acl.Capability) (string, error) {
+func (j *JWTs) Authorize(ctx context.Context, secret, model string, anyOf ...acl.Capability) (Caller, error) {
 	if strings.Count(secret, ".") != 2 {
 		if j.next == nil {
-			return "", oip.Errorf(http.StatusUnauthorized,
+			return Caller{}, oip.Errorf(http.StatusUnauthorized,
 				"a signed token is required: send it as Authorization: Bearer TOKEN")
 		}
 		return j.next.Authorize(ctx, secret, model, anyOf...)
@@ -186,13 +186,13 @@ func (j *JWTs) Authorize(ctx context.Context, secret, model string, anyOf ...acl
 		token, err := j.verifier.Verify(ctx, secret)
 		switch {
 		case err != nil && strings.Contains(err.Error(), "fetching keys"): // the library has no typed error for this
-			return "", oip.Errorf(http.StatusServiceUnavailable,
+			return Caller{}, oip.Errorf(http.StatusServiceUnavailable,
 				"the signed token cannot be checked: the issuer's keys are unavailable; retry later")
 		case err != nil:
-			return "", oip.Errorf(http.StatusUnauthorized, "invalid signed token: %s", err)
+			return Caller{}, oip.Errorf(http.StatusUnauthorized, "invalid signed token: %s", err)
 		}
 		if h, err = j.holder(token); err != nil {
-			return "", err
+			return Caller{}, err
 		}
 		j.mu.Lock()
 		j.known.Put(hash, h, 1)
@@ -229,7 +229,7 @@ func (j *JWTs) holder(token *oidc.IDToken) (*Holder, error) {
 		}
 	}
 	return &Holder{
-		Accessor: token.Issuer + " " + token.Subject, ACL: acl.Compile(policies...), Expires: token.Expiry,
+		Caller: Caller{Accessor: token.Issuer + " " + token.Subject}, ACL: acl.Compile(policies...), Expires: token.Expiry,
 	}, nil
 }
 

@@ -122,8 +122,8 @@ func TestJWT(t *testing.T) {
 				if got != test.want || leaksToken {
 					t.Errorf("%s: %d %v, want %d", what, got, err, test.want)
 				}
-				if got == 200 && test.token != "good" && identity != "https://id.example someone" {
-					t.Errorf("%s: got identity %q, want issuer and subject", what, identity)
+				if got == 200 && test.token != "good" && identity.Accessor != "https://id.example someone" {
+					t.Errorf("%s: got identity %q, want issuer and subject", what, identity.Accessor)
 				}
 			}
 		}

@@ -30,7 +30,8 @@ type savedTokens struct {
 }
 
 type savedToken struct {
-	Hash, Accessor     string
+	Caller
+	Hash               string
 	Management         bool      `json:",omitempty"`
 	Policies           []int     `json:",omitempty"` // indexes in savedTokens.Policies
 	Expires, Confirmed time.Time `json:",omitzero"`
@@ -63,7 +64,7 @@ func (c *TokenCache) load() error {
 
 	now := time.Now()
 	for _, t := range saved.Tokens {
-		reply := &pb.ResolveTokenReply{Accessor: t.Accessor, Management: t.Management}
+		reply := &pb.ResolveTokenReply{Management: t.Management}
 		for _, i := range t.Policies {
 			if i < 0 || i >= len(saved.Policies) {
 				return errors.New("a token refers to a missing policy")
@@ -74,6 +75,7 @@ func (c *TokenCache) load() error {
 		if err != nil {
 			return err
 		}
+		h.Caller = t.Caller
 		h.Expires = t.Expires
 		age := max(0, now.Sub(t.Confirmed)) // the clock may have been set back
 		c.known.Put(t.Hash, &tokenEntry{hash: t.Hash, holder: h, confirmed: now.Add(-age)}, 1)
@@ -102,7 +104,7 @@ func (c *TokenCache) save() {
 		}
 		h := e.holder
 		t := savedToken{
-			Hash: e.hash, Accessor: h.Accessor, Management: h.ACL.IsManagement(), Expires: h.Expires, Confirmed: e.confirmed,
+			Hash: e.hash, Caller: h.Caller, Management: h.ACL.IsManagement(), Expires: h.Expires, Confirmed: e.confirmed,
 		}
 		for _, rules := range h.rules {
 			if _, ok := places[rules]; !ok {
@@ -171,9 +173,9 @@ func (c *TokenCache) Run(ctx context.Context) {
 	}
 }
 
-// confirmAll looks up the tokens that are due, one at a time, until a lookup fails.
+// confirmAll looks up the tokens that are due, one at a time, until a lookup fails. It then saves the times of all
+// new confirmations.
 func (c *TokenCache) confirmAll(ctx context.Context) {
-	confirmed := false
 	for _, e := range c.entries() {
 		if time.Since(e.confirmed) < TokenFresh-lookupBackoff {
 			continue
@@ -185,9 +187,8 @@ func (c *TokenCache) confirmAll(ctx context.Context) {
 		if ctx.Err() != nil || now != nil && now.confirmed.Equal(e.confirmed) {
 			break
 		}
-		confirmed = true
 	}
-	if confirmed {
+	if c.confirmed.Swap(false) {
 		c.requestSave()
 	}
 }

@@ -35,6 +35,8 @@ const (
 	// MaxTokens limits the number of cached tokens.
 	MaxTokens = 10_000
 
+	// keyFresh replaces TokenFresh for API keys, which are handed to others and leak more often.
+	keyFresh = 5 * time.Second
 	// unknownFresh is how long a token is remembered as unknown. It is short, so that a new token works soon.
 	unknownFresh = 2 * time.Second
 	// maxUnknown limits how many tokens are remembered as unknown. Unknown tokens have a separate cache, so that they
@@ -72,7 +74,10 @@ func (f fleetTokens) Resolve(ctx context.Context, hash string) (*Holder, error) 
 var errUnusable = errors.New("the token's policies are too large, or need a newer gateway")
 
 func newHolder(reply *pb.ResolveTokenReply) (*Holder, error) {
-	h := &Holder{Accessor: reply.Accessor, ACL: acl.All}
+	h := &Holder{ACL: acl.All, Caller: Caller{
+		Accessor: reply.Accessor, Person: reply.Person,
+		Key: reply.Key, PerMinute: reply.PerMinute, LimitedAs: reply.LimitedAs,
+	}}
 	if reply.Expires != 0 {
 		h.Expires = time.Unix(0, reply.Expires)
 	}
@@ -96,11 +101,12 @@ func newHolder(reply *pb.ResolveTokenReply) (*Holder, error) {
 // after TokenFresh, or after a grace period if no server is reachable. During such an outage, uncached tokens are
 // rejected with 503.
 type TokenCache struct {
-	grace   time.Duration
-	file    string // "" unless the cache came from OpenTokenCache
-	log     *slog.Logger
-	changed chan struct{} // signaled when a token is added, removed or has other rights
-	revoked atomic.Bool   // the file may grant rights that a token has lost
+	grace     time.Duration
+	file      string // "" unless the cache came from OpenTokenCache
+	log       *slog.Logger
+	changed   chan struct{} // signaled when a token is added, removed or has other rights
+	revoked   atomic.Bool   // the file may grant rights that a token has lost
+	confirmed atomic.Bool   // the file lacks the time of a confirmation
 
 	tokens  Tokens
 	slots   chan struct{}
@@ -127,14 +133,14 @@ func NewTokenCache(tokens Tokens, reg prometheus.Registerer) *TokenCache {
 }
 
 // Authorize implements Authorizer. The identity is the token's accessor ID, which is not secret.
-func (c *TokenCache) Authorize(ctx context.Context, secret, model string, anyOf ...acl.Capability) (string, error) {
+func (c *TokenCache) Authorize(ctx context.Context, secret, model string, anyOf ...acl.Capability) (Caller, error) {
 	hash := ""
 	if secret != "" {
 		hash = acl.HashSecret(secret)
 	}
 	h, err := c.holder(ctx, hash)
 	if err != nil {
-		return "", err
+		return Caller{}, err
 	}
 	return h.allow(model, anyOf)
 }
@@ -196,7 +202,12 @@ func (c *TokenCache) refresh(ctx context.Context, hash string) (*Holder, error) 
 	case err == nil && h != nil:
 		c.lookups.WithLabelValues("known").Inc()
 		c.unknown.Remove(hash)
-		c.known.Put(hash, &tokenEntry{hash: hash, holder: h, fresh: now.Add(TokenFresh), confirmed: now}, 1)
+		c.confirmed.Store(true)
+		fresh := TokenFresh
+		if h.Key != "" {
+			fresh = keyFresh
+		}
+		c.known.Put(hash, &tokenEntry{hash: hash, holder: h, fresh: now.Add(fresh), confirmed: now}, 1)
 		return h, nil
 	case err == nil:
 		c.lookups.WithLabelValues("unknown").Inc()

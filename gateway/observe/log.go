@@ -49,6 +49,12 @@ func (l *accessLog) add(now time.Time, r *Request, res *Result, took time.Durati
 	b = logNumber(b, "status", int64(res.Status))
 	b = logNumber(b, "took", int64(took))
 	b = logText(b, "client", r.Client)
+	if r.Person != "" {
+		b = logText(b, "person", r.Person)
+	}
+	if r.Key != "" {
+		b = logText(b, "key", r.Key)
+	}
 	if r.Model != "" {
 		b = logText(b, "model", errtext.Clip(r.Model))
 		b = logNumber(b, "version", int64(res.Version))

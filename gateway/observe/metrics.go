@@ -139,6 +139,7 @@ func (o *Observer) Describe(out chan<- *prometheus.Desc) {
 	out <- metric.GatewayRequestSeconds.Desc()
 	out <- metric.GatewayModelInFlight.Desc()
 	out <- metric.GatewayFirstTokenSeconds.Desc()
+	out <- metric.GatewayClientRequests.Desc()
 	out <- metric.GatewayTokens.Desc()
 	out <- metric.GatewayCachedTokens.Desc()
 	canary.Describe(out)

@@ -28,6 +28,7 @@ type Request struct {
 	Route        *route.Route
 	Method, Path string
 	Client       string
+	Person, Key  string // see auth.Caller
 	Model        string
 	Target       *routing.Model // nil if the model is unknown
 	IDs          tracing.IDs

@@ -44,7 +44,7 @@ func (r *Router) buildModel(route *pb.ModelRoute, live map[string]*Replica) (*Mo
 		}
 		m.addVersion(v)
 		for _, ep := range vr.Endpoints {
-			m.Tenant = cmp.Or(m.Tenant, ep.Namespace)
+			m.Namespace = cmp.Or(m.Namespace, ep.Namespace)
 			owner := m.versionOf(ep, v)
 			f := features[int(ep.Features)%len(features)]
 			if !ep.Ready {
@@ -58,7 +58,7 @@ func (r *Router) buildModel(route *pb.ModelRoute, live map[string]*Replica) (*Mo
 			owner.Ready = append(owner.Ready, replica)
 		}
 	}
-	m.Tenant = cmp.Or(m.Tenant, "model "+m.Name)
+	m.Tenant = cmp.Or(m.Namespace, "model "+m.Name)
 	m.All = slices.Concat(m.Versions, m.Canaries)
 	for _, v := range m.All {
 		if v.Features != nil && v.Features.Err == nil {

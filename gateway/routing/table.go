@@ -35,14 +35,15 @@ func (t *Table) Changed() <-chan struct{} { return t.changed }
 
 // Model holds the routes of one model.
 type Model struct {
-	Name     string
-	Tenant   string // the namespace of its replicas; without any, a name of its own
-	aliases  map[string]uint64
-	Versions []*Version // newest first, without canaries
-	Rollouts []*canary.Rollout
-	Canaries []*Version // one per rollout
-	All      []*Version // Versions, then Canaries
-	Cached   bool       // some version uses the response cache
+	Name      string
+	Namespace string // of its replicas; "" without any
+	Tenant    string // Namespace, or else a name of its own
+	aliases   map[string]uint64
+	Versions  []*Version // newest first, without canaries
+	Rollouts  []*canary.Rollout
+	Canaries  []*Version // one per rollout
+	All       []*Version // Versions, then Canaries
+	Cached    bool       // some version uses the response cache
 
 	// These survive route updates for as long as the model exists.
 	CanaryMetrics *canary.Metrics

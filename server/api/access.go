@@ -13,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/server/api/internal/access"
 	"github.com/rxvision/rxvision/server/api/internal/auth"
+	"github.com/rxvision/rxvision/server/api/internal/endpoint"
 )
 
 // ACL configures access control.
@@ -23,9 +24,9 @@ type ACL struct {
 	// MinTokenTTL and MaxTokenTTL limit the lifetime of expiring tokens. Zero selects Nomad's defaults of 1 minute and
 	// 24 hours.
 	MinTokenTTL, MaxTokenTTL time.Duration
-	// BootstrapReset returns the reset index, which an operator sets to allow another ACL bootstrap. It returns 0 if no
-	// index is set. If BootstrapReset is nil, resets are disabled.
-	BootstrapReset func() uint64
+	// BootstrapReset returns what an operator has written to allow another ACL bootstrap, or "". That is the reset
+	// index, as in Nomad, or the hash of the only secret to accept. If BootstrapReset is nil, resets are disabled.
+	BootstrapReset func() string
 }
 
 const (
@@ -104,21 +105,50 @@ func (r *request) allowIn(namespace string) error {
 	return r.allow(namespace, r.params["path"]) // only variables have a path
 }
 
-// allow returns errDenied unless the caller satisfies the route's access rule.
+// allow returns a refusal unless the caller satisfies the route's access rule.
 func (r *request) allow(namespace, name string) error {
 	if task := r.caller.Task; r.access.Tasks && task != nil && namespace == task.Namespace {
 		return nil
 	}
-	return r.satisfied(func(c acl.Capability) bool { return r.may(c, namespace, name) })
+	return r.satisfied(namespace, name, func(c acl.Capability) bool { return r.may(c, namespace, name) })
 }
 
-func (r *request) satisfied(holds func(acl.Capability) bool) error {
+// allowSomewhere is like allow, but accepts the capabilities in any namespace and on any object.
+func (r *request) allowSomewhere() error {
+	return r.satisfied(r.query.Get("namespace"), r.params["path"], r.caller.ACL.AllowSome)
+}
+
+// satisfied checks the route's access rule. The namespace and the name serve only to word the refusal.
+func (r *request) satisfied(namespace, name string, holds func(acl.Capability) bool) error {
+	var missing []acl.Capability // one of each alternative
 	for _, set := range r.access.AnyOf {
-		if !slices.ContainsFunc(set, func(c acl.Capability) bool { return !holds(c) }) {
+		i := slices.IndexFunc(set, func(c acl.Capability) bool { return !holds(c) })
+		if i < 0 {
 			return nil
 		}
+		missing = append(missing, set[i])
 	}
-	return errDenied
+
+	if !r.knows(namespace) {
+		namespace = ""
+	}
+	var lacks []string
+	for _, c := range missing {
+		lacks = append(lacks, r.caller.ACL.Lack(c, namespace, name))
+	}
+	text := strings.Join(lacks, ", or ")
+	if r.caller.Token == nil && r.caller.Task == nil {
+		text += "; the request has no token: see `rxvision login`"
+	}
+	return endpoint.Denied(text)
+}
+
+// knows reports whether a refusal may name a namespace: the caller has named it, or has rights in it. The namespace of
+// another tenant's object stays hidden, even if the caller has guessed it.
+func (r *request) knows(namespace string) bool {
+	ofObject := []access.Scope{access.Alloc, access.Eval, access.Deployment, access.Owner}
+	named := slices.Contains([]string{r.namespace, r.bodyNamespace, r.params["name"]}, namespace)
+	return r.may(acl.AnyInNamespace, namespace, "") || (named && !slices.Contains(ofObject, r.access.Scope))
 }
 
 // authorize authenticates the caller and checks the route's access rule. If the URL names an object that does not
@@ -153,9 +183,9 @@ func (s *Server) authorize(r *request) (err error) {
 		if namespace != "" {
 			return r.allow(namespace, "")
 		}
-		return r.satisfied(r.caller.ACL.AllowSome)
+		return r.allowSomewhere()
 	case access.Body:
-		return r.satisfied(r.caller.ACL.AllowSome)
+		return r.allowSomewhere()
 	case access.Pool:
 		return r.allow("", r.params["pool"])
 	case access.Model:
@@ -236,7 +266,7 @@ func (s *Server) namespaceOf(scope access.Scope, id string) (string, bool) {
 // allowArtifact checks that the artifact belongs to a model that the caller may read. A caller that may read some
 // models, but none that contains the artifact, gets a not-found error.
 func (s *Server) allowArtifact(r *request) error {
-	if err := r.satisfied(r.caller.ACL.AllowSome); err != nil {
+	if err := r.allowSomewhere(); err != nil {
 		return err
 	}
 	snap := s.cfg.Store.State().Snapshot()
@@ -261,7 +291,7 @@ func isNamespaced(a access.Rule) bool {
 func (s *Server) identify(r *request) (auth.Identity, error) {
 	secret := acl.Secret(r.Header)
 	if secret == "" && r.Header.Get(cluster.TaskAPIHeader) != "" {
-		return auth.Identity{}, errDenied
+		return auth.Identity{}, errNeedsToken
 	}
 	return s.auth.Authenticate(secret, func() error { return s.catchUp(r) })
 }

@@ -341,6 +341,7 @@ var impliedBy = map[acl.Capability][]acl.Capability{
 // TestEveryRouteIsGuarded calls every route with no token, with invalid tokens, with every capability except the
 // required ones, and with only the required ones.
 func TestEveryRouteIsGuarded(t *testing.T) {
+	const refusal = "Permission denied: this needs "
 	for _, route := range api.Routes() {
 		t.Run(strings.ReplaceAll(route.Method+route.Pattern, "/", "_"), func(t *testing.T) {
 			g := newACLServer(t)
@@ -358,7 +359,7 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 			}
 			denies := func(what, secret, text string) {
 				t.Helper()
-				if r := g.request(method, path, body, secret); r.status != 403 || r.body != text {
+				if r := g.request(method, path, body, secret); r.status != 403 || !strings.HasPrefix(r.body, text) {
 					t.Errorf("%s: %s %s returned %d %q, want 403 %q", what, method, path, r.status, r.body, text)
 				}
 			}
@@ -386,14 +387,14 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 				denies("an expired token", g.expiredToken(), "ACL token not found")
 			}
 			if guarded := route.Scope != "open" && route.Scope != "own" && route.Scope != "visible"; guarded {
-				denies("anonymous", "", "Permission denied")
+				denies("anonymous", "", refusal)
 				if slices.ContainsFunc(route.AnyOf, func(set []acl.Capability) bool {
 					return slices.Contains(set, acl.AnyInNamespace)
 				}) {
-					denies("no capability in a namespace", g.token(`node { policy = "write" }`), "Permission denied")
+					denies("no capability in a namespace", g.token(`node { policy = "write" }`), refusal)
 				} else {
 					denies("all other capabilities", g.token(policyGranting(func(c acl.Capability) bool { return !needed[c] })),
-						"Permission denied")
+						refusal)
 				}
 			} else if route.Scope != "own" && path != "/v1/event/stream" { // the stream checks each topic
 				passes("anonymous", "")
@@ -402,7 +403,7 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 				switch {
 				case slices.Contains(set, acl.Management):
 					denies("every grantable capability", g.token(policyGranting(func(acl.Capability) bool { return true })),
-						"Permission denied")
+						refusal)
 				case slices.Contains(set, acl.AnyInNamespace):
 					passes("some capability", g.token(`namespace "default" { capabilities = ["csi-read-volume"] }`))
 				default:
@@ -454,6 +455,8 @@ func TestObjectsInOtherNamespaces(t *testing.T) {
 			}
 			if r := g.request(method, at, `{"Signal":"SIGHUP"}`, outsider); r.status != 403 {
 				t.Errorf("token without access to dev: %s %s returned %d %s", method, at, r.status, r.body)
+			} else if strings.Contains(r.body, "dev") {
+				t.Errorf("%s %s revealed the namespace: %s", method, at, r.body)
 			}
 		}
 		if r := g.request(method, path, `{"Signal":"SIGHUP"}`, insider); r.status == 403 {

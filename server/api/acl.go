@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -19,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/server/api/internal/auth"
 	"github.com/rxvision/rxvision/server/api/internal/query"
+	"github.com/rxvision/rxvision/server/people"
 )
 
 // ifACL wraps the handler of an ACL route so that it fails when ACLs are disabled.
@@ -90,7 +92,7 @@ func (s *Server) listPolicies(r *request) (any, error) {
 func (s *Server) ownPolicies(r *request) (any, error) {
 	anonymous := r.caller.Token == nil && r.caller.Task == nil
 	if anonymous && s.cfg.Store.State().Snapshot().ACLPolicy(nil, cluster.ACLAnonymousPolicy) == nil {
-		return nil, errDenied
+		return nil, errNeedsToken
 	}
 	return s.listPolicies(r)
 }
@@ -98,7 +100,7 @@ func (s *Server) ownPolicies(r *request) (any, error) {
 func (s *Server) readPolicy(r *request) (any, error) {
 	name := r.params["name"]
 	if !r.caller.ACL.IsManagement() && !slices.Contains(r.caller.Policies, name) {
-		return nil, errDenied
+		return nil, errNeedsManagement
 	}
 	return s.read(r, func(snap *state.Snapshot, ws state.WatchSet) query.Result {
 		p := snap.ACLPolicy(ws, name)
@@ -262,7 +264,7 @@ func (s *Server) ownToken(r *request) (any, error) {
 func (s *Server) readToken(r *request) (any, error) {
 	own := r.caller.Token != nil && r.caller.Token.AccessorID == r.params["accessor"]
 	if !own && !r.caller.ACL.IsManagement() {
-		return nil, errDenied
+		return nil, errNeedsManagement
 	}
 	id, err := fullUUID(r.params["accessor"], "acl token")
 	if err != nil {
@@ -293,14 +295,31 @@ func (s *Server) bootstrapACL(r *request) (any, error) {
 		return nil, badRequest("invalid acl token") // clients compare this text
 	}
 	cmd := &state.BootstrapACL{Token: &cluster.ACLToken{
-		AccessorID: uuid.NewString(), SecretHash: acl.HashSecret(secret), Name: "Bootstrap Token",
+		AccessorID: uuid.NewString(), SecretHash: acl.HashSecret(secret), Name: people.FirstTokenName,
 		Type:   cluster.ACLTokenManagement,
 		Global: true, CreateTime: time.Now().UnixNano(),
 	}}
 	if s.cfg.ACL.BootstrapReset != nil {
-		cmd.ResetIndex = s.cfg.ACL.BootstrapReset()
+		reset := s.cfg.ACL.BootstrapReset()
+		if reset == cmd.Token.SecretHash {
+			return s.replaceFirstToken(r, cmd, secret)
+		}
+		cmd.ResetIndex, _ = strconv.ParseUint(reset, 10, 64) // the refusal names the right index
 	}
 	return s.commitToken(r, cmd, cmd.Token, secret)
+}
+
+// replaceFirstToken bootstraps again, and deletes the tokens of earlier bootstraps.
+func (s *Server) replaceFirstToken(r *request, cmd *state.BootstrapACL, secret string) (any, error) {
+	if err := s.catchUp(r); err != nil {
+		return nil, err
+	}
+	cmd.ResetIndex = s.snapshot().ACLBootstrapIndex(nil)
+	out, err := s.commitToken(r, cmd, cmd.Token, secret)
+	if err != nil {
+		return nil, err
+	}
+	return out, s.peopleAPI.Directory.RetireFirstTokens(r.Context(), cmd.Token)
 }
 
 // commitToken applies a command that creates a token and responds with that token.

@@ -136,6 +136,7 @@ func (s *Server) issueToken(r *request, m *cluster.AuthMethod, claims login.Clai
 	secret := uuid.NewString()
 	token.AccessorID = uuid.NewString()
 	token.AuthMethod = m.Name
+	token.Person = login.Person(m, claims, token.Name)
 	token.SecretHash = acl.HashSecret(secret)
 	token.CreateTime = time.Now().UnixNano()
 	token.ExpirationTTL = m.MaxTokenTTL
@@ -150,7 +151,7 @@ func (s *Server) issueToken(r *request, m *cluster.AuthMethod, claims login.Clai
 
 func (s *Server) createOneTimeToken(r *request) (any, error) {
 	if r.caller.Token == nil {
-		return nil, errDenied
+		return nil, errNeedsToken
 	}
 	secret := uuid.NewString()
 	aead, err := identity.OneTimeCipher(secret)

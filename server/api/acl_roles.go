@@ -67,7 +67,7 @@ func (s *Server) readRole(r *request) (any, error) {
 		}
 		switch {
 		case !r.maySeeRole(v):
-			return query.Result{Index: snap.Index(ws, state.TableACLRoles), Err: errDenied}
+			return query.Result{Index: snap.Index(ws, state.TableACLRoles), Err: errNeedsManagement}
 		case v == nil:
 			return missing(snap, ws, state.TableACLRoles, "ACL role not found")
 		}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/server/api"
 )
 
@@ -288,9 +289,9 @@ func (g *aclServer) decodeToken(r reply) *nomad.ACLToken {
 }
 
 func TestBootstrap(t *testing.T) {
-	var reset uint64
+	var reset any
 	g := &aclServer{testServer: newServer(t, func(c *api.Config) {
-		c.ACL = api.ACL{Enabled: true, BootstrapReset: func() uint64 { return reset }}
+		c.ACL = api.ACL{Enabled: true, BootstrapReset: func() string { return fmt.Sprint(reset) }}
 	})}
 	g.expect("anonymous", g.request("GET", "/v1/jobs", "", ""), 403, "Permission denied")
 	for _, secret := range []string{
@@ -322,6 +323,13 @@ func TestBootstrap(t *testing.T) {
 	if r := g.request("GET", "/v1/jobs", "", chosen); r.status != 200 {
 		t.Errorf("with the chosen secret: %d %s", r.status, r.body)
 	}
+
+	const replacement = "c405e000-0000-4000-8000-000000000002"
+	reset = acl.HashSecret(replacement)
+	g.expect("with another secret than the operator's", g.request("PUT", "/v1/acl/bootstrap", "", ""), 400,
+		fmt.Sprintf("ACL bootstrap already done (reset index: %d)", second.CreateIndex))
+	g.decodeToken(g.request("PUT", "/v1/acl/bootstrap", `{"BootstrapSecret":"`+replacement+`"}`, ""))
+	g.expect("the replaced token", g.request("GET", "/v1/jobs", "", chosen), 403, "ACL token not found")
 }
 
 func TestAnonymousPolicy(t *testing.T) {

@@ -39,6 +39,7 @@ func (s *Server) dispatchJob(r *request) (any, error) {
 	res, err := s.cfg.Store.Apply(r.Context(), &state.DispatchJob{
 		Namespace: r.namespace, JobID: r.params["job"], Payload: req.Payload, Meta: req.Meta, Priority: req.Priority,
 		IDPrefix: req.IdPrefixTemplate, IdempotencyToken: r.query.Get("idempotency_token"), EvalID: uuid.NewString(),
+		Submitter: r.caller.Name,
 	})
 	if err != nil {
 		return nil, rejected(err)

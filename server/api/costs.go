@@ -71,6 +71,7 @@ func (r *request) costReport(snap *state.Snapshot, month string) *apitype.CostRe
 				IdleSeconds: seconds(c.Time.Idle), UnmeasuredSeconds: seconds(c.Time.Unmeasured),
 				UnrequestedSeconds: seconds(c.Time.Unrequested),
 				Client:             a.Client, PromptTokens: c.PromptTokens, CompletionTokens: c.CompletionTokens,
+				Person: a.Person, Key: a.Key, Requests: c.Requests,
 			})
 		}
 	}

@@ -52,8 +52,10 @@ func rejectedf(format string, args ...any) error {
 
 // Short names for what most handlers use.
 var (
-	missing   = endpoint.Missing
-	errDenied = endpoint.ErrDenied
+	missing            = endpoint.Missing
+	errDenied          = endpoint.ErrDenied
+	errNeedsManagement = endpoint.Denied("a management token")
+	errNeedsToken      = endpoint.Denied("a token")
 )
 
 func badRequest(format string, args ...any) error { return endpoint.BadRequest(format, args...) }

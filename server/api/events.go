@@ -83,20 +83,23 @@ func (f topicFilter) matches(e *event) bool {
 // and the stream omits the others.
 func (r *request) allowTopics(topics topicFilter) error {
 	for topic := range topics {
-		allowed := r.caller.ACL.IsManagement()
+		needed := acl.Management
 		switch topic {
 		case topicJob, topicEvaluation, topicAllocation, topicDeployment, topicService:
-			wildcard := r.namespace == cluster.AllNamespaces
-			allowed = wildcard && r.caller.ACL.AllowSome(acl.ReadJob) || !wildcard && r.may(acl.ReadJob, r.namespace, "")
+			needed = acl.ReadJob
 		case topicNode:
-			allowed = r.may(acl.NodeRead, "", "")
+			needed = acl.NodeRead
 		case topicModel:
-			allowed = r.caller.ACL.AllowSome(acl.ModelRead)
+			needed = acl.ModelRead
 		case topicOperator:
-			allowed = r.may(acl.OperatorRead, "", "")
+			needed = acl.OperatorRead
+		}
+		allowed := r.caller.ACL.AllowSome(needed)
+		if needed == acl.ReadJob && r.namespace != cluster.AllNamespaces {
+			allowed = r.may(needed, r.namespace, "")
 		}
 		if !allowed {
-			return errDenied
+			return endpoint.Denied(r.caller.ACL.Lack(needed, r.namespace, ""))
 		}
 	}
 	return nil

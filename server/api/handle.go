@@ -23,6 +23,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/server/api/internal/access"
 	"github.com/rxvision/rxvision/server/api/internal/endpoint"
+	"github.com/rxvision/rxvision/server/registry"
 )
 
 // Request limits.
@@ -193,6 +194,14 @@ func (s *Server) serve(w *recorder, r *request, route *route) (err error) {
 	if err := r.checkNamespace(); err != nil {
 		return err
 	}
+	r.Request = r.WithContext(registry.WithSubmitter(r.Context(), r.caller.Name))
+	stopWatching := s.watchAccess(r)
+	defer func() {
+		if refusal := stopWatching(); err != nil {
+			err = cmp.Or(refusal, err)
+		}
+	}()
+
 	out, err := route.handle(s, r)
 	if err != nil || route.socket {
 		return err

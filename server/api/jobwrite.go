@@ -200,6 +200,7 @@ func (s *Server) registerJob(r *request) (any, error) {
 	if err := cmp.Or(denied, s.checkGrants(r, j)); err != nil {
 		return nil, err
 	}
+	j.Submitter = r.caller.Name
 	res, err := s.applyRegistration(r, &state.RegisterJob{
 		Job: j, Submission: submission(req.Submission), EnforceIndex: req.EnforceIndex, JobModifyIndex: req.JobModifyIndex,
 		PreserveCounts: req.PreserveCounts, PreserveResources: req.PreserveResources,
@@ -525,6 +526,7 @@ func (s *Server) revertJob(r *request) (any, error) {
 	}
 	j := target.Untrusted()
 	j.Stop = false
+	j.Submitter = r.caller.Name
 	for _, g := range j.TaskGroups {
 		applyNamespaceLimits(snap.Namespace(nil, j.Namespace), j, g)
 	}

@@ -13,7 +13,9 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/limit"
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/api/modelapi"
+	"github.com/rxvision/rxvision/server/api/peopleapi"
 	"github.com/rxvision/rxvision/server/api/plannerapi"
+	"github.com/rxvision/rxvision/server/people"
 	"github.com/rxvision/rxvision/server/planner"
 )
 
@@ -38,6 +40,7 @@ func mount[H any](rows []endpoint.Route[H], handlers func(*Server) H) (mounted [
 func modelHandlers(s *Server) *modelapi.Handlers           { return s.modelAPI }
 func checkpointHandlers(s *Server) *checkpointapi.Handlers { return s.checkpointAPI }
 func plannerHandlers(s *Server) *plannerapi.Handlers       { return s.plannerAPI }
+func peopleHandlers(s *Server) *peopleapi.Handlers         { return s.peopleAPI }
 func consoleHandlers(s *Server) *consoleapi.Handlers       { return s.consoleAPI }
 
 // Limits that models and checkpoints share.
@@ -58,6 +61,9 @@ func (s *Server) createHandlers() {
 		Store: cfg.Store, Trees: cfg.Trees, Scheduler: cfg.Planner, Parse: s.parseGenerated,
 		SingleUser: cfg.SingleUser, TLS: cfg.TLS,
 	}}
+	s.peopleAPI = &peopleapi.Handlers{
+		Directory: &people.Directory{Store: cfg.Store, Region: cfg.Region}, ACLs: cfg.ACL.Enabled,
+	}
 	s.modelAPI = &modelapi.Handlers{
 		Store: cfg.Store, Registry: cfg.Models, Evaluations: cfg.Evaluations, Keyring: cfg.Keyring, MLflow: cfg.MLflow,
 		Uploads: s.uploads, Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,
@@ -135,6 +141,7 @@ func (b boundRequest) WithSlot(l *limit.Limiter, work func() error) error {
 
 func (b boundRequest) Admit(j *cluster.Job) (warnings []string, err error) {
 	b.r.object = j.ID
+	j.Submitter = b.r.caller.Name
 	if err := cmp.Or(b.r.checkSubmit(b.s.snapshot(), j), b.s.checkGrants(b.r, j)); err != nil {
 		return nil, err
 	}

@@ -57,6 +57,15 @@ var operations = map[string]operation{
 	"GET /v1/logs":             {"namespace query since until limit follow", nil, lines{apitype.LogEvent{}}},
 	"GET /v1/costs":            {"namespace month format", nil, apitype.CostReport{}},
 
+	"GET /v1/teams":             {"", nil, []apitype.Team{}},
+	"PUT /v1/teams/:name":       {"", apitype.TeamRequest{}, apitype.Team{}},
+	"GET /v1/people":            {"", nil, []apitype.Person{}},
+	"PUT /v1/people/:name":      {"", apitype.PersonRequest{}, apitype.PersonAdded{}},
+	"DELETE /v1/people/:name":   {"team keys_to", nil, apitype.PersonRemoved{}},
+	"GET /v1/keys":              {"", nil, []apitype.Key{}},
+	"PUT /v1/keys":              {"", apitype.KeyRequest{}, apitype.Key{}},
+	"DELETE /v1/keys/:accessor": {},
+
 	"PUT /v1/planner/check":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
 	"PUT /v1/planner/print":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
 	"PUT /v1/planner/submit": {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},

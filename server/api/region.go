@@ -57,10 +57,11 @@ func (s *Server) consoleSession(r *request) (any, error) {
 		out.MLflowPort = DefaultMLflowPort // the load balancer's; this server's own may be dynamic and closed
 	}
 	if out.LoggedIn {
-		out.Token = r.caller.Token.Name
+		out.Token = r.caller.Token.Holder()
 	}
 	out.May = filter([]acl.Capability{
 		acl.ListJobs, acl.SubmitJob, acl.ModelRead, acl.NodeRead, acl.NodeWrite, acl.OperatorRead,
+		acl.ModelInfer, acl.Management,
 	}, r.caller.ACL.AllowSome)
 	return out, nil
 }

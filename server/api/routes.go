@@ -9,6 +9,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/consoleapi"
 	"github.com/rxvision/rxvision/server/api/internal/access"
 	"github.com/rxvision/rxvision/server/api/modelapi"
+	"github.com/rxvision/rxvision/server/api/peopleapi"
 	"github.com/rxvision/rxvision/server/api/plannerapi"
 )
 
@@ -26,6 +27,7 @@ var routes = slices.Concat(
 		mount(checkpointapi.Routes, checkpointHandlers),
 		historyRoutes,
 		mount(modelapi.Routes, modelHandlers),
+		mount(peopleapi.Routes, peopleHandlers),
 		mount(plannerapi.Routes, plannerHandlers),
 	),
 )

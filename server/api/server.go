@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/login"
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/api/modelapi"
+	"github.com/rxvision/rxvision/server/api/peopleapi"
 	"github.com/rxvision/rxvision/server/api/plannerapi"
 	"github.com/rxvision/rxvision/server/audit"
 	"github.com/rxvision/rxvision/server/evaluations"
@@ -216,6 +217,7 @@ type Server struct {
 	zeroIndexes    *rate.Limiter // see emptyIndex
 	events         eventCache
 
+	peopleAPI     *peopleapi.Handlers
 	plannerAPI    *plannerapi.Handlers
 	modelAPI      *modelapi.Handlers
 	checkpointAPI *checkpointapi.Handlers

@@ -105,6 +105,7 @@ type Version struct {
 	Digest              string
 	Bytes               int64
 	Created             cluster.Time
+	Submitter           string
 	Ready               int     // replicas
 	Wanted              bool    // a job serves it, perhaps with no replica at the moment
 	Task                string  // what it does with a photo: classify, detect or embed; "" if it takes only tensors
@@ -182,7 +183,7 @@ func ModelPage(snap *state.Snapshot, caller *acl.ACL, m *cluster.Model) *Model {
 func describeVersion(v *cluster.ModelVersion, ready int) Version {
 	out := Version{
 		Version: v.Version, Digest: v.Digest, Bytes: v.Bytes(), Created: cluster.Time(v.CreateTime), Ready: ready,
-		Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow,
+		Inputs: v.Inputs, Outputs: v.Outputs, Origin: v.Origin, MLflow: v.MLflow, Submitter: v.Submitter,
 		From: v.Properties[modelconfig.SourceProperty], Evaluations: v.Evaluations, TrialWarning: v.TrialWarning(),
 	}
 	out.Trial, _ = v.TrialOutcome()

@@ -56,15 +56,28 @@ type nodeIndex struct {
 type holding struct {
 	version any // see Snapshot.HoldingVersions
 	allocs  int
-	shared  map[string]bool // has an entry for each allocated device
+	shared  map[string]bool   // has an entry for each allocated device
+	users   map[GPUUser]int64 // thousandths of GPUs
 }
 
-func holdingOf(allocs []*cluster.Allocation) *holding {
-	h := &holding{allocs: len(allocs), shared: map[string]bool{}}
+func holdingOf(snap *state.Snapshot, allocs []*cluster.Allocation) *holding {
+	h := &holding{allocs: len(allocs), shared: map[string]bool{}, users: map[GPUUser]int64{}}
 	for _, a := range allocs {
-		eachDevice(a, func(id string, d *cluster.AllocatedDevice) { h.shared[id] = d.Shared() })
+		eachDevice(a, func(id string, d *cluster.AllocatedDevice) {
+			h.shared[id] = d.Shared()
+			if cluster.IsGPU(d.Type) {
+				h.users[GPUUser{Namespace: a.Namespace, Person: submitterOf(snap, a)}] += cmp.Or(d.Milli, cluster.WholeMilli)
+			}
+		})
 	}
 	return h
+}
+
+func submitterOf(snap *state.Snapshot, a *cluster.Allocation) string {
+	if j := snap.JobOf(a); j != nil {
+		return j.Submitter
+	}
+	return ""
 }
 
 func eachDevice(a *cluster.Allocation, fn func(id string, d *cluster.AllocatedDevice)) {
@@ -97,7 +110,7 @@ func (v *Views) indexNodes(snap *state.Snapshot, previous *nodeIndex) *nodeIndex
 	snap.HoldingVersions(func(nodeID string, version any) {
 		h := previous.holdings[nodeID]
 		if h == nil || h.version != version {
-			h = holdingOf(snap.AllocsHolding(nil, nodeID))
+			h = holdingOf(snap, snap.AllocsHolding(nil, nodeID))
 			h.version = version
 		}
 		x.holdings[nodeID] = h
@@ -113,7 +126,7 @@ func (v *Views) indexNodes(snap *state.Snapshot, previous *nodeIndex) *nodeIndex
 			simulated := slices.ContainsFunc(n.NodeResources.Devices, func(d *cluster.NodeDeviceResource) bool {
 				return d.Name == "Simulated GPU" // of `rxvision dev --simulate-gpus`
 			})
-			x.gpus = append(x.gpus, NodeGPUs{row.ID, row.Name, row.GPUs, simulated})
+			x.gpus = append(x.gpus, NodeGPUs{ID: row.ID, Name: row.Name, GPUs: row.GPUs, Simulated: simulated})
 		}
 		x.problems = append(x.problems, nodeProblems(n)...)
 		if len(n.Events) > 0 {
@@ -193,16 +206,35 @@ func (v *Views) Nodes(ctx context.Context, f Filter) (Page[NodeRow], error) {
 // NodeGPUs is a node in the heat map.
 type NodeGPUs struct {
 	ID, Name, GPUs string
-	Simulated      bool `json:",omitempty"`
+	Simulated      bool      `json:",omitempty"`
+	Users          []GPUUser `json:",omitempty"` // those in the namespaces whose jobs the caller may read
+}
+
+// GPUUser is a person whose jobs hold GPUs.
+type GPUUser struct {
+	Namespace, Person string
+	Milli             int64 // thousandths of GPUs
 }
 
 // GPUs returns all nodes that have GPUs, by name. The caller must have node:read.
-func (v *Views) GPUs(ctx context.Context) ([]NodeGPUs, error) {
+func (v *Views) GPUs(ctx context.Context, caller *acl.ACL) ([]NodeGPUs, error) {
 	x, err := v.nodes.get(ctx, v.seen)
 	if err != nil {
 		return nil, err
 	}
-	return x.gpus, nil
+
+	visible := inNamespaces(caller, acl.ReadJob)
+	nodes := slices.Clone(x.gpus)
+	none := new(holding)
+	for i, n := range nodes {
+		for user, milli := range cmp.Or(x.holdings[n.ID], none).users {
+			if user.Person != "" && visible(user.Namespace) {
+				user.Milli = milli
+				nodes[i].Users = append(nodes[i].Users, user)
+			}
+		}
+	}
+	return nodes, nil
 }
 
 // Node is the page of a node.
@@ -235,14 +267,14 @@ type GPU struct {
 
 // Holder is an allocation on a node. Only Milli is set if the caller may not read its job.
 type Holder struct {
-	Namespace, JobID, AllocID, Name, Status string
-	Milli                                   int64 // thousandths of a shared GPU
+	Namespace, JobID, AllocID, Name, Status, Person string
+	Milli                                           int64 // thousandths of a shared GPU
 }
 
 // NodePage returns the page of a node. The caller must have node:read.
 func (v *Views) NodePage(snap *state.Snapshot, caller *acl.ACL, n *cluster.Node) *Node {
 	allocs := snap.AllocsHolding(nil, n.ID)
-	h := holdingOf(allocs)
+	h := holdingOf(snap, allocs)
 	out := &Node{
 		NodeRow: v.nodeRow(n, h), Cores: n.NodeResources.Cpu.TotalCpuCores, MemoryMB: n.NodeResources.Memory.MemoryMB,
 		Instance: n.Meta["cloud.instance"],
@@ -268,6 +300,7 @@ func (v *Views) NodePage(snap *state.Snapshot, caller *acl.ACL, n *cluster.Node)
 		var holder Holder
 		if visible(a.Namespace) {
 			holder = Holder{Namespace: a.Namespace, JobID: a.JobID, AllocID: a.ID, Name: a.Name, Status: a.ClientStatus}
+			holder.Person = submitterOf(snap, a)
 			out.Tasks = append(out.Tasks, holder)
 		}
 		eachDevice(a, func(id string, d *cluster.AllocatedDevice) {

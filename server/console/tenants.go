@@ -1,6 +1,9 @@
 package console
 
 import (
+	"cmp"
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
@@ -18,7 +21,33 @@ type Tenant struct {
 	GPUs              float64 // held now
 	// These are the GPU hours of the current month, in UTC.
 	UsedHours, IdleHours, UnmeasuredHours float64
+	Use                                   []PersonalUse // in the current month; at most MaxPage, the largest first
 }
+
+// PersonalUse is what a person, or one of their keys, has used.
+type PersonalUse struct {
+	Person, Key string
+	GPUHours    float64
+	Requests    int64
+}
+
+func personalUse(costs []*cluster.Cost) []PersonalUse {
+	sums := map[PersonalUse]PersonalUse{}
+	for _, c := range costs {
+		if who := (PersonalUse{Person: c.Account.Person, Key: c.Account.Key}); who.Person != "" {
+			sum := cmp.Or(sums[who], who)
+			sum.GPUHours += hours(c.Time.Requested())
+			sum.Requests += c.Requests
+			sums[who] = sum
+		}
+	}
+	return head(slices.SortedFunc(maps.Values(sums), func(a, b PersonalUse) int {
+		return cmp.Or(cmp.Compare(b.GPUHours, a.GPUHours), cmp.Compare(b.Requests, a.Requests),
+			cmp.Compare(a.Person, b.Person), cmp.Compare(a.Key, b.Key))
+	}), MaxPage)
+}
+
+func hours(ms int64) float64 { return (time.Duration(ms) * time.Millisecond).Hours() }
 
 func (t *Tenant) keys() (text, status string) { return strings.ToLower(t.Name + " " + t.Cohort), "" }
 
@@ -34,7 +63,6 @@ func tenantNamespaces(snap *state.Snapshot, caller *acl.ACL, f Filter) Page[Tena
 // who can also learn it from a job's explanation, or from the quota itself.
 func Tenants(snap *state.Snapshot, caller *acl.ACL, f Filter, now time.Time) Page[Tenant] {
 	page := tenantNamespaces(snap, caller, f)
-	hours := func(ms int64) float64 { return (time.Duration(ms) * time.Millisecond).Hours() }
 	for i := range page.Rows {
 		t := &page.Rows[i]
 		if caller.Allow(acl.ReadJob, t.Name, "") || caller.Allow(acl.QuotaRead, "", "") {
@@ -50,7 +78,9 @@ func Tenants(snap *state.Snapshot, caller *acl.ACL, f Filter, now time.Time) Pag
 				}
 			}
 		}
-		for _, c := range snap.Costs(nil, now.UTC().Format(cluster.MonthLayout), t.Name) {
+		costs := snap.Costs(nil, now.UTC().Format(cluster.MonthLayout), t.Name)
+		t.Use = personalUse(costs)
+		for _, c := range costs {
 			t.UsedHours += hours(c.Time.Used)
 			t.IdleHours += hours(c.Time.Idle)
 			t.UnmeasuredHours += hours(c.Time.Unmeasured)

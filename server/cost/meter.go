@@ -176,7 +176,7 @@ func fitting(charges []cluster.Charge) int {
 	size := 0
 	for i, c := range charges {
 		size += chargeBytes + len(c.Account.Namespace) + len(c.Account.Job) + len(c.Account.Model) + len(c.Account.GPU)
-		size += len(c.Account.Client)
+		size += len(c.Account.Client) + len(c.Account.Person) + len(c.Account.Key)
 		if size > commandBytes && i > 0 {
 			return i
 		}

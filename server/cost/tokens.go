@@ -32,6 +32,7 @@ func (m *Meter) tokenCharges(snap *state.Snapshot, from, to time.Time) []cluster
 		}
 		c.PromptTokens += limited[c.Account].PromptTokens
 		c.CompletionTokens += limited[c.Account].CompletionTokens
+		c.Requests += limited[c.Account].Requests
 		limited[c.Account] = c
 	}
 	return slices.SortedFunc(maps.Values(limited), func(a, b cluster.Charge) int { return a.Account.Compare(b.Account) })

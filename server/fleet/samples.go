@@ -3,6 +3,7 @@ package fleet
 import (
 	"cmp"
 	"context"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -26,6 +27,7 @@ const (
 	sampleRetention = 10 * time.Minute
 	maxSeries       = 200_000
 	maxChartSeries  = 40_000             // in addition to maxSeries, so that charts cannot displace other samples
+	maxClientSeries = 10_000             // of maxSeries for each namespace, whose members can create any number of keys
 	maxSamples      = 20_000             // per message
 	maxSampleID     = pb.MaxTokenSubject // bytes per name
 )
@@ -53,14 +55,15 @@ type measuredStep struct {
 
 // window stores recent samples.
 type window struct {
-	mu     sync.Mutex
-	all    map[seriesKey]*series
-	by     map[[2]string][]seriesKey // series by subject and metric
-	charts int                       // series in all that only the charts use
-	outbox []queuedSample            // samples from local nodes and gateways, to forward to peers
-	first  uint64                    // sequence number of outbox[0]
-	pruned time.Time
-	waits  chan struct{} // capacity 1: requests have started to wait for a model
+	mu      sync.Mutex
+	all     map[seriesKey]*series
+	by      map[[2]string][]seriesKey // series by subject and metric
+	charts  int                       // series in all that only the charts use
+	clients map[string]int            // series in all that count the use by clients, by namespace
+	outbox  []queuedSample            // samples from local nodes and gateways, to forward to peers
+	first   uint64                    // sequence number of outbox[0]
+	pruned  time.Time
+	waits   chan struct{} // capacity 1: requests have started to wait for a model
 }
 
 type queuedSample struct {
@@ -72,7 +75,10 @@ type queuedSample struct {
 const maxOutbox = 50_000
 
 func newWindow() *window {
-	return &window{all: map[seriesKey]*series{}, by: map[[2]string][]seriesKey{}, waits: make(chan struct{}, 1)}
+	return &window{
+		all: map[seriesKey]*series{}, by: map[[2]string][]seriesKey{}, clients: map[string]int{},
+		waits: make(chan struct{}, 1),
+	}
 }
 
 // add stores samples and, if the forward argument is true, queues them for peers. If source is empty, each sample's
@@ -134,8 +140,16 @@ func (w *window) add(samples []*pb.Sample, source string, forward bool, now time
 
 // admit reports whether there is room for a new series, which the caller must then add.
 func (w *window) admit(k seriesKey) bool {
+	hasRoom := len(w.all)-w.charts < maxSeries
+	if hasRoom && isClientMetric(k.metric) {
+		namespace := pb.ParseTokenAccount(k.subject).Namespace
+		if w.clients[namespace] >= maxClientSeries {
+			return false
+		}
+		w.clients[namespace]++
+	}
 	if !isChartMetric(k.metric) {
-		return len(w.all)-w.charts < maxSeries
+		return hasRoom
 	}
 	if w.charts >= maxChartSeries {
 		return false
@@ -150,6 +164,7 @@ func (w *window) prune(now time.Time) {
 		return
 	}
 	w.pruned = now
+	maps.DeleteFunc(w.clients, func(_ string, series int) bool { return series == 0 })
 	oldest := now.Add(-sampleRetention).UnixNano() / int64(sampleStep)
 	for k, x := range w.all {
 		i := 0
@@ -162,6 +177,9 @@ func (w *window) prune(now time.Time) {
 		delete(w.all, k)
 		if isChartMetric(k.metric) {
 			w.charts--
+		}
+		if isClientMetric(k.metric) {
+			w.clients[pb.ParseTokenAccount(k.subject).Namespace]--
 		}
 		id := [2]string{k.subject, k.metric}
 		if w.by[id] = slices.DeleteFunc(w.by[id], func(o seriesKey) bool { return o == k }); len(w.by[id]) == 0 {

@@ -12,6 +12,7 @@ import (
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/pki"
+	"github.com/rxvision/rxvision/server/people"
 )
 
 // maxRules is the maximum total size of a token's policies sent to a gateway, in bytes.
@@ -71,12 +72,30 @@ func (s *Server) resolveToken(ctx context.Context, req *pb.ResolveTokenRequest) 
 	return tokenReply(snap, token)
 }
 
+// namedCharge is a command that older servers cannot apply. While there are any, gateways must report no names.
+var namedCharge = &state.RecordCosts{Charges: []cluster.Charge{{Account: cluster.CostAccount{Person: "somebody"}}}}
+
 // tokenReply returns the permissions granted by token. Missing policies are skipped.
 func tokenReply(snap *state.Snapshot, token *cluster.ACLToken) (*pb.ResolveTokenReply, error) {
 	reply := &pb.ResolveTokenReply{
 		Found: true, Management: token.Type == cluster.ACLTokenManagement, Expires: token.ExpirationTime,
 		Accessor: token.AccessorID,
 	}
+	if snap.Supports(namedCharge) == nil {
+		reply.Person = token.Holder()
+	}
+	if key := token.Key; key != nil {
+		creator := snap.ACLToken(nil, key.Creator)
+		reply.Person = creator.Holder()
+		reply.Key = token.Name
+		reply.PerMinute = key.PerMinute
+		if creator.Type != cluster.ACLTokenManagement { // more keys must not raise a tenant's limits
+			reply.LimitedAs = creator.AccessorID
+		}
+		reply.Rules = []string{people.KeyRules(snap, token)}
+		return reply, nil
+	}
+
 	size := 0
 	for _, name := range snap.TokenPolicies(token) {
 		p := snap.ACLPolicy(nil, name)

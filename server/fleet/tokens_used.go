@@ -10,7 +10,7 @@ import (
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 )
 
-// TokensUsed returns the tokens of language models that gateways reported between two multiples of sampleStep.
+// TokensUsed returns the requests and tokens that gateways reported between two multiples of sampleStep.
 func (s *Server) TokensUsed(from, to time.Time) []cluster.Charge { return s.samples.tokens(from, to) }
 
 func (w *window) tokens(from, to time.Time) []cluster.Charge {
@@ -18,8 +18,7 @@ func (w *window) tokens(from, to time.Time) []cluster.Charge {
 	defer w.mu.Unlock()
 	charges := map[string]cluster.Charge{}
 	for k, x := range w.all {
-		isTokens := k.metric == pb.MetricPromptTokens || k.metric == pb.MetricCompletionTokens
-		if !isTokens || !strings.HasPrefix(k.source, "gateway/") {
+		if !isClientMetric(k.metric) || !strings.HasPrefix(k.source, "gateway/") {
 			continue
 		}
 		var n int64
@@ -33,13 +32,22 @@ func (w *window) tokens(from, to time.Time) []cluster.Charge {
 			continue
 		}
 		c := charges[k.subject]
-		c.Account = cluster.CostAccount{Namespace: a.Namespace, Model: a.Model, Client: a.Client}
-		if k.metric == pb.MetricPromptTokens {
+		c.Account = cluster.CostAccount{
+			Namespace: a.Namespace, Model: a.Model, Client: a.Client, Person: a.Person, Key: a.Key,
+		}
+		switch k.metric {
+		case pb.MetricPromptTokens:
 			c.PromptTokens += n
-		} else {
+		case pb.MetricCompletionTokens:
 			c.CompletionTokens += n
+		default:
+			c.Requests += n
 		}
 		charges[k.subject] = c
 	}
 	return slices.Collect(maps.Values(charges))
+}
+
+func isClientMetric(metric string) bool {
+	return metric == pb.MetricClientRequests || metric == pb.MetricPromptTokens || metric == pb.MetricCompletionTokens
 }

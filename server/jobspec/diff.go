@@ -145,7 +145,7 @@ type child struct {
 var (
 	jobBlock = block{
 		skip: []string{
-			"ID", "Status", "StatusDescription", "Stable", "Version", "SubmitTime", "CreateIndex",
+			"ID", "Status", "StatusDescription", "Stable", "Version", "SubmitTime", "Submitter", "CreateIndex",
 			"ModifyIndex", "JobModifyIndex",
 		},
 		children: []child{

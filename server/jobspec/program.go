@@ -58,7 +58,7 @@ func (c *checker) programServer(t *cluster.Task, path string) *cluster.ModelServ
 	}
 }
 
-// programWorkspace gives the group of such a task its workspace, which the version fills.
+// programWorkspace adds a workspace to the group of such a task. The version fills it.
 func (c *checker) programWorkspace(g *cluster.TaskGroup, at string) {
 	for _, name := range []string{cluster.CheckpointDirName, cluster.DataDirName} {
 		if g.Task(name) != nil {

@@ -24,7 +24,7 @@ func (c *Caller) needForModel(capability acl.Capability, model string) error {
 		return err
 	}
 	if !c.ACL.Allow(capability, "", model) {
-		return cluster.Errorf(cluster.CodeForbidden, "Permission denied: this needs %s for model %q", capability, model)
+		return cluster.Errorf(cluster.CodeForbidden, "Permission denied: this needs %s", c.ACL.Lack(capability, "", model))
 	}
 	return nil
 }
@@ -90,7 +90,7 @@ func (s *scope) checkSecrets(paths []string) error {
 	}
 	for _, path := range paths {
 		if s.ACL.Allow(acl.VariablesRead, s.Namespace, path) && s.snap.Variable(nil, s.Namespace, path) == nil {
-			return invalid("--secrets: namespace %q has no variable %.128q: see `nomad var put`", s.Namespace, path)
+			return invalid("--secrets: namespace %q has no variable %.128q: see `rxvision secret set`", s.Namespace, path)
 		}
 	}
 	return nil

@@ -21,6 +21,7 @@ import (
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/history"
+	"github.com/rxvision/rxvision/server/registry"
 )
 
 const (
@@ -129,7 +130,7 @@ func (r *Registrar) Run(ctx context.Context) error {
 // finish registers the output of a job that has ended, and records the version or the reason why there is none. A new
 // leader may repeat it, because the same files give the same version.
 func (r *Registrar) finish(ctx context.Context, j *cluster.Job) error {
-	attempts, cancel := context.WithTimeout(ctx, registerTimeout)
+	attempts, cancel := context.WithTimeout(registry.WithSubmitter(ctx, j.Submitter), registerTimeout)
 	defer cancel()
 	v, text, err := r.register(attempts, j)
 	for isTemporary(err) && r.IsLeader() && sleep.For(attempts, retryInterval) {

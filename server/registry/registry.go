@@ -214,6 +214,13 @@ func (r *Registry) check(ctx context.Context, v *cluster.ModelVersion) error {
 	return nil
 }
 
+type submitterKey struct{}
+
+// WithSubmitter returns a context whose pushes record name as their version's submitter.
+func WithSubmitter(ctx context.Context, name string) context.Context {
+	return context.WithValue(ctx, submitterKey{}, name)
+}
+
 // record checks v on a node and adds v to the state. The caller must have a hold on each of v's artifacts; see r.put.
 func (r *Registry) record(
 	ctx context.Context, v *cluster.ModelVersion, namespace, description string,
@@ -227,6 +234,7 @@ func (r *Registry) record(
 	if err := r.backUp(ctx, v); err != nil {
 		return nil, err
 	}
+	v.Submitter, _ = ctx.Value(submitterKey{}).(string)
 	cmd := &state.CreateModelVersion{Version: v, Namespace: namespace, Description: description}
 	res, err := r.apply(ctx, cmd)
 	if err != nil {

@@ -19,7 +19,7 @@ import (
 // RUN_PACKAGES replaces the requirements by others from the same wheels. The script imports the first.
 func benchEnvironments(t *testing.T, compare func(name string, ours, peers float64)) {
 	if os.Geteuid() != 0 {
-		t.Skip("isolated runs need root")
+		t.Skip("isolated runs need root: run this test with sudo")
 	}
 	packages := strings.Fields(cmp.Or(os.Getenv("RUN_PACKAGES"), "torch transformers"))
 	index := serveWheels(t, rxtest.Path("out/bench/wheels"))

@@ -167,7 +167,7 @@ func TestRealRunInBucket(t *testing.T) {
 // benchBucket compares the server's load with that of release 0.3.0, when three nodes fetch and save.
 func benchBucket(t *testing.T, compare func(name string, ours, peers float64)) {
 	if os.Geteuid() != 0 {
-		t.Skip("isolated runs need root")
+		t.Skip("isolated runs need root: run this test with sudo")
 	}
 	measure := func(t *testing.T, program string) map[string]float64 {
 		r := newBucketRegion(t, false, program, program, program, program)

@@ -174,13 +174,17 @@ var rules = []rule{
 	{"worker/offline", []string{"worker"}, "it calls a worker as any client does"},
 
 	{"server/jobspec/evaluator", []string{"jobspec"}, "it runs jobspec in a process that can be killed"},
-	{"server/api/internal/auth", []string{"identity"}, "it identifies callers and is independent of routes"},
+	{"server/api/internal/auth", []string{"identity", "people"}, "it identifies callers and is independent of routes"},
 	{"server/api/internal/login", []string{"identity"}, "it verifies users and is independent of routes"},
 	{"server/console", []string{"history"}, "it builds pages from records and is independent of routes"},
 	{"server/checkpoints", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/registry", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/evaluations", []string{"history"}, "it records results and is independent of routes"},
-	{"server/planner", []string{"history", "jobspec"}, "it writes jobs and is independent of routes"},
+	{"server/planner", []string{"history", "jobspec", "registry"}, "it writes jobs and is independent of routes"},
+	{"server/fleet", []string{"people"}, "it serves nodes and gateways, and is independent of routes"},
+	{"server/api/peopleapi", []string{
+		"api/internal/access", "api/internal/endpoint", "people",
+	}, "it sees the API only through a request"},
 	{"server/api/plannerapi", []string{
 		"api/internal/access", "api/internal/endpoint", "api/internal/limit", "api/internal/query", "planner",
 	}, "it sees the API only through a request"},
@@ -201,6 +205,7 @@ var rules = []rule{
 		"api/checkpointapi", "api/consoleapi", "api/modelapi", "api/internal/access", "api/internal/endpoint",
 		"api/internal/auth", "api/internal/limit", "api/internal/login", "api/internal/query", "audit", "identity",
 		"evaluations", "history", "jobspec", "logsearch", "mlflow", "planner", "api/plannerapi", "registry",
+		"api/peopleapi", "people",
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
 		"api", "api/consoleapi", "audit", "checkpoints", "cost", "evaluations", "fleet", "history", "identity", "jobspec",
@@ -238,6 +243,9 @@ var rules = []rule{
 		"internal/attach", "internal/connect", "internal/convert", "internal/explain", "internal/jobcmd", "internal/login",
 		"internal/modelfiles", "internal/project", "internal/runcmd", "internal/show",
 	}, "it must build for laptops"},
+	{"cmd/internal/teamcmd", []string{
+		"internal/connect", "internal/login", "internal/show",
+	}, "it must build for laptops"},
 	{"cmd/internal/recoverycmd", []string{
 		"internal/connect", "internal/show", "internal/tlscmd",
 	}, "it is independent of the commands for jobs and models"},
@@ -245,7 +253,7 @@ var rules = []rule{
 		"internal/aws", "internal/connect", "internal/cuda", "internal/doctor", "internal/explain", "internal/firstboot",
 		"internal/importer", "internal/infercmd", "internal/jobcmd", "internal/login", "internal/modelcmd",
 		"internal/modelfiles", "internal/recoverycmd", "internal/runcmd", "internal/settings", "internal/show",
-		"internal/tlscmd",
+		"internal/teamcmd", "internal/tlscmd",
 	}, "it parses flags and prints; nothing imports it"},
 
 	{"test/rxlab", []string{"sim", "swarm"}, "it simulates and measures every part; nothing imports it"},
@@ -346,6 +354,7 @@ var fences = []fence{
 			"cmd/rxvision", "cmd/internal/connect", "cmd/internal/infercmd", "cmd/internal/jobcmd",
 			"cmd/internal/modelcmd", "cmd/internal/modelfiles", "cmd/internal/recoverycmd", "cmd/internal/runcmd",
 			"cmd/internal/settings", "cmd/internal/tlscmd", "test/rxlab", "internal/cli", "internal/cli/bench",
+			"cmd/internal/teamcmd",
 		},
 		"flags belong to the commands; other packages take plain structs",
 	},

@@ -63,7 +63,7 @@ func (c *Flags) ClientIn(namespace string) (*client.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return api.InNamespace(Namespace(namespace)), nil
+	return api.InNamespace(c.Namespace(namespace)), nil
 }
 
 // ClientWith returns a client with the given token. If that is empty, it uses the saved login's.
@@ -195,16 +195,35 @@ func (c *Flags) Progress(cmd *cobra.Command) io.Writer {
 
 // AddNamespace adds the flag --namespace to a command for jobs.
 func AddNamespace(cmd *cobra.Command, namespace *string) {
-	cmd.Flags().StringVar(namespace, "namespace", "", `namespace of the job (default: $NOMAD_NAMESPACE, then "default")`)
+	cmd.Flags().StringVar(namespace, "namespace", "",
+		`namespace of the job (default: $NOMAD_NAMESPACE, then the login's team, then "default")`)
 }
 
-// Namespace returns the value of a --namespace flag, or else $NOMAD_NAMESPACE. Both may be empty.
-func Namespace(flag string) string { return cmp.Or(flag, os.Getenv("NOMAD_NAMESPACE")) }
+// Namespace returns the value of a --namespace flag, or else $NOMAD_NAMESPACE, or else the team of the saved login.
+// All may be empty.
+func (c *Flags) Namespace(flag string) string {
+	saved, _ := login.Load() // CredentialsFor reports the error
+	return cmp.Or(flag, os.Getenv("NOMAD_NAMESPACE"), saved.For(c.Addr()).Team)
+}
+
+// Command adds the shared flags to a command, and makes it call run with a client.
+func Command(cmd *cobra.Command, run func(c *Flags, api *client.Client, args []string) error) *cobra.Command {
+	var c Flags
+	c.Add(cmd)
+	cmd.RunE = func(_ *cobra.Command, args []string) error {
+		api, err := c.Client()
+		if err != nil {
+			return err
+		}
+		return run(&c, api, args)
+	}
+	return cmd
+}
 
 // ClientForModel returns a client for the chosen namespace, or else for the one that owns the model.
 func (c *Flags) ClientForModel(ctx context.Context, namespace, model string) (*client.Client, error) {
 	api, err := c.ClientIn(namespace)
-	if err != nil || Namespace(namespace) != "" {
+	if err != nil || c.Namespace(namespace) != "" {
 		return api, err
 	}
 	if m, err := api.Model(ctx, model); err == nil { // a later call reports the error

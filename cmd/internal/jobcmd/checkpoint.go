@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -41,7 +40,7 @@ type checkpointFlags struct {
 
 func (f *checkpointFlags) add(cmd *cobra.Command) {
 	f.Flags.Add(cmd)
-	cmd.Flags().StringVar(&f.namespace, "namespace", "", `namespace of the job (default: $NOMAD_NAMESPACE, or "default")`)
+	connect.AddNamespace(cmd, &f.namespace)
 }
 
 // find returns the checkpoints that the arguments [JOB [PATH or ID]] select, oldest first.
@@ -52,7 +51,7 @@ func (f *checkpointFlags) find(ctx context.Context, args []string) (*client.Clie
 	}
 	args = append(slices.Clone(args), "", "")
 	job, name := args[0], args[1]
-	f.namespace = cmp.Or(f.namespace, os.Getenv("NOMAD_NAMESPACE"), cluster.DefaultNamespace)
+	f.namespace = cmp.Or(f.Namespace(f.namespace), cluster.DefaultNamespace)
 	list, err := c.Checkpoints(ctx, f.namespace, job)
 	list = slices.DeleteFunc(list, func(c apitype.Checkpoint) bool { return name != "" && name != c.Name && name != c.ID })
 	return c, list, err

@@ -30,7 +30,7 @@ those resources, and when it can start. For a task that fails, it shows its even
 			if err != nil {
 				return err
 			}
-			x, err := client.Explain(cmd.Context(), connect.Namespace(namespace), args[0])
+			x, err := client.Explain(cmd.Context(), c.Namespace(namespace), args[0])
 			if err != nil {
 				return err
 			}
@@ -98,7 +98,7 @@ FILE is parsed as in "rxvision job run". Use - to read from standard input.`,
 			if priority != 0 {
 				job.Priority = &priority
 			}
-			x, err := client.WhatIf(cmd.Context(), connect.Namespace(namespace), job)
+			x, err := client.WhatIf(cmd.Context(), c.Namespace(namespace), job)
 			if err != nil {
 				return err
 			}

@@ -78,7 +78,7 @@ func runLogs(cmd *cobra.Command, flags connect.Flags, search client.LogSearch) e
 	if search.Namespace == "" && query.Mentions("namespace") {
 		search.Namespace = cluster.AllNamespaces
 	}
-	search.Namespace = cmp.Or(connect.Namespace(search.Namespace), cluster.DefaultNamespace)
+	search.Namespace = cmp.Or(flags.Namespace(search.Namespace), cluster.DefaultNamespace)
 	api, err := flags.Client()
 	if err != nil {
 		return err

@@ -30,6 +30,7 @@ type Login struct {
 	Gateway string `json:",omitempty"` // URL
 	CA      string `json:",omitempty"` // PEM; "" means the system's CAs
 	Token   string `json:",omitempty"`
+	Team    string `json:",omitempty"` // the default namespace
 
 	SystemCAs bool `json:",omitempty"` // the system's CAs are trusted beside CA
 }

@@ -37,7 +37,7 @@ current state. It requires model:push and model:alias on the model, and submit-j
 			if err != nil {
 				return err
 			}
-			l, err := api.LinkModel(cmd.Context(), args[0], connect.Namespace(namespace), from)
+			l, err := api.LinkModel(cmd.Context(), args[0], c.Namespace(namespace), from)
 			if err == nil && !l.Synced && !c.JSON {
 				fmt.Fprintln(cmd.ErrOrStderr(), "importing the versions that have aliases in MLflow")
 			}

@@ -208,10 +208,10 @@ func newModelShow() *cobra.Command {
 			for _, v := range m.Versions {
 				rows = append(rows, []string{
 					strconv.FormatUint(v.Version, 10), cli.FormatBytes(v.Bytes()), show.Time(v.CreateTime),
-					originText(v), v.Digest,
+					originText(v), v.Digest, show.Dash(v.Submitter),
 				})
 			}
-			err = show.Table(out, "VERSION|SIZE|CREATED (UTC)|PRODUCED BY|DIGEST", rows)
+			err = show.Table(out, "VERSION|SIZE|CREATED (UTC)|PRODUCED BY|DIGEST|OWNER", rows)
 			if err != nil || len(m.Versions) == 0 {
 				return err
 			}

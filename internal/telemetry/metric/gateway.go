@@ -40,6 +40,9 @@ var (
 		project, featureView, oneOf("status", "present", "null", "not_found", "outside_max_age"))
 	GatewayFirstTokenSeconds = histogram(Gateway, "rxvision_gateway_first_token_seconds", Seconds,
 		"Time from the headers of a request to the OpenAI API to its first token, including the queue.", model)
+	GatewayClientRequests = counter(Gateway, "rxvision_gateway_client_requests_total", Count,
+		"Answered inference requests, by model, namespace of the serving job, and the ID of the token or key.",
+		model, namespace, tokenClient)
 	GatewayTokens = counter(Gateway, "rxvision_gateway_model_tokens_total", Count,
 		"Tokens of the OpenAI API, by model, namespace of the serving job, client and kind: prompt, completion.",
 		model, namespace, tokenClient, oneOf("kind", "prompt", "completion"))

@@ -154,7 +154,7 @@ func (h *Handlers) showNodes(r *endpoint.Request, f filter) (any, error) {
 }
 
 func (h *Handlers) showGPUs(r *endpoint.Request, f filter) (any, error) {
-	return h.views.At(f.seen).GPUs(r.Context())
+	return h.views.At(f.seen).GPUs(r.Context(), r.Caller.ACL)
 }
 
 func (h *Handlers) showNode(r *endpoint.Request, _ filter) (any, error) {

@@ -58,7 +58,7 @@ func (h *Handlers) readEvaluationDetails(r *endpoint.Request) (any, error) {
 		return nil, err
 	}
 	if !r.May(acl.ReadFS, e.Namespace, "") { // the model may have had another owner
-		return nil, endpoint.ErrDenied
+		return nil, endpoint.Denied("read-fs in the evaluation's namespace")
 	}
 	if err := r.Acquire(h.Archives); err != nil {
 		return nil, err

@@ -44,8 +44,8 @@ func (h *Handlers) linkModel(r *endpoint.Request) (any, error) {
 		return nil, endpoint.BadRequest("invalid name %.100q: use at most %d bytes without control characters",
 			l.Name, maxRegisteredName)
 	}
-	if !r.May(acl.SubmitJob, l.Namespace, "") {
-		return nil, endpoint.ErrDenied
+	if err := r.Need(acl.SubmitJob, l.Namespace, ""); err != nil {
+		return nil, err
 	}
 	if err := r.CatchUp(); err != nil {
 		return nil, err
@@ -78,7 +78,7 @@ func (h *Handlers) unlinkModel(r *endpoint.Request) (any, error) {
 		owner = m.Namespace
 	}
 	if !r.May(acl.SubmitJob, l.Namespace, "") && !r.May(acl.SubmitJob, owner, "") {
-		return nil, endpoint.ErrDenied
+		return nil, endpoint.Denied("submit-job in the model's namespace")
 	}
 	return endpoint.Null{}, h.applyLink(r, &state.PutModelLink{Link: l, Delete: true})
 }

@@ -2,8 +2,6 @@
 package plannerapi
 
 import (
-	"bytes"
-	"encoding/json"
 	"strconv"
 
 	"github.com/rxvision/rxvision/client/apitype"
@@ -34,17 +32,10 @@ var Routes = []endpoint.Route[*Handlers]{
 
 func handle(purpose planner.Purpose) endpoint.Handler[*Handlers] {
 	return func(h *Handlers, r *endpoint.Request) (any, error) {
-		var body json.RawMessage
-		if err := r.Decode(&body); err != nil {
+		var req apitype.JobRequest
+		if err := r.DecodeStrictly(&req); err != nil {
 			return nil, err
 		}
-		var req apitype.JobRequest
-		decoder := json.NewDecoder(bytes.NewReader(body))
-		decoder.DisallowUnknownFields() // a newer client's setting must not be ignored
-		if err := decoder.Decode(&req); err != nil {
-			return nil, endpoint.BadRequest("invalid request body: %.300s", err)
-		}
-
 		if err := r.CatchUp(); err != nil {
 			return nil, err
 		}

@@ -248,7 +248,7 @@ test("empty pages show the command that fills them, and long lists load in pages
       models: "model deploy",
       jobs: "job run",
       nodes: "node intro",
-      tenants: "namespace apply",
+      tenants: "team add",
       recovery: "--backup",
     };
     for (const [path, command] of Object.entries(commands)) {
@@ -534,10 +534,10 @@ test.describe("in a busy region", () => {
     await expect(button(page, "Cordon")).toHaveCount(8);
 
     await button(page, "Drain").click();
-    await confirm(page, "Drain", "nomad node drain -enable -deadline 60m");
+    await confirm(page, "Drain", "rxvision node drain --deadline 60m");
     expect((await node()).SchedulingEligibility).toBe("ineligible");
     await button(page, "Return to service").click();
-    await confirm(page, "Return to service", "nomad node drain -disable");
+    await confirm(page, "Return to service", "rxvision node drain --undo");
     expect((await node()).SchedulingEligibility).toBe("eligible");
   });
 
@@ -578,6 +578,41 @@ test.describe("in a busy region", () => {
     await inspect(page, "failing");
   });
 
+  test("add a team and a person, create and revoke a key, and remove the person", async ({ page }) => {
+    const dialog = page.getByRole("dialog");
+    const row = (title: string, text: string) => card(page, title).getByRole("row").filter({ hasText: text });
+    await open(page, "access");
+    await button(page, "Add team").click();
+    await dialog.getByLabel("Name").fill("pills");
+    await dialog.getByLabel("GPUs").fill("3");
+    await confirm(page, "Add team", "rxvision team add --gpus 3 pills");
+    expect((await region.api("GET", "/v1/namespace/pills")).Quota).toBe("pills");
+
+    await button(row("Teams", "pills"), "Add person").click();
+    await dialog.getByLabel("Name").fill("ann");
+    await button(dialog, "Add person").click();
+    await expect(dialog.locator("code")).toHaveText([/^rxvision login \S+ --team pills/, /^[0-9a-f-]{36}$/]);
+    await inspect(page, "new-person");
+    await button(dialog, "Close").click();
+
+    await button(page, "Create key").click();
+    await dialog.getByLabel("Name").fill("till");
+    await dialog.getByLabel("Models").fill("fashion");
+    await dialog.getByLabel("Requests per minute").fill("600");
+    await button(dialog, "Create key").click();
+    await button(dialog, "Close").click();
+    await expect(row("Keys", "till")).toContainText("600");
+    await inspect(page, "access");
+    await button(row("Keys", "till"), "Revoke").click();
+    await confirm(page, "Revoke", "rxvision key revoke");
+    await expect(row("Keys", "till")).toHaveCount(0);
+
+    await button(row("People", "member of pills"), "Remove").click();
+    await button(dialog, "Remove").click();
+    await button(dialog, "Close").click();
+    await expect(row("People", "member of pills")).toHaveCount(0);
+  });
+
   test("a read-only token sees its own tenant and has no actions", async ({ page }) => {
     const token = await region.tokenFor(
       "reader",
@@ -610,7 +645,7 @@ test.describe("in a busy region", () => {
     }
     for (const path of ["jobs/notebooks@speech", "models/signs", "recovery"]) {
       await page.goto(`${region.url}/ui/${path}`);
-      await expect(page.getByRole("alert")).toHaveText("Your token does not allow this.");
+      await expect(page.getByRole("alert")).toContainText("Permission denied: this needs ");
     }
   });
 

@@ -267,7 +267,28 @@ export function HeatMap({ nodes }: { nodes: Schema["console.NodeGPUs"][] }) {
           ? `${node.Name}: ${describe(node.GPUs)}`
           : `${count(letters.length, "GPU")} on ${count(nodes.length, "node")}. An idle GPU is allocated but not computing.`}
       </p>
+      <GPUUsers nodes={node ? [node] : nodes} />
     </div>
+  );
+}
+
+/** Lists the people who hold the most GPUs on some nodes. */
+function GPUUsers({ nodes }: { nodes: Schema["console.NodeGPUs"][] }) {
+  const held = new Map<string, number>();
+  for (const user of nodes.flatMap((n) => n.Users ?? [])) {
+    const name = `${user.Person} (${user.Namespace})`;
+    held.set(name, (held.get(name) ?? 0) + user.Milli / 1000);
+  }
+  const most = [...held].sort((a, b) => b[1] - a[1] || a[0].localeCompare(b[0])).slice(0, 12);
+  if (!most.length) return null;
+  return (
+    <ul className="row legend" aria-label="GPUs by person">
+      {most.map(([name, gpus]) => (
+        <li key={name}>
+          {name} <b>{number(gpus, 2)}</b>
+        </li>
+      ))}
+    </ul>
   );
 }
 

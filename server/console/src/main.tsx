@@ -21,6 +21,7 @@ import { Allocation, Job, Jobs } from "./pages/jobs";
 import { ConfirmLogin, finishLogin, Login, type Offer } from "./pages/login";
 import { Model, Models } from "./pages/models";
 import { Node, Nodes } from "./pages/nodes";
+import { Access } from "./pages/access";
 import { Overview } from "./pages/overview";
 import { Recovery } from "./pages/recovery";
 import { Tenants } from "./pages/tenants";
@@ -37,6 +38,7 @@ const pages = [
   ["Jobs", "jobs", "list-jobs"],
   ["Nodes", "nodes", "node:read"],
   ["Tenants", "tenants", "list-jobs"],
+  ["Access", "access", "model:infer"],
   ["Recovery", "recovery", "operator:read"],
 ];
 
@@ -66,6 +68,8 @@ function View({ address }: { address: URL }) {
       return name ? <Node id={name} /> : <Nodes />;
     case "tenants":
       return <Tenants />;
+    case "access":
+      return <Access />;
     case "recovery":
       return <Recovery />;
   }

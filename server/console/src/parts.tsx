@@ -47,10 +47,9 @@ export function Card({ title, aside, children }: { title: string; aside?: ReactN
 
 export function Problem({ error }: { error: Error | null }) {
   if (!error) return null;
-  const denied = error instanceof APIError && error.status === 403 && error.message === "Permission denied";
   return (
     <p className="notice bad" role="alert">
-      {denied ? "Your token does not allow this." : error.message}
+      {error.message}
     </p>
   );
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/server/identity"
+	"github.com/rxvision/rxvision/server/people"
 )
 
 // ErrTokenNotFound is returned for an unknown or expired token.
@@ -29,6 +30,7 @@ type Store interface {
 type Identity struct {
 	Token *cluster.ACLToken // nil if the caller is anonymous or a task, or access control is off
 	ACL   *acl.ACL
+	Name  string // the token's holder, or the submitter of the task's job; it grants nothing
 
 	Policies []string         // names of the policies in ACL
 	Task     *identity.Claims // nil unless the caller is a task
@@ -95,10 +97,17 @@ func (a *Authenticator) ofToken(token *cluster.ACLToken) (Identity, error) {
 	if token == nil || token.Expired(time.Now().UnixNano()) {
 		return Identity{}, ErrTokenNotFound
 	}
-	if token.Type == cluster.ACLTokenManagement {
-		return Identity{Token: token, ACL: acl.All}, nil
+	snap := a.store.State().Snapshot()
+	switch {
+	case token.Type == cluster.ACLTokenManagement:
+		return Identity{Token: token, ACL: acl.All, Name: token.Holder()}, nil
+	case token.Key != nil:
+		rights, err := compile([]*cluster.ACLPolicy{{Rules: people.KeyRules(snap, token)}})
+		return Identity{Token: token, ACL: rights, Policies: token.Policies}, err
 	}
-	return a.identity(token, a.store.State().Snapshot().TokenPolicies(token))
+	id, err := a.identity(token, snap.TokenPolicies(token))
+	id.Name = token.Holder()
+	return id, err
 }
 
 func (a *Authenticator) lookup(secret string) *cluster.ACLToken {
@@ -121,6 +130,9 @@ func (a *Authenticator) task(token string, catchUp func() error) (Identity, erro
 	id, err := a.identity(nil, a.store.State().Snapshot().WorkloadPolicies(task))
 	if err != nil {
 		return Identity{}, err
+	}
+	if job := a.store.State().Snapshot().JobOf(alloc); job != nil {
+		id.Name = job.Submitter
 	}
 	id.Task = claims
 	id.workload = &task

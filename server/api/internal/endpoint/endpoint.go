@@ -3,6 +3,8 @@
 package endpoint
 
 import (
+	"bytes"
+	"encoding/json"
 	"log/slog"
 	"net/http"
 	"net/url"
@@ -62,7 +64,7 @@ type Server interface {
 	// PacedBody returns the body of an upload. Reading it fails if the client is too slow.
 	PacedBody() *limit.PacedReader
 
-	// Allow returns ErrDenied unless the caller satisfies the route's access rule for the namespace and the object.
+	// Allow returns a refusal unless the caller satisfies the route's access rule for the namespace and the object.
 	Allow(namespace, name string) error
 	// Visible returns a predicate that reports whether the caller satisfies the route's rule in a namespace. A handler
 	// that lists all namespaces must use it, or the request fails.
@@ -95,4 +97,27 @@ type Server interface {
 // May reports whether the caller has capability c in the namespace or on the named object.
 func (r *Request) May(c acl.Capability, namespace, name string) bool {
 	return r.Caller.ACL.Allow(c, namespace, name)
+}
+
+// Need returns a refusal unless May is true. The refusal names the namespace and the object, so the caller must know
+// them already.
+func (r *Request) Need(c acl.Capability, namespace, name string) error {
+	if r.May(c, namespace, name) {
+		return nil
+	}
+	return Denied(r.Caller.ACL.Lack(c, namespace, name))
+}
+
+// DecodeStrictly is like Decode, but refuses unknown fields. A newer client's setting must not be ignored.
+func (r *Request) DecodeStrictly(v any) error {
+	var body json.RawMessage
+	if err := r.Decode(&body); err != nil {
+		return err
+	}
+	decoder := json.NewDecoder(bytes.NewReader(body))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(v); err != nil {
+		return BadRequest("invalid request body: %.300s", err)
+	}
+	return nil
 }

@@ -25,6 +25,11 @@ func BadRequest(format string, args ...any) error {
 	return cluster.Errorf(cluster.CodeInvalid, format, args...)
 }
 
+// Denied returns an error with status 403 that names what the caller lacks; see acl.ACL.Lack.
+func Denied(lack string) error {
+	return cluster.Errorf(cluster.CodeForbidden, "Permission denied: this needs %s", lack)
+}
+
 // NotFound returns an error with status 404.
 func NotFound(format string, args ...any) error {
 	return cluster.Errorf(cluster.CodeNotFound, format, args...)

@@ -2,6 +2,7 @@ package login
 
 import (
 	"encoding/json"
+	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
@@ -210,4 +211,18 @@ func Bind(snap *state.Snapshot, m *cluster.AuthMethod, u *User) (*cluster.ACLTok
 	token.Policies = slices.Compact(policies)
 	token.Roles = slices.Compact(roles)
 	return token, nil
+}
+
+// Person returns the name of a user in lists. That is the token's name if the method puts claims into it. Otherwise it
+// is the user's email address, unless the provider calls that unverified, or else the subject.
+func Person(m *cluster.AuthMethod, claims Claims, tokenName string) string {
+	if strings.Contains(m.TokenNameFormat, "value.") {
+		return tokenName
+	}
+	name, _ := claims["email"].(string)
+	unverified := fmt.Sprint(claims["email_verified"]) == "false" // some providers send a string
+	if unverified || !strings.Contains(name, "@") {
+		name, _ = claims["sub"].(string)
+	}
+	return strings.ToValidUTF8(name[:min(len(name), cluster.MaxACLTokenName)], "")
 }

@@ -74,3 +74,18 @@ func TestLeeways(t *testing.T) {
 		}
 	}
 }
+
+func TestPerson(t *testing.T) {
+	for want, claims := range map[string]Claims{
+		"ann@example.com": {"sub": "1", "email": "ann@example.com"},
+		"2":               {"sub": "2", "email": "ann@example.com", "email_verified": false},
+		"3":               {"sub": "3", "email": "ann"},
+	} {
+		if got := Person(new(cluster.AuthMethod), claims, "OIDC-sso"); got != want {
+			t.Errorf("%v: got %q, want %q", claims, got, want)
+		}
+	}
+	if got := Person(&cluster.AuthMethod{TokenNameFormat: "${value.user}"}, Claims{"sub": "1"}, "ann"); got != "ann" {
+		t.Errorf("with a claim in the token's name: got %q, want ann", got)
+	}
+}

@@ -416,7 +416,15 @@ export function Model({ name }: { name: string }) {
                         </span>
                       ),
                     ],
-                    ["Pushed", (v) => <Ago time={v.Created} />, "wide"],
+                    [
+                      "Pushed",
+                      (v) => (
+                        <>
+                          <Ago time={v.Created} /> {v.Submitter && `by ${v.Submitter}`}
+                        </>
+                      ),
+                      "wide",
+                    ],
                     ["Size", (v) => (v.Source ? "–" : bytes(v.Bytes)), "wide"],
                     ["Digest", (v) => <code title={v.Digest}>{v.Digest.slice(7, 19)}</code>, "wide"],
                     ["Trial", (v) => <Trial version={v} />],

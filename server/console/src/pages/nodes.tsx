@@ -47,7 +47,7 @@ function Drain({ node }: { node: NodePage }) {
         <Action
           label="Return to service"
           title={`Return ${node.Name} to service`}
-          command={shell`nomad node drain -disable ${short(node.ID)}`}
+          command={shell`rxvision node drain --undo ${short(node.ID)}`}
           run={() => drain({ DrainSpec: null, MarkEligible: true })}
         >
           <p>Any drain ends, and the node gets new allocations again.</p>
@@ -58,7 +58,7 @@ function Drain({ node }: { node: NodePage }) {
           danger
           label="Drain"
           title={`Drain ${node.Name}`}
-          command={shell`nomad node drain -enable -deadline ${minutes}m ${short(node.ID)}`}
+          command={shell`rxvision node drain --deadline ${minutes}m ${short(node.ID)}`}
           run={() => drain({ DrainSpec: { Deadline: +minutes * 60e9 } })}
         >
           <p>
@@ -114,7 +114,13 @@ function Cordon({ node, gpu }: { node: NodePage; gpu: Schema["console.GPU"] }) {
 }
 
 const holder = (h: Schema["console.Holder"]) =>
-  h.JobID ? <Link to={jobPath(h.Namespace, h.JobID) + url`?alloc=${h.AllocID}`}>{h.Name}</Link> : "another tenant";
+  h.JobID ? (
+    <>
+      <Link to={jobPath(h.Namespace, h.JobID) + url`?alloc=${h.AllocID}`}>{h.Name}</Link> {h.Person}
+    </>
+  ) : (
+    "another tenant"
+  );
 
 export function Node({ id }: { id: string }) {
   const mayChange = may(useSession(), "node:write");

@@ -1,7 +1,7 @@
 import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import { read, type Schema, url } from "../api";
 import { number } from "../format";
-import { Badge, Card, Empty, Facts, Load, Meter, Page, Pager } from "../parts";
+import { Badge, Card, Empty, Facts, Load, Meter, Page, Pager, Table } from "../parts";
 import { Link, useParam } from "../router";
 
 const pageSize = 24;
@@ -68,6 +68,15 @@ function Tenant({ tenant: t }: { tenant: Schema["console.Tenant"] }) {
           <i className="swatch ended" /> not measured <b>{number(t.UnmeasuredHours, 2)}</b>
         </li>
       </ul>
+      <Table
+        rows={t.Use}
+        columns={[
+          ["Person", (u) => u.Person],
+          ["Key", (u) => u.Key],
+          ["GPU hours", (u) => number(u.GPUHours, 2), "number"],
+          ["Requests", (u) => number(u.Requests), "number"],
+        ]}
+      />
     </Card>
   );
 }
@@ -116,7 +125,7 @@ export function Tenants() {
             )}
             {Total <= 1 && !text && (
               <div className="card">
-                <Empty command="nomad namespace apply -quota QUOTA NAME">
+                <Empty command="rxvision team add NAME --gpus 4">
                   A tenant is a namespace, usually with a quota. To add one:
                 </Empty>
               </div>

@@ -1,0 +1,188 @@
+// Package people manages teams, people and API keys. It has no records of its own: a team is a namespace with a quota
+// and two policies, and people and keys are ACL tokens. See internal/acl/DESIGN.md.
+//
+// Each change is checked in full before its first command. Its commands are ordered so that it can be repeated after a
+// failure.
+package people
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
+)
+
+// Store is the part of the replicated store that a Directory uses.
+type Store interface {
+	Apply(ctx context.Context, cmd state.Command) (state.Result, error)
+	State() *state.State
+}
+
+// A Directory changes teams, people and keys. Callers must catch up with the leader first.
+type Directory struct {
+	Store  Store
+	Region string
+
+	mu sync.Mutex // serializes the changes to teams and people on this server
+}
+
+func (d *Directory) apply(ctx context.Context, commands ...state.Command) error {
+	for _, cmd := range commands {
+		if _, err := d.Store.Apply(ctx, cmd); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func invalid(format string, args ...any) error {
+	return cluster.Errorf(cluster.CodeInvalid, format, args...)
+}
+
+const (
+	gpuDevice   = "nvidia/gpu"
+	maxTeamName = 64 // leaves room in the names of policies and models
+)
+
+var roles = []string{apitype.RoleViewer, apitype.RoleMember}
+
+// roleRules holds the policy of each role, with TEAM in place of the team's name.
+var roleRules = map[string]string{
+	apitype.RoleViewer: `namespace "TEAM" {
+  policy       = "read"
+  capabilities = ["read-logs", "read-fs"]
+}
+model "TEAM-*" { policy = "read" }
+node { policy = "read" }
+`,
+	apitype.RoleMember: `namespace "TEAM" {
+  policy = "write"
+  variables {
+    path "*" { capabilities = ["read", "write", "destroy"] }
+  }
+}
+model "TEAM-*" { policy = "write" }
+node { policy = "read" }
+`,
+}
+
+func policyOf(team, role string) string { return "team-" + team + "-" + role }
+
+func isTeam(snap *state.Snapshot, name string) bool {
+	return snap.Namespace(nil, name) != nil && snap.ACLPolicy(nil, policyOf(name, apitype.RoleMember)) != nil
+}
+
+// Teams returns the teams, by name.
+func Teams(snap *state.Snapshot) []apitype.Team {
+	teams := []apitype.Team{}
+	for _, n := range snap.Namespaces(nil, "") {
+		if isTeam(snap, n.Name) {
+			teams = append(teams, describeTeam(n.Name, snap.Quota(nil, n.Quota)))
+		}
+	}
+	return teams
+}
+
+func limitsGPUs(d *cluster.QuotaDevice) bool { return d.Name == gpuDevice }
+
+func describeTeam(name string, quota *cluster.Quota) apitype.Team {
+	team := apitype.Team{Name: name}
+	if quota == nil || len(quota.Limits) == 0 {
+		return team
+	}
+	devices := quota.Limits[0].Devices
+	if i := slices.IndexFunc(devices, limitsGPUs); i >= 0 {
+		team.GPUs = new(devices[i].Count)
+	}
+	return team
+}
+
+// AddTeam creates whatever a team lacks, and sets its limit on GPUs. It keeps all other settings of an existing
+// namespace, quota or policy.
+func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequest) (apitype.Team, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	snap := d.Store.State().Snapshot()
+	if err := checkTeamName(snap, name); err != nil {
+		return apitype.Team{}, err
+	}
+
+	var commands []state.Command
+	namespace := cluster.Clone(cmp.Or(snap.Namespace(nil, name), &cluster.Namespace{Name: name}))
+	quota := snap.Quota(nil, namespace.Quota)
+	if r.GPUs != nil {
+		var err error
+		if quota, err = d.quotaWith(snap, namespace, *r.GPUs); err != nil {
+			return apitype.Team{}, err
+		}
+		namespace.Quota = quota.Name
+		commands = append(commands, &state.UpsertQuotas{Quotas: []*cluster.Quota{quota}})
+	}
+	commands = append(commands, &state.UpsertNamespaces{Namespaces: []*cluster.Namespace{namespace}})
+
+	missing := new(state.UpsertACLPolicies)
+	for _, role := range roles {
+		if snap.ACLPolicy(nil, policyOf(name, role)) == nil {
+			missing.Policies = append(missing.Policies, &cluster.ACLPolicy{
+				Name: policyOf(name, role), Description: fmt.Sprintf("A %s of team %s", role, name),
+				Rules: strings.ReplaceAll(roleRules[role], "TEAM", name),
+			})
+		}
+	}
+	return describeTeam(name, quota), d.apply(ctx, append(commands, missing)...)
+}
+
+// checkTeamName refuses a new team whose rule for models would cover those of another namespace.
+func checkTeamName(snap *state.Snapshot, name string) error {
+	if !cluster.ValidACLName(name) || len(name) > maxTeamName || name[0] == '-' {
+		return invalid("invalid team name %.70q: use up to %d letters, digits and hyphens, and no leading hyphen",
+			name, maxTeamName)
+	}
+	if isTeam(snap, name) {
+		return nil
+	}
+
+	prefix := name + "-"
+	for _, n := range snap.Namespaces(nil, "") {
+		insideTeam := strings.HasPrefix(name, n.Name+"-") && isTeam(snap, n.Name)
+		if insideTeam || strings.HasPrefix(n.Name, prefix) {
+			return invalid("the models of team %s are named %s*, which overlaps with %s-*: choose another name",
+				name, prefix, n.Name)
+		}
+	}
+	for _, m := range snap.Models(nil) {
+		if strings.HasPrefix(m.Name, prefix) && m.Owner() != name {
+			return invalid("team %s would get the models named %s*, but %s belongs to namespace %s: choose another name",
+				name, prefix, m.Name, m.Owner())
+		}
+	}
+	return nil
+}
+
+// quotaWith returns the quota of a namespace with a new limit on GPUs.
+func (d *Directory) quotaWith(snap *state.Snapshot, n *cluster.Namespace, gpus int64) (*cluster.Quota, error) {
+	if gpus < 0 {
+		return nil, invalid("a team cannot have %d GPUs: use 0 or more", gpus)
+	}
+	name := cmp.Or(n.Quota, n.Name)
+	for _, other := range snap.QuotaNamespaces(nil, name) {
+		if other.Name != n.Name {
+			return nil, invalid("quota %s also limits namespace %s: change it with `nomad quota apply`", name, other.Name)
+		}
+	}
+
+	quota := cluster.Clone(cmp.Or(snap.Quota(nil, name), &cluster.Quota{Name: name}))
+	if len(quota.Limits) == 0 {
+		quota.Limits = []*cluster.QuotaLimit{{Region: d.Region}}
+	}
+	limit := quota.Limits[0]
+	limit.Devices = slices.DeleteFunc(limit.Devices, limitsGPUs)
+	limit.Devices = append(limit.Devices, &cluster.QuotaDevice{Name: gpuDevice, Count: gpus})
+	return quota, nil
+}
