@@ -21,6 +21,12 @@ import (
 	"github.com/rxvision/rxvision/server/jobspec"
 )
 
+// Parts of refusals.
+const (
+	needs   = "Permission denied: this needs "
+	noToken = "; the request has no token: see `rxvision login`"
+)
+
 var update = flag.Bool("update", false, "rewrite the golden files")
 
 // TestEveryRouteHasAccessRule compares the route table with the reviewed list in testdata. To add a route, edit that
@@ -341,7 +347,6 @@ var impliedBy = map[acl.Capability][]acl.Capability{
 // TestEveryRouteIsGuarded calls every route with no token, with invalid tokens, with every capability except the
 // required ones, and with only the required ones.
 func TestEveryRouteIsGuarded(t *testing.T) {
-	const refusal = "Permission denied: this needs "
 	for _, route := range api.Routes() {
 		t.Run(strings.ReplaceAll(route.Method+route.Pattern, "/", "_"), func(t *testing.T) {
 			g := newACLServer(t)
@@ -387,14 +392,14 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 				denies("an expired token", g.expiredToken(), "ACL token not found")
 			}
 			if guarded := route.Scope != "open" && route.Scope != "own" && route.Scope != "visible"; guarded {
-				denies("anonymous", "", refusal)
+				denies("anonymous", "", needs)
 				if slices.ContainsFunc(route.AnyOf, func(set []acl.Capability) bool {
 					return slices.Contains(set, acl.AnyInNamespace)
 				}) {
-					denies("no capability in a namespace", g.token(`node { policy = "write" }`), refusal)
+					denies("no capability in a namespace", g.token(`node { policy = "write" }`), needs)
 				} else {
 					denies("all other capabilities", g.token(policyGranting(func(c acl.Capability) bool { return !needed[c] })),
-						refusal)
+						needs)
 				}
 			} else if route.Scope != "own" && path != "/v1/event/stream" { // the stream checks each topic
 				passes("anonymous", "")
@@ -403,7 +408,7 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 				switch {
 				case slices.Contains(set, acl.Management):
 					denies("every grantable capability", g.token(policyGranting(func(acl.Capability) bool { return true })),
-						refusal)
+						needs)
 				case slices.Contains(set, acl.AnyInNamespace):
 					passes("some capability", g.token(`namespace "default" { capabilities = ["csi-read-volume"] }`))
 				default:
@@ -508,7 +513,7 @@ func TestListsAreFiltered(t *testing.T) {
 		g.expect(path+" without permission", g.request("GET", path, "", nothing), 200, want)
 	}
 	g.expect("all jobs without access to any namespace",
-		g.request("GET", "/v1/jobs?namespace=*", "", nothing), 403, "Permission denied")
+		g.request("GET", "/v1/jobs?namespace=*", "", nothing), 403, needs+`list-jobs in namespace "*"`)
 	var count struct{ Count int }
 	g.decode(g.request("GET", "/v1/evaluations/count?namespace=*", "", token), &count)
 	all := count

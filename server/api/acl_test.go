@@ -197,7 +197,7 @@ func TestTokenCalls(t *testing.T) {
 
 	t.Run("a missing policy grants nothing until it is created", func(t *testing.T) {
 		g := g.in(t)
-		g.expect("before", g.request("GET", "/v1/jobs", "", secret), 403, "Permission denied")
+		g.expect("before", g.request("GET", "/v1/jobs", "", secret), 403, needs+`list-jobs in namespace "default"`)
 		g.apply(&state.UpsertACLPolicies{
 			Policies: []*cluster.ACLPolicy{{Name: "readers", Rules: `namespace "default" { policy = "read" }`}},
 		})
@@ -252,8 +252,9 @@ func TestTokenCalls(t *testing.T) {
 
 	t.Run("a client sees only its own token and policies", func(t *testing.T) {
 		g := g.in(t)
-		g.expect("another token", g.request("GET", managerPath, "", secret), 403, "Permission denied")
-		g.expect("another policy", g.request("GET", "/v1/acl/policy/other", "", secret), 403, "Permission denied")
+		g.expect("another token", g.request("GET", managerPath, "", secret), 403, needs+"a management token")
+		g.expect("another policy", g.request("GET", "/v1/acl/policy/other", "", secret), 403,
+			needs+"a management token")
 		wantEqual(t, "policies", g.ids(g.request("GET", "/v1/acl/policies", "", secret), "Name"), "readers")
 	})
 
@@ -262,7 +263,7 @@ func TestTokenCalls(t *testing.T) {
 		self := g.decodeToken(g.request("GET", "/v1/acl/token/self", "", ""))
 		wantEqual(t, "AccessorID", self.AccessorID, "anonymous")
 		wantEqual(t, "Policies", strings.Join(self.Policies, " "), "anonymous")
-		g.expect("policy/self", g.request("GET", "/v1/acl/policy/self", "", ""), 403, "Permission denied")
+		g.expect("policy/self", g.request("GET", "/v1/acl/policy/self", "", ""), 403, needs+"a token")
 	})
 
 	t.Run("delete", func(t *testing.T) {
@@ -293,7 +294,8 @@ func TestBootstrap(t *testing.T) {
 	g := &aclServer{testServer: newServer(t, func(c *api.Config) {
 		c.ACL = api.ACL{Enabled: true, BootstrapReset: func() string { return fmt.Sprint(reset) }}
 	})}
-	g.expect("anonymous", g.request("GET", "/v1/jobs", "", ""), 403, "Permission denied")
+	g.expect("anonymous", g.request("GET", "/v1/jobs", "", ""), 403,
+		needs+`list-jobs in namespace "default"`+noToken)
 	for _, secret := range []string{
 		"x", strings.ToUpper("abcdefab-0000-4000-8000-000000000000"), unknownUUID + "0", strings.Repeat("0", 36),
 	} {
@@ -334,21 +336,24 @@ func TestBootstrap(t *testing.T) {
 
 func TestAnonymousPolicy(t *testing.T) {
 	g := newACLServer(t)
-	g.expect("before", g.request("GET", "/v1/jobs", "", ""), 403, "Permission denied")
+	g.expect("before", g.request("GET", "/v1/jobs", "", ""), 403,
+		needs+`list-jobs in namespace "default"`+noToken)
 	g.apply(&state.UpsertACLPolicies{
 		Policies: []*cluster.ACLPolicy{{Name: "anonymous", Rules: `namespace "default" { policy = "read" }`}},
 	})
 	if r := g.request("GET", "/v1/jobs", "", ""); r.status != 200 {
 		t.Errorf("with the policy: %d %s", r.status, r.body)
 	}
-	g.expect("request not covered by the policy", g.request("DELETE", "/v1/job/web", "", ""), 403, "Permission denied")
+	g.expect("request not covered by the policy", g.request("DELETE", "/v1/job/web", "", ""), 403,
+		needs+`submit-job in namespace "default"`+noToken)
 	if got := g.ids(g.request("GET", "/v1/acl/policy/self", "", ""), "Name"); got != "anonymous" {
 		t.Errorf("anonymous policies: %s", got)
 	}
 	g.expect("an invalid token is not anonymous",
 		g.request("GET", "/v1/jobs", "", unknownUUID), 403, "ACL token not found")
 	g.apply(&state.DeleteACLPolicies{Names: []string{"anonymous"}})
-	g.expect("after", g.request("GET", "/v1/jobs", "", ""), 403, "Permission denied")
+	g.expect("after", g.request("GET", "/v1/jobs", "", ""), 403,
+		needs+`list-jobs in namespace "default"`+noToken)
 }
 
 // TestPolicyChangesApplyImmediately checks that updating or deleting a policy invalidates the cached copy. A snapshot

@@ -193,7 +193,7 @@ func TestModelEvents(t *testing.T) {
 	admin := g.managementToken()
 	const path = "/v1/event/stream?topic=Model"
 	g.expect("without model:read", g.request("GET", path, "", g.token(`node { policy = "read" }`)), 403,
-		"Permission denied")
+		needs+"model:read")
 
 	lines := g.streamLines(t, path, g.token(consoleTenant))
 	g.request("PUT", "/v1/models/secret", "another version", admin)

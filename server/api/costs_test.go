@@ -12,7 +12,7 @@ import (
 
 const costHeader = "month,namespace,job,model,gpu," +
 	"requested_seconds,used_seconds,idle_seconds,unmeasured_seconds,unrequested_seconds," +
-	"client,prompt_tokens,completion_tokens\n"
+	"client,prompt_tokens,completion_tokens,requests,person,key\n"
 
 func TestCosts(t *testing.T) {
 	g := newACLServer(t)
@@ -31,10 +31,10 @@ func TestCosts(t *testing.T) {
 		},
 	}})
 	const (
-		spare  = "2026-12,,,,T4,0.000,0.000,0.000,0.000,0.500,,0,0\n"
-		web    = "2026-12,default,web,fashion,T4,3.031,1.001,2.000,0.030,0.000,,0,0\n"
-		hidden = "2026-12,dev,,llm,,0.000,0.000,0.000,0.000,0.000,alice,70,30\n" +
-			"2026-12,dev,hidden,,T4,0.007,0.000,0.007,0.000,0.000,,0,0\n"
+		spare  = "2026-12,,,,T4,0.000,0.000,0.000,0.000,0.500,,0,0,0,,\n"
+		web    = "2026-12,default,web,fashion,T4,3.031,1.001,2.000,0.030,0.000,,0,0,0,,\n"
+		hidden = "2026-12,dev,,llm,,0.000,0.000,0.000,0.000,0.000,alice,70,30,0,,\n" +
+			"2026-12,dev,hidden,,T4,0.007,0.000,0.007,0.000,0.000,,0,0,0,,\n"
 	)
 	admin := g.managementToken()
 	tenant := g.token(`namespace "default" { policy = "read" }`)
@@ -59,7 +59,8 @@ func TestCosts(t *testing.T) {
 			t.Errorf("%s: wrong coverage in %+v", test.name, report)
 		}
 	}
-	g.expect("another namespace", g.request("GET", "/v1/costs?namespace=dev", "", tenant), 403, "Permission denied")
+	g.expect("another namespace", g.request("GET", "/v1/costs?namespace=dev", "", tenant), 403,
+		needs+`list-jobs in namespace "dev" (the token has it only in ["default"])`)
 	g.expect("bad parameters", g.request("GET", "/v1/costs?month=2026-13&format=xls", "", admin), 400,
 		`invalid month "2026-13": use YYYY-MM, such as 2026-12`+"\n"+`unknown format "xls": use "json" or "csv"`)
 }
@@ -83,7 +84,8 @@ func TestCostCSVHasNoFormulas(t *testing.T) {
 		if err := report.WriteCSV(&got); err != nil {
 			t.Fatal(err)
 		}
-		if want := costHeader + "2026-12,," + want + ",,,0.000,0.000,0.000,0.000,0.000,,0,0\n"; got.String() != want {
+		want = costHeader + "2026-12,," + want + ",,,0.000,0.000,0.000,0.000,0.000,,0,0,0,,\n"
+		if got.String() != want {
 			t.Errorf("job %q: got\n%s\nwant\n%s", job, &got, want)
 		}
 	}

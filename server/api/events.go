@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -164,6 +165,7 @@ func (e *eventStream) run(subscription *state.Subscription, history []*state.Cha
 			return err
 		}
 		err := e.follow(subscription)
+		err = cmp.Or(context.Cause(e.r.Context()), err) // see watchAccess
 		switch {
 		case errors.Is(err, state.ErrAbandoned):
 			return e.end("the server's state was restored or the server is stopping: read the state again and resubscribe")

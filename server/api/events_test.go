@@ -251,7 +251,7 @@ func TestEventAccess(t *testing.T) {
 
 	w.apply(&state.DeleteACLPolicies{Names: []string{"p2"}})
 	put("/v1/jobs", nomad.JobRegisterRequest{Job: sleeper("later")})
-	for line := jobs.line(); line != `{"Err":"Permission denied"}`; line = jobs.line() {
+	for line := jobs.line(); !strings.HasPrefix(line, `{"Err":"`+needs+"read-job"); line = jobs.line() {
 		if strings.Contains(line, "later") {
 			t.Fatalf("a token without a policy got %s", line)
 		}

@@ -116,8 +116,11 @@ func TestRejectedWebSocket(t *testing.T) {
 	g := newACLServer(t)
 	token := g.token(execPolicy)
 	for _, c := range []struct{ path, token, message, reason string }{
-		{execCat, "", sendEOF, "Permission denied"},
-		{strings.Replace(execCat, webAlloc, devAlloc, 1), token, sendEOF, "Permission denied"},
+		{execCat, "", sendEOF, needs + "alloc-exec" + noToken},
+		{
+			strings.Replace(execCat, webAlloc, devAlloc, 1), token, sendEOF,
+			needs + `alloc-exec (the token has it only in ["default"])`,
+		},
 		{strings.Replace(execCat, webAlloc, "x", 1), token, sendEOF, `Unknown allocation "x"`},
 		{strings.Replace(execCat, "task=t", "task=x", 1), token, sendEOF, `task "x" is not part of the allocation`},
 		{
@@ -129,7 +132,7 @@ func TestRejectedWebSocket(t *testing.T) {
 			"must provide task name\n" + `command must be a JSON array of strings, such as ["ls","-l"]`,
 		},
 		{execCat, token, "{", "read WebSocket message: unexpected end of JSON input"},
-		{execCat + "&ws_handshake=true", "", `{"version":1}`, "Permission denied"},
+		{execCat + "&ws_handshake=true", "", `{"version":1}`, needs + "alloc-exec" + noToken},
 		{
 			execCat + "&ws_handshake=true", token, sendEOF,
 			`invalid handshake: the first message must be {"version":1,"auth_token":"TOKEN"}`,

@@ -25,6 +25,10 @@ var writeRoutes = map[string]struct{ path, body string }{
 	},
 	"/v1/folder/:name/object/:object": {},
 
+	"/v1/teams/:name":  {"/v1/teams/red", `{"GPUs":1}`},
+	"/v1/people/:name": {"/v1/people/ann", `{"Team":"red","Role":"viewer","NewToken":true}`},
+	"/v1/keys":         {"", `{"Name":"k","Models":["fashion"],"Lifetime":60000000000,"PerMinute":1}`},
+
 	"/v1/jobs/parse":    {"", `{"JobHCL":"job \"x\" {}","Variables":"","Canonicalize":true}`},
 	"/v1/jobs/what-if":  {"", `{"Job":SMALL,"Diff":true}`},
 	"/v1/validate/job":  {"", `{"Job":JOB}`},

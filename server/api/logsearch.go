@@ -74,7 +74,7 @@ func (s *Server) searchLogs(r *request) (any, error) {
 		ctx, cancel := context.WithTimeoutCause(r.Context(), maxLogFollow, errFollowExpired)
 		defer cancel()
 		err := s.cfg.Logs.Follow(ctx, req, history, stream.send)
-		if r.Context().Err() != nil {
+		if cause := context.Cause(r.Context()); cause != nil && !isRefusal(cause) {
 			return r.Context().Err()
 		}
 		return json.NewEncoder(w).Encode(apitype.LogEvent{Error: cmp.Or(context.Cause(ctx), err).Error()})

@@ -236,7 +236,7 @@ func TestNamespaceMaxPriority(t *testing.T) {
 	if r := limit(m, "60"); r.status != 200 {
 		t.Fatalf("lowering the maximum priority: got %d %s, want 200", r.status, r.body)
 	}
-	g.expect("the team raises the limit", limit(team, "100"), 403, "Permission denied")
+	g.expect("the team raises the limit", limit(team, "100"), 403, needs+"a management token")
 	const why = `priority: is 80; namespace "team" allows at most 60 (rx_max_priority)`
 	for path, body := range map[string]string{
 		"/v1/jobs": job("web", 80), "/v1/job/web": job("web", 80), "/v1/job/web/plan": job("web", 80),

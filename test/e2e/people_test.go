@@ -48,7 +48,7 @@ func TestPeople(t *testing.T) {
 		return strings.Contains(operator.run(0, "cost --by key", "").text, ",1,ann,till")
 	})
 
-	operator.run(0, "user remove ann --keys-to bob", "").has(t, "handed to bob: till", "-- train", "-- vision-shop")
+	operator.run(0, "user remove ann --keys-to bob", "").has(t, "handed to bob: till", "vision train", "vision-shop")
 	following.end(1).has(t, "ACL token not found")
 	operator.run(0, "key list", "").matches(t, `till +bob +vision-shop +1/m`)
 	operator.run(0, "key revoke till", "")

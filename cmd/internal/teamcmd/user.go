@@ -73,7 +73,7 @@ func loginLine(ctx context.Context, api *client.Client, team string) (string, er
 	if err != nil {
 		return "", err
 	}
-	words := []string{"rxvision", "login", api.Addr(), "--team", team}
+	words := []string{"rxvision", "login", show.ShellWords([]string{api.Addr()}), "--team", team}
 	cas, _ := pki.DecodeCerts("", []byte(region.CA+region.BrowserCA)) // a region without TLS has none
 	for _, ca := range cas {
 		if _, err := login.Discover(ctx, api.Addr(), login.Pin(ca)); err == nil { // fails for a public certificate
@@ -81,7 +81,7 @@ func loginLine(ctx context.Context, api *client.Client, team string) (string, er
 			break
 		}
 	}
-	return show.ShellWords(words), nil
+	return strings.Join(words, " "), nil
 }
 
 func newUserList() *cobra.Command {
@@ -146,8 +146,11 @@ func describeRemoval(name, team, heir string, r *apitype.PersonRemoved) string {
 	}
 	lines = append(lines, "Their jobs go on. To stop them:")
 	for _, job := range r.Jobs {
-		words := []string{"rxvision", "job", "stop", "--namespace", job.Namespace, "--", job.ID}
-		lines = append(lines, "  "+show.Printable(show.ShellWords(words)))
+		words := []string{"rxvision", "job", "stop", "--namespace", job.Namespace}
+		if strings.HasPrefix(job.ID, "-") {
+			words = append(words, "--")
+		}
+		lines = append(lines, "  "+show.Printable(show.ShellWords(append(words, job.ID))))
 	}
 	return strings.Join(lines, "\n")
 }
