@@ -21,6 +21,12 @@ import (
 	"github.com/rxvision/rxvision/server/jobspec"
 )
 
+// Parts of refusals.
+const (
+	needs   = "Permission denied: this needs "
+	noToken = "; the request has no token: see `rxvision login`"
+)
+
 var update = flag.Bool("update", false, "rewrite the golden files")
 
 // TestEveryRouteHasAccessRule compares the route table with the reviewed list in testdata. To add a route, edit that
@@ -358,7 +364,7 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 			}
 			denies := func(what, secret, text string) {
 				t.Helper()
-				if r := g.request(method, path, body, secret); r.status != 403 || r.body != text {
+				if r := g.request(method, path, body, secret); r.status != 403 || !strings.HasPrefix(r.body, text) {
 					t.Errorf("%s: %s %s returned %d %q, want 403 %q", what, method, path, r.status, r.body, text)
 				}
 			}
@@ -386,14 +392,14 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 				denies("an expired token", g.expiredToken(), "ACL token not found")
 			}
 			if guarded := route.Scope != "open" && route.Scope != "own" && route.Scope != "visible"; guarded {
-				denies("anonymous", "", "Permission denied")
+				denies("anonymous", "", needs)
 				if slices.ContainsFunc(route.AnyOf, func(set []acl.Capability) bool {
 					return slices.Contains(set, acl.AnyInNamespace)
 				}) {
-					denies("no capability in a namespace", g.token(`node { policy = "write" }`), "Permission denied")
+					denies("no capability in a namespace", g.token(`node { policy = "write" }`), needs)
 				} else {
 					denies("all other capabilities", g.token(policyGranting(func(c acl.Capability) bool { return !needed[c] })),
-						"Permission denied")
+						needs)
 				}
 			} else if route.Scope != "own" && path != "/v1/event/stream" { // the stream checks each topic
 				passes("anonymous", "")
@@ -402,7 +408,7 @@ func TestEveryRouteIsGuarded(t *testing.T) {
 				switch {
 				case slices.Contains(set, acl.Management):
 					denies("every grantable capability", g.token(policyGranting(func(acl.Capability) bool { return true })),
-						"Permission denied")
+						needs)
 				case slices.Contains(set, acl.AnyInNamespace):
 					passes("some capability", g.token(`namespace "default" { capabilities = ["csi-read-volume"] }`))
 				default:
@@ -454,6 +460,8 @@ func TestObjectsInOtherNamespaces(t *testing.T) {
 			}
 			if r := g.request(method, at, `{"Signal":"SIGHUP"}`, outsider); r.status != 403 {
 				t.Errorf("token without access to dev: %s %s returned %d %s", method, at, r.status, r.body)
+			} else if strings.Contains(r.body, "dev") {
+				t.Errorf("%s %s revealed the namespace: %s", method, at, r.body)
 			}
 		}
 		if r := g.request(method, path, `{"Signal":"SIGHUP"}`, insider); r.status == 403 {
@@ -505,7 +513,7 @@ func TestListsAreFiltered(t *testing.T) {
 		g.expect(path+" without permission", g.request("GET", path, "", nothing), 200, want)
 	}
 	g.expect("all jobs without access to any namespace",
-		g.request("GET", "/v1/jobs?namespace=*", "", nothing), 403, "Permission denied")
+		g.request("GET", "/v1/jobs?namespace=*", "", nothing), 403, needs+`list-jobs in namespace "*"`)
 	var count struct{ Count int }
 	g.decode(g.request("GET", "/v1/evaluations/count?namespace=*", "", token), &count)
 	all := count
