@@ -200,6 +200,8 @@ test-release: release #: install, run and upgrade the release
 test-hosts: build ort #: three hosts with systemd: a month of faults, and two teams' day; STORY=month|day selects
 	@$(call apt,hosts)
 	@tools/release/hosts.sh out/hosts
+	@tools/peers/venv.sh tensorboard out/tools/tensorboard
+	@tools/console.sh install
 	@$(call long,Hosts$$/$(STORY))
 test-image: build ort cuda otelcol out/tools/victoria-logs out/tools/packer #: build and boot the machine images; x86-64 only
 	@$(call apt,image)

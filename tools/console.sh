@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # console.sh build     formats server/console, builds dist and records the sources that it came from
 # console.sh check     fails unless a new build equals dist
+# console.sh install   only installs the npm packages
 # console.sh fetch     downloads the weights that the tests need
 # console.sh run ARGS  runs the Playwright files in server/console/browser
 set -euo pipefail
@@ -24,6 +25,7 @@ check)
 	npm run --silent build -- --outDir "$fresh" --logLevel warn
 	diff -rq dist "$fresh" || { echo "console: dist differs from a new build: run make console" >&2; exit 1; }
 	;;
+install) ;;
 fetch)
 	exec node_modules/.bin/playwright test --config browser fetch.spec
 	;;
@@ -34,7 +36,7 @@ run)
 	exec "${apart[@]}" node_modules/.bin/playwright test --config browser "${@:2}"
 	;;
 *)
-	echo "usage: console.sh build | check | fetch | run ARGS" >&2
+	echo "usage: console.sh build | check | install | fetch | run ARGS" >&2
 	exit 1
 	;;
 esac

@@ -105,7 +105,8 @@ job "monitoring" {
               http_sd_configs:
                 - url: http://127.0.0.1:7646/v1/operator/metrics/targets
                   refresh_interval: 10s
-                  authorization: { credentials_file: ../secrets/nomad_token }
+                  authorization: { type: Bearer, credentials_file: ../secrets/nomad_token } # 2.42 has no default here
+              relabel_configs: [{ target_label: __address__, replacement: "127.0.0.1:7646" }]
         EOF
       }
 

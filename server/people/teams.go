@@ -16,6 +16,7 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/addon"
 )
 
 // Store is the part of the replicated store that a Directory uses.
@@ -143,6 +144,9 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 	if !cluster.ValidACLName(name) || len(name) > maxTeamName || name[0] == '-' {
 		return invalid("invalid team name %.70q: use up to %d letters, digits and hyphens, and no leading hyphen",
 			name, maxTeamName)
+	}
+	if name == addon.Namespace {
+		return invalid("the name %s is reserved for MLflow and monitoring: choose another name", name)
 	}
 	if isTeam(snap, name) {
 		return nil

@@ -14,11 +14,16 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// TestHosts is the first month of a small lab. Its administrator types only commands that the program or the
-// installation guide prints. The hosts are containers with systemd, and their GPUs are a stand-in for NVML. A power cut
-// kills a host's processes, but does not lose the kernel's unwritten pages.
+// TestHosts runs a small lab. The hosts are containers with systemd, and their GPUs are a stand-in for NVML. A power
+// cut kills a host's processes, but does not lose the kernel's unwritten pages.
 func TestHosts(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("hosts"), rxtest.Root)
+	t.Run("month", firstMonth)
+	t.Run("day", teamsDay)
+}
+
+// firstMonth follows an administrator who types only commands that the program or the installation guide prints.
+func firstMonth(t *testing.T) {
 	l := newHostLab(t)
 	defer l.explainFailure()
 
@@ -82,11 +87,12 @@ func newHostLab(t *testing.T) *hostLab {
 	return l
 }
 
-// note adds a line to out/hosts/report.txt.
+// note adds a line to the story's report in out/hosts.
 func (l *hostLab) note(format string, args ...any) {
 	l.t.Logf(format, args...)
 	l.report += fmt.Sprintf(format+"\n", args...)
-	rxtest.Must(l.t, os.WriteFile(rxtest.Path("out/hosts/report.txt"), []byte(l.report), 0o644))
+	path := rxtest.Path("out/hosts/" + filepath.Base(l.t.Name()) + ".txt")
+	rxtest.Must(l.t, os.WriteFile(path, []byte(l.report), 0o644))
 }
 
 // ip runs commands of ip(8) in a network namespace.
@@ -183,14 +189,19 @@ func (l *hostLab) explainFailure() {
 	}
 }
 
-func (l *hostLab) install() {
+func (l *hostLab) createRegion() {
 	s := l.server
 	l.printed = s.output("rxvision server init --backup file:///srv/shared/backup", "The region is up.")
 	s.expect("mv " + l.find(l.printed, `/\S+recovery\S+`) + " /srv/shared/")
 	for _, h := range l.nodes {
 		h.expect("echo "+l.find(l.printed, `rxj:\S+`)+" | "+l.find(l.printed, `rxvision agent join .*`), "has joined")
 	}
+}
 
+func (l *hostLab) install() {
+	l.createRegion()
+
+	s := l.server
 	s.expect("rxvision model deploy fashion /usr/share/rxvision/fashion.onnx --replicas 2")
 	s.expect("rxvision run --dir /project --memory 200 --name calm -- python3 train.py --fast")
 	s.expect("rxvision run --dir /project --memory 200 --name train --gpus 1 --detach " +
@@ -298,12 +309,17 @@ func (l *hostLab) renumberServer() {
 	l.startLoad()
 }
 
+// replaceServer leaves the server's host with a new disk and the recovery file.
+func (l *hostLab) replaceServer() {
+	l.server.cutPower()
+	l.server.replaceDisk(5)
+	l.server.expect("cp /srv/shared/*recovery* .")
+}
+
 func (l *hostLab) restore() {
 	s := l.server
 	s.await("rxvision recovery status")
-	s.cutPower()
-	s.replaceDisk(5)
-	s.expect("cp /srv/shared/*recovery* .")
+	l.replaceServer()
 
 	start := time.Now()
 	s.expect(l.find(l.printed, `rxvision server restore .*`), "last recovered write")

@@ -29,7 +29,7 @@ var receiversPath = []string{"var", "nomad", "jobs", addon.Monitoring.Name}
 
 // NewMLflow returns the command `rxvision mlflow`.
 func NewMLflow() *cobra.Command {
-	s := &starter{Addon: addon.MLflow, healthPath: "/health"}
+	s := &starter{Addon: addon.MLflow, healthPath: "/health", healthText: "OK"}
 	start := &cobra.Command{
 		Use:   "start",
 		Short: "Start MLflow, and wait until it answers",
@@ -62,7 +62,7 @@ It needs a management token. Repeat it to change a setting, or after an upgrade 
 
 // NewMonitoring returns the command `rxvision monitoring`.
 func NewMonitoring() *cobra.Command {
-	s := &starter{Addon: addon.Monitoring, healthPath: "/-/ready"}
+	s := &starter{Addon: addon.Monitoring, healthPath: "/api/v1/targets", healthText: `"health":"up"`}
 	var webhook string
 	start := &cobra.Command{
 		Use:   "start",

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	nomad "github.com/hashicorp/nomad/api"
@@ -29,13 +30,15 @@ import (
 const (
 	pollInterval  = time.Second
 	healthTimeout = 10 * time.Second
-	minMemory     = 256 // MiB
+	minMemory     = 256     // MiB
+	maxHealth     = 1 << 20 // bytes
 )
 
 // A starter starts one add-on.
 type starter struct {
 	addon.Addon
 	healthPath string
+	healthText string // part of a healthy response
 	flags      connect.Flags
 	nodePool   string
 	memory     int // MiB
@@ -213,5 +216,6 @@ func (s *starter) answers(ctx context.Context, allocID string) bool {
 		return false
 	}
 	defer res.Body.Close()
-	return res.StatusCode == http.StatusOK
+	text, err := io.ReadAll(io.LimitReader(res.Body, maxHealth))
+	return err == nil && strings.Contains(string(text), s.healthText)
 }

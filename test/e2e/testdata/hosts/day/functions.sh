@@ -1,7 +1,10 @@
 # Shell functions for the server's host.
 
-# as NAME COMMAND… runs a command with a person's own login.
-as() { HOME=/srv/shared/home/$1 "${@:2}"; }
+# account NAME adds a Unix user, whose home outlives the host.
+account() { useradd --create-home --home-dir "/srv/shared/$1" "$1" && chown -R "$1:" "/srv/shared/$1"; }
+
+# as NAME COMMAND… runs a command or one of these functions as that user.
+as() { runuser -u "$1" -- bash -c 'cd && source /project/day/functions.sh && "$@"' - "${@:2}"; }
 
 token() { grep -oiP '"token": *"\K[^"]+' ~/.config/rxvision/login.json; }
 
