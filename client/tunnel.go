@@ -1,7 +1,9 @@
 package client
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -23,49 +25,126 @@ const (
 	tunnelSilence = time.Minute
 )
 
+// A Command is a program to run inside a task.
+type Command struct {
+	Args []string // the program and its arguments
+	// Stdin may be nil. A call of its Read method may still be in progress after the command has ended.
+	Stdin io.Reader
+	// Stdout and Stderr may be nil. The task controls what they get, so filter that before it reaches a terminal.
+	Stdout, Stderr io.Writer
+	Terminal       bool                // gives the command a terminal, whose output goes to Stdout
+	Resize         <-chan TerminalSize // may be nil
+}
+
+// TerminalSize is the size of a terminal in characters.
+type TerminalSize struct{ Height, Width uint16 }
+
+// errOutput marks a failure to write a session's output.
+var errOutput = errors.New("write the output")
+
+// Exec runs a command in a task, like `nomad alloc exec`, and returns its exit code. The command is killed if ctx is
+// done or the connection ends.
+func (c *Client) Exec(ctx context.Context, allocID, task string, cmd Command) (int, error) {
+	args, _ := json.Marshal(cmd.Args) // strings cannot fail
+	query := url.Values{"task": {task}, "command": {string(args)}, "tty": {strconv.FormatBool(cmd.Terminal)}}
+	return c.session(ctx, allocID, query, cmd, new(sync.WaitGroup))
+}
+
 // Forward connects conn to a TCP port on a task's loopback interface, until the task closes its end or ctx is done. It
 // closes conn. The token needs the same rights as for `nomad alloc exec`.
 func (c *Client) Forward(ctx context.Context, allocID, task string, port uint16, conn io.ReadWriteCloser) error {
-	var wg sync.WaitGroup
-	defer wg.Wait()
+	var senders sync.WaitGroup
+	defer senders.Wait()
 	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
 	query := url.Values{"task": {task}, "port": {strconv.Itoa(int(port))}}
+	_, err := c.session(ctx, allocID, query, Command{Stdin: conn, Stdout: conn}, &senders)
+	if ctx.Err() != nil || errors.Is(err, errOutput) { // the local program has hung up
+		return nil
+	}
+	return err
+}
+
+// session connects the streams of cmd to an exec session, and returns the exit code. It adds its goroutines to senders.
+func (c *Client) session(
+	ctx context.Context, allocID string, query url.Values, cmd Command, senders *sync.WaitGroup,
+) (int, error) {
 	ws, err := c.openSocket(ctx, []string{"client", "allocation", allocID, "exec"}, query)
 	if err != nil {
-		return err
+		return 0, cmp.Or(ctx.Err(), err)
 	}
 	defer ws.Close()
-	defer context.AfterFunc(ctx, func() { ws.Close(); conn.Close() })()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(ctx, func() { ws.Close() })()
 	ws.SetReadLimit(maxJSON)
 
-	wg.Go(func() { sendInput(ws, conn) })
+	in := &sessionInput{ws: ws}
+	senders.Go(func() { in.sendData(cmp.Or[io.Reader](cmd.Stdin, http.NoBody)) })
+	senders.Go(func() { in.sendSizes(ctx, cmd.Resize) })
 	for {
 		var out nomad.ExecStreamingOutput
-		err := errors.Join(ws.SetReadDeadline(time.Now().Add(tunnelSilence)), ws.ReadJSON(&out))
+		_ = ws.SetReadDeadline(time.Now().Add(tunnelSilence)) // if the socket is closed, the read fails too
+		err := ws.ReadJSON(&out)
 		closed, isClosed := errors.AsType[*websocket.CloseError](err)
 		switch {
-		case ctx.Err() != nil, err == nil && out.Exited:
-			return nil
+		case ctx.Err() != nil:
+			return 0, ctx.Err()
 		case isClosed && closed.Text != "":
-			return errors.New(closed.Text)
+			return 0, errors.New(closed.Text)
 		case err != nil:
-			return fmt.Errorf("server %s: %w", c.addr, err)
+			return 0, fmt.Errorf("server %s: %w", c.addr, err)
+		case out.Exited:
+			return cmp.Or(out.Result, new(nomad.ExecStreamingExitResult)).ExitCode, nil
 		}
-		if out.Stdout != nil && len(out.Stdout.Data) > 0 {
-			if _, err := conn.Write(out.Stdout.Data); err != nil {
-				return nil // the local program has hung up
-			}
+		if err := errors.Join(writeOutput(cmd.Stdout, out.Stdout), writeOutput(cmd.Stderr, out.Stderr)); err != nil {
+			return 0, fmt.Errorf("%w: %w", errOutput, err)
 		}
 	}
 }
 
-// sendInput copies r to a session's input, and then closes that. The session's output reports any failure.
-func sendInput(ws *websocket.Conn, r io.Reader) {
+func writeOutput(w io.Writer, chunk *nomad.ExecStreamingIOOperation) error {
+	if w == nil || chunk == nil || len(chunk.Data) == 0 {
+		return nil
+	}
+	_, err := w.Write(chunk.Data)
+	return err
+}
+
+// sessionInput sends to a session. The session's output reports any failure.
+type sessionInput struct {
+	mu sync.Mutex
+	ws *websocket.Conn
+}
+
+func (s *sessionInput) send(in nomad.ExecStreamingInput) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.ws.WriteJSON(in) == nil
+}
+
+// sendData copies r to the command's input, and then closes that.
+func (s *sessionInput) sendData(r io.Reader) {
 	buf := make([]byte, tunnelChunk)
 	for {
 		n, err := r.Read(buf)
 		in := nomad.ExecStreamingInput{Stdin: &nomad.ExecStreamingIOOperation{Data: buf[:n], Close: err != nil}}
-		if ws.WriteJSON(in) != nil || err != nil {
+		if !s.send(in) || err != nil {
+			return
+		}
+	}
+}
+
+func (s *sessionInput) sendSizes(ctx context.Context, sizes <-chan TerminalSize) {
+	for {
+		select {
+		case size, ok := <-sizes:
+			if !ok {
+				return
+			}
+			s.send(nomad.ExecStreamingInput{TTYSize: &nomad.TerminalSize{Height: int(size.Height), Width: int(size.Width)}})
+		case <-ctx.Done():
 			return
 		}
 	}

@@ -94,6 +94,7 @@ type Drivers struct {
 	spares spares
 	mounts modelMounts
 	shares cacheShares
+	guest  guestCopy
 
 	helpers    *helper.Pool
 	providers  providers

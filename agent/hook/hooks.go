@@ -40,6 +40,7 @@ var hooks = []entry{
 	{"python", newPython},
 	{"data", newData},
 	{"git", newGit},
+	{"guest", newGuest},
 	{"unstored", newUnstored},
 	{"hub_cache", newHubCache},
 	{"egress", newEgress},

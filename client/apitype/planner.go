@@ -61,6 +61,9 @@ type RunRequest struct {
 	Nodes        int                  `json:",omitempty"` // copies that start together; default 1
 	Listens      bool                 `json:",omitempty"` // the command has ports, which other tenants must not reach
 
+	// Interactive makes the command wait for `rxvision run -i`, and end when that client leaves.
+	Interactive bool `json:",omitempty"`
+
 	Mounts []Mount `json:",omitempty"`
 
 	Python      string   `json:",omitempty"` // a version or a range, such as "3.10"; default: the project's

@@ -5,6 +5,7 @@ package main
 import (
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/agent/guest"
 	"github.com/rxvision/rxvision/agent/render"
 	"github.com/rxvision/rxvision/agent/unprivileged"
 	"github.com/rxvision/rxvision/agent/unprivileged/download"
@@ -26,6 +27,7 @@ import (
 // runAsChild returns only if this process is not a helper that another one has started.
 func runAsChild() {
 	proc.Main()        // never returns if this process is a task supervisor
+	guest.Main()       // never returns if this process serves a user inside a run
 	download.Main()    // never returns if this process downloads an artifact
 	evaluator.Main()   // never returns if this process is a job file evaluator
 	interpolate.Main() // never returns if this process evaluates the expressions of a task

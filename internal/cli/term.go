@@ -68,6 +68,13 @@ func output(f *os.File) io.Writer {
 	return f
 }
 
+// TerminalFile returns the terminal behind a command's output, or nil if there is none. Writes to the result are not
+// sanitized.
+func TerminalFile(w io.Writer) *os.File {
+	t, _ := w.(terminal)
+	return t.File
+}
+
 // Columns returns the terminal's width, or 0 (no wrapping) if w is not a terminal.
 func Columns(w io.Writer) int {
 	f, ok := w.(interface{ Fd() uintptr })

@@ -178,6 +178,7 @@ func TestJobFilesAndRefusals(t *testing.T) {
 		{aRun + `, "Mounts": [{"Path": "/mnt", "Volume": "v"}]`, `source = "v" read_only = true`},
 		{aRun + `, "Mounts": [{"Path": "/mnt", "Volume": "v", "Writable": true}]`, `read_only = false`},
 		{aRun + `, "Mounts": [{"Path": "/mnt", "Volume": "v", "Folder": "c"}]`, "only a whole volume"},
+		{aRun + `, "Interactive": true, "Nodes": 2`, "connect to one command"},
 		{aRun + `, "Mounts": [{"Path": "/rx-run/work", "Volume": "v"}]`, "overlaps another folder"},
 		{aRun + `, "Mounts": [{"Path": "a", "Volume": "v", "Folder": "../c"}]`, "not a plain path"},
 		{aRun + `, "Mounts": [{"Path": "a", "Volume": "v"}, {"Path": "a/b", "Volume": "v"}]`, `"a" and "a/b" overlap`},

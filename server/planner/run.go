@@ -12,6 +12,8 @@ import (
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/internal/shell"
 	"github.com/rxvision/rxvision/server/jobspec"
 )
 
@@ -29,6 +31,10 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 	}
 	if r.Code == "" && s.purpose != ToCheck {
 		return nil, invalid("the location of the code is empty: upload the folder first")
+	}
+	if r.Interactive && !s.ACL.Allow(acl.AllocExec, s.Namespace, "") {
+		return nil, cluster.Errorf(cluster.CodeForbidden, "Permission denied: -i and -t need %s",
+			s.ACL.Lack(acl.AllocExec, s.Namespace, ""))
 	}
 	items, err := sweepItems(r)
 	if err != nil {
@@ -97,6 +103,8 @@ func checkRun(r *apitype.RunRequest) error {
 		return invalid("--requirements: %.100q is not %s", r.Requirements, jobspec.PythonFiles)
 	case r.Requirements == "" && len(r.Extras) > 0:
 		return invalid("--extra needs a pyproject.toml or a setup.py that describes a package")
+	case r.Interactive && (r.Nodes > 1 || len(r.Sweep) > 0):
+		return invalid("-i and -t connect to one command: leave out --nodes and --sweep, or use `rxvision job shell`")
 	case r.Parallel < 0 || (r.Parallel > 0 && len(r.Sweep) == 0):
 		return invalid("--parallel needs --sweep, and a positive number")
 	case len(r.Sweep) > maxSweepNames:
@@ -128,7 +136,11 @@ func runGroup(r *apitype.RunRequest, values map[string]string, data string) grou
 	}
 	fill := strings.NewReplacer(pairs...).Replace
 
-	g := commandGroup(mapped(r.Command, fill), data)
+	command := mapped(r.Command, fill)
+	if r.Interactive {
+		command = shell.Guest(shell.VerbRun, command...)
+	}
+	g := commandGroup(command, data)
 	g.Count = cmp.Or(r.Nodes, 1)
 	if r.Image != "" {
 		g.Config = "image = " + quote(r.Image) + "\n" + g.Config

@@ -60,6 +60,11 @@ var hostileTasks = []hostileTask{
 		want:   []string{"links: 1"},
 	},
 	{
+		name: "changes to the node's program", covers: "guest", meta: inWorkspace,
+		script: `chmod 777 $RX_GUEST; rm -f $RX_GUEST; $RX_GUEST __guest connect unix HOSTDIR/file`,
+		want:   []string{"Read-only file system", "no such file"},
+	},
+	{
 		name: "endless variables", covers: "templates", script: "true",
 		task: "template {\ndata = \"{{ range loop 300000 }}v{{ . }}=\\n{{ end }}\"\ndestination = \"v\"\nenv = true\n}",
 		want: []string{"more than 10000 lines"},

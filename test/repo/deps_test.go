@@ -229,7 +229,9 @@ var rules = []rule{
 	}, "it calls models, and is independent of jobs"},
 	{"cmd/internal/jobcmd", []string{
 		"internal/attach", "internal/connect", "internal/explain", "internal/jobfiles", "internal/project", "internal/show",
+		"internal/sshproxy",
 	}, "it handles any job, and generates none"},
+	{"cmd/internal/sshproxy", []string{"internal/attach"}, "it speaks SSH for one task, and is independent of jobs"},
 	{"cmd/internal/runcmd", []string{
 		"internal/attach", "internal/connect", "internal/convert", "internal/explain", "internal/infercmd",
 		"internal/jobcmd", "internal/jobfiles", "internal/modelfiles", "internal/project", "internal/show",
@@ -338,6 +340,7 @@ var fences = []fence{
 	{module + "cmd/internal/aws", []string{"cmd/rxvision"}, sdkWhy},
 	{module + "worker/offline", []string{"cmd/rxvision"}, sdkWhy},
 	{"github.com/parquet-go", []string{"worker/offline"}, "only a worker's sandbox parses a tenant's tables"},
+	{"github.com/pkg/sftp", []string{"agent/guest"}, "only a process in the sandbox serves a run's files"},
 	{"github.com/jackc", []string{"gateway/feast"}, "the platform keeps its own state in Raft"},
 	{"go.opentelemetry.io", []string{"internal/telemetry/tracing"}, "only one package exports traces"},
 	{
@@ -357,9 +360,11 @@ var fences = []fence{
 		// The download process, which proc starts, runs git. Commands, but not servers, run PostgreSQL's programs.
 		// First boot runs systemctl and formats a volume. The dev command installs MLflow with pip. A run asks git.
 		// An agent that is stopping asks systemctl why, which must work on a full disk.
+		// A guest is already inside a task's tree. The proxy for ssh asks OpenSSH about the user's hosts.
 		[]string{
 			"internal/proc", "agent/unprivileged/download", "raftstore/recovery/asset", "cmd/internal/firstboot",
 			"internal/inference/photo", "internal/cli/local", "cmd/internal/project", "agent/daemon",
+			"agent/guest", "cmd/internal/sshproxy",
 		},
 		"only proc starts process trees, so that each can be limited, recovered and stopped",
 	},

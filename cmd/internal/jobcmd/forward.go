@@ -35,7 +35,7 @@ func newJobForward() *cobra.Command {
 	var (
 		c         connect.Flags
 		namespace string
-		target    forwardTarget
+		target    taskSelector
 	)
 	cmd := &cobra.Command{
 		Use:   "forward JOB [LOCAL:]PORT...",
@@ -70,8 +70,7 @@ It follows the job to other nodes. The token needs the same rights as for "nomad
 	}
 	c.Add(cmd)
 	connect.AddNamespace(cmd, &namespace)
-	cmd.Flags().StringVar(&target.alloc, "alloc", "", "ID or ID prefix of the allocation (default: the first that runs)")
-	cmd.Flags().StringVar(&target.task, "task", "", "name of the task (default: the first that runs)")
+	target.addFlags(cmd)
 	return cmd
 }
 
@@ -114,11 +113,26 @@ func ClosePorts(ports []Port) {
 	}
 }
 
-// forwardTarget selects a task of a job. Empty fields match all.
-type forwardTarget struct{ alloc, task string }
+// taskSelector selects a task of a job. Empty fields match all.
+type taskSelector struct {
+	alloc, group, task string
+	rank               string // as at the end of an allocation's name, such as "[1]"
+}
+
+var errNotRunning = errors.New("no matching task is running")
+
+func (t *taskSelector) addFlags(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&t.alloc, "alloc", "", "ID or ID prefix of the allocation (default: the first that runs)")
+	cmd.Flags().StringVar(&t.task, "task", "", "name of the task (default: the first that runs)")
+}
+
+func (t taskSelector) matches(a *client.AllocationStub) bool {
+	inGroup := t.group == "" || t.group == a.TaskGroup
+	return inGroup && strings.HasPrefix(a.ID, t.alloc) && strings.HasSuffix(a.Name, t.rank)
+}
 
 // find returns the first running task that matches. In a gang, that is one of rank 0.
-func (t forwardTarget) find(ctx context.Context, api *client.Client, job string) (alloc, task string, _ error) {
+func (t taskSelector) find(ctx context.Context, api *client.Client, job string) (alloc, task string, _ error) {
 	allocs, err := api.JobAllocations(ctx, job)
 	if err != nil {
 		return "", "", err
@@ -127,7 +141,7 @@ func (t forwardTarget) find(ctx context.Context, api *client.Client, job string)
 		return cmp.Or(cmp.Compare(a.Name, b.Name), explain.NewestFirst(a, b))
 	})
 	for _, a := range allocs {
-		if a.ClientStatus != cluster.AllocClientRunning || !strings.HasPrefix(a.ID, t.alloc) {
+		if a.ClientStatus != cluster.AllocClientRunning || !t.matches(a) {
 			continue
 		}
 		for _, name := range slices.Sorted(maps.Keys(a.TaskStates)) {
@@ -136,12 +150,12 @@ func (t forwardTarget) find(ctx context.Context, api *client.Client, job string)
 			}
 		}
 	}
-	return "", "", errors.New("no matching task is running")
+	return "", "", errNotRunning
 }
 
 // forwardPorts tunnels the connections to some ports, until the returned function is called.
 func forwardPorts(
-	ctx context.Context, api *client.Client, job string, to forwardTarget, ports []Port, out *attach.Printer,
+	ctx context.Context, api *client.Client, job string, to taskSelector, ports []Port, out *attach.Printer,
 ) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup

@@ -36,7 +36,8 @@ const exitUnplaced = 2
 func New() *cobra.Command {
 	cmd := &cobra.Command{Use: "job", Short: "Run, watch and stop jobs"}
 	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobStopPending(), newJobExplain(), newJobWhatIf(),
-		newJobLogs(), newJobWait(), newJobDownload(), newJobRetry(), newJobForward(), newJobDeleteHistory())
+		newJobLogs(), newJobWait(), newJobDownload(), newJobRetry(), newJobForward(), newJobDeleteHistory(),
+		newJobShell(), newJobSSHSetup(), newJobSSHProxy())
 	return cmd
 }
 

@@ -98,7 +98,7 @@ func (w *Waiter) Wait(cmd *cobra.Command, api *client.Client, id string) error {
 		offerStop(ctx, cause, api, id, p)
 		detach(cause)
 	})()
-	stopForwarding := forwardPorts(ctx, api, id, forwardTarget{}, w.Ports, p)
+	stopForwarding := forwardPorts(ctx, api, id, taskSelector{}, w.Ports, p)
 	result, err := api.Follow(ctx, job, o)
 	stopForwarding()
 

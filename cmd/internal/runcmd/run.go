@@ -1,6 +1,7 @@
 package runcmd
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
@@ -71,6 +72,7 @@ type runFlags struct {
 	python                 PythonFlags
 	dir, resumeArgs        string
 	data, mounts, portList []string
+	terminal               bool
 }
 
 // New returns the command `rxvision run`.
@@ -88,6 +90,7 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 		Example: `  rxvision run -- python train.py
   rxvision run --gpus 2 --nodes 2 --spot --data photos=s3://bucket/photos -- torchrun train.py
   rxvision run --sweep lr=0.1,0.01,0.001 --parallel 2 -- python train.py --lr {lr}
+  rxvision run -it -- python -m pdb train.py
   rxvision run --gpus 1 --port 8888 -- jupyter lab`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: r.run,
@@ -117,9 +120,12 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 		"values for {NAME} in the command, as NAME=A,B,C or NAME=1..5; repeat it for all combinations")
 	f.IntVar(&r.request.Parallel, "parallel", 0, "items of the sweep that run at a time (default: no limit)")
 	f.DurationVar(&r.request.StuckAfter, "stuck-after", time.Hour,
-		"time without output, saves or metrics that raises an event and an alert; 0 is the default with --port")
+		"time without output, saves or metrics that raises an event and an alert; 0 is the default with --port or -i")
 	f.BoolVar(&r.request.RestartStuck, "restart-stuck", false, "restart the run from its last files if it is stuck")
 	f.StringArrayVar(&r.portList, "port", nil, "port of the command to reach from here, as [LOCAL:]PORT; repeatable")
+	f.BoolVarP(&r.request.Interactive, "interactive", "i", false,
+		"connect the command to this standard input; the run then ends with this command")
+	f.BoolVarP(&r.terminal, "tty", "t", false, "like --interactive, and give the command a terminal, as for breakpoint()")
 	r.add(cmd, &r.request.JobOptions, "4G, or up to 16G for each GPU")
 	return cmd
 }
@@ -132,7 +138,12 @@ func (r *runFlags) run(cmd *cobra.Command, command []string) error {
 	req := &r.request
 	req.Command = command
 	req.Listens = r.portList != nil
-	if req.Listens && !cmd.Flags().Changed("stuck-after") {
+	req.Interactive = req.Interactive || r.terminal
+	unattended := r.detach || r.printJob || r.JSON
+	if req.Interactive && unattended {
+		return errors.New("-i and -t keep the run connected to this command: leave out --detach, --print and --json")
+	}
+	if (req.Listens || req.Interactive) && !cmd.Flags().Changed("stuck-after") {
 		req.StuckAfter = 0
 	}
 	if req.Nodes < 1 {
@@ -183,6 +194,11 @@ func (r *runFlags) run(cmd *cobra.Command, command []string) error {
 	plan, err := s.start(&r.job, slices.Insert(uploads, 0, upload{what: "code", folder: code, location: &req.Code}))
 	if plan == nil {
 		return err
+	}
+	if req.Interactive {
+		user := attach.NewUser(cmd.InOrStdin(), cmd.OutOrStdout(), cmd.ErrOrStderr())
+		user.WantsTerminal = r.terminal
+		return s.Interact(cmd, s.api, plan.JobID, user)
 	}
 	return s.Wait(cmd, s.api, plan.JobID)
 }
