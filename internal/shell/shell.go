@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"strconv"
+	"strings"
 	"sync"
 )
 
@@ -35,6 +36,21 @@ const guestScript = `exec "${` + GuestVariable + `:?this needs a job from rxvisi
 // Guest returns the command line that starts the node's program inside a run.
 func Guest(verb string, args ...string) []string {
 	return append([]string{"/bin/sh", "-c", guestScript, "rxvision", verb}, args...)
+}
+
+// UserCommand returns what a list of runs should show for a task's command line: the user's own command if the run is
+// interactive, "shell" for a shell, and otherwise the line itself.
+func UserCommand(line []string) []string {
+	n := len(Guest(VerbRun))
+	switch {
+	case len(line) <= n || !strings.Contains(line[2], GuestVariable):
+		return line
+	case line[n-1] == VerbRun:
+		return line[n:]
+	case line[n-1] == VerbShell:
+		return []string{VerbShell}
+	}
+	return line
 }
 
 // loginScript takes a terminal's type, height and width, and then the arguments of the shell.
@@ -66,7 +82,7 @@ func Login(t Terminal, args ...string) []string {
 }
 
 // A Message passes between an interactive run and its client. The client's first one starts the command. Both sides
-// send an empty one each second, as a heartbeat.
+// send at least one each second, as a heartbeat.
 type Message struct {
 	Data     []byte   `json:",omitempty"` // at most MaxData bytes of input or output
 	Stderr   bool     `json:",omitempty"` // Data is from the standard error

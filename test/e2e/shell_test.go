@@ -187,6 +187,8 @@ func TestShellUnderDev(t *testing.T) {
 		f.run(0, "job shell debugged -- cat out").has(t, "written")
 	})
 
+	t.Run("end of the input", func(t *testing.T) { newFolder(t, v.env).run(0, small+"-it -- python") })
+
 	t.Run("sweep", func(t *testing.T) {
 		f := newFolder(t, v.env)
 		f.run(0, small+"--name sweep --sweep n=1,2 -- sh -c", "echo value {n} >out")

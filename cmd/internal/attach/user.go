@@ -158,6 +158,9 @@ func (u *User) Attach(ctx context.Context, exec func(context.Context, client.Com
 	}
 }
 
+// HasAttached reports whether Attach has been used. It must not be called concurrently with Attach.
+func (u *User) HasAttached() bool { return u.input != nil }
+
 // sendInput starts the command, and then sends input, sizes and heartbeats until ctx is done.
 func (u *User) sendInput(ctx context.Context, task *shell.Conn) {
 	if u.input == nil {
@@ -181,7 +184,7 @@ func (u *User) sendInput(ctx context.Context, task *shell.Conn) {
 		case <-sizes:
 			next = shell.Message{Terminal: u.Terminal()}
 		case <-time.After(time.Second):
-			next = shell.Message{}
+			next = shell.Message{EOF: input == nil} // a terminal forgets it when the command changes modes
 		case <-ctx.Done():
 			return
 		}

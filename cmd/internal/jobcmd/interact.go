@@ -26,7 +26,7 @@ const (
 func (w *Waiter) Interact(cmd *cobra.Command, api *client.Client, id string, user *attach.User) error {
 	ctx, fail := context.WithCancelCause(cmd.Context())
 	defer fail(nil)
-	p := &attach.Printer{Err: user.Notices()}
+	p := &attach.Printer{Out: user.Notices(), Err: user.Notices(), Format: attach.Plain}
 	job, err := api.FindJob(ctx, id)
 	if err != nil {
 		return abandon(ctx, api, id, p, err)
@@ -56,11 +56,14 @@ func (w *Waiter) Interact(cmd *cobra.Command, api *client.Client, id string, use
 		return abandon(ctx, api, id, p, context.Cause(ctx))
 	}
 
+	if !user.HasAttached() { // the logs have the reason, as after a failed installation
+		logs := client.FollowOptions{Output: p.Output, Last: earlierOutput}
+		_, _ = api.Follow(cmd.Context(), job, logs) // the result is known
+	}
 	if err := w.printEnd(cmd.Context(), cmd, api, job, result); err != nil {
 		return err
 	}
-	if code == nil { // as after a failed installation
-		p.Notice("to see its logs: rxvision job logs %s", jobArguments(job))
+	if code == nil {
 		return cmp.Or(resultCode(result), errors.New("the run has ended without its command's exit code"))
 	}
 	return cmp.Or(resultCode(result), exitCode(*code))
