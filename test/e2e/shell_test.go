@@ -115,7 +115,7 @@ func (v visit) commands() {
 	v.open("ssh", "web+1", "true").end(255).has(v.t, `no item or rank "1"`)
 	v.open("ssh", "-o", "ExitOnForwardFailure=yes", "-R", "0:localhost:22", "web", "true").end(255)
 	v.with("ssh-agent").run(0, "ssh -A -F "+v.config, "web", `test -z "$SSH_AUTH_SOCK"`)
-	v.run(3, "job shell web -- sh -c", "echo $MARK; exit 3").has(v.t, "kept")
+	v.run(3, "job shell --json web -- sh -c", "echo $MARK; exit 3").has(v.t, "kept", `"ExitCode": 3`)
 }
 
 func (v visit) files() {

@@ -30,7 +30,7 @@ const gangFiles = "../run-files"
 
 // shellFlags holds the flags of `rxvision job shell`.
 type shellFlags struct {
-	Waiter
+	connect.Flags
 	namespace string
 	target    taskSelector
 }
@@ -49,7 +49,7 @@ the quota, and ends with the shell. The files of the first run do not change.`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE:    s.run,
 	}
-	s.AddServer(cmd)
+	s.Add(cmd)
 	connect.AddNamespace(cmd, &s.namespace)
 	s.target.addFlags(cmd)
 	return cmd
@@ -72,14 +72,14 @@ func (s *shellFlags) run(cmd *cobra.Command, args []string) error {
 	if len(args) > 1 {
 		shellArgs = []string{"-c", shellquote.Join(args[1:]...)}
 	}
-	user := attach.NewUser(cmd.InOrStdin(), cmd.OutOrStdout(), cmd.ErrOrStderr())
+	user := attach.NewUser(cmd.InOrStdin(), s.Progress(cmd), cmd.ErrOrStderr())
 	p := &attach.Printer{Err: cmd.ErrOrStderr()}
 
 	announce := sync.OnceFunc(func() { p.Notice("waiting for %s to start; see `rxvision job status`", args[0]) })
 	for ok := true; ok; ok = sleep.For(ctx, startPoll) {
 		alloc, task, err := s.target.find(ctx, api, *job.ID)
 		if err == nil {
-			return enter(ctx, api, alloc, task, user, shellArgs)
+			return s.printExit(cmd, *job.ID, enter(ctx, api, alloc, task, user, shellArgs))
 		}
 		if !errors.Is(err, errNotRunning) || s.target.alloc != "" {
 			return err
@@ -101,9 +101,18 @@ func (s *shellFlags) run(cmd *cobra.Command, args []string) error {
 			return fmt.Errorf("start a run from the files of %s: %w", args[0], err)
 		}
 		p.Notice("%s has ended, so %s starts from its files, and ends with the shell", args[0], *next.ID)
-		return s.Interact(cmd, api, *next.ID, user)
+		return s.printExit(cmd, *next.ID, new(Waiter).Interact(cmd, api, *next.ID, user))
 	}
 	return SignalCode(context.Cause(ctx))
+}
+
+// printExit prints the result for --json, if the outcome of the shell in a job is an exit. It returns the outcome.
+func (s *shellFlags) printExit(cmd *cobra.Command, id string, outcome error) error {
+	code, exited := errors.AsType[cli.ExitCode](outcome)
+	if !s.JSON || (outcome != nil && !exited) {
+		return outcome
+	}
+	return cmp.Or(cli.PrintJSON(cmd.OutOrStdout(), map[string]any{"ID": id, "ExitCode": code}), outcome)
 }
 
 // findRun returns the job of a name in the form JOB or JOB/PART. The ID of a job may have slashes itself.
