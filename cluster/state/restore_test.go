@@ -199,7 +199,7 @@ func TestSpecEqualSeesEveryField(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	own := []string{
 		"Status", "StatusDescription", "Stable", "Version", "SubmitTime", "CreateIndex", "ModifyIndex",
-		"JobModifyIndex", "VersionTag", "Output",
+		"JobModifyIndex", "VersionTag", "Output", "Submitter",
 	}
 	a := newWorld(1).job(1)
 	for i := range reflect.TypeOf(*a).NumField() {

@@ -57,7 +57,8 @@ func TestWindowOfSamples(t *testing.T) {
 	if _, ok := w.mean("a", "cpu", time.Minute, now); ok {
 		t.Error("got a mean for a metric without samples")
 	}
-	for _, bad := range []*pb.Sample{{Of: "a", Metric: "x", Value: nan()}, {Of: string(make([]byte, 400)), Metric: "x"}} {
+	tooLong := string(make([]byte, maxSampleID+1))
+	for _, bad := range []*pb.Sample{{Of: "a", Metric: "x", Value: nan()}, {Of: tooLong, Metric: "x"}} {
 		if w.add([]*pb.Sample{bad}, "g", true, now) == nil {
 			t.Errorf("invalid sample %v was accepted", bad)
 		}

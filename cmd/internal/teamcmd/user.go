@@ -73,7 +73,7 @@ func loginLine(ctx context.Context, api *client.Client, team string) (string, er
 	if err != nil {
 		return "", err
 	}
-	words := []string{"rxvision", "login", show.ShellWords([]string{api.Addr()}), "--team", team}
+	words := []string{"rxvision", "login", api.Addr(), "--team", team}
 	cas, _ := pki.DecodeCerts("", []byte(region.CA+region.BrowserCA)) // a region without TLS has none
 	for _, ca := range cas {
 		if _, err := login.Discover(ctx, api.Addr(), login.Pin(ca)); err == nil { // fails for a public certificate
@@ -81,7 +81,7 @@ func loginLine(ctx context.Context, api *client.Client, team string) (string, er
 			break
 		}
 	}
-	return strings.Join(words, " "), nil
+	return show.ShellWords(words), nil
 }
 
 func newUserList() *cobra.Command {
