@@ -5,7 +5,7 @@ import (
 	"runtime/debug"
 )
 
-// Version is the program's version. `make release` sets it with the linker; other builds lead up to the next release.
+// Version is the program's version. It ends in -dev between releases, and `make release` then appends the commit.
 var Version = "0.4.0-dev"
 
 // commit is the source revision. `make release` sets it with the linker; other builds get it from the go command.

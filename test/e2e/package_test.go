@@ -137,24 +137,30 @@ func TestReleaseVersionAndNotes(t *testing.T) {
 	const old = `## 1.9.3 - 2026-01-01\n\n- Old.\n`
 	const snapshot = `-dev\.20270102030405\.g[0-9a-f]{8}`
 
-	// A build without `make release` must name the same upcoming version as a snapshot.
-	upcoming := shellIn(t, t.TempDir(), `git init -q; cp "$repo/CHANGELOG.md" .`+commit+"$tools/version.sh")
-	if built := strings.Fields(shellIn(t, dir, `"$binary" version`))[1]; !strings.HasPrefix(upcoming, built+".") {
-		t.Errorf("the program has version %s, but CHANGELOG.md leads to %s: update cli.Version", built, upcoming)
+	const setUp = "git init -q; mkdir -p internal/cli; "
+	source := func(version string) string {
+		return `echo 'var Version = "` + version + `"' >internal/cli/version.go; `
+	}
+
+	// This repository's changelog must agree with its program.
+	const copyOurs = `cp "$repo/CHANGELOG.md" .; cp "$repo/internal/cli/version.go" internal/cli`
+	ours := shellIn(t, t.TempDir(), setUp+copyOurs+commit+"$tools/version.sh")
+	if built := strings.Fields(shellIn(t, dir, `"$binary" version`))[1]; !strings.HasPrefix(ours, built) {
+		t.Errorf("the program has version %s, but a release would have %s", built, ours)
 	}
 
 	for _, step := range []struct{ script, want string }{
 		{
-			`git init -q; printf '## Unreleased\n\n` + old + `' >CHANGELOG.md` + commit + "$tools/version.sh",
+			setUp + source("1.10.0-dev") + `printf '## Unreleased\n\n` + old + `' >CHANGELOG.md` +
+				commit + "$tools/version.sh",
 			`1\.10\.0` + snapshot,
 		},
-		{"git tag v2.0.0; ! $tools/version.sh", "release: the tag is v2.0.0, but CHANGELOG.md starts with Unreleased.*"},
+		{source("2.0.0") + "! $tools/version.sh", ".*CHANGELOG.md must start with 2.0.0, not Unreleased"},
 		{
 			`printf '# Changelog\n\n## 2.0.0 - 2027-01-02\n\n### New\n\n- [A](docs/a.md), [B](https://b.example).\n\n` +
 				old + `' >CHANGELOG.md` + commit + "$tools/version.sh",
-			`2\.0\.0` + snapshot,
+			`2\.0\.0`,
 		},
-		{"git tag -f v2.0.0 >/dev/null; $tools/version.sh", `2\.0\.0`},
 		{"$tools/notes.sh 2.0.0", regexp.QuoteMeta("# rxvision 2.0.0\n\n### New\n\n- A, [B](https://b.example).")},
 		{"touch new.go; $tools/version.sh", `2\.0\.0` + snapshot + `\.dirty`},
 	} {
