@@ -120,7 +120,13 @@ func checkFailure(dir string, retried func(record failureRecord)) error {
 	for _, name := range append(names, logstore.StableFile) {
 		err = errors.Join(err, rewrite(filepath.Join(dir, name)))
 	}
-	if err = errors.Join(err, os.Remove(filepath.Join(dir, failureFile)), datadir.Sync(dir)); err != nil {
+	if err != nil {
+		return &Unwritable{dir, record.Time, err}
+	}
+	if err := os.Remove(filepath.Join(dir, failureFile)); err != nil {
+		return &Unwritable{dir, record.Time, err}
+	}
+	if err := datadir.Sync(dir); err != nil {
 		return &Unwritable{dir, record.Time, err}
 	}
 	retried(record)
@@ -172,7 +178,10 @@ func (s *Store) openDir() error {
 
 func clearTemporary(dir string) error {
 	tmp := filepath.Join(dir, tmpDir)
-	err := errors.Join(os.RemoveAll(tmp), os.Mkdir(tmp, 0o700))
+	err := os.RemoveAll(tmp)
+	if err == nil {
+		err = os.Mkdir(tmp, 0o700)
+	}
 	for _, pattern := range []string{
 		"*" + datadir.TempSuffix, filepath.Join(snapshot.Dir, "*"+datadir.TempSuffix),
 		filepath.Join(logstore.Dir, "*"+datadir.TempSuffix),

@@ -145,8 +145,13 @@ func rebuildLog(dir string, accept bool, size int, done func(step string)) (_ *l
 		return nil, err
 	}
 	for _, id := range corruptSnapshots {
-		err = errors.Join(err, os.MkdirAll(filepath.Join(s.Copy, snapshot.Dir), 0o700),
-			os.Rename(filepath.Join(dir, snapshot.Dir, id), filepath.Join(s.Copy, snapshot.Dir, id)))
+		into := filepath.Join(s.Copy, snapshot.Dir)
+		if err := os.MkdirAll(into, 0o700); err != nil {
+			return &s.Salvage, err
+		}
+		if err := os.Rename(filepath.Join(dir, snapshot.Dir, id), filepath.Join(into, id)); err != nil {
+			return &s.Salvage, err
+		}
 		done("moved snapshot " + id)
 	}
 	return &s.Salvage, err

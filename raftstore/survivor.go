@@ -116,7 +116,10 @@ func (s *Survivor) StartRegion(ctx context.Context) (epoch uint64, err error) {
 
 	// Without clusterFile, a server takes the ID from its state, whether that is the old one or the new one.
 	member := membership{path: filepath.Join(s.dir, clusterFile)}
-	if err := errors.Join(os.RemoveAll(member.path), datadir.Sync(s.dir)); err != nil {
+	if err := os.RemoveAll(member.path); err != nil {
+		return 0, err
+	}
+	if err := datadir.Sync(s.dir); err != nil {
 		return 0, err
 	}
 	alone := raft.Configuration{Servers: []raft.Server{self}}

@@ -135,7 +135,10 @@ func (d *Downloader) Get(ctx context.Context, r Request, install func(*taskfs.Di
 	if err := disk.Remove(ctx, r.Scratch); err != nil {
 		return err
 	}
-	if err := errors.Join(os.MkdirAll(parent, 0o700), os.Mkdir(r.Scratch, 0o700)); err != nil {
+	if err := os.MkdirAll(parent, 0o700); err != nil {
+		return err
+	}
+	if err := os.Mkdir(r.Scratch, 0o700); err != nil {
 		return err
 	}
 	defer disk.Remove(ctx, r.Scratch) //nolint:errcheck // after a stop, the directory is removed with its allocation

@@ -104,7 +104,10 @@ func (m *Manager) publish(
 	if c.instance.Can(cluster.CSICanStage) {
 		r.Staging = filepath.Join("staging", fileName(v.Namespace, v.ID, use.AccessMode, use.AttachmentMode))
 	}
-	if err := errors.Join(m.makeDirs(r), m.store(r.Target, &r)); err != nil {
+	if err := m.makeDirs(r); err != nil {
+		return err
+	}
+	if err := m.store(r.Target, &r); err != nil {
 		return err
 	}
 	node := spec.NewNodeClient(c)

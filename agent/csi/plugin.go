@@ -65,7 +65,10 @@ func (m *Manager) Prepare(t Task) (socketDir, mountDir string, err error) {
 		return "", "", err
 	}
 	for _, dir := range []string{socketDir, mountDir} {
-		if err := errors.Join(os.MkdirAll(dir, 0o700), os.Chmod(dir, 0o777)); err != nil { //nolint:gosec // see above
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return "", "", err
+		}
+		if err := os.Chmod(dir, 0o777); err != nil { //nolint:gosec // see above
 			return "", "", err
 		}
 	}

@@ -228,7 +228,13 @@ func (b *containerBuilder) linkLibraries(dirs []string, files map[string]string)
 		return nil
 	}
 	host := filepath.Join(b.task.Private, "gpu-libraries")
-	if err := errors.Join(os.RemoveAll(host), os.MkdirAll(host, 0o700), os.Chmod(host, 0o755)); err != nil {
+	if err := os.RemoveAll(host); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(host, 0o700); err != nil {
+		return err
+	}
+	if err := os.Chmod(host, 0o755); err != nil {
 		return err
 	}
 	for file, source := range files {

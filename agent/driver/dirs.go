@@ -203,9 +203,11 @@ func (d Dir) Build(owner Owner) error {
 	}
 	defer root.Close()
 	for _, name := range []string{".", localName, secretsName, tmpName} {
-		err = errors.Join(err, root.Mkdir(filepath.Join(d.name, name), 0o700, owner.UID, owner.GID))
+		if err := root.Mkdir(filepath.Join(d.name, name), 0o700, owner.UID, owner.GID); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 // Open opens one of the task's directories. The task may have replaced anything in it.

@@ -184,7 +184,10 @@ func buildModelDir(dir string, paths modelFiles, digests []string, c *Config) er
 		}
 		return os.Chmod(name, 0o755) // the task may run as any user
 	})
-	err = errors.Join(err, os.WriteFile(filepath.Join(dir, ownerFile), []byte(c.Alloc.Namespace), 0o600),
+	if err != nil {
+		return err
+	}
+	err = errors.Join(os.WriteFile(filepath.Join(dir, ownerFile), []byte(c.Alloc.Namespace), 0o600),
 		os.WriteFile(filepath.Join(dir, pinsFile), []byte(strings.Join(digests, "\n")), 0o600))
 	if err != nil || c.Task.Driver != DriverRawExec {
 		return err
@@ -198,8 +201,13 @@ func buildModelDir(dir string, paths modelFiles, digests []string, c *Config) er
 	if c.Owner.UID <= 0 {
 		return nil
 	}
-	return errors.Join(
-		os.Chown(filepath.Join(dir, gateDir), c.Owner.UID, -1), os.Chmod(dir, 0o711), os.Chmod(filepath.Dir(dir), 0o711))
+	if err := os.Chown(filepath.Join(dir, gateDir), c.Owner.UID, -1); err != nil {
+		return err
+	}
+	if err := os.Chmod(dir, 0o711); err != nil {
+		return err
+	}
+	return os.Chmod(filepath.Dir(dir), 0o711)
 }
 
 func unmountModelDir(dir string) {

@@ -108,8 +108,16 @@ func (c *Config) AddData(ctx context.Context, name, source string) error {
 	view := filepath.Join(c.Dir.Data(), name)
 	private := filepath.Join(c.Dir.Data(), "."+name)
 	upper, work := filepath.Join(private, "upper"), filepath.Join(private, "work")
-	err := errors.Join(c.buildData(), os.Mkdir(view, 0o700), os.MkdirAll(upper, 0o700),
-		os.Mkdir(work, 0o700), os.Chmod(upper, 0o777), os.Chmod(view, 0o777))
+	if err := c.buildData(); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(upper, 0o700); err != nil {
+		return err
+	}
+	if err := errors.Join(os.Mkdir(view, 0o700), os.Mkdir(work, 0o700)); err != nil {
+		return err
+	}
+	err := errors.Join(os.Chmod(upper, 0o777), os.Chmod(view, 0o777))
 	if err != nil {
 		return err
 	}
@@ -192,13 +200,22 @@ func copyTree(ctx context.Context, from, to string) error {
 			return err
 		case info.Mode().Type() == fs.ModeSymlink:
 			link, err := os.Readlink(path)
-			return errors.Join(err, os.Symlink(link, target))
+			if err != nil {
+				return err
+			}
+			return os.Symlink(link, target)
 		case info.IsDir():
 			err = os.Mkdir(target, 0o700)
 		default:
 			err = copyFile(ctx, path, target)
 		}
-		return errors.Join(err, os.Chmod(target, info.Mode().Perm()), os.Chtimes(target, info.ModTime(), info.ModTime()))
+		if err != nil {
+			return err
+		}
+		if err := os.Chmod(target, info.Mode().Perm()); err != nil {
+			return err
+		}
+		return os.Chtimes(target, info.ModTime(), info.ModTime())
 	})
 }
 

@@ -284,7 +284,10 @@ func Connect(conn net.Conn, address string, user *url.Userinfo) error {
 		pair := base64.StdEncoding.EncodeToString([]byte(user.Username() + ":" + password))
 		req.Header.Set("Proxy-Authorization", "Basic "+pair)
 	}
-	if err := errors.Join(conn.SetDeadline(time.Now().Add(2*connectTimeout)), req.Write(conn)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(2 * connectTimeout)); err != nil {
+		return err
+	}
+	if err := req.Write(conn); err != nil {
 		return err
 	}
 	// An SSH server speaks first, so nothing beyond the response may be buffered.

@@ -3,7 +3,6 @@ package hook
 import (
 	"context"
 	"crypto/rand"
-	"errors"
 	"os"
 	"path/filepath"
 	"time"
@@ -72,7 +71,10 @@ func (h *hubCacheHook) mount(ctx context.Context, c *driver.Config, entry *dirca
 			return "", err
 		}
 	}
-	if err := errors.Join(os.Chmod(h.downloads(), 0o777), dircache.OpenToAll(h.downloads())); err != nil {
+	if err := os.Chmod(h.downloads(), 0o777); err != nil {
+		return "", err
+	}
+	if err := dircache.OpenToAll(h.downloads()); err != nil {
 		return "", err
 	}
 	if err := h.account().Confine(ctx, h.layers()); err != nil {

@@ -64,7 +64,10 @@ func (b base) loadPrivate(state any) {
 // savePrivate stores the state for loadPrivate.
 func (b base) savePrivate(state any) error {
 	dir := b.task.PrivateDir()
-	if err := errors.Join(os.MkdirAll(dir, 0o700), proc.WriteJSON(filepath.Join(dir, b.name), state)); err != nil {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return fmt.Errorf("cannot store the state of the %s hook: %w", b.name, err)
+	}
+	if err := proc.WriteJSON(filepath.Join(dir, b.name), state); err != nil {
 		return fmt.Errorf("cannot store the state of the %s hook: %w", b.name, err)
 	}
 	return nil

@@ -284,7 +284,13 @@ func (m *Manager) create(ctx context.Context, s *sandbox) (err error) {
 	if s.Redirect != nil && s.Redirect.DNS.IsValid() {
 		s.Status.DNS = &cluster.DNSConfig{Servers: []string{s.Redirect.DNS.Addr().String()}}
 	}
-	if err := errors.Join(s.joinGang(), s.redirect(ctx), m.forward(s)); err != nil {
+	if err := s.joinGang(); err != nil {
+		return err
+	}
+	if err := s.redirect(ctx); err != nil {
+		return err
+	}
+	if err := m.forward(s); err != nil {
 		return err
 	}
 	return s.save()

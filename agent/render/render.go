@@ -105,7 +105,10 @@ type waiter struct {
 
 // NewPool returns a Pool that keeps its sockets in dir. It deletes what an earlier Pool left there.
 func NewPool(dir string, host proc.Capabilities) (*Pool, error) {
-	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o700)); err != nil {
+	if err := os.RemoveAll(dir); err != nil {
+		return nil, fmt.Errorf("create the directory for template renderers: %w", err)
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("create the directory for template renderers: %w", err)
 	}
 	return &Pool{dir: dir, host: host, timeout: defaultTimeout, busy: map[string]int{}}, nil

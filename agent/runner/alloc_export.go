@@ -104,7 +104,10 @@ func (r *Alloc) ExportData(ctx context.Context, tasks []string, w io.Writer) err
 	if !r.holdsData() { // removal began in the meantime, so the archive may be incomplete
 		return r.errNoData()
 	}
-	return errors.Join(archive.Close(), buffer.Flush())
+	if err := archive.Close(); err != nil {
+		return err
+	}
+	return buffer.Flush()
 }
 
 func (r *Alloc) errNoData() error {

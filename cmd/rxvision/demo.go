@@ -50,7 +50,10 @@ func runDemo(ctx context.Context, cfg devConfig, api *client.Client, started tim
 		dir: cfg.demoDir(), api: api, out: out,
 		gateway: &oip.Client{BaseURL: "http://" + cfg.gatewayAddr, HTTP: http.DefaultClient},
 	}
-	err := errors.Join(os.RemoveAll(d.dir), os.CopyFS(d.dir, examples.Files), os.CopyFS(d.dir, jobs.Files))
+	if err := os.RemoveAll(d.dir); err != nil {
+		return err
+	}
+	err := errors.Join(os.CopyFS(d.dir, examples.Files), os.CopyFS(d.dir, jobs.Files))
 	if err != nil {
 		return err
 	}

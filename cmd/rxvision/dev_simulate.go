@@ -122,7 +122,10 @@ func newDevFailGPU() *cobra.Command {
 			}
 			file := filepath.Join(dataDir, filepath.Base(node), faultDir, filepath.Base(args[0]))
 			if !repair {
-				return errors.Join(os.MkdirAll(filepath.Dir(file), 0o700), os.WriteFile(file, nil, 0o600))
+				if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
+					return err
+				}
+				return os.WriteFile(file, nil, 0o600)
 			}
 			if err := os.Remove(file); err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err

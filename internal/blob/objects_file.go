@@ -129,7 +129,10 @@ func (f *fileBackend) write(key string, r io.Reader, exclusive bool) error {
 		}
 		defer func() { _ = root.Remove(staged) }() // fails harmlessly after a rename
 		if _, err = io.Copy(file, r); err == nil {
-			err = errors.Join(handOver(root, file), file.Sync())
+			err = handOver(root, file)
+		}
+		if err == nil {
+			err = file.Sync()
 		}
 		if err := errors.Join(err, file.Close()); err != nil {
 			return err

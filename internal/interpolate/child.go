@@ -41,7 +41,10 @@ func (s Scope) evaluateInChild(ctx context.Context, templates []string) (map[str
 	}
 	defer file.Close()
 	// The variables hold secrets, so the file must not outlive this process.
-	if err := errors.Join(os.Remove(file.Name()), json.NewEncoder(file).Encode(request{s, templates})); err != nil {
+	if err := os.Remove(file.Name()); err != nil {
+		return nil, err
+	}
+	if err := json.NewEncoder(file).Encode(request{s, templates}); err != nil {
 		return nil, err
 	}
 

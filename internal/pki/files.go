@@ -92,7 +92,10 @@ func Create(path string, content []byte, mode os.FileMode) error {
 // directory.
 func Replace(path string, content []byte, mode os.FileMode) error {
 	return atomicfile.WriteWith(path, content, func(f *os.File) error {
-		return errors.Join(f.Chmod(mode), chownAs(f, filepath.Dir(path)))
+		if err := f.Chmod(mode); err != nil {
+			return err
+		}
+		return chownAs(f, filepath.Dir(path))
 	})
 }
 

@@ -216,7 +216,10 @@ func (s *shim) dispatch(cred *credential) (Identity, error) {
 	if s.isolation != nil {
 		known := s.isolation.mounts()
 		more := slices.DeleteFunc(s.spec.Isolation.mounts(), func(m Mount) bool { return slices.Contains(known, m) })
-		if err := errors.Join(s.addMounts(more), s.setRlimits()); err != nil {
+		if err := s.addMounts(more); err != nil {
+			return Identity{}, err
+		}
+		if err := s.setRlimits(); err != nil {
 			return Identity{}, err
 		}
 	}

@@ -125,7 +125,10 @@ func copyFile(from, to string) error {
 
 // write creates the new stable file and log in stagingDir and verifies them.
 func (s *Salvager) write(stagingDir string, size int) error {
-	if err := errors.Join(os.RemoveAll(stagingDir), os.MkdirAll(stagingDir, 0o700)); err != nil {
+	if err := os.RemoveAll(stagingDir); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(stagingDir, 0o700); err != nil {
 		return err
 	}
 	pairs, term, err := s.stablePairs()

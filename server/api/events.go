@@ -204,7 +204,10 @@ func (e *eventStream) follow(subscription *state.Subscription) error {
 		return err
 	}
 	// While the reader waits for its turn, more changes arrive. They are then sent in a single write.
-	if err := errors.Join(e.reader.AwaitTurn(ctx), e.reauthorize()); err != nil {
+	if err := e.reader.AwaitTurn(ctx); err != nil {
+		return err
+	}
+	if err := e.reauthorize(); err != nil {
 		return err
 	}
 	cancel() // from now on, Next returns only what has already arrived

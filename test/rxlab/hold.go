@@ -67,7 +67,10 @@ func (c *schedFlags) hold(ctx context.Context, r *bench.Report, dir string) (err
 		return err
 	}
 	started = time.Now()
-	if err := errors.Join(p.kill(ctx, p.servers[0]), p.start(p.servers[0])); err != nil {
+	if err := p.kill(ctx, p.servers[0]); err != nil {
+		return err
+	}
+	if err := p.start(p.servers[0]); err != nil {
 		return err
 	}
 	if _, err := p.leader(ctx); err != nil {

@@ -115,7 +115,10 @@ func runBenchSched(ctx context.Context, c schedFlags, r *bench.Report) (err erro
 	}
 	if slices.Contains(c.parts, "hold") {
 		own := filepath.Join(dir, "hold")
-		if err := errors.Join(os.Mkdir(own, 0o700), c.hold(ctx, r, own)); err != nil {
+		if err := os.Mkdir(own, 0o700); err != nil {
+			return fmt.Errorf("hold: %w", err)
+		}
+		if err := c.hold(ctx, r, own); err != nil {
 			return fmt.Errorf("hold: %w", err)
 		}
 	}

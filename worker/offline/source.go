@@ -215,9 +215,22 @@ func (s *source) open(ctx context.Context, name string) (*os.File, error) {
 		_, err := f.Seek(0, io.SeekStart)
 		return err
 	}
-	err = errors.Join(os.Remove(f.Name()), s.bucket.retry(ctx, func(ctx context.Context) error {
-		return errors.Join(rewind(), f.Truncate(0), s.bucket.Download(ctx, name, f))
-	}), rewind())
+	download := func(ctx context.Context) error {
+		if err := rewind(); err != nil {
+			return err
+		}
+		if err := f.Truncate(0); err != nil {
+			return err
+		}
+		if err := s.bucket.Download(ctx, name, f); err != nil {
+			return err
+		}
+		return rewind()
+	}
+	err = os.Remove(f.Name())
+	if err == nil {
+		err = s.bucket.retry(ctx, download)
+	}
 	if err != nil {
 		f.Close()
 		return nil, err

@@ -145,8 +145,10 @@ func (p *plugin) CreateVolume(_ context.Context, r *spec.CreateVolumeRequest) (*
 			return nil, err
 		}
 	}
-	//nolint:gosec // tasks of any user write to it
-	return &spec.CreateVolumeResponse{Volume: v}, errors.Join(os.MkdirAll(dir, 0o755), os.Chmod(dir, 0o777))
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return nil, err
+	}
+	return &spec.CreateVolumeResponse{Volume: v}, os.Chmod(dir, 0o777) //nolint:gosec // tasks of any user write to it
 }
 
 func (*plugin) ValidateVolumeCapabilities(
@@ -241,8 +243,10 @@ func (p *plugin) NodePublishVolume(
 		return nil, outOfOrder("the volume is not staged")
 	}
 	if r.GetVolumeCapability().GetBlock() != nil {
-		return &spec.NodePublishVolumeResponse{}, errors.Join(os.WriteFile(r.TargetPath, nil, 0o600),
-			unix.Mount("/dev/zero", r.TargetPath, "", unix.MS_BIND, ""))
+		if err := os.WriteFile(r.TargetPath, nil, 0o600); err != nil {
+			return nil, err
+		}
+		return &spec.NodePublishVolumeResponse{}, unix.Mount("/dev/zero", r.TargetPath, "", unix.MS_BIND, "")
 	}
 	if kind := r.GetVolumeCapability().GetMount().GetFsType(); kind != "" {
 		//nolint:gosec // tasks read it
@@ -257,8 +261,13 @@ func (p *plugin) NodePublishVolume(
 	if slices.Contains(r.GetVolumeCapability().GetMount().GetMountFlags(), "noexec") {
 		flags |= unix.MS_NOEXEC
 	}
-	return &spec.NodePublishVolumeResponse{}, errors.Join(os.Mkdir(r.TargetPath, 0o755),
-		unix.Mount(r.StagingTargetPath, r.TargetPath, "", unix.MS_BIND, ""), unix.Mount("", r.TargetPath, "", flags, ""))
+	if err := os.Mkdir(r.TargetPath, 0o755); err != nil {
+		return nil, err
+	}
+	if err := unix.Mount(r.StagingTargetPath, r.TargetPath, "", unix.MS_BIND, ""); err != nil {
+		return nil, err
+	}
+	return &spec.NodePublishVolumeResponse{}, unix.Mount("", r.TargetPath, "", flags, "")
 }
 
 func (p *plugin) NodeUnpublishVolume(

@@ -62,7 +62,10 @@ func (g *gitGetter) GetFile(ctx context.Context, req *getter.Request) error {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(g.clone(ctx, repository, dir), os.MkdirAll(filepath.Dir(req.Dst), 0o755)); err != nil {
+	if err := g.clone(ctx, repository, dir); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(filepath.Dir(req.Dst), 0o755); err != nil {
 		return err
 	}
 	if info, err := os.Lstat(filepath.Join(dir, name)); err != nil || !info.Mode().IsRegular() {

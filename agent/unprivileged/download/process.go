@@ -117,7 +117,10 @@ func (j *job) fetch(ctx context.Context, dir string) error {
 	case !single:
 		j.Name = info.Name()
 	}
-	return errors.Join(os.Mkdir(artifact.ResultDir, 0o755), os.Rename(part, filepath.Join(artifact.ResultDir, j.Name)))
+	if err := os.Mkdir(artifact.ResultDir, 0o755); err != nil {
+		return err
+	}
+	return os.Rename(part, filepath.Join(artifact.ResultDir, j.Name))
 }
 
 // getters returns the getter of the source, and the one for checksum files.

@@ -119,7 +119,10 @@ func (g *s3Getter) Get(ctx context.Context, req *getter.Request) error {
 
 // save writes the object with the given key to a file below dir.
 func (o *object) save(ctx context.Context, b *budget, key, dir, name string) error {
-	if err := errors.Join(b.addFile(), os.MkdirAll(dir, 0o755)); err != nil {
+	if err := b.addFile(); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
 	root, err := os.OpenRoot(dir)

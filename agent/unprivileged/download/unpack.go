@@ -144,7 +144,10 @@ func (b *budget) unpack(root *os.Root, e entry) error {
 	if name == "." {
 		return nil
 	}
-	if err := errors.Join(b.addFile(), root.MkdirAll(filepath.Dir(name), 0o755)); err != nil {
+	if err := b.addFile(); err != nil {
+		return err
+	}
+	if err := root.MkdirAll(filepath.Dir(name), 0o755); err != nil {
 		return err
 	}
 	if e.mode.IsDir() {

@@ -116,7 +116,13 @@ func (in *Installer) Install(ctx context.Context, dir string) error {
 	// 2. Unpack beside the directory. Workers run as other users, so the umask must not apply.
 	stage := dir + ".partial"
 	defer os.RemoveAll(stage)
-	if err := errors.Join(os.RemoveAll(stage), os.Mkdir(stage, 0o755), os.Chmod(stage, 0o755)); err != nil {
+	if err := os.RemoveAll(stage); err != nil {
+		return err
+	}
+	if err := os.Mkdir(stage, 0o755); err != nil {
+		return err
+	}
+	if err := os.Chmod(stage, 0o755); err != nil {
 		return err
 	}
 	m := manifest{Wheels: in.Wheels, Files: map[string]int64{}}
@@ -139,7 +145,10 @@ func (in *Installer) Install(ctx context.Context, dir string) error {
 
 	// 3. Swap the two. Not every file system can do that in one step.
 	if unix.Renameat2(unix.AT_FDCWD, stage, unix.AT_FDCWD, dir, unix.RENAME_EXCHANGE) != nil {
-		if err := errors.Join(os.RemoveAll(dir), os.Rename(stage, dir)); err != nil {
+		if err := os.RemoveAll(dir); err != nil {
+			return err
+		}
+		if err := os.Rename(stage, dir); err != nil {
 			return err
 		}
 	}

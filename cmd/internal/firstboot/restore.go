@@ -383,10 +383,16 @@ func (h *host) startStandby(ctx context.Context, src *source, o RestoreOptions) 
 	if strings.HasPrefix(file, "/dev/") {
 		file = ""
 	}
-	err := errors.Join(
-		h.writeSetup(ctx, src.Setup), writeFile(h.etc(restoredFrom), file, modePublic), h.requestRestart(),
-		h.saveCredentials(h.doc.Settings["backup"].text(), h.doc.blobs()),
-	)
+	if err := h.writeSetup(ctx, src.Setup); err != nil {
+		return nil, err
+	}
+	if err := writeFile(h.etc(restoredFrom), file, modePublic); err != nil {
+		return nil, err
+	}
+	if err := h.requestRestart(); err != nil {
+		return nil, err
+	}
+	err := h.saveCredentials(h.doc.Settings["backup"].text(), h.doc.blobs())
 	if err != nil {
 		return nil, err
 	}

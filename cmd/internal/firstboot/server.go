@@ -231,10 +231,17 @@ func (h *host) createTokens(ctx context.Context, keys, proposal *regionKeys) err
 		return err
 	}
 	if h.doc.Platform != nil {
-		err = errors.Join(putPolicy(metricsName, metricsPolicy), create(metricsName, &proposal.MetricsToken))
+		if err := putPolicy(metricsName, metricsPolicy); err != nil {
+			return err
+		}
+		if err := create(metricsName, &proposal.MetricsToken); err != nil {
+			return err
+		}
 	}
-	return errors.Join(err,
-		create(capacity.ACLPolicyName, &proposal.AutoscalerToken), create(renewalName, &proposal.RenewalToken))
+	if err := create(capacity.ACLPolicyName, &proposal.AutoscalerToken); err != nil {
+		return err
+	}
+	return create(renewalName, &proposal.RenewalToken)
 }
 
 // deleteUnusedTokens deletes the tokens of servers that lost the race or crashed. The keys must be final.

@@ -73,7 +73,10 @@ func writeFile(path, text string, mode os.FileMode) error {
 		return err
 	}
 	return atomicfile.WriteWith(path, []byte(text), func(f *os.File) error {
-		return errors.Join(f.Chown(-1, int(dir.Sys().(*syscall.Stat_t).Gid)), f.Chmod(mode))
+		if err := f.Chown(-1, int(dir.Sys().(*syscall.Stat_t).Gid)); err != nil {
+			return err
+		}
+		return f.Chmod(mode)
 	})
 }
 

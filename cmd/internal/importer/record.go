@@ -171,7 +171,10 @@ func (r *Record) remember(e entry) {
 // add stores an entry durably.
 func (r *Record) add(e entry) error {
 	if r.lines == 0 {
-		if err := errors.Join(r.append(r.header), syncDir(filepath.Dir(r.path))); err != nil {
+		if err := r.append(r.header); err != nil {
+			return fmt.Errorf("record %s: %w", r.path, err)
+		}
+		if err := syncDir(filepath.Dir(r.path)); err != nil {
 			return fmt.Errorf("record %s: %w", r.path, err)
 		}
 	}

@@ -66,7 +66,11 @@ func lock(dataDir string) (unlock func(), err error) {
 		return nil, fmt.Errorf("another `rxvision dev` (pid %s) is using %s: %w",
 			strings.TrimSpace(string(pid)), dataDir, errLocked)
 	}
-	if err := errors.Join(f.Truncate(0), writeAt(f, strconv.Itoa(os.Getpid()))); err != nil {
+	err = f.Truncate(0)
+	if err == nil {
+		err = writeAt(f, strconv.Itoa(os.Getpid()))
+	}
+	if err != nil {
 		f.Close()
 		return nil, fmt.Errorf("data directory: %w", err)
 	}

@@ -280,8 +280,12 @@ func Gather(file string) (gathered string, remove func(), err error) {
 
 	temp, err := os.MkdirTemp(repository, ".rxvision-") // hard links must stay in the file system
 	for name, from := range files {
-		if to := filepath.Join(temp, name); err == nil {
-			err = errors.Join(os.MkdirAll(filepath.Dir(to), 0o700), os.Link(resolved(from), to))
+		to := filepath.Join(temp, name)
+		if err == nil {
+			err = os.MkdirAll(filepath.Dir(to), 0o700)
+		}
+		if err == nil {
+			err = os.Link(resolved(from), to)
 		}
 	}
 	remove = func() { _ = os.RemoveAll(temp) } // only links are left behind

@@ -217,7 +217,10 @@ func (p Postgres) Restore(
 		return at, err
 	}
 	defer f.Close()
-	if err := errors.Join(os.Remove(f.Name()), b.Download(ctx, parts, f)); err != nil {
+	if err := os.Remove(f.Name()); err != nil {
+		return at, err
+	}
+	if err := b.Download(ctx, parts, f); err != nil {
 		return at, err
 	}
 	if _, err := f.Seek(0, io.SeekStart); err != nil {

@@ -3,7 +3,6 @@ package consoleapi
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"net/http"
 	"time"
 
@@ -25,7 +24,10 @@ func (h *Handlers) showChanges(r *endpoint.Request) (any, error) {
 		w.Header().Set("Cache-Control", "no-store")
 		for {
 			line.Leader = h.answersReads(r.Context())
-			if err := errors.Join(json.NewEncoder(w).Encode(line), http.NewResponseController(w).Flush()); err != nil {
+			if err := json.NewEncoder(w).Encode(line); err != nil {
+				return err
+			}
+			if err := http.NewResponseController(w).Flush(); err != nil {
 				return err
 			}
 			var err error
