@@ -153,6 +153,7 @@ test-console: lab ort nomad llm #: the console in Chromium, and the CDN
 	@$(call apt,console)
 	@tools/console.sh check
 	@tools/console.sh fetch
+	@tools/peers/venv.sh tensorboard out/tools/tensorboard
 	@$(with_nomad); tools/console.sh run console.spec cdn.spec $(TESTFLAGS)
 test-night-shift: build ort #: faults, their alerts and runbooks; FAULT=REGEX selects
 	@$(call long,NightShift$$/$(FAULT))
@@ -284,8 +285,9 @@ bench-containers: lab ort nomad #: container starts against Nomad; requires root
 	@tools/debian.sh docker.io iptables iproute2 busybox-static
 	@$(with_nomad); tools/bench-containers.sh out/bin/rxlab $(NOMAD) $(REPORT)
 bench-console: NOMAD_TAG := ui
-bench-console: lab #: the console in a large region, and the CDN
+bench-console: lab ort #: the console in a large region, and the CDN
 	@tools/debian.sh chromium haproxy varnish
+	@tools/peers/venv.sh tensorboard out/tools/tensorboard
 	@$(with_nomad); tools/console.sh run bench.spec $(BENCHFLAGS); tools/console.sh run cdn.spec --grep '100 downloads'
 bench-demand: #: the time from waiting work to the request for a node
 	RXVISION_TEST_TIER=long go test -count=1 -timeout 30m -v -run '^TestRequestLatency$$' ./scheduler/capacity

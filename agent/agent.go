@@ -256,6 +256,20 @@ func (a *Agent) gpusIdle(uuids []string) bool {
 	})
 }
 
+// gpuUse implements hook.Services.GPUUse.
+func (a *Agent) gpuUse(uuids []string) (percent, memoryMiB int64, ok bool) {
+	stats := a.devices.Stats()
+	for _, id := range uuids {
+		s := stats[id]
+		if s.GPUPercent == nil || s.UsedMiB == nil {
+			return 0, 0, false
+		}
+		percent += *s.GPUPercent
+		memoryMiB += *s.UsedMiB
+	}
+	return percent / int64(max(1, len(uuids))), memoryMiB, true
+}
+
 // mayPull applies the rules for artifacts to an image registry. It also reports whether every namespace passes them.
 func (a *Agent) mayPull(ctx context.Context, namespace, registry string) (all bool, err error) {
 	targets, err := egress.ResolveRegistry(ctx, registry)
@@ -363,6 +377,7 @@ func (a *Agent) createManager(host node.Host) {
 		HomeDir:      cmp.Or(cfg.HomeDir, filepath.Join(cfg.DataDir, "home")),
 		Python:       cfg.Python,
 		GPUsIdle:     a.gpusIdle,
+		GPUUse:       a.gpuUse,
 		Downloader: &artifact.Downloader{
 			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(), Policy: a.networks.MayConnect,
 			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"), Cache: artifact.NewCache(a.cache, a.log),

@@ -28,6 +28,12 @@ type DownloadOptions struct {
 	Rank     int                     // whose file to take where several ranks have written the same path
 	Notice   func(line string)       // receives what was skipped or may be incomplete
 	Progress func(done, total int64) // receives bytes
+
+	// Only selects files and folders by patterns for path.Match. A pattern without a slash matches at any depth.
+	Only []string
+	// Refresh also accepts the folder of an earlier download that had this option, and fetches only what has changed.
+	// It deletes nothing, and fails rather than replace a file that the user has changed.
+	Refresh bool
 }
 
 // Download verifies one of a job's Checkpoints, and writes it into a new or empty folder. It returns the paths of the
@@ -35,17 +41,12 @@ type DownloadOptions struct {
 func (c *Client) Download(
 	ctx context.Context, from apitype.Checkpoint, output string, o DownloadOptions,
 ) ([]string, error) {
-	dir, err := openEmptyDir(output)
-	if err != nil {
-		return nil, err
-	}
-	defer dir.Close()
 	contents, err := c.contents(ctx, from, o.Rank)
 	if err != nil {
 		return nil, fmt.Errorf("checkpoint %s: %w", from.Label(), err)
 	}
 
-	r := &downloadReport{DownloadOptions: o, total: contents.Size()}
+	r := &downloadReport{DownloadOptions: o}
 	if from.Kind == cluster.KindFailed {
 		r.notice("The task ended during a save, so some of these files may be half written.")
 	}
@@ -57,20 +58,63 @@ func (c *Client) Download(
 			"use: rxvision checkpoint get --rank N %s %s", errtext.Names(conflicts), o.Rank, from.JobID, from.ID)
 	}
 
-	to := tree.Target{Dir: dir, Perm: 0o700, UID: -1, GID: -1, Progress: r.add, Skip: skipGit(r.notice, contents.Files)}
-	to.SkipLink = func(path, target string) {
-		r.notice("Skipped the link %q, because %q is outside the folder", path, target)
+	if err := r.choose(contents); err != nil {
+		return nil, err
 	}
-	entries, err := to.Create(ctx, contents, time.Now())
-	if err != nil {
+	paths := []string{}
+	for _, f := range contents.Files {
+		if path.Dir(f.Path) == "." && !tree.IsNote(f.Path) {
+			paths = append(paths, filepath.Join(output, f.Path))
+		}
+	}
+	if err := r.write(ctx, contents, from.CheckpointKey, output); err != nil {
 		return nil, fmt.Errorf("checkpoint %s: %w", from.Label(), err)
 	}
-
-	paths := []string{}
-	for _, name := range slices.DeleteFunc(entries, tree.IsNote) {
-		paths = append(paths, filepath.Join(output, name))
-	}
 	return paths, nil
+}
+
+// choose removes the files that are unwanted or unsafe.
+func (r *downloadReport) choose(contents *StoredFiles) (err error) {
+	safe := tree.Target{Skip: skipGit(r.notice, contents.Files)}
+	safe.SkipLink = func(path, target string) {
+		r.notice("Skipped the link %q, because %q is outside the folder", path, target)
+	}
+	if len(r.Only) > 0 {
+		if contents.Files, err = pick(contents.Files, r.Only); err != nil {
+			return err
+		}
+	}
+	contents.Files = slices.DeleteFunc(safe.WithoutSkipped(contents.Files), isReserved)
+	return nil
+}
+
+func (r *downloadReport) write(
+	ctx context.Context, contents *StoredFiles, of cluster.CheckpointKey, output string,
+) (err error) {
+	to := tree.Target{Perm: 0o700, UID: -1, GID: -1, Progress: r.add}
+	if !r.Refresh {
+		if to.Dir, err = openEmptyDir(output); err != nil {
+			return err
+		}
+		defer to.Dir.Close()
+		r.total = contents.Size()
+		_, err = to.Create(ctx, contents, time.Now())
+		return err
+	}
+
+	m, err := openMirror(output, of)
+	if err != nil {
+		return err
+	}
+	defer m.root.Close()
+	if err := m.dropCurrent(contents); err != nil {
+		return err
+	}
+	r.total = contents.Size()
+	if len(m.Files) > 0 {
+		r.notice("New or changed since the last download: %s", errtext.Count(len(contents.Regular()), "file"))
+	}
+	return m.update(ctx, contents, to)
 }
 
 // StoredFiles lists the files of a checkpoint. Its methods fetch and verify their data.

@@ -1,14 +1,14 @@
 package server
 
 import (
+	"bytes"
 	"context"
-	"errors"
-	"io"
 	"path"
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/blob"
+	"github.com/rxvision/rxvision/internal/fleet/workdir"
 	"github.com/rxvision/rxvision/raftstore/recovery"
 	"github.com/rxvision/rxvision/server/api"
 	"github.com/rxvision/rxvision/server/history"
@@ -27,24 +27,20 @@ func (a *active) newHistory() *history.Service {
 
 // tail implements history.Config.Tail.
 func (n nodeCaller) tail(ctx context.Context, a *cluster.Allocation, task, stream string, limit int64) ([]byte, error) {
-	req := api.LogsRequest{AllocID: a.ID, Task: task, Type: stream, Origin: "end", Offset: limit}
-	log, err := n.Logs(ctx, a.NodeID, req)
+	var frames api.Frames
+	var err error
+	if stream == history.UsageStream {
+		frames, err = n.File(ctx, a.NodeID, api.FileRequest{AllocID: a.ID, Op: "read", Path: workdir.UsagePath, Limit: limit})
+	} else {
+		req := api.LogsRequest{AllocID: a.ID, Task: task, Type: stream, Origin: "end", Offset: limit}
+		frames, err = n.Logs(ctx, a.NodeID, req)
+	}
 	if err != nil {
 		return nil, err
 	}
-	defer log.Close()
-	var data []byte
-	for int64(len(data)) < limit {
-		f, err := log.Next()
-		if errors.Is(err, io.EOF) {
-			return data, nil
-		}
-		if err != nil {
-			return nil, err
-		}
-		data = append(data, f.Data...)
-	}
-	return data[:limit], nil
+	var data bytes.Buffer
+	err = api.CopyFrames(&data, frames, limit)
+	return data.Bytes(), err
 }
 
 // historyBackup is the directory of the backup that holds the history of jobs.

@@ -53,7 +53,7 @@ import (
 // if the settings are invalid, if the server cannot start, or if its store fails.
 //
 // A server parses job files and runs the promotion hook in child processes, which are copies of the running program. A
-// program that calls Run must therefore call proc.Main and evaluator.Main first.
+// program that calls Run must therefore call proc.Main, tfevents.Main and evaluator.Main first.
 func Run(ctx context.Context, c Config) error {
 	if err := c.Check(); err != nil {
 		return err

@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
+	"github.com/rxvision/rxvision/internal/fleet/workdir"
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
@@ -63,6 +64,10 @@ func Serve(ctx context.Context, alloc Alloc, q *pb.FileRequest, out Stream) erro
 	rel, err := filepath.Rel("/", path.Clean("/"+q.Path))
 	if err != nil {
 		return cluster.Errorf(cluster.CodeInvalid, "path %q: %v", q.Path, err)
+	}
+	switch q.Op {
+	case workdir.OpList, workdir.OpEvents, workdir.OpRead:
+		return serveWorkDir(ctx, alloc, rel, q, out)
 	}
 	dir, err := taskfs.Open(string(alloc.Dir()))
 	if err != nil {

@@ -116,6 +116,8 @@ type Services struct {
 	SimulatedGPUs bool
 	GPUsIdle      func(uuids []string) bool // reports whether all are known to do nothing
 	Stuck         sync.Map                  // the cluster.JobKey of each task that is stuck
+	// GPUUse returns the mean utilization of GPUs and the sum of their used memory, if all can be measured.
+	GPUUse func(uuids []string) (percent, memoryMiB int64, ok bool)
 
 	Tokens *Tokens
 	// IdentityToken returns a currently valid token of a task's named identity, from a cache or from the servers.

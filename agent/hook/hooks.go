@@ -52,6 +52,7 @@ var hooks = []entry{
 	{"proxy", newProxy},
 	{"program", newProgram},
 	{"watchdog", newWatchdog},
+	{"usage", newUsage},
 	{"notice", newNotice},
 }
 

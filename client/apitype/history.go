@@ -54,7 +54,7 @@ type JobItem struct {
 	Status   string
 	ExitCode *int
 	Files    []ItemFiles       // the newest of each allocation, or of the gang
-	Metrics  map[string]string // the last values in MLflow, if they were requested
+	Metrics  map[string]string // the last values in MLflow or else in event files, if they were requested
 }
 
 // ItemFiles names a checkpoint.

@@ -21,12 +21,14 @@ import (
 	"github.com/rxvision/rxvision/internal/interpolate"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/server/jobspec/evaluator"
+	"github.com/rxvision/rxvision/server/runs/tfevents"
 )
 
 // runAsChild returns only if this process is not a helper that another one has started.
 func runAsChild() {
 	proc.Main()        // never returns if this process is a task supervisor
 	download.Main()    // never returns if this process downloads an artifact
+	tfevents.Main()    // never returns if this process parses event files
 	evaluator.Main()   // never returns if this process is a job file evaluator
 	interpolate.Main() // never returns if this process evaluates the expressions of a task
 	render.Main()      // never returns if this process is a template renderer

@@ -34,6 +34,10 @@ type Confinement struct {
 	UID, GID int
 	// AnyOwner lets an isolated child read, change and give away those files, whoever owns them.
 	AnyOwner bool
+
+	// Sealed leaves the child nothing but its connection: it cannot open any file. It needs no privileges, and excludes
+	// Isolate. A child of root also becomes the user nobody.
+	Sealed bool
 }
 
 // A Child is a copy of this program that works on untrusted input. It has no supervisor, so it starts in a third of the
@@ -185,16 +189,29 @@ func EnterChild() (*net.UnixConn, error) {
 		}
 	}
 
+	if c.Sealed && os.Geteuid() == 0 {
+		const nobodyID = 65534
+		_ = (&credential{UID: nobodyID, GID: nobodyID}).apply() // a user namespace may lack it; the filter holds anyway
+	}
+	conn, err := unixConn(fdParent)
+	if err != nil {
+		return nil, err
+	}
+
 	// Other processes of its user can then read neither its memory nor its descriptors.
 	if err := unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0); err != nil {
 		return nil, err
 	}
-	err := seccomp.AllowOnly(slices.Concat(seccomp.RuntimeCalls, childCalls))
+	calls := seccomp.RuntimeCalls
+	if !c.Sealed {
+		calls = slices.Concat(calls, childCalls)
+	}
+	err = seccomp.AllowOnly(calls)
 	optional := !c.Isolate && errors.Is(err, errors.ErrUnsupported)
 	if err != nil && !optional {
 		return nil, err
 	}
-	return unixConn(fdParent)
+	return conn, nil
 }
 
 func (c Confinement) isolate() error {

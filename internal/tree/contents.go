@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -114,7 +115,7 @@ func (f *File) fingerprint() string {
 // Write creates the files for which wanted returns true, with their modification times. That must include their
 // directories, unless they exist. The error may wrap ErrDamaged.
 func (c *Contents) Write(ctx context.Context, to Target, wanted func(path string) bool) error {
-	files := slices.DeleteFunc(to.withoutSkipped(c.Files), func(f StoredFile) bool { return !wanted(f.Path) })
+	files := slices.DeleteFunc(to.WithoutSkipped(c.Files), func(f StoredFile) bool { return !wanted(f.Path) })
 	return to.fill(ctx, c.source, files, 0)
 }
 
@@ -185,6 +186,25 @@ func (c *Contents) Stream(ctx context.Context, path string, read func(io.Reader)
 	return read(r)
 }
 
+// CopyRange writes at most limit bytes of a regular file, from an offset. It fetches only the packs that hold them.
+func (c *Contents) CopyRange(ctx context.Context, w io.Writer, path string, offset, limit int64) error {
+	f, err := c.regularFile(path)
+	if err != nil {
+		return err
+	}
+	r := &packReader{source: c.source}
+	defer func() { bufpool.Put(r.pack) }()
+	return r.copyRange(ctx, w, f, offset, limit)
+}
+
+// Length returns the size of a file in bytes, including its holes.
+func (f *File) Length() (n int64) {
+	for _, c := range f.Chunks {
+		n += int64(c.Size) + c.Hole
+	}
+	return n
+}
+
 func (c *Contents) regularFile(path string) (StoredFile, error) {
 	i := slices.IndexFunc(c.Files, func(f StoredFile) bool { return f.Path == path && !f.Dir && f.Link == "" })
 	if i < 0 {
@@ -196,12 +216,8 @@ func (c *Contents) regularFile(path string) (StoredFile, error) {
 // Regular returns the paths of the regular files, and their sizes including holes.
 func (c *Contents) Regular() (files []cluster.ModelFile) {
 	for _, f := range c.Files {
-		file := cluster.ModelFile{Path: f.Path}
-		for _, chunk := range f.Chunks {
-			file.Size += int64(chunk.Size) + chunk.Hole
-		}
 		if !f.Dir && f.Link == "" {
-			files = append(files, file)
+			files = append(files, cluster.ModelFile{Path: f.Path, Size: f.Length()})
 		}
 	}
 	return files
@@ -230,9 +246,7 @@ func (a *archiver) add(ctx context.Context, prefix string, f StoredFile) error {
 	if f.Dir || f.Executable {
 		h.Mode = 0o755
 	}
-	for _, c := range f.Chunks {
-		h.Size += int64(c.Size) + c.Hole
-	}
+	h.Size = f.Length()
 	if err := a.WriteHeader(h); err != nil {
 		return err
 	}
@@ -240,15 +254,29 @@ func (a *archiver) add(ctx context.Context, prefix string, f StoredFile) error {
 }
 
 // copy writes the contents of a file.
-func (r *packReader) copy(ctx context.Context, w io.Writer, f StoredFile) (err error) {
+func (r *packReader) copy(ctx context.Context, w io.Writer, f StoredFile) error {
+	return r.copyRange(ctx, w, f, 0, f.Length())
+}
+
+func (r *packReader) copyRange(ctx context.Context, w io.Writer, f StoredFile, offset, limit int64) (err error) {
 	for _, c := range f.Chunks {
+		length := int64(c.Size) + c.Hole
+		skip := min(offset, length)
+		take := min(limit, length-skip)
+		offset -= skip
+		limit -= take
+		if take == 0 {
+			continue
+		}
+
 		if c.Hole > 0 {
-			if _, err := io.CopyN(w, zeros{}, c.Hole); err != nil {
+			if _, err := io.CopyN(w, zeros{}, take); err != nil {
 				return err
 			}
 			continue
 		}
 		if name := f.packs[c.Pack].Name; name != r.packName {
+			bufpool.Put(r.pack)
 			r.packName = name
 			if r.pack, err = r.source.get(ctx, name); err != nil {
 				return err
@@ -258,7 +286,7 @@ func (r *packReader) copy(ctx context.Context, w io.Writer, f StoredFile) (err e
 		if err != nil {
 			return err
 		}
-		if _, err := w.Write(data); err != nil {
+		if _, err := w.Write(data[skip:][:take]); err != nil {
 			return err
 		}
 	}

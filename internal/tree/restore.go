@@ -38,7 +38,7 @@ type Target struct {
 // Create writes the files of a tree, and returns the entries that it created. No file ends up with a modification time
 // after notAfter. After an error, which may wrap ErrDamaged, the entries are removed again.
 func (t Target) Create(ctx context.Context, c *Contents, notAfter time.Time) (entries []string, err error) {
-	files := t.withoutSkipped(c.Files)
+	files := t.WithoutSkipped(c.Files)
 	tops := map[string]bool{}
 	var newest int64
 	for _, f := range files {
@@ -61,8 +61,8 @@ func (t Target) Create(ctx context.Context, c *Contents, notAfter time.Time) (en
 	return entries, nil
 }
 
-// withoutSkipped applies t.Skip and t.SkipLink.
-func (t Target) withoutSkipped(files []StoredFile) []StoredFile {
+// WithoutSkipped applies t.Skip and t.SkipLink.
+func (t Target) WithoutSkipped(files []StoredFile) []StoredFile {
 	return slices.DeleteFunc(slices.Clone(files), func(f StoredFile) bool {
 		if t.Skip != nil && t.Skip(f.Path) {
 			return true
@@ -192,7 +192,7 @@ func (t Target) write(ctx context.Context, source Source, files []StoredFile) (e
 // in returns the verified data of a chunk. The names of its pack and its file are for the error.
 func (c *Chunk) in(pack []byte, name, file string) ([]byte, error) {
 	data := pack[min(c.Offset, len(pack)):min(c.Offset+c.Size, len(pack))]
-	if sum := sha256.Sum256(data); !bytes.Equal(sum[:], c.Sum) {
+	if sum := sha256.Sum256(data); len(data) != c.Size || !bytes.Equal(sum[:], c.Sum) {
 		return nil, fmt.Errorf("%w: object %s has the wrong contents for %q", ErrDamaged, name, path.Base(file))
 	}
 	return data, nil

@@ -28,10 +28,12 @@ import (
 	"github.com/rxvision/rxvision/server/api"
 	"github.com/rxvision/rxvision/server/jobspec"
 	"github.com/rxvision/rxvision/server/jobspec/evaluator"
+	"github.com/rxvision/rxvision/server/runs/tfevents"
 )
 
 func TestMain(m *testing.M) {
 	proc.Main()
+	tfevents.Main()
 	evaluator.Main()
 	goleak.VerifyTestMain(m)
 }

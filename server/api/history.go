@@ -48,7 +48,9 @@ func (s *Server) listResults(r *request) (any, error) {
 			if err != nil {
 				return nil, err
 			}
-			results = append(results, stored...)
+			for _, run := range stored {
+				results = append(results, run.JobResult)
+			}
 		}
 	}
 	return results, nil

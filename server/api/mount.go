@@ -14,6 +14,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/api/modelapi"
 	"github.com/rxvision/rxvision/server/api/plannerapi"
+	"github.com/rxvision/rxvision/server/api/runapi"
 	"github.com/rxvision/rxvision/server/planner"
 )
 
@@ -38,6 +39,7 @@ func mount[H any](rows []endpoint.Route[H], handlers func(*Server) H) (mounted [
 func modelHandlers(s *Server) *modelapi.Handlers           { return s.modelAPI }
 func checkpointHandlers(s *Server) *checkpointapi.Handlers { return s.checkpointAPI }
 func plannerHandlers(s *Server) *plannerapi.Handlers       { return s.plannerAPI }
+func runHandlers(s *Server) *runapi.Handlers               { return s.runAPI }
 func consoleHandlers(s *Server) *consoleapi.Handlers       { return s.consoleAPI }
 
 // Limits that models and checkpoints share.
@@ -67,6 +69,7 @@ func (s *Server) createHandlers() {
 		Store: cfg.Store, Files: cfg.Checkpoints,
 		Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,
 	}
+	s.runAPI = s.newRunHandlers()
 	s.consoleAPI = consoleapi.New(cfg.Console, cfg.Store, cfg.History, consoleapi.Limiters{
 		Streams: s.blocked, RunReads: s.historyReads, New: cfg.Limits.limiter,
 	})

@@ -57,6 +57,12 @@ var operations = map[string]operation{
 	"GET /v1/logs":             {"namespace query since until limit follow", nil, lines{apitype.LogEvent{}}},
 	"GET /v1/costs":            {"namespace month format", nil, apitype.CostReport{}},
 
+	"GET /v1/runs":             {"namespace q offset limit metrics recent", nil, apitype.Runs{}},
+	"GET /v1/runs/curves/*job": {"namespace q offset limit", nil, apitype.RunCurves{}},
+	"GET /v1/runs/usage/*job":  {"namespace offset limit", nil, []apitype.ItemUsage{}},
+	"GET /v1/runs/files/*job":  {"namespace item path", nil, apitype.RunFolder{}},
+	"GET /v1/runs/file/*job":   {"namespace item path limit stored", nil, binary{}},
+
 	"PUT /v1/planner/check":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
 	"PUT /v1/planner/print":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
 	"PUT /v1/planner/submit": {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},

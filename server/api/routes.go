@@ -10,6 +10,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/access"
 	"github.com/rxvision/rxvision/server/api/modelapi"
 	"github.com/rxvision/rxvision/server/api/plannerapi"
+	"github.com/rxvision/rxvision/server/api/runapi"
 )
 
 // routes is the server's route table. Each row has a pattern, a handler and an access rule; see route. Order matters,
@@ -25,6 +26,7 @@ var routes = slices.Concat(
 		enrollmentRoutes,
 		mount(checkpointapi.Routes, checkpointHandlers),
 		historyRoutes,
+		mount(runapi.Routes, runHandlers),
 		mount(modelapi.Routes, modelHandlers),
 		mount(plannerapi.Routes, plannerHandlers),
 	),

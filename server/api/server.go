@@ -25,6 +25,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/internal/query"
 	"github.com/rxvision/rxvision/server/api/modelapi"
 	"github.com/rxvision/rxvision/server/api/plannerapi"
+	"github.com/rxvision/rxvision/server/api/runapi"
 	"github.com/rxvision/rxvision/server/audit"
 	"github.com/rxvision/rxvision/server/evaluations"
 	"github.com/rxvision/rxvision/server/history"
@@ -219,6 +220,7 @@ type Server struct {
 	plannerAPI    *plannerapi.Handlers
 	modelAPI      *modelapi.Handlers
 	checkpointAPI *checkpointapi.Handlers
+	runAPI        *runapi.Handlers
 	consoleAPI    *consoleapi.Handlers
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/server/history"
 )
 
@@ -189,6 +190,9 @@ const maxEvents = 100
 type Job struct {
 	JobRow
 	NodePool    string
+	Command     string // of a batch job, for display
+	GPUs        float64
+	KeepsFiles  bool
 	Groups      []Group
 	Allocs      []Alloc // a page of them: unfinished ones first, and then the newest
 	TotalAllocs int
@@ -253,6 +257,7 @@ func JobPage(snap *state.Snapshot, caller *acl.ACL, j *cluster.Job, f Filter) *J
 	allocs := slices.DeleteFunc(snap.AllocsByJob(nil, j.Key()), func(a *cluster.Allocation) bool {
 		return a.CreateIndex < j.CreateIndex // it belongs to a purged job with the same ID
 	})
+	out.describeRun(j)
 	out.addAllocs(snap, allocs, f)
 	return out
 }
@@ -267,8 +272,18 @@ func StoredJobPage(snap *state.Snapshot, caller *acl.ACL, run *history.Run, f Fi
 	if run.Result == apitype.ResultSucceeded {
 		out.State = jobComplete
 	}
+	out.describeRun(run.Job)
 	out.addAllocs(snap, run.Allocs, f)
 	return out
+}
+
+func (j *Job) describeRun(job *cluster.Job) {
+	const maxCommand = 4096 // bytes
+	j.Command = errtext.ClipTo(history.Command(job), maxCommand)
+	j.GPUs = history.GPUs(job)
+	j.KeepsFiles = slices.ContainsFunc(job.TaskGroups, func(g *cluster.TaskGroup) bool {
+		return g.CheckpointTask() != nil
+	})
 }
 
 // addAllocs adds the allocations that f selects, and their events. It sorts allocs.

@@ -59,8 +59,8 @@ type Config struct {
 	Store   Store
 	Objects *blob.Objects
 	Backup  Bucket
-	// Tail returns at most limit bytes from the end of a task's "stdout" or "stderr". Its error has CodeNotFound if the
-	// node no longer has the log.
+	// Tail returns at most limit bytes from the end of a task's "stdout" or "stderr", or its UsageStream. Its error
+	// has CodeNotFound if the node no longer has the log.
 	Tail func(ctx context.Context, a *cluster.Allocation, task, stream string, limit int64) ([]byte, error)
 	// MayDelete reports whether the server's state is current and owns the storage.
 	MayDelete func(context.Context) bool
@@ -202,7 +202,7 @@ func unavailable(err error) error {
 // maxResult limits the first line of a run's object, in bytes.
 const maxResult = 8 << 10
 
-// encode returns the object for a Run or for allocLogs. A run's first line repeats its result, so that a list need not
+// encode returns the object for a Run or for allocLogs. A run's first line is its summary, so that a list need not
 // read the rest.
 func encode(v any) ([]byte, error) {
 	var b bytes.Buffer
@@ -210,17 +210,17 @@ func encode(v any) ([]byte, error) {
 	e.SetEscapeHTML(false)
 	var err error
 	if run, ok := v.(*Run); ok {
-		err = e.Encode(run.JobResult)
+		err = e.Encode(summarize(run.Job, run.JobResult))
 	}
 	err = cmp.Or(err, e.Encode(v))
 	return b.Bytes(), err
 }
 
-// read decodes an object into a Run or allocLogs, or the start of a run's object into an apitype.JobResult.
+// read decodes an object into a Run or allocLogs, or the start of a run's object into an apitype.Run.
 func (s *Service) read(ctx context.Context, dir string, e entry, v any) (err error) {
 	var data []byte
 	key := dir + "/" + e.name()
-	if _, onlyResult := v.(*apitype.JobResult); onlyResult {
+	if _, onlyResult := v.(*apitype.Run); onlyResult {
 		data, err = s.cfg.Objects.GetStart(ctx, key, maxResult)
 		data, _, _ = bytes.Cut(data, []byte("\n"))
 	} else if data, err = s.cfg.Objects.Get(ctx, key); e.kind == kindRun {
@@ -249,7 +249,7 @@ func (s *Service) Get(ctx context.Context, job cluster.JobKey, index int) (*Run,
 }
 
 // List returns the last results of a namespace's newest jobs, except for the jobs with the given IDs.
-func (s *Service) List(ctx context.Context, namespace string, except []string) ([]apitype.JobResult, error) {
+func (s *Service) List(ctx context.Context, namespace string, except []string) ([]apitype.Run, error) {
 	dir, entries, err := s.open(ctx, namespace)
 	if err != nil {
 		return nil, err
@@ -266,7 +266,7 @@ func (s *Service) List(ctx context.Context, namespace string, except []string) (
 		}
 	}
 
-	results := make([]apitype.JobResult, len(runs))
+	results := make([]apitype.Run, len(runs))
 	var g errgroup.Group
 	g.SetLimit(parallel)
 	for i, e := range runs {
@@ -278,8 +278,11 @@ func (s *Service) List(ctx context.Context, namespace string, except []string) (
 		})
 	}
 	err = g.Wait()
-	return slices.DeleteFunc(results, func(r apitype.JobResult) bool { return r.ID == "" }), err
+	return slices.DeleteFunc(results, func(r apitype.Run) bool { return r.ID == "" }), err
 }
+
+// UsageStream names the record of a run's use of resources, which is stored like a log of its task.
+const UsageStream = "usage"
 
 // allocLogs holds the ends of an allocation's logs, by logKey.
 type allocLogs map[string][]byte

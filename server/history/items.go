@@ -24,13 +24,19 @@ func Items(snap *state.Snapshot, j *cluster.Job) []apitype.JobItem {
 	for i, g := range j.TaskGroups {
 		item := &items[i]
 		item.Group = g.Name
-		item.Values = maps.Clone(g.Meta)
-		maps.DeleteFunc(item.Values, func(key, _ string) bool {
-			return strings.HasPrefix(key, cluster.MetaPrefix) || key == apitype.MetaSucceeded
-		})
+		item.Values = Values(g)
 		item.Status, item.ExitCode = groupStatus(j, g, byGroup[g.Name])
 	}
 	return items
+}
+
+// Values returns a group's own meta keys, such as the values of a sweep's item.
+func Values(g *cluster.TaskGroup) map[string]string {
+	values := maps.Clone(g.Meta)
+	maps.DeleteFunc(values, func(key, _ string) bool {
+		return strings.HasPrefix(key, cluster.MetaPrefix) || key == apitype.MetaSucceeded
+	})
+	return values
 }
 
 func groupStatus(j *cluster.Job, g *cluster.TaskGroup, allocs []*cluster.Allocation) (status string, code *int) {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/internal/fleet/workdir"
 	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
@@ -243,7 +244,7 @@ func (w *writer) storeLogs(ctx context.Context, snap *state.Snapshot, a *cluster
 
 	node := snap.Node(nil, a.NodeID)
 	if node != nil && node.Status == cluster.NodeStatusReady && !w.unreachable[a.NodeID] {
-		logs, err := w.fetchLogs(ctx, a)
+		logs, err := w.fetchLogs(ctx, a, measuredTask(snap, a))
 		if err == nil {
 			return w.put(ctx, e, logs)
 		}
@@ -257,7 +258,7 @@ func (w *writer) storeLogs(ctx context.Context, snap *state.Snapshot, a *cluster
 }
 
 // fetchLogs reads the logs that an allocation's node still has.
-func (s *Service) fetchLogs(ctx context.Context, a *cluster.Allocation) (allocLogs, error) {
+func (s *Service) fetchLogs(ctx context.Context, a *cluster.Allocation, measured string) (allocLogs, error) {
 	ctx, cancel := context.WithTimeout(ctx, logTimeout)
 	defer cancel()
 	tasks := taskStates(a) // none if the allocation failed before its node knew the tasks
@@ -276,7 +277,22 @@ func (s *Service) fetchLogs(ctx context.Context, a *cluster.Allocation) (allocLo
 			}
 		}
 	}
+	if measured != "" { // the task can spoil this file, which must not cost it its logs
+		if data, err := s.cfg.Tail(ctx, a, measured, UsageStream, workdir.MaxUsageBytes); err == nil {
+			logs[logKey(measured, UsageStream)] = data
+		}
+	}
 	return logs, nil
+}
+
+// measuredTask returns the name of the task that has a UsageStream, or "".
+func measuredTask(snap *state.Snapshot, a *cluster.Allocation) string {
+	if j := snap.JobOf(a); j != nil {
+		if g := j.Group(a.TaskGroup); g != nil && g.CheckpointTask() != nil {
+			return g.CheckpointTask().Name
+		}
+	}
+	return ""
 }
 
 func (w *writer) put(ctx context.Context, e entry, v any) error {

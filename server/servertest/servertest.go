@@ -13,11 +13,13 @@ import (
 	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/server"
 	"github.com/rxvision/rxvision/server/jobspec/evaluator"
+	"github.com/rxvision/rxvision/server/runs/tfevents"
 )
 
 // Main lets the test binary act as a server's child processes. TestMain must call it first.
 func Main() {
 	proc.Main()
+	tfevents.Main()
 	evaluator.Main()
 }
 

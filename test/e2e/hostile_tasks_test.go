@@ -60,6 +60,12 @@ var hostileTasks = []hostileTask{
 		want:   []string{"links: 1"},
 	},
 	{
+		name: "a link and a pipe as the record of resources", covers: "usage", meta: inWorkspace,
+		script: `f=$NOMAD_ALLOC_DIR/logs/.usage; ln -sf HOSTDIR/file $f; sleep 2; rm -f $f; mkfifo $f; echo "tries: $((2))"`,
+		want:   []string{"tries: 2"},
+	},
+	{name: "links and holes as event files", elsewhere: "test/e2e TestWatchIsolatedRun"},
+	{
 		name: "endless variables", covers: "templates", script: "true",
 		task: "template {\ndata = \"{{ range loop 300000 }}v{{ . }}=\\n{{ end }}\"\ndestination = \"v\"\nenv = true\n}",
 		want: []string{"more than 10000 lines"},

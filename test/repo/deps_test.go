@@ -194,10 +194,15 @@ var rules = []rule{
 	{"server/api/checkpointapi", []string{
 		"api/internal/access", "api/internal/endpoint", "api/internal/limit", "api/internal/query",
 	}, "it sees the API only through a request"},
+	{"server/runs", []string{"history", "runs/tfevents"}, "it reads the files of runs and is independent of routes"},
+	{"server/api/runapi", []string{
+		"api/internal/access", "api/internal/endpoint", "api/internal/limit", "api/internal/query", "history", "runs",
+	}, "it sees the API only through a request"},
 	{"server/api/consoleapi", []string{
 		"api/internal/access", "api/internal/endpoint", "api/internal/limit", "api/internal/query", "console", "history",
 	}, "it sees the API only through a request"},
 	{"server/api", []string{
+		"api/runapi", "runs",
 		"api/checkpointapi", "api/consoleapi", "api/modelapi", "api/internal/access", "api/internal/endpoint",
 		"api/internal/auth", "api/internal/limit", "api/internal/login", "api/internal/query", "audit", "identity",
 		"evaluations", "history", "jobspec", "logsearch", "mlflow", "planner", "api/plannerapi", "registry",

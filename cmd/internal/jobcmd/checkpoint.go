@@ -153,7 +153,7 @@ func newCheckpointGet() *cobra.Command {
 				return fmt.Errorf("--rank is %d, but the checkpoint has the ranks 0 to %d", rank, c.Ranks-1)
 			}
 			dir := cmp.Or(output, "checkpoint-"+filepath.Base(c.ID))
-			paths, err := jobfiles.Download(cmd.Context(), cmd.ErrOrStderr(), api, c, dir, rank)
+			paths, err := jobfiles.Download(cmd.Context(), cmd.ErrOrStderr(), api, c, dir, client.DownloadOptions{Rank: rank})
 			if err != nil {
 				return err
 			}

@@ -138,16 +138,20 @@ func newJobDownload() *cobra.Command {
 		output, group string
 	)
 	cmd := &cobra.Command{
-		Use:   "download JOB",
+		Use:   "download JOB [PATTERN...]",
 		Short: "Download the files that a run has written",
 		Long: `Gets the newest stored state of the working directory, without the unchanged code. Each item of a sweep
-gets a folder of its own. The token needs read-job and read-fs. For earlier states, see "rxvision checkpoint".`,
-		Args: cobra.ExactArgs(1),
+gets a folder of its own. The token needs read-job and read-fs. For earlier states, see "rxvision checkpoint".
+
+A PATTERN picks files or folders, such as plots/loss.png or '*.pt'. Without a slash, it matches at any depth.
+Repeat the command to refresh the folder. It fetches only what has changed, and deletes nothing. It fails rather than
+replace a file that you have changed.`,
+		Args: cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if args[0] == "" {
 				return errors.New("the argument is empty: name a job")
 			}
-			api, list, err := flags.find(cmd.Context(), args)
+			api, list, err := flags.find(cmd.Context(), args[:1])
 			if err != nil {
 				return err
 			}
@@ -171,18 +175,9 @@ gets a folder of its own. The token needs read-job and read-fs. For earlier stat
 					args[0], flags.namespace)
 			}
 			output = cmp.Or(output, filepath.Join(project.ResultsDir, jobfiles.PlainFolder(args[0])))
-			if err := jobfiles.CheckEmpty(output); err != nil {
+			paths, err := jobfiles.Refresh(cmd.Context(), cmd.ErrOrStderr(), api, newest, output, args[1:])
+			if err != nil {
 				return err
-			}
-
-			paths := []string{}
-			for _, folder := range slices.Sorted(maps.Keys(newest)) {
-				dir := filepath.Join(output, folder)
-				written, err := jobfiles.Download(cmd.Context(), cmd.ErrOrStderr(), api, newest[folder], dir, 0)
-				if err != nil {
-					return err
-				}
-				paths = append(paths, written...)
 			}
 			if len(paths) == 0 {
 				fmt.Fprintln(cmd.ErrOrStderr(), "The job has stored no files. What it writes into a --data folder is not kept.")
@@ -192,7 +187,7 @@ gets a folder of its own. The token needs read-job and read-fs. For earlier stat
 	}
 	flags.add(cmd)
 	cmd.Flags().StringVarP(&output, "output", "o", "",
-		"new or empty folder to write into (default: "+project.ResultsDir+"/JOB)")
+		"new or empty folder, or an earlier download (default: "+project.ResultsDir+"/JOB)")
 	cmd.Flags().StringVar(&group, "group", "", "group or item of a sweep (default: all)")
 	return cmd
 }

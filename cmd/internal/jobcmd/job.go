@@ -37,6 +37,7 @@ func New() *cobra.Command {
 	cmd := &cobra.Command{Use: "job", Short: "Run, watch and stop jobs"}
 	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobStopPending(), newJobExplain(), newJobWhatIf(),
 		newJobLogs(), newJobWait(), newJobDownload(), newJobRetry(), newJobForward(), newJobDeleteHistory())
+	cmd.AddCommand(newJobRuns())
 	return cmd
 }
 

@@ -4,6 +4,7 @@ package jobfiles
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -33,21 +34,53 @@ func CheckEmpty(dir string) error {
 
 // Download calls client.Download, and prints its progress to w.
 func Download(
-	ctx context.Context, w io.Writer, api *client.Client, c apitype.Checkpoint, output string, rank int,
+	ctx context.Context, w io.Writer, api *client.Client, c apitype.Checkpoint, output string, o client.DownloadOptions,
 ) ([]string, error) {
-	if err := CheckEmpty(output); err != nil {
+	refreshes := o.Refresh && client.CanRefresh(output, c.CheckpointKey)
+	if err := CheckEmpty(output); err != nil && !refreshes {
 		return nil, err
 	}
-	size, _ := c.Size()
-	fmt.Fprintf(w, "Downloading %s (%.1f MiB)\n", c.Label(), float64(size)/(1<<20))
+	if size, _ := c.Size(); refreshes || len(o.Only) > 0 {
+		fmt.Fprintf(w, "Downloading from %s\n", c.Label())
+	} else {
+		fmt.Fprintf(w, "Downloading %s (%.1f MiB)\n", c.Label(), float64(size)/(1<<20))
+	}
 
 	bar := show.Bar(w, "downloading")
 	defer bar.Clear()
-	return api.Download(ctx, c, output, client.DownloadOptions{
-		Rank:     rank,
-		Notice:   func(line string) { fmt.Fprintln(w, cli.Escape(line)) },
-		Progress: func(done, total int64) { bar.Set(min(done, total-1), total) },
+	o.Notice = func(line string) { fmt.Fprintln(w, cli.Escape(line)) }
+	o.Progress = func(done, total int64) { bar.Set(min(done, total-1), total) }
+	return api.Download(ctx, c, output, o)
+}
+
+// Refresh downloads the result of NewestByFolder into output, which must be empty or an earlier download of the job.
+// With patterns, it takes only the files that match, and fails if no folder has any.
+func Refresh(
+	ctx context.Context, w io.Writer, api *client.Client, newest map[string]apitype.Checkpoint, output string,
+	patterns []string,
+) ([]string, error) {
+	folders := slices.Sorted(maps.Keys(newest))
+	isEarlier := slices.ContainsFunc(folders, func(folder string) bool {
+		return client.CanRefresh(filepath.Join(output, folder), newest[folder].CheckpointKey)
 	})
+	if err := CheckEmpty(output); err != nil && !isEarlier {
+		return nil, err
+	}
+
+	paths := []string{}
+	unmatched := 0
+	for _, folder := range folders {
+		o := client.DownloadOptions{Only: patterns, Refresh: true}
+		written, err := Download(ctx, w, api, newest[folder], filepath.Join(output, folder), o)
+		if errors.Is(err, client.ErrNoMatch) && unmatched < len(folders)-1 {
+			unmatched++
+			fmt.Fprintf(w, "%s: %v\n", cli.Escape(folder), err)
+		} else if err != nil {
+			return nil, err
+		}
+		paths = append(paths, written...)
+	}
+	return paths, nil
 }
 
 // CheckStored returns an error if the last files of an allocation never reached the servers. It warns of those that

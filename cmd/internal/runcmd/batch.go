@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cmd/internal/infercmd"
 	"github.com/rxvision/rxvision/cmd/internal/jobcmd"
@@ -307,7 +308,7 @@ func (s *session) fetch(id, output string) error {
 	for folder, c := range jobfiles.NewestByFolder(list, "", true) {
 		dir := filepath.Join(temp, folder)
 		c.Kind = "" // a worker writes whole files, so the warning for a failed task does not apply
-		if _, err := jobfiles.Download(ctx, s.out.Err, s.api, c, dir, 0); err != nil {
+		if _, err := jobfiles.Download(ctx, s.out.Err, s.api, c, dir, client.DownloadOptions{}); err != nil {
 			return err
 		}
 		if err := mergeRows(filepath.Join(dir, apitype.BatchOutputDir), output); err != nil {

@@ -6,6 +6,7 @@ import fs from "node:fs";
 import http from "node:http"; // fetch takes more CPU time than the server
 import os from "node:os";
 import { flags, Region, root, rxlab } from "./region";
+import { python, resultsOf, startTensorBoard, train } from "./runs";
 
 test.describe.configure({ timeout: 3_600_000 });
 
@@ -99,6 +100,63 @@ test("a list of 10,000 jobs, against Nomad's", async ({ browser }) => {
   report("time to a list of 10,000 jobs, against Nomad", ours.ms / nomad.ms, "×", "at most 0.3");
   report("bytes for the first page", ours.bytes / 1000, "kB", "at most 200");
   report("bytes for the first page, in Nomad", nomad.bytes / 1000, "kB");
+});
+
+test("curves of a sweep of 20 runs with 100,000 points each, against TensorBoard", async ({ browser }) => {
+  const write = `import random, tensorboardX
+with tensorboardX.SummaryWriter("events", max_queue=10_000) as writer:
+    for step in range(100_000):
+        writer.add_scalar("loss", 9000 / (step + 9000) + random.random() / 20, step)`;
+  await own.run(python, "-c", write);
+  await own.startDev();
+  const values = Array.from({ length: 20 }, (_, i) => i + 1);
+  const runs = values.map((value) => `item-${value}/logs`);
+  const drawn = `[aria-label=Curves]:not(:has(.loading)) [aria-label="loss: 20 lines"] canvas`;
+
+  // Each round has a new sweep, which the server has never read. Items share neither stored data nor cached curves.
+  const [first, again, loaded, shown]: number[][] = [[], [], [], []];
+  for (let round = 0; round < +(process.env.CONSOLE_LOADS ?? 5); round++) {
+    const name = `sweep-${round}`;
+    await train(own, name, `import shutil; shutil.copytree("${own.dir}/events", "logs")`, values);
+    const dir = await resultsOf(own, name);
+    first.push((await load(browser, `${own.url}/ui/jobs/${name}@default`, drawn)).ms);
+    again.push((await load(browser, `${own.url}/ui/jobs/${name}@default`, drawn)).ms);
+
+    const start = Date.now();
+    const { url } = await startTensorBoard(own, dir, runs, 99_999);
+    loaded.push(Date.now() - start);
+    shown.push(loaded[round] + (await load(browser, url, "scalar-card line-chart :is(canvas, path)")).ms);
+    await own.kill("tensorboard", "SIGTERM");
+    fs.rmSync(dir, { recursive: true });
+  }
+  report("time to a sweep's curves", median(first), "ms");
+  report("time to a sweep's curves, once the server has read them", median(again), "ms");
+  report("time until TensorBoard's API has a sweep's curves", median(loaded), "ms");
+  report("time to a sweep's curves, in TensorBoard", median(shown), "ms");
+  report("time to a sweep's curves, against TensorBoard", median(first) / median(shown), "×", "at most 0.2");
+});
+
+test("curves after a flush", async ({ page }) => {
+  await own.startDev();
+  const script = `from tensorboard.summary import Writer
+writer = Writer("logs")
+for step in range(1000):
+    while not os.path.exists(f"${own.dir}/step-{step}"):
+        time.sleep(0.01)
+    writer.add_scalar("loss", step, step)
+    writer.flush()`;
+  await train(own, "live", script);
+  await page.goto(`${own.url}/ui/jobs/live@default`);
+  const delays = [];
+  for (let step = 0; step <= 20; step++) {
+    await sleep(2000 * Math.random());
+    const start = Date.now();
+    own.write(`step-${step}`, "");
+    await page.waitForFunction((n) => document.querySelector(`[aria-label$="at step ${n}"] canvas`), step);
+    if (step > 0) delays.push(Date.now() - start); // the first includes the start of Python
+  }
+  report("flushed point until it is in the chart, median", median(delays), "ms");
+  report("flushed point until it is in the chart, worst", Math.max(...delays), "ms", "at most 5000");
 });
 
 test("job writes with 200 open consoles", async () => {

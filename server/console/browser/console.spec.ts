@@ -14,6 +14,7 @@ import {
   startFeatures,
 } from "./fixtures";
 import { eventually, flags, Region, root, rxvision } from "./region";
+import { resultsOf, startTensorBoard, train } from "./runs";
 
 // Every test fails on an exception, a breach of the content security policy, or text that became an element.
 const test = base.extend({
@@ -82,6 +83,7 @@ test("a newcomer opens the printed address, drops a photo and sees the answer", 
     await region.startDev("--demo", "--simulate-gpus=2x4");
     expect(region.log("dev")).not.toContain("The demo goes on without");
     await page.goto(region.log("dev").match(/console +(http\S+)/)![1]);
+    await expect(card(page, "Latest training").getByRole("img", { name: /^loss: .* at step/ })).toBeInViewport();
     await drop(page, `${root}/examples/imagenet/photos/coffee.jpg`);
     await expect(card(page, "Try it").getByRole("listitem").first()).toContainText("espresso");
     await button(page, "Try the sample: cat").click();
@@ -108,6 +110,71 @@ test("a newcomer opens the printed address, drops a photo and sees the answer", 
     await button(page, "Plan").click();
     await button(page, "Run").click();
     await expect(page.getByRole("log")).toContainText("Hello from the console");
+  } finally {
+    await region.stop();
+  }
+});
+
+test("watch a run across a restart, browse its files, and compare it with a sweep", async ({ page }) => {
+  const script = String.raw`
+import pathlib, random, shutil, tensorboardX
+resumed, rate = os.path.exists("plots"), int(sys.argv[1])
+os.makedirs("plots", exist_ok=True)
+shutil.copy("${root}/examples/imagenet/photos/cat.jpg", "plots")
+for name in "page.html", "drawing.svg", "false.png":
+    pathlib.Path("plots", name).write_text('<svg xmlns="http://www.w3.org/2000/svg">${marker}</svg>')
+with tensorboardX.SummaryWriter("logs") as writer:
+    for step in range(60, 200) if resumed else range(100):
+        writer.add_scalar("loss", 9 / (rate * step + 9) + random.random() / 20, step)
+        writer.add_scalar("__proto__", float("nan") if step == 9 else 3e38, step)
+print("epoch  0%\r\x1b[Kepoch 50%\nbatch 1\x1b[A\repoch 99%\n\n\x1b[31mred\x1b[0m ${marker}\x1b[2000000000b")
+while rate == 1 and not os.path.exists(sys.argv[0] + ".end"):
+    time.sleep(0.1)`;
+  const chart = (name: RegExp) => card(page, "Curves").getByRole("img", { name });
+  const files = card(page, "Files");
+  const region = new Region();
+  try {
+    await region.startDev("--simulate-gpus=1x2");
+    await train(region, "fit", script, [1], 'device "nvidia/gpu" {}');
+    await page.goto(`${region.url}/ui/jobs/fit@default`);
+    await expect(chart(/^loss: .* at step 99$/)).toBeVisible();
+    await expect(chart(/^GPU use/)).toBeVisible();
+    await expect(page.getByRole("log")).toHaveJSProperty("textContent", `epoch 99%\nbatch 1\nred ${marker}`);
+    await expect(page.getByRole("log").getByText("red", { exact: true })).toHaveCSS("color", "rgb(176, 32, 28)");
+
+    const [first] = await region.api("GET", "/v1/job/fit/allocations");
+    await expect.poll(async () => JSON.stringify(await region.api("GET", "/v1/checkpoints"))).toContain("logs");
+    await region.api("PUT", `/v1/allocation/${first.ID}/stop`);
+    await expect(chart(/^loss: .* at step 199, restart at step 60$/)).toBeVisible();
+
+    await button(files, "plots/").click();
+    await button(files, "false.png").click();
+    await expect(files).toContainText("not a valid picture");
+    for (const name of ["page.html", "drawing.svg"]) {
+      await button(files, name).click();
+      await expect(files.locator("pre")).toContainText(marker);
+    }
+    await button(files, "cat.jpg").click();
+    await expect(files.getByRole("img")).not.toHaveJSProperty("naturalWidth", 0);
+    await inspect(page, "run");
+
+    region.write("fit.py.end", "");
+    const { curves } = await startTensorBoard(region, await resultsOf(region, "fit"), ["logs"], 199);
+    const [ours] = (await region.api("GET", "/v1/runs/curves/fit?q=loss")).Items[0].Curves;
+    expect(ours.Steps).toEqual(curves[0].map(([, step]) => step));
+    expect(ours.Values.map(Math.fround)).toEqual(curves[0].map(([, , value]) => value));
+
+    await train(region, "rates", script, [2, 4]);
+    await page.getByRole("link", { name: "Runs", exact: true }).click();
+    await expect(page.getByRole("row")).toContainText([/Owner/, /rates.*loss \S+ to/, /fit.*python.*succeeded.*loss/]);
+    await page.getByLabel("Compare fit").check();
+    await page.getByLabel("Compare rates").check();
+    await expect(chart(/^loss: 3 lines/)).toBeVisible();
+    await inspect(page, "runs");
+    await page.getByLabel("Scale").selectOption("log");
+    await button(page, "rates item-2 rate=2").click();
+    await chart(/^loss: 2 lines/).hover();
+    await expect(page.getByText(/at step \d+, (fit|rates)/)).toBeVisible();
   } finally {
     await region.stop();
   }

@@ -55,6 +55,17 @@ export async function call<T = unknown>(method: string, path: string, body?: unk
   return text ? JSON.parse(text) : (undefined as T);
 }
 
+const keepDownload = 60_000; // milliseconds for the browser to save it
+
+/** Saves a response as a file. A plain link could not send the token. */
+export async function save(path: string, name: string) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(await (await request(path)).blob());
+  link.download = name;
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(link.href), keepDownload);
+}
+
 /** Calls back with each piece of text in a streamed response. */
 export async function readStream(response: Response, receive: (text: string) => void) {
   const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();

@@ -7,7 +7,7 @@ import { Card, Empty, Load, Select } from "./parts";
 import { navigate, nodePath, useParam } from "./router";
 
 /** Returns an element's width and the theme. A canvas must be drawn again when either changes. */
-function useSurface(element: RefObject<HTMLElement | null>) {
+export function useSurface(element: RefObject<HTMLElement | null>) {
   const [width, setWidth] = useState(0);
   const [theme, setTheme] = useState(document.documentElement.dataset.theme);
   useEffect(() => {
@@ -23,8 +23,8 @@ function useSurface(element: RefObject<HTMLElement | null>) {
   return { width, theme };
 }
 
-const color = (name: string) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
-const plainAxis = () => ({ stroke: color("muted"), grid: { stroke: color("line"), width: 1 }, ticks: { show: false } });
+export const color = (name: string) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
+export const plainAxis = () => ({ stroke: color("muted"), grid: { stroke: color("line"), width: 1 }, ticks: { show: false } });
 
 type Line = [label: string, color: string, values: (number | null)[] | null];
 

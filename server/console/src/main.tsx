@@ -23,6 +23,7 @@ import { Model, Models } from "./pages/models";
 import { Node, Nodes } from "./pages/nodes";
 import { Overview } from "./pages/overview";
 import { Recovery } from "./pages/recovery";
+import { Runs } from "./pages/runs";
 import { Tenants } from "./pages/tenants";
 import { Dialog, Empty, Load, Page, Problem } from "./parts";
 import { Link, navigate, pathOf, useAddress } from "./router";
@@ -34,6 +35,7 @@ const Terminal = lazy(() => import("./pages/terminal"));
 const pages = [
   ["Overview", "", ""],
   ["Models", "models", "model:read"],
+  ["Runs", "runs", "list-jobs"],
   ["Jobs", "jobs", "list-jobs"],
   ["Nodes", "nodes", "node:read"],
   ["Tenants", "tenants", "list-jobs"],
@@ -55,6 +57,8 @@ function View({ address }: { address: URL }) {
       return name ? <Model name={name.replace("/", "--")} /> : <Models />;
     case "jobs":
       return name ? <Job {...job} /> : <Jobs />;
+    case "runs":
+      return <Runs />;
     case "run":
       return <Editor {...job} />;
     case "allocations":

@@ -1,6 +1,6 @@
 // The results of a batch job: a row for each group, such as an item of a sweep.
 import { useMutation } from "@tanstack/react-query";
-import { may, request, type Schema, url, useRead } from "../api";
+import { may, save, type Schema, url, useRead } from "../api";
 import { bytes } from "../format";
 import { Badge, Card, type Column, Problem, Table } from "../parts";
 
@@ -8,26 +8,18 @@ type Item = Schema["apitype.JobItem"];
 
 const maxMetrics = 6;
 const refreshInterval = 10_000; // milliseconds; files and metrics change without an event
-const keepArchive = 60_000; // milliseconds for the browser to save it
 
 const namesIn = (maps: (Record<string, string> | null)[]) =>
   [...new Set(maps.flatMap((map) => Object.keys(map ?? {})))].sort();
 
-/** Saves a checkpoint as an archive. A plain link could not send the token. */
-async function save(namespace: string, checkpoint: string, name: string) {
-  const response = await request(url`/v1/checkpoint/${checkpoint}/archive?namespace=${namespace}`);
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(await response.blob());
-  link.download = `${name}.tar`;
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), keepArchive);
-}
+// A task can name a metric "__proto__".
+const valueOf = (map: Record<string, string> | null, name: string) => map && Object.hasOwn(map, name) && map[name];
 
 export function Items({ job }: { job: Schema["console.Job"] }) {
   const path = url`/v1/job/${job.ID}/items?namespace=${job.Namespace}&metrics=true`;
   const { data } = useRead<Schema["apitype.JobItems"]>(path, ["allocations"], refreshInterval);
   const download = useMutation({
-    mutationFn: ([checkpoint, name]: [string, string]) => save(job.Namespace, checkpoint, name),
+    mutationFn: ([checkpoint, name]: [string, string]) => save(url`/v1/checkpoint/${checkpoint}/archive?namespace=${job.Namespace}`, `${name}.tar`),
   });
   const items = data?.Items ?? [];
   if (items.length < 2 && !items[0]?.Files) return null;
@@ -44,11 +36,11 @@ export function Items({ job }: { job: Schema["console.Job"] }) {
     ));
   const columns: Column<Item>[] = [
     ["Group", (item) => item.Group],
-    ...namesIn(items.map((item) => item.Values)).map((name): Column<Item> => [name, (item) => item.Values?.[name]]),
+    ...namesIn(items.map((item) => item.Values)).map((name): Column<Item> => [name, (item) => valueOf(item.Values, name)]),
     ["Status", (item) => <Badge state={item.ExitCode ? `${item.Status} (${item.ExitCode})` : item.Status} />],
     ...namesIn(items.map((item) => item.Metrics))
       .slice(0, maxMetrics)
-      .map((name): Column<Item> => [`Last ${name}`, (item) => item.Metrics?.[name], "wide number"]),
+      .map((name): Column<Item> => [`Last ${name}`, (item) => valueOf(item.Metrics, name), "wide number"]),
     ["Files", files, "number"],
   ];
   return (

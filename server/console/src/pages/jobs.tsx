@@ -1,7 +1,7 @@
 import { useEffect, useState } from "react";
 import { call, may, type Schema, url, useRead, useSession } from "../api";
 import { CanarySteps } from "../charts";
-import { clock, duration, number, operands, shell, short } from "../format";
+import { clock, count, duration, number, operands, shell, short } from "../format";
 import {
   Action,
   Ago,
@@ -20,7 +20,9 @@ import {
   useNow,
 } from "../parts";
 import { jobPath, Link, modelPath, navigate, nodePath, useParam } from "../router";
+import { Curves } from "./curves";
 import { Explanation } from "./explain";
+import { Files } from "./files";
 import { Items } from "./items";
 import { Logs } from "./logs";
 import { Progress } from "./progress";
@@ -49,57 +51,13 @@ export const jobColumns: Column<Schema["console.JobRow"]>[] = [
   ["Submitted", (j) => <Ago time={j.Submitted} />, "wide number"],
 ];
 
-type Result = Schema["apitype.JobResult"];
-
-const resultColumns: Column<Result>[] = [
-  ["Job", (j) => <Link to={jobPath(j.Namespace, j.ID)}>{j.ID}</Link>, "main"],
-  ["Result", (j) => <Badge state={j.Result} />],
-  ["Exit code", (j) => j.ExitCode ?? "–", "number"],
-  ["Tenant", (j) => j.Namespace, "wide"],
-  ["Finished", (j) => <Ago time={j.Finished} />, "wide number"],
-];
-
-const maxResults = 500;
-
-/** Lists the batch jobs that finished last, including those that were garbage collected. */
-function History() {
-  const results = useRead<Result[]>("/v1/history?namespace=*");
-  const newestFirst = (a: Result, b: Result) => Date.parse(b.Finished ?? "") - Date.parse(a.Finished ?? "");
-  return (
-    <Page title="History" parent={["Jobs", "/ui/jobs"]}>
-      <Load from={results}>
-        {(list) => (
-          <Card title="Finished batch jobs">
-            <Table
-              rows={[...list].sort(newestFirst).slice(0, maxResults)}
-              columns={resultColumns}
-              empty={<Empty>No batch job has finished in the last 30 days.</Empty>}
-            />
-          </Card>
-        )}
-      </Load>
-    </Page>
-  );
-}
-
 export function Jobs() {
   const session = useSession();
-  const [view] = useParam("view");
-  if (view === "history") return <History />;
   return (
     <Page
       title="Jobs"
       actions={
-        <>
-          <Link to="/ui/jobs?view=history" className="button">
-            History
-          </Link>
-          {may(session, "submit-job") && (
-            <Link to="/ui/run" className="button primary">
-              Run a job
-            </Link>
-          )}
-        </>
+may(session, "submit-job") && (<Link to="/ui/run" className="button primary">Run a job</Link>)
       }
     >
       <List
@@ -314,6 +272,8 @@ function Actions({ job }: { job: JobPage }) {
 
 const pageSize = 25;
 
+const hasFiles = (job: JobPage) => job.KeepsFiles && job.State !== "scheduled" && may(job, "read-fs");
+
 export function Job({ id, namespace }: { id: string; namespace: string }) {
   const [offset, setOffset] = useParam("offset", "0");
   const page = useRead<JobPage>(url`/v1/console/job/${id}?namespace=${namespace}&offset=${offset}&limit=${pageSize}`, [
@@ -327,6 +287,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
       <span>
         {shown.Type} in {namespace}
       </span>
+      {shown.GPUs > 0 && <span>{count(shown.GPUs, "GPU")}</span>}
       <span>priority {shown.Priority}</span>
       <span>pool {shown.NodePool}</span>
       <span>
@@ -344,6 +305,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
       <Load from={page}>
         {(job) => (
           <>
+            {job.Command && <code className="card invocation">{job.Command}</code>}
             {["waiting", "failing", "starting"].includes(job.State) && (
               <Explanation key={job.Version + job.State} job={job} />
             )}
@@ -351,6 +313,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
               <Rollout rollout={job.Rollout} mayChange={may(job, "submit-job")} />
             )}
             <Progress job={job} />
+{hasFiles(job) && <Curves runs={[job]} />}
             {job.Type === "batch" && job.State !== "scheduled" && <Items job={job} />}
             <Card
               title="Allocations"
@@ -367,6 +330,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
               )}
             </Card>
             {job.Allocs && <Logs job={job} />}
+{hasFiles(job) && <Files job={job} />}
             {job.Allocs && <Events events={job.Events} />}
           </>
         )}

@@ -3,22 +3,33 @@ import { APIError, may, pause, readStream, request, type Schema, url } from "../
 import { operands, shell, short } from "../format";
 import { Card, Command, Problem, Select } from "../parts";
 import { useParam } from "../router";
+import type { Screen, Span } from "../screen";
 
 const tailBytes = 50_000;
-const maxText = 200_000; // characters that the page keeps
-const terminalCodes = /\x1b\[[0-9;?]*[ -/]*[@-~]/g;
+const maxText = 200_000; // characters between two paints
 
 /** Shows a log from path or, if the node has lost a finished one, from the history. */
 function Log({ path, stored, follow }: { path: string; stored: string; follow: boolean }) {
-  const [text, setText] = useState("");
+  const [spans, setSpans] = useState<Span[]>([]);
   const [error, setError] = useState<Error | null>(null);
   const box = useRef<HTMLPreElement>(null);
   const atEnd = useRef(true);
 
   useEffect(() => {
     const stop = new AbortController();
-    let kept = "";
-    const paint = setInterval(() => setText(kept), 200); // a task may write faster than a page can draw
+    let unpainted = "";
+    let screen: Screen | undefined;
+    async function paint() {
+      // A task may write faster than a page can draw.
+      for (; !stop.signal.aborted; await pause(200)) {
+        if (!unpainted) continue;
+        screen ??= new (await import("../screen")).Screen();
+        const written = screen.write(unpainted);
+        unpainted = "";
+        setSpans(await written);
+      }
+      screen?.close();
+    }
     async function run() {
       while (!stop.signal.aborted) {
         try {
@@ -26,9 +37,10 @@ function Log({ path, stored, follow }: { path: string; stored: string; follow: b
             if (follow || path === stored) throw error;
             return request(stored, { signal: stop.signal }).catch(() => Promise.reject(error));
           });
-          kept = "";
+          unpainted = "";
+screen?.reset();
           setError(null);
-          return await readStream(response, (piece) => (kept = (kept + piece).slice(-maxText)));
+          return await readStream(response, (piece) => (unpainted = (unpainted + piece).slice(-maxText)));
         } catch (error) {
           if (stop.signal.aborted) return;
           setError(error instanceof APIError ? error : new Error("The log was interrupted. Reconnecting…"));
@@ -37,14 +49,12 @@ function Log({ path, stored, follow }: { path: string; stored: string; follow: b
       }
     }
     void run();
-    return () => {
-      stop.abort();
-      clearInterval(paint);
-    };
+    paint().catch(setError);
+    return () => stop.abort();
   }, [path, stored, follow]);
   useLayoutEffect(() => {
     if (atEnd.current) box.current!.scrollTo(0, box.current!.scrollHeight);
-  }, [text]);
+  }, [spans]);
 
   return (
     <>
@@ -58,7 +68,8 @@ function Log({ path, stored, follow }: { path: string; stored: string; follow: b
         aria-label="Log"
         onScroll={({ currentTarget: e }) => (atEnd.current = e.scrollHeight - e.scrollTop - e.clientHeight < 20)}
       >
-        {text.replace(terminalCodes, "") || <span className="muted">No output.</span>}
+        {spans.map(({ text, style }, i) => <span key={i} style={style}>{text}</span>)}
+{!spans.length && <span className="muted">No output.</span>}
       </pre>
     </>
   );

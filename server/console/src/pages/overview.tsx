@@ -6,6 +6,7 @@ import { count, number, sum } from "../format";
 import { Ago, Card, Empty, Load, Page, Problem, Table } from "../parts";
 import { Link, pathOf, useParam } from "../router";
 import { pushCommand } from "./models";
+import { LatestTraining } from "./runs";
 import { Drop, TryIt } from "./try";
 
 const Notes = ({ notes, marked }: { notes: Schema["console.Note"][]; marked?: boolean }) => (
@@ -146,6 +147,7 @@ export function Overview() {
                 />
               )}
             </div>
+{may(session, "list-jobs") && <LatestTraining />}
             <div className="columns">
               {session.Gateway && Serving && <TryServing models={Serving} />}
               {!Models && may(session, "model:read") && (

@@ -1,0 +1,186 @@
+package runs
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/fleet/workdir"
+	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/server/checkpoints/checkpointtest"
+	"github.com/rxvision/rxvision/server/runs/tfevents"
+)
+
+func TestMain(m *testing.M) {
+	tfevents.Main()
+	os.Exit(m.Run())
+}
+
+// recordedFiles returns the event files that testdata/record.py has written.
+func recordedFiles(t *testing.T) map[string][]byte {
+	files, logs := map[string][]byte{}, os.DirFS("testdata/logs")
+	rxtest.Must(t, fs.WalkDir(logs, ".", func(name string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() {
+			files[name], err = fs.ReadFile(logs, name)
+		}
+		return err
+	}))
+	return files
+}
+
+func expectTensorBoard(t *testing.T, got apitype.ItemCurves) {
+	t.Helper()
+	text, err := os.ReadFile("testdata/tensorboard.json")
+	rxtest.Must(t, err)
+	var want []apitype.Curve
+	rxtest.Must(t, json.Unmarshal(text, &want))
+	gotText, _ := json.Marshal(got.Curves)
+	wantText, _ := json.Marshal(want)
+	if !bytes.Equal(gotText, wantText) {
+		t.Errorf("got (warning %q)\n%s\nwant\n%s", got.Warning, gotText, wantText)
+	}
+}
+
+// A node serves files from memory.
+type node struct {
+	files map[string][]byte
+	sent  int // bytes of files
+	err   error
+}
+
+func (n *node) answer(_ context.Context, _ *cluster.Allocation, q FileRequest, w io.Writer) error {
+	if n.err != nil {
+		return n.err
+	}
+	if q.Op == workdir.OpRead {
+		n.sent += int(q.Limit)
+		_, err := w.Write(n.files[q.Path][q.Offset:][:q.Limit])
+		return err
+	}
+	var list []apitype.RunFile
+	for name, data := range n.files {
+		list = append(list, apitype.RunFile{Name: name, Size: int64(len(data))})
+	}
+	return json.NewEncoder(w).Encode(list)
+}
+
+func runningItem() Item {
+	return Item{
+		Group:  &cluster.TaskGroup{Checkpoints: new(cluster.CheckpointPolicy), Tasks: []*cluster.Task{{Name: "main"}}},
+		allocs: []*cluster.Allocation{{ID: "a", ClientStatus: cluster.AllocClientRunning}},
+	}
+}
+
+func curvesOf(t *testing.T, s *Service, item Item) apitype.ItemCurves {
+	for {
+		if curves, loading := s.Curves(t.Context(), []Item{item}, "", maxCurves); !loading {
+			return curves[0]
+		}
+	}
+}
+
+func TestLiveCurvesEqualTensorBoard(t *testing.T) {
+	n := &node{files: map[string][]byte{}}
+	s, item := New(Config{Node: n.answer}), runningItem()
+	files := recordedFiles(t)
+	for _, name := range slices.Sorted(maps.Keys(files)) {
+		n.files[name] = files[name][:len(files[name])/2]
+		curvesOf(t, s, item)
+		n.files[name] = files[name]
+	}
+	expectTensorBoard(t, curvesOf(t, s, item))
+
+	n.sent = 0
+	expectTensorBoard(t, curvesOf(t, s, item))
+	if n.sent != 0 {
+		t.Errorf("read %d bytes of unchanged files", n.sent)
+	}
+
+	n.files = map[string][]byte{"tfevents": make([]byte, 100)}
+	if got := curvesOf(t, s, item); got.Curves != nil || !strings.Contains(got.Warning, "is damaged") {
+		t.Errorf("after the files were replaced by zeros: got %+v, want only a warning", got)
+	}
+}
+
+func TestStoredFiles(t *testing.T) {
+	region := checkpointtest.New(t, 1)
+	rank := region.Place()[0]
+	rank.Start()
+	rxtest.Must(t, os.CopyFS(rank.Dir, os.DirFS("testdata/logs")))
+	long := strings.Repeat("0123456", 200_000)
+	rank.Write("x/long", long)
+	rank.Exit()
+
+	s := New(Config{
+		Node: (&node{err: errors.New("unreachable")}).answer, Logger: slog.New(slog.DiscardHandler),
+		Object: func(ctx context.Context, _ cluster.CheckpointKey, name string) ([]byte, error) {
+			return rank.Get(ctx, name)
+		},
+	})
+	item := runningItem()
+	item.stored = region.Set().Head()
+
+	t.Run("curves", func(t *testing.T) {
+		got := curvesOf(t, s, item)
+		expectTensorBoard(t, got)
+		if !strings.Contains(got.Warning, "on the node") {
+			t.Errorf("got the warning %q, want one about the node", got.Warning)
+		}
+	})
+	t.Run("list", func(t *testing.T) {
+		folder, err := s.List(t.Context(), &item, "x")
+		rxtest.Must(t, err)
+		got := ""
+		for _, f := range folder.Files {
+			got += fmt.Sprintln(f.Name, f.Size)
+		}
+		if want := "odd 0\nlong 1400000\n"; got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	})
+	t.Run("range across chunks", func(t *testing.T) {
+		const offset = 1<<20 - 5
+		var got strings.Builder
+		rxtest.Must(t, (&storedDirectory{Service: s, item: &item}).read(t.Context(), &got, "x/long", offset, 10))
+		if want := long[offset:][:10]; got.String() != want {
+			t.Errorf("got %q, want %q", &got, want)
+		}
+	})
+}
+
+func TestLastValues(t *testing.T) {
+	during := func(from, to int64, last float32) []tfevents.Point {
+		return []tfevents.Point{{Time: from}, {Time: to, Value: last}}
+	}
+	s := scalars{curves: map[curveKey][]tfevents.Point{
+		{"version_9", "loss"}: during(1, 2, 9), {"version_10", "loss"}: during(3, 4, 0.5),
+		{"logs/train", "top1"}: during(1, 3, 0.9), {"logs/validation", "top1"}: during(2, 4, 0.8),
+	}}
+	got := fmt.Sprint(ranges([]map[string]float32{s.lastValues(), {"loss": 0.25}}))
+	if want := "map[loss:0.25 to 0.5 train/top1:0.9 validation/top1:0.8]"; got != want {
+		t.Errorf("got %s, want %s", got, want)
+	}
+}
+
+func TestNamespaceCannotEmptyTheCache(t *testing.T) {
+	s, quiet := New(Config{}), cacheKey{namespace: "quiet"}
+	s.remember(quiet, true, 1)
+	for i := range 100 {
+		s.remember(cacheKey{namespace: "busy", source: fmt.Sprint(i)}, true, 10<<20)
+	}
+	if s.cached(quiet) == nil {
+		t.Error("the other namespace has lost its entry")
+	}
+}
