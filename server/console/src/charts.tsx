@@ -24,7 +24,11 @@ export function useSurface(element: RefObject<HTMLElement | null>) {
 }
 
 export const color = (name: string) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
-export const plainAxis = () => ({ stroke: color("muted"), grid: { stroke: color("line"), width: 1 }, ticks: { show: false } });
+export const plainAxis = () => ({
+  stroke: color("muted"),
+  grid: { stroke: color("line"), width: 1 },
+  ticks: { show: false },
+});
 
 type Line = [label: string, color: string, values: (number | null)[] | null];
 

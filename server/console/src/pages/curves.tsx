@@ -197,7 +197,9 @@ export function Curves({ runs, teaser }: { runs: RunKey[]; teaser?: ReactNode })
       {loading && <p className="loading muted">Reading the event files…</p>}
       {!loading && !error && !items.some((item) => item.Curves) && (
         <p className="muted">
-          {filter ? "No tag matches." : "Curves appear when the script writes TensorBoard files in its working directory."}
+          {filter
+            ? "No tag matches."
+            : "Curves appear when the script writes TensorBoard files in its working directory."}
         </p>
       )}
       {items.some((item) => item.Restarts?.length) && <p className="muted">A dashed line marks a restart.</p>}

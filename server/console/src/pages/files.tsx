@@ -142,7 +142,8 @@ export function Files({ job }: { job: Schema["console.Job"] }) {
         )}
       </Load>
       <Command>
-        {shell`rxvision job download --namespace ${job.Namespace} ` + operands(job.ID, ...(picked ? [`./${picked}`] : []))}
+        {shell`rxvision job download --namespace ${job.Namespace} ` +
+          operands(job.ID, ...(picked ? [`./${picked}`] : []))}
       </Command>
     </Card>
   );

@@ -19,7 +19,8 @@ export function Items({ job }: { job: Schema["console.Job"] }) {
   const path = url`/v1/job/${job.ID}/items?namespace=${job.Namespace}&metrics=true`;
   const { data } = useRead<Schema["apitype.JobItems"]>(path, ["allocations"], refreshInterval);
   const download = useMutation({
-    mutationFn: ([checkpoint, name]: [string, string]) => save(url`/v1/checkpoint/${checkpoint}/archive?namespace=${job.Namespace}`, `${name}.tar`),
+    mutationFn: ([checkpoint, name]: [string, string]) =>
+      save(url`/v1/checkpoint/${checkpoint}/archive?namespace=${job.Namespace}`, `${name}.tar`),
   });
   const items = data?.Items ?? [];
   if (items.length < 2 && !items[0]?.Files) return null;
@@ -36,7 +37,10 @@ export function Items({ job }: { job: Schema["console.Job"] }) {
     ));
   const columns: Column<Item>[] = [
     ["Group", (item) => item.Group],
-    ...namesIn(items.map((item) => item.Values)).map((name): Column<Item> => [name, (item) => valueOf(item.Values, name)]),
+    ...namesIn(items.map((item) => item.Values)).map((name): Column<Item> => [
+      name,
+      (item) => valueOf(item.Values, name),
+    ]),
     ["Status", (item) => <Badge state={item.ExitCode ? `${item.Status} (${item.ExitCode})` : item.Status} />],
     ...namesIn(items.map((item) => item.Metrics))
       .slice(0, maxMetrics)

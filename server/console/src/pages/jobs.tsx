@@ -15,7 +15,6 @@ import {
   Page,
   Pager,
   Select,
-  Table,
   toneOf,
   useNow,
 } from "../parts";
@@ -57,7 +56,11 @@ export function Jobs() {
     <Page
       title="Jobs"
       actions={
-may(session, "submit-job") && (<Link to="/ui/run" className="button primary">Run a job</Link>)
+        may(session, "submit-job") && (
+          <Link to="/ui/run" className="button primary">
+            Run a job
+          </Link>
+        )
       }
     >
       <List
@@ -313,7 +316,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
               <Rollout rollout={job.Rollout} mayChange={may(job, "submit-job")} />
             )}
             <Progress job={job} />
-{hasFiles(job) && <Curves runs={[job]} />}
+            {hasFiles(job) && <Curves runs={[job]} />}
             {job.Type === "batch" && job.State !== "scheduled" && <Items job={job} />}
             <Card
               title="Allocations"
@@ -330,7 +333,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
               )}
             </Card>
             {job.Allocs && <Logs job={job} />}
-{hasFiles(job) && <Files job={job} />}
+            {hasFiles(job) && <Files job={job} />}
             {job.Allocs && <Events events={job.Events} />}
           </>
         )}

@@ -38,7 +38,7 @@ function Log({ path, stored, follow }: { path: string; stored: string; follow: b
             return request(stored, { signal: stop.signal }).catch(() => Promise.reject(error));
           });
           unpainted = "";
-screen?.reset();
+          screen?.reset();
           setError(null);
           return await readStream(response, (piece) => (unpainted = (unpainted + piece).slice(-maxText)));
         } catch (error) {
@@ -68,8 +68,12 @@ screen?.reset();
         aria-label="Log"
         onScroll={({ currentTarget: e }) => (atEnd.current = e.scrollHeight - e.scrollTop - e.clientHeight < 20)}
       >
-        {spans.map(({ text, style }, i) => <span key={i} style={style}>{text}</span>)}
-{!spans.length && <span className="muted">No output.</span>}
+        {spans.map(({ text, style }, i) => (
+          <span key={i} style={style}>
+            {text}
+          </span>
+        ))}
+        {!spans.length && <span className="muted">No output.</span>}
       </pre>
     </>
   );

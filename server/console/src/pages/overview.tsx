@@ -147,7 +147,7 @@ export function Overview() {
                 />
               )}
             </div>
-{may(session, "list-jobs") && <LatestTraining />}
+            {may(session, "list-jobs") && <LatestTraining />}
             <div className="columns">
               {session.Gateway && Serving && <TryServing models={Serving} />}
               {!Models && may(session, "model:read") && (
