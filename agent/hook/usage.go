@@ -17,9 +17,16 @@ const (
 )
 
 // usageHook records a run's use of memory and GPUs beside its logs, where the servers read it.
-type usageHook struct{ base }
+type usageHook struct {
+	base
+	record usageRecord
+}
 
-func newUsage(b base) Hook { return &usageHook{b} }
+func newUsage(b base) Hook {
+	h := &usageHook{base: b}
+	h.load(&h.record)
+	return h
+}
 
 func (h *usageHook) WhileRunning(ctx context.Context, run driver.Handle) {
 	spec := h.task.Spec()
@@ -27,8 +34,6 @@ func (h *usageHook) WhileRunning(ctx context.Context, run driver.Handle) {
 		return
 	}
 	gpus := driver.Devices(spec.Alloc, spec.Task.Name)
-	var record usageRecord
-	h.load(&record)
 
 	saved := time.Now()
 	for pause := time.Second; sleep.For(ctx, pause); pause = min(2*pause, usagePause) {
@@ -44,13 +49,13 @@ func (h *usageHook) WhileRunning(ctx context.Context, run driver.Handle) {
 				period.GPUMemoryMiB = mib
 			}
 		}
-		record.add(period)
+		h.record.add(period)
 
-		if err := h.publish(record.samples()); err != nil {
+		if err := h.publish(h.record.samples()); err != nil {
 			h.log.Debug("cannot record the task's use of resources", "error", err)
 		}
 		if time.Since(saved) >= usageSavePause {
-			h.save(record)
+			h.save(h.record)
 			saved = time.Now()
 		}
 	}

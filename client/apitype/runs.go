@@ -14,7 +14,7 @@ type Run struct {
 	Owner   string  // who submitted it
 	Command string  // shortened, and only for display
 	GPUs    float64 // of all groups together
-	// Metrics holds the last value of each curve, if requested. A sweep has ranges, such as "0.1 to 0.4".
+	// Metrics holds the last values in event files or else in MLflow. A sweep has ranges, such as "0.1 to 0.4".
 	Metrics map[string]string `json:",omitempty"`
 }
 

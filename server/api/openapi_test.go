@@ -63,6 +63,15 @@ var operations = map[string]operation{
 	"GET /v1/runs/files/*job":  {"namespace item path", nil, apitype.RunFolder{}},
 	"GET /v1/runs/file/*job":   {"namespace item path limit stored", nil, binary{}},
 
+	"GET /v1/teams":             {"", nil, []apitype.Team{}},
+	"PUT /v1/teams/:name":       {"", apitype.TeamRequest{}, apitype.Team{}},
+	"GET /v1/people":            {"", nil, []apitype.Person{}},
+	"PUT /v1/people/:name":      {"", apitype.PersonRequest{}, apitype.PersonAdded{}},
+	"DELETE /v1/people/:name":   {"team keys_to", nil, apitype.PersonRemoved{}},
+	"GET /v1/keys":              {"", nil, []apitype.Key{}},
+	"PUT /v1/keys":              {"", apitype.KeyRequest{}, apitype.Key{}},
+	"DELETE /v1/keys/:accessor": {},
+
 	"PUT /v1/planner/check":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
 	"PUT /v1/planner/print":  {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},
 	"PUT /v1/planner/submit": {"namespace", apitype.JobRequest{}, apitype.JobPlan{}},

@@ -16,9 +16,13 @@ const maxRunReads = 8
 
 func (s *Server) newRunHandlers() *runapi.Handlers {
 	cfg := &s.cfg
+	sources := runs.Config{Node: s.copyFromNode, Object: s.checkpointObject, History: cfg.History, Logger: s.log}
+	if cfg.MLflow != nil {
+		sources.Tracked = cfg.MLflow.Metrics
+	}
 	return &runapi.Handlers{
 		Snapshot: s.snapshot, History: cfg.History, Lists: s.historyReads,
-		Runs:  runs.New(runs.Config{Node: s.copyFromNode, Object: s.checkpointObject, History: cfg.History, Logger: s.log}),
+		Runs:  runs.New(sources),
 		Reads: cfg.Limits.limiter("requests for curves", maxRunReads),
 		Files: cfg.Limits.limiter("requests for the files of runs", maxRunReads),
 	}

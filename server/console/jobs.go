@@ -30,6 +30,7 @@ const (
 // JobRow summarizes a job.
 type JobRow struct {
 	Namespace, ID, Type, State string
+	Submitter                  string
 	Priority                   int
 	Version                    uint64
 	Desired, Running, Queued   int // allocations
@@ -45,8 +46,9 @@ func (j *JobRow) keys() (text, status string) { return j.text, j.State }
 func jobRow(snap *state.Snapshot, j *cluster.Job) JobRow {
 	row := JobRow{
 		Namespace: j.Namespace, ID: j.ID, Type: j.Type, Priority: j.Priority, Version: j.Version,
-		Submitted: cluster.Time(j.SubmitTime), text: strings.ToLower(j.ID + "@" + j.Namespace + " " + j.Type),
-		job: j, summary: snap.Summary(nil, j.Key()),
+		Submitted: cluster.Time(j.SubmitTime), Submitter: j.Submitter,
+		text: strings.ToLower(j.ID + "@" + j.Namespace + " " + j.Type + " " + j.Submitter),
+		job:  j, summary: snap.Summary(nil, j.Key()),
 	}
 	var groups map[string]cluster.TaskGroupSummary
 	if row.summary != nil {

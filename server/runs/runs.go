@@ -47,7 +47,9 @@ type Config struct {
 	// Node copies the answer of an allocation's node to w.
 	Node func(ctx context.Context, a *cluster.Allocation, q FileRequest, w io.Writer) error
 	// Object returns an object of a checkpoint set.
-	Object  func(ctx context.Context, key cluster.CheckpointKey, name string) ([]byte, error)
+	Object func(ctx context.Context, key cluster.CheckpointKey, name string) ([]byte, error)
+	// Tracked returns a job's last metrics in MLflow, by group. It may be nil.
+	Tracked func(ctx context.Context, job cluster.JobKey) (map[string]map[string]string, error)
 	History *history.Service // may be nil
 	Logger  *slog.Logger
 }

@@ -184,3 +184,22 @@ func TestNamespaceCannotEmptyTheCache(t *testing.T) {
 		t.Error("the other namespace has lost its entry")
 	}
 }
+
+func TestMLflowStandsInForEventFiles(t *testing.T) {
+	calls := 0
+	s := New(Config{Tracked: func(context.Context, cluster.JobKey) (map[string]map[string]string, error) {
+		calls++
+		return map[string]map[string]string{"item-1": {"loss": "2"}, "item-2": {"loss": "0.5"}}, nil
+	}})
+	ended := apitype.JobResult{Started: 1, Finished: 2}
+	for range 2 {
+		list := []apitype.Run{{JobResult: ended}, {JobResult: ended, Metrics: map[string]string{"own": "1"}}}
+		s.AddTracked(t.Context(), list)
+		if got, want := fmt.Sprint(list[0].Metrics, list[1].Metrics), "map[loss:0.5 to 2] map[own:1]"; got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+	if calls != 1 {
+		t.Errorf("got %d calls to MLflow, want 1", calls)
+	}
+}

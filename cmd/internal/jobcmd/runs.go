@@ -26,7 +26,7 @@ func newJobRuns() *cobra.Command {
 		Use:   "runs [WORD...]",
 		Short: "List the runs, newest first, with their owners, results and last metrics",
 		Long: `Lists batch jobs, including those in the history. Each WORD must occur in a run's name, owner, command or
-result. The metrics are from the run's TensorBoard files, and need read-fs. The output of --json has more of them.`,
+result. The metrics are from TensorBoard files, which need read-fs, or else from MLflow. --json shows more of them.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			api, err := c.ClientIn(namespace)
 			if err != nil {

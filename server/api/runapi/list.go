@@ -102,7 +102,7 @@ func (s selection) excludes(run apitype.Run) bool {
 	})
 }
 
-// addMetrics adds the metrics of the runs whose files the caller may read.
+// addMetrics adds the metrics in the event files that the caller may read, or else those in MLflow.
 func (h *Handlers) addMetrics(r *endpoint.Request, list *apitype.Runs) {
 	if err := r.AcquireQueued(h.Reads); err != nil {
 		list.Warning = "the metrics are missing, because the server is busy"
@@ -121,4 +121,5 @@ func (h *Handlers) addMetrics(r *endpoint.Request, list *apitype.Runs) {
 	for i := range list.Runs {
 		list.Runs[i].Metrics = metrics[i]
 	}
+	h.Runs.AddTracked(r.Context(), list.Runs)
 }

@@ -45,16 +45,19 @@ function drawRestarts(plot: uPlot, traces: Trace[]) {
   ctx.restore();
 }
 
+// The chart is always linear, so that padded covers both scales.
+const logarithm = (y: number | null) => (y !== null && y > 0 ? Math.log10(y) : null);
+
 type Point = [trace: Trace, index: number];
 
-function nearCursor(plot: uPlot, traces: Trace[]): Point | undefined {
+function nearCursor(plot: uPlot, traces: Trace[], scale: typeof logarithm): Point | undefined {
   const { left = -1, top = -1 } = plot.cursor;
   if (left < 0) return undefined;
   let nearest: Point | undefined;
   let least = Infinity;
   for (const trace of traces) {
     trace.y.forEach((y, i) => {
-      const distance = Math.hypot(plot.valToPos(trace.x[i], "x") - left, plot.valToPos(y ?? NaN, "y") - top);
+      const distance = Math.hypot(plot.valToPos(trace.x[i], "x") - left, plot.valToPos(scale(y) ?? NaN, "y") - top);
       if (distance < least) [nearest, least] = [[trace, i], distance];
     });
   }
@@ -69,8 +72,8 @@ export function Overlay({ title, traces, unit, log }: Props) {
   const shown = useRef(traces);
   const { width, theme } = useSurface(box);
   const [pointed, setPointed] = useState<Point>();
-  const drawable = (y: number | null) => (log && y !== null && y <= 0 ? null : y);
-  const data = () => uPlot.join(traces.map((t): uPlot.AlignedData => [t.x, t.y.map(drawable)]));
+  const scale = log ? logarithm : (y: number | null) => y;
+  const data = () => uPlot.join(traces.map((t): uPlot.AlignedData => [t.x, t.y.map(scale)]));
 
   useEffect(() => {
     if (shown.current === traces) return;
@@ -88,11 +91,16 @@ export function Overlay({ title, traces, unit, log }: Props) {
       cursor: { y: false, drag: { x: false }, points: { show: false } },
       scales: {
         x: { time: false, range: (_, min, max) => padded(min, max, 0.01) },
-        y: log ? { distr: 3 } : { range: (_, min, max) => padded(fromZero ? 0 : min, max, 0.06) },
+        y: { range: (_, min, max) => padded(fromZero ? 0 : min, max, 0.06) },
       },
       axes: [
         { ...axis, size: 28, space: 70, grid: { show: false } },
-        { ...axis, size: 56, values: (_, ticks) => ticks.map((v) => (v === null ? "" : figure(v))) },
+        {
+          ...axis,
+          size: 56,
+          space: 22,
+          values: (_, ticks) => ticks.map((v) => figure(log ? +(10 ** v).toPrecision(3) : v)),
+        },
       ],
       series: [
         {},
@@ -104,7 +112,7 @@ export function Overlay({ title, traces, unit, log }: Props) {
       ],
       hooks: {
         draw: [(u) => drawRestarts(u, shown.current)],
-        setCursor: [(u) => setPointed(nearCursor(u, shown.current))],
+        setCursor: [(u) => setPointed(nearCursor(u, shown.current, scale))],
       },
     };
     shown.current = traces;

@@ -140,7 +140,7 @@ export function Curves({ runs, teaser }: { runs: RunKey[]; teaser?: ReactNode })
   const [smoothing, setSmoothing] = useParam("smoothing", "0");
   const [scale, setScale] = useParam("scale", "linear");
   const [hidden, setHidden] = useState<string[]>([]);
-  const limit = teaser ? 2 : maxTags;
+  const limit = teaser ? 1 : maxTags;
   const { curves, usage, error } = useCurves(runs, filter, offset, limit);
 
   const items = useMemo(() => itemsOf(runs, curves), [curves]);
@@ -153,6 +153,8 @@ export function Curves({ runs, teaser }: { runs: RunKey[]; teaser?: ReactNode })
   const cut = !teaser && (charts.length > limit || items.some((item) => item.MoreTags));
   const toggle = (entry: string) =>
     setHidden(hidden.includes(entry) ? hidden.filter((other) => other !== entry) : [...hidden, entry]);
+
+  if (teaser && !charts.length) return null;
 
   const controls = (
     <>

@@ -40,6 +40,7 @@ export const jobColumns: Column<Schema["console.JobRow"]>[] = [
   ],
   ["State", (j) => <Badge state={j.State} />],
   ["Tenant", (j) => j.Namespace, "wide"],
+  ["Owner", (j) => j.Submitter || "–", "wide"],
   ["Type", (j) => j.Type, "wide"],
   ["Priority", (j) => j.Priority, "wide number"],
   [
@@ -295,6 +296,7 @@ export function Job({ id, namespace }: { id: string; namespace: string }) {
       <span>pool {shown.NodePool}</span>
       <span>
         version {shown.Version}, submitted <Ago time={shown.Submitted} />
+        {shown.Submitter && ` by ${shown.Submitter}`}
       </span>
       {[...new Set(shown.Groups?.flatMap((g) => g.Models ?? []))].map((name) => (
         <span key={name}>

@@ -147,7 +147,6 @@ export function Overview() {
                 />
               )}
             </div>
-            {may(session, "list-jobs") && <LatestTraining />}
             <div className="columns">
               {session.Gateway && Serving && <TryServing models={Serving} />}
               {!Models && may(session, "model:read") && (
@@ -155,7 +154,10 @@ export function Overview() {
                   <Empty command={pushCommand}>There are no models yet. Deploy one:</Empty>
                 </Card>
               )}
-              {Nodes && <GPUs />}
+              <div className="stack">
+                {may(session, "list-jobs") && <LatestTraining />}
+                {Nodes && <GPUs />}
+              </div>
             </div>
             {Models > 0 && <Traffic />}
             <div className="columns">

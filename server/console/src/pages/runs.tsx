@@ -71,7 +71,9 @@ export function Runs() {
       "Run",
       (run) => (
         <>
-          <Link to={jobPath(run.Namespace, run.ID)}>{run.ID}</Link>
+          <div>
+            <Link to={jobPath(run.Namespace, run.ID)}>{run.ID}</Link>
+          </div>
           <code className="muted clipped" title={run.Command}>
             {run.Command}
           </code>
@@ -101,7 +103,7 @@ export function Runs() {
               <input
                 type="search"
                 aria-label="Filter runs"
-                placeholder="Name, owner, command or result"
+                placeholder="Name, owner or command"
                 maxLength={80}
                 value={text}
                 onChange={(event) => {
