@@ -24,6 +24,7 @@ import (
 	"github.com/rxvision/rxvision/internal/interpolate"
 	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/server/jobspec/evaluator"
+	"github.com/rxvision/rxvision/server/runs/tfevents"
 )
 
 // runAsChild returns only if this process is not a helper that another one has started.
@@ -31,6 +32,7 @@ func runAsChild() {
 	proc.Main()        // never returns if this process is a task supervisor
 	guest.Main()       // never returns if this process serves a user inside a run
 	download.Main()    // never returns if this process downloads an artifact
+	tfevents.Main()    // never returns if this process parses event files
 	evaluator.Main()   // never returns if this process is a job file evaluator
 	interpolate.Main() // never returns if this process evaluates the expressions of a task
 	render.Main()      // never returns if this process is a template renderer

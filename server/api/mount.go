@@ -15,6 +15,7 @@ import (
 	"github.com/rxvision/rxvision/server/api/modelapi"
 	"github.com/rxvision/rxvision/server/api/peopleapi"
 	"github.com/rxvision/rxvision/server/api/plannerapi"
+	"github.com/rxvision/rxvision/server/api/runapi"
 	"github.com/rxvision/rxvision/server/people"
 	"github.com/rxvision/rxvision/server/planner"
 )
@@ -40,6 +41,7 @@ func mount[H any](rows []endpoint.Route[H], handlers func(*Server) H) (mounted [
 func modelHandlers(s *Server) *modelapi.Handlers           { return s.modelAPI }
 func checkpointHandlers(s *Server) *checkpointapi.Handlers { return s.checkpointAPI }
 func plannerHandlers(s *Server) *plannerapi.Handlers       { return s.plannerAPI }
+func runHandlers(s *Server) *runapi.Handlers               { return s.runAPI }
 func peopleHandlers(s *Server) *peopleapi.Handlers         { return s.peopleAPI }
 func consoleHandlers(s *Server) *consoleapi.Handlers       { return s.consoleAPI }
 
@@ -73,6 +75,7 @@ func (s *Server) createHandlers() {
 		Store: cfg.Store, Files: cfg.Checkpoints,
 		Downloads: s.downloads, FolderUploads: folderUploads, Archives: archives,
 	}
+	s.runAPI = s.newRunHandlers()
 	s.consoleAPI = consoleapi.New(cfg.Console, cfg.Store, cfg.History, consoleapi.Limiters{
 		Streams: s.blocked, RunReads: s.historyReads, New: cfg.Limits.limiter,
 	})

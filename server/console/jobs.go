@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
+	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/server/history"
 )
 
@@ -29,6 +30,7 @@ const (
 // JobRow summarizes a job.
 type JobRow struct {
 	Namespace, ID, Type, State string
+	Submitter                  string
 	Priority                   int
 	Version                    uint64
 	Desired, Running, Queued   int // allocations
@@ -44,8 +46,9 @@ func (j *JobRow) keys() (text, status string) { return j.text, j.State }
 func jobRow(snap *state.Snapshot, j *cluster.Job) JobRow {
 	row := JobRow{
 		Namespace: j.Namespace, ID: j.ID, Type: j.Type, Priority: j.Priority, Version: j.Version,
-		Submitted: cluster.Time(j.SubmitTime), text: strings.ToLower(j.ID + "@" + j.Namespace + " " + j.Type),
-		job: j, summary: snap.Summary(nil, j.Key()),
+		Submitted: cluster.Time(j.SubmitTime), Submitter: j.Submitter,
+		text: strings.ToLower(j.ID + "@" + j.Namespace + " " + j.Type + " " + j.Submitter),
+		job:  j, summary: snap.Summary(nil, j.Key()),
 	}
 	var groups map[string]cluster.TaskGroupSummary
 	if row.summary != nil {
@@ -189,6 +192,9 @@ const maxEvents = 100
 type Job struct {
 	JobRow
 	NodePool    string
+	Command     string // of a batch job, for display
+	GPUs        float64
+	KeepsFiles  bool
 	Groups      []Group
 	Allocs      []Alloc // a page of them: unfinished ones first, and then the newest
 	TotalAllocs int
@@ -253,6 +259,7 @@ func JobPage(snap *state.Snapshot, caller *acl.ACL, j *cluster.Job, f Filter) *J
 	allocs := slices.DeleteFunc(snap.AllocsByJob(nil, j.Key()), func(a *cluster.Allocation) bool {
 		return a.CreateIndex < j.CreateIndex // it belongs to a purged job with the same ID
 	})
+	out.describeRun(j)
 	out.addAllocs(snap, allocs, f)
 	return out
 }
@@ -267,8 +274,18 @@ func StoredJobPage(snap *state.Snapshot, caller *acl.ACL, run *history.Run, f Fi
 	if run.Result == apitype.ResultSucceeded {
 		out.State = jobComplete
 	}
+	out.describeRun(run.Job)
 	out.addAllocs(snap, run.Allocs, f)
 	return out
+}
+
+func (j *Job) describeRun(job *cluster.Job) {
+	const maxCommand = 4096 // bytes
+	j.Command = errtext.ClipTo(history.Command(job), maxCommand)
+	j.GPUs = history.GPUs(job)
+	j.KeepsFiles = slices.ContainsFunc(job.TaskGroups, func(g *cluster.TaskGroup) bool {
+		return g.CheckpointTask() != nil
+	})
 }
 
 // addAllocs adds the allocations that f selects, and their events. It sorts allocs.

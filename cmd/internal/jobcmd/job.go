@@ -38,6 +38,7 @@ func New() *cobra.Command {
 	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobStopPending(), newJobExplain(), newJobWhatIf(),
 		newJobLogs(), newJobWait(), newJobDownload(), newJobRetry(), newJobForward(), newJobDeleteHistory(),
 		newJobShell(), newJobSSHSetup(), newJobSSHProxy())
+	cmd.AddCommand(newJobRuns())
 	return cmd
 }
 

@@ -197,6 +197,13 @@ ${i}.name NVIDIA L4\n${i}.mem 23034\n${i}.gpu% ${i ? 0 : 93}\n${i}.mem% 5\n`,
   fs.renameSync(`${region.dir}/gpus.new`, region.env.RX_FAKE_NVML);
 }
 
+/** Builds the fake NVML library, and returns its path. */
+export async function fakeNVML(region: Region) {
+  describeGPUs(region, false);
+  await region.run("gcc", "-shared", "-fPIC", "-o", "nvml.so", `${root}/agent/gpu/testdata/fake_nvml.c`);
+  return `${region.dir}/nvml.so`;
+}
+
 export async function startBusy(region: Region) {
   const [gateway, agent, prometheus] = await addresses(3);
   await region.run(rxvision, "recovery", "create-key");
@@ -213,8 +220,7 @@ export async function startBusy(region: Region) {
     }),
   );
 
-  describeGPUs(region, false);
-  await region.run("gcc", "-shared", "-fPIC", "-o", "nvml.so", `${root}/agent/gpu/testdata/fake_nvml.c`);
+  const nvml_library = await fakeNVML(region);
   region.start(
     "agent",
     rxvision,
@@ -229,7 +235,7 @@ export async function startBusy(region: Region) {
       raw_exec: true,
       allow_unisolated: true,
       stop_tasks_on_exit: true,
-      nvml_library: `${region.dir}/nvml.so`,
+      nvml_library,
       docker_host: "none",
       podman_host: "none",
       consul_addr: "none",

@@ -24,6 +24,7 @@ import { Node, Nodes } from "./pages/nodes";
 import { Access } from "./pages/access";
 import { Overview } from "./pages/overview";
 import { Recovery } from "./pages/recovery";
+import { Runs } from "./pages/runs";
 import { Tenants } from "./pages/tenants";
 import { Dialog, Empty, Load, Page, Problem } from "./parts";
 import { Link, navigate, pathOf, useAddress } from "./router";
@@ -35,6 +36,7 @@ const Terminal = lazy(() => import("./pages/terminal"));
 const pages = [
   ["Overview", "", ""],
   ["Models", "models", "model:read"],
+  ["Runs", "runs", "list-jobs"],
   ["Jobs", "jobs", "list-jobs"],
   ["Nodes", "nodes", "node:read"],
   ["Tenants", "tenants", "list-jobs"],
@@ -57,6 +59,8 @@ function View({ address }: { address: URL }) {
       return name ? <Model name={name.replace("/", "--")} /> : <Models />;
     case "jobs":
       return name ? <Job {...job} /> : <Jobs />;
+    case "runs":
+      return <Runs />;
     case "run":
       return <Editor {...job} />;
     case "allocations":

@@ -6,6 +6,7 @@ import { count, number, sum } from "../format";
 import { Ago, Card, Empty, Load, Page, Problem, Table } from "../parts";
 import { Link, pathOf, useParam } from "../router";
 import { pushCommand } from "./models";
+import { LatestTraining } from "./runs";
 import { Drop, TryIt } from "./try";
 
 const Notes = ({ notes, marked }: { notes: Schema["console.Note"][]; marked?: boolean }) => (
@@ -153,7 +154,10 @@ export function Overview() {
                   <Empty command={pushCommand}>There are no models yet. Deploy one:</Empty>
                 </Card>
               )}
-              {Nodes && <GPUs />}
+              <div className="stack">
+                {may(session, "list-jobs") && <LatestTraining />}
+                {Nodes && <GPUs />}
+              </div>
             </div>
             {Models > 0 && <Traffic />}
             <div className="columns">
