@@ -19,6 +19,9 @@ const (
 // Metrics returns the last value of each metric that a job has logged, by group and name. Of several runs of a group,
 // the newest wins. Nested runs do not count.
 func (b *Bridge) Metrics(ctx context.Context, job cluster.JobKey) (map[string]map[string]string, error) {
+	if !b.Enabled() {
+		return nil, nil
+	}
 	if strings.ContainsAny(job.ID, `'\`) { // MLflow's filters have no escapes
 		return nil, nil
 	}
