@@ -63,6 +63,7 @@ func (d *labDay) connectToPackages() {
 	d.t.Cleanup(func() { _ = uplink.Wait() }) // killed when the test's context ended
 
 	d.ip("lan", "address add 10.9.0.254/24 dev lan")
+	d.ip("lan", "route add unreachable 172.25.0.0/16") // probes of the groups' addresses must stay in the lab
 	shellIn(d.t, d.dir, `nsenter --net=lan.net sysctl -q net.ipv4.ip_forward=1 && nsenter --net=lan.net nft `+
 		`'table ip lab { chain out { type nat hook postrouting priority 100; oifname uplink masquerade; }; }'`)
 	shellIn(d.t, d.dir, "tar -chf shared/sources.tar --ignore-failed-read -C / "+

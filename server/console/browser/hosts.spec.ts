@@ -1,6 +1,5 @@
 // The pages of the lab in `make test-hosts`, whose test runs this file with the members' tokens.
 import { expect, test, type Page } from "@playwright/test";
-import { button, card } from "./fixtures";
 import { root } from "./region";
 
 test.use({ baseURL: "https://10.9.0.1:7646", ignoreHTTPSErrors: true });
@@ -8,8 +7,8 @@ test.use({ baseURL: "https://10.9.0.1:7646", ignoreHTTPSErrors: true });
 async function logIn(page: Page, person: string, path: string) {
   await page.goto(path);
   await page.getByLabel("ACL token").fill(process.env[`TOKEN_${person}`]!);
-  await button(page, "Log in").click();
-  await expect(button(page, "Log out")).toBeVisible();
+  await page.getByRole("button", { name: "Log in", exact: true }).click();
+  await expect(page.getByRole("button", { name: "Log out", exact: true })).toBeVisible();
 }
 
 const keep = (page: Page, name: string) => page.screenshot({ path: `${root}/out/hosts/${name}.png`, fullPage: true });
@@ -20,7 +19,7 @@ test("a member sees her run, its curve, and an hour of her model's traffic", asy
   await keep(page, "runs");
 
   await page.getByRole("link", { name: "fit", exact: true }).click();
-  await expect(card(page, "Curves").getByRole("img", { name: /^loss: .* 199, restart at step 60$/ })).toBeVisible();
+  await expect(page.getByRole("img", { name: /^loss: .* 199, restart at step 60$/ })).toBeVisible();
   await keep(page, "run");
 
   await page.goto("/ui/models/vision-fashion?period=1h");
