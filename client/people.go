@@ -26,7 +26,7 @@ func (c *Client) People(ctx context.Context) (people []apitype.Person, err error
 	return people, err
 }
 
-// AddPerson gives a person a role in a team. A new person gets a token.
+// AddPerson sets a person's role in a team. A new person gets a token.
 func (c *Client) AddPerson(ctx context.Context, name string, r apitype.PersonRequest) (*apitype.PersonAdded, error) {
 	added := new(apitype.PersonAdded)
 	return added, c.call(ctx, http.MethodPut, []string{"people", name}, r, added)
@@ -55,4 +55,14 @@ func (c *Client) CreateKey(ctx context.Context, r apitype.KeyRequest) (key apity
 // RevokeKey deletes one of the keys that Keys returns.
 func (c *Client) RevokeKey(ctx context.Context, accessorID string) error {
 	return c.call(ctx, http.MethodDelete, []string{"keys", accessorID}, nil, nil)
+}
+
+// Namespaces returns the sorted names of the namespaces in which the caller has any rights.
+func (c *Client) Namespaces(ctx context.Context) (names []string, err error) {
+	var namespaces []struct{ Name string }
+	err = c.get(ctx, []string{"namespaces"}, nil, &namespaces)
+	for _, n := range namespaces {
+		names = append(names, n.Name)
+	}
+	return names, err
 }

@@ -257,6 +257,9 @@ func (t *tx) createACLToken(i int, token *cluster.ACLToken) *cluster.Error {
 // updateACLToken updates a token's mutable fields. The secret and expiration time cannot change.
 func (t *tx) updateACLToken(i int, token *cluster.ACLToken) *cluster.Error {
 	old := t.ACLToken(nil, token.AccessorID)
+	if old == nil && token.Key != nil {
+		return nil // revoked just before its handover
+	}
 	if old == nil {
 		return cluster.Errorf(cluster.CodeInvalid, "cannot find token %s", token.AccessorID)
 	}

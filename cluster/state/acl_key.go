@@ -2,6 +2,7 @@ package state
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -28,24 +29,28 @@ func (t *tx) putKey(key *cluster.ACLToken) *cluster.Error {
 			key.Name, creator.Holder(), cluster.Time(creator.ExpirationTime).Std().UTC().Format("2006-01-02 15:04 MST"))
 	}
 
-	count := 0
-	for _, other := range t.Keys(nil) {
-		owner := t.ACLToken(nil, other.Key.Creator)
-		sameToken := owner.AccessorID == creator.AccessorID
-		if sameToken && other.Name == key.Name && !other.Expired(t.stamp.Time) {
-			return cluster.Errorf(cluster.CodeConflict, "%s already has a key named %q: revoke it, or use another name",
-				creator.Holder(), key.Name)
+	t.put(TableACLTokens, key)
+	return nil
+}
+
+// checkRoom rejects a new key if its creator has one of that name, or has too many.
+func (t *tx) checkRoom(key *cluster.ACLToken) *cluster.Error {
+	others := t.KeysOf(nil, key.Key.Creator)
+	for _, other := range others {
+		if other.Name == key.Name && !other.Expired(t.stamp.Time) {
+			return cluster.Errorf(cluster.CodeConflict,
+				"your token already has a key named %q: revoke it, or use another name", key.Name)
 		}
-		if sameToken || (creator.Person != "" && owner.Person == creator.Person) { // each login has its own token
-			count++
-		}
-	}
-	if count >= cluster.MaxKeys {
-		return cluster.Errorf(cluster.CodeTooLarge, "%s has %d keys, which is the limit: revoke one first",
-			creator.Holder(), count)
 	}
 
-	t.put(TableACLTokens, key)
+	if creator := t.ACLToken(nil, key.Key.Creator); creator != nil && creator.Person != "" { // a token for each login
+		others = slices.DeleteFunc(t.Keys(nil), func(other *cluster.ACLToken) bool {
+			return t.ACLToken(nil, other.Key.Creator).Person != creator.Person
+		})
+	}
+	if len(others) >= cluster.MaxKeys {
+		return cluster.Errorf(cluster.CodeTooLarge, "you have %d keys, and may create no more: revoke one", len(others))
+	}
 	return nil
 }
 
@@ -53,6 +58,9 @@ func (t *tx) putKey(key *cluster.ACLToken) *cluster.Error {
 func (t *tx) createKey(key *cluster.ACLToken) *cluster.Error {
 	if err := cmp.Or(cluster.ValidHolderName(key.Name), key.Key.Validate()); err != nil {
 		return cluster.Errorf(cluster.CodeInvalid, "%s", err)
+	}
+	if rejected := t.checkRoom(key); rejected != nil {
+		return rejected
 	}
 	if rejected := t.putKey(key); rejected != nil {
 		return rejected
@@ -62,7 +70,8 @@ func (t *tx) createKey(key *cluster.ACLToken) *cluster.Error {
 	}}})
 }
 
-// handOverKey gives a key to another creator. Nothing else about a key can change.
+// handOverKey moves a key to another creator. Nothing else about a key can change. It skips checkRoom, because a person
+// who is being removed must not be able to make it fail.
 func (t *tx) handOverKey(old *cluster.ACLToken, update *cluster.APIKey) *cluster.Error {
 	if update == nil {
 		return cluster.Errorf(cluster.CodeInvalid,

@@ -143,13 +143,7 @@ func chooseTeam(ctx context.Context, l login.Login, team string) (string, error)
 	if err != nil {
 		return "", err
 	}
-	var namespaces []struct{ Name string }
-	err = api.Call(ctx, http.MethodGet, []string{"namespaces"}, nil, nil, &namespaces)
-	var names []string
-	for _, n := range namespaces {
-		names = append(names, n.Name)
-	}
-
+	names, err := api.Namespaces(ctx)
 	switch {
 	case team == "" && len(names) == 1 && names[0] != cluster.DefaultNamespace:
 		return names[0], nil

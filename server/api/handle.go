@@ -195,7 +195,7 @@ func (s *Server) serve(w *recorder, r *request, route *route) (err error) {
 		return err
 	}
 	r.Request = r.WithContext(registry.WithSubmitter(r.Context(), r.caller.Name))
-	stopWatching := s.watchAccess(r)
+	stopWatching := s.watchAccess(r, s.authorize)
 	defer func() {
 		if refusal := stopWatching(); err != nil {
 			err = cmp.Or(refusal, err)

@@ -141,6 +141,14 @@ func (s *Server) acquireQueued(r *request, l *limit.Limiter) (release func(), er
 // has reached its limit. All signed URLs for the models of a namespace count as a tenant of their own.
 func (s *Server) requester(r *request) limit.Caller {
 	token, namespace := r.caller.Token, s.targetNamespace(r)
+	policies := r.caller.Policies         // including those of its roles
+	if token != nil && token.Key != nil { // more keys must not add to a tenant's share
+		snap := s.snapshot()
+		if creator := snap.ACLToken(nil, token.Key.Creator); creator != nil && creator.Type == cluster.ACLTokenClient {
+			token, policies = creator, snap.TokenPolicies(creator)
+		}
+	}
+
 	caller := limit.Anonymous(r.RemoteAddr)
 	if token != nil {
 		caller.Client = "token " + token.AccessorID
@@ -155,8 +163,7 @@ func (s *Server) requester(r *request) limit.Caller {
 	case namespace != "":
 		caller.Tenant = "namespace " + errtext.Clip(namespace)
 	case token != nil:
-		policies := slices.Sorted(slices.Values(r.caller.Policies)) // including those of its roles
-		caller.Tenant = "the group of tokens with policies " + strings.Join(policies, ", ")
+		caller.Tenant = "the group of tokens with policies " + strings.Join(slices.Sorted(slices.Values(policies)), ", ")
 	}
 	return caller
 }

@@ -203,7 +203,7 @@ func (l *logStream) send(events []apitype.LogEvent) error {
 	lostPlatform := l.scope.Platform && !l.r.may(acl.AgentRead, "", "")
 	lostManagement := l.scope.Restricted && !l.r.caller.ACL.IsManagement()
 	if lostNamespace || lostPlatform || lostManagement {
-		return errDenied
+		return endpoint.Denied("rights that the token has lost meanwhile")
 	}
 	if len(events) == 0 {
 		if time.Since(l.wrote) < logHeartbeat {

@@ -77,6 +77,12 @@ func (s *Server) proxyMLflow(r *request) (any, error) {
 	}{limit.NewPacedReader(r.http, r.Body, s.cfg.Limits.UploadRate), r.Body}
 
 	return endpoint.Stream(func(w http.ResponseWriter) error {
+		stop := s.watchAccess(r, func(probe *request) error {
+			_, err := s.identify(probe)
+			return err
+		})
+		defer func() { _ = stop() }() // the proxy reports the cancellation
+		call.Request = r.Request
 		return s.mlflowError(r, bridge.Serve(w, call))
 	}), nil
 }

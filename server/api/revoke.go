@@ -8,12 +8,12 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// watchAccess cancels the context of an authorized request once its token no longer permits it. Otherwise a removed
+// watchAccess cancels the context of an authorized request once check refuses its token. Otherwise a removed
 // person could keep following a log, or finish an upload much later. The caller must call stop when the request ends;
 // it returns the refusal, if there was one.
 //
 // WebSockets check for themselves, and the operator's routes may replace the state that holds the token.
-func (s *Server) watchAccess(r *request) (stop func() error) {
+func (s *Server) watchAccess(r *request, check func(*request) error) (stop func() error) {
 	if r.caller.Token == nil || r.route.socket || strings.HasPrefix(r.route.pattern, "/v1/operator/") {
 		return func() error { return nil }
 	}
@@ -25,7 +25,7 @@ func (s *Server) watchAccess(r *request) (stop func() error) {
 	probe.Request = r.Clone(ctx)
 	watch := time.AfterFunc(heartbeat, func() {
 		cancel(everyHeartbeat(ctx, func() error {
-			if err := s.authorize(&probe); isRefusal(err) {
+			if err := check(&probe); isRefusal(err) {
 				return err
 			}
 			return nil

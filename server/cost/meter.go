@@ -32,7 +32,7 @@ const (
 	checkInterval = time.Second
 	// maxAccounts limits the accounts of one namespace in one month. Further jobs share the accounts of otherJob.
 	maxAccounts = 10_000
-	// maxOtherAccounts limits those accounts, of which there is one for each kind of GPU.
+	// maxOtherAccounts limits those accounts, of which there is one for each person and kind of GPU.
 	maxOtherAccounts = 100
 	// commandBytes limits the charges in one log entry. chargeBytes is the size of a charge without its names.
 	commandBytes = 512 << 10
@@ -195,7 +195,7 @@ func limitAccounts(
 			return true
 		}
 		if _, ok := counts[a.Namespace]; !ok {
-			counts[a.Namespace] = len(snap.Costs(nil, month, a.Namespace))
+			counts[a.Namespace] = countAccounts(snap, month, a.Namespace, false)
 		}
 		if counts[a.Namespace] >= limit {
 			return false
@@ -206,9 +206,9 @@ func limitAccounts(
 	for _, c := range sorted(times) {
 		a := c.Account
 		if !admit(a, maxAccounts) {
-			a = cluster.CostAccount{Namespace: a.Namespace, Job: otherJob, GPU: a.GPU}
+			a = cluster.CostAccount{Namespace: a.Namespace, Job: otherJob, GPU: a.GPU, Person: a.Person}
 			if !admit(a, maxAccounts+maxOtherAccounts) {
-				a.GPU = ""
+				a = cluster.CostAccount{Namespace: a.Namespace, Job: otherJob}
 			}
 		}
 		limited[a] = limited[a].Plus(c.Time)

@@ -87,7 +87,7 @@ func withoutTeam(t *cluster.ACLToken, team string) *cluster.ACLToken {
 	return update
 }
 
-// issue gives a token new IDs, and returns its secret.
+// issue assigns new IDs to a token, and returns its secret.
 func issue(t *cluster.ACLToken) (secret string) {
 	secret = uuid.NewString()
 	t.AccessorID = uuid.NewString()
@@ -96,7 +96,7 @@ func issue(t *cluster.ACLToken) (secret string) {
 	return secret
 }
 
-// AddPerson gives a person a role in a team. A person has one token for all teams.
+// AddPerson sets a person's role in a team. A person has one token for all teams.
 func (d *Directory) AddPerson(ctx context.Context, name string, r apitype.PersonRequest) (*apitype.PersonAdded, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -195,25 +195,41 @@ func (d *Directory) RemovePerson(ctx context.Context, r Removal) (*apitype.Perso
 		keys = append(keys, own...)
 	}
 
-	var keyChange state.Command = deletion(keys)
-	names := &removed.RevokedKeys
+	var names []string
+	for _, key := range keys {
+		names = append(names, key.Name)
+	}
+	slices.Sort(names)
+
+	update := &state.UpsertACLTokens{Tokens: updated}
 	if r.KeysTo != "" {
 		heir, err := r.heir(snap, keys)
 		if err != nil {
 			return nil, err
 		}
-		keyChange = handOver(keys, heir)
-		names = &removed.HandedKeys
+		removed.HandedKeys = names
+		return removed, d.apply(ctx, handOver(keys, heir), update, deletion(deleted))
 	}
-	for _, key := range keys {
-		*names = append(*names, key.Name)
-	}
-	slices.Sort(*names)
 
-	if r.KeysTo == "" && updated == nil { // the keys go with their owners, who thus cannot make the removal fail
-		return removed, d.apply(ctx, deletion(deleted))
+	if err := d.apply(ctx, update, deletion(deleted)); err != nil {
+		return nil, err
 	}
-	return removed, d.apply(ctx, keyChange, &state.UpsertACLTokens{Tokens: updated}, deletion(deleted))
+	removed.RevokedKeys = names
+	return removed, d.revokeRemaining(ctx, keys)
+}
+
+// revokeRemaining deletes those of the keys that still exist.
+func (d *Directory) revokeRemaining(ctx context.Context, keys []*cluster.ACLToken) error {
+	for _, key := range keys {
+		if d.Store.State().Snapshot().ACLToken(nil, key.AccessorID) == nil {
+			continue
+		}
+		err := d.apply(ctx, &state.DeleteACLTokens{AccessorIDs: []string{key.AccessorID}})
+		if err != nil && cluster.CodeOf(err) != cluster.CodeInvalid { // its owner may have been faster
+			return err
+		}
+	}
+	return nil
 }
 
 func deletion(tokens []*cluster.ACLToken) *state.DeleteACLTokens {
@@ -262,8 +278,15 @@ func (r Removal) heir(snap *state.Snapshot, keys []*cluster.ACLToken) (*cluster.
 
 // jobs returns the person's jobs that have not ended.
 func (r Removal) jobs(snap *state.Snapshot) (keys []cluster.JobKey) {
+	runsTheirVersion := func(a *cluster.Allocation) bool {
+		version := snap.JobOf(a)
+		return !a.ClientTerminal() && version != nil && version.Submitter == r.Person
+	}
 	for _, j := range snap.Jobs(nil, cmp.Or(r.Team, cluster.AllNamespaces), "") {
-		if j.Submitter == r.Person && j.Status != cluster.JobStatusDead {
+		if j.Status == cluster.JobStatusDead {
+			continue
+		}
+		if j.Submitter == r.Person || slices.ContainsFunc(snap.AllocsByJob(nil, j.Key()), runsTheirVersion) {
 			keys = append(keys, j.Key())
 		}
 	}

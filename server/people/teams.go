@@ -47,7 +47,8 @@ func invalid(format string, args ...any) error {
 
 const (
 	gpuDevice   = "nvidia/gpu"
-	maxTeamName = 64 // leaves room in the names of policies and models
+	maxPriority = "80" // of a new team's jobs; the higher ones are left to operators
+	maxTeamName = 64   // leaves room in the names of policies and models
 )
 
 var roles = []string{apitype.RoleViewer, apitype.RoleMember}
@@ -114,7 +115,8 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 	}
 
 	var commands []state.Command
-	namespace := cluster.Clone(cmp.Or(snap.Namespace(nil, name), &cluster.Namespace{Name: name}))
+	fresh := &cluster.Namespace{Name: name, Meta: map[string]string{cluster.MetaMaxPriority: maxPriority}}
+	namespace := cluster.Clone(cmp.Or(snap.Namespace(nil, name), fresh))
 	quota := snap.Quota(nil, namespace.Quota)
 	if r.GPUs != nil {
 		var err error

@@ -147,7 +147,7 @@ func TestLLMClients(t *testing.T) {
 		return regexp.MustCompile(`kind="` + kind + `",model="Org--llama",namespace="default"} (\d+)`).
 			FindStringSubmatch(metrics)[1]
 	}
-	want := ",(anonymous)," + count("prompt") + "," + count("completion") + "\n"
+	want := ",(anonymous)," + count("prompt") + "," + count("completion") + ",0,,\n"
 	p.await("the cost report has "+want, func() bool {
 		time.Sleep(time.Second)
 		return strings.Contains(p.rxvision(0, "cost").text, want)

@@ -99,7 +99,7 @@ func checkTenants(t *testing.T, l *logPipeline) {
 		return string(out)
 	}
 	result{text: as("default", "job=train")}.has(t, "loss is NaN")
-	result{text: as("rival", "job=train")}.matches(t, `\Arxvision: Permission denied\n\z`)
+	result{text: as("rival", "job=train")}.matches(t, `\Arxvision: Permission denied: this needs read-logs .*\n\z`)
 	result{text: as("rival", "--namespace", "*")}.matches(t, `\Ano matching lines.*\n\z`)
 }
 

@@ -31,6 +31,11 @@ func TestPeople(t *testing.T) {
 	ann.run(0, "model deploy vision-shop examples/fashion/fashion.onnx", "")
 	ann.run(0, "model show vision-shop", "").matches(t, `sha256:\S+ +ann`)
 
+	operator.run(0, "team add speech", "")
+	operator.run(0, "user add ann --team speech", "").has(t, "unchanged")
+	ann.run(0, "model push speech-m examples/fashion/fashion.onnx", "")
+	ann.run(0, "model show speech-m", "").matches(t, `served in +speech`)
+
 	ann.run(0, "secret set FIRST", "one")
 	ann.run(0, "secret set SECOND", `two "2"`)
 	laptop := newFolder(t, []string{"XDG_CONFIG_HOME=" + ann.root + "/.config"},

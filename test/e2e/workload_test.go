@@ -74,7 +74,7 @@ func TestVariablesInARegion(t *testing.T) {
 		})
 		return log
 	}
-	awaitLog(secret).has(t, "Permission denied\n", `"ID":"reader"`)
+	awaitLog(secret).has(t, "Permission denied: this needs", `"ID":"reader"`)
 
 	var short, long nomad.Variable
 	lock := func(server int, path string, in any, out *nomad.Variable) int {

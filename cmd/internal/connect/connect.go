@@ -206,6 +206,26 @@ func (c *Flags) Namespace(flag string) string {
 	return cmp.Or(flag, os.Getenv("NOMAD_NAMESPACE"), saved.For(c.Addr()).Team)
 }
 
+// ModelNamespace is like Namespace. For a person in several teams, it prefers the team that a model is named after to
+// that of the login.
+func (c *Flags) ModelNamespace(ctx context.Context, flag, model string) string {
+	namespace := c.Namespace(flag)
+	fromLogin := namespace != "" && flag+os.Getenv("NOMAD_NAMESPACE") == ""
+	if !fromLogin || strings.HasPrefix(model, namespace+"-") {
+		return namespace
+	}
+	var teams []string
+	if api, err := c.Client(); err == nil {
+		teams, _ = api.Namespaces(ctx) // a later call reports the errors
+	}
+	for _, team := range teams {
+		if strings.HasPrefix(model, team+"-") {
+			return team
+		}
+	}
+	return namespace
+}
+
 // Command adds the shared flags to a command, and makes it call run with a client.
 func Command(cmd *cobra.Command, run func(c *Flags, api *client.Client, args []string) error) *cobra.Command {
 	var c Flags
@@ -222,7 +242,7 @@ func Command(cmd *cobra.Command, run func(c *Flags, api *client.Client, args []s
 
 // ClientForModel returns a client for the chosen namespace, or else for the one that owns the model.
 func (c *Flags) ClientForModel(ctx context.Context, namespace, model string) (*client.Client, error) {
-	api, err := c.ClientIn(namespace)
+	api, err := c.ClientIn(c.ModelNamespace(ctx, namespace, model))
 	if err != nil || c.Namespace(namespace) != "" {
 		return api, err
 	}

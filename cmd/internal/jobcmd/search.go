@@ -57,7 +57,7 @@ audit lines require a management token. The servers need a log store (--log-stor
 	f := cmd.Flags()
 	f.BoolVar(&flags.JSON, "json", false, "print each line as a JSON object")
 	f.StringVar(&search.Namespace, "namespace", "",
-		`namespace of the tasks, or "*" for all (default: the query's, then $NOMAD_NAMESPACE, then "default")`)
+		`namespace of the tasks, or "*" for all (default: the query's, then $NOMAD_NAMESPACE, then your team)`)
 	f.StringVar(&search.Since, "since", "",
 		"start of the period: a duration before now, such as 30m or 2d, or an RFC 3339 time (default: 1h before its end)")
 	f.StringVar(&search.Until, "until", "", "end of the period, in the same form as --since (default: now)")

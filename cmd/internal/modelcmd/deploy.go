@@ -182,7 +182,7 @@ func (p *pusher) pushToDeploy(api *client.Client, req apitype.JobRequest, ask as
 	return p.push()
 }
 
-const deployNamespaceHelp = `namespace of the job (default: $NOMAD_NAMESPACE, then the model's, then "default")`
+const deployNamespaceHelp = `namespace of the job (default: $NOMAD_NAMESPACE, then your team, then the model's)`
 
 // deployArguments returns the model's name, and its version or "".
 func deployArguments(args []string) (name, version string, err error) {

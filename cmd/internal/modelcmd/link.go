@@ -37,7 +37,7 @@ current state. It requires model:push and model:alias on the model, and submit-j
 			if err != nil {
 				return err
 			}
-			l, err := api.LinkModel(cmd.Context(), args[0], c.Namespace(namespace), from)
+			l, err := api.LinkModel(cmd.Context(), args[0], c.ModelNamespace(cmd.Context(), namespace, args[0]), from)
 			if err == nil && !l.Synced && !c.JSON {
 				fmt.Fprintln(cmd.ErrOrStderr(), "importing the versions that have aliases in MLflow")
 			}
@@ -58,7 +58,7 @@ current state. It requires model:push and model:alias on the model, and submit-j
 	c.Add(cmd)
 	cmd.Flags().StringVar(&from, "from", "", "name of the registered model in MLflow (default: NAME)")
 	cmd.Flags().StringVar(&namespace, "namespace", "",
-		`namespace that owns the model (default: $NOMAD_NAMESPACE, then "default")`)
+		`namespace that owns the model (default: $NOMAD_NAMESPACE, then your team, then "default")`)
 	return cmd
 }
 

@@ -107,7 +107,7 @@ They keep the job, job version, allocation and evaluation as long as the model v
 	f.StringVar(&p.opts.JobID, "job", "", "ID of the job that produced the model")
 	f.StringVar(&p.opts.Namespace,
 		"namespace", "", `owning namespace for a new model; also used to look up --job (default: $NOMAD_NAMESPACE, `+
-			`then "default")`)
+			`then your team, then "default")`)
 	f.StringArrayVar(&p.features, "features", nil,
 		"features that an input holds, as INPUT=VIEW:FEATURE,... in the order of training; repeat it for each input")
 	p.images.Add(f)

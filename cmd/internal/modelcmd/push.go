@@ -70,7 +70,7 @@ func (f *pushFlags) newPusher(
 	if p.parameters, err = addFeatureOrder(parameters, f.features); err != nil {
 		return nil, err
 	}
-	p.opts.Namespace = c.Namespace(p.opts.Namespace)
+	p.opts.Namespace = c.ModelNamespace(cmd.Context(), p.opts.Namespace, name)
 	p.api, err = c.ClientIn(p.opts.Namespace)
 	return p, err
 }
