@@ -33,8 +33,8 @@ func (t *tx) putKey(key *cluster.ACLToken) *cluster.Error {
 	return nil
 }
 
-// checkRoom rejects a new key if its creator has one of that name, or has too many.
-func (t *tx) checkRoom(key *cluster.ACLToken) *cluster.Error {
+// checkNewKey rejects a new key if its creator has one of that name, or has too many.
+func (t *tx) checkNewKey(key *cluster.ACLToken) *cluster.Error {
 	others := t.KeysOf(nil, key.Key.Creator)
 	for _, other := range others {
 		if other.Name == key.Name && !other.Expired(t.stamp.Time) {
@@ -59,7 +59,7 @@ func (t *tx) createKey(key *cluster.ACLToken) *cluster.Error {
 	if err := cmp.Or(cluster.ValidHolderName(key.Name), key.Key.Validate()); err != nil {
 		return cluster.Errorf(cluster.CodeInvalid, "%s", err)
 	}
-	if rejected := t.checkRoom(key); rejected != nil {
+	if rejected := t.checkNewKey(key); rejected != nil {
 		return rejected
 	}
 	if rejected := t.putKey(key); rejected != nil {
@@ -70,8 +70,8 @@ func (t *tx) createKey(key *cluster.ACLToken) *cluster.Error {
 	}}})
 }
 
-// handOverKey moves a key to another creator. Nothing else about a key can change. It skips checkRoom, because a person
-// who is being removed must not be able to make it fail.
+// handOverKey moves a key to another creator. Nothing else about a key can change. It skips checkNewKey, because a
+// person who is being removed must not be able to make it fail.
 func (t *tx) handOverKey(old *cluster.ACLToken, update *cluster.APIKey) *cluster.Error {
 	if update == nil {
 		return cluster.Errorf(cluster.CodeInvalid,
