@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/rxvision/rxvision/internal/shell"
 	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
@@ -145,11 +146,15 @@ func makeLogs(root *taskfs.Dir) error {
 	return errors.Join(logs.Own(0o755, -1, -1), logs.Close())
 }
 
-// SecretsPath reports whether rel is inside a task's secrets directory. The path is relative to the allocation's
-// directory.
+// SecretsPath reports whether rel is inside a task's secrets directory, or among the hidden files of its home. Shells
+// and tools keep histories and credentials there. The path is relative to the allocation's directory.
 func SecretsPath(rel string) bool {
 	parts := strings.Split(filepath.ToSlash(filepath.Clean(rel)), "/")
-	return len(parts) > 1 && parts[0] != sharedName && parts[1] == secretsName
+	if len(parts) < 2 || parts[0] == sharedName {
+		return false
+	}
+	inSpareHome := len(parts) > 2 && parts[1] == localName && parts[2] == shell.SpareHome
+	return parts[1] == secretsName || strings.HasPrefix(parts[1], ".") || inSpareHome
 }
 
 // Dir is a task's directory.

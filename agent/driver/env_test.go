@@ -211,6 +211,7 @@ func TestNamesAndSignals(t *testing.T) {
 	}
 	for rel, want := range map[string]bool{
 		"t/secrets/x": true, "t/secrets": true, "t/local/secrets": false, "alloc/secrets": false, "secrets": false,
+		"t/.bash_history": true, "t/local/.home/.netrc": true, "t/local/.env": false, "alloc/.x": false,
 	} {
 		if SecretsPath(rel) != want {
 			t.Errorf("SecretsPath(%q) = %v", rel, !want)

@@ -53,6 +53,9 @@ func UserCommand(line []string) []string {
 	return line
 }
 
+// SpareHome is the folder in NOMAD_TASK_DIR that a shell gets if the task has no usable home.
+const SpareHome = ".home"
+
 // loginScript takes a terminal's type, height and width, and then the arguments of the shell.
 //
 // It ignores the user's entry in /etc/passwd, which names nologin. Editors need a home that is writable and not among
@@ -60,8 +63,9 @@ func UserCommand(line []string) []string {
 // start those, so a home that belongs to the task gets a profile that restores PATH.
 const loginScript = `[ -z "$1" ] || { export TERM="$1"; stty rows "$2" cols "$3" 2>/dev/null; }
 shift 3
-[ -w "$HOME" ] && [ "$HOME" != "$PWD" ] || HOME=$NOMAD_TASK_DIR
-case $NOMAD_TASK_DIR in "$HOME" | "$HOME/local")
+[ -w "$HOME" ] && [ "$HOME" != "$PWD" ] ||
+  { HOME=$NOMAD_TASK_DIR/` + SpareHome + `; mkdir -p "$HOME" 2>/dev/null; }
+case $NOMAD_TASK_DIR in "${HOME%/*}" | "$HOME/local")
   [ -e "$HOME/.profile" ] || echo 'PATH=${RX_PATH:-$PATH}' 2>/dev/null >"$HOME/.profile"
 esac
 SHELL=$(command -v bash) || SHELL=/bin/sh

@@ -22,7 +22,8 @@ func TestUserCommand(t *testing.T) {
 
 func TestLoginKeepsTheHomeOutOfTheResults(t *testing.T) {
 	work, local, own := t.TempDir(), t.TempDir(), t.TempDir()
-	for home, want := range map[string]string{own: own, work: local, work + "/missing": local} {
+	spare := local + "/" + SpareHome
+	for home, want := range map[string]string{own: own, work: spare, work + "/missing": spare} {
 		line := Login(Terminal{}, "-c", `printf %s "$HOME"`)
 		cmd := exec.Command(line[0], line[1:]...)
 		cmd.Dir = work

@@ -172,5 +172,8 @@ func (s *sshFlags) serve(cmd *cobra.Command, config sshproxy.Config, host string
 	} else if err != nil {
 		return err
 	}
+	if !strings.HasSuffix(host, sshproxy.Suffix) && cli.IsTerminal(server.Log) { // the user may have meant a real host
+		fmt.Fprintf(server.Log, "rxvision: entering the run %q\n", *job.ID)
+	}
 	return server.Serve(ctx, cmd.InOrStdin(), cmd.OutOrStdout())
 }
