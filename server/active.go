@@ -65,6 +65,8 @@ type active struct {
 	mlflow      *mlflow.Bridge     // nil if the region has no MLflow
 	history     *history.Service   // nil if there is no artifact store
 	models      *registry.Registry // nil if there is no artifact store
+
+	preloadRuns func(context.Context) error
 }
 
 // serveActive runs a server on an open store, and closes the store. It creates the parts first and the listeners last,
@@ -166,6 +168,7 @@ func (a *active) serve(ctx context.Context) error {
 	defer stop()
 	server := a.newAPI(a.apiConfig(stop))
 	a.planner = server.JobPlanner()
+	a.preloadRuns = server.PreloadRuns
 	a.evaluations.Start = a.planner.Evaluate
 	a.outputs = &planner.Registrar{
 		Store: a.store, Trees: a.saves, Registry: a.models, IsLeader: a.store.IsLeader, Rights: server.RightsOf,
@@ -236,6 +239,7 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	loop("events", func(ctx context.Context) error { return api.KeepEvents(ctx, a.store) })
 	if a.blobs != nil {
 		loop("outputs", a.outputs.Run)
+		loop("curves", a.preloadRuns)
 		loop("ownership", a.owner.Run)
 		g.Go(func() error { return a.history.Run(ctx) })
 		loop("models", func(ctx context.Context) error { return sweep(ctx, a.store, a.models, a.log) })

@@ -28,6 +28,12 @@ func (s *Server) newRunHandlers() *runapi.Handlers {
 	}
 }
 
+// PreloadRuns reads the curves of runs as they finish, until ctx is done.
+func (s *Server) PreloadRuns(ctx context.Context) error {
+	s.runAPI.Runs.Preload(ctx, s.snapshot)
+	return nil
+}
+
 func (s *Server) checkpointObject(ctx context.Context, key cluster.CheckpointKey, name string) ([]byte, error) {
 	if s.cfg.Checkpoints == nil {
 		return nil, notImplemented("this server cannot read stored files")

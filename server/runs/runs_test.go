@@ -17,6 +17,7 @@ import (
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/checkpoint"
 	"github.com/rxvision/rxvision/internal/fleet/workdir"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/server/checkpoints/checkpointtest"
@@ -121,7 +122,7 @@ func TestStoredFiles(t *testing.T) {
 	rxtest.Must(t, os.CopyFS(rank.Dir, os.DirFS("testdata/logs")))
 	long := strings.Repeat("0123456", 200_000)
 	rank.Write("x/long", long)
-	rank.Exit()
+	rxtest.Must(t, rank.Finish(checkpoint.Succeeded))
 
 	s := New(Config{
 		Node: (&node{err: errors.New("unreachable")}).answer, Logger: slog.New(slog.DiscardHandler),
@@ -137,6 +138,13 @@ func TestStoredFiles(t *testing.T) {
 		expectTensorBoard(t, got)
 		if !strings.Contains(got.Warning, "on the node") {
 			t.Errorf("got the warning %q, want one about the node", got.Warning)
+		}
+	})
+	t.Run("preloaded once", func(t *testing.T) {
+		snap := region.State().Snapshot()
+		got := [2]int{len(succeededSince(snap, 0)), len(succeededSince(snap, region.Set().ModifyIndex))}
+		if want := [2]int{1, 0}; got != want {
+			t.Errorf("got %v directories, want %v", got, want)
 		}
 	})
 	t.Run("list", func(t *testing.T) {

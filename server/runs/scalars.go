@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"path"
@@ -139,17 +140,27 @@ func (r *reader) scalarsOf(ctx context.Context, item *Item) scalars {
 	return result
 }
 
-// update reads what the cache lacks of a directory.
+// update reads what the cache lacks of a directory. Concurrent requests share the work.
 func (r *reader) update(ctx context.Context, dir directory, grows bool) (*scalars, error) {
 	key := cacheKey{r.namespace, "scalars", dir.id()}
-	// Concurrent requests share the work, so it must not end with the first one's connection.
-	found, err, _ := r.updates.Do(key.namespace+"/"+key.source, func() (any, error) {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), readTimeout)
-		defer cancel()
-		return r.extend(ctx, key, dir, grows)
-	})
-	return found.(*scalars), err
+	for {
+		found, err, _ := r.updates.Do(key.namespace+"/"+key.source, func() (any, error) {
+			ctx, cancel := context.WithTimeout(ctx, readTimeout)
+			defer cancel()
+			found, err := r.extend(ctx, key, dir, grows)
+			if err != nil && errors.Is(ctx.Err(), context.Canceled) {
+				err = errAbandoned
+			}
+			return found, err
+		})
+		if !errors.Is(err, errAbandoned) || ctx.Err() != nil {
+			return found.(*scalars), err
+		}
+	}
 }
+
+// errAbandoned makes the requests that have waited for a canceled one do its work themselves.
+var errAbandoned = errors.New("the request was canceled")
 
 // extend does the work of update. Like TensorBoard, it takes the files in the order of their names.
 func (r *reader) extend(ctx context.Context, key cacheKey, dir directory, grows bool) (*scalars, error) {

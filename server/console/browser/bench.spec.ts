@@ -113,14 +113,18 @@ with tensorboardX.SummaryWriter("events", max_queue=10_000) as writer:
   const runs = values.map((value) => `item-${value}/logs`);
   const drawn = `[aria-label=Curves]:not(:has(.loading)) [aria-label="loss: 20 lines"] canvas`;
 
-  // Each round has a new sweep, which the server has never read. Items share neither stored data nor cached curves.
-  const [first, again, loaded, shown]: number[][] = [[], [], [], []];
+  // A server reads a run when it succeeds. Each round also has a sweep that fails, which is read only on request.
+  const [first, unread, loaded, shown]: number[][] = [[], [], [], []];
   for (let round = 0; round < +(process.env.CONSOLE_LOADS ?? 5); round++) {
     const name = `sweep-${round}`;
-    await train(own, name, `import shutil; shutil.copytree("${own.dir}/events", "logs")`, values);
+    const copy = `import shutil; shutil.copytree("${own.dir}/events", "logs")`;
+    await train(own, `failed-${round}`, `${copy}; sys.exit(1)`, values);
+    fs.rmSync(await resultsOf(own, `failed-${round}`), { recursive: true });
+    unread.push((await load(browser, `${own.url}/ui/jobs/failed-${round}@default`, drawn)).ms);
+
+    await train(own, name, copy, values);
     const dir = await resultsOf(own, name);
     first.push((await load(browser, `${own.url}/ui/jobs/${name}@default`, drawn)).ms);
-    again.push((await load(browser, `${own.url}/ui/jobs/${name}@default`, drawn)).ms);
 
     const start = Date.now();
     const { url } = await startTensorBoard(own, dir, runs, 99_999);
@@ -130,10 +134,11 @@ with tensorboardX.SummaryWriter("events", max_queue=10_000) as writer:
     fs.rmSync(dir, { recursive: true });
   }
   report("time to a sweep's curves", median(first), "ms");
-  report("time to a sweep's curves, once the server has read them", median(again), "ms");
+  report("time to a sweep's curves, if the server has not read them", median(unread), "ms");
   report("time until TensorBoard's API has a sweep's curves", median(loaded), "ms");
   report("time to a sweep's curves, in TensorBoard", median(shown), "ms");
   report("time to a sweep's curves, against TensorBoard", median(first) / median(shown), "×", "at most 0.2");
+  report("time to unread curves, against TensorBoard", median(unread) / median(shown), "×");
 });
 
 test("curves after a flush", async ({ page }) => {

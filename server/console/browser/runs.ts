@@ -11,6 +11,8 @@ export async function train(region: Region, name: string, script: string, values
   const file = region.write(`${name}.py`, `import os, sys, time\nos.chdir(os.environ["RX_CHECKPOINT_DIR"])\n${script}`);
   const group = (value: number) => `group "item-${value}" {
     meta {\n rx_checkpoint = true\n rate = ${value}\n}
+    restart { attempts = 0 }
+    reschedule {\n attempts = 0\n unlimited = false\n}
     task "main" {
       driver = "raw_exec"
       config {\n command = "${python}"\n args = ["-u", "${file}", "${value}"]\n}
