@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -164,6 +165,7 @@ func (e *eventStream) run(subscription *state.Subscription, history []*state.Cha
 			return err
 		}
 		err := e.follow(subscription)
+		err = cmp.Or(context.Cause(e.r.Context()), err) // see watchAccess
 		switch {
 		case errors.Is(err, state.ErrAbandoned):
 			return e.end("the server's state was restored or the server is stopping: read the state again and resubscribe")
@@ -202,7 +204,10 @@ func (e *eventStream) follow(subscription *state.Subscription) error {
 		return err
 	}
 	// While the reader waits for its turn, more changes arrive. They are then sent in a single write.
-	if err := errors.Join(e.reader.AwaitTurn(ctx), e.reauthorize()); err != nil {
+	if err := e.reader.AwaitTurn(ctx); err != nil {
+		return err
+	}
+	if err := e.reauthorize(); err != nil {
 		return err
 	}
 	cancel() // from now on, Next returns only what has already arrived

@@ -31,6 +31,11 @@ func TestPeople(t *testing.T) {
 	ann.run(0, "model deploy vision-shop examples/fashion/fashion.onnx", "")
 	ann.run(0, "model show vision-shop", "").matches(t, `sha256:\S+ +ann`)
 
+	operator.run(0, "team add speech", "")
+	operator.run(0, "user add ann --team speech", "").has(t, "unchanged")
+	ann.run(0, "model push speech-m examples/fashion/fashion.onnx", "")
+	ann.run(0, "model show speech-m", "").matches(t, `served in +speech`)
+
 	ann.run(0, "secret set FIRST", "one")
 	ann.run(0, "secret set SECOND", `two "2"`)
 	laptop := newFolder(t, []string{"XDG_CONFIG_HOME=" + ann.root + "/.config"},
@@ -48,7 +53,7 @@ func TestPeople(t *testing.T) {
 		return strings.Contains(operator.run(0, "cost --by key", "").text, ",1,ann,till")
 	})
 
-	operator.run(0, "user remove ann --keys-to bob", "").has(t, "handed to bob: till", "-- train", "-- vision-shop")
+	operator.run(0, "user remove ann --keys-to bob", "").has(t, "handed to bob: till", "vision train", "vision-shop")
 	following.end(1).has(t, "ACL token not found")
 	operator.run(0, "key list", "").matches(t, `till +bob +vision-shop +1/m`)
 	operator.run(0, "key revoke till", "")

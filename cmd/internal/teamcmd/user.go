@@ -146,8 +146,11 @@ func describeRemoval(name, team, heir string, r *apitype.PersonRemoved) string {
 	}
 	lines = append(lines, "Their jobs go on. To stop them:")
 	for _, job := range r.Jobs {
-		words := []string{"rxvision", "job", "stop", "--namespace", job.Namespace, "--", job.ID}
-		lines = append(lines, "  "+show.Printable(show.ShellWords(words)))
+		words := []string{"rxvision", "job", "stop", "--namespace", job.Namespace}
+		if strings.HasPrefix(job.ID, "-") {
+			words = append(words, "--")
+		}
+		lines = append(lines, "  "+show.Printable(show.ShellWords(append(words, job.ID))))
 	}
 	return strings.Join(lines, "\n")
 }
