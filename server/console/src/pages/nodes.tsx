@@ -115,9 +115,9 @@ function Cordon({ node, gpu }: { node: NodePage; gpu: Schema["console.GPU"] }) {
 
 const holder = (h: Schema["console.Holder"]) =>
   h.JobID ? (
-    <>
+    <span>
       <Link to={jobPath(h.Namespace, h.JobID) + url`?alloc=${h.AllocID}`}>{h.Name}</Link> {h.Person}
-    </>
+    </span>
   ) : (
     "another tenant"
   );
