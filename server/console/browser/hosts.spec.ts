@@ -23,7 +23,7 @@ test("a member sees her run, its curve, and an hour of her model's traffic", asy
   await keep(page, "run");
 
   await page.goto("/ui/models/vision-fashion?period=1h");
-  await expect(page.getByRole("img", { name: /^Requests/ })).toBeVisible();
+  await expect(page.getByText("Requests per second")).toBeVisible();
   await keep(page, "model");
 });
 
