@@ -31,6 +31,9 @@ func (s *Server) Scrape(stream pb.Fleet_ScrapeServer) error {
 	if err != nil {
 		return err
 	}
+	if first.Gateway == "" {
+		return status.Error(codes.InvalidArgument, "the first chunk lacks the name of the gateway")
+	}
 
 	name := cmp.Or(client.Name, first.Gateway)
 	offer := &scrapeStream{requests: make(chan chan<- []byte), ended: ctx.Done()}

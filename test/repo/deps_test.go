@@ -325,7 +325,7 @@ var fences = []fence{
 	{
 		"github.com/hashicorp/nomad/api",
 		[]string{
-			"server/jobspec", "server/api", "client", "cmd/internal/explain",
+			"server/jobspec", "server/api", "client", "cmd/internal/addoncmd", "cmd/internal/explain",
 			"cmd/internal/importer", "cmd/internal/jobcmd", "cmd/internal/jobfiles", "cmd/rxvision",
 		},
 		"Nomad's types belong at the API boundary, not in the domain model",
@@ -364,7 +364,7 @@ var fences = []fence{
 			"cmd/rxvision", "cmd/internal/connect", "cmd/internal/infercmd", "cmd/internal/jobcmd",
 			"cmd/internal/modelcmd", "cmd/internal/modelfiles", "cmd/internal/recoverycmd", "cmd/internal/runcmd",
 			"cmd/internal/settings", "cmd/internal/tlscmd", "test/rxlab", "internal/cli", "internal/cli/bench",
-			"cmd/internal/teamcmd",
+			"cmd/internal/addoncmd", "cmd/internal/teamcmd",
 		},
 		"flags belong to the commands; other packages take plain structs",
 	},

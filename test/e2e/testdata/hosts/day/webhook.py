@@ -8,7 +8,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         with open("/srv/shared/alerts.log", "a") as log:
             for alert in json.loads(self.rfile.read(int(self.headers["Content-Length"])))["alerts"]:
-                print(self.path, alert["status"], alert["labels"]["alertname"], alert["annotations"]["summary"], file=log)
+                print(
+                    self.path, alert["status"], alert["labels"]["alertname"], alert["annotations"]["summary"], file=log
+                )
         self.send_response(200)
         self.end_headers()
 
