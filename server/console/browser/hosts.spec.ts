@@ -15,7 +15,7 @@ const keep = (page: Page, name: string) => page.screenshot({ path: `${root}/out/
 
 test("a member sees her run, its curve, and an hour of her model's traffic", async ({ page }) => {
   await logIn(page, "ann", "/ui/runs");
-  await expect(page.getByRole("row", { name: /fit.*ann.*fit\.py.*loss/ })).toBeVisible();
+  await expect(page.getByRole("row", { name: /fit\.py ann vision succeeded loss/ })).toBeVisible();
   await keep(page, "runs");
 
   await page.getByRole("link", { name: "fit", exact: true }).click();
