@@ -32,6 +32,9 @@ func (b *Bridge) Metrics(ctx context.Context, job cluster.JobKey) (map[string]ma
 	}
 	search := object{"max_results": maxExperiments, "order_by": []string{"creation_time DESC"}}
 	if err := b.call(ctx, job.Namespace, http.MethodPost, "experiments/search", search, &known); err != nil {
+		if hasCode(err, codeMissing) { // the namespace has never used MLflow, and so has no workspace
+			return nil, nil
+		}
 		return nil, err
 	}
 	var ids []string

@@ -66,6 +66,7 @@ func (d *labDay) enter() {
 
 func (d *labDay) compareCurves() {
 	s := d.server
+	s.expect("as ann api 'job/fit/items?namespace=vision&metrics=true' | grep -v Warning", `"loss"`)
 	s.expect("as ann rxvision job download fit -o fit")
 	s.await("as ann "+dayCurves+" | tee /srv/shared/stored.json", `"Loading":false,"Ended":true`)
 	for _, kind := range []string{"live", "stored"} {
