@@ -67,7 +67,7 @@ func (c *Client) Download(
 			paths = append(paths, filepath.Join(output, f.Path))
 		}
 	}
-	if err := r.write(ctx, contents, from.CheckpointKey, output); err != nil {
+	if err := r.write(ctx, contents, from, output); err != nil {
 		return nil, fmt.Errorf("checkpoint %s: %w", from.Label(), err)
 	}
 	return paths, nil
@@ -89,7 +89,7 @@ func (r *downloadReport) choose(contents *StoredFiles) (err error) {
 }
 
 func (r *downloadReport) write(
-	ctx context.Context, contents *StoredFiles, of cluster.CheckpointKey, output string,
+	ctx context.Context, contents *StoredFiles, of apitype.Checkpoint, output string,
 ) (err error) {
 	to := tree.Target{Perm: 0o700, UID: -1, GID: -1, Progress: r.add}
 	if !r.Refresh {
@@ -227,7 +227,8 @@ func repositoryHeads(files []tree.StoredFile) map[string]bool {
 // characters. NTFS ignores trailing dots and spaces, and has streams.
 func foldPath(file string) string {
 	visible := strings.Join(strings.FieldsFunc(file, func(r rune) bool { return unicode.Is(unicode.Cf, r) }), "")
-	names := strings.Split(strings.ReplaceAll(strings.ToLower(visible), `\`, "/"), "/")
+	folded := strings.ToLower(strings.ToUpper(visible)) // some letters, such as the long s, have only an upper case
+	names := strings.Split(strings.ReplaceAll(folded, `\`, "/"), "/")
 	for i, name := range names {
 		name, _, _ = strings.Cut(name, ":")
 		names[i] = strings.TrimRight(name, ". ")

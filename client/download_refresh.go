@@ -13,8 +13,10 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/tree"
 )
@@ -70,6 +72,7 @@ func picks(pattern, name string) bool {
 // A mirror is a folder with a record of what downloads have written into it.
 type mirror struct {
 	Of    cluster.CheckpointKey
+	Work  string                  // see cluster.StoredCheckpoint; a later run can reuse the name with other code
 	Files map[string]mirroredFile // by path
 
 	root *os.Root
@@ -85,23 +88,24 @@ func mirrored(version string, info fs.FileInfo) mirroredFile {
 	return mirroredFile{Version: version, Dir: info.IsDir(), Size: info.Size(), Modified: info.ModTime().UnixNano()}
 }
 
-func readMirror(output string, of cluster.CheckpointKey) (m *mirror, found bool) {
+func readMirror(output string, of apitype.Checkpoint) (m *mirror, found bool) {
 	m = new(mirror)
 	text, _ := os.ReadFile(filepath.Join(output, downloadRecord)) // then it is not valid JSON
-	if json.Unmarshal(text, m) == nil && m.Of == of && m.Files != nil {
+	valid := json.Unmarshal(text, m) == nil && m.Files != nil
+	if valid && m.Of == of.CheckpointKey && m.Work == of.Work {
 		return m, true
 	}
-	return &mirror{Of: of, Files: map[string]mirroredFile{}}, false
+	return &mirror{Of: of.CheckpointKey, Work: of.Work, Files: map[string]mirroredFile{}}, false
 }
 
 // CanRefresh reports whether a folder holds an earlier download of the same files, with DownloadOptions.Refresh.
-func CanRefresh(output string, of cluster.CheckpointKey) bool {
+func CanRefresh(output string, of apitype.Checkpoint) bool {
 	_, found := readMirror(output, of)
 	return found
 }
 
 // openMirror opens an earlier download, or starts one in a new or empty folder. The caller must close its root.
-func openMirror(output string, of cluster.CheckpointKey) (_ *mirror, err error) {
+func openMirror(output string, of apitype.Checkpoint) (_ *mirror, err error) {
 	m, found := readMirror(output, of)
 	if !found {
 		dir, err := openEmptyDir(output)
@@ -194,6 +198,17 @@ func (m *mirror) conflict(name string) error {
 
 // update fetches and verifies all files before it moves any into place.
 func (m *mirror) update(ctx context.Context, contents *StoredFiles, to tree.Target) (err error) {
+	lock, err := m.root.Open(".")
+	if err != nil {
+		return err
+	}
+	defer lock.Close()
+	defer syscall.Flock(int(lock.Fd()), syscall.LOCK_UN) //nolint:errcheck // a forked child may still hold the file
+	err = syscall.Flock(int(lock.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+	if errors.Is(err, syscall.EWOULDBLOCK) { // some file systems have no locks
+		return fmt.Errorf("another download is writing to %q: wait until it ends", m.root.Name())
+	}
+
 	if err := m.save(); err != nil { // so that an interrupted download can be repeated
 		return err
 	}
@@ -208,6 +223,9 @@ func (m *mirror) update(ctx context.Context, contents *StoredFiles, to tree.Targ
 		return err
 	}
 
+	if err := m.dropCurrent(contents); err != nil { // the user may have edited a file meanwhile
+		return err
+	}
 	for _, item := range contents.Items() {
 		if err := m.install(item); err != nil {
 			return err

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/internal/tree"
@@ -66,6 +67,7 @@ func TestRefresh(t *testing.T) {
 		"through a link":  {first: "d l>d", second: "l/x=2", problem: "move it"},
 		"link for folder": {first: "d d/a=1", second: "d>e", want: "d/a=1", problem: "move it"},
 		"forged record":   {first: ".rxvision>d d", second: ".RXvision/Download/files.json=2"},
+		"folded name":     {second: ".rxvi\u017fion/download/files.json=2"},
 		"Git in two steps": {
 			first: "d d/HEAD=1", second: "d d/refs d/config=2", want: "d/HEAD=1", problem: "Git repository",
 		},
@@ -82,7 +84,7 @@ func TestRefresh(t *testing.T) {
 				if err := r.choose(contents); err != nil {
 					return err
 				}
-				return r.write(t.Context(), contents, cluster.CheckpointKey{JobID: job}, dir)
+				return r.write(t.Context(), contents, apitype.Checkpoint{CheckpointKey: cluster.CheckpointKey{JobID: job}}, dir)
 			}
 			rxtest.Must(t, download(c.first, "", ""))
 			if c.edited != "" {

@@ -70,6 +70,9 @@ func (c *Config) checkMLflow() error {
 	return p.err()
 }
 
+// maxAddonArtifact limits an artifact in the add-on, which keeps everything on one node's disk. It is in bytes.
+const maxAddonArtifact = 20 << 30
+
 // newBridge returns the bridge to the operator's MLflow, or else to the add-on.
 func (a *active) newBridge() *mlflow.Bridge {
 	conf := mlflow.Config{
@@ -84,6 +87,7 @@ func (a *active) newBridge() *mlflow.Bridge {
 	}
 	if conf.Upstream.URL == "" {
 		conf.Upstream = mlflow.Upstream{URL: "http://localhost"}
+		conf.MaxFile = min(conf.MaxFile, maxAddonArtifact)
 		conf.Job = &mlflow.Job{
 			Started: func() bool { return hasAddon(a.store.State().Snapshot(), nil, addon.MLflow) },
 			Dial:    func(ctx context.Context) (net.Conn, error) { return a.dialAddon(ctx, addon.MLflow) },

@@ -16,13 +16,14 @@ from supervise import building, running, supervise
 
 SAVE_INTERVAL = 10  # seconds
 IDLE_INTERVAL = 1800  # seconds between saves without a change; they keep RxvisionCheckpointOverdue quiet
+SETTLE_TIME = 3  # seconds; a node does not resume from files that a task wrote just before it failed
 LARGE_FILE = 32 << 20  # bytes
 UPLOADING = ".artifact.uploading."  # MLflow's prefix for unfinished files
 
 
-def archive_of(name, size):
+def archive_of(name, size, salt):
     """Return the name of an artifact's archive. Small files share 4,096 archives, and a large one has its own."""
-    digest = hashlib.sha256(os.fsencode(name)).hexdigest()
+    digest = hashlib.sha256(salt + os.fsencode(name)).hexdigest()
     return f"{digest if size >= LARGE_FILE else digest[:3]}.zip"
 
 
@@ -42,6 +43,12 @@ class Store:
         if not self.data.exists():
             with building(self.data, self.scratch / "new") as draft:
                 self.restore(draft)
+
+        # Without a salt, a tenant could steer its files into one archive, which each change would rewrite.
+        salt = self.saved / "salt"
+        if not salt.exists():
+            salt.write_bytes(os.urandom(16))
+        self.salt = salt.read_bytes()
 
         # In this mode, a copy does not block MLflow's writes.
         self.database = sqlite3.connect(self.data / "mlflow.db")
@@ -76,7 +83,8 @@ class Store:
                         with contextlib.suppress(FileNotFoundError):
                             status = entry.stat()
                             name = entry.path.removeprefix(f"{root}/")
-                            archives[archive_of(name, status.st_size)][name] = status.st_size, status.st_mtime_ns
+                            archive = archive_of(name, status.st_size, self.salt)
+                            archives[archive][name] = status.st_size, status.st_mtime_ns
         return archives
 
     def write_archive(self, name, files):
@@ -95,21 +103,23 @@ class Store:
         self.archived[name] = files
 
     def save(self):
-        """Update the saved copy. The database is read first and replaced last, so that it names no missing file."""
-        draft = self.scratch / "draft.db"
+        """Update the saved copy. The database comes first, so that one team's artifacts cannot hold up all metrics."""
         version = self.database.execute("PRAGMA data_version").fetchone(), time.time() // IDLE_INTERVAL
         if version != self.saved_version:
+            draft = self.scratch / "draft.db"
             draft.unlink(missing_ok=True)
             copy_database(self.data / "mlflow.db", draft)
-
-        archives = self.scan()
-        for name, files in archives.items():
-            if files != self.archived.get(name):
-                self.write_archive(name, files)
-
-        if version != self.saved_version:
             draft.replace(self.saved / "mlflow.db")
             self.saved_version = version
+
+        archives = self.scan()
+        changed = [name for name, files in archives.items() if files != self.archived.get(name)]
+        try:
+            for name in sorted(changed, key=lambda name: sum(size for size, _ in archives[name].values())):
+                self.write_archive(name, archives[name])
+        finally:
+            (self.scratch / "draft.zip").unlink(missing_ok=True)  # it may have filled the disk
+
         for name in self.archived.keys() - archives.keys():
             (self.saved / name).unlink()
             del self.archived[name]
@@ -138,6 +148,7 @@ def main():
             supervise([server], store.save, SAVE_INTERVAL)
     finally:
         store.save()
+        time.sleep(SETTLE_TIME)
 
 
 if __name__ == "__main__":

@@ -57,6 +57,12 @@ class StoreTest(unittest.TestCase):
         self.move_to_another_node()
         self.assertEqual(self.store.scan(), self.store.archived)
 
+    def test_database_is_saved_although_an_artifact_is_not(self):
+        self.write("model", "weights")
+        (self.store.scratch / "draft.zip").mkdir()
+        self.assertRaises(OSError, self.store.save)
+        self.assertTrue((self.store.saved / "mlflow.db").exists())
+
     def test_restart_keeps_unsaved_data(self):
         self.store.save()
         self.write("model", "weights")

@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/internal/shell"
 )
 
 // Limits that keep a summary within maxResult, in bytes.
@@ -95,8 +96,14 @@ func commandWords(j *cluster.Job) []string {
 		Args           []string
 	}
 	_ = json.Unmarshal(j.TaskGroups[0].LeadTask().Config, &config) // the fields that fit are enough
-	program := slices.DeleteFunc([]string{config.Image, config.Command}, func(word string) bool { return word == "" })
-	return append(program, config.Args...)
+	words := config.Args
+	if config.Command != "" {
+		words = shell.UserCommand(append([]string{config.Command}, words...))
+	}
+	if config.Image != "" {
+		words = slices.Insert(words, 0, config.Image)
+	}
+	return words
 }
 
 // Starts returns the times at which a task of an allocation has started, in Unix milliseconds.

@@ -34,7 +34,7 @@ func (s *Service) each(ctx context.Context, n int, work func(ctx context.Context
 			r := &reader{Service: s, until: time.Now().Add(readTime)}
 			defer r.parser.Close()
 			for i := taken.Add(1); i <= int64(n); i = taken.Add(1) {
-				work(ctx, r, int(i-1))
+				s.panics.Do("runs", "item", func() { work(ctx, r, int(i-1)) })
 			}
 		})
 	}

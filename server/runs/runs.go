@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/lru"
+	"github.com/rxvision/rxvision/internal/panics"
 	"github.com/rxvision/rxvision/server/history"
 )
 
@@ -57,6 +58,7 @@ type Config struct {
 // A Service is safe for concurrent use. Its caller must limit the concurrent calls.
 type Service struct {
 	cfg     Config
+	panics  *panics.Guard      // for the goroutines of a request, which the API does not guard
 	updates singleflight.Group // by directory
 
 	mu     sync.Mutex
@@ -65,7 +67,9 @@ type Service struct {
 
 // New returns a Service with empty caches.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, caches: lru.New[string, *lru.Cache[cacheKey, any]](cacheBytes)}
+	return &Service{
+		cfg: cfg, panics: panics.NewGuard(cfg.Logger), caches: lru.New[string, *lru.Cache[cacheKey, any]](cacheBytes),
+	}
 }
 
 // A cacheKey names a kind of value, and the allocation or stored state that it is from.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/workdir"
 	"github.com/rxvision/rxvision/server/runs/tfevents"
 )
@@ -123,7 +124,7 @@ func (r *reader) scalarsOf(ctx context.Context, item *Item) scalars {
 	}
 	running := item.running()
 	if running != nil {
-		if found, err := r.update(ctx, liveDirectory{r.Service, running}, true); err == nil {
+		if found := r.liveScalars(ctx, running); found != nil {
 			return *found
 		}
 	}
@@ -135,9 +136,37 @@ func (r *reader) scalarsOf(ctx context.Context, item *Item) scalars {
 	}
 	result := *found
 	if running != nil {
-		result.warning = "the files on the node cannot be read now, so newer points may be missing"
+		result.warning = nodeWarning
 	}
 	return result
+}
+
+const (
+	nodeWarning = "the files on the node cannot be read now, so newer points may be missing"
+	// nodePause is how long a node is not asked after it has used up a request's time, so that other items get a turn.
+	nodePause = 15 * time.Second
+)
+
+// liveScalars returns the scalars of a running allocation. If its node fails, it returns the cached ones, or nil.
+func (r *reader) liveScalars(ctx context.Context, a *cluster.Allocation) *scalars {
+	dir := liveDirectory{r.Service, a}
+	stalled := cacheKey{r.namespace, "stalled", a.NodeID}
+	if at, _ := r.cached(stalled).(time.Time); time.Since(at) > nodePause {
+		begun := time.Now()
+		found, err := r.update(ctx, dir, true)
+		if err == nil {
+			return found
+		}
+		if time.Since(begun) >= nodeTimeout {
+			r.remember(stalled, time.Now(), 0)
+		}
+	}
+
+	old, ok := r.cached(cacheKey{r.namespace, "scalars", dir.id()}).(*scalars)
+	if !ok {
+		return nil
+	}
+	return &scalars{curves: old.curves, complete: true, warning: nodeWarning}
 }
 
 // update reads what the cache lacks of a directory. Concurrent requests share the work.
@@ -166,8 +195,11 @@ var errAbandoned = errors.New("the request was canceled")
 func (r *reader) extend(ctx context.Context, key cacheKey, dir directory, grows bool) (*scalars, error) {
 	old, _ := r.cached(key).(*scalars)
 	old = cmp.Or(old, new(scalars))
-	if (old.complete && !grows) || r.late() {
+	if old.complete && !grows {
 		return old, nil
+	}
+	if r.late() {
+		return &scalars{curves: old.curves, warning: old.warning}, nil
 	}
 
 	files, err := dir.eventFiles(ctx)

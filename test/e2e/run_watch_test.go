@@ -5,7 +5,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -32,13 +31,16 @@ echo up; exec sleep 600`)
 
 	check := func(t *testing.T) {
 		rxtest.Await(t, "the curves and the use of resources", func() bool {
-			var usage []apitype.ItemUsage
-			r.get(0, "/v1/runs/usage/watched?namespace=red", &usage)
-			return usage[0].Attempts != nil && strings.Contains(get(red, "curves/watched?").text, "is damaged")
+			hasGPU := strings.Contains(get(red, "usage/watched?").text, "GPUPercent")
+			return hasGPU && strings.Contains(get(red, "curves/watched?").text, "is damaged")
 		})
-		red.run(0, "job runs").matches(t, `^watched +[^ -].* 1 +\w+ +sh train.sh +.*train/loss 0.083333\nolder `)
+		var listed result
+		rxtest.Await(t, "the metrics", func() bool {
+			listed = red.run(0, "job runs")
+			return strings.Contains(listed.text, "train/loss")
+		})
+		listed.matches(t, `^watched +[^ -].* 1 +\w+ +sh train.sh +.*train/loss 0.083333\nolder `)
 		red.run(0, "job runs succeeded").lacks(t, "watched")
-		get(red, "usage/watched?").has(t, "GPUPercent")
 		get(red, "files/watched?").has(t, "page.html")
 		get(red, "file/watched?limit=99&path=page.html").has(t, "<script>", "octet-stream", "attachment", "sandbox")
 		for _, path := range []string{"b.tfevents", "etc/passwd", "etc", "secrets", "../main"} {
@@ -63,4 +65,7 @@ echo up; exec sleep 600`)
 	red.run(0, "job download watched *.html -o got")
 	red.run(0, "job download watched *.html a.* -o got").has(t, "last download: 1 file")
 	red.expectFile("got/page.html", "<script>\n")
+
+	red.run(0, small+"--name watched -- sh -c", "echo other >page.html")
+	red.run(1, "job download watched -o got").has(t, "not empty")
 }

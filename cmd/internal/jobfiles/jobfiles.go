@@ -36,7 +36,7 @@ func CheckEmpty(dir string) error {
 func Download(
 	ctx context.Context, w io.Writer, api *client.Client, c apitype.Checkpoint, output string, o client.DownloadOptions,
 ) ([]string, error) {
-	refreshes := o.Refresh && client.CanRefresh(output, c.CheckpointKey)
+	refreshes := o.Refresh && client.CanRefresh(output, c)
 	if err := CheckEmpty(output); err != nil && !refreshes {
 		return nil, err
 	}
@@ -61,7 +61,7 @@ func Refresh(
 ) ([]string, error) {
 	folders := slices.Sorted(maps.Keys(newest))
 	isEarlier := slices.ContainsFunc(folders, func(folder string) bool {
-		return client.CanRefresh(filepath.Join(output, folder), newest[folder].CheckpointKey)
+		return client.CanRefresh(filepath.Join(output, folder), newest[folder])
 	})
 	if err := CheckEmpty(output); err != nil && !isEarlier {
 		return nil, err

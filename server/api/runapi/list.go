@@ -104,10 +104,6 @@ func (s selection) excludes(run apitype.Run) bool {
 
 // addMetrics adds the metrics in the event files that the caller may read, or else those in MLflow.
 func (h *Handlers) addMetrics(r *endpoint.Request, list *apitype.Runs) {
-	if err := r.AcquireQueued(h.Reads); err != nil {
-		list.Warning = "the metrics are missing, because the server is busy"
-		return
-	}
 	snap := h.Snapshot()
 	sets := make([][]runs.Item, len(list.Runs))
 	for i, run := range list.Runs {
@@ -116,8 +112,15 @@ func (h *Handlers) addMetrics(r *endpoint.Request, list *apitype.Runs) {
 		}
 	}
 
-	metrics, loading := h.Runs.Metrics(r.Context(), sets)
-	list.Loading = loading
+	var metrics []map[string]string
+	err := r.WithSlot(h.Reads, func() error {
+		metrics, list.Loading = h.Runs.Metrics(r.Context(), sets)
+		return nil
+	})
+	if err != nil {
+		list.Warning = "the metrics are missing, because the server is busy"
+		return
+	}
 	for i := range list.Runs {
 		list.Runs[i].Metrics = metrics[i]
 	}

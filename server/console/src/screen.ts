@@ -33,12 +33,18 @@ function styleOf(cell: IBufferCell): CSSProperties {
 
 export class Screen {
   private terminal = new Terminal({ cols: columns, rows: 60, scrollback: 3000, convertEol: true, logLevel: "off" });
+  private erasures = 0;
 
   constructor() {
     // These sequences repeat work as often as a task asks, or switch to a screen that would hide the log.
     for (const final of "bILMSTZ") this.terminal.parser.registerCsiHandler({ final }, () => true);
     this.terminal.parser.registerCsiHandler({ prefix: "?", final: "h" }, () => true);
     this.terminal.parser.registerEscHandler({ final: "c" }, () => true);
+    this.terminal.parser.registerEscHandler({ intermediates: "#", final: "8" }, () => true);
+    // Erasing the screen touches every cell, so each write gets only a few.
+    for (const prefix of ["", "?"]) {
+      this.terminal.parser.registerCsiHandler({ prefix, final: "J" }, () => ++this.erasures > 500);
+    }
   }
 
   reset = () => this.terminal.reset();
@@ -46,6 +52,7 @@ export class Screen {
 
   /** Adds output, and returns all text. */
   async write(text: string): Promise<Span[]> {
+    this.erasures = 0;
     await new Promise<void>((resolve) => this.terminal.write(text, resolve));
     const spans = this.spans();
     const old = spans.splice(0, spans.length - maxSpans);
