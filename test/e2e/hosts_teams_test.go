@@ -141,7 +141,8 @@ func (d *labDay) trespass() {
 	}
 	s.expect("rxvision team add speech --gpus 2")
 	s.expect("as bob " + dayRun + "--name mlflow --nodes 2 --gpus 1 -- python3 probe.py " + addresses)
-	s.expect(`api namespace/speech -X PUT -d '{"Name": "speech", "Quota": "speech", "Meta": {"rx_network": "closed"}}'`)
+	s.expect("rxvision team add speech --closed-network")
+	s.expect("api namespace/speech", `"Quota":"speech"`, `"rx_network":"closed"`)
 	s.expect("as bob " + dayRun + "--name monitoring --nodes 2 --gpus 1 -- python3 probe.py " + addresses) // bridge mode
 }
 
