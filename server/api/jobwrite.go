@@ -228,7 +228,26 @@ func (s *Server) checkGrants(r *request, j *cluster.Job) error {
 	if r.caller.ACL.IsManagement() {
 		return nil
 	}
+	if snap.Namespace(nil, j.Namespace).Quota != "" && slices.ContainsFunc(j.TaskGroups, pinsShare) {
+		return cluster.Errorf(cluster.CodeForbidden, "Permission denied: namespace %q has a quota, so a share of a GPU "+
+			"cannot choose its GPU: remove the condition on ${device.ids}, or request whole GPUs", j.Namespace)
+	}
 	return checkJobMountFlags(snap, j)
+}
+
+// pinsShare reports whether a group selects the device for a share by its ID. Tiny shares on all GPUs would cost almost
+// no quota, and leave no whole GPU to other tenants.
+func pinsShare(g *cluster.TaskGroup) bool {
+	const ids = "${device.ids}"
+	pinned := func(d *cluster.RequestedDevice) bool {
+		_, milli, mib := d.Share()
+		requires := slices.ContainsFunc(d.Constraints, func(c *cluster.Constraint) bool { return c.LTarget == ids })
+		prefers := slices.ContainsFunc(d.Affinities, func(a *cluster.Affinity) bool { return a.LTarget == ids })
+		return milli+mib > 0 && (requires || prefers)
+	}
+	return slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool {
+		return t.Resources != nil && slices.ContainsFunc(t.Resources.Devices, pinned)
+	})
 }
 
 func (s *Server) deregisterJob(r *request) (any, error) {

@@ -256,3 +256,18 @@ func TestNamespaceMaxPriority(t *testing.T) {
 		t.Errorf("revert to a version with a higher priority: %d %s, priority %d", r.status, r.body, priority())
 	}
 }
+
+func TestShareCannotChooseItsGPU(t *testing.T) {
+	g := newACLServer(t)
+	g.request("PUT", "/v1/teams/red", `{"GPUs": 1}`, g.managementToken())
+	member := g.token(`namespace "red" { policy = "write" }`)
+	for device, want := range map[string]int{"nvidia/gpu": 200, "nvidia/gpu-milli": 403} {
+		body := `{"Job": {"ID": "j", "Namespace": "red", "TaskGroups": [{"Name": "g", "Tasks": [{
+			"Name": "t", "Driver": "exec", "Config": {"command": "true"}, "Resources": {"Devices": [{
+			"Name": "` + device + `", "Count": 10,
+			"Constraints": [{"LTarget": "${device.ids}", "Operand": "set_contains", "RTarget": "GPU-1"}]}]}}]}]}}`
+		if r := g.request("PUT", "/v1/jobs", body, member); r.status != want {
+			t.Errorf("%s: got %d %s, want %d", device, r.status, r.body, want)
+		}
+	}
+}

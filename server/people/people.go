@@ -116,6 +116,12 @@ func (d *Directory) AddPerson(ctx context.Context, name string, r apitype.Person
 		return nil, invalid("a token that is in no team is already named %s: use another name, or remove that person", name)
 	}
 
+	for other := range tokensByHolder(snap) {
+		if old == nil && differOnlyInCase(other, name) {
+			return nil, invalid("there is already a person %s: use that spelling, or choose another name", other)
+		}
+	}
+
 	current := cmp.Or(old, &cluster.ACLToken{Name: name, Type: cluster.ACLTokenClient})
 	added := &apitype.PersonAdded{Role: cmp.Or(r.Role, rolesOf(snap, current)[r.Team], apitype.RoleMember)}
 	token := withoutTeam(current, r.Team)

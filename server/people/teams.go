@@ -16,7 +16,6 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/addon"
 )
 
 // Store is the part of the replicated store that a Directory uses.
@@ -48,7 +47,7 @@ func invalid(format string, args ...any) error {
 
 const (
 	gpuDevice   = "nvidia/gpu"
-	maxPriority = "80" // of a new team's jobs; the higher ones are left to operators
+	maxPriority = "50" // that of a job by default, so that a new team cannot preempt the ordinary jobs of another
 	maxTeamName = 64   // leaves room in the names of policies and models
 )
 
@@ -147,8 +146,8 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 		return invalid("invalid team name %.70q: use up to %d letters, digits and hyphens, and no leading hyphen",
 			name, maxTeamName)
 	}
-	if name == addon.Namespace {
-		return invalid("the name %s is reserved for MLflow and monitoring: choose another name", name)
+	if strings.HasPrefix(name+"-", "rxvision-") {
+		return invalid("the name %s is reserved for the platform's own jobs: choose another name", name)
 	}
 	if isTeam(snap, name) {
 		return nil
@@ -156,6 +155,9 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 
 	prefix := name + "-"
 	for _, n := range snap.Namespaces(nil, "") {
+		if differOnlyInCase(n.Name, name) {
+			return invalid("there is already a namespace %s: use that spelling, or choose another name", n.Name)
+		}
 		insideTeam := strings.HasPrefix(name, n.Name+"-") && isTeam(snap, n.Name)
 		if insideTeam || strings.HasPrefix(n.Name, prefix) {
 			return invalid("the models of team %s are named %s*, which overlaps with %s-*: choose another name",
@@ -170,6 +172,8 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 	}
 	return nil
 }
+
+func differOnlyInCase(a, b string) bool { return a != b && strings.EqualFold(a, b) }
 
 // quotaWith returns the quota of a namespace with a new limit on GPUs.
 func (d *Directory) quotaWith(snap *state.Snapshot, n *cluster.Namespace, gpus int64) (*cluster.Quota, error) {

@@ -1,6 +1,7 @@
 package teamcmd
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -146,7 +147,10 @@ func findKey(keys []apitype.Key, text string) (apitype.Key, error) {
 			named = append(named, key)
 		}
 	}
-	if len(named) != 1 {
+	if len(named) == 0 {
+		return apitype.Key{}, errors.New("you have no such key: only its owner or a management token can revoke a key")
+	}
+	if len(named) > 1 {
 		return apitype.Key{}, fmt.Errorf("%d keys have that name: use an ID from `rxvision key list`", len(named))
 	}
 	return named[0], nil

@@ -140,6 +140,7 @@ func describeRemoval(name, team, heir string, r *apitype.PersonRemoved) string {
 		lines = append(lines, fmt.Sprintf("Keys handed to %s: %s. Replace them soon, because %s knows their secrets.",
 			heir, strings.Join(r.HandedKeys, ", "), name))
 	}
+	lines = append(lines, "Background processes that they have started in other people's runs last until those runs end.")
 
 	if len(r.Jobs) == 0 {
 		return strings.Join(append(lines, "They have no unfinished jobs."), "\n")
