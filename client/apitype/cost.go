@@ -40,8 +40,8 @@ type Cost struct {
 	Key    string `json:",omitempty"` // the name of the API key that is the client
 }
 
-// SumByPerson adds up the lines of each namespace and person, and keeps the person's keys apart if byKey is set. Kinds of
-// GPUs stay apart too.
+// SumByPerson adds up the lines of each namespace and person, and keeps the person's keys apart if byKey is set.
+// Kinds of GPUs stay apart too.
 func (r *CostReport) SumByPerson(byKey bool) {
 	sums := map[cluster.CostAccount]Cost{}
 	for _, c := range r.Costs {

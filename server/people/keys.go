@@ -120,7 +120,9 @@ func Keys(snap *state.Snapshot, caller *cluster.ACLToken) []apitype.Key {
 
 // CreateKey creates a key for existing models that the caller may call. The error has CodeForbidden for other models,
 // and for a caller that is a key or a task.
-func (d *Directory) CreateKey(ctx context.Context, caller *cluster.ACLToken, r apitype.KeyRequest) (apitype.Key, error) {
+func (d *Directory) CreateKey(
+	ctx context.Context, caller *cluster.ACLToken, r apitype.KeyRequest,
+) (apitype.Key, error) {
 	if caller == nil || caller.Key != nil {
 		return apitype.Key{}, cluster.Errorf(cluster.CodeForbidden,
 			"Permission denied: creating a key needs a person's token, not that of a key or a task")

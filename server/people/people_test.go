@@ -197,7 +197,7 @@ func TestKeyLimits(t *testing.T) {
 	l.must(&state.UpsertACLTokens{Tokens: []*cluster.ACLToken{guest}})
 
 	request := apitype.KeyRequest{Name: "long", Models: []string{"red-m"}, Lifetime: 2 * time.Hour}
-	l.equal("outliving the creator", cluster.CodeOf(errorOf(l.CreateKey(t.Context(), guest, request))), cluster.CodeInvalid)
+	l.equal("a longer lifetime", cluster.CodeOf(errorOf(l.CreateKey(t.Context(), guest, request))), cluster.CodeInvalid)
 	for i := range cluster.MaxKeys {
 		l.equal("default expiry", l.key("guest", fmt.Sprint("k", i), "red-m").ExpirationTime, guest.ExpirationTime)
 	}

@@ -28,8 +28,8 @@ const alignment = 64
 // fieldExternalData is the field of a tensor with the keys and values that locate its data.
 const fieldExternalData = 13
 
-// AlignPrepared gives the weights of the prepared model in dir the alignment that they would have in memory. It appends
-// a copy of those that lack it. Both files are changed in place, and are invalid after an error.
+// AlignPrepared aligns the weights of the prepared model in dir as they would be in memory. It appends a copy of
+// those that are misaligned. Both files are changed in place, and are invalid after an error.
 func AlignPrepared(dir string) (err error) {
 	weights, err := os.OpenFile(filepath.Join(dir, PreparedWeights), os.O_RDWR, 0)
 	if errors.Is(err, fs.ErrNotExist) { // the graph holds them all
