@@ -26,7 +26,7 @@ const sizePoll = 200 * time.Millisecond
 type User struct {
 	In       io.Reader
 	Out, Err io.Writer // for the task's output; each is a Screen if it leads to a terminal
-	// WantsTerminal gives the command a terminal. By default, it gets one if the input and the output are one.
+	// WantsTerminal forces a terminal. By default, the command has one only if the input and the output are terminals.
 	WantsTerminal bool
 
 	keyboard, display *os.File // nil unless they are terminals
