@@ -207,12 +207,11 @@ func (d Dir) Build(owner Owner) error {
 		return err
 	}
 	defer root.Close()
+	// The task may have replaced one of these, which must not cost it the others.
 	for _, name := range []string{".", localName, secretsName, tmpName} {
-		if err := root.Mkdir(filepath.Join(d.name, name), 0o700, owner.UID, owner.GID); err != nil {
-			return err
-		}
+		err = errors.Join(err, root.Mkdir(filepath.Join(d.name, name), 0o700, owner.UID, owner.GID))
 	}
-	return nil
+	return err
 }
 
 // Open opens one of the task's directories. The task may have replaced anything in it.
