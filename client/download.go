@@ -102,6 +102,11 @@ func (r *downloadReport) write(
 		return err
 	}
 
+	unlock, err := lockFolder(output)
+	if err != nil {
+		return err
+	}
+	defer unlock()
 	m, err := openMirror(output, of)
 	if err != nil {
 		return err

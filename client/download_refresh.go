@@ -104,6 +104,26 @@ func CanRefresh(output string, of apitype.Checkpoint) bool {
 	return found
 }
 
+// lockFolder creates a folder if necessary, and keeps other downloads out of it until unlock is called. On a file
+// system without locks, it keeps nobody out.
+func lockFolder(name string) (unlock func(), _ error) {
+	if err := os.MkdirAll(name, 0o700); err != nil {
+		return nil, err
+	}
+	dir, err := os.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	if errors.Is(syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
+		dir.Close()
+		return nil, fmt.Errorf("another download is writing to %q: wait until it ends", name)
+	}
+	return func() {
+		_ = syscall.Flock(int(dir.Fd()), syscall.LOCK_UN) // a forked child may still hold the file
+		dir.Close()
+	}, nil
+}
+
 // openMirror opens an earlier download, or starts one in a new or empty folder. The caller must close its root.
 func openMirror(output string, of apitype.Checkpoint) (_ *mirror, err error) {
 	m, found := readMirror(output, of)
@@ -198,17 +218,6 @@ func (m *mirror) conflict(name string) error {
 
 // update fetches and verifies all files before it moves any into place.
 func (m *mirror) update(ctx context.Context, contents *StoredFiles, to tree.Target) (err error) {
-	lock, err := m.root.Open(".")
-	if err != nil {
-		return err
-	}
-	defer lock.Close()
-	defer syscall.Flock(int(lock.Fd()), syscall.LOCK_UN) //nolint:errcheck // a forked child may still hold the file
-	err = syscall.Flock(int(lock.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
-	if errors.Is(err, syscall.EWOULDBLOCK) { // some file systems have no locks
-		return fmt.Errorf("another download is writing to %q: wait until it ends", m.root.Name())
-	}
-
 	if err := m.save(); err != nil { // so that an interrupted download can be repeated
 		return err
 	}

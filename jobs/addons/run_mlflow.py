@@ -103,7 +103,7 @@ class Store:
         self.archived[name] = files
 
     def save(self):
-        """Update the saved copy. The database comes first, so that one team's artifacts cannot hold up all metrics."""
+        """Update the saved copy. The database comes first, so that it is saved even if an artifact is not."""
         version = self.database.execute("PRAGMA data_version").fetchone(), time.time() // IDLE_INTERVAL
         if version != self.saved_version:
             draft = self.scratch / "draft.db"
@@ -113,6 +113,8 @@ class Store:
             self.saved_version = version
 
         archives = self.scan()
+        present = {path for files in archives.values() for path in files}
+        self.delete_archives([name for name, files in self.archived.items() if present.isdisjoint(files)])
         changed = [name for name, files in archives.items() if files != self.archived.get(name)]
         try:
             for name in sorted(changed, key=lambda name: sum(size for size, _ in archives[name].values())):
@@ -120,7 +122,10 @@ class Store:
         finally:
             (self.scratch / "draft.zip").unlink(missing_ok=True)  # it may have filled the disk
 
-        for name in self.archived.keys() - archives.keys():
+        self.delete_archives(self.archived.keys() - archives.keys())  # their files have moved to other archives
+
+    def delete_archives(self, names):
+        for name in names:
             (self.saved / name).unlink()
             del self.archived[name]
 

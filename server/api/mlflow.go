@@ -74,8 +74,16 @@ func (s *Server) proxyMLflow(r *request) (any, error) {
 
 	return endpoint.Stream(func(w http.ResponseWriter) error {
 		stop := s.watchAccess(r, func(probe *request) error {
-			_, err := s.identify(probe)
-			return err
+			now, err := s.identify(probe)
+			if err != nil {
+				return err
+			}
+			for _, c := range []acl.Capability{acl.ReadJob, acl.ReadFS, acl.SubmitJob} {
+				if caller.ACL.Allow(c, namespace, "") && !now.ACL.Allow(c, namespace, "") {
+					return errDenied
+				}
+			}
+			return nil
 		})
 		defer func() { _ = stop() }() // the proxy reports the cancellation
 		call.Request = r.Request

@@ -276,7 +276,7 @@ func (r Removal) heir(snap *state.Snapshot, keys []*cluster.ACLToken) (*cluster.
 	for _, key := range keys {
 		if denied := deniedTo(snap, heir, key); denied != nil {
 			return nil, invalid("%s may not call model %s, and so cannot take over key %s: name another person, "+
-				"or revoke that key first", r.KeysTo, denied[0], key.Name)
+				"revoke that key first, or omit --keys-to", r.KeysTo, denied[0], key.Name)
 		}
 	}
 	return heir, nil

@@ -163,7 +163,7 @@ func (r *reader) liveScalars(ctx context.Context, a *cluster.Allocation) *scalar
 	}
 
 	old, ok := r.cached(cacheKey{r.namespace, "scalars", dir.id()}).(*scalars)
-	if !ok {
+	if !ok || !old.complete {
 		return nil
 	}
 	return &scalars{curves: old.curves, complete: true, warning: nodeWarning}

@@ -67,9 +67,11 @@ func setNetwork(ctx context.Context, api *client.Client, name string, closed boo
 	if namespace.Meta == nil {
 		namespace.Meta = map[string]string{}
 	}
-	delete(namespace.Meta, cluster.MetaNetwork)
 	if closed {
 		namespace.Meta[cluster.MetaNetwork] = cluster.NetworkClosed
+	} else {
+		delete(namespace.Meta, cluster.MetaNetwork)
+		delete(namespace.Meta, cluster.MetaNetworkAllow)
 	}
 	return api.Call(ctx, http.MethodPut, route, nil, namespace, nil)
 }
