@@ -101,3 +101,23 @@ func TestRefresh(t *testing.T) {
 		})
 	}
 }
+
+func TestRefreshRefusesOtherWorkAndASecondWriter(t *testing.T) {
+	dir := t.TempDir()
+	download := func(work, files string) error {
+		r := &downloadReport{DownloadOptions: DownloadOptions{Refresh: true}}
+		from := apitype.Checkpoint{StoredCheckpoint: cluster.StoredCheckpoint{Work: work}}
+		return r.write(t.Context(), storedTree(t, files), from, dir)
+	}
+	rxtest.Must(t, download("first", "a=1"))
+	if err := download("second", "a=2"); !strings.Contains(fmt.Sprint(err), "not empty") {
+		t.Errorf("other work: got error %v, want a refusal of the folder", err)
+	}
+
+	unlock, err := lockFolder(dir)
+	rxtest.Must(t, err)
+	defer unlock()
+	if err := download("first", "a=2"); !strings.Contains(fmt.Sprint(err), "another download") {
+		t.Errorf("locked folder: got error %v, want one that names the other download", err)
+	}
+}

@@ -65,7 +65,4 @@ echo up; exec sleep 600`)
 	red.run(0, "job download watched *.html -o got")
 	red.run(0, "job download watched *.html a.* -o got").has(t, "last download: 1 file")
 	red.expectFile("got/page.html", "<script>\n")
-
-	red.run(0, small+"--name watched -- sh -c", "echo other >page.html")
-	red.run(1, "job download watched -o got").has(t, "not empty")
 }

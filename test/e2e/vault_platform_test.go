@@ -203,7 +203,7 @@ func TestRegionOnVault(t *testing.T) {
 	backup := r.path("backup.snap")
 	r.nomad(0, 0, "operator", "snapshot", "save", backup)
 	v.Seal()
-	restart()
+	out = restart()
 	r.await("the model is served without Vault", succeeds(classify))
 	r.nomad(0, 1, "var", "get", "app").has(t, "503", "the key-encryption key is unavailable", "Vault is sealed")
 	v.Unseal()
@@ -212,7 +212,10 @@ func TestRegionOnVault(t *testing.T) {
 		t.Error("the server created a key file")
 	}
 
-	// The gateway started without its credentials. It obtains them now.
+	// The gateway started without its credentials. It obtains them now, each after its own random delay.
+	r.await("the gateway has both credentials", func() bool {
+		return strings.Count(out.String(), "credentials obtained") >= 2
+	})
 	job := strings.Replace(tail(filepath.Join(root, "jobs/examples/fashion.nomad.hcl"), 1<<20), "config {",
 		"config {\nresponse_cache { enable = true }", 1)
 	r.run("job", "run", write(t, "cached.nomad.hcl", job))
