@@ -93,7 +93,12 @@ func TestLogSearch(t *testing.T) {
 		{tenant, search{}, "task default"},
 		{tenant, search{Namespace: "*", Since: "2d"}, "task default"},
 		{tenant, search{Until: "1h"}, ""},
-		{tenant, search{Namespace: "other"}, "Permission denied"},
+		{
+			tenant,
+			search{Namespace: "other"},
+			needs + `read-logs in namespace "other" (the token has it only in ["default"]), ` +
+				`or read-fs in namespace "other", or agent:read`,
+		},
 		{
 			tenant,
 			search{Namespace: "*", Query: "namespace=other"},
@@ -106,7 +111,11 @@ func TestLogSearch(t *testing.T) {
 		{operator, search{Namespace: "*"}, "server default"},
 		{operator, search{Query: "component=audit"}, "Permission denied: audit lines need a management token"},
 		{allButOne, search{Namespace: "*"}, "task other"},
-		{w.newToken(`namespace "*" { policy = "read" }`), search{}, "Permission denied"},
+		{
+			w.newToken(`namespace "*" { policy = "read" }`),
+			search{},
+			needs + `read-logs in namespace "default", or read-fs in namespace "default", or agent:read`,
+		},
 		{
 			tenant,
 			search{Query: "level=loud", Since: "yesterday", Until: "1m", Follow: true, Limit: 10_001},
