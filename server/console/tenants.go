@@ -24,7 +24,7 @@ type Tenant struct {
 	Use                                   []PersonalUse // in the current month; at most MaxPage, the largest first
 }
 
-// PersonalUse is what a person, or one of their keys, has used.
+// PersonalUse holds the GPU hours and requests of a person, or of one of their keys.
 type PersonalUse struct {
 	Person, Key string
 	GPUHours    float64
