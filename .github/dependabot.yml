@@ -1,6 +1,6 @@
 # Folders that are not listed here are updated by hand:
 #   - tools/peers pins the versions that the tests and the benchmarks compare against.
-#   - tools/onnxruntime and tools/libvips also need new checksums.
+#   - tools/build/onnxruntime and tools/build/libvips also need new checksums.
 #   - server/console also needs `make console`.
 # An update of the root module also needs `make licences`. Two are known to need work first:
 #   - In gocloud.dev 0.51, the S3 opener no longer stores the URL's encryption in its Options, from where
@@ -35,7 +35,7 @@ updates:
         versions: ["> 1.8.0"]
 
   - package-ecosystem: gomod
-    directories: [/tools/dashboards, /tools/gotestsum, /tools/govulncheck, /tools/licences, /tools/otelcol, /tools/proto]
+    directories: [/tools/generate/dashboards, /tools/test/gotestsum, /tools/test/govulncheck, /tools/generate/licences, /tools/build/otelcol, /tools/generate/proto]
     schedule:
       interval: monthly
     groups:

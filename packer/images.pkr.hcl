@@ -123,7 +123,7 @@ build {
     only = ["amazon-ebs.platform", "qemu.platform"]
     sources = [
       "${path.root}/scripts/platform-packages.txt", "out/tools/victoria-logs",
-      "tools/python/get.sh", "tools/peers/feast/requirements.txt", "internal/cli/local/mlflow-requirements.txt",
+      "tools/install/python/get.sh", "tools/peers/feast/requirements.txt", "internal/cli/local/mlflow-requirements.txt",
     ]
     destination = "${local.upload}/"
   }

@@ -140,7 +140,7 @@ func TestLargeTextRequestsTakeLittleMemory(t *testing.T) {
 	}
 }
 
-// published starts a worker with a model of tools/embeddings/reference.py, and reads what its library computes.
+// published starts a worker with a model of tools/models/embeddings/reference.py, and reads what its library computes.
 func published(t *testing.T, name string, expected any) *testWorker {
 	rxtest.Require(t, rxtest.Part("embeddings"))
 	dir := rxtest.Path("out/embeddings/tasks/" + name)

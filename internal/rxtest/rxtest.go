@@ -93,5 +93,5 @@ func Path(name string) string {
 // NoCache keeps `make test` from reusing the result of the running package. Call it during a test that runs a program
 // which is built from the checkout, because Go does not know that program's sources.
 func NoCache() {
-	_ = os.Getenv("RXVISION_TEST_RUN") // Go's cache records it, and tools/test.sh gives each run another value
+	_ = os.Getenv("RXVISION_TEST_RUN") // Go's cache records it, and tools/test/tier.sh gives each run another value
 }

@@ -28,7 +28,7 @@ const (
 	long
 )
 
-// otherTier starts the message of a test that another command runs. tools/gotestsum counts these apart from skips.
+// otherTier starts the message of a test that another command runs. tools/test/gotestsum counts these apart from skips.
 const otherTier = "OTHER_TIER "
 
 // selected returns the tier to run and, for the long tier, the name of a part.

@@ -1,4 +1,4 @@
-# Ships the logs of one host. The program is built from tools/otelcol. docs/operate/ship-logs.md describes the variables.
+# Ships the logs of one host. The program is built from tools/build/otelcol. docs/operate/ship-logs.md describes the variables.
 
 extensions:
   # Holds the buffer and the position in each file.

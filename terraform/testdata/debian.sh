@@ -6,7 +6,7 @@ set -euo pipefail
 mkdir -p "$1/upload"
 dir=$(cd "$1" && pwd)
 rm -rf "$dir/upload/files"
-cp -r packer/files packer/scripts/* tools/python/get.sh tools/peers/feast/requirements.txt \
+cp -r packer/files packer/scripts/* tools/install/python/get.sh tools/peers/feast/requirements.txt \
 	internal/cli/local/mlflow-requirements.txt "$dir/upload"
 inputs=$(cat "$0" "$dir"/upload/{*packages.txt,*requirements.txt,python.sh} | sha256sum)
 [ "$inputs" != "$(cat "$dir/inputs" 2>/dev/null)" ] || exit 0

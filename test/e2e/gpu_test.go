@@ -28,7 +28,7 @@ const (
 	miniLM   = "hf://Xenova/all-MiniLM-L6-v2"
 )
 
-// standInState is the struct "state" of tools/cuda/standin.c.
+// standInState is the struct "state" of tools/test/cuda/standin.c.
 type standInState struct {
 	DeviceBytes, PeakBytes, Runs, PlanningRuns, InputBytes, Planned, Error, Capacity int64
 }

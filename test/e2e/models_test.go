@@ -16,7 +16,7 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// photoAnswer holds the answer of rxvision or of a model's own library; see tools/models/reference.py.
+// photoAnswer holds the answer of rxvision or of a model's own library; see tools/models/vision/reference.py.
 type photoAnswer struct {
 	Embedding []float64
 	Classes   []photoClass
@@ -163,7 +163,7 @@ func measureReducedScale(t *testing.T, p *platform, dir, model string) {
 }
 
 // TestVisionTasks sends photos through a gateway, and mirrors them to a version that rounds otherwise.
-// tools/models/check.py compares all of these models with their libraries.
+// tools/models/vision/check.py compares all of these models with their libraries.
 func TestVisionTasks(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("models"))
 	dir := rxtest.Path("out/models")

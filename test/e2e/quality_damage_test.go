@@ -13,7 +13,7 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// damaged returns a path in what tools/models/damage.py has written.
+// damaged returns a path in what tools/models/vision/damage.py has written.
 func damaged(name string) string { return rxtest.Path("out/models/damage/" + name) }
 
 // startForDamages returns a new platform, and the scores of the Python libraries by task, model and metric.

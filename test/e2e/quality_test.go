@@ -38,7 +38,7 @@ func TestCommandStartsWorkers(t *testing.T) {
 	}
 }
 
-// qualityData returns a path in the data that tools/models/quality.py has written.
+// qualityData returns a path in the data that tools/models/vision/quality.py has written.
 func qualityData(name string) string { return rxtest.Path("out/models/quality/" + name) }
 
 // TestQualityOfRealModels compares the scores with those of the Python libraries, and optimizes ResNet-50.

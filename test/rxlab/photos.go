@@ -56,7 +56,7 @@ The part "lone" compares ResNet-18 with that build, for one client and under loa
 		RunE: func(cmd *cobra.Command, _ []string) error { return p.run(cmd.Context(), cmd.OutOrStdout()) },
 	}
 	f := cmd.Flags()
-	f.StringVar(&p.models, "models", "out/models", "directory written by tools/models/run.sh")
+	f.StringVar(&p.models, "models", "out/models", "directory written by tools/models/vision/run.sh")
 	f.StringVar(&p.triton, "triton", "out/triton/tritonserver", "program installed by tools/peers/triton/get.sh")
 	f.StringVar(&p.beside, "beside", "", "another rxvision binary whose memory to compare; default: none")
 	f.StringVar(&p.part, "part", "", "part to run: resnet, feed or lone; default: all")

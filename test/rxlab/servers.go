@@ -65,7 +65,7 @@ func (b *serveBench) start(ctx context.Context, name string, m *serveModel) (*co
 			return nil, err
 		}
 		if !local.FileExists(filepath.Join(packages, "installed.json")) {
-			return nil, fmt.Errorf("npm packages in %s: %w: run `make bench-serve` or `tools/npm.sh peers/node %s`",
+			return nil, fmt.Errorf("npm packages in %s: %w: run `make bench-serve` or `tools/install/npm.sh peers/node %s`",
 				packages, os.ErrNotExist, b.peers)
 		}
 		script, err := filepath.Abs(filepath.Join(b.benchFlags.dir, "tools/peers/node/server.js"))

@@ -2,7 +2,7 @@
 # bench.sh times run.sh until its first answer through HAProxy, five times. All programs are built beforehand.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-. tools/bench-targets.sh
+. tools/bench/targets.sh
 
 for run in 1 2 3 4 5; do
 	start=${EPOCHREALTIME/./}

@@ -30,7 +30,7 @@ done
 
 programs=()
 for name in consul vault nomad; do
-	programs+=("$(tools/server.sh "$name" out/tools | tail -n 1)")
+	programs+=("$(tools/peers/server.sh "$name" out/tools | tail -n 1)")
 done
 
 # Tasks run as several users, who may not be able to read this checkout.

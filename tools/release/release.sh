@@ -8,21 +8,21 @@ readonly cache=$1-cache out=$work/release
 mkdir -p "$cache" "$out"
 version=$("$tools/release/version.sh")
 
-"$tools/npm.sh" onnxruntime "$cache/onnxruntime"
+"$tools/install/npm.sh" build/onnxruntime "$cache/onnxruntime"
 readonly ort=$cache/onnxruntime/node_modules/onnxruntime-node
-(cd "$ort/bin/napi-v6" && sha256sum --check --quiet "$tools/onnxruntime/SHA256SUMS")
-ort_version=$(sed -n 's/.*"onnxruntime-node": "\(.*\)".*/\1/p' "$tools/onnxruntime/package.json")
-vips_version=$(sed -n 's/.*linux-x64": "\(.*\)".*/\1/p' "$tools/libvips/package.json")
+(cd "$ort/bin/napi-v6" && sha256sum --check --quiet "$tools/build/onnxruntime/SHA256SUMS")
+ort_version=$(sed -n 's/.*"onnxruntime-node": "\(.*\)".*/\1/p' "$tools/build/onnxruntime/package.json")
+vips_version=$(sed -n 's/.*linux-x64": "\(.*\)".*/\1/p' "$tools/build/libvips/package.json")
 
 # The npm package lacks the licence and the notices that must accompany the library. The Python package has them.
-grep -q "^onnxruntime==$ort_version " "$tools/onnxruntime/notices.txt" ||
-	die "tools/onnxruntime/notices.txt does not pin ONNX Runtime $ort_version: update it"
-if ! cmp -s "$tools/onnxruntime/notices.txt" "$cache/wheel/installed.txt"; then
+grep -q "^onnxruntime==$ort_version " "$tools/build/onnxruntime/notices.txt" ||
+	die "tools/build/onnxruntime/notices.txt does not pin ONNX Runtime $ort_version: update it"
+if ! cmp -s "$tools/build/onnxruntime/notices.txt" "$cache/wheel/installed.txt"; then
 	rm -rf "$cache/wheel"
 	python3 -m pip download --quiet --no-deps --only-binary :all: --python-version 3.12 --require-hashes \
-		--platform manylinux_2_28_x86_64 --requirement "$tools/onnxruntime/notices.txt" --dest "$cache/wheel"
+		--platform manylinux_2_28_x86_64 --requirement "$tools/build/onnxruntime/notices.txt" --dest "$cache/wheel"
 	python3 -m zipfile --extract "$cache"/wheel/*.whl "$cache/wheel"
-	cp "$tools/onnxruntime/notices.txt" "$cache/wheel/installed.txt"
+	cp "$tools/build/onnxruntime/notices.txt" "$cache/wheel/installed.txt"
 fi
 
 for arch in amd64 arm64; do
@@ -32,8 +32,8 @@ for arch in amd64 arm64; do
 
 	echo "release: packaging $name"
 	install -D -m 644 -t "$tree/lib" "$ort/bin/napi-v6/linux/${arch/amd64/x64}/libonnxruntime.so.1"
-	"$tools/libvips/get.sh" "$tree/lib" "${arch/amd64/x64}" "$tree/doc/licenses/sharp-libvips"
-	install -m 644 -t "$tree/doc/licenses/sharp-libvips" "$tools/libvips/SOURCE.md" /usr/share/common-licenses/{LGPL-3,GPL-3,MPL-1.1}
+	"$tools/build/libvips/get.sh" "$tree/lib" "${arch/amd64/x64}" "$tree/doc/licenses/sharp-libvips"
+	install -m 644 -t "$tree/doc/licenses/sharp-libvips" "$tools/build/libvips/SOURCE.md" /usr/share/common-licenses/{LGPL-3,GPL-3,MPL-1.1}
 	install -D -m 644 -t "$tree/examples" examples/fashion/fashion.onnx
 	install -m 644 -t "$tree/examples" "$tools/release/Containerfile.cuda"
 	install -m 644 examples/fashion/images/0000-9.png "$tree/examples/boot.png"

@@ -124,7 +124,7 @@ func TestCredentialsStayPrivate(t *testing.T) {
 }
 
 func TestPinsMatchTheShippedRuntime(t *testing.T) {
-	shipped, err := os.ReadFile("../../../tools/onnxruntime/package.json")
+	shipped, err := os.ReadFile("../../../tools/build/onnxruntime/package.json")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -134,7 +134,7 @@ func TestPinsMatchTheShippedRuntime(t *testing.T) {
 			t.Fatal(err)
 		}
 		if version := strings.Split(wheels[0].Name, "-")[1]; !bytes.Contains(shipped, []byte(`"`+version+`"`)) {
-			t.Errorf("%s pins ONNX Runtime %s, but tools/onnxruntime does not", arch, version)
+			t.Errorf("%s pins ONNX Runtime %s, but tools/build/onnxruntime does not", arch, version)
 		}
 	}
 }

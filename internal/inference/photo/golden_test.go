@@ -20,7 +20,7 @@ import (
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
-// The files in testdata are written by the reference libraries; see tools/models/golden.py.
+// The files in testdata are written by the reference libraries; see tools/models/vision/golden.py.
 
 func newDecoders(tb testing.TB, n int) *Decoders {
 	d := NewDecoders(vision.DecoderLibrary(rxtest.Path("out/lib/libonnxruntime.so.1")), n)

@@ -73,7 +73,7 @@ func (c *Config) check(direction string) error {
 }
 
 // class describes a tokenizer class of transformers 5. Such a class takes only the vocabulary from tokenizer.json, and
-// has its own rules for the rest. Add a class only together with its variants in tools/embeddings/reference.py.
+// has its own rules for the rest. Add a class only together with its variants in tools/models/embeddings/reference.py.
 type class struct {
 	model string // the type of the vocabulary; empty if the file is used as it is
 	// rules returns the normalizers and the pre-tokenizers. charsmap holds the file's table of SentencePiece, if any.

@@ -13,7 +13,7 @@ import (
 
 const suffix = ".tokenizer.json"
 
-// each calls f with the name and the text of each tokenizer in a folder of tools/embeddings/reference.py.
+// each calls f with the name and the text of each tokenizer in a folder of tools/models/embeddings/reference.py.
 func each(tb testing.TB, dir string, f func(name string, text []byte)) {
 	files, _ := filepath.Glob(filepath.Join(dir, "*"+suffix))
 	if len(files) == 0 {

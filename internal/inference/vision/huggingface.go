@@ -190,7 +190,7 @@ func (s *hubSize) UnmarshalJSON(text []byte) error {
 func square(side int) hubSize { return hubSize{Width: side, Height: side} }
 
 // processorClass holds the defaults and peculiarities of an image processor class. Add a class only together with its
-// cases in tools/models/golden.py, which records what transformers computes.
+// cases in tools/models/vision/golden.py, which records what transformers computes.
 type processorClass struct {
 	filter     string
 	mean, std  []float64

@@ -1,4 +1,4 @@
-"""Tests that the program reads what the real tools write. It needs the packages of tools/python/writers.txt."""
+"""Tests that the program reads what the real tools write. It needs the packages of tools/install/python/writers.txt."""
 
 import contextlib
 import json

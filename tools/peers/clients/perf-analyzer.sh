@@ -16,8 +16,8 @@ python3 -m pip install --quiet --disable-pip-version-check --root-user-action ig
 program=$dir/wheel/perf_analyzer/bin/perf_analyzer
 loader=
 if ! "$program" --version >/dev/null 2>&1; then
-	"$(dirname "$0")/../../conda.sh" sysroot_linux-64=2.39 "$dir/libc"
-	"$(dirname "$0")/../../conda.sh" libstdcxx=15.1.0 "$dir/libstdcxx"
+	"$(dirname "$0")/../../install/conda.sh" sysroot_linux-64=2.39 "$dir/libc"
+	"$(dirname "$0")/../../install/conda.sh" libstdcxx=15.1.0 "$dir/libstdcxx"
 	libc=$dir/libc/x86_64-conda-linux-gnu/sysroot/lib64
 	loader="'$libc/ld-linux-x86-64.so.2' --library-path '$libc:$dir/libstdcxx/lib:/usr/lib/x86_64-linux-gnu'"
 fi
