@@ -36,10 +36,15 @@ func (m *model) resolveImages() (err error) {
 			overrides[key] = p.GetStringValue()
 		}
 	}
-	if m.record, err = vision.Resolve(&m.metadata, read, overrides); err != nil {
+
+	m.record, err = vision.Resolve(&m.metadata, read, overrides)
+	if errors.Is(err, vision.ErrNoImages) {
+		return nil
+	}
+	if err != nil {
 		return fmt.Errorf("%s: image settings: %s", m.file, strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
-	if m.record != nil && m.record.Postprocess.Task == task.Classify {
+	if m.record.Postprocess.Task == task.Classify {
 		m.labels[m.record.Postprocess.Output] = m.record.Labels
 	}
 	return nil

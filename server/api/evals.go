@@ -108,37 +108,33 @@ func metricsOf(failed map[string]*cluster.AllocMetric) map[string]*allocMetric {
 // related returns the evaluations that are directly or indirectly linked to e.
 func related(snap *state.Snapshot, ws state.WatchSet, e *cluster.Evaluation) []*evalStub {
 	all := snap.EvalsByJob(ws, e.JobKey())
-	seen := map[string]bool{e.ID: true}
-	for grown := true; grown; {
-		grown = false
-		for _, o := range all {
-			linked := seen[o.PreviousEval] || seen[o.NextEval] || seen[o.BlockedEval]
-			if !seen[o.ID] && (linked || linkedFrom(all, seen, o.ID)) {
-				seen[o.ID] = true
-				grown = true
+	neighbors := map[string][]string{} // a link counts in both directions
+	exists := map[string]bool{}
+	for _, from := range all {
+		exists[from.ID] = true
+		for _, to := range []string{from.PreviousEval, from.NextEval, from.BlockedEval} {
+			neighbors[from.ID] = append(neighbors[from.ID], to)
+			neighbors[to] = append(neighbors[to], from.ID)
+		}
+	}
+
+	reached := map[string]bool{e.ID: true}
+	for queue := []string{e.ID}; len(queue) > 0; queue = queue[1:] {
+		for _, id := range neighbors[queue[0]] {
+			if exists[id] && !reached[id] {
+				reached[id] = true
+				queue = append(queue, id)
 			}
 		}
 	}
+
 	var out []*evalStub
-	for _, o := range all {
-		if seen[o.ID] && o.ID != e.ID {
-			out = append(out, stubOfEval(o))
+	for _, other := range all {
+		if reached[other.ID] && other.ID != e.ID {
+			out = append(out, stubOfEval(other))
 		}
 	}
 	return out
-}
-
-// linkedFrom reports whether any of the evaluations seen so far links to the given ID.
-func linkedFrom(all []*cluster.Evaluation, seen map[string]bool, id string) bool {
-	for _, o := range all {
-		if !seen[o.ID] {
-			continue
-		}
-		if o.NextEval == id || o.PreviousEval == id || o.BlockedEval == id {
-			return true
-		}
-	}
-	return false
 }
 
 func evalPage(r *request, snap *state.Snapshot, ws state.WatchSet, evals []*cluster.Evaluation) query.Result {

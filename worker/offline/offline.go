@@ -16,7 +16,6 @@ import (
 	"io"
 	"iter"
 	"os"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -218,209 +217,6 @@ func (r *runner) report(ctx context.Context) {
 	}
 }
 
-// A part holds the rows of one range while they are computed.
-type part struct {
-	from      string // the lowest key of the range
-	inherited []*Row // stored rows from that key on, if the range was split off another in this run
-
-	mu      sync.Mutex
-	rows    []*Row // by key; nil for those that are being computed
-	gone    []*Row // stored rows whose inputs no longer exist
-	rest    *part  // the range that was split off this one
-	changed bool   // the stored part has other rows
-	pending int    // requests, and 1 while the planner adds rows
-	done    chan struct{}
-}
-
-// update changes a part, and adds to the number of things that it waits for.
-func (p *part) update(pending int, change func()) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	change()
-	p.pending += pending
-	if p.pending == 0 {
-		close(p.done)
-	}
-}
-
-// A request holds inputs that go to the model together, with the places of their rows.
-type request struct {
-	part   *part
-	inputs []*input
-	places []int
-}
-
-// A planner merges the inputs with the rows of earlier runs.
-type planner struct {
-	*runner
-	parts    chan<- *part
-	requests chan<- request
-
-	old     []*Row // by key, and not yet passed
-	foreign foreignRows
-	current *part
-	next    request
-}
-
-func (p *planner) plan(ctx context.Context, inputs iter.Seq2[*input, error]) error {
-	pull, stop := iter.Pull2(inputs)
-	defer stop()
-	in, err, _ := pull()
-	for i, from := range p.output.ranges {
-		isLast := i == len(p.output.ranges)-1
-		inRange := func(key string) bool { return isLast || key < p.output.ranges[i+1] }
-		limit := p.partRows
-		if !isLast {
-			limit *= 2 // or else each new input would split a full part
-		}
-		if err = cmp.Or(err, p.begin(ctx, from, inRange)); err != nil {
-			return err
-		}
-
-		for err == nil {
-			hasInput, hasOld := in != nil && inRange(in.key), len(p.old) > 0 && inRange(p.old[0].Key)
-			if hasOld && (!hasInput || p.old[0].Key < in.key) {
-				p.remove()
-				continue
-			}
-			if !hasInput {
-				break
-			}
-			if err = p.add(ctx, in, limit); err == nil {
-				in, err, _ = pull()
-			}
-		}
-		if err = cmp.Or(err, context.Cause(ctx)); err != nil {
-			return err
-		}
-		if err := p.end(ctx); err != nil {
-			return err
-		}
-	}
-	_, err = p.foreign.take(ctx, afterAllKeys)
-	return err
-}
-
-// begin reads the stored rows of a range, and starts its part. If a run ended while it split a part, that part still
-// has rows of the next range. They move there.
-func (p *planner) begin(ctx context.Context, from string, inRange func(string) bool) error {
-	rows, isFinal, err := p.output.read(ctx, p.output.name(from))
-	if err != nil {
-		return err
-	}
-	changed := !isFinal || len(p.old) > 0 || slices.ContainsFunc(rows, func(r *Row) bool { return !inRange(r.Key) })
-	p.old = append(rows, p.old...)
-	slices.SortStableFunc(p.old, func(a, b *Row) int { return strings.Compare(a.Key, b.Key) })
-	return p.open(ctx, &part{from: from, changed: changed})
-}
-
-func (p *planner) open(ctx context.Context, next *part) error {
-	next.pending = 1
-	next.done = make(chan struct{})
-	p.current = next
-	return send(ctx, p.parts, next)
-}
-
-func (p *planner) end(ctx context.Context) error {
-	err := p.flush(ctx)
-	if err == nil {
-		p.current.update(-1, func() {})
-	}
-	return err
-}
-
-// takeRows removes and returns the first rows, if they have a key.
-func takeRows(from *[]*Row, key string) []*Row {
-	rows := *from
-	n := 0
-	for n < len(rows) && rows[n].Key == key {
-		n++
-	}
-	*from = rows[n:]
-	return rows[:n]
-}
-
-// remove takes the next stored row out of its part, because its input is gone.
-func (p *planner) remove() {
-	row := takeRows(&p.old, p.old[0].Key)[0]
-	p.gone.Add(1)
-	p.current.update(0, func() {
-		p.current.gone = append(p.current.gone, row)
-		p.current.changed = true
-	})
-}
-
-// add adds the row for an input.
-func (p *planner) add(ctx context.Context, in *input, limit int) error {
-	if len(p.current.rows) >= limit {
-		if err := p.split(ctx, in.key); err != nil {
-			return err
-		}
-	}
-
-	foreign, err := p.foreign.take(ctx, in.key)
-	if err != nil {
-		return err
-	}
-	var row *Row
-	for _, old := range slices.Concat(takeRows(&p.old, in.key), foreign) {
-		if old.Error == nil && old.Fingerprint == in.fingerprint {
-			row = old
-			break
-		}
-	}
-	place := len(p.current.rows)
-	p.current.update(0, func() {
-		p.current.rows = append(p.current.rows, row)
-		p.current.changed = p.current.changed || slices.Contains(foreign, row)
-	})
-	if row != nil {
-		p.reused.Add(1)
-		return nil
-	}
-
-	p.next.inputs = append(p.next.inputs, in)
-	p.next.places = append(p.next.places, place)
-	if len(p.next.inputs) < p.model.together {
-		return nil
-	}
-	return p.flush(ctx)
-}
-
-// split ends the current part, and starts a range at key. It depends only on the keys, so a task that was given up for
-// lost, and still runs, writes the same parts as its replacement.
-func (p *planner) split(ctx context.Context, key string) error {
-	rest := &part{from: key, inherited: p.old, changed: true}
-	p.current.update(0, func() {
-		p.current.rest = rest
-		p.current.changed = true
-	})
-	if err := p.end(ctx); err != nil {
-		return err
-	}
-	return p.open(ctx, rest)
-}
-
-func (p *planner) flush(ctx context.Context) error {
-	q := p.next
-	if q.inputs == nil {
-		return nil
-	}
-	p.next = request{}
-	q.part = p.current
-	q.part.update(1, func() { q.part.changed = true })
-	return send(ctx, p.requests, q)
-}
-
-func send[T any](ctx context.Context, to chan<- T, value T) error {
-	select {
-	case to <- value:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
-
 // compute sets the rows of a request. An error is one that is not the fault of an input.
 func (r *runner) compute(ctx context.Context, q request, memory *semaphore.Weighted) error {
 	size := int64(0)
@@ -445,11 +241,7 @@ func (r *runner) compute(ctx context.Context, q request, memory *semaphore.Weigh
 			r.printf("%q has failed: %s", row.Key, *row.Error)
 		}
 	}
-	q.part.update(-1, func() {
-		for i, row := range rows {
-			q.part.rows[q.places[i]] = row
-		}
-	})
+	q.part.finishRequest(q.places, rows)
 
 	return r.checkFailures()
 }
@@ -530,10 +322,7 @@ func (r *runner) write(ctx context.Context, p *part) error {
 func (r *runner) await(ctx context.Context, p *part, isNext bool) error {
 	saved := 0
 	save := func(ctx context.Context) error {
-		p.mu.Lock()
-		rows := slices.DeleteFunc(slices.Clone(p.rows), func(row *Row) bool { return row == nil || row.Error != nil })
-		changed := p.changed
-		p.mu.Unlock()
+		rows, changed := p.succeededRows()
 		if !isNext || !changed || len(rows) == saved {
 			return nil
 		}

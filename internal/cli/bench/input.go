@@ -37,7 +37,7 @@ func (m *modelBench) request(meta oip.ModelMetadata) (*oip.Request, error) {
 		return r, nil
 	}
 	shapes := map[string][]int64{}
-	if record, err := vision.Parse(meta); err == nil && record != nil { // the metadata specifies the image size
+	if record, err := vision.Parse(meta); err == nil { // the metadata specifies the image size
 		for _, t := range record.WarmUp() {
 			shapes[t.Name] = t.Shape
 		}

@@ -1,6 +1,7 @@
 package vision
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -48,8 +49,8 @@ func TestExporterMetadata(t *testing.T) {
 			Outputs: ultralytics().Outputs,
 		},
 	} {
-		r, err := Resolve(&m, nil, nil) // no error, so that the model is still served
-		if got := m.Properties[KeyRefusal]; r != nil || err != nil || !strings.Contains(got, want) {
+		r, err := Resolve(&m, nil, nil)
+		if got := m.Properties[KeyRefusal]; !errors.Is(err, ErrNoImages) || !strings.Contains(got, want) {
 			t.Errorf("got %+v, %v and refusal %q, want %s", r, err, got, want)
 		}
 	}

@@ -65,46 +65,70 @@ func (r *Record) PhotoSettings() *task.PhotoSettings {
 	return &task.PhotoSettings{Postprocess: r.Postprocess, Labels: r.Labels, Blank: r.WarmUp}
 }
 
+// ErrNoImages is returned for a model that takes only tensors.
+var ErrNoImages = errors.New("the model has no image settings")
+
 // Resolve combines all sources of a model's image settings, stores the result in m.Properties, and returns the record.
-// It returns nil if the model takes no images. The function read returns a file beside the model, or an error that
-// matches fs.ErrNotExist. The overrides are the parameters of the model configuration.
+// The function read returns a file beside the model, or an error that matches fs.ErrNotExist. The overrides are the
+// parameters of the model configuration.
 //
-// Settings that a user wrote must be valid. If only the files or metadata of other tools are unusable, Resolve sets
-// KeyRefusal instead of failing, so that the model still serves tensors.
+// Settings that a user wrote must be valid. If there are no settings, or only the files or metadata of other tools are
+// unusable, the error is ErrNoImages, and the model can still serve tensors.
 func Resolve(
 	m *oip.ModelMetadata, read func(name string) ([]byte, error), overrides map[string]string,
 ) (*Record, error) {
-	all := map[string]string{}
-	maps.Copy(all, m.Properties)
-	delete(all, KeyRefusal)
-	m.Properties = all
-	explicit := slices.ContainsFunc(settingKeys, func(key string) bool { return has(all, key) || has(overrides, key) })
+	properties := map[string]string{}
+	maps.Copy(properties, m.Properties)
+	delete(properties, KeyRefusal)
+	m.Properties = properties
+	writtenByUser := hasSettingKey(properties) || hasSettingKey(overrides)
 
-	var err error
-	if !has(all, KeyPreprocess) && !fromUltralytics(all) {
-		err = addHubSettings(m, read, overrides)
+	r, err := combine(m, read, overrides)
+	isUnusable := err != nil && !errors.Is(err, ErrNoImages)
+	if isUnusable && !writtenByUser {
+		refuseImages(properties, err)
+		return nil, ErrNoImages
 	}
-	for key, text := range overrides {
-		all[key] = modelconfig.MergeImageSettings(all[key], text)
+	return r, err
+}
+
+// combine adds the settings from the model's files and then the overrides to m.Properties, and parses the result. The
+// settings stay JSON objects until then, because the defaults depend on which fields are absent.
+func combine(
+	m *oip.ModelMetadata, read func(name string) ([]byte, error), overrides map[string]string,
+) (*Record, error) {
+	var filesErr error
+	if !has(m.Properties, KeyPreprocess) && !fromUltralytics(m.Properties) {
+		filesErr = addHubSettings(m, read, overrides)
 	}
-	var r *Record
-	if err == nil {
-		r, err = Parse(*m)
+	for key, text := range overrides { // even after an error, since KeyFeatures also applies to tensors
+		m.Properties[key] = modelconfig.MergeImageSettings(m.Properties[key], text)
 	}
-	if err == nil && r != nil {
-		err = r.Preprocess.checkOverrides(fieldsOf(overrides[KeyPreprocess]))
+	if filesErr != nil {
+		return nil, filesErr
 	}
-	switch {
-	case err == nil:
-		return r, nil
-	case explicit:
+
+	r, err := Parse(*m)
+	if err != nil {
 		return nil, err
 	}
-	for _, key := range settingKeys {
-		delete(all, key)
+	if err := r.Preprocess.checkOverrides(fieldsOf(overrides[KeyPreprocess])); err != nil {
+		return nil, err
 	}
-	all[KeyRefusal] = strings.ReplaceAll(err.Error(), "\n", "; ")
-	return nil, nil
+	return r, nil
+}
+
+// refuseImages replaces the image settings with the reason why they are unusable. The properties are the only part of
+// a model that reaches the registry and the clients, which show that reason.
+func refuseImages(properties map[string]string, reason error) {
+	for _, key := range settingKeys {
+		delete(properties, key)
+	}
+	properties[KeyRefusal] = strings.ReplaceAll(reason.Error(), "\n", "; ")
+}
+
+func hasSettingKey(properties map[string]string) bool {
+	return slices.ContainsFunc(settingKeys, func(key string) bool { return has(properties, key) })
 }
 
 func has[V any](m map[string]V, key string) bool {
@@ -138,8 +162,7 @@ func (r *Record) Describe(properties map[string]string) map[string]string {
 
 // HasSettings reports whether a model with these properties takes images.
 func HasSettings(properties map[string]string) bool {
-	hasKeys := slices.ContainsFunc(settingKeys, func(key string) bool { return has(properties, key) })
-	return !has(properties, KeyRefusal) && (hasKeys || fromUltralytics(properties))
+	return !has(properties, KeyRefusal) && (hasSettingKey(properties) || fromUltralytics(properties))
 }
 
 // DroppedSettings compares the properties of two versions of a model. It returns the names of the image settings that
@@ -164,13 +187,14 @@ func DroppedSettings(old, successor map[string]string) (names []string) {
 }
 
 // Parse builds a record from a model's properties and validates it against the model's inputs and outputs. It returns
-// nil if the model has no image settings. The error lists all problems found, each as "key: field: problem".
+// ErrNoImages if the model has no image settings. Other errors list all problems, each as "key: field: problem".
 func Parse(m oip.ModelMetadata) (*Record, error) {
+	if !HasSettings(m.Properties) {
+		return nil, ErrNoImages
+	}
+
 	r := &Record{Preprocess: DefaultPreprocess()}
 	exported := fromUltralytics(m.Properties)
-	if !HasSettings(m.Properties) {
-		return nil, nil
-	}
 	if exported {
 		if err := r.useUltralytics(m); err != nil {
 			return nil, err
@@ -192,6 +216,8 @@ func Parse(m oip.ModelMetadata) (*Record, error) {
 		}
 		r.Postprocess = settings.Postprocess
 	}
+
+	// The task decides the defaults for preprocessing, and stated fields then override them.
 	if exported {
 		p.frameAsUltralytics(r, m.Properties)
 	} else if preset {

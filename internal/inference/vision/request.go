@@ -13,7 +13,6 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -52,15 +51,6 @@ type Response struct {
 	Model   string `json:"model"`
 	Version uint64 `json:"version"`
 	Result
-}
-
-// CutTask splits a path that ends with a task, such as /v1/models/m/classify.
-func CutTask(path string) (rest, name string, found bool) {
-	i := strings.LastIndexByte(path, '/')
-	if i < 0 || !slices.Contains(Tasks, path[i+1:]) {
-		return path, "", false
-	}
-	return path[:i], path[i+1:], true
 }
 
 // NewRequest converts a call of POST /v1/models/NAME/TASK to an inference request. The body is an image file, or a

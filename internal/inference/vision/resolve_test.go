@@ -1,6 +1,7 @@
 package vision
 
 import (
+	"errors"
 	"io/fs"
 	"reflect"
 	"strings"
@@ -28,6 +29,9 @@ func resolve(files, flags texts, outputs ...oip.TensorMetadata) (r *Record, refu
 		}
 		return []byte(files[name]), nil
 	}, flags)
+	if errors.Is(err, ErrNoImages) {
+		err = nil
+	}
 	if again, _ := Parse(m); err == nil && !reflect.DeepEqual(again, r) {
 		panic("the stored properties describe other settings")
 	}

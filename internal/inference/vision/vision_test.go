@@ -1,6 +1,7 @@
 package vision
 
 import (
+	"errors"
 	"reflect"
 	"strings"
 	"testing"
@@ -53,7 +54,8 @@ func TestParse(t *testing.T) {
 	if err != nil || !reflect.DeepEqual(r, want) {
 		t.Errorf("defaults: got %+v, %v", r, err)
 	}
-	if r, err := Parse(oip.ModelMetadata{Properties: map[string]string{"author": "x"}}); r != nil || err != nil {
+	r, err = Parse(oip.ModelMetadata{Properties: map[string]string{"author": "x"}})
+	if !errors.Is(err, ErrNoImages) {
 		t.Errorf("not an image model: got %+v, %v", r, err)
 	}
 }

@@ -1,4 +1,9 @@
-"""Scores answers against labels, with scikit-learn and pycocotools, and against the answers of another model."""
+"""Scores answers against labels, with scikit-learn and pycocotools, and against the answers of another model.
+
+An *item* is one input with its label, as module dataset reads it. Each item has one *answer*, whose form depends on the
+model's task: Classes, Objects or an embedding vector. An input that has failed has a Failure instead. The functions
+best_class and confident treat that like an empty answer, so that it counts as wrong.
+"""
 
 import base64
 import collections
@@ -24,6 +29,13 @@ CURVE = [percent / 100 for percent in range(1, 100)]  # thresholds
 NEIGHBORS = 10
 MAX_MISTAKES, MAX_PHOTOS, MAX_TEXT = 10_000, 1000, 200
 NOTHING = ""  # the class of a missed or invented object, and the answer for an input that has failed
+
+Classes = list[str]  # names, the most probable first
+Objects = list[dict]  # label, probability, box (left, top, right, bottom in pixels), and perhaps mask (COCO's RLE)
+Annotations = list[dict]  # the labeled objects of a photo: name, and COCO's bbox, iscrowd and segmentation
+
+# The suffixes of the mAP metrics, with the overlaps that they average. COCO has ten, from 0.5 to 0.95.
+MAP_OVERLAPS = {"": slice(None), "50": slice(0, 1), "75": slice(5, 6)}
 
 warnings.filterwarnings("ignore", "The number of unique classes")  # scikit-learn gets each pair once, with a weight
 
@@ -63,7 +75,8 @@ def check_answers(worker, items, answers):
                           "push the model with --labels, or map the names with --class-names")
 
 
-def score(worker, items, answers):
+def score(worker, items, answers) -> Score:
+    """Returns the usual metrics of the worker's task, with one answer for each item."""
     answers = [[] if isinstance(answer, Failure) else answer for answer in answers]
     if worker.task not in OBJECT_TASKS:
         return score_classes(items, answers)
@@ -120,7 +133,7 @@ def threshold_curve(right, wrong, labeled):
             "Best": CURVE[best[len(best) // 2]]}
 
 
-def match_objects(truth, found):
+def match_objects(truth: Annotations, found: Objects) -> tuple[Objects, Objects]:
     """Returns the right and the wrong objects of an answer. Those in a crowd of their class are neither.
 
     As in COCO, the most probable object chooses first, so the result holds for every higher threshold.
@@ -146,7 +159,7 @@ def best_class(answer):
     return answer[0] if answer and not isinstance(answer, Failure) else NOTHING
 
 
-def score_classes(items, answers):
+def score_classes(items, answers: list[Classes]) -> Score:
     from sklearn import metrics  # which takes a second
 
     pairs = collections.Counter((item.truth, best_class(answer)) for item, answer in zip(items, answers))
@@ -169,40 +182,71 @@ def coco_box(found):
     return [left, top, right - left, bottom - top]
 
 
-def score_objects(items, answers, answers_have_masks, limit):
-    """Returns COCO's mAP. pycocotools silently miscounts with large, repeated or zero IDs, so all are renumbered."""
-    ids = {name: i for i, name in enumerate(class_names(items), 1)}
-    images, annotations, found = [], [], []
-    for image, (item, answer) in enumerate(zip(items, answers), 1):
-        width, height = item.size or (1, 1)
-        images.append({"id": image, "width": width, "height": height})
-        for a in item.truth:
-            annotations.append({**a, "id": len(annotations) + 1, "image_id": image, "category_id": ids[a["name"]],
-                                "area": a["bbox"][2] * a["bbox"][3]})
-        found += [({"image_id": image, "category_id": ids[o["label"]], "score": o["probability"]}, o)
-                  for o in answer if o["label"] in ids]
-    truth = {"info": {}, "images": images, "annotations": annotations, "categories": [{"id": i} for i in ids.values()]}
+def score_objects(items, answers: list[Objects], answers_have_masks: bool, limit: int) -> Score:
+    """Returns COCO's mAP for boxes, and for masks if both sides have them. limit is the most objects per photo."""
+    category_ids = {name: i for i, name in enumerate(class_names(items), 1)}
+    truth = coco_truth(items, category_ids)
+    annotations = truth["annotations"]
+    precisions = {"map": coco_precision(truth, coco_results(answers, category_ids, "bbox"), "bbox", limit)}
 
-    precisions = {"map": coco_precision(truth, [{**ids, "bbox": coco_box(o)} for ids, o in found], "bbox", limit)}
     with_mask = sum(a["segmentation"] is not None for a in annotations)
     if answers_have_masks and with_mask:
         if with_mask < len(annotations):
             raise Refusal(f"only {with_mask} of {len(annotations)} labeled objects have a mask: "
                           "give one to all or to none")
-        results = [{**ids, "segmentation": dict(o["mask"])} for ids, o in found]
-        precisions["mask_map"] = coco_precision(truth, results, "segm", limit)
-
-    def mean(values):
-        return float(values[values >= 0].mean()) if (values >= 0).any() else 0.0
-
-    def summary(select):
-        return {name + suffix: mean(select(p[overlaps])) for name, p in precisions.items()
-                for suffix, overlaps in (("", slice(None)), ("50", slice(0, 1)), ("75", slice(5, 6)))}
+        precisions["mask_map"] = coco_precision(truth, coco_results(answers, category_ids, "segm"), "segm", limit)
 
     counts = collections.Counter(a["name"] for a in annotations if not a["iscrowd"])
-    classes = [{"Name": name, "Count": counts[name], "Metrics": summary(lambda p, i=i: p[:, :, i - 1])}
-               for name, i in ids.items()]
-    return Score(list(precisions)[-1], summary(lambda p: p), classes)
+    classes = [{"Name": name, "Count": counts[name], "Metrics": mean_precisions(precisions, index)}
+               for index, name in enumerate(category_ids)]
+    main = "mask_map" if "mask_map" in precisions else "map"
+    return Score(main, mean_precisions(precisions, slice(None)), classes)
+
+
+def coco_truth(items, category_ids: dict[str, int]) -> dict:
+    """Returns the labels as a COCO data set. pycocotools miscounts with large, repeated or zero IDs, so all are new."""
+    images, annotations = [], []
+    for image_id, item in enumerate(items, 1):
+        width, height = item.size or (1, 1)
+        images.append({"id": image_id, "width": width, "height": height})
+        for labeled in item.truth:
+            annotations.append({
+                **labeled,
+                "id": len(annotations) + 1,
+                "image_id": image_id,
+                "category_id": category_ids[labeled["name"]],
+                "area": labeled["bbox"][2] * labeled["bbox"][3],
+            })
+
+    categories = [{"id": category_id} for category_id in category_ids.values()]
+    return {"info": {}, "images": images, "annotations": annotations, "categories": categories}
+
+
+def coco_results(answers: list[Objects], category_ids: dict[str, int], kind: str) -> list[dict]:
+    """Returns the objects of the labeled classes in COCO's results format. kind is "bbox" or "segm"."""
+    results = []
+    for image_id, answer in enumerate(answers, 1):
+        for found in answer:
+            if found["label"] not in category_ids:
+                continue
+            result = {"image_id": image_id, "category_id": category_ids[found["label"]], "score": found["probability"]}
+            if kind == "bbox":
+                result["bbox"] = coco_box(found)
+            else:
+                result["segmentation"] = dict(found["mask"])
+            results.append(result)
+    return results
+
+
+def mean_precisions(precisions: dict[str, np.ndarray], classes) -> dict[str, float]:
+    """Averages results of coco_precision into metrics such as map and map50. classes is an index or a slice."""
+    metrics = {}
+    for name, precision in precisions.items():
+        for suffix, overlaps in MAP_OVERLAPS.items():
+            values = precision[overlaps, :, classes]
+            known = values[values >= 0]
+            metrics[name + suffix] = float(known.mean()) if known.size else 0.0
+    return metrics
 
 
 def coco_precision(truth, results, kind, limit):
@@ -220,12 +264,13 @@ def coco_precision(truth, results, kind, limit):
     return evaluation.eval["precision"][:, :, :, 0, 0]
 
 
-def confident(answer, threshold=THRESHOLD):
+def confident(answer, threshold=THRESHOLD) -> Objects:
+    """Returns the objects of an answer whose probability exceeds the threshold."""
     threshold = max(threshold, float(np.float32(threshold)))  # the worker compares in float32
     return [] if isinstance(answer, Failure) else [o for o in answer if o["probability"] > threshold]
 
 
-def pair_objects(truth, found):
+def pair_objects(truth: Annotations, found: Objects) -> list[tuple[str, str]]:
     """Returns the true and the answered class of each object in a photo. What is found in a crowd does not count."""
     pairs = []
     left = {i for i, a in enumerate(truth) if not a["iscrowd"]}
@@ -245,6 +290,14 @@ def counted(texts):
     return ", ".join(f"{n} {text}" for text, n in sorted(collections.Counter(texts).items())) or "nothing"
 
 
+def describe_mistake(true: str, answered: str) -> str:
+    if answered == NOTHING:
+        return f"{true} missed"
+    if true == NOTHING:
+        return f"{answered} invented"
+    return f"{true} as {answered}"
+
+
 def details(worker, items, answers, result):
     """Returns the contents of details.json."""
     confusion, mistakes = collections.Counter(), []
@@ -252,8 +305,7 @@ def details(worker, items, answers, result):
         if worker.task in OBJECT_TASKS:
             pairs = pair_objects(item.truth, confident(answer, worker.threshold)[:worker.top_k])
             truth = counted(a["name"] for a in item.truth)
-            text = counted(f"{t} missed" if a == NOTHING else f"{a} invented" if t == NOTHING else f"{t} as {a}"
-                           for t, a in pairs if t != a)
+            text = counted(describe_mistake(true, answered) for true, answered in pairs if true != answered)
         else:
             truth, text = item.truth, best_class(answer)
             pairs = [(truth, text)]
