@@ -86,7 +86,10 @@ func (h *vaultHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 		s.Owner = c.Owner
 		s.FileMode = privateMode(c.Sandbox)
 	})
-	if err := errors.Join(err, h.writeToken(token)); err != nil {
+	if err == nil {
+		err = h.writeToken(token)
+	}
+	if err != nil {
 		return retryable(driver.EventSetupFailure, "setup_error", fmt.Errorf("vault: %w", err))
 	}
 	if h.block.Env {
