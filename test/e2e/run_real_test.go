@@ -275,6 +275,7 @@ func compareWithRay(t *testing.T, compare func(name string, ours, peers float64)
 		}
 	}
 	median := func(all []float64) float64 { return slices.Sorted(slices.Values(all[1:]))[rounds/2] }
+	t.Logf("MEASURED seconds to the first line: %.2f, and with Ray %.2f", times[0][1:], times[1][1:])
 	compare("first_line_seconds", median(times[0]), median(times[1]))
 	compare("uploaded_bytes", median(bytes[0]), median(bytes[1]))
 

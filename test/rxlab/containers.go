@@ -56,7 +56,7 @@ container. The time until a scheduler reports the containers as running is shown
 	f.StringVar(&c.image, "image", "", "image that is already in the engine and contains /bin/sleep")
 	f.StringVar(&c.network, "network", "bridge", "network mode of the containers")
 	f.IntVar(&c.starts, "starts", 41, "number of rounds that start a single container")
-	f.IntVar(&c.rounds, "rounds", 1, "number of rounds that start --count containers")
+	f.IntVar(&c.rounds, "rounds", 3, "number of rounds that start --count containers")
 	f.IntVar(&c.count, "count", 200, "number of containers to start at once")
 	return cmd
 }
@@ -120,20 +120,21 @@ func (c *containerFlags) run(ctx context.Context, report *bench.Report) (err err
 		if err != nil {
 			return err
 		}
-		compare := func(metric string, target bench.Goal, value func(startTimes) time.Duration) {
-			f := bench.Milliseconds(part.name+": "+metric+", p50", value(times[1]))
+		compare := func(metric string, target bench.Goal, ours, theirs []time.Duration, floor time.Duration) {
+			f := bench.Milliseconds(part.name+": "+metric+", p50", medianTime(ours)-floor)
 			f.Peer = nomad.String()
-			f.PeerValue = bench.Milliseconds("", value(times[2])).Value
+			f.PeerValue = bench.Milliseconds("", medianTime(theirs)-floor).Value
 			f.Target = target
+			if floor == 0 {
+				f.Spread = bench.SpreadOf(ours, theirs)
+			}
 			report.Add(f)
 		}
 		floor := medianTime(times[0].started)
 		report.Add(bench.Milliseconds(part.name+": engine alone, p50", floor))
-		compare("total", part.totalTarget, func(t startTimes) time.Duration { return medianTime(t.started) })
-		compare("overhead over the engine alone", part.addedTarget, func(t startTimes) time.Duration {
-			return medianTime(t.started) - floor
-		})
-		compare("until reported as running", noTarget, func(t startTimes) time.Duration { return medianTime(t.reported) })
+		compare("total", part.totalTarget, times[1].started, times[2].started, 0)
+		compare("overhead over the engine alone", part.addedTarget, times[1].started, times[2].started, floor)
+		compare("until reported as running", noTarget, times[1].reported, times[2].reported, 0)
 	}
 	return nil
 }

@@ -128,6 +128,7 @@ func (g *featuresBench) run(ctx context.Context, out io.Writer) (err error) {
 		r.Add(bench.Figure{
 			Metric: name, Unit: "requests/s", Value: median(rates[ourGateway]),
 			Peer: peerFeast, PeerValue: median(rates[peerFeast]), Target: bench.AtLeast(shape.times).TimesPeer(),
+			Spread: bench.SpreadOf(rates[ourGateway], rates[peerFeast]),
 		})
 		if shape.entities > 1 {
 			r.Add(bench.Figure{

@@ -170,6 +170,7 @@ func (p *photoBench) compareRates(ctx context.Context, dir string, small, large 
 			r.Add(bench.Figure{
 				Metric: fmt.Sprintf("%s, %s, median of %d", photo.name, name, p.runs), Unit: "photos/s",
 				Value: median(got.rate[name]), Peer: tritonPeer, PeerValue: median(got.rate[tritonPeer]),
+				Spread: bench.SpreadOf(got.rate[name], got.rate[tritonPeer]),
 				Target: bench.AtLeast(photo.targets[name]).TimesPeer(),
 			})
 		}
@@ -184,6 +185,7 @@ type series map[string][]float64
 func (s series) figure(metric, unit, peer string, target bench.Goal) bench.Figure {
 	return bench.Figure{
 		Metric: metric, Unit: unit, Value: median(s[thisBuild]), Peer: peer, PeerValue: median(s[peer]), Target: target,
+		Spread: bench.SpreadOf(s[thisBuild], s[peer]),
 	}
 }
 
@@ -263,17 +265,36 @@ func (p *photoBench) gateway(platform *benchPlatform, model string) classifier {
 	}
 }
 
+// writeTritonModel creates the folder of a model for Triton's Python backend, with one instance for each CPU.
+func (p *photoBench) writeTritonModel(folder, model string) error {
+	if err := os.CopyFS(folder, os.DirFS(filepath.Join(p.dir, "tools/peers/triton/photos"))); err != nil {
+		return err
+	}
+
+	configFile := filepath.Join(folder, "config.pbtxt")
+	config, err := os.ReadFile(configFile)
+	if err != nil {
+		return err
+	}
+	config = fmt.Appendf(config, "instance_group [{ kind: KIND_CPU, count: %d }]\n", runtime.GOMAXPROCS(0))
+	if err := os.WriteFile(configFile, config, 0o600); err != nil {
+		return err
+	}
+
+	if model, err = filepath.Abs(model); err != nil {
+		return err
+	}
+	return os.Symlink(model, filepath.Join(folder, "1/model.onnx"))
+}
+
 func (p *photoBench) startTriton(ctx context.Context, dir, model string) (s photoServer, stop func() error, err error) {
 	folder := filepath.Join(dir, "triton/photos")
-	model, err1 := filepath.Abs(model)
-	program, err2 := filepath.Abs(p.triton)
-	config, err3 := os.ReadFile(filepath.Join(p.dir, "tools/peers/triton/photos/config.pbtxt"))
-	addr, err4 := freeport.Addr()
-	config = fmt.Appendf(config, "instance_group [{ kind: KIND_CPU, count: %d }]\n", runtime.GOMAXPROCS(0))
-	if err := errors.Join(err1, err2, err3, err4,
-		os.CopyFS(folder, os.DirFS(filepath.Join(p.dir, "tools/peers/triton/photos"))),
-		os.WriteFile(filepath.Join(folder, "config.pbtxt"), config, 0o600),
-		os.Symlink(model, filepath.Join(folder, "1/model.onnx"))); err != nil {
+	if err := p.writeTritonModel(folder, model); err != nil {
+		return s, nil, err
+	}
+	program, err1 := filepath.Abs(p.triton)
+	addr, err2 := freeport.Addr()
+	if err := errors.Join(err1, err2); err != nil {
 		return s, nil, err
 	}
 	host, port, _ := net.SplitHostPort(addr) // addr is always valid

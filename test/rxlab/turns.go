@@ -83,6 +83,7 @@ func (g *turnsFlags) run(ctx context.Context, out io.Writer) (err error) {
 			Metric: fmt.Sprintf("%s, %s, %d clients, median of %d", m.name, g.bodies[0], g.clients, g.runs),
 			Unit:   "requests/s",
 			Value:  median(rates[ourWorker]), Peer: g.peer, PeerValue: median(rates[g.peer]),
+			Spread: bench.SpreadOf(rates[ourWorker], rates[g.peer]),
 		}
 		if m.name == "fashion" && g.peer == peerGo {
 			f.Target = bench.AtLeast(1.6).TimesPeer()
@@ -92,9 +93,8 @@ func (g *turnsFlags) run(ctx context.Context, out io.Writer) (err error) {
 	return r.Save(g.Flags)
 }
 
-// median sorts values in place and returns their median.
 func median(values []float64) float64 {
-	slices.Sort(values)
+	values = slices.Sorted(slices.Values(values))
 	n := len(values)
 	return (values[(n-1)/2] + values[n/2]) / 2
 }

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -44,7 +45,37 @@ type Figure struct {
 	Unit      string  `json:"unit"`
 	Peer      string  `json:"peer,omitempty"`
 	PeerValue float64 `json:"peer_value,omitempty"`
+	Spread    Spread  `json:"spread,omitzero"`
 	Target    Goal    `json:"-"`
+}
+
+// Spread holds the lowest and the highest ratio to a peer, over the turns of a comparison.
+type Spread struct {
+	Lowest  float64 `json:"lowest"`
+	Highest float64 `json:"highest"`
+}
+
+// SpreadOf compares two series with one value for each turn. A single turn has no spread, and returns the zero value.
+func SpreadOf[T float64 | time.Duration](ours, peers []T) Spread {
+	var ratios []float64
+	for i := range min(len(ours), len(peers)) {
+		if peers[i] != 0 {
+			ratios = append(ratios, float64(ours[i])/float64(peers[i]))
+		}
+	}
+	if len(ratios) < 2 {
+		return Spread{}
+	}
+	return Spread{slices.Min(ratios), slices.Max(ratios)}
+}
+
+// String formats the spread. It calls the comparison a tie unless one side has won every turn.
+func (s Spread) String() string {
+	text := fmt.Sprintf("%.3g to %.3g", s.Lowest, s.Highest)
+	if s.Lowest <= 1 && s.Highest >= 1 {
+		text += ", a tie"
+	}
+	return text
 }
 
 // MarshalJSON adds the keys "target" and "met" to a figure that has a target.
@@ -77,6 +108,9 @@ func (r *Report) Add(f Figure) {
 	line := fmt.Sprintf("%-52s %12.1f %-10s", f.Metric, f.Value, f.Unit)
 	if f.Peer != "" {
 		line += fmt.Sprintf(" %s %.1f, ratio %.2f", f.Peer, f.PeerValue, f.Value/f.PeerValue)
+	}
+	if f.Spread != (Spread{}) {
+		line += " (" + f.Spread.String() + ")"
 	}
 	fmt.Fprintln(r.Out, strings.TrimRight(line, " "))
 }
