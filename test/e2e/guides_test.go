@@ -66,14 +66,18 @@ func TestGuides(t *testing.T) {
 }
 
 // TestReadme runs the README's console blocks. Unlike TestGuides it needs no sandbox, and therefore no root: it
-// replaces the default ports and the data directory.
+// replaces the default ports and the data directory. Only TestGuides uses the real `nomad`.
 func TestReadme(t *testing.T) {
 	p := newPlatform(t)
-	steps, err := parseGuide(strings.ReplaceAll(readGuideFile(t, filepath.Join(root, "README.md")),
-		"127.0.0.1:8080", p.addrs["gateway-addr"]))
+	local := strings.NewReplacer("127.0.0.1:8080", p.addrs["gateway-addr"], "127.0.0.1:7646", p.addrs["http-addr"],
+		"out/region.snap", filepath.Join(t.TempDir(), "region.snap"), "$ nomad job run", "$ rxvision job run")
+	steps, err := parseGuide(local.Replace(readGuideFile(t, filepath.Join(root, "README.md"))))
 	rxtest.Must(t, err)
 	if !slices.ContainsFunc(steps, func(s guideStep) bool { return len(s.want) > 0 }) {
 		t.Fatal("the README shows no output to compare with")
+	}
+	if _, err := exec.LookPath("python3"); err != nil { // this tier does not require it
+		steps = slices.DeleteFunc(steps, func(s guideStep) bool { return strings.Contains(s.command, "-- python ") })
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), guideTimeout)
