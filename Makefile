@@ -24,6 +24,9 @@ PKG ?= ./...
 QUICK ?= $(if $(filter bench%,$(MAKECMDGOALS)),,$(CURDIR)/tools/build/quick.sh)
 RX := out/bin/rxvision
 PY := out/tools/python/bin/python -B
+# The tests upgrade from this release.
+PREVIOUS := out/tools/rxvision-0.3.0
+PREVIOUS_COMMIT := d956203c
 NO_DWARF := -gcflags=all=-dwarf=false -gcflags=std= -ldflags=-w
 MODELS := tools/models/vision/run.sh reference out/models
 # $(call debs,SETS) returns the packages of sets in tools/install/debian-packages.txt, and $(call apt,SETS) installs them.
@@ -194,13 +197,13 @@ test-site: build ort otelcol out/tools/victoria-logs #: two sites from Terraform
 	@terraform/testdata/debian.sh out/site
 	@packer/imagetest/testdata/prepare.sh out/site/upload
 	@$(with_moto); $(call go_test,long/site,./terraform)
-test-release: release #: install, run and upgrade the release
+test-release: release $(PREVIOUS) #: install, run and upgrade the release
 	@$(call apt,release-test)
-	@tools/release/fixtures.sh out/release
+	@tools/release/fixtures.sh out/release $(PREVIOUS) $(PREVIOUS_COMMIT)
 	@$(call long,Release$$)
-test-hosts: build ort #: three hosts with systemd: a month of faults, and two teams' day; STORY=month|day selects
+test-hosts: build ort $(PREVIOUS) #: three hosts with systemd; STORY=month|day|upgrade selects
 	@$(call apt,hosts)
-	@tools/release/hosts.sh out/hosts
+	@tools/release/hosts.sh out/hosts $(PREVIOUS) $(PREVIOUS_COMMIT)
 	@tools/peers/venv.sh tensorboard out/tools/tensorboard
 	@tools/build/console.sh install
 	@$(call long,Hosts$$/$(STORY))
@@ -402,7 +405,7 @@ out/bench/wheels: tools/peers/workflows/wheels.txt # for the Python that isolate
 out/bench/rapidocr: # only for its models
 	@python3 -m pip install --quiet --no-deps --no-compile --target $@ rapidocr==3.10.0
 out/tools/rxvision-0.2.0: RELEASE_COMMIT = 92fb2898
-out/tools/rxvision-0.3.0: RELEASE_COMMIT = d956203c
+$(PREVIOUS): RELEASE_COMMIT = $(PREVIOUS_COMMIT)
 out/tools/rxvision-0.2.0 out/tools/rxvision-0.3.0:
 	@mkdir -p $@.source && git archive $(RELEASE_COMMIT) | tar -x -C $@.source
 	@cd $@.source && go build -ldflags=-w -o ../$(@F) ./cmd/rxvision

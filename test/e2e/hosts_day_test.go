@@ -14,7 +14,7 @@ import (
 
 // teamsDay follows two teams through a day in a new region. No host has Nomad, MLflow or Prometheus.
 func teamsDay(t *testing.T) {
-	d := &labDay{hostLab: newHostLab(t), tokens: map[string]string{}}
+	d := &labDay{hostLab: newHostLab(t, currentPackage), tokens: map[string]string{}}
 	defer d.explainFailure()
 
 	for _, step := range []struct {

@@ -20,11 +20,12 @@ func TestHosts(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("hosts"), rxtest.Root)
 	t.Run("month", firstMonth)
 	t.Run("day", teamsDay)
+	t.Run("upgrade", upgradeFromPrevious)
 }
 
 // firstMonth follows an administrator who types only commands that the program or the installation guide prints.
 func firstMonth(t *testing.T) {
-	l := newHostLab(t)
+	l := newHostLab(t, currentPackage)
 	defer l.explainFailure()
 
 	for _, step := range []struct {
@@ -53,6 +54,7 @@ func firstMonth(t *testing.T) {
 type hostLab struct {
 	t       *testing.T
 	dir     string
+	deb     string // the package that new hosts install
 	server  *labHost
 	nodes   [2]*labHost
 	printed string // by `server init`
@@ -71,10 +73,13 @@ type labHost struct {
 const (
 	labInfer    = "rxvision infer fashion /usr/share/rxvision/boot.png"
 	labTraining = "'^[^ ]*python3 train.py'" // for pgrep
+
+	currentPackage  = "/files/rxvision.deb"
+	previousPackage = "/files/previous.deb"
 )
 
-func newHostLab(t *testing.T) *hostLab {
-	l := &hostLab{t: t, dir: t.TempDir()}
+func newHostLab(t *testing.T, deb string) *hostLab {
+	l := &hostLab{t: t, deb: deb, dir: t.TempDir()}
 	for _, name := range []string{"lan", "server", "a", "b"} {
 		shellIn(t, l.dir, fmt.Sprintf("touch %[1]s.net && unshare --net=%[1]s.net ip link set lo up", name))
 		t.Cleanup(func() { _ = exec.Command("umount", filepath.Join(l.dir, name+".net")).Run() })
@@ -132,7 +137,7 @@ func (h *labHost) replaceDisk(otherUsers int) {
 	h.powerOn()
 	h.expect(fmt.Sprintf("for i in $(seq %d); do useradd --system other$i; done", otherUsers))
 	h.expect("echo " + h.name + " >/etc/hostname && hostname " + h.name)
-	h.expect("apt-get install -y /files/rxvision.deb")
+	h.expect("apt-get install -y " + h.lab.deb)
 	h.expect(`printf '[Service]\nEnvironment=RXVISION_NVML_LIBRARY=/files/nvml.so RX_FAKE_NVML=/srv/shared/%s.gpus\n' ` +
 		`$(hostname) | install -D -m 644 /dev/stdin /etc/systemd/system/rxvision-agent.service.d/gpu.conf`)
 	h.expect("systemctl daemon-reload")
@@ -193,6 +198,10 @@ func (l *hostLab) createRegion() {
 	s := l.server
 	l.printed = s.output("rxvision server init --backup file:///srv/shared/backup", "The region is up.")
 	s.expect("mv " + l.find(l.printed, `/\S+recovery\S+`) + " /srv/shared/")
+	l.joinNodes()
+}
+
+func (l *hostLab) joinNodes() {
 	for _, h := range l.nodes {
 		h.expect("echo "+l.find(l.printed, `rxj:\S+`)+" | "+l.find(l.printed, `rxvision agent join .*`), "has joined")
 	}
@@ -254,7 +263,7 @@ func (l *hostLab) trainer() (busy, idle *labHost) {
 func (l *hostLab) upgradeAgent() {
 	h, _ := l.trainer()
 	pid := strings.TrimSpace(h.output("pgrep -f " + labTraining))
-	h.expect("dpkg -i /files/rxvision.deb")
+	h.expect("dpkg -i " + currentPackage)
 	l.awaitProgress()
 	h.expect("pgrep -f " + labTraining + " | grep -x " + pid)
 	l.wantNoFailedAnswer()
@@ -353,7 +362,9 @@ func (l *hostLab) changeLeader() {
 	l.startLoad()
 }
 
-func (l *hostLab) finish() {
+// finishTraining checks that the interrupted training ends with the weights of an undisturbed one, and never started
+// over. It returns the log of the attempts.
+func (l *hostLab) finishTraining() string {
 	h, _ := l.trainer()
 	h.expect("pkill -USR1 -f " + labTraining)
 
@@ -369,6 +380,11 @@ func (l *hostLab) finish() {
 	if n := strings.Count(attempts, "started at step 0 "); n != 1 {
 		l.t.Errorf("the training started from zero %d times, want once", n)
 	}
+	return attempts
+}
+
+func (l *hostLab) finish() {
+	attempts := l.finishTraining()
 	reboots := regexp.MustCompile(`stopped at step (\d+)\nstarted at step (\d+)`).FindAllStringSubmatch(attempts, -1)
 	if len(reboots) != 3 {
 		l.t.Errorf("the training saved at %d reboots, want 3", len(reboots))

@@ -44,3 +44,12 @@ minimal_debian() {
 		"$(source /etc/os-release && echo "$VERSION_CODENAME")" "$1.new"
 	mv "$1.new" "$1"
 }
+
+# previous_package PROGRAM COMMIT TREE FILE packages the previous release's program, named rxvision-VERSION, with the
+# scripts and units of its commit. The libraries and examples come from TREE, whose program is replaced.
+previous_package() {
+	mkdir "$work/previous"
+	git archive "$2" tools/release | tar -x -C "$work/previous"
+	install "$1" "$3/bin/rxvision"
+	"$work/previous/tools/release/deb.sh" "$3" "${1##*-}" "$(go env GOHOSTARCH)" "$4"
+}

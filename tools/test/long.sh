@@ -14,7 +14,7 @@ done
 dir=out/long
 mkdir -p $dir
 touch $dir/results
-settings=$(env | sed -nE '/^(GUIDE|FAULT|RUN|PKG|TESTFLAGS|REFERENCE_FOR)=./p' | sort | paste -s -d ' ')
+settings=$(env | sed -nE '/^(GUIDE|STORY|PART|FAULT|RUN|PKG|TESTFLAGS|REFERENCE_FOR)=./p' | sort | paste -s -d ' ')
 
 # digest PART identifies the files that a part depends on, committed or not. Only the guides' test runs documents.
 digest() {
