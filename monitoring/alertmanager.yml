@@ -1,5 +1,5 @@
 # Routes for rxvision's alerts. Add your pager and your ticket system to the receivers, which must remain the last key
-# of this file. See docs/operate/alerts.md.
+# of this file. See docs/operate/customize-alerts.md.
 
 route:
   receiver: ticket

@@ -1,7 +1,7 @@
 # Generated from jobs/templates/alertmanager.nomad.hcl.tmpl by `go generate ./jobs`. DO NOT EDIT.
 
 # Alertmanager, with the routes in monitoring/alertmanager.yml and the receivers in Vault's rxvision-kv/alert-receivers.
-# Log in as "rxvision" with the password in rxvision-kv/alertmanager. See docs/operate/alerts.md.
+# Log in as "rxvision" with the password in rxvision-kv/alertmanager. See docs/operate/customize-alerts.md.
 #
 # It needs the host volume rxvision-alertmanager, at DATA_DIR/alertmanager.
 

@@ -203,7 +203,8 @@ for name in redis postgres prometheus alertmanager logs logs-write logs-store ml
 	await "Vault's key/value engine" - create_password "$name"
 done
 for name in server agent gateway; do create_secret "consul-$name" token ''; done # empty if Consul has no ACLs
-create_secret alert-receivers yaml 'receivers: [{name: page}, {name: ticket}]' # they notify nobody; see docs/operate/alerts.md
+# These receivers notify nobody; see docs/operate/customize-alerts.md.
+create_secret alert-receivers yaml 'receivers: [{name: page}, {name: ticket}]'
 is_legacy || create_vault_roles
 [ "$consul_acls" = no ] || create_consul_acls
 

@@ -1,4 +1,5 @@
-# Objectives and alerts for models, as their clients see them at the gateways. docs/operate/alerts.md explains the objectives.
+# Objectives and alerts for models, as their clients see them at the gateways.
+# docs/operate/customize-alerts.md explains the objectives.
 #
 # A request is bad for the objective "errors" if its status is 500 or more, and for "latency" if it takes too long. The
 # budget is the share of requests that may be bad. At a burn rate of 1, the budget of 30 days lasts exactly that long.

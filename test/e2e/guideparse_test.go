@@ -22,6 +22,7 @@ type guideStep struct {
 const (
 	guideCloudMarker    = "# Needs a cloud account; not tested."
 	guideInternetMarker = "# Needs internet access; not tested."
+	guideHostsMarker    = "# Example from a cluster with several hosts."
 )
 
 var (
@@ -36,7 +37,7 @@ var (
 // parseGuide returns the commands in the console blocks of a page. It rejects commands in any other kind of block.
 //
 // A command starts with "$ ". It may span several lines, using trailing backslashes or a here-document that ends with
-// EOF. The lines below it are expected output. A block that starts with either marker is skipped. A command may end
+// EOF. The lines below it are expected output. A block that starts with a marker is skipped. A command may end
 // with one of three shell comments, which the test interprets as follows:
 //
 //	# keeps running on ADDRESS   a server, which is ready once it prints ADDRESS
@@ -77,7 +78,7 @@ func parseGuideBlock(language string, lines []string) ([]guideStep, error) {
 		return nil, nil
 	case language != "console":
 		return nil, fmt.Errorf("unknown block type %q: use console or one of %v", language, guideDataFences)
-	case lines[0] == guideCloudMarker || lines[0] == guideInternetMarker:
+	case slices.Contains([]string{guideCloudMarker, guideInternetMarker, guideHostsMarker}, lines[0]):
 		return nil, nil
 	case !strings.HasPrefix(lines[0], "$ "):
 		return nil, fmt.Errorf("console block starts with %q, want a $ prompt", lines[0])

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -22,8 +23,12 @@ import (
 // releaseDir is the output of `make release`.
 var releaseDir = rxtest.Path("out/release")
 
-// installGuide is run by TestRelease instead of TestGuides.
-const installGuide = "install.md"
+// packageGuides need the installed package, so TestRelease runs them instead of TestGuides.
+var packageGuides = []string{"docs/start/install.md", "docs/start/teams.md", "docs/operate/configure-hosts.md"}
+
+func isPackageGuide(path string) bool {
+	return slices.ContainsFunc(packageGuides, func(guide string) bool { return strings.HasSuffix(path, guide) })
+}
 
 // TestRelease follows the installation guide with the files of a real release.
 func TestRelease(t *testing.T) {
@@ -161,6 +166,10 @@ func testReleaseInit(t *testing.T, _ string) {
 	sh.expect("ip link add lan type veth peer name far && ip address add 10.9.0.1/24 dev lan && ip link set far up && " +
 		"ip link set lan up && ip route add default dev lan")
 	sh.follow("Create a region")
+	sh.follow("Add a team and a person")
+	sh.follow("Give an application a key")
+	sh.follow("Store a secret")
+	sh.follow("Remove a person")
 	sh.expect("! runuser -u rxvision-server -- cat /etc/rxvision/secrets/server.json", "Permission denied")
 	sh.expect("systemctl is-active rxvision-renew.timer && systemctl start rxvision-renew.service")
 
@@ -247,14 +256,18 @@ func (sh *guideShell) await(command string, want ...string) {
 	sh.run(guideStep{command: command, want: want, retry: true})
 }
 
-// follow runs one section of the installation guide.
+// follow runs the first section of packageGuides that has the heading.
 func (sh *guideShell) follow(heading string) {
-	_, section, _ := strings.Cut(readGuideFile(sh.t, filepath.Join(root, "docs/start", installGuide)),
-		"\n## "+heading+"\n")
+	var text strings.Builder
+	for _, guide := range packageGuides {
+		text.WriteString(readGuideFile(sh.t, filepath.Join(root, guide)))
+	}
+
+	_, section, _ := strings.Cut(text.String(), "\n## "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	steps, err := parseGuide(section)
 	if len(steps) == 0 {
-		sh.t.Fatalf("%s has no commands under %q: %v", installGuide, heading, err)
+		sh.t.Fatalf("%v have no commands under %q: %v", packageGuides, heading, err)
 	}
 	for _, step := range steps {
 		sh.run(step)
