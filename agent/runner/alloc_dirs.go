@@ -45,7 +45,10 @@ func (r *Alloc) build() error {
 	}
 	r.mu.Unlock()
 	defer r.update(func() {})
-	if err := errors.Join(err, r.dir.Build(own)); err != nil {
+	if err != nil {
+		return err
+	}
+	if err := r.dir.Build(own); err != nil {
 		return err
 	}
 	for _, t := range g.Tasks {

@@ -432,8 +432,13 @@ func (c *recoveryFlags) measureBucketRestore(ctx context.Context, r *bench.Repor
 		return err
 	}
 	fresh := g.standby.servers[0]
-	if err := errors.Join(g.active.kill(ctx, g.active.servers[0]), g.standby.kill(ctx, fresh),
-		os.RemoveAll(filepath.Join(dir, fresh.name))); err != nil {
+	if err := g.active.kill(ctx, g.active.servers[0]); err != nil {
+		return err
+	}
+	if err := g.standby.kill(ctx, fresh); err != nil {
+		return err
+	}
+	if err := os.RemoveAll(filepath.Join(dir, fresh.name)); err != nil {
 		return err
 	}
 	started := time.Now()

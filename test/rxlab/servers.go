@@ -207,7 +207,10 @@ func workerCertificates(dir string) (args []string, config *tls.Config, err erro
 			return nil, nil, err
 		}
 		text, err := pki.EncodeKey(key)
-		err = errors.Join(err, pki.Replace(file(id.Name+"-key.pem"), text, pki.ModeKey),
+		if err != nil {
+			return nil, nil, err
+		}
+		err = errors.Join(pki.Replace(file(id.Name+"-key.pem"), text, pki.ModeKey),
 			pki.Replace(file(id.Name+".pem"), pki.EncodeChain(chain), pki.ModeCert))
 		if err != nil {
 			return nil, nil, err

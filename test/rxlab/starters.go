@@ -222,7 +222,10 @@ func (b *benchFlags) startNomad(
 	}
 	config := fmt.Sprintf(nomadConfig, filepath.Join(dir, "nomad"), ports[0], ports[1], ports[2]) + extra
 	program, err := filepath.Abs(b.nomad)
-	if err := errors.Join(err, os.WriteFile(filepath.Join(dir, "nomad.hcl"), []byte(config), 0o600)); err != nil {
+	if err != nil {
+		return nil, nil, err
+	}
+	if err := os.WriteFile(filepath.Join(dir, "nomad.hcl"), []byte(config), 0o600); err != nil {
 		return nil, nil, err
 	}
 	agent, err := (&launcher{dir: dir}).spawn("nomad", program, "agent", "-config", "nomad.hcl")

@@ -3,7 +3,6 @@ package firstboot
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
 	"net"
@@ -83,7 +82,10 @@ func (h *host) fetchCredentials(ctx context.Context) error {
 	case needsHTTPS:
 		err = writeFile(h.file("https.pem"), intro.HTTPS, modePrivate)
 	}
-	return errors.Join(err, writeFile(h.file("intro.token"), intro.Token, modePrivate))
+	if err != nil {
+		return err
+	}
+	return writeFile(h.file("intro.token"), intro.Token, modePrivate)
 }
 
 func (h *host) clientSettings() map[string]Value {

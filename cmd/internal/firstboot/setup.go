@@ -276,7 +276,10 @@ func (h *host) saveServer() error {
 	d := h.doc
 	gateway, gatewayErr := h.ownDocument(RoleGateway)
 	agent, agentErr := h.ownDocument(RoleAgent)
-	if err := errors.Join(gatewayErr, agentErr, os.MkdirAll(h.SecretsDir(), 0o700)); err != nil {
+	if err := errors.Join(gatewayErr, agentErr); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(h.SecretsDir(), 0o700); err != nil {
 		return err
 	}
 	if err := h.saveDocument(d); err != nil {
@@ -429,11 +432,13 @@ func JoinAgent(ctx context.Context, cfg Config, address string, token Token, o A
 		}
 	}
 
-	err = errors.Join(h.replaceSecret("ca.pem", region.CA), h.replaceSecret("agent.token", token.Secret))
-	if err == nil {
-		err = h.saveDocument(d)
+	if err := h.replaceSecret("ca.pem", region.CA); err != nil {
+		return err
 	}
-	if err != nil {
+	if err := h.replaceSecret("agent.token", token.Secret); err != nil {
+		return err
+	}
+	if err := h.saveDocument(d); err != nil {
 		return err
 	}
 	return h.runOwn(ctx, RoleAgent)
@@ -525,7 +530,10 @@ func JoinServer(ctx context.Context, cfg Config, address string, token Token, o 
 	secrets := map[string][]byte{"server.json": []byte(offer.Keys)}
 	maps.Copy(secrets, offer.Secrets)
 	delete(secrets, "ca.pem") // an agent on this host needs it, even if the join fails
-	err = errors.Join(h.replaceSecret("ca.pem", region.CA), h.writeSecrets(nil, secrets))
+	if err := h.replaceSecret("ca.pem", region.CA); err != nil {
+		return r, err
+	}
+	err = h.writeSecrets(nil, secrets)
 	if err == nil {
 		err = spend()
 	}
