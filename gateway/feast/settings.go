@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/rxvision/rxvision/internal/smallyaml"
 )
 
 // settings holds the parts of a feature_store.yaml that concern reading. It contains credentials.
@@ -115,7 +117,7 @@ func readSettings(path string) (*settings, error) {
 	if s.text, err = expand(string(raw)); err != nil {
 		return nil, err
 	}
-	if err := yaml.Unmarshal([]byte(s.text), s); err != nil {
+	if err := smallyaml.Unmarshal([]byte(s.text), s); err != nil {
 		return nil, fmt.Errorf("invalid YAML, or a value of the wrong type, at %s",
 			cmp.Or(yamlLine.FindString(err.Error()), "line 1"))
 	}

@@ -10,9 +10,8 @@ import (
 	"slices"
 	"strings"
 
-	"go.yaml.in/yaml/v3"
-
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/smallyaml"
 )
 
 const (
@@ -94,7 +93,7 @@ func (d *draft) planMLflow(ctx context.Context) error {
 		return err
 	}
 	var m mlflowModel
-	if err := yaml.Unmarshal(text, &m); err != nil {
+	if err := smallyaml.Unmarshal(text, &m); err != nil {
 		return invalid("%s: %.300s", mlflowManifest, err.Error())
 	}
 	if m.Flavors.Python == nil {

@@ -11,10 +11,9 @@ import (
 	"slices"
 	"strings"
 
-	"go.yaml.in/yaml/v3"
-
 	"github.com/rxvision/rxvision/internal/inference/modelconfig"
 	"github.com/rxvision/rxvision/internal/inference/onnxfile"
+	"github.com/rxvision/rxvision/internal/smallyaml"
 )
 
 // Names in a model directory.
@@ -113,7 +112,7 @@ var ErrOtherFlavor = errors.New("not onnx")
 func MLflowFile(text []byte) (string, error) {
 	const manifest = MLflowManifest
 	var model struct{ Flavors map[string]map[string]any }
-	if err := yaml.Unmarshal(text, &model); err != nil {
+	if err := smallyaml.Unmarshal(text, &model); err != nil {
 		return "", fmt.Errorf("%s: %w", manifest, err)
 	}
 
