@@ -157,6 +157,30 @@ func TestHiddenFilesCountTowardTheLimit(t *testing.T) {
 	n.waitStatus(t, "memory", cluster.AllocClientRunning)
 }
 
+func TestNothingOutlastsAnExceededDisk(t *testing.T) {
+	rxtest.Require(t, rxtest.Root)
+	n := newDiskNode(t, "-t", "tmpfs", "-o", "size=256m", "none")
+	n.start("poststop", 4, "fallocate -l 8M f", func(j *cluster.Job, alloc *cluster.Allocation) {
+		g := j.TaskGroups[0]
+		last := *g.Tasks[0]
+		last.Name = "last"
+		last.Lifecycle = &cluster.TaskLifecycle{Hook: cluster.HookPoststop}
+		g.Tasks = append(g.Tasks, &last)
+		alloc.AllocatedResources.Tasks[last.Name] = alloc.AllocatedResources.Tasks[g.Tasks[0].Name]
+	})
+
+	n.start("delayed", 4, "echo started; sleep 2; fallocate -l 8M f", func(j *cluster.Job, _ *cluster.Allocation) {
+		j.TaskGroups[0].ShutdownDelay = new(time.Hour)
+	})
+	n.awaitOutput("delayed", "started")
+	n.edit("delayed", func(alloc *cluster.Allocation) { alloc.DesiredStatus = cluster.AllocDesiredStop })
+
+	for _, id := range []string{"poststop", "delayed"} {
+		n.awaitFailure(id, "its ephemeral_disk is 4 MiB")
+		rxtest.Await(t, id+" has ended", func() bool { return n.agent.ledger.Account(id) == nil })
+	}
+}
+
 func TestOnlyWhoeverFillsTheDiskPays(t *testing.T) {
 	rxtest.Require(t, rxtest.Root)
 	n := newDiskNode(t, "-t", "tmpfs", "-o", "size=700m,nr_inodes=4000", "none")

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -28,7 +29,7 @@ type Owner struct {
 	Recovered     bool  // it has run under an earlier agent
 
 	Dir     string // its directory
-	Scratch string // a directory with its unfinished downloads and installations, which have limits of their own
+	Scratch string // a directory with its unfinished downloads, which have limits of their own
 	User    int    // the ID of its dedicated user and group, or 0
 	Volumes bool   // it can write to volumes, to which its limit does not apply
 
@@ -49,13 +50,14 @@ type Footprint struct {
 type Account struct {
 	owner   Owner
 	ledger  *Ledger
-	stopped atomic.Bool
+	stopped atomic.Pointer[time.Time] // when Owner.Stop was called
 	// turn is held while measuring. The accounts of a namespace share it, which limits their cost to the agent.
 	turn chan struct{}
 
 	// Ledger.mu guards the following fields.
 	charges  map[string]int64 // see Charge
 	confined map[string]bool  // the directories with a project
+	included map[string]bool  // see Include
 	measured bool
 	calm     mark   // the last measurement at which the disk had room
 	last     Amount // used at the last measurement
@@ -86,6 +88,24 @@ func (a *Account) Charge(key string, bytes int64) {
 	a.ledger.mu.Lock()
 	defer a.ledger.mu.Unlock()
 	a.charges[key] = bytes
+}
+
+// Include counts a directory like Owner.Scratch, until the returned function is called.
+func (a *Account) Include(dir string) (exclude func()) {
+	a.ledger.mu.Lock()
+	defer a.ledger.mu.Unlock()
+	a.included[dir] = true
+	return func() {
+		a.ledger.mu.Lock()
+		defer a.ledger.mu.Unlock()
+		delete(a.included, dir)
+	}
+}
+
+func (a *Account) scratchDirs() []string {
+	a.ledger.mu.Lock()
+	defer a.ledger.mu.Unlock()
+	return slices.AppendSeq([]string{a.owner.Scratch}, maps.Keys(a.included))
 }
 
 func (a *Account) charged() (sum int64) {
@@ -157,6 +177,7 @@ func (a *Account) measure(ctx context.Context, pids []int) (u usage, err error) 
 	case a.turn <- struct{}{}:
 		defer func() { <-a.turn }()
 	case <-ctx.Done():
+		a.raiseToQuotas(&u)
 		return u, ctx.Err()
 	}
 
@@ -165,7 +186,7 @@ func (a *Account) measure(ctx context.Context, pids []int) (u usage, err error) 
 	footprint := a.owner.Footprint()
 	footprint.Dirs = append(slices.Clip(footprint.Dirs), a.owner.Dir)
 	footprint.PIDs = slices.Compact(slices.Sorted(slices.Values(slices.Concat(footprint.PIDs, pids))))
-	u = deletedFiles(ctx, a.owner, footprint)
+	u, err = deletedFiles(ctx, a.owner, footprint, maxReferences)
 
 	// Files that are also linked elsewhere belong to a cache or to the host.
 	for _, dir := range footprint.Dirs {
@@ -173,15 +194,18 @@ func (a *Account) measure(ctx context.Context, pids []int) (u usage, err error) 
 		u.own.add(Amount{size.Bytes, size.Entries})
 		err = errors.Join(err, dirErr)
 	}
-	size, scratchErr := Measure(ctx, a.owner.Scratch)
-	u.outside.add(Amount{size.Bytes, size.Entries})
+	for _, dir := range a.scratchDirs() {
+		size, dirErr := Measure(ctx, dir)
+		u.outside.add(Amount{size.Bytes, size.Entries})
+		err = errors.Join(err, dirErr)
+	}
 
 	a.raiseToQuotas(&u)
 	if ctx.Err() == nil {
 		a.record(a.total(u))
 	}
 	u.cost = time.Since(start)
-	return u, errors.Join(err, scratchErr)
+	return u, errors.Join(err, ctx.Err())
 }
 
 // total returns all that the allocation answers for when the disk is nearly full.
@@ -223,10 +247,12 @@ func (a *Account) record(used Amount) {
 // violation describes how the allocation exceeds its request, or returns "". Most errors of a measurement are ignored,
 // because the files are measured again later.
 func (a *Account) violation(own int64, err error) string {
+	if text := evasion(err); text != "" {
+		return text
+	}
+
 	charged := a.charged()
 	switch {
-	case errors.Is(err, taskfs.ErrTooDeep):
-		return tooDeepText
 	case own+charged <= a.owner.Request:
 		return ""
 	case charged > 0:
@@ -236,7 +262,16 @@ func (a *Account) violation(own int64, err error) string {
 	return a.describe(own)
 }
 
-var tooDeepText = "Cannot measure the allocation's disk usage: " + taskfs.ErrTooDeep.Error()
+// evasion describes an error of a measurement that the allocation has caused, and that could hide files. For other
+// errors, it returns "".
+func evasion(err error) string {
+	for _, cause := range []error{taskfs.ErrTooDeep, errTooManyReferences} {
+		if errors.Is(err, cause) {
+			return "Cannot measure the allocation's disk usage: " + cause.Error()
+		}
+	}
+	return ""
+}
 
 func (a *Account) describe(bytes int64) string {
 	return fmt.Sprintf("The allocation's files use %d MiB; its ephemeral_disk is %d MiB",
@@ -246,7 +281,7 @@ func (a *Account) describe(bytes int64) string {
 func mebibytes(bytes int64) int64 { return (bytes + 1<<20 - 1) >> 20 }
 
 func (a *Account) stop(reason string) {
-	if !a.stopped.Swap(true) {
+	if a.stopped.CompareAndSwap(nil, new(time.Now())) {
 		a.owner.Stop(reason)
 	}
 }

@@ -17,6 +17,11 @@ import (
 // maxDeletedFiles limits how many deleted files a search remembers. Further ones count once for each reference.
 const maxDeletedFiles = 1 << 15
 
+// maxReferences limits the threads, descriptors and mappings that a search reads, and so keeps it to some seconds.
+const maxReferences = 2_000_000
+
+var errTooManyReferences = fmt.Errorf("its processes have more than %d threads, open files and mappings", maxReferences)
+
 // A search finds the deleted files that an allocation keeps on the disk.
 type search struct {
 	usage
@@ -24,11 +29,16 @@ type search struct {
 	paths   []string        // at which its processes see its directories
 	devices map[uint64]bool // that stand for the disk
 	counted map[uint64]bool // by inode
+	budget  int             // references that may still be read
 }
 
-// deletedFiles measures the files without a name that an allocation has written, and still has open or mapped.
-func deletedFiles(ctx context.Context, owner Owner, f Footprint) usage {
-	s := search{owner: owner, paths: slices.Concat(f.Dirs, f.Seen), devices: map[uint64]bool{}, counted: map[uint64]bool{}}
+// deletedFiles measures the files without a name that an allocation has written, and still has open or mapped. It
+// returns errTooManyReferences once it has read budget references.
+func deletedFiles(ctx context.Context, owner Owner, f Footprint, budget int) (usage, error) {
+	s := search{
+		owner: owner, paths: slices.Concat(f.Dirs, f.Seen), budget: budget,
+		devices: map[uint64]bool{}, counted: map[uint64]bool{},
+	}
 	for _, dir := range slices.Concat(f.Dirs, f.Views) {
 		var stat unix.Stat_t
 		if unix.Lstat(dir, &stat) == nil {
@@ -38,14 +48,26 @@ func deletedFiles(ctx context.Context, owner Owner, f Footprint) usage {
 
 	for _, pid := range f.PIDs {
 		s.addProcess(ctx, pid)
+		if s.budget < 0 {
+			return s.usage, errTooManyReferences
+		}
 	}
-	return s.usage
+	return s.usage, nil
+}
+
+// spend reports whether the budget covers another reference.
+func (s *search) spend() bool {
+	s.budget--
+	return s.budget >= 0
 }
 
 // addProcess looks at every thread, because each may have its own descriptors, and the first may have ended.
 func (s *search) addProcess(ctx context.Context, pid int) {
 	sawMappings := false
 	for name := range entries(ctx, fmt.Sprintf("/proc/%d/task", pid)) {
+		if !s.spend() {
+			break
+		}
 		thread, _ := strconv.Atoi(name) // the kernel lists only numbers
 		if thread == pid || !shareDescriptors(pid, thread) {
 			s.addLinks(ctx, "/proc/"+name+"/fd")
@@ -64,6 +86,9 @@ func shareDescriptors(a, b int) bool {
 
 func (s *search) addLinks(ctx context.Context, dir string) (found bool) {
 	for name := range entries(ctx, dir) {
+		if !s.spend() {
+			break
+		}
 		s.addFile(dir + "/" + name)
 		found = true
 	}

@@ -1,10 +1,15 @@
 package disk
 
 import (
+	"context"
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
@@ -81,14 +86,18 @@ func TestMeasureCountsOnlyWhatTheAllocationWrote(t *testing.T) {
 		Dir: root + "/own", Scratch: root + "/scratch",
 		Footprint: func() Footprint { return Footprint{PIDs: []int{os.Getpid()}} },
 	})
+	write("installation/wheel", 2*mib)
+	account.Include(root + "/installation")
+	exclude := account.Include(root)
+	exclude()
 	u, err := account.measure(t.Context(), nil)
 	rxtest.Must(t, err)
 
 	if got := u.own[Bytes] / mib; got != 3 {
 		t.Errorf("%d MiB count toward the limit, want 3", got)
 	}
-	if got := u.outside[Bytes] / mib; got != 1 {
-		t.Errorf("%d MiB more count on a full disk, want 1", got)
+	if got := u.outside[Bytes] / mib; got != 3 {
+		t.Errorf("%d MiB more count on a full disk, want 3", got)
 	}
 }
 
@@ -106,5 +115,59 @@ func TestTrashOfAnEarlierAgent(t *testing.T) {
 	rxtest.Await(t, "the deletion", trash.Flush)
 	if left, _ := os.ReadDir(TrashName); len(left) != 0 {
 		t.Errorf("the trash has %v, want nothing", left)
+	}
+}
+
+func TestTooManyReferencesCountAsEvasion(t *testing.T) {
+	_, err := deletedFiles(t.Context(), Owner{}, Footprint{PIDs: []int{os.Getpid()}}, 3)
+	if got := evasion(err); !strings.Contains(got, "open files") {
+		t.Errorf("got %q for the error %v, want a complaint about open files", got, err)
+	}
+}
+
+func TestSurveyThatTimesOutKeepsTheLastMeasurement(t *testing.T) {
+	ledger, err := Open(t.TempDir(), 0, slog.Default())
+	rxtest.Must(t, err)
+	defer ledger.Close()
+	account := ledger.Add(Owner{Request: mib})
+	account.record(Amount{5 * mib, 1})
+	account.turn <- struct{}{} // another allocation of the namespace is being measured
+
+	ctx, cancel := context.WithTimeout(t.Context(), 0)
+	defer cancel()
+	got := ledger.survey(ctx, []*Account{account}, Bytes, Amount{100 * mib, 100})[0]
+	if got.used != 5*mib || !got.incomplete {
+		t.Errorf("got %+v, want an incomplete measurement of 5 MiB", got)
+	}
+}
+
+func TestFreezeStopsWritesThroughOldDescriptors(t *testing.T) {
+	rxtest.Require(t, rxtest.Root)
+	dir := t.TempDir()
+	rxtest.Must(t, unix.Mount("none", dir, "tmpfs", 0, ""))
+	defer Unmount(dir)
+	t.Chdir(dir)
+	for _, name := range []string{"lower", "upper", "work", "view"} {
+		rxtest.Must(t, os.Mkdir(name, 0o700))
+	}
+	if Freeze("view") == nil {
+		t.Fatal("froze a directory that is no mount")
+	}
+
+	rxtest.Must(t, unix.Mount("overlay", "view", "overlay", 0, "lowerdir=lower,upperdir=upper,workdir=work"))
+	kept, err := os.OpenRoot("view")
+	rxtest.Must(t, err)
+	defer kept.Close()
+	f, err := kept.Create("file")
+	rxtest.Must(t, err)
+	if Freeze("view") == nil {
+		t.Error("froze an overlay with a file that is open for writing")
+	}
+	f.Close()
+
+	rxtest.Must(t, Freeze("view"))
+	Unmount("view")
+	if err := kept.Remove("file"); !errors.Is(err, unix.EROFS) {
+		t.Errorf("removing a file: got %v, want EROFS", err)
 	}
 }

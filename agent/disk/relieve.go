@@ -8,41 +8,52 @@ import (
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/rxvision/rxvision/internal/taskfs"
 )
 
-// surveyTimeout limits how long Relieve measures. A tree that takes longer counts as far as it has been read.
-const surveyTimeout = 30 * time.Second
+const (
+	// surveyTimeout limits how long Relieve measures.
+	surveyTimeout = 30 * time.Second
+	// stopPatience is how long Relieve waits for a stopped allocation to free its files, before it looks at the others.
+	stopPatience = time.Minute
+)
 
 // A suspect holds an allocation's numbers for the resource that is short.
 type suspect struct {
 	account            *Account
 	namespace          string
 	used, allowed      int64
-	calmUsed, calmFree int64 // see Account.calm
-	grownFree          int64 // see Account.grown
-	tooDeep            bool
+	calmUsed, calmFree int64  // see Account.calm
+	grownFree          int64  // see Account.grown
+	evasion            string // see the function
+	incomplete         bool   // used is only a lower bound
 }
 
 func (s suspect) excess() int64 { return max(s.used-s.allowed, 0) }
 
-// Relieve stops the allocation that has caused a shortage, if there is one. It does nothing while another allocation is
-// stopping because of its files. It reports whether either is the case. Call it once the caches have been emptied.
-func (l *Ledger) Relieve(ctx context.Context) (stopping bool) {
-	accounts := slices.DeleteFunc(l.all(), func(a *Account) bool { return a.owner.Request == 0 })
-	if slices.ContainsFunc(accounts, func(a *Account) bool { return a.stopped.Load() }) {
-		return true
+// Relieve stops the allocation that has caused a shortage, if there is one. Call it once the caches have been emptied.
+// It reports whether an allocation may still be the cause: one is stopping, or could not be measured in time.
+func (l *Ledger) Relieve(ctx context.Context) (suspected bool) {
+	var accounts []*Account
+	for _, a := range l.all() {
+		switch stopped := a.stopped.Load(); {
+		case stopped != nil && time.Since(*stopped) < stopPatience:
+			return true
+		case stopped != nil:
+			suspected = true
+		case a.owner.Request > 0:
+			accounts = append(accounts, a)
+		}
 	}
+
 	for r := range resources {
 		if l.relieve(ctx, accounts, r) {
 			return true
 		}
 	}
-	return false
+	return suspected
 }
 
-func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (stopped bool) {
+func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (suspected bool) {
 	space, err := SpaceOf(l.dir)
 	if err != nil || space.Free[r] >= l.Reserve[r] {
 		return false
@@ -51,8 +62,8 @@ func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (
 	if _, missing := l.Shortage(false); missing[r] == 0 || ctx.Err() != nil {
 		return false
 	}
-	if i := slices.IndexFunc(suspects, func(s suspect) bool { return s.tooDeep }); i >= 0 {
-		suspects[i].account.stop(tooDeepText)
+	if i := slices.IndexFunc(suspects, func(s suspect) bool { return s.evasion != "" }); i >= 0 {
+		suspects[i].account.stop(suspects[i].evasion)
 		return true
 	}
 
@@ -61,7 +72,7 @@ func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (
 	l.mu.Unlock()
 	s, found := blame(suspects, capacity, space.Free[r], l.Reserve[r])
 	if !found {
-		return false
+		return slices.ContainsFunc(suspects, func(s suspect) bool { return s.incomplete })
 	}
 
 	text := s.account.describe(s.used)
@@ -88,10 +99,14 @@ func (l *Ledger) survey(ctx context.Context, accounts []*Account, r Resource, si
 
 			l.mu.Lock()
 			defer l.mu.Unlock()
+			incomplete := errors.Is(err, context.DeadlineExceeded)
+			if incomplete {
+				used[r] = max(used[r], a.last[r])
+			}
 			suspects[i] = suspect{
 				account: a, namespace: a.owner.Namespace, used: used[r], allowed: int64(float64(a.owner.Request) * perByte),
-				calmUsed: a.calm.used[r], calmFree: a.calm.free[r], tooDeep: errors.Is(err, taskfs.ErrTooDeep),
-				grownFree: a.grown.free[r],
+				calmUsed: a.calm.used[r], calmFree: a.calm.free[r], grownFree: a.grown.free[r],
+				evasion: evasion(err), incomplete: incomplete,
 			}
 		})
 	}

@@ -115,12 +115,18 @@ func Remove(ctx context.Context, path string) error {
 	return parent.RemoveTree(ctx, filepath.Base(path))
 }
 
-// Unmount detaches an overlay, and reports whether one was mounted. It does not wait until the kernel has dropped the
-// overlay's cached files, which takes seconds if there are millions.
-func Unmount(path string) bool {
+// Freeze makes an overlay read-only, even for a process to which the task has passed a descriptor. It fails if nothing
+// is mounted, or if a file is still open for writing.
+func Freeze(path string) error {
+	return unix.Mount("", path, "", unix.MS_REMOUNT|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV, "")
+}
+
+// Unmount detaches an overlay, if one is mounted. It does not wait until the kernel has dropped the overlay's
+// cached files, which takes seconds if there are millions.
+func Unmount(path string) {
 	last, err := unix.Open(path, unix.O_PATH|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err == nil {
 		defer func() { go unix.Close(last) }() // whoever closes the last reference waits
 	}
-	return unix.Unmount(path, unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW) == nil
+	_ = unix.Unmount(path, unix.MNT_DETACH|unix.UMOUNT_NOFOLLOW)
 }

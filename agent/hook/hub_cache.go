@@ -138,9 +138,10 @@ func (h *hubCacheHook) AfterExit() {
 	defer h.node.Cache.DiscardTree(h.layers())
 	defer h.release()
 
-	// After a reboot, nothing is mounted, and the files may be incomplete.
-	wasMounted := disk.Unmount(h.view())
-	if !wasMounted || h.task.Spec().Urgent {
+	// Freezing also fails after a reboot, when the files may be incomplete.
+	isFinal := !h.task.Spec().Urgent && disk.Freeze(h.view()) == nil
+	disk.Unmount(h.view())
+	if !isFinal {
 		return
 	}
 	if err := h.entries[0].Absorb(h.downloads()); err != nil {

@@ -165,7 +165,7 @@ func (h *pythonHook) installer(spec Spec, c *driver.Config) *pyenv.Installer {
 		Lock:     spec.Group.LocksPython(),
 		Isolated: isolated, UID: uid, GID: gid, WorkDir: c.WorkDir, Workers: installWorkers(c),
 		CUDA: h.node.Record().Attributes["nvidia.cuda_version"], OwnNetwork: ownNetwork(spec, c),
-		Reader: h.reader.get, StartHelper: h.startIndexHelper,
+		Reader: h.reader.get, StartHelper: h.startIndexHelper, Charge: h.account().Include,
 		Listen: func(address string) (net.Listener, error) { return h.node.ListenIn(c.Network.Namespace, address) },
 		Notice: func(text string) { h.task.Emit(driver.MessageEvent(driver.EventSetup, text)) },
 		Run: func(ctx context.Context, s pyenv.Step) (int, error) {

@@ -58,6 +58,8 @@ type Installer struct {
 	// Run runs a step in the task's sandbox, with its output in the task's log. If the step has failed, it returns the
 	// exit code with the error.
 	Run func(context.Context, Step) (code int, _ error)
+	// Charge makes the task answer for a directory if the disk fills up, until end is called.
+	Charge func(dir string) (end func())
 	// Listen listens on a TCP address in the network of the steps.
 	Listen func(address string) (net.Listener, error)
 	// Notice reports progress to the user.

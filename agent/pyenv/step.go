@@ -220,6 +220,9 @@ func (s *scratch) runWithinLimits(ctx context.Context, step Step) (code int, _ e
 	ctx, stop := context.WithTimeoutCause(ctx, stepTimeout, fmt.Errorf("it has not finished after %v", stepTimeout))
 	defer stop()
 
+	for _, e := range s.growing {
+		defer s.in.Charge(e.Dir())()
+	}
 	watcher.Go(func() {
 		for pause := measureInterval; sleep.For(ctx, pause); {
 			start := time.Now()

@@ -14,7 +14,6 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // peers provides the Manager methods that an allocation needs.
@@ -46,6 +45,7 @@ type Alloc struct {
 	changed  chan struct{} // wakes the run loop after a state change; capacity 1
 	stop     chan struct{} // closed when the allocation must stop
 	stopOnce sync.Once
+	overfull chan struct{} // closed when its files force it to stop, which may happen during an ordinary stop
 	done     chan struct{} // closed when all tasks have finished or the agent has detached from them
 	// admitted is set once the tasks are allowed to use the allocated resources. Manager.claim sets it while holding
 	// Manager.mu.
@@ -61,6 +61,7 @@ func newAlloc(env *environment, p peers, alloc *cluster.Allocation, job *cluster
 		log:   env.Log.With("alloc", alloc.ID, "job", alloc.JobID),
 		alloc: alloc, job: job, local: local, tasks: map[string]*taskRunner{},
 		changed: make(chan struct{}, 1), stop: make(chan struct{}), done: make(chan struct{}),
+		overfull: make(chan struct{}),
 	}
 	r.services = discovery.NewSet(env.Services, r.id, serviceView{r}, r.log)
 	if r.local == nil {
@@ -266,11 +267,14 @@ type pendingKill struct {
 
 // tasksToKill returns the tasks that must stop because another task has finished. All tasks stop when one fails or
 // when the leader exits. Sidecars stop when no other task is left. Poststop tasks are exempt, because they run after
-// the others stop.
-func (r *Alloc) tasksToKill() (out []pendingKill) {
+// the others stop, unless the allocation has exceeded its disk.
+func (r *Alloc) tasksToKill() []pendingKill {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	g := r.group()
+	if g != nil && r.local.DiskExceeded { // a poststop task could go on filling the disk, without end
+		return r.unfinished(g, true, nil)
+	}
 	// If a limit or the disconnect timeout is stopping the allocation, leave it to shutDown to stop the tasks in order.
 	if g == nil || r.local.OverLimit() || r.local.CutOff {
 		return nil
@@ -294,8 +298,14 @@ func (r *Alloc) tasksToKill() (out []pendingKill) {
 	if reason == nil {
 		return nil
 	}
+	return r.unfinished(g, false, reason)
+}
+
+// unfinished returns a kill for each poststop task, or for each other task, that is neither dead nor stopping. The
+// caller must hold mu.
+func (r *Alloc) unfinished(g *cluster.TaskGroup, poststop bool, reason *cluster.TaskEvent) (out []pendingKill) {
 	for name, t := range r.tasks {
-		if spec := g.Task(name); spec == nil || spec.Lifecycle.Is(cluster.HookPoststop) {
+		if spec := g.Task(name); spec == nil || spec.Lifecycle.Is(cluster.HookPoststop) != poststop {
 			continue
 		}
 		if l := r.local.Tasks[name]; l.State.State != cluster.TaskStateDead && !l.Stopping {
@@ -337,7 +347,10 @@ func (r *Alloc) shutDown(ctx context.Context, deadline time.Time) {
 	if r.awaitExit(ctx, deadline); ctx.Err() != nil {
 		return
 	}
-	if delay > 0 && !sleep.For(ctx, delay) {
+	select {
+	case <-time.After(delay):
+	case <-r.overfull:
+	case <-ctx.Done():
 		return
 	}
 	for step := range stopSteps {
@@ -386,6 +399,7 @@ func (r *Alloc) awaitExit(ctx context.Context, deadline time.Time) {
 	for _, t := range r.tasks {
 		select {
 		case <-t.done:
+		case <-r.overfull:
 		case <-ctx.Done():
 			return
 		}

@@ -57,7 +57,7 @@ func (r *Alloc) footprint() disk.Footprint {
 	return f
 }
 
-// failDiskLimit stops the allocation and marks it as failed.
+// failDiskLimit stops the allocation and marks it as failed. The account calls it at most once.
 func (r *Alloc) failDiskLimit(text string) {
 	r.log.Warn("allocation exceeds its ephemeral_disk", "reason", text)
 	r.update(func() {
@@ -69,5 +69,6 @@ func (r *Alloc) failDiskLimit(text string) {
 			}
 		}
 	})
+	close(r.overfull)
 	r.requestStop()
 }

@@ -76,7 +76,7 @@ func (m merge) entry(ctx context.Context, from, to *Dir, full string) error {
 	if m.layer && info.IsDir() {
 		perm = 0o777
 	} else if m.layer && info.Mode().IsRegular() {
-		if err := from.withFD(func(fd int) error { return unix.Fchmodat(fd, name, uint32(perm|0o666), 0) }); err != nil {
+		if err := from.chmodFile(name, perm|0o666); err != nil {
 			return err
 		}
 	}
@@ -100,6 +100,16 @@ func (m merge) entry(ctx context.Context, from, to *Dir, full string) error {
 		return err
 	}
 	return from.Remove(name)
+}
+
+// chmodFile changes the mode of a regular file. It follows no link, even if one has just replaced the file.
+func (d *Dir) chmodFile(name string, perm fs.FileMode) error {
+	f, _, err := d.OpenFile(name)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return f.Chmod(perm)
 }
 
 func (m merge) subdirectory(ctx context.Context, from, to *Dir, full string, perm fs.FileMode) error {

@@ -1,13 +1,19 @@
 package taskfs
 
 import (
+	"context"
 	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
 func TestMerge(t *testing.T) {
@@ -60,5 +66,42 @@ func TestMerge(t *testing.T) {
 				t.Errorf("wrote %q outside the target", got)
 			}
 		})
+	}
+}
+
+func TestMergeLayerFollowsNoLinkThatAppearsMeanwhile(t *testing.T) {
+	t.Chdir(t.TempDir())
+	outside, err := filepath.Abs("outside")
+	rxtest.Must(t, err)
+	rxtest.Must(t, os.WriteFile(outside, nil, 0o600))
+	var dirs [2]*Dir
+	for i, name := range []string{"upper", "lower"} {
+		rxtest.Must(t, os.Mkdir(name, 0o700))
+		dirs[i], err = Open(name)
+		rxtest.Must(t, err)
+		defer dirs[i].Close()
+	}
+
+	var swapping sync.WaitGroup
+	defer swapping.Wait()
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	swapping.Go(func() {
+		for ctx.Err() == nil {
+			_ = unix.Renameat2(unix.AT_FDCWD, "link", unix.AT_FDCWD, "upper/file", unix.RENAME_EXCHANGE)
+		}
+	})
+	for range 2000 {
+		rxtest.Must(t, os.Symlink(outside, "new"))
+		rxtest.Must(t, os.Rename("new", "link"))
+		rxtest.Must(t, os.WriteFile("new", nil, 0o600))
+		rxtest.Must(t, os.Rename("new", "upper/file"))
+		_ = dirs[0].MergeLayer(ctx, dirs[1]) // it fails when it notices a swap
+	}
+
+	info, err := os.Stat(outside)
+	rxtest.Must(t, err)
+	if info.Mode() != 0o600 {
+		t.Errorf("the file outside has mode %o, want 600", info.Mode())
 	}
 }

@@ -25,7 +25,8 @@ import (
 	"time"
 
 	"golang.org/x/net/html"
-	"golang.org/x/net/netutil"
+
+	"github.com/rxvision/rxvision/internal/lobby"
 )
 
 // Limits for one installation.
@@ -84,16 +85,20 @@ func Start(l net.Listener, address, secret string, transport http.RoundTripper) 
 			linked: map[[16]byte]kind{},
 		},
 	}
-	go server.Serve(netutil.LimitListener(l, maxConns)) //nolint:errcheck // clients report that they cannot connect
+	go lobby.Serve(server, l, maxConns) //nolint:errcheck // clients report that they cannot connect
 	return nil
 }
 
 func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_, password, _ := r.BasicAuth()
+	if subtle.ConstantTimeCompare([]byte(password), []byte(p.secret)) != 1 {
+		w.WriteHeader(http.StatusUnauthorized)
+		return
+	}
+	lobby.Admit(r)
+
 	kind := p.kindOf(r.URL)
 	switch {
-	case subtle.ConstantTimeCompare([]byte(password), []byte(p.secret)) != 1:
-		w.WriteHeader(http.StatusUnauthorized)
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
 		w.WriteHeader(http.StatusMethodNotAllowed)
 	case kind == outside:

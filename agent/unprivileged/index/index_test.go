@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
@@ -66,6 +67,24 @@ func TestOnlyPagesAndTheirLinksPass(t *testing.T) {
 		res.Body.Close()
 		if got := fmt.Sprintf("%d %s", res.StatusCode, body); !strings.HasPrefix(got, step.want) {
 			t.Errorf("%s %s: got %q, want %q", step.method, step.path, got, step.want)
+		}
+	}
+}
+
+func TestStrangersBlockNobody(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	rxtest.Must(t, err)
+	defer l.Close()
+	rxtest.Must(t, Start(l, "http://index.example/simple", "secret", nil))
+
+	for i := range 3 * maxConns {
+		conn, err := net.Dial("tcp", l.Addr().String())
+		rxtest.Must(t, err)
+		t.Cleanup(func() { conn.Close() })
+		rxtest.Must(t, conn.SetDeadline(time.Now().Add(30*time.Second))) // less than the proxy's idle timeout
+		fmt.Fprint(conn, "GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+		if _, err := conn.Read(make([]byte, 1)); err != nil {
+			t.Fatalf("no answer after %d idle connections: %v", i, err)
 		}
 	}
 }
