@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -207,6 +208,9 @@ func (c *TokenCache) refresh(ctx context.Context, hash string) (*Holder, error) 
 		if h.Key != "" {
 			fresh = keyFresh
 		}
+		if h.LimitedAs != "" && c.known.Peek(hash) == nil {
+			c.limitKeys(h.LimitedAs)
+		}
 		c.known.Put(hash, &tokenEntry{hash: hash, holder: h, fresh: now.Add(fresh), confirmed: now}, 1)
 		return h, nil
 	case err == nil:
@@ -228,6 +232,20 @@ func (c *TokenCache) refresh(ctx context.Context, hash string) (*Holder, error) 
 	}
 	return nil, oip.Errorf(http.StatusServiceUnavailable,
 		"the token cannot be checked: no server is reachable; retry later")
+}
+
+// limitKeys makes room for another key of a creator. Revoked keys stay cached until they are used again, so without
+// this, one tenant could evict the tokens that others need during an outage. The caller must hold mu.
+func (c *TokenCache) limitKeys(creator string) {
+	var hashes []string
+	for hash, e := range c.known.All() {
+		if e.holder.LimitedAs == creator {
+			hashes = append(hashes, hash)
+		}
+	}
+	if len(hashes) >= cluster.MaxKeys {
+		c.known.Remove(hashes[0])
+	}
 }
 
 func (c *TokenCache) lookup(ctx context.Context, hash string) (*Holder, error) {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -256,5 +257,24 @@ func TestStaleTokenOutlivesServer(t *testing.T) {
 	c.known.Get(acl.HashSecret("known")).fresh = time.Time{}
 	if got := c.status("known", "m"); got != 200 {
 		t.Errorf("server down: status %d, want 200", got)
+	}
+}
+
+func TestKeysOfOneCreatorAreBounded(t *testing.T) {
+	c, f := newCache(t)
+	c.status("good", "m")
+	for i := range 2 * cluster.MaxKeys {
+		key := fmt.Sprint("key ", i)
+		f.set(func() {
+			f.holders[acl.HashSecret(key)] = &Holder{ACL: acl.All, Caller: Caller{Key: key, LimitedAs: "ann"}}
+		})
+		c.status(key, "m")
+	}
+
+	if got, want := c.known.Len(), 1+cluster.MaxKeys; got != want {
+		t.Errorf("got %d cached tokens, want %d", got, want)
+	}
+	if c.known.Peek(acl.HashSecret("good")) == nil {
+		t.Error("the keys have evicted another person's token")
 	}
 }

@@ -232,7 +232,10 @@ func (s *Store) Open(ctx context.Context, d Digest, offset int64) (io.ReadCloser
 	if err != nil {
 		return nil, 0, fail("open", d, err)
 	}
-	return r, r.Size(), nil
+	return struct {
+		io.Reader
+		io.Closer
+	}{contextReader{ctx, r}, r}, r.Size(), nil // the reader of a file would ignore ctx
 }
 
 // Stat returns the metadata of blob d, or ErrNotFound.

@@ -390,3 +390,20 @@ func TestKilledPut(t *testing.T) {
 		t.Errorf("staged files: %v, want none", got)
 	}
 }
+
+// The API ends the downloads of a deleted token by canceling their context.
+func TestReaderEndsWithItsContext(t *testing.T) {
+	forEachStore(t, func(t *testing.T, s *Store) {
+		ctx, cancel := context.WithCancel(t.Context())
+		r, _, err := s.Open(ctx, mustPut(t, s, []byte("weights")), 0)
+		cancel()
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer r.Close()
+
+		if got, err := io.ReadAll(r); !errors.Is(err, context.Canceled) {
+			t.Errorf("read %q, %v; want context.Canceled", got, err)
+		}
+	})
+}

@@ -192,11 +192,7 @@ func (s *Server) authorize(r *request) (err error) {
 		return r.allow("", r.params["model"])
 	case access.Owner:
 		// A model without an owner is checked against the empty namespace, so only a policy for "*" grants access.
-		owner := ""
-		if m := s.cfg.Store.State().Snapshot().Model(nil, r.params["model"]); m != nil {
-			owner = m.Namespace
-		}
-		return r.allow(owner, r.params["model"])
+		return r.allow(namespace, r.params["model"])
 	case access.Artifact:
 		return s.allowArtifact(r)
 	case access.Invalid, access.Open:
@@ -234,8 +230,12 @@ func (s *Server) targetNamespace(r *request) string {
 		return r.params["name"]
 	case access.Body:
 		return r.bodyNamespace
+	case access.Owner:
+		if m := s.snapshot().Model(nil, r.params["model"]); m != nil {
+			return m.Namespace
+		}
 	case access.Invalid, access.Open, access.Own, access.Visible, access.Region,
-		access.Pool, access.Model, access.Owner, access.Artifact:
+		access.Pool, access.Model, access.Artifact:
 	}
 	return ""
 }

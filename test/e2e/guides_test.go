@@ -65,6 +65,15 @@ func TestGuides(t *testing.T) {
 	}
 }
 
+// TestGuidesAreWellFormed finds blocks that TestGuides would refuse, without the long tier.
+func TestGuidesAreWellFormed(t *testing.T) {
+	for _, page := range guidePages(t) {
+		if _, err := parseGuide(readGuideFile(t, page)); err != nil {
+			t.Errorf("%s: %v", page, err)
+		}
+	}
+}
+
 // TestReadme runs the README's console blocks. Unlike TestGuides it needs no sandbox, and therefore no root: it
 // replaces the default ports and the data directory. Only TestGuides uses the real `nomad`.
 func TestReadme(t *testing.T) {
