@@ -1,9 +1,10 @@
 # Serves a model and tests each new version on a share of the traffic before it replaces the old one:
 #
 #   rxvision model push fashion examples/fashion/fashion.onnx
-#   nomad job run jobs/examples/rollout.nomad.hcl
+#   rxvision job run jobs/examples/rollout.nomad.hcl
 #
-# Push a new model version or change the config, then run the job again. Watch the canary with nomad deployment status ID.
+# Push a new model version or change the config, then run the job again.
+# Watch the canary with `rxvision job status rollout`.
 job "rollout" {
   type = "service"
 
@@ -17,7 +18,7 @@ job "rollout" {
     update {
       canary           = 1
       auto_revert      = true # roll back if the canary exceeds a limit
-      auto_promote     = true # promote after the last step; otherwise use nomad deployment promote ID
+      auto_promote     = true # promote after the last step; otherwise promote in the console
       min_healthy_time = "1s"
     }
 
