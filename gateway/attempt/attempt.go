@@ -96,7 +96,7 @@ type Config struct {
 	WorkerTLS  func(allocID string) *tls.Config // nil for plain text
 	MaxBody    int64
 	MaxHeader  int
-	MaxIdle    int           // connections to one replica
+	MaxIdle    int           // connections to all replicas
 	HedgeAfter time.Duration // 0 disables hedging
 	Outliers   *routing.OutlierDetector
 	Logger     *slog.Logger

@@ -41,7 +41,7 @@ func (c *Client) newStreamTransport() *http.Transport {
 			return conn, nil
 		},
 		MaxIdleConnsPerHost: c.cfg.MaxIdle, IdleConnTimeout: workerIdle, MaxResponseHeaderBytes: int64(c.cfg.MaxHeader),
-		DisableCompression: true,
+		MaxIdleConns: c.cfg.MaxIdle, DisableCompression: true,
 	}
 }
 
@@ -215,6 +215,11 @@ func (s *eventStream) deliver(keep bool) ([]byte, error) {
 	return body, err
 }
 
+// roomToRecord reports whether s.out can join the bytes that are already kept, and reserves memory for it.
+func (s *eventStream) roomToRecord(kept int) bool {
+	return kept < maxRecordedEvents && s.at.memory.Reserve(int64(len(s.out))) == nil
+}
+
 func (s *eventStream) copyEvents(keep bool) (body []byte, _ error) {
 	if s.reply == nil {
 		return s.copyParts(keep)
@@ -223,7 +228,8 @@ func (s *eventStream) copyEvents(keep bool) (body []byte, _ error) {
 		if s.complete() && s.to.Request.Stream {
 			s.out = s.reply.End(s.out)
 		}
-		if keep && len(body) < maxRecordedEvents {
+		keep = keep && s.roomToRecord(len(body))
+		if keep {
 			body = append(body, s.out...)
 		}
 		if err := s.to.Write(s.out); err != nil {

@@ -39,7 +39,8 @@ func (s *eventStream) readPart() {
 func (s *eventStream) copyParts(keep bool) (body []byte, _ error) {
 	s.to.Begin(s.response)
 	for ; ; s.readPart() {
-		if keep && len(body) < maxRecordedEvents {
+		keep = keep && s.roomToRecord(len(body))
+		if keep {
 			body = append(body, s.out...)
 		}
 		if err := s.to.Write(s.out); err != nil {

@@ -91,7 +91,7 @@ func TestMergeLayerFollowsNoLinkThatAppearsMeanwhile(t *testing.T) {
 			_ = unix.Renameat2(unix.AT_FDCWD, "link", unix.AT_FDCWD, "upper/file", unix.RENAME_EXCHANGE)
 		}
 	})
-	for range 2000 {
+	for range rxtest.ByTier(300, 2000, 10000) {
 		rxtest.Must(t, os.Symlink(outside, "new"))
 		rxtest.Must(t, os.Rename("new", "link"))
 		rxtest.Must(t, os.WriteFile("new", nil, 0o600))

@@ -222,7 +222,8 @@ func (l *hostLab) install() {
 func (l *hostLab) startLoad() {
 	l.server.await(labInfer, "Ankle boot")
 	l.server.expect(`systemd-run --quiet --property After=rxvision-gateway.service --setenv HOME=/root sh -c '` +
-		`while sleep 0.2; do ` + labInfer + ` | grep -q "Ankle boot" && echo right || echo failed; ` +
+		`while sleep 0.2; do ` + labInfer + ` 2>>/srv/shared/errors.log | grep -q "Ankle boot" ` +
+		`&& echo right || echo failed; ` +
 		`done >>/srv/shared/load.log'`)
 }
 
@@ -239,7 +240,7 @@ func (l *hostLab) newAnswers() string {
 
 func (l *hostLab) wantNoFailedAnswer() {
 	if strings.Contains(l.newAnswers(), "failed") {
-		l.t.Errorf("requests have failed: %s", l.answers())
+		l.t.Errorf("requests have failed: %s\n%s", l.answers(), readGuideFile(l.t, l.dir+"/shared/errors.log"))
 	}
 }
 

@@ -36,12 +36,13 @@ type Client struct {
 	// Dial connects to the server identified by key. It must complete any TLS handshake.
 	Dial func(ctx context.Context, key string) (net.Conn, error)
 
-	MaxIdle     int           // idle connections per key; 0 disables pooling
+	MaxIdle     int           // idle connections in all, apart from minIdle for each key; 0 disables pooling
 	IdleTimeout time.Duration // how long to keep an idle connection; 0 means forever
 	MaxHeader   int           // maximum response head size in bytes; 0 means 64 KiB
 
 	mu     sync.Mutex
 	idle   map[string][]*clientConn
+	pooled int         // connections in idle
 	timer  *time.Timer // runs while any idle connection can expire
 	closed bool
 }
@@ -311,6 +312,7 @@ func (c *Client) takeIdle(call *Call) *clientConn {
 		l := idleConns[len(idleConns)-1]
 		idleConns[len(idleConns)-1] = nil
 		c.idle[key] = idleConns[:len(idleConns)-1]
+		c.pooled--
 		c.mu.Unlock()
 		events := int16(unix.POLLIN) // an idle connection must not receive data
 		if l.secure {
@@ -323,13 +325,17 @@ func (c *Client) takeIdle(call *Call) *clientConn {
 	}
 }
 
+// minIdle is the number of idle connections that a key may keep even if other keys have filled the pool.
+const minIdle = 32
+
 // putIdle returns a connection to the pool.
 func (c *Client) putIdle(key string, l *clientConn) {
 	l.release()
 	l.since = time.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.closed || len(c.idle[key]) >= c.MaxIdle {
+	isFull := c.pooled >= c.MaxIdle && len(c.idle[key]) >= min(minIdle, c.MaxIdle)
+	if c.closed || isFull {
 		_ = l.conn.Close()
 		return
 	}
@@ -337,6 +343,7 @@ func (c *Client) putIdle(key string, l *clientConn) {
 		c.idle = map[string][]*clientConn{}
 	}
 	c.idle[key] = append(c.idle[key], l)
+	c.pooled++
 	if c.timer == nil && c.IdleTimeout > 0 {
 		c.timer = time.AfterFunc(c.IdleTimeout, c.expire)
 	}
@@ -354,6 +361,7 @@ func (c *Client) expire() {
 		for ; old < len(idleConns) && now.Sub(idleConns[old].since) >= c.IdleTimeout; old++ {
 			_ = idleConns[old].conn.Close()
 		}
+		c.pooled -= old
 		if idleConns = append([]*clientConn(nil), idleConns[old:]...); len(idleConns) == 0 {
 			delete(c.idle, key)
 			continue
@@ -373,6 +381,7 @@ func (c *Client) CloseIdle(key string) {
 	for _, l := range c.idle[key] {
 		_ = l.conn.Close()
 	}
+	c.pooled -= len(c.idle[key])
 	delete(c.idle, key)
 }
 

@@ -305,3 +305,27 @@ func TestClientRefusesToSmuggle(t *testing.T) {
 		}
 	}
 }
+
+func TestIdleConnectionsAreLimitedAcrossKeys(t *testing.T) {
+	c := &Client{MaxIdle: 100}
+	defer c.Close()
+	burst := func(key string) (kept int) {
+		for range 2 * c.MaxIdle {
+			var l clientConn
+			l.conn, _ = net.Pipe()
+			c.putIdle(key, &l)
+		}
+		return len(c.idle[key])
+	}
+
+	if got := burst("first"); got != c.MaxIdle {
+		t.Errorf("the first server has %d idle connections, want %d", got, c.MaxIdle)
+	}
+	if got := burst("second"); got != minIdle {
+		t.Errorf("the second server has %d idle connections, want %d", got, minIdle)
+	}
+	c.CloseIdle("first")
+	if got := burst("second"); got != c.MaxIdle {
+		t.Errorf("the second server, alone, has %d idle connections, want %d", got, c.MaxIdle)
+	}
+}

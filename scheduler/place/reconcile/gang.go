@@ -93,16 +93,60 @@ func (r *Reconciler) lostPeer(g *Group, a *cluster.Allocation) bool {
 	if g.Spec.Gang == nil || g.Spec.Checkpoints == nil {
 		return false
 	}
-	return slices.ContainsFunc(r.in.Allocs, func(peer *cluster.Allocation) bool {
-		if peer.TaskGroup != a.TaskGroup || peer.CreateIndex != a.CreateIndex {
-			return false
-		}
+	isLost := func(peer *cluster.Allocation) bool {
 		taken := peer.DesiredStatus == cluster.AllocDesiredEvict || r.stateOf(peer) == moving
 		if taken && g.Spec.Requeues() {
 			return true
 		}
 		return peer.ClientStatus == cluster.AllocClientLost || (!peer.ClientTerminal() && r.gone(peer))
-	})
+	}
+
+	attempt := r.attemptOf(a)
+	if attempt.lostPeer == nil {
+		attempt.lostPeer = new(slices.ContainsFunc(attempt.members, isLost))
+	}
+	return *attempt.lostPeer
+}
+
+// A gangAttempt holds the members of a gang that were placed together. Each failed member asks about its peers, so
+// searching the job each time would take quadratic time.
+type gangAttempt struct {
+	members  []*cluster.Allocation
+	requeuer *cluster.Allocation // the first member whose failure requeues the gang, or nil
+	lostPeer *bool               // nil until Reconciler.lostPeer has been called
+}
+
+type attemptKey struct {
+	group       string
+	createIndex uint64
+}
+
+// attemptOf returns the attempt that a member of a gang belongs to. The first call indexes the job's allocations.
+func (r *Reconciler) attemptOf(a *cluster.Allocation) *gangAttempt {
+	find := func(member *cluster.Allocation) *gangAttempt {
+		key := attemptKey{member.TaskGroup, member.CreateIndex}
+		if r.attempts[key] == nil {
+			r.attempts[key] = &gangAttempt{}
+		}
+		return r.attempts[key]
+	}
+	if r.attempts != nil {
+		return find(a)
+	}
+
+	r.attempts = map[attemptKey]*gangAttempt{}
+	for _, member := range r.in.Allocs {
+		g := r.in.Job.Group(member.TaskGroup)
+		if g == nil || g.Gang == nil {
+			continue
+		}
+		attempt := find(member)
+		attempt.members = append(attempt.members, member)
+		if attempt.requeuer == nil && g.WillRequeue(member) {
+			attempt.requeuer = member
+		}
+	}
+	return find(a)
 }
 
 // missingMember reports whether a gang has lost a member that will never be replaced.

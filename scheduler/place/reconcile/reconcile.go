@@ -41,6 +41,7 @@ type Reconciler struct {
 	cluster   Cluster
 	canarying []string // names of groups with unpromoted canaries
 	paused    *cluster.Allocation
+	attempts  map[attemptKey]*gangAttempt // see attemptOf
 }
 
 // New returns a Reconciler for in.

@@ -15,14 +15,7 @@ func (r *Reconciler) requeuedFor(a *cluster.Allocation) *cluster.Allocation {
 		}
 		return nil
 	}
-
-	for _, member := range r.in.Allocs {
-		together := member.TaskGroup == a.TaskGroup && member.CreateIndex == a.CreateIndex
-		if together && g.WillRequeue(member) {
-			return member
-		}
-	}
-	return nil
+	return r.attemptOf(a).requeuer
 }
 
 // RequeueCause returns why a failed allocation is requeued, or "" if it is not.
