@@ -29,12 +29,18 @@ func ClipTo(s string, n int) string {
 }
 
 // Nearest returns the entry of known that is closest to word, and the Levenshtein distance between the two. The first
-// entry wins a tie. Nearest ignores case and compares only the first 200 bytes of word. It returns "" if known is
-// empty.
+// entry wins a tie. Nearest ignores case and compares only the first 200 bytes. Its cost is bounded, so it may
+// ignore the end of a very long list. It returns "" if known is empty.
 func Nearest(word string, known []string) (nearest string, edits int) {
 	word = strings.ToLower(Clip(word))
+	budget := 1_000_000 // pairs of bytes
 	for i, k := range known {
-		if d := levenshtein.Distance(word, strings.ToLower(k), nil); i == 0 || d < edits {
+		other := strings.ToLower(Clip(k))
+		budget -= len(word) * len(other)
+		if budget < 0 {
+			break
+		}
+		if d := levenshtein.Distance(word, other, nil); i == 0 || d < edits {
 			nearest = k
 			edits = d
 		}

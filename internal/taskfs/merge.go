@@ -102,7 +102,7 @@ func (m merge) entry(ctx context.Context, from, to *Dir, full string) error {
 	return from.Remove(name)
 }
 
-// chmodFile changes the mode of a regular file. It follows no link, even if one has just replaced the file.
+// chmodFile changes the mode of a regular file. It stays below d, even if a link has just replaced the file.
 func (d *Dir) chmodFile(name string, perm fs.FileMode) error {
 	f, _, err := d.OpenFile(name)
 	if err != nil {

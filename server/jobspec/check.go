@@ -215,12 +215,14 @@ func (c *checker) memoryUnit(k *cluster.Constraint, path string) {
 func (c *checker) comparison(k *cluster.Constraint, path string, allowed []string) {
 	needsRight := true
 	value := join(path, "value")
+	if err := c.conditions.add(k); err != nil {
+		c.errorf(value, "%v", err)
+		return
+	}
+
 	switch k.Operand {
 	case api.ConstraintRegex:
 		needsRight = false
-		if _, err := regexp.Compile(k.RTarget); err != nil {
-			c.errorf(value, "%s is not a valid regular expression: %v", quote(k.RTarget), err)
-		}
 	case api.ConstraintVersion, api.ConstraintSemver:
 		const example = ">= 1.2, < 2.0"
 		badOperator := k.Operand == api.ConstraintSemver && strings.Contains(k.RTarget, "~>")

@@ -1,6 +1,9 @@
 package jobspec
 
 import (
+	"bytes"
+	"slices"
+
 	"github.com/hashicorp/hcl/v2"
 	"github.com/hashicorp/hcl/v2/hclsyntax"
 )
@@ -18,6 +21,9 @@ func Constant(src []byte) bool {
 	}
 	if isJSON(src) || checkSourceLimits("", src) != nil {
 		return true
+	}
+	if hasExponent(src) {
+		return false
 	}
 	file, diags := hclsyntax.ParseConfig(src, "", hcl.InitialPos)
 	if diags.HasErrors() {
@@ -42,4 +48,12 @@ func Constant(src []byte) bool {
 		return nil
 	})
 	return constant
+}
+
+// hasExponent reports whether src has a number whose size does not follow from its length.
+func hasExponent(src []byte) bool {
+	tokens, _ := hclsyntax.LexConfig(src, "", hcl.InitialPos) // Parse reports errors
+	return slices.ContainsFunc(tokens, func(t hclsyntax.Token) bool {
+		return t.Type == hclsyntax.TokenNumberLit && bytes.ContainsAny(t.Bytes, "eE")
+	})
 }

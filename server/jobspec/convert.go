@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/nomad/api"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/errtext"
 )
 
 // Options holds the cluster settings that a job is validated against.
@@ -53,14 +54,39 @@ type checker struct {
 	options  Options
 	problems Problems
 	warnings []string
+
+	templateBytes int // parsed so far
+	conditions    conditionCost
+}
+
+// Limits on the messages about one job. Without them, many short mistakes could each repeat a long value.
+const (
+	maxMessages     = 1000
+	maxMessageBytes = 4 << 10
+)
+
+func message(format string, args ...any) string {
+	return errtext.ClipTo(fmt.Sprintf(format, args...), maxMessageBytes)
 }
 
 func (c *checker) errorf(path, format string, args ...any) {
-	c.problems = append(c.problems, Problem{Path: orJob(path), Text: fmt.Sprintf(format, args...)})
+	if len(c.problems) < maxMessages {
+		c.problems = append(c.problems, Problem{Path: orJob(path), Text: message(format, args...)})
+	}
 }
 
 func (c *checker) warnf(path, format string, args ...any) {
-	c.warnings = append(c.warnings, path+": "+fmt.Sprintf(format, args...))
+	if len(c.warnings) < maxMessages {
+		c.warnings = append(c.warnings, path+": "+message(format, args...))
+	}
+}
+
+// suggest returns the end of a message about an unknown name, with the names that the job itself declares.
+func (c *checker) suggest(name string, declared []string) string {
+	if len(c.problems) >= MaxProblems { // comparing is expensive, and the message is hardly ever shown
+		return ""
+	}
+	return errtext.DidYouMean(name, declared) + known(declared)
 }
 
 // deprecated warns about a field that Nomad still accepts but ignores, if the field is set.
@@ -115,8 +141,10 @@ func (c *checker) job(in *api.Job) *cluster.Job {
 	out.ParameterizedJob = c.parameterized(out.Type, in.ParameterizedJob)
 	c.checkMaxParallel(out)
 	out.After = c.after(out)
+	c.conditions.groups = len(in.TaskGroups)
 	out.Constraints = c.constraints(in.Constraints, "", cluster.LevelJob)
 	out.Affinities = c.affinities(in.Affinities, "", cluster.LevelJob)
+	c.conditions.groups = 1
 	out.Spreads = c.spreads(in.Spreads, "")
 	if out.AllAtOnce && out.PerNode() {
 		c.warnf("all_at_once", "has no effect in a job of type %s, which is placed on each node independently", out.Type)

@@ -47,11 +47,20 @@ func (p Positions) Line(path string) int {
 	return p[jobPath]
 }
 
+// Servers find positions in their own process. Beyond these limits, a problem gets a less precise line, or none.
+const (
+	maxStepBytes = 512 // of one element of a path
+	maxPositions = 50_000
+	maxPathBytes = 8 << 20 // of all paths that one walk builds
+	maxOpenings  = 10_000  // brackets and quotes, which bound the parser's depth even if they are unbalanced
+)
+
 // jobPath is the path of the job as a whole.
 const jobPath = "job"
 
 // join appends an element to a path. Top-level elements have no "job." prefix.
 func join(path, step string) string {
+	step = errtext.ClipTo(step, maxStepBytes)
 	if path == "" || path == jobPath {
 		return step
 	}
@@ -68,7 +77,7 @@ func element(path string, i, n int) string {
 
 // add records the line of a path. The first occurrence wins.
 func (p Positions) add(path string, line int) {
-	if _, ok := p[path]; !ok {
+	if _, ok := p[path]; !ok && len(p) < maxPositions {
 		p[path] = line
 	}
 }
@@ -77,7 +86,11 @@ func (p Positions) add(path string, line int) {
 // parsed.
 func positionsOf(src []byte, format string) Positions {
 	p := Positions{}
-	if checkSourceLimits("", src) != nil {
+	openings := 0
+	for _, opening := range []string{"{", "(", "[", `"`, "<<"} {
+		openings += bytes.Count(src, []byte(opening))
+	}
+	if openings > maxOpenings || checkSourceLimits("", src) != nil {
 		return p
 	}
 	if format == FormatJSON || isJSON(src) {
@@ -96,32 +109,52 @@ func hclPositions(file *hcl.File, p Positions) {
 	if !ok {
 		return
 	}
+	w := hclWalk{pos: p}
 	for _, b := range body.Blocks {
 		if b.Type == "job" {
 			p.add(jobPath, b.TypeRange.Start.Line)
-			p.body(b.Body, "")
+			w.body(b.Body, "")
 		}
 	}
 }
 
-func (p Positions) body(body *hclsyntax.Body, path string) {
+// An hclWalk records the positions in an HCL job, until it has built maxPathBytes of paths.
+type hclWalk struct {
+	pos   Positions
+	built int
+}
+
+func (w *hclWalk) add(path string, line int) {
+	w.built += len(path)
+	w.pos.add(path, line)
+}
+
+func (w *hclWalk) exhausted() bool { return w.built > maxPathBytes }
+
+func (w *hclWalk) body(body *hclsyntax.Body, path string) {
 	for name, a := range body.Attributes {
+		if w.exhausted() {
+			return
+		}
 		at := join(path, name)
-		p.add(at, a.NameRange.Start.Line)
-		p.object(a.Expr, at)
+		w.add(at, a.NameRange.Start.Line)
+		w.object(a.Expr, at)
 	}
 	seen := map[string]int{}
 	for _, b := range body.Blocks {
+		if w.exhausted() {
+			return
+		}
 		line := b.TypeRange.Start.Line
 		if b.Type == "dynamic" && len(b.Labels) == 1 {
-			p.add(join(path, b.Labels[0]), line)
+			w.add(join(path, b.Labels[0]), line)
 			continue
 		}
 		at := join(path, strings.Join(append([]string{b.Type}, b.Labels...), "."))
 		if path == "" && b.Type == "task" && len(b.Labels) == 1 {
 			// A top-level task implies a group with the same name.
 			group := "group." + b.Labels[0]
-			p.add(group, line)
+			w.add(group, line)
 			at = group + "." + at
 		}
 		if len(b.Labels) == 0 {
@@ -129,21 +162,24 @@ func (p Positions) body(body *hclsyntax.Body, path string) {
 			// several as "constraint[0]".
 			numbered := fmt.Sprintf("%s[%d]", at, seen[b.Type])
 			seen[b.Type]++
-			p.add(numbered, line)
-			p.body(b.Body, numbered)
+			w.add(numbered, line)
+			w.body(b.Body, numbered)
 		}
-		p.add(at, line)
-		p.body(b.Body, at)
+		w.add(at, line)
+		w.body(b.Body, at)
 	}
 }
 
 // object adds the keys of `name = { key = … }`.
-func (p Positions) object(e hclsyntax.Expression, path string) {
+func (w *hclWalk) object(e hclsyntax.Expression, path string) {
 	o, ok := e.(*hclsyntax.ObjectConsExpr)
 	if !ok {
 		return
 	}
 	for _, item := range o.Items {
+		if w.exhausted() {
+			return
+		}
 		key := hcl.ExprAsKeyword(item.KeyExpr)
 		if k, ok := item.KeyExpr.(*hclsyntax.ObjectConsKeyExpr); ok && key == "" {
 			if t, ok := k.Wrapped.(*hclsyntax.TemplateExpr); ok && t.IsStringLiteral() {
@@ -152,7 +188,7 @@ func (p Positions) object(e hclsyntax.Expression, path string) {
 			}
 		}
 		if key != "" {
-			p.add(join(path, key), item.KeyExpr.Range().Start.Line)
+			w.add(join(path, key), item.KeyExpr.Range().Start.Line)
 		}
 	}
 }

@@ -7,7 +7,17 @@ import (
 )
 
 // known formats the valid values as a message suffix: `; known: a, b, c`.
-func known(words []string) string { return "; known: " + strings.Join(words, ", ") }
+func known(words []string) string {
+	const limit = 100
+	var shown []string
+	for _, word := range words[:min(len(words), limit)] {
+		shown = append(shown, errtext.ClipTo(word, maxQuoted))
+	}
+	if len(words) > limit {
+		shown = append(shown, "…")
+	}
+	return "; known: " + strings.Join(shown, ", ")
+}
 
 // maxQuoted is the maximum number of bytes of user input quoted in a message.
 const maxQuoted = 64

@@ -13,7 +13,6 @@ import (
 	"github.com/hashicorp/nomad/api"
 
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/errtext"
 )
 
 // Service limits.
@@ -325,7 +324,7 @@ func (c *checker) checkTask(g *cluster.TaskGroup, check *cluster.ServiceCheck, n
 	isScript := check.Type == cluster.CheckScript
 	switch {
 	case name != "" && !slices.Contains(names, name):
-		c.errorf(path, "the group has no task %s%s%s", quote(name), errtext.DidYouMean(name, names), known(names))
+		c.errorf(path, "the group has no task %s%s", quote(name), c.suggest(name, names))
 	case !isScript && check.CheckRestart == nil:
 		return ""
 	case len(names) == 1:
@@ -348,8 +347,7 @@ func (c *checker) servicePort(g *cluster.TaskGroup, task, label, path string) {
 	}
 	switch n, err := strconv.Atoi(label); {
 	case err != nil:
-		report(path, "the group's network has no port %s%s%s",
-			quote(label), errtext.DidYouMean(label, labels), known(labels))
+		report(path, "the group's network has no port %s%s", quote(label), c.suggest(label, labels))
 	case n < 1 || n > 65535:
 		report(path, "is %d; use a port label from the group's network or a number between 1 and 65535", n)
 	}

@@ -137,8 +137,17 @@ func (c *checker) fileOwner(id *int, at string) *int {
 	return new(*id)
 }
 
+// maxCheckedTemplates limits the bytes of a job's templates that a server parses, which bounds the parser's time and
+// memory. Agents parse all of them, in a separate process.
+const maxCheckedTemplates = 64 << 10
+
 // templateText warns about a template that an agent will fail to parse. Nomad accepts such a job, too.
 func (c *checker) templateText(t *cluster.Template, at string) {
+	if c.templateBytes+len(t.EmbeddedTmpl) > maxCheckedTemplates {
+		return
+	}
+	c.templateBytes += len(t.EmbeddedTmpl)
+
 	tree := parse.New("template")
 	tree.Mode = parse.SkipFuncCheck
 	set := map[string]*parse.Tree{}

@@ -37,6 +37,10 @@ func (c *checker) ensemble(m *pb.ModelConfig) {
 	if len(steps) == 0 || len(steps) > maxSteps {
 		c.errorf(at+".step", "expected 1 to %d steps, got %d", maxSteps, len(steps))
 	}
+	if len(steps) > maxSteps { // the search for cycles takes quadratic time
+		return
+	}
+
 	producers := map[string]string{} // maps each tensor to its producer
 	provide := func(field, tensor, by string) {
 		switch other, twice := producers[tensor]; {

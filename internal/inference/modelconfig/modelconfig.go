@@ -437,6 +437,7 @@ func check(m *pb.ModelConfig) (c checker) {
 }
 
 func (c *checker) instances(m *pb.ModelConfig) {
+	kind := Kind(m)
 	for _, g := range m.InstanceGroup {
 		if g.Count < 0 {
 			c.errorf("instance_group.count", "expected a positive number, got %d", g.Count)
@@ -444,7 +445,7 @@ func (c *checker) instances(m *pb.ModelConfig) {
 		if len(g.Gpus) > 0 && slices.Min(g.Gpus) < 0 {
 			c.errorf("instance_group.gpus", "expected non-negative numbers, got %v", g.Gpus)
 		}
-		if kind := Kind(m); kind == pb.ModelInstanceGroup_KIND_GPU && g.Kind == pb.ModelInstanceGroup_KIND_CPU {
+		if kind == pb.ModelInstanceGroup_KIND_GPU && g.Kind == pb.ModelInstanceGroup_KIND_CPU {
 			c.warnf("instance_group.kind", "KIND_CPU instances are ignored when there are KIND_GPU instances")
 		}
 	}

@@ -4,6 +4,7 @@ package constraint
 
 import (
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -131,11 +132,13 @@ func compare[T int | int64 | float64](a, b T) int {
 	return 0
 }
 
+// splitSet returns the sorted elements of a comma-separated list.
 func splitSet(s string) []string {
 	parts := strings.Split(s, ",")
 	for i := range parts {
 		parts[i] = strings.TrimSpace(parts[i])
 	}
+	slices.Sort(parts)
 	return parts
 }
 
@@ -148,15 +151,12 @@ func containsAll(have, want []string) bool {
 	return true
 }
 
+// containsAny reports whether the sorted list have has an element of want.
 func containsAny(have, want []string) bool {
-	for _, w := range want {
-		for _, h := range have {
-			if h == w {
-				return true
-			}
-		}
-	}
-	return false
+	return slices.ContainsFunc(want, func(w string) bool {
+		_, found := slices.BinarySearch(have, w)
+		return found
+	})
 }
 
 func (m Matcher) compile(pattern string) *regexp.Regexp {
