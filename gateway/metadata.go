@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"net/http"
 	"slices"
@@ -30,6 +31,7 @@ const (
 	maxQueries    = 64 // concurrent queries across all callers
 	queryTimeout  = 2 * time.Second
 	maxQueryBytes = 4 << 20          // per response
+	maxDescribed  = 256 << 10        // bytes of metadata from a tenant's own server, which grow when they are decoded
 	executionTTL  = 10 * time.Second // how long a replica's execution details are cached
 )
 
@@ -92,11 +94,24 @@ func (g *Gateway) describedByServer(c *call, v *routing.Version) (m oip.ModelMet
 	if err != nil {
 		return m, err
 	}
-	if err := json.Unmarshal(text, &m); err != nil {
+	if m, err = decodeMetadata(text); err != nil {
 		return m, oip.Errorf(http.StatusBadGateway, "cannot decode the replica's response: %v", err)
 	}
 	if slices.Equal(m.Versions, v.Metadata.Versions) { // during a rollout, another version may have answered
 		v.Described.Store(new(m))
+	}
+	return m, nil
+}
+
+func decodeMetadata(text []byte) (m oip.ModelMetadata, err error) {
+	if len(text) > maxDescribed {
+		return m, fmt.Errorf("the metadata has more than %d bytes", maxDescribed)
+	}
+	if err := json.Unmarshal(text, &m); err != nil {
+		return m, err
+	}
+	if max(len(m.Inputs), len(m.Outputs)) > oip.MaxTensors {
+		return m, fmt.Errorf("the model has more than %d inputs or outputs", oip.MaxTensors)
 	}
 	return m, nil
 }
@@ -278,12 +293,14 @@ func (g *Gateway) executions(ctx context.Context, v *routing.Version) []oip.Repl
 			continue
 		}
 		all.Go(func() error {
-			var m oip.ModelMetadata
+			var m struct{ Execution json.RawMessage }
 			err := g.queryReplica(ctx, e, routing.ModelPath(v.Metadata.Name, v.Number), &m)
-			if err == nil || ctx.Err() == nil {
-				e.Execution.Store(&routing.Execution{Execution: m.Execution, Fetched: time.Now()})
+			if len(m.Execution) <= maxDescribed {
+				_ = json.Unmarshal(m.Execution, &list[i].Execution) // other servers report none
 			}
-			list[i].Execution = m.Execution
+			if err == nil || ctx.Err() == nil {
+				e.Execution.Store(&routing.Execution{Execution: list[i].Execution, Fetched: time.Now()})
+			}
 			return nil
 		})
 	}

@@ -3,6 +3,7 @@ package gateway
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
@@ -271,5 +272,14 @@ func TestConfigurationWakes(t *testing.T) {
 	r.send(routesFor(nil, addr))
 	if got := <-response; got != `{"name":"/v2/models/m/versions/1/config"}` {
 		t.Error(got)
+	}
+}
+
+func TestMetadataOfOtherServersIsBounded(t *testing.T) {
+	for inputs, want := range map[int]string{1024: "<nil>", 1025: "more than 1024 inputs", 100_000: "262144 bytes"} {
+		_, err := decodeMetadata([]byte(`{"inputs":[{}` + strings.Repeat(",{}", inputs-1) + "]}"))
+		if !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%d inputs: got the error %v, want %s", inputs, err, want)
+		}
 	}
 }

@@ -264,6 +264,9 @@ func (g *Gateway) predict(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := c.reservation.Reserve(response.PredictionsOverhead()); err != nil {
+		return nil, err
+	}
 	text, err := response.EncodePredictions()
 	return &encoded{head: text}, err
 }

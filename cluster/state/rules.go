@@ -32,7 +32,7 @@ const (
 	// fourthRules is the version released with 0.3.0.
 	fourthRules = 4
 
-	// fifthRules covers what has changed since 0.3.0. It binds decisions to the records that were checked.
+	// fifthRules is the version of 0.4.0. It binds decisions to the records that were checked.
 	fifthRules = 5
 
 	// CurrentRules is the newest version of the rules that this program knows.

@@ -61,11 +61,15 @@ func (s *Snapshot) AllocServices(ws WatchSet, a *cluster.Allocation) (all []*clu
 	if n == nil {
 		return nil
 	}
+	var scope *cluster.ServiceScope
 	for _, svc := range services {
 		if svc.Provider == cluster.ServiceProviderConsul {
 			continue
 		}
-		scope := &cluster.ServiceScope{Node: n, Job: j, Alloc: a, Task: svc.TaskName}
+		if scope == nil || scope.Task != svc.TaskName {
+			scope = &cluster.ServiceScope{Node: n, Job: j, Alloc: a, Task: svc.TaskName}
+		}
+		scope.NextService()
 		if svc.TaskName != "" {
 			a = a.Unpacked()
 			t := a.TaskStates[svc.TaskName]

@@ -104,6 +104,9 @@ func (d *decoder) mapping(to reflect.Value, v any, tag reflect.StructTag, path s
 	}
 }
 
+// maxHints limits the searches for a similar option, which are expensive.
+const maxHints = 50
+
 func (d *decoder) block(to reflect.Value, v any, path string) {
 	before := len(d.problems)
 	fields := keys(to.Type())
@@ -114,7 +117,10 @@ func (d *decoder) block(to reflect.Value, v any, path string) {
 			d.value(to.FieldByIndex(f.Index), entries[name], f.Tag, at)
 			continue
 		}
-		hint := errtext.DidYouMean(name, slices.Sorted(maps.Keys(fields)))
+		hint := ""
+		if len(d.problems) < maxHints {
+			hint = errtext.DidYouMean(name, slices.Sorted(maps.Keys(fields)))
+		}
 		d.errorf(at, "unknown container option %q%s", errtext.Clip(name), hint)
 	}
 	if c, ok := to.Addr().Interface().(completer); ok && len(d.problems) == before {

@@ -2,11 +2,11 @@ package jobspec
 
 import (
 	"fmt"
-	"regexp/syntax"
 
 	"github.com/hashicorp/nomad/api"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/regexsize"
 )
 
 // Limits on a job's constraints and affinities together. The leader evaluates them for each node.
@@ -15,7 +15,7 @@ const (
 	maxVersionBytes = 256     // of one operand that is compared as a version
 	maxMatchedBytes = 256     // of one attribute that is matched against a regular expression
 	maxPatternBytes = 8 << 10 // of the distinct regular expressions
-	maxPatternSize  = 50_000  // see expandedSize
+	maxPatternSize  = 50_000  // see regexsize.Of
 )
 
 // conditionCost adds up what a job's constraints and affinities cost the scheduler.
@@ -58,11 +58,11 @@ func (c *conditionCost) addPattern(pattern string) error {
 			return fmt.Errorf("the job's regular expressions have more than %d bytes; for a list, use set_contains_any",
 				maxPatternBytes)
 		}
-		re, err := syntax.Parse(pattern, syntax.Perl)
+		size, err := regexsize.Of(pattern)
 		if err != nil {
 			return fmt.Errorf("%s is not a valid regular expression: %w", quote(pattern), err)
 		}
-		c.sizes[pattern] = expandedSize(re)
+		c.sizes[pattern] = size
 	}
 
 	c.patternSize += c.sizes[pattern] * max(c.groups, 1)
@@ -71,16 +71,4 @@ func (c *conditionCost) addPattern(pattern string) error {
 			maxPatternSize)
 	}
 	return nil
-}
-
-// expandedSize counts the operators and characters of an expression, with x{3} written out as xxx.
-func expandedSize(re *syntax.Regexp) int {
-	size := 1 + len(re.Rune)
-	for _, sub := range re.Sub {
-		size += expandedSize(sub)
-	}
-	if re.Op == syntax.OpRepeat {
-		size *= max(re.Min, re.Max, 1)
-	}
-	return size
 }

@@ -40,6 +40,10 @@ func FromAPI(job *api.Job, o Options) (*cluster.Job, []string, error) {
 	if job == nil {
 		return nil, nil, Problems{{Path: jobPath, Text: "there is no job"}}
 	}
+	if err := new(shape).check("Job", reflect.ValueOf(job)); err != nil {
+		return nil, nil, Problems{{Path: jobPath, Text: err.Error()}}
+	}
+
 	c := &checker{options: o}
 	out := c.job(job)
 	c.rejectUnsupported(reflect.ValueOf(job).Elem(), nil)
@@ -81,7 +85,7 @@ func (c *checker) warnf(path, format string, args ...any) {
 	}
 }
 
-// suggest returns the end of a message about an unknown name, with the names that the job itself declares.
+// suggest returns the end of a message about an unknown name, with the names that are declared.
 func (c *checker) suggest(name string, declared []string) string {
 	if len(c.problems) >= MaxProblems { // comparing is expensive, and the message is hardly ever shown
 		return ""
@@ -135,6 +139,9 @@ func (c *checker) job(in *api.Job) *cluster.Job {
 	}
 	c.jobNames(out)
 	c.rejectChild(in)
+	if namespace := or(in.VaultNamespace, ""); hasControl(namespace) {
+		c.errorf("VaultNamespace", "%s must not contain control characters", quote(namespace))
+	}
 	c.consulNamespace(or(in.ConsulNamespace, ""), "ConsulNamespace")
 	out.UI = c.ui(in.UI)
 	out.Periodic = c.periodic(out.Type, in.Periodic)

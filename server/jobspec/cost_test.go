@@ -1,6 +1,9 @@
 package jobspec
 
 import (
+	"errors"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -79,4 +82,40 @@ func TestPositionsAreBounded(t *testing.T) {
 			t.Errorf("got %d positions, want the source to be left unparsed", len(got))
 		}
 	})
+}
+
+func TestCoarseLimitsComeFirst(t *testing.T) {
+	long := strings.Repeat("n", maxShortBytes+1)
+	manyKeys := map[string]string{}
+	for i := range maxKeys + 1 {
+		manyKeys[strconv.Itoa(i)] = ""
+	}
+
+	for want, job := range map[string]*api.Job{
+		"the Name":                   {Name: &long},
+		"the VaultNamespace":         {VaultNamespace: &long},
+		"the Specs":                  {Periodic: &api.PeriodicConfig{Specs: []string{long}}},
+		"a Meta block has 1025 keys": {Meta: manyKeys},
+		"in Config has more than": {TaskGroups: []*api.TaskGroup{
+			{Tasks: []*api.Task{{Config: map[string]any{"a": []any{map[string]any{long: 1}}}}}},
+		}},
+		"1025 tags":     {TaskGroups: []*api.TaskGroup{{Services: []*api.Service{{Tags: make([]string, maxTags+1)}}}}},
+		"4096 services": {TaskGroups: []*api.TaskGroup{{Services: slices.Repeat([]*api.Service{{}}, maxJobServices+1)}}},
+	} {
+		t.Run(want, func(t *testing.T) {
+			_, _, err := FromAPI(job, options)
+			problems, _ := errors.AsType[Problems](err)
+			if len(problems) != 1 || !strings.Contains(problems[0].Text, want) {
+				t.Errorf("got %.300v, want only that problem", err)
+			}
+		})
+	}
+}
+
+func TestDiffRepeatsNoLongKey(t *testing.T) {
+	key := strings.Repeat("k", 300)
+	got := flatConfig(&cluster.Task{Config: []byte(`{"` + key + `": [1, 2]}`)})
+	if len(got) != 1 || got[key] != "[1,2]" {
+		t.Errorf("got %v, want the list as one value", got)
+	}
 }

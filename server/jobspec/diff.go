@@ -334,13 +334,16 @@ func stringsDiff(name string, old, new reflect.Value) *api.ObjectDiff {
 		for i := 0; v.IsValid() && i < v.Len(); i++ {
 			texts = append(texts, fmt.Sprint(v.Index(i)))
 		}
+		slices.Sort(texts)
 		return texts
 	}
 	o := list(old)
 	n := list(new)
 	diff := &api.ObjectDiff{Type: diffType(len(o) == 0, len(n) == 0, true), Name: name}
 	for _, s := range slices.Compact(slices.Sorted(slices.Values(slices.Concat(o, n)))) {
-		switch inOld, inNew := slices.Contains(o, s), slices.Contains(n, s); {
+		_, inOld := slices.BinarySearch(o, s)
+		_, inNew := slices.BinarySearch(n, s)
+		switch {
 		case !inOld:
 			diff.Fields = append(diff.Fields, &api.FieldDiff{Type: diffAdded, Name: name, New: s})
 		case !inNew:
@@ -394,25 +397,21 @@ type pairOf[T any] struct {
 // list order.
 func pair[T any](old, new []*T, key func(*T) string) []pairOf[T] {
 	var out []pairOf[T]
-	used := map[string]int{}
-	for _, o := range old {
+	unmatched := map[string][]int{} // indexes in out
+	for i, o := range old {
 		k := key(o)
 		out = append(out, pairOf[T]{key: k, old: o})
+		unmatched[k] = append(unmatched[k], i)
 	}
+
 	for _, n := range new {
 		k := key(n)
-		found := -1
-		for i := used[k]; i < len(out) && found < 0; i++ {
-			if out[i].key == k && out[i].old != nil && out[i].new == nil {
-				found = i
-			}
-		}
-		if found < 0 {
+		if len(unmatched[k]) == 0 {
 			out = append(out, pairOf[T]{key: k, new: n})
 			continue
 		}
-		out[found].new = n
-		used[k] = found + 1
+		out[unmatched[k][0]].new = n
+		unmatched[k] = unmatched[k][1:]
 	}
 	slices.SortStableFunc(out, func(a, b pairOf[T]) int { return strings.Compare(a.key, b.key) })
 	return out
@@ -511,6 +510,13 @@ func flatConfig(t *cluster.Task) map[string]string {
 }
 
 func flattenJSON(out map[string]string, name string, v any) {
+	const maxPrefix = 256 // bytes; every leaf repeats it
+	if len(name) > maxPrefix {
+		text, _ := json.Marshal(v) // it was decoded from JSON
+		out[name] = string(text)
+		return
+	}
+
 	switch v := v.(type) {
 	case []any:
 		for i, e := range v {

@@ -31,8 +31,7 @@ func (c *checker) meta(in map[string]string, path string, at cluster.Level) map[
 		}
 		switch key, ok := metaKeys[name]; {
 		case !ok:
-			names := sortedKeys(metaKeys)
-			c.errorf(join(path, name), "unknown key %s%s%s", quote(name), errtext.DidYouMean(name, names), known(names))
+			c.errorf(join(path, name), "unknown key %s%s", quote(name), c.suggest(name, sortedKeys(metaKeys)))
 		case !key.Level.Covers(at):
 			c.errorf(join(path, name), "belongs in the meta block of the %s, not of the %s", key.Level, at)
 		case at != cluster.LevelNamespace:

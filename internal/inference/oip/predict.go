@@ -201,6 +201,29 @@ func (c *column) base64() {
 	c.out = out
 }
 
+// maxPredictionsOverhead limits PredictionsOverhead.
+const maxPredictionsOverhead = 256 << 20
+
+// PredictionsOverhead returns about how many bytes of brackets and names EncodePredictions writes. They can far exceed
+// the data, because even an empty tensor may have any number of rows.
+func (r *Response) PredictionsOverhead() int64 {
+	size := 0.0 // an integer could overflow
+	for _, t := range r.Outputs {
+		if len(t.Shape) == 0 {
+			continue
+		}
+		if len(r.Outputs) > 1 {
+			size += float64(max(t.Shape[0], 0)) * float64(len(appendString(nil, t.Name)))
+		}
+		arrays := 1.0
+		for _, n := range t.Shape[:len(t.Shape)-1] {
+			arrays = min(arrays*float64(max(n, 0)), maxPredictionsOverhead)
+			size += arrays * float64(len("[],"))
+		}
+	}
+	return int64(min(size, maxPredictionsOverhead))
+}
+
 // EncodePredictions encodes r as a KServe V1 response: {"predictions": […]}, with one entry per row. If the model has
 // several outputs, each entry is an object keyed by output name.
 func (r *Response) EncodePredictions() ([]byte, error) {
@@ -216,6 +239,10 @@ func (r *Response) EncodePredictions() ([]byte, error) {
 		}
 		all[i] = rowWriter{t, t.Data}
 	}
+	if r.PredictionsOverhead() >= maxPredictionsOverhead {
+		return nil, badf("the outputs have too many rows for this protocol: use /v2/models/%s/infer", r.ModelName)
+	}
+
 	dst := []byte(`{"predictions":[`)
 	if len(all) > 0 {
 		for i := range r.Outputs[0].Shape[0] {

@@ -122,3 +122,16 @@ func FuzzPredict(f *testing.F) {
 		}
 	})
 }
+
+func TestEmptyRowsAreBounded(t *testing.T) {
+	r := &Response{ModelName: "m", Outputs: []Tensor{{Name: "y", Datatype: FP32, Shape: []int64{2, 0}}}}
+	if got, err := r.EncodePredictions(); string(got) != `{"predictions":[[],[]]}` {
+		t.Errorf("got %s, %v; want two empty rows", got, err)
+	}
+
+	r.Outputs[0].Shape[0] = maxPredictionsOverhead / 2
+	const want = "the outputs have too many rows for this protocol: use /v2/models/m/infer"
+	if _, err := r.EncodePredictions(); err == nil || err.Error() != want {
+		t.Errorf("got the error %v, want %s", err, want)
+	}
+}

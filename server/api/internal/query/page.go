@@ -5,37 +5,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"github.com/hashicorp/go-bexpr"
 )
-
-// Limits on filter expressions. They are needed because the parser is recursive. maxFilter is in bytes.
-const (
-	maxFilter      = 8 << 10
-	maxFilterSteps = 100_000 // parser steps
-)
-
-// CompileFilter returns the filter expression as a predicate, or nil if there is none.
-func (o Options) CompileFilter() (func(datum any) (bool, error), error) {
-	if o.Filter == "" {
-		return nil, nil
-	}
-	const text = "failed to create result paginator: failed to read filter expression: "
-	if len(o.Filter) > maxFilter {
-		return nil, invalid(text+"it has %d bytes; at most %d are allowed", len(o.Filter), maxFilter)
-	}
-	eval, err := bexpr.CreateEvaluator(o.Filter, bexpr.WithMaxExpressions(maxFilterSteps))
-	if err != nil {
-		return nil, invalid(text+"%v", err)
-	}
-	return func(datum any) (bool, error) {
-		ok, err := eval.Evaluate(datum)
-		if err != nil {
-			return false, invalid("failed to read result page: %v", err)
-		}
-		return ok, nil
-	}, nil
-}
 
 // position is the sort key of a list item. Its String method returns the token for the page that starts at that item.
 type position struct {

@@ -1,0 +1,25 @@
+// Package regexsize estimates what an untrusted regular expression costs, without compiling it.
+package regexsize
+
+import "regexp/syntax"
+
+// Of counts the operators and characters of a pattern, with x{3} written out as xxx. The memory of the compiled pattern
+// and its time for each matched byte grow with that number. The error is the one that regexp.Compile would return.
+func Of(pattern string) (int, error) {
+	re, err := syntax.Parse(pattern, syntax.Perl)
+	if err != nil {
+		return 0, err
+	}
+	return expandedSize(re), nil
+}
+
+func expandedSize(re *syntax.Regexp) int {
+	size := 1 + len(re.Rune)
+	for _, sub := range re.Sub {
+		size += expandedSize(sub)
+	}
+	if re.Op == syntax.OpRepeat {
+		size *= max(re.Min, re.Max, 1)
+	}
+	return size
+}
