@@ -36,7 +36,7 @@ import (
 // next version and run `go test ./raftstore -run Fixture -update`.
 const (
 	releases   = "testdata/releases"
-	fixtureNow = "0.3.0"
+	fixtureNow = "0.4.0"
 )
 
 var update = flag.Bool("update", false, "write the fixture for the current version")
