@@ -58,7 +58,7 @@ func (b base) runChangeScript(ctx context.Context, run driver.Handle, c change) 
 	case err != nil:
 		text = fmt.Sprintf("could not run: %v", err)
 	default:
-		text = fmt.Sprintf("exited with code %d: run it with `nomad alloc exec` to see its output", code)
+		text = fmt.Sprintf("exited with code %d: run it with `rxvision job shell` to see its output", code)
 	}
 	event := driver.MessageEvent(driver.EventTemplate, fmt.Sprintf("%s: change_script %s %s", c.Reason, s.Command, text))
 	if s.FailOnError {

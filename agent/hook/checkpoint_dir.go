@@ -18,6 +18,7 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/shell"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -200,9 +201,19 @@ func (h *checkpointDirHook) addResumeArgs(c *driver.Config, restored helper.Save
 		say(fmt.Sprintf("Files were restored, so these arguments are added: %.300s", strings.Join(c.ExtraArgs, " ")))
 	case args != nil && restored.Checkpoint != nil:
 		say("The restored files hold no checkpoint, so no arguments are added; see --resume-if")
-	case path != "" && g.Workspace != nil && !c.Task.RunsBatch():
+	case path != "" && g.Workspace != nil && runsScript(c.Task):
 		say("Files were restored, and the command starts unchanged. If it loads them only with a flag, use --resume-args")
 	}
+}
+
+// runsScript reports whether a task runs a user's command, and not a batch worker or `rxvision job shell`.
+func runsScript(t *cluster.Task) bool {
+	var config struct {
+		Command string
+		Args    []string
+	}
+	_ = json.Unmarshal(t.Config, &config) // a shell's config always has this form
+	return !t.RunsBatch() && !shell.IsShell(append([]string{config.Command}, config.Args...))
 }
 
 // isPermanent reports whether another attempt to move a task's files would fail too.

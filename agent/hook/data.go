@@ -45,7 +45,7 @@ func (h *dataHook) BeforeStart(ctx context.Context, c *driver.Config) error {
 
 func (h *dataHook) add(ctx context.Context, c *driver.Config, d cluster.DataSource) error {
 	notice := func(text string) {
-		h.task.Emit(c.Env.Redact(driver.MessageEvent(driver.EventDownloading, "Data "+d.Name+" "+text)))
+		h.task.Emit(c.Env.Redact(driver.MessageEvent(driver.EventDownloading, `The data folder "`+d.Name+`" `+text)))
 	}
 	for attempt := 1; ; attempt++ {
 		dir, err := h.fetch(ctx, c, d, notice)

@@ -93,7 +93,7 @@ func (r *Alloc) Exec(ctx context.Context, name string, cmd driver.Command) (int,
 			return code, err
 		}
 	}
-	return 0, cluster.Errorf(cluster.CodeNotFound, "task %q is not running; see `nomad alloc status`", name)
+	return 0, cluster.Errorf(cluster.CodeNotFound, "task %q is not running; see `rxvision job status`", name)
 }
 
 // Dial connects to a port on a task's loopback interface. It reaches only what the task itself could.

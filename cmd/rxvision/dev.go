@@ -398,11 +398,11 @@ Try:
 		fmt.Fprintf(out, "  curl --data-binary @%s http://%s/v1/models/fashion/classify\n",
 			show.ShortPath(filepath.Join(c.demoDir(), "fashion/images/0000-9.png")), c.gatewayAddr)
 	}
-	fmt.Fprintf(out, `  %s model deploy NAME MODEL.onnx
-  NOMAD_ADDR=http://%s nomad job status
+	fmt.Fprintf(out, `  %[1]s model deploy NAME MODEL.onnx
+  %[1]s job status
 
 Press Ctrl-C to stop everything.
-`, c.command(), c.http)
+`, c.command())
 	if usual := new(connect.Flags).Addr(); usual != "http://"+c.http {
 		fmt.Fprintf(out, "Commands go to %s, not here, unless you run: export NOMAD_ADDR=http://%s RXVISION_GATEWAY=%s\n",
 			usual, c.http, c.gatewayAddr)

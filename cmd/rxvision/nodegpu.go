@@ -147,7 +147,7 @@ allocations. Batch allocations migrate immediately, and services follow their mi
 Halfway to the deadline, all remaining allocations are stopped so that their tasks have time
 to exit.
 
-To cancel, run "nomad node drain -disable".`,
+To cancel, run "rxvision node drain NODE --undo".`,
 		Example: "  rxvision node interrupt gpu-17 -deadline 2m",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

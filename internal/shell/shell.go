@@ -53,6 +53,12 @@ func UserCommand(line []string) []string {
 	return line
 }
 
+// IsShell reports whether a task's command line starts the guest with VerbShell.
+func IsShell(line []string) bool {
+	n := len(Guest(VerbShell))
+	return len(line) > n && strings.Contains(line[2], GuestVariable) && line[n-1] == VerbShell
+}
+
 // SpareHome is the folder in NOMAD_TASK_DIR that a shell gets if the task has no usable home.
 const SpareHome = ".home"
 

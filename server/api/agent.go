@@ -26,8 +26,8 @@ func (s *Server) frontPage(r *request) (any, error) {
 			s.cfg.Region + "\n\n" +
 			"This is the API, in Nomad's dialect:\n\n" +
 			"    export NOMAD_ADDR=http://THIS-ADDRESS\n" +
-			"    nomad node status\n" +
-			"    nomad job run JOB.nomad.hcl\n"))
+			"    rxvision node status\n" +
+			"    rxvision job run JOB.nomad.hcl\n"))
 		return err
 	}), nil
 }

@@ -120,7 +120,7 @@ func (s *Server) execInTask(r *request, a *cluster.Allocation, t *cluster.Task, 
 func (r *request) execRequest() (req ExecRequest, err error) {
 	req = ExecRequest{AllocID: r.params["id"], Task: r.query.Get("task")}
 	if !websocket.IsWebSocketUpgrade(r.Request) {
-		return req, badRequest("exec requires a WebSocket; use `nomad alloc exec`")
+		return req, badRequest("exec requires a WebSocket; use `rxvision job shell`")
 	}
 	var problems []error
 	if req.Task == "" {

@@ -30,7 +30,7 @@ const (
 
 var (
 	errNoLogStore = notImplemented("this server has no log store: start the servers with --log-store=URL of " +
-		`VictoriaLogs, or read one task's logs with "nomad alloc logs"`)
+		`VictoriaLogs, or read one job's logs with "rxvision job logs"`)
 	errFollowExpired = fmt.Errorf("the follow reached its time limit of %s: start it again", maxLogFollow)
 )
 

@@ -403,5 +403,5 @@ func (s *Server) checkNow(
 	}
 	return nil, cluster.Errorf(cluster.CodeUnavailable,
 		"no connected node can check models now: start an agent whose onnx driver is healthy "+
-			"(`nomad node status -verbose`)")
+			"(see `rxvision node status NODE`)")
 }

@@ -62,6 +62,8 @@ func TestDeployCommandAndRun(t *testing.T) {
 	answers("1 euro")
 
 	f.run(1, "model deploy shop job/train/fashion.onnx").has(t, "has no file", "out/fashion.onnx")
+	f.run(0, small+"--dir app --name empty -- touch notes.txt")
+	f.run(1, "model deploy shop job/empty/fashion.onnx").has(t, "no other weights", "rxvision job logs empty")
 	f.run(0, "model deploy shop job/train/out/fashion.onnx").has(t, "serves version 1")
 	p.rxvision(0, "infer", "shop", "examples/fashion/images/0000-9.png").has(t, "Ankle boot")
 	f.run(0, "model show shop").has(t, "train version 0", "job/train@", "in=folder/")

@@ -151,7 +151,11 @@ func (v visit) terminals() {
 
 func (v visit) finished() {
 	v.open("ssh", "web").end(255).has(v.t, "rxvision job shell web")
-	v.run(0, "job shell web -- sh -c", "rm -r moved && echo ${MARK}").has(v.t, "kept", "has succeeded")
+	out := v.run(0, "job shell web -- sh -c", "rm -r moved && echo ${MARK}")
+	out.has(v.t, "kept")
+	out.lacks(v.t, "has succeeded")
+	out.lacks(v.t, "--resume-args")
+	v.run(0, "job wait", out.find(v.t, `web-shell-\w+`)).has(v.t, "has succeeded")
 	v.atTerminal("job shell web").useShell()
 
 	killed := v.atTerminal("job shell web")

@@ -14,6 +14,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/cmd/internal/login"
 	"github.com/rxvision/rxvision/internal/cli/local"
 	"github.com/rxvision/rxvision/internal/rxtest"
@@ -122,5 +123,30 @@ func TestCompletionOffersOnlyPlainNames(t *testing.T) {
 	got, _ := completeArgument(&cobra.Command{Use: "status [JOB]"}, nil, "tr")
 	if want := []string{"train-1"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestUnknownTokenHasANextStep(t *testing.T) {
+	for _, tc := range []struct{ name, token, answer, wantEnd string }{
+		{"saved login", "", "ACL token not found", "and run `rxvision login`"},
+		{"variable", "old", "ACL token not found", "check NOMAD_TOKEN, which overrides `rxvision login`"},
+		{"another error", "old", "Permission denied", "Permission denied"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				http.Error(w, tc.answer, http.StatusForbidden)
+			}))
+			defer server.Close()
+			isolate(t, login.Login{Address: server.URL, Token: "saved"}, "NOMAD_TOKEN="+tc.token)
+			cmd := Command(&cobra.Command{Use: "list"}, func(_ *Flags, api *client.Client, _ []string) error {
+				_, err := api.Jobs(t.Context(), "")
+				return err
+			})
+			ApplyConventions(cmd)
+
+			if got := fmt.Sprint(cmd.RunE(cmd, nil)); !strings.HasSuffix(got, tc.wantEnd) {
+				t.Errorf("got %q, want it to end with %q", got, tc.wantEnd)
+			}
+		})
 	}
 }

@@ -3,8 +3,10 @@ package connect
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"io"
 	"maps"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -34,10 +36,11 @@ func ApplyConventions(cmd *cobra.Command) {
 		cmd.ValidArgsFunction = completeArgument
 	}
 
-	run := cmd.RunE
-	if run == nil {
+	if cmd.RunE == nil {
 		return
 	}
+	original := cmd.RunE
+	run := func(cmd *cobra.Command, args []string) error { return explainUnknownToken(original(cmd, args)) }
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if asJSON, _ := cmd.Flags().GetBool("json"); !asJSON || cmd.Name() == "logs" { // no lines is a valid stream
 			return run(cmd, args)
@@ -49,6 +52,17 @@ func ApplyConventions(cmd *cobra.Command) {
 		}
 		return cli.PrintJSON(out, struct{}{})
 	}
+}
+
+// explainUnknownToken adds the next step to an error about an unknown token. The API keeps Nomad's words for it.
+func explainUnknownToken(err error) error {
+	if err == nil || !strings.HasSuffix(err.Error(), "ACL token not found") {
+		return err
+	}
+	if os.Getenv("NOMAD_TOKEN") != "" {
+		return fmt.Errorf("%w: it is wrong, expired or revoked; check NOMAD_TOKEN, which overrides `rxvision login`", err)
+	}
+	return fmt.Errorf("%w: it is wrong, expired or revoked; ask an operator for a new one, and run `rxvision login`", err)
 }
 
 // watchedWriter notes whether anything was written.

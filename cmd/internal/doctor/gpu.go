@@ -24,7 +24,7 @@ const (
 	shareMiB   = 2048 // of a GPU's memory, for the test
 	memoryPoll = 20 * time.Millisecond
 	reportBug  = "report a bug, with the text at the end"
-	drainNode  = "stop the processes that nvidia-smi lists, or: nomad node drain -enable NODE"
+	drainNode  = "stop the processes that nvidia-smi lists, or: rxvision node drain NODE"
 )
 
 // A gpuTest serves a model on one device.

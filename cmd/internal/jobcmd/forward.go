@@ -41,7 +41,7 @@ func newJobForward() *cobra.Command {
 		Use:   "forward JOB [LOCAL:]PORT...",
 		Short: "Reach a port of a job from this machine",
 		Long: `Listens on 127.0.0.1, and tunnels each connection through the API to the task's own 127.0.0.1.
-It follows the job to other nodes. The token needs the same rights as for "nomad alloc exec".`,
+It follows the job to other nodes. The token needs the capability alloc-exec.`,
 		Example: "  rxvision job forward notebook 8888\n  rxvision job forward train 16006:6006",
 		Args:    cobra.MinimumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -41,7 +41,7 @@ func newJobShell() *cobra.Command {
 		Use:   "shell RUN[/ITEM] [-- COMMAND [ARG...]]",
 		Short: "Open a shell with a run's folder, packages and GPUs",
 		Long: `Enters a run while it is running. RUN/ITEM selects an item of a sweep, and RUN/RANK one of several nodes.
-The exit code is the shell's. The token needs the same rights as for "nomad alloc exec".
+The exit code is the shell's. The token needs the capability alloc-exec.
 
 If the run has ended, a new one starts from its last files, with the same resources. That run counts toward
 the quota, and ends with the shell. The files of the first run do not change.`,
@@ -101,7 +101,8 @@ func (s *shellFlags) run(cmd *cobra.Command, args []string) error {
 			return fmt.Errorf("start a run from the files of %s: %w", args[0], err)
 		}
 		p.Notice("%s has ended, so %s starts from its files, and ends with the shell", args[0], *next.ID)
-		return s.printExit(cmd, *next.ID, new(Waiter).Interact(cmd, api, *next.ID, user))
+		w := Waiter{isShell: true}
+		return s.printExit(cmd, *next.ID, w.Interact(cmd, api, *next.ID, user))
 	}
 	return SignalCode(context.Cause(ctx))
 }

@@ -71,7 +71,7 @@ func newJobSSHSetup() *cobra.Command {
 		Long: `Adds one line to OpenSSH's configuration. After that, "ssh RUN" enters any run that is running.
 A real host with the same name comes first; RUN.rx always means the run. RUN+ITEM and RUN+RANK select a part.
 
-Connections go through the API, and need the same rights as "nomad alloc exec". They use the login that is
+Connections go through the API, and need the same rights as "rxvision job shell". They use the login that is
 current then, unless you give --address or --namespace here. No token is written.`,
 		Example: "  rxvision job ssh-setup\n  ssh train nvidia-smi\n  scp train:runs/best.pt .",
 		Args:    cobra.NoArgs,

@@ -59,6 +59,7 @@ type Waiter struct {
 	Ports []Port // to forward meanwhile
 
 	OwnsFiles bool // the command fetches the job's files, and is the way to run it again
+	isShell   bool // the job only hosts a shell, so it succeeds whatever the shell's exit code is
 }
 
 // Add adds the flags for the connection, and --quiet.
@@ -190,7 +191,9 @@ func (w *Waiter) printEnd(
 			return err
 		}
 	}
-	p.Notice("%s %s", *job.ID, ResultText(r))
+	if !w.isShell || r.Result != apitype.ResultSucceeded {
+		p.Notice("%s %s", *job.ID, ResultText(r))
+	}
 	if !w.OwnsFiles && slices.ContainsFunc(items.Items, hasFiles) {
 		p.Notice("to get its files: rxvision job download %s", jobArguments(job))
 	}

@@ -41,9 +41,9 @@ func Download(
 		return nil, err
 	}
 	if size, _ := c.Size(); refreshes || len(o.Only) > 0 {
-		fmt.Fprintf(w, "Downloading from %s\n", c.Label())
+		fmt.Fprintf(w, "Downloading from %s\n", sourceName(c))
 	} else {
-		fmt.Fprintf(w, "Downloading %s (%.1f MiB)\n", c.Label(), float64(size)/(1<<20))
+		fmt.Fprintf(w, "Downloading %s (%.1f MiB)\n", sourceName(c), float64(size)/(1<<20))
 	}
 
 	bar := show.Bar(w, "downloading")
@@ -51,6 +51,15 @@ func Download(
 	o.Notice = func(line string) { fmt.Fprintln(w, cli.Escape(line)) }
 	o.Progress = func(done, total int64) { bar.Set(min(done, total-1), total) }
 	return api.Download(ctx, c, output, o)
+}
+
+// sourceName returns the name of a download's source. A state holds all of a job's files, so it appears as RUN@ID.
+// Its own name is that of just one of those files or folders.
+func sourceName(c apitype.Checkpoint) string {
+	if c.Kind == cluster.KindEntry || c.Kind == cluster.KindFolder {
+		return c.Label()
+	}
+	return cli.Escape(c.JobID + "@" + c.ID)
 }
 
 // Refresh downloads the result of NewestByFolder into output, which must be empty or an earlier download of the job.

@@ -22,6 +22,21 @@ func TestPlainFolder(t *testing.T) {
 	}
 }
 
+func TestSourceName(t *testing.T) {
+	for kind, want := range map[cluster.CheckpointKind]string{
+		cluster.KindFinal: "train@0a1b", cluster.KindSaved: "train@0a1b", cluster.KindEntry: "src",
+	} {
+		c := apitype.Checkpoint{
+			ID:               "0a1b",
+			CheckpointKey:    cluster.CheckpointKey{JobID: "train"},
+			StoredCheckpoint: cluster.StoredCheckpoint{Name: "src", Kind: kind},
+		}
+		if got := sourceName(c); got != want {
+			t.Errorf("kind %q: got %q, want %q", kind, got, want)
+		}
+	}
+}
+
 func TestNewestByFolder(t *testing.T) {
 	stored := func(id, group string, index int) apitype.Checkpoint {
 		return apitype.Checkpoint{ID: id, CheckpointKey: cluster.CheckpointKey{Group: group, Index: index}}

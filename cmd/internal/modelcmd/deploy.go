@@ -124,7 +124,7 @@ A job of the same name that somebody wrote or edited by hand is never changed.
 		"number of replicas, or a range such as 0:10 to follow the load (default: unchanged, at first 1)")
 	f.StringVar(&settings.Alias, "alias", "",
 		"alias that the job follows (default: unchanged, at first "+apitype.DefaultAlias+")")
-	f.BoolVar(&printOnly, "print", false, `write the job file for "nomad job run", and run no job; a path is still pushed`)
+	f.BoolVar(&printOnly, "print", false, `print the job file instead of submitting it; a path is still pushed`)
 	f.StringVar(&push.opts.Namespace, "namespace", "", deployNamespaceHelp)
 	f.StringVar(&push.opts.Description, "description", "", "description of the model")
 	f.StringArrayVar(&settings.Secrets, "secrets", nil, "path of a stored variable whose items become environment "+

@@ -207,6 +207,10 @@ func listRun(cmd *cobra.Command, api *client.Client, address string) (*Listing, 
 			similar = append(similar, f.Path)
 		}
 	}
+	if len(l.Files) == 0 && len(similar) == 0 {
+		return nil, fmt.Errorf("%s has no file or folder %q, and no other weights: see `rxvision job logs %s`",
+			named.Root(), named.Path, stored.JobID)
+	}
 	if len(l.Files) == 0 {
 		return nil, fmt.Errorf("%s has no file or folder %q: a run stores only what it writes, and its weights are %s",
 			named.Root(), named.Path, modeldir.Summary(similar))

@@ -111,6 +111,8 @@ test("a newcomer opens the printed address, drops a photo and sees the answer", 
     await button(page, "Plan").click();
     await button(page, "Run").click();
     await expect(page.getByRole("log")).toContainText("Hello from the console");
+    const command = await card(page, "Logs").locator("code").innerText();
+    expect(await region.run("sh", "-c", `${root}/out/bin/${command}`)).toContain("Hello from the console");
   } finally {
     await region.stop();
   }
@@ -541,6 +543,8 @@ test.describe("in a busy region", () => {
     await page.keyboard.type("echo $((6 * 7))\n");
     await expect(page.locator(".xterm-rows")).toContainText("42");
     await inspect(page, "terminal");
+    const command = await page.locator("code", { hasText: "rxvision job shell" }).innerText();
+    expect(await region.run("sh", "-c", `echo 'expr 600 + 54' | ${root}/out/bin/${command}`)).toContain("654");
     await page.keyboard.type("exit 3\n");
     await expect(page.getByText("exited with code 3")).toBeVisible();
     await page.goBack();
@@ -563,7 +567,7 @@ test.describe("in a busy region", () => {
     await button(page, "Cancel").click();
     expect((await stored()).Stop).toBe(false);
     await button(page, "Stop").click();
-    await confirm(page, "Stop", "nomad job stop");
+    await confirm(page, "Stop", "rxvision job stop");
     expect((await stored()).Stop).toBe(true);
 
     await page.getByRole("link", { name: "Edit and run" }).click();

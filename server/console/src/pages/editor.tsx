@@ -199,7 +199,7 @@ function Form({ source, initial, id }: { source: Source; initial: string; id: st
               <p className="notice warn">Someone has changed the job since you opened it. This plan may undo that.</p>
             )}
             <Outcome result={planned.result} />
-            <Command>{shell`nomad job run -namespace ${planned.job.Namespace!} -check-index ${planned.result.JobModifyIndex} JOB.nomad.hcl`}</Command>
+            <Command>{shell`rxvision job run --namespace ${planned.job.Namespace!} JOB.nomad.hcl`}</Command>
             <Problem error={running.error} />
             <div className="row end">
               <button className="primary" disabled={running.isPending} onClick={() => running.mutate()}>
@@ -210,7 +210,7 @@ function Form({ source, initial, id }: { source: Source; initial: string; id: st
         ) : (
           <>
             <p className="muted">Plan the job to see what would change. Nothing changes until you run it.</p>
-            <Command>{shell`nomad job plan -namespace ${namespace} JOB.nomad.hcl`}</Command>
+            <Command>{shell`rxvision job what-if --namespace ${namespace} JOB.nomad.hcl`}</Command>
           </>
         )}
       </Card>

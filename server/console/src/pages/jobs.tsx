@@ -264,7 +264,7 @@ function Actions({ job }: { job: JobPage }) {
           danger
           label="Stop"
           title={`Stop ${job.ID}`}
-          command={shell`nomad job stop -namespace ${job.Namespace} ` + operands(job.ID)}
+          command={shell`rxvision job stop --namespace ${job.Namespace} ` + operands(job.ID)}
           run={() => call("DELETE", url`/v1/job/${job.ID}?namespace=${job.Namespace}`)}
         >
           <p>All its allocations stop. The job stays in the list, and you can run it again.</p>

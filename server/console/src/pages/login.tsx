@@ -130,8 +130,8 @@ export function Login({ error }: { error: Error | null }) {
           Log in
         </button>
         <Problem error={login.error ?? error} />
-        <p className="muted">Or use the token of your shell:</p>
-        <Command>nomad ui -authenticate</Command>
+        <p className="muted">No token yet? An operator can create one for you:</p>
+        <Command>rxvision user add NAME --team TEAM</Command>
       </form>
     </main>
   );

@@ -92,6 +92,7 @@ export function Logs({ job }: { job: Schema["console.Job"] }) {
   const query = url`namespace=${job.Namespace}&task=${task}&type=${stream}&offset=${tailBytes}`;
   const stored = url`/v1/history/logs/${job.ID}?alloc=${alloc.ID}&` + query;
   const path = job.Expires ? stored : url`/v1/client/fs/logs/${alloc.ID}?plain=true&origin=end&` + query;
+  const selection = job.Expires ? "" : shell`--alloc ${short(alloc.ID)} --task=${task} `;
   return (
     <Card
       title="Logs"
@@ -118,11 +119,7 @@ export function Logs({ job }: { job: Schema["console.Job"] }) {
       {mayRead && (
         <>
           <Log key={path} path={path} stored={stored} follow={!alloc.Ended} />
-          <Command>
-            {job.Expires
-              ? shell`rxvision job logs --namespace ${job.Namespace} ` + operands(job.ID)
-              : shell`nomad alloc logs -namespace ${job.Namespace} -f -${stream} ${short(alloc.ID)} ${task}`}
-          </Command>
+          <Command>{shell`rxvision job logs --namespace ${job.Namespace} ` + selection + operands(job.ID)}</Command>
         </>
       )}
     </Card>

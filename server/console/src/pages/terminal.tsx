@@ -3,7 +3,7 @@ import { Terminal } from "@xterm/xterm";
 import "@xterm/xterm/css/xterm.css";
 import { useEffect, useRef, useState } from "react";
 import { token, url, useRead } from "../api";
-import { shell, short } from "../format";
+import { operands, shell, short } from "../format";
 import { Command, Load, Page } from "../parts";
 import { jobPath, useParam } from "../router";
 
@@ -102,8 +102,8 @@ function Session({ alloc, task }: { alloc: Alloc; task: string }) {
         <div ref={screen} />
       </div>
       <Command>
-        {shell`nomad alloc exec -namespace ${alloc.Namespace} -task ${task} ${short(alloc.ID)} ` +
-          args.map((arg) => shell`${arg}`).join(" ")}
+        {shell`rxvision job shell --namespace ${alloc.Namespace} --alloc ${short(alloc.ID)} --task=${task} ` +
+          operands(alloc.JobID, ...args)}
       </Command>
     </div>
   );
