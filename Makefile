@@ -79,7 +79,7 @@ packages = $(call $(1),$(shell go list -e $(WITHOUT_RACE)),$(shell go list -e $(
 TEST_PROGRAMS := nomad consul vault ort ocr clients $(addprefix out/tools/,victoria-logs golangci-lint licences)
 LONG_PARTS := $(addprefix test-,guides platform night-shift recovery soak race long-variants simulator planted-bug \
   buckets cuda terraform aws release image batch convert quality run embeddings llm reference site models training \
-  features hosts console perf-analyzer triton) nomad-api-suite-extra
+  features hosts console tutorial perf-analyzer triton) nomad-api-suite-extra
 PARTS ?= $(LONG_PARTS)
 
 # The tests of agent and raftstore mostly wait, so they start first, and get a place of their own.
@@ -118,6 +118,10 @@ bench: bench-serve bench-control bench-sched ## run the main benchmarks; results
 $(LONG_PARTS) test-quiet-hour bench-overload: TEST_TIMEOUT := 2h
 test-guides: reference-programs ocr feast #: the commands in all guides; GUIDE=REGEX selects
 	@$(call long,Guides$$/$(GUIDE))
+test-tutorial: build ort #: the tutorial, on a platform without root; downloads 600 MB
+	@$(call apt,console)
+	@tools/build/console.sh install
+	@$(call long,Tutorial$$)
 test-models: build ort python #: vision models against their libraries
 	@$(MODELS)
 	@tools/models/vision/run.sh check $(RX) out/models
@@ -344,8 +348,9 @@ bench-chart: #: the chart in BENCHMARKS.md
 	python3 -B tools/bench/chart.py <BENCHMARKS.md >docs/images/benchmarks.svg
 console: #: server/console/dist
 	@tools/build/console.sh build
-screenshots: test-console #: the console's pictures in docs/images
+screenshots: test-console test-tutorial #: the console's pictures in docs/images
 	for view in overview job; do cp out/console/$$view-light.png docs/images/$$view.png; done
+	cp out/console/tutorial-*.png docs/images
 dashboards: #: monitoring/dashboards
 	cd tools/generate/dashboards && go run . ../../../monitoring/dashboards
 proto: #: the Go code for all .proto files

@@ -38,7 +38,7 @@ func TestGuides(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if len(steps) == 0 || filepath.Base(page) == installGuide {
+			if len(steps) == 0 || slices.Contains([]string{installGuide, tutorialGuide}, filepath.Base(page)) {
 				return
 			}
 			if strings.Contains(text, "# keeps running on platform.env") {

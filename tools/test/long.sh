@@ -16,10 +16,11 @@ mkdir -p $dir
 touch $dir/results
 settings=$(env | sed -nE '/^(GUIDE|FAULT|RUN|PKG|TESTFLAGS|REFERENCE_FOR)=./p' | sort | paste -s -d ' ')
 
-# digest PART identifies the files that a part depends on, committed or not. Only the guides' test runs documents.
+# digest PART identifies the files that a part depends on, committed or not. Only two parts run documents.
 digest() {
 	local documents=(':!docs' ':(exclude,glob)*.md' ':(exclude,glob)**/DESIGN.md')
 	[ "$1" != test-guides ] || documents=(':!CHANGELOG.md' ':!BENCHMARKS.md')
+	[ "$1" != test-tutorial ] || documents=(':(exclude,glob)*.md')
 	git ls-files -z --cached --others --exclude-standard -- . "${documents[@]}" | LC_ALL=C sort -zu |
 		{ xargs -0 sha256sum 2>/dev/null || true; } | sha256sum | cut -c 1-12 # a deleted file has no line
 }
