@@ -57,7 +57,7 @@ func Download(
 // Its own name is that of just one of those files or folders.
 func sourceName(c apitype.Checkpoint) string {
 	if c.Kind == cluster.KindEntry || c.Kind == cluster.KindFolder {
-		return c.Label()
+		return cmp.Or(c.Name, c.ID)
 	}
 	return cli.Escape(c.JobID + "@" + c.ID)
 }
