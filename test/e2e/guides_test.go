@@ -38,7 +38,8 @@ func TestGuides(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if len(steps) == 0 || slices.Contains([]string{installGuide, tutorialGuide}, filepath.Base(page)) {
+			hasOwnTest := isPackageGuide(page) || filepath.Base(page) == tutorialGuide
+			if len(steps) == 0 || hasOwnTest {
 				return
 			}
 			if strings.Contains(text, "# keeps running on platform.env") {
@@ -65,15 +66,28 @@ func TestGuides(t *testing.T) {
 	}
 }
 
+// TestGuidesAreWellFormed finds blocks that TestGuides would refuse, without the long tier.
+func TestGuidesAreWellFormed(t *testing.T) {
+	for _, page := range guidePages(t) {
+		if _, err := parseGuide(readGuideFile(t, page)); err != nil {
+			t.Errorf("%s: %v", page, err)
+		}
+	}
+}
+
 // TestReadme runs the README's console blocks. Unlike TestGuides it needs no sandbox, and therefore no root: it
-// replaces the default ports and the data directory.
+// replaces the default ports and the data directory. Only TestGuides uses the real `nomad`.
 func TestReadme(t *testing.T) {
 	p := newPlatform(t)
-	steps, err := parseGuide(strings.ReplaceAll(readGuideFile(t, filepath.Join(root, "README.md")),
-		"127.0.0.1:8080", p.addrs["gateway-addr"]))
+	local := strings.NewReplacer("127.0.0.1:8080", p.addrs["gateway-addr"], "127.0.0.1:7646", p.addrs["http-addr"],
+		"out/region.snap", filepath.Join(t.TempDir(), "region.snap"), "$ nomad job run", "$ rxvision job run")
+	steps, err := parseGuide(local.Replace(readGuideFile(t, filepath.Join(root, "README.md"))))
 	rxtest.Must(t, err)
 	if !slices.ContainsFunc(steps, func(s guideStep) bool { return len(s.want) > 0 }) {
 		t.Fatal("the README shows no output to compare with")
+	}
+	if _, err := exec.LookPath("python3"); err != nil { // this tier does not require it
+		steps = slices.DeleteFunc(steps, func(s guideStep) bool { return strings.Contains(s.command, "-- python ") })
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), guideTimeout)
