@@ -38,7 +38,8 @@ func TestGuides(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if len(steps) == 0 || isPackageGuide(page) {
+			hasOwnTest := isPackageGuide(page) || filepath.Base(page) == tutorialGuide
+			if len(steps) == 0 || hasOwnTest {
 				return
 			}
 			if strings.Contains(text, "# keeps running on platform.env") {
