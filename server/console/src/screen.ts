@@ -7,6 +7,7 @@ export type Span = { text: string; style: CSSProperties };
 
 const columns = 400;
 const maxSpans = 5000; // older text loses its styles
+const maxCellLength = 32; // a character with its combining marks
 const hues = ["muted", "bad", "good", "warn", "accent", "magenta", "cyan", "text"]; // readable in both themes
 
 function colorOf(n: number, isRGB: boolean): string | undefined {
@@ -41,6 +42,7 @@ export class Screen {
     this.terminal.parser.registerCsiHandler({ prefix: "?", final: "h" }, () => true);
     this.terminal.parser.registerEscHandler({ final: "c" }, () => true);
     this.terminal.parser.registerEscHandler({ intermediates: "#", final: "8" }, () => true);
+    this.terminal.parser.registerOscHandler(8, () => true); // links, which take memory and are not shown
     // Erasing the screen touches every cell, so each write gets only a few.
     for (const prefix of ["", "?"]) {
       this.terminal.parser.registerCsiHandler({ prefix, final: "J" }, () => ++this.erasures > 500);
@@ -81,7 +83,7 @@ export class Screen {
         const key = cell.isAttributeDefault() ? "" : Object.values(styleOf(cell)).join();
         if (key !== current) spans.push({ text: "", style: styleOf(cell) });
         current = key;
-        spans.at(-1)!.text += cell.getChars();
+        spans.at(-1)!.text += cell.getChars().slice(0, maxCellLength);
       }
     }
     return spans;
