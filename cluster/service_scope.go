@@ -29,9 +29,6 @@ type ServiceScope struct {
 	substituted int               // bytes
 }
 
-// NextService prepares the scope for another service of the same task. Building the variables again would be expensive.
-func (s *ServiceScope) NextService() { s.substituted = 0 }
-
 // ExpandServiceName replaces the short variables that Nomad defines for service names, such as ${JOB}.
 func ExpandServiceName(name, job, group, task string) string {
 	return Expand(name, func(variable string) (string, bool) {

@@ -177,6 +177,7 @@ func (r *Alloc) stopState() stopState {
 		overLimit:    r.local.OverLimit(),
 		diskExceeded: r.local.DiskExceeded,
 		cutOff:       r.local.CutOff,
+		overfull:     r.overfull,
 	}
 	select {
 	case <-r.stop:

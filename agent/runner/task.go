@@ -20,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/agent/hook"
 	"github.com/rxvision/rxvision/agent/store"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // Default and maximum of kill_timeout, the time between a task's kill signal and SIGKILL.
@@ -54,7 +55,8 @@ type stopState struct {
 	noDelay      bool // shutdown delays are skipped
 	overLimit    bool // the allocation exceeded its run time, its disk limit or the agent's share
 	diskExceeded bool
-	cutOff       bool // the servers have been unreachable for longer than the disconnect timeout
+	overfull     <-chan struct{} // closed if the disk is exceeded, now or later
+	cutOff       bool            // the servers have been unreachable for longer than the disconnect timeout
 }
 
 // A taskRunner starts, stops and restarts one task, and calls its hooks along the way.
@@ -657,8 +659,23 @@ func (t *taskRunner) terminate(ctx context.Context, h driver.Handle, cause stopC
 	// If the agent shuts down in the meantime, detach. The next agent finishes stopping the task.
 	release := context.AfterFunc(ctx, h.Detach)
 	defer release()
+
+	// The task may also begin to fill the disk during its grace period.
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	patient, kill := context.WithCancel(context.WithoutCancel(ctx))
+	defer kill()
+	watching.Go(func() {
+		select {
+		case <-stop.overfull:
+			sleep.For(patient, DefaultKillTimeout)
+			kill()
+		case <-patient.Done():
+		}
+	})
+
 	for {
-		err := h.Stop(context.WithoutCancel(ctx), sig, grace)
+		err := h.Stop(patient, sig, grace)
 		if err == nil {
 			return true
 		}

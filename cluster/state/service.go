@@ -61,7 +61,7 @@ func (s *Snapshot) AllocServices(ws WatchSet, a *cluster.Allocation) (all []*clu
 	if n == nil {
 		return nil
 	}
-	var scope *cluster.ServiceScope
+	var scope *cluster.ServiceScope // the services of a task share its variables, and its limit on substitutions
 	for _, svc := range services {
 		if svc.Provider == cluster.ServiceProviderConsul {
 			continue
@@ -69,7 +69,6 @@ func (s *Snapshot) AllocServices(ws WatchSet, a *cluster.Allocation) (all []*clu
 		if scope == nil || scope.Task != svc.TaskName {
 			scope = &cluster.ServiceScope{Node: n, Job: j, Alloc: a, Task: svc.TaskName}
 		}
-		scope.NextService()
 		if svc.TaskName != "" {
 			a = a.Unpacked()
 			t := a.TaskStates[svc.TaskName]

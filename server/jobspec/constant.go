@@ -34,9 +34,13 @@ func Constant(src []byte) bool {
 	_ = hclsyntax.VisitAll(file.Body.(*hclsyntax.Body), func(n hclsyntax.Node) hcl.Diagnostics {
 		switch n := n.(type) {
 		case *hclsyntax.Body, hclsyntax.Attributes, *hclsyntax.Attribute, hclsyntax.Blocks,
-			*hclsyntax.LiteralValueExpr, *hclsyntax.UnaryOpExpr, *hclsyntax.TemplateExpr, *hclsyntax.TemplateWrapExpr,
+			*hclsyntax.LiteralValueExpr, *hclsyntax.TemplateExpr, *hclsyntax.TemplateWrapExpr,
 			*hclsyntax.ScopeTraversalExpr,
 			*hclsyntax.TupleConsExpr, *hclsyntax.ObjectConsExpr, *hclsyntax.ObjectConsKeyExpr:
+		case *hclsyntax.UnaryOpExpr: // which would also convert a string to a number
+			if _, isLiteral := n.Val.(*hclsyntax.LiteralValueExpr); !isLiteral {
+				constant = false
+			}
 		case *hclsyntax.Block:
 			switch n.Type {
 			case "variable", "variables", "locals", "dynamic":

@@ -20,6 +20,7 @@ func TestConstant(t *testing.T) {
 		{job("meta {\n a = \"${node.class}-b\"\n c = -1\n}"), true},
 		{job("priority = 1 + 1"), false},
 		{job("priority = 1e1"), false},
+		{job(`priority = -"1"`), false},
 		{job("constraint {\n attribute = \"${attr.kernel.name}\"\n value = \"linux\"\n}"), true},
 		{job("meta = { a = 1, (\"b\") = <<EOF\ntext ${NOMAD_TASK_DIR}\nEOF\n}"), false}, // computed key
 		{job("meta = { a = <<EOF\ntext ${NOMAD_TASK_DIR}\nEOF\n}"), true},

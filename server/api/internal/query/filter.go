@@ -69,14 +69,15 @@ func (c *filterCost) check(expression any, bound []string) error {
 		}
 		return c.check(e.Right, bound)
 	case *grammar.CollectionExpression:
-		path := e.Selector.Path
-		descends := len(path) > 0 && path[0] != "" && slices.Contains(bound, path[0])
-		if bound != nil && !descends {
+		if !descends(e.Selector, bound) {
 			return fmt.Errorf("the inner loop over %s must start from the outer loop's variable", e.Selector)
 		}
-		return c.check(e.Inner, []string{e.NameBinding.Default, e.NameBinding.Value})
+		return c.check(e.Inner, []string{e.NameBinding.Default, e.NameBinding.Index, e.NameBinding.Value})
 	case *grammar.MatchExpression:
 		if e.Operator == grammar.MatchMatches || e.Operator == grammar.MatchNotMatches {
+			if !descends(e.Selector, bound) {
+				return fmt.Errorf("%s does not depend on the loop's variable: match it outside the loop", e.Selector)
+			}
 			size, _ := regexsize.Of(e.Value.Raw) // the evaluation reports an invalid pattern
 			c.patterns += size
 		}
@@ -85,4 +86,12 @@ func (c *filterCost) check(expression any, bound []string) error {
 		return fmt.Errorf("its regular expressions expand to more than %d elements", maxFilterPatterns)
 	}
 	return nil
+}
+
+// descends reports whether a selector is outside all loops, or starts from a variable of the innermost one.
+func descends(s grammar.Selector, bound []string) bool {
+	if bound == nil {
+		return true
+	}
+	return len(s.Path) > 0 && s.Path[0] != "" && slices.Contains(bound, s.Path[0])
 }
