@@ -67,7 +67,7 @@ func TestPeople(t *testing.T) {
 	finder := laptop.with(binary, "NOMAD_TOKEN="+secrets.find(t, `[0-9a-f-]{36}`))
 	finder.run(0, "key create kept --model vision-shop")
 	operator.run(0, "server reset-token", "")
-	finder.run(1, "user list").has(t, "ACL token not found")
+	finder.run(1, "user list").has(t, "ACL token not found", "check NOMAD_TOKEN")
 	operator.run(0, "key list", "").has(t, "kept")
 
 	operator.run(1, "node remove one", "").has(t, "node drain one")

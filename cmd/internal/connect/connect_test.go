@@ -134,7 +134,8 @@ func TestUnknownTokenHasANextStep(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-				http.Error(w, tc.answer, http.StatusForbidden)
+				w.WriteHeader(http.StatusForbidden)
+				fmt.Fprint(w, tc.answer)
 			}))
 			defer server.Close()
 			isolate(t, login.Login{Address: server.URL, Token: "saved"}, "NOMAD_TOKEN="+tc.token)
