@@ -172,10 +172,14 @@ func TestNothingOutlastsAnExceededDisk(t *testing.T) {
 	n.start("delayed", 4, "echo started; sleep 2; fallocate -l 8M f", func(j *cluster.Job, _ *cluster.Allocation) {
 		j.TaskGroups[0].ShutdownDelay = new(time.Hour)
 	})
-	n.awaitOutput("delayed", "started")
-	n.edit("delayed", func(alloc *cluster.Allocation) { alloc.DesiredStatus = cluster.AllocDesiredStop })
+	n.start("graceful", 4, "trap '' INT TERM; echo started; sleep 2; fallocate -l 8M f",
+		func(j *cluster.Job, _ *cluster.Allocation) { j.TaskGroups[0].Tasks[0].KillTimeout = time.Hour })
+	for _, id := range []string{"delayed", "graceful"} {
+		n.awaitOutput(id, "started")
+		n.edit(id, func(alloc *cluster.Allocation) { alloc.DesiredStatus = cluster.AllocDesiredStop })
+	}
 
-	for _, id := range []string{"poststop", "delayed"} {
+	for _, id := range []string{"poststop", "delayed", "graceful"} {
 		n.awaitFailure(id, "its ephemeral_disk is 4 MiB")
 		rxtest.Await(t, id+" has ended", func() bool { return n.agent.ledger.Account(id) == nil })
 	}

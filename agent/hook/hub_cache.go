@@ -138,10 +138,14 @@ func (h *hubCacheHook) AfterExit() {
 	defer h.node.Cache.DiscardTree(h.layers())
 	defer h.release()
 
-	// Freezing also fails after a reboot, when the files may be incomplete.
-	isFinal := !h.task.Spec().Urgent && disk.Freeze(h.view()) == nil
+	if h.task.Spec().Urgent {
+		disk.Unmount(h.view())
+		return
+	}
+	err := disk.Freeze(h.view()) // also fails after a reboot, when the files may be incomplete
 	disk.Unmount(h.view())
-	if !isFinal {
+	if err != nil {
+		h.log.Info("the task's downloads from Hugging Face are not cached, because they may not be final", "error", err)
 		return
 	}
 	if err := h.entries[0].Absorb(h.downloads()); err != nil {
