@@ -173,7 +173,11 @@ func TestNothingOutlastsAnExceededDisk(t *testing.T) {
 		j.TaskGroups[0].ShutdownDelay = new(time.Hour)
 	})
 	n.start("graceful", 4, "trap '' INT TERM; echo started; sleep 2; fallocate -l 8M f",
-		func(j *cluster.Job, _ *cluster.Allocation) { j.TaskGroups[0].Tasks[0].KillTimeout = time.Hour })
+		func(j *cluster.Job, _ *cluster.Allocation) {
+			task := j.TaskGroups[0].Tasks[0]
+			task.KillSignal = "SIGTERM"
+			task.KillTimeout = time.Hour
+		})
 	for _, id := range []string{"delayed", "graceful"} {
 		n.awaitOutput(id, "started")
 		n.edit(id, func(alloc *cluster.Allocation) { alloc.DesiredStatus = cluster.AllocDesiredStop })
