@@ -182,3 +182,65 @@ func TestRequirementJudgesServedAnswers(t *testing.T) {
 		})
 	}
 }
+
+func requireOfProd(r cluster.AliasRequirement) *SetAliasRequirement {
+	r.DataDigest = digestOf(1)
+	return &SetAliasRequirement{Model: "m", Alias: "prod", Requirement: &r}
+}
+
+func TestInvalidRequirements(t *testing.T) {
+	r := newRegistry(t)
+	valid := new(cluster.PerfectScore)
+	r.rejected(requireOfProd(cluster.AliasRequirement{}), "needs a minimum")
+	for _, score := range []cluster.Score{-1, cluster.PerfectScore + 1} {
+		r.rejected(requireOfProd(cluster.AliasRequirement{Min: &score}), "from 0 to 1")
+		r.rejected(requireOfProd(cluster.AliasRequirement{Min: valid, MaxDrop: &score}), "from 0 to 1")
+		r.rejected(requireOfProd(cluster.AliasRequirement{Min: valid, Tolerance: &score}), "the tolerance")
+	}
+	r.rejected(&SetAliasRequirement{Model: "m", Alias: "prod"}, "requires nothing")
+}
+
+func TestRequiredMetric(t *testing.T) {
+	r := newRegistry(t)
+	r.evaluate(1, 0.8)
+	r.evaluate(2, 0.8)
+	r.must(requireOfProd(cluster.AliasRequirement{Metric: "map", MaxDrop: new(cluster.PerfectScore)}))
+	r.rejected(moveTo(2), "has no such metric")
+
+	r.must(requireOfProd(cluster.AliasRequirement{Metric: "accuracy", Min: new(cluster.ScoreOf(0.8))}))
+	r.evaluate(3, 0.799999)
+	r.rejected(moveTo(3), "requires accuracy of at least 0.8, but version 3 has 0.799999")
+	r.must(moveTo(2)) // the minimum itself is enough
+}
+
+func TestEvaluationTakesOverNoJob(t *testing.T) {
+	r := newRegistry(t)
+	r.must(&RegisterJob{Job: testJob("taken", 1)})
+	r.rejected(&StartModelEvaluation{Model: "m", Version: 1, Job: testJob("taken", 1)}, "already exists")
+	r.rejected(&StartModelEvaluation{
+		Model: "m", Version: 1, Job: testJob("new", 1), Predictor: &RegisterJob{Job: testJob("taken", 1), EnforceIndex: true},
+	}, "already exists")
+}
+
+func TestRequiredData(t *testing.T) {
+	r := newRegistry(t)
+	required := &PutFolder{Namespace: "own", Name: "data", Parts: folderParts("one")}
+	r.must(required)
+	r.must(&PutFolder{Namespace: "own", Name: "data", Parts: folderParts("two")})
+	spec := cluster.EvaluationSpec{Data: "folder/data@" + required.ID()}
+	r.must(requireOfProd(cluster.AliasRequirement{Spec: spec, Min: new(cluster.PerfectScore)}))
+
+	stored := r.Snapshot().CheckpointSet(cluster.FolderKey("own", "data")).Stored
+	for i, want := range []string{"m", ""} {
+		if got := r.Snapshot().RequiredData(stored[i]); got != want {
+			t.Errorf("upload %d is required by %q, want %q", i, got, want)
+		}
+	}
+}
+
+func TestEvaluationOfDeletedVersion(t *testing.T) {
+	r := newRegistry(t)
+	finish := r.startEvaluation(2, testSpec, 1)
+	r.must(&DeleteModel{Model: "m", Version: 2})
+	r.rejected(finish, "has no version 2")
+}

@@ -186,3 +186,20 @@ func TestLineageIsRetained(t *testing.T) {
 		}
 	}
 }
+
+func TestReapKeepsActiveDeployment(t *testing.T) {
+	r := newRegistry(t)
+	r.follow(ownJob, false)
+	r.promote(2)
+	id := r.deploy(ownJob)
+	r.must(&Reap{Deployments: []string{id}})
+	if r.Snapshot().Deployment(nil, id) == nil {
+		t.Fatal("an active deployment was deleted")
+	}
+
+	r.end(id, cluster.DeploymentSuccessful)
+	r.must(&Reap{Deployments: []string{id}})
+	if r.Snapshot().Deployment(nil, id) != nil {
+		t.Error("a finished deployment was not deleted")
+	}
+}

@@ -639,3 +639,23 @@ func TestMaxPriority(t *testing.T) {
 	h.must(limit("100"))
 	h.must(&RegisterJob{Job: job("a", 100), EvalID: h.id()})
 }
+
+func TestNamespaceWithDataIsNotDeleted(t *testing.T) {
+	h := newHarness(t)
+	h.setNamespace("team")
+	deletion := func() Command { return &DeleteNamespaces{Names: []string{"team"}} }
+	h.must(&PutFolder{Namespace: "team", Name: "code", Parts: folderParts("one")})
+	h.rejected(deletion(), "has checkpoints")
+
+	key := h.id()
+	h.must(&AddRootKey{Key: &cluster.RootKey{KeyID: key}})
+	h.must(&PutVariable{Variable: &cluster.Variable{Namespace: "team", Path: "secret", KeyID: key, Data: []byte("x")}})
+	h.rejected(deletion(), "has 1 variables")
+}
+
+func TestInvalidTenantRecords(t *testing.T) {
+	h := newHarness(t)
+	h.rejected(&UpsertNamespaces{Namespaces: []*cluster.Namespace{nil}}, "missing")
+	h.rejected(&UpsertQuotas{Quotas: []*cluster.Quota{nil}}, "missing")
+	h.rejected(&UpsertQuotas{Quotas: []*cluster.Quota{gpuQuota("*", 1)}}, "invalid name")
+}

@@ -1,6 +1,7 @@
 package admission
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"strings"
@@ -142,5 +143,30 @@ func wantError(t *testing.T, got error, want string) {
 	t.Helper()
 	if got == nil || got.Error() != want {
 		t.Errorf("got %v\nwant %s", got, want)
+	}
+}
+
+func TestCanceledWaiterTakesNoSlot(t *testing.T) {
+	g := gate{slots: 1, queue: 1}
+	rxtest.Must(t, g.enter(t.Context(), 0))
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	wantError(t, g.enter(ctx, 1), "context canceled")
+	g.leave()
+	if got := g.inFlight(); got != 0 {
+		t.Errorf("got %d requests in flight, want 0", got)
+	}
+}
+
+func TestFeaturesLeaveHalfOfTheMemory(t *testing.T) {
+	all := NewCapacity(1, 2<<20)
+	r := all.For(share.Tenant{})
+	rxtest.Must(t, r.ReserveForFeatures(1<<20))
+	wantError(t, r.ReserveForFeatures(1),
+		"gateway memory limit of 1 MiB for features reached; retry later, or with fewer entities")
+	rxtest.Must(t, r.Reserve(1<<20))
+	r.Release()
+	if got := all.MemoryUsed(); got != 0 {
+		t.Errorf("%d bytes stay reserved, want 0", got)
 	}
 }

@@ -504,3 +504,11 @@ func TestDenyCoversVariables(t *testing.T) {
 		t.Error("a task cannot read its own variables")
 	}
 }
+
+func TestBroaderDenialLosesToNarrowerPattern(t *testing.T) {
+	p, err := Parse(`namespace "team-*" { policy = "read" } namespace "t*e*a*m*" { policy = "deny" }`)
+	rxtest.Must(t, err)
+	if !Compile(p).Allow(ReadJob, "team-a", "") {
+		t.Error("team-a is denied, although the pattern with the most literal characters allows it")
+	}
+}

@@ -94,3 +94,51 @@ func TestLimitsOfATree(t *testing.T) {
 		})
 	}
 }
+
+func TestMalformedManifests(t *testing.T) {
+	parse := func(change func(*Manifest, *File, *Chunk)) error {
+		m := &Manifest{
+			Packs: []Pack{{packName, 4}, {"0123456789abcdef-1", PackBytes}},
+			Files: []File{{Path: strings.Repeat("a", maxPathBytes), Chunks: []Chunk{chunkOf("bcd")}}},
+		}
+		change(m, &m.Files[0], &m.Files[0].Chunks[0])
+		_, err := ParseManifest(encode(t, m))
+		return err
+	}
+	rxtest.Must(t, parse(func(*Manifest, *File, *Chunk) {}))
+
+	for name, change := range map[string]func(*Manifest, *File, *Chunk){
+		"pack of another set":   func(m *Manifest, _ *File, _ *Chunk) { m.Packs[1].Name = "../other/" + packName },
+		"negative pack size":    func(m *Manifest, _ *File, _ *Chunk) { m.Packs[1].Size = -1 },
+		"oversized pack":        func(m *Manifest, _ *File, _ *Chunk) { m.Packs[1].Size++ },
+		"path outside":          func(_ *Manifest, f *File, _ *Chunk) { f.Path = "../a" },
+		"absolute path":         func(_ *Manifest, f *File, _ *Chunk) { f.Path = "/a" },
+		"path of the root":      func(_ *Manifest, f *File, _ *Chunk) { f.Path = "." },
+		"path with a NUL":       func(_ *Manifest, f *File, _ *Chunk) { f.Path = "a\x00" },
+		"long path":             func(_ *Manifest, f *File, _ *Chunk) { f.Path += "a" },
+		"directory with data":   func(_ *Manifest, f *File, _ *Chunk) { f.Dir = true },
+		"link with data":        func(_ *Manifest, f *File, _ *Chunk) { f.Link = "b" },
+		"short checksum":        func(_ *Manifest, _ *File, c *Chunk) { c.Sum = c.Sum[1:] },
+		"negative pack index":   func(_ *Manifest, _ *File, c *Chunk) { c.Pack = -1 },
+		"unlisted pack":         func(_ *Manifest, _ *File, c *Chunk) { c.Pack = 2 },
+		"hole with data":        func(_ *Manifest, _ *File, c *Chunk) { c.Hole = 1 },
+		"negative offset":       func(_ *Manifest, _ *File, c *Chunk) { c.Offset = -1 },
+		"empty chunk":           func(_ *Manifest, _ *File, c *Chunk) { c.Size = 0 },
+		"chunk beyond its pack": func(_ *Manifest, _ *File, c *Chunk) { c.Size++ },
+	} {
+		t.Run(name, func(t *testing.T) {
+			if err := parse(change); !errors.Is(err, ErrDamaged) {
+				t.Errorf("got %v, want ErrDamaged", err)
+			}
+		})
+	}
+}
+
+func TestManifestMustMatchItsPart(t *testing.T) {
+	part, data := encode(t, &Manifest{Files: []File{{Path: "a"}}})
+	for _, other := range []cluster.CheckpointPart{{Digest: digest(nil)}, {Digest: part.Digest, Size: 1}} {
+		if _, err := ParseManifest(other, data); !errors.Is(err, ErrDamaged) {
+			t.Errorf("part %+v: got %v, want ErrDamaged", other, err)
+		}
+	}
+}

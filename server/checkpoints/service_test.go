@@ -679,3 +679,18 @@ func TestRetention(t *testing.T) {
 		t.Errorf("got the set %+v, want none", set)
 	}
 }
+
+func TestOnlyTheWriterStoresPacks(t *testing.T) {
+	const pack = "0123456789abcdef-0"
+	r := checkpointtest.New(t, 1)
+	put := func(k *rank, name string) error { return k.Put(t.Context(), name, []byte("x")) }
+	first := r.Place()[0]
+	wantText(t, put(first, pack), state.ErrReplaced.Error()) // it has not opened the set
+	first.Start()
+	rxtest.Must(t, put(first, pack))
+	wantText(t, put(first, "../other/"+pack), "is not a pack")
+	_, err := first.Get(t.Context(), "../other/"+pack)
+	wantText(t, err, "is not the name of an object")
+
+	wantText(t, put(r.PlaceBeside()[0], pack), state.ErrReplaced.Error())
+}

@@ -2,9 +2,11 @@ package ownership
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/google/uuid"
@@ -209,4 +211,58 @@ func TestMalformedClaim(t *testing.T) {
 	r.pushTwice()
 	rxtest.Must(t, r.cfg.Claims.Put(t.Context(), claimKey, []byte("{")))
 	r.want("1 model file")
+}
+
+func TestMayDelete(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(*region)
+		want   bool
+	}{
+		"the owner":              {func(*region) {}, true},
+		"another state":          {(*region).rebuild, false},
+		"an uninitialized state": {func(r *region) { r.state = state.NewState() }, false},
+		"a server that is cut off": {func(r *region) {
+			r.cfg.Sync = func(context.Context) error { return errors.New("no quorum") }
+		}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newRegion(t)
+			r.pushTwice()
+			c.change(r)
+			if got := New(r.cfg).MayDelete(t.Context()); got != c.want {
+				t.Errorf("got %t, want %t", got, c.want)
+			}
+		})
+	}
+}
+
+// A claim that lags behind cannot reveal that a disk was rolled back.
+func TestLeaderAdvancesTheClaim(t *testing.T) {
+	r := newRegion(t)
+	synctest.Test(t, func(t *testing.T) {
+		g := New(r.cfg)
+		go func() {
+			if err := g.Run(t.Context()); err != nil {
+				t.Error(err)
+			}
+		}()
+		synctest.Wait()
+
+		r.push("one")
+		time.Sleep(pollInterval)
+		c, _, err := g.read(t.Context())
+		rxtest.Must(t, err)
+		if c.Index != r.index {
+			t.Errorf("the claim has the index %d, want %d", c.Index, r.index)
+		}
+	})
+}
+
+// One file that is older than the cluster shows that a store without a claim has another owner.
+func TestOldestUnknownFileDecides(t *testing.T) {
+	r := newRegion(t)
+	rxtest.Must(t, r.cfg.Checkpoints.Put(t.Context(), "dir/0123456789abcdef", nil))
+	r.rebuild()
+	r.store("orphan")
+	r.want("1 model file and 1 checkpoint")
 }

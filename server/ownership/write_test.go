@@ -69,3 +69,14 @@ func TestEmptyStoreIsTakenDuringAnUpload(t *testing.T) {
 		t.Errorf("got %v, want ErrForeignStore", err)
 	}
 }
+
+func TestClaimWithoutKeys(t *testing.T) { // as 0.3.0 wrote it
+	r := newRegion(t)
+	saved := r.pushTwice()
+	r.rebuild()
+	if err := New(r.cfg).CheckWrite(t.Context()); !errors.Is(err, ErrForeignStore) {
+		t.Errorf("another region: got %v, want ErrForeignStore", err)
+	}
+	r.load(saved, true)
+	rxtest.Must(t, New(r.cfg).CheckWrite(t.Context()))
+}

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/uuid"
+
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
@@ -235,4 +237,93 @@ func TestOwnerCannotBlockAHandover(t *testing.T) {
 	rxtest.Must(t, l.RevokeKey(t.Context(), l.token("ann"), keys[1].AccessorID))
 	l.must(handOver(keys, l.token("bob")))
 	l.equal("keys", l.keys(), []string{"bob/same", "bob/same"})
+}
+
+// create stores a client token as the ACL API would.
+func (l *lab) create(token *cluster.ACLToken) {
+	token.Type = cluster.ACLTokenClient
+	issue(token)
+	l.must(&state.UpsertACLTokens{Tokens: []*cluster.ACLToken{token}})
+}
+
+func (l *lab) refused(err error, want string) {
+	l.Helper()
+	if !strings.Contains(fmt.Sprint(err), want) {
+		l.Errorf("got error %v, want %q", err, want)
+	}
+}
+
+func TestUnrelatedTokenGainsNoRights(t *testing.T) {
+	l := newLab(t)
+	l.create(&cluster.ACLToken{Name: "eve", Policies: []string{"monitoring"}})
+	l.refused(errorOf(l.AddPerson(t.Context(), "eve", apitype.PersonRequest{Team: "red"})), "is in no team")
+}
+
+// Neither a demotion nor a removal may report success while a role keeps granting the rights.
+func TestMemberThroughACLRole(t *testing.T) {
+	l := newLab(t)
+	role := &cluster.ACLRole{ID: uuid.NewString(), Name: "staff", Policies: []string{"team-red-member"}}
+	l.must(&state.UpsertACLRole{Role: role})
+	l.create(&cluster.ACLToken{Name: "eve", Roles: []string{role.ID}, Policies: []string{"team-blue-member"}})
+
+	const want = "through an ACL role"
+	l.refused(errorOf(l.AddPerson(t.Context(), "eve", apitype.PersonRequest{Team: "red", Role: "viewer"})), want)
+	l.refused(errorOf(l.RemovePerson(t.Context(), Removal{Person: "eve", Team: "red"})), want)
+}
+
+func TestLeavingTheLastTeam(t *testing.T) {
+	l := newLab(t)
+	l.key("ann", "k", "red-m")
+	for _, heir := range []string{"ann", "nobody"} {
+		l.refused(errorOf(l.RemovePerson(t.Context(), Removal{Person: "ann", Team: "red", KeysTo: heir})), "cannot take over")
+	}
+	for _, name := range []string{"ann", "bob"} {
+		l.must(&state.RegisterJob{Job: &cluster.Job{
+			Namespace: "red", ID: name, Submitter: name, Type: cluster.JobTypeService, Priority: 50,
+			TaskGroups: []*cluster.TaskGroup{{Name: "g", Count: 1, Tasks: []*cluster.Task{{Name: "t"}}}},
+		}})
+	}
+
+	removed, err := l.RemovePerson(t.Context(), Removal{Person: "ann", Team: "red"})
+	rxtest.Must(t, err)
+	l.equal("the token exists", l.token("ann") != nil, false)
+	l.equal("keys", len(l.keys()), 0)
+	l.equal("jobs", removed.Jobs, []cluster.JobKey{{Namespace: "red", ID: "ann"}})
+}
+
+func TestOwnKeyRevokesNoOther(t *testing.T) {
+	l := newLab(t)
+	l.key("bob", "k", "red-m")
+	key := l.key("ann", "k", "red-m")
+	l.refused(l.RevokeKey(t.Context(), l.token("bob"), key.AccessorID), "no such key")
+	l.refused(l.RevokeKey(t.Context(), nil, key.AccessorID), "no such key")
+}
+
+func TestKeyLifetimeIsBounded(t *testing.T) {
+	l := newLab(t)
+	for _, lifetime := range []time.Duration{time.Minute - 1, maxKeyLifetime + 1} {
+		request := apitype.KeyRequest{Name: "k", Models: []string{"red-m"}, Lifetime: lifetime}
+		l.refused(errorOf(l.CreateKey(t.Context(), l.token("ann"), request)), "cannot last")
+	}
+}
+
+func TestNewBootstrapRetiresOnlyTheOldToken(t *testing.T) {
+	l := newLab(t)
+	bootstrap := func() *cluster.ACLToken {
+		token := &cluster.ACLToken{Name: FirstTokenName, Type: cluster.ACLTokenManagement}
+		issue(token)
+		l.must(&state.UpsertACLTokens{Tokens: []*cluster.ACLToken{token}})
+		return token
+	}
+	bootstrap()
+	l.key(FirstTokenName, "k", "red-m")
+	successor := bootstrap()
+	rxtest.Must(t, l.RetireFirstTokens(t.Context(), successor))
+
+	l.equal("remaining token", l.token(FirstTokenName).AccessorID, successor.AccessorID)
+	l.equal("people", People(l.snap()), []apitype.Person{
+		{Name: FirstTokenName, Roles: map[string]string{}, Management: true, Keys: 1},
+		{Name: "ann", Roles: map[string]string{"red": "member"}},
+		{Name: "bob", Roles: map[string]string{"red": "member"}},
+	})
 }

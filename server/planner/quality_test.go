@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/internal/tree"
 	"github.com/rxvision/rxvision/server/evaluations"
 )
 
@@ -92,4 +94,47 @@ func TestStoredRequirementKeepsItsScoringAndWaitsForNodes(t *testing.T) {
 	job, err := r.planner.Evaluate(t.Context(), "default", v, cluster.EvaluationSpec{Data: "s3://b/p", NodePool: "empty"})
 	rxtest.Must(t, err)
 	wantText(t, toJSON(r.job(job)), "--scoring=0")
+}
+
+// unreadableTrees fails every read with an error.
+type unreadableTrees struct{ err error }
+
+func (u unreadableTrees) ReadFile(
+	context.Context, cluster.CheckpointKey, *cluster.StoredCheckpoint, string, int64,
+) ([]byte, error) {
+	return nil, u.err
+}
+
+func TestEvaluationOutlastsAStorageOutage(t *testing.T) {
+	r := newRegion(t)
+	plan := r.submit(anEvaluation + `}`)
+	r.complete(plan, "result.json")
+	collect := func(err error) (running int) {
+		return (&evaluations.Service{Store: r, Trees: unreadableTrees{err}, Logger: slog.Default()}).Collect(t.Context())
+	}
+	status := func() string { return r.State().Snapshot().ModelVersion(nil, "m", 1).Evaluation(plan.JobID).Status }
+
+	collect(cluster.Errorf(cluster.CodeUnavailable, "the bucket is down"))
+	wantText(t, status(), cluster.EvaluationRunning)
+	collect(tree.ErrDamaged)
+	wantText(t, status(), cluster.EvaluationFailed)
+
+	r.submit(anEvaluation + `}`)
+	if got := collect(nil); got != 1 {
+		t.Errorf("got %d running evaluations, want only the new one", got)
+	}
+}
+
+func TestFailedJobRecordsNoResult(t *testing.T) {
+	r := newRegion(t)
+	plan := r.submit(anEvaluation + `}`)
+	r.PlaceJob(plan.JobID, plan.EvalID)[0].End()
+	for _, e := range r.State().Snapshot().EvalsByJob(nil, r.job(plan.JobID).Key()) {
+		done := *e
+		done.Status = cluster.EvalStatusComplete
+		r.MustApply(&state.UpdateEvals{Evals: []*cluster.Evaluation{&done}})
+	}
+
+	(&evaluations.Service{Store: r, Trees: r.Service, Logger: slog.Default()}).Collect(t.Context())
+	wantText(t, r.State().Snapshot().ModelVersion(nil, "m", 1).Evaluation(plan.JobID).Problem, "its job has failed")
 }

@@ -26,6 +26,7 @@ type memStore struct {
 	index uint64
 	rules uint64
 	fail  error
+	clock func() time.Time // if nil, the index serves as the time
 }
 
 func (m *memStore) State() *state.State { return m.state }
@@ -38,6 +39,9 @@ func (m *memStore) Apply(_ context.Context, c state.Command) (state.Result, erro
 	}
 	m.index++
 	*state.StampOf(c) = state.Stamp{RequestID: fmt.Sprint(m.index), Time: int64(m.index), Rules: m.rules}
+	if m.clock != nil {
+		state.StampOf(c).Time = m.clock().UnixNano()
+	}
 	res, err := m.state.Apply(m.index, state.EncodeCommand(c))
 	if err == nil && res.Err != nil {
 		err = res.Err

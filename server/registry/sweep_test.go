@@ -202,3 +202,22 @@ func TestRejectedPushKeepsEqualFile(t *testing.T) {
 		reject(t, r)
 	})
 }
+
+func TestArtifactStaysUntilItsLastHoldEnds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, blobs := newStalledRegistry(t)
+		close(blobs.resume)
+		d := blob.Sum([]byte(orphan))
+		for range 2 {
+			_, err := r.hold(t.Context(), d)
+			rxtest.Must(t, err)
+		}
+		for _, want := range []int{1, 0} {
+			r.release(d)
+			rxtest.Must(t, r.Sweep(t.Context()))
+			if n := count(t, blobs); n != want {
+				t.Errorf("got %d artifacts, want %d", n, want)
+			}
+		}
+	})
+}
