@@ -203,3 +203,12 @@ func TestReapKeepsActiveDeployment(t *testing.T) {
 		t.Error("a finished deployment was not deleted")
 	}
 }
+
+func TestReapKeepsPendingEvaluation(t *testing.T) {
+	h := newHarness(t)
+	_, e := h.tenant("default", "a", false)
+	h.must(&Reap{Evals: []string{e.ID}})
+	if h.Snapshot().Eval(nil, e.ID) == nil {
+		t.Error("a pending evaluation was deleted")
+	}
+}

@@ -170,3 +170,19 @@ func TestFeaturesLeaveHalfOfTheMemory(t *testing.T) {
 		t.Errorf("%d bytes stay reserved, want 0", got)
 	}
 }
+
+func TestReservationMovesAndReturnsItsShares(t *testing.T) {
+	all := NewCapacity(4, 4<<20)
+	r := all.For(share.Tenant{Name: "caller", Limited: true})
+	rxtest.Must(t, r.ReserveTensors([]byte("[1,2,3]"), -1))
+	rxtest.Must(t, r.ChargeTo(share.Tenant{Name: "team", Limited: true}))
+	if got := r.Bytes(); got != 32 {
+		t.Errorf("got %d reserved bytes, want 16 for each comma", got)
+	}
+
+	rxtest.Must(t, r.Enter(t.Context(), 0, 0))
+	r.Release()
+	if got := all.slots.Used(); got != 0 {
+		t.Errorf("the namespace keeps %d slots, want 0", got)
+	}
+}

@@ -512,3 +512,14 @@ func TestBroaderDenialLosesToNarrowerPattern(t *testing.T) {
 		t.Error("team-a is denied, although the pattern with the most literal characters allows it")
 	}
 }
+
+func TestExactRuleOverridesOwnVariables(t *testing.T) {
+	p, err := Parse(`namespace "a" { variables { path "nomad/jobs/j" { capabilities = ["deny"] } } }`)
+	rxtest.Must(t, err)
+	task := Compile(p).ForTask("a", "j", "g", "t")
+	for path, want := range map[string]bool{"nomad/jobs/j": false, "nomad/jobs/j/g": true, "nomad/jobs/other": false} {
+		if got := task.Allow(VariablesRead, "a", path); got != want {
+			t.Errorf("%s: got %t, want %t", path, got, want)
+		}
+	}
+}

@@ -40,7 +40,7 @@ func encode(t *testing.T, m *Manifest) (cluster.CheckpointPart, []byte) {
 // readRanks reads a tree that has one part for each list of files.
 func readRanks(t *testing.T, ranks ...[]File) (*Contents, error) {
 	objects := map[string][]byte{packName: []byte(packData)}
-	stored := new(cluster.StoredCheckpoint)
+	stored := &cluster.StoredCheckpoint{Kind: cluster.KindSaved}
 	for rank, files := range ranks {
 		part, data := encode(t, &Manifest{Packs: []Pack{{packName, len(packData)}}, Files: files})
 		part.Rank = rank
@@ -225,5 +225,15 @@ func TestRestoredFilesAreNotFromTheFuture(t *testing.T) {
 		if !info.ModTime().Equal(want) {
 			t.Errorf("%s: got the time %s, want %s", name, info.ModTime(), want)
 		}
+	}
+}
+
+func TestStaleFileIsGoneOnceARankDeletesIt(t *testing.T) {
+	c, err := readRanks(t,
+		[]File{{Path: "deleted", Stale: true}, {Path: "kept", Stale: true, Borrowed: true}, {Path: "new"}},
+		[]File{{Path: "kept", Stale: true, Chunks: []Chunk{chunkOf("a")}}})
+	rxtest.Must(t, err)
+	if got, want := c.Regular(), []cluster.ModelFile{{Path: "kept", Size: 1}, {Path: "new"}}; !slices.Equal(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
 	}
 }

@@ -1,6 +1,7 @@
 package checkpoints_test
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io/fs"
@@ -206,5 +207,17 @@ func TestSweepWaitsForFolderUploads(t *testing.T) {
 		if got, err := r.Objects.List(t.Context(), codeKey.Dir()); len(got) != step.want {
 			t.Errorf("after %s: got the objects %v (error %v), want %d", step.age, got, err, step.want)
 		}
+	}
+}
+
+func TestFileOfSeveralPacks(t *testing.T) {
+	r := checkpointtest.New(t, 1)
+	want := append(bytes.Repeat([]byte("abcdefg"), tree.PackBytes/7), "the next pack"...)
+	_, err := r.Service.StoreFolder(t.Context(), "default", "code", fstest.MapFS{"a": {Data: want}})
+	rxtest.Must(t, err)
+
+	head := r.State().Snapshot().CheckpointSet(codeKey).Head()
+	if got, err := r.Service.ReadFile(t.Context(), codeKey, head, "a", 2*tree.PackBytes); !bytes.Equal(got, want) {
+		t.Errorf("got %d different bytes (error %v), want the %d that were stored", len(got), err, len(want))
 	}
 }

@@ -80,3 +80,15 @@ func TestClaimWithoutKeys(t *testing.T) { // as 0.3.0 wrote it
 	r.load(saved, true)
 	rxtest.Must(t, New(r.cfg).CheckWrite(t.Context()))
 }
+
+func TestRecentRefusalIsNoPermission(t *testing.T) {
+	r := newRegion(t)
+	r.pushTwice()
+	r.rebuild()
+	g := New(r.cfg)
+	for i := range 2 {
+		if err := g.CheckWrite(t.Context()); !errors.Is(err, ErrForeignStore) {
+			t.Errorf("write %d: got %v, want ErrForeignStore", i, err)
+		}
+	}
+}
