@@ -284,7 +284,7 @@ func checkKind(j, old *cluster.Job) *cluster.Error {
 		return nil
 	}
 	return cluster.Errorf(cluster.CodeInvalid,
-		"job %q cannot be changed into or from a %s job: purge it first (nomad job stop -purge %s)",
+		"job %q cannot be changed into or from a %s job: purge it first (rxvision job stop --purge %s)",
 		j.ID, kind, cluster.Printable(j.ID))
 }
 

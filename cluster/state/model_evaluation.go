@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/rxvision/rxvision/cluster"
 )
@@ -231,9 +232,10 @@ func (s *Snapshot) checkRequirement(m *cluster.Model, move *cluster.AliasMove) *
 		return cluster.Errorf(cluster.CodePending, "alias %q of model %q waits for an evaluation", move.Alias, m.Name)
 	}
 
+	required := strings.ReplaceAll(r.String(), "; ", " and ")
 	refuse := func(format string, args ...any) *cluster.Error {
 		return cluster.Errorf(cluster.CodeInvalid, "alias %q of model %q requires %s, but "+format,
-			append([]any{move.Alias, m.Name, r}, args...)...)
+			append([]any{move.Alias, m.Name, required}, args...)...)
 	}
 	result := r.ResultOf(s.ModelVersion(nil, m.Name, move.To))
 	score, measured := result.Metrics[r.Metric]

@@ -250,6 +250,7 @@ func TestLeaderAdvancesTheClaim(t *testing.T) {
 
 		r.push("one")
 		time.Sleep(pollInterval)
+		synctest.Wait()
 		c, _, err := g.read(t.Context())
 		rxtest.Must(t, err)
 		if c.Index != r.index {

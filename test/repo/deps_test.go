@@ -273,6 +273,7 @@ const stageWhy = "a stage knows only its own input, and neither another stage no
 // shared lists the packages that any package in internal may import.
 var shared = []string{
 	"internal/atomicfile", "internal/errtext", "internal/lru", "internal/protowalk", "internal/sleep",
+	"internal/smallyaml",
 	"internal/direct", "internal/telemetry/metric",
 }
 
