@@ -264,7 +264,7 @@ func (g *Gateway) predict(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := c.reservation.Reserve(response.PredictionsOverhead()); err != nil {
+	if err := c.reservation.Reserve(3 * response.PredictionsOverhead()); err != nil { // the text is copied as it grows
 		return nil, err
 	}
 	text, err := response.EncodePredictions()

@@ -44,6 +44,8 @@ type Footprint struct {
 	Dirs  []string // directories that count like Owner.Dir
 	Views []string // mounted overlays, which store its writes in its directories
 	Seen  []string // other paths at which its processes see its directories
+
+	formerViews map[uint64]bool // by device; see Account.RememberViews
 }
 
 // An Account counts the disk usage of one allocation. It is safe for concurrent use.
@@ -58,6 +60,7 @@ type Account struct {
 	charges  map[string]int64 // see Charge
 	confined map[string]bool  // the directories with a project
 	included map[string]bool  // see Include
+	overlays map[uint64]bool  // see RememberViews
 	measured bool
 	calm     mark   // the last measurement at which the disk had room
 	last     Amount // used at the last measurement
@@ -100,6 +103,21 @@ func (a *Account) Include(dir string) (exclude func()) {
 		defer a.ledger.mu.Unlock()
 		delete(a.included, dir)
 	}
+}
+
+// RememberViews must be called before the allocation's overlays are unmounted. Another of its tasks may still have
+// their files open.
+func (a *Account) RememberViews() {
+	devices := devicesOf(a.owner.Footprint().Views)
+	a.ledger.mu.Lock()
+	defer a.ledger.mu.Unlock()
+	maps.Copy(a.overlays, devices)
+}
+
+func (a *Account) formerViews() map[uint64]bool {
+	a.ledger.mu.Lock()
+	defer a.ledger.mu.Unlock()
+	return maps.Clone(a.overlays)
 }
 
 func (a *Account) scratchDirs() []string {
@@ -184,6 +202,7 @@ func (a *Account) measure(ctx context.Context, pids []int) (u usage, err error) 
 	// Deleted files come first. Otherwise, a file that is deleted in between would count twice.
 	start := time.Now()
 	footprint := a.owner.Footprint()
+	footprint.formerViews = a.formerViews()
 	footprint.Dirs = append(slices.Clip(footprint.Dirs), a.owner.Dir)
 	footprint.PIDs = slices.Compact(slices.Sorted(slices.Values(slices.Concat(footprint.PIDs, pids))))
 	u, err = deletedFiles(ctx, a.owner, footprint, maxReferences)

@@ -28,6 +28,7 @@ type search struct {
 	owner   Owner
 	paths   []string        // at which its processes see its directories
 	devices map[uint64]bool // that stand for the disk
+	former  map[uint64]bool // see Footprint.formerViews
 	counted map[uint64]bool // by inode
 	budget  int             // references that may still be read
 }
@@ -37,15 +38,8 @@ type search struct {
 func deletedFiles(ctx context.Context, owner Owner, f Footprint, budget int) (usage, error) {
 	s := search{
 		owner: owner, paths: slices.Concat(f.Dirs, f.Seen), budget: budget,
-		devices: map[uint64]bool{}, counted: map[uint64]bool{},
+		devices: devicesOf(slices.Concat(f.Dirs, f.Views)), former: f.formerViews, counted: map[uint64]bool{},
 	}
-	for _, dir := range slices.Concat(f.Dirs, f.Views) {
-		var stat unix.Stat_t
-		if unix.Lstat(dir, &stat) == nil {
-			s.devices[stat.Dev] = true
-		}
-	}
-
 	for _, pid := range f.PIDs {
 		s.addProcess(ctx, pid)
 		if s.budget < 0 {
@@ -53,6 +47,26 @@ func deletedFiles(ctx context.Context, owner Owner, f Footprint, budget int) (us
 		}
 	}
 	return s.usage, nil
+}
+
+func devicesOf(dirs []string) map[uint64]bool {
+	devices := map[uint64]bool{}
+	for _, dir := range dirs {
+		var stat unix.Stat_t
+		if unix.Lstat(dir, &stat) == nil {
+			devices[stat.Dev] = true
+		}
+	}
+	return devices
+}
+
+// isOnDisk reports whether the file behind a link in /proc, which has the given device, takes space on the disk.
+func (s *search) isOnDisk(link string, device uint64) bool {
+	if s.devices[device] || !s.former[device] {
+		return s.devices[device]
+	}
+	var fs unix.Statfs_t // the kernel may have reused the number, such as for shared memory
+	return unix.Statfs(link, &fs) == nil && fs.Type == unix.OVERLAYFS_SUPER_MAGIC
 }
 
 // spend reports whether the budget covers another reference.
@@ -103,7 +117,7 @@ func (s *search) addFile(link string) {
 	if unix.Statx(unix.AT_FDCWD, link, flags, unix.STATX_BASIC_STATS, &stat) != nil || stat.Nlink > 0 {
 		return
 	}
-	if !s.devices[unix.Mkdev(stat.Dev_major, stat.Dev_minor)] || s.counted[stat.Ino] {
+	if s.counted[stat.Ino] || !s.isOnDisk(link, unix.Mkdev(stat.Dev_major, stat.Dev_minor)) {
 		return
 	}
 

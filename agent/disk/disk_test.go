@@ -141,20 +141,50 @@ func TestSurveyThatTimesOutKeepsTheLastMeasurement(t *testing.T) {
 	}
 }
 
-func TestFreezeStopsWritesThroughOldDescriptors(t *testing.T) {
+// mountView changes to a new directory, and mounts an overlay with the layer "upper" at "view".
+func mountView(t *testing.T) {
 	rxtest.Require(t, rxtest.Root)
 	dir := t.TempDir()
 	rxtest.Must(t, unix.Mount("none", dir, "tmpfs", 0, ""))
-	defer Unmount(dir)
+	t.Cleanup(func() { Unmount(dir) })
 	t.Chdir(dir)
 	for _, name := range []string{"lower", "upper", "work", "view"} {
 		rxtest.Must(t, os.Mkdir(name, 0o700))
 	}
-	if Freeze("view") == nil {
+	rxtest.Must(t, unix.Mount("overlay", "view", "overlay", 0, "lowerdir=lower,upperdir=upper,workdir=work"))
+}
+
+func TestOpenFilesOfAnUnmountedViewCount(t *testing.T) {
+	mountView(t)
+	ledger, err := Open(t.TempDir(), 0, slog.Default())
+	rxtest.Must(t, err)
+	defer ledger.Close()
+	account := ledger.Add(Owner{Dir: "lower", Scratch: "lower", Footprint: func() Footprint {
+		return Footprint{PIDs: []int{os.Getpid()}, Views: []string{"view"}}
+	}})
+	f, err := os.Create("view/file")
+	rxtest.Must(t, err)
+	defer f.Close()
+
+	account.RememberViews()
+	Unmount("view")
+	rxtest.Must(t, os.Remove("upper/file"))
+	_, err = f.Write(make([]byte, 2*mib))
+	rxtest.Must(t, err)
+
+	u, err := account.measure(t.Context(), nil)
+	rxtest.Must(t, err)
+	if got := account.total(u)[Bytes] / mib; got != 2 {
+		t.Errorf("counted %d MiB, want 2", got)
+	}
+}
+
+func TestFreezeStopsWritesThroughOldDescriptors(t *testing.T) {
+	mountView(t)
+	if Freeze("lower") == nil {
 		t.Fatal("froze a directory that is no mount")
 	}
 
-	rxtest.Must(t, unix.Mount("overlay", "view", "overlay", 0, "lowerdir=lower,upperdir=upper,workdir=work"))
 	kept, err := os.OpenRoot("view")
 	rxtest.Must(t, err)
 	defer kept.Close()

@@ -130,7 +130,7 @@ func (l *Ledger) Add(owner Owner) *Account {
 
 	a := &Account{
 		owner: owner, ledger: l, turn: make(chan struct{}, 1), charges: map[string]int64{}, confined: map[string]bool{},
-		included: map[string]bool{},
+		included: map[string]bool{}, overlays: map[uint64]bool{},
 	}
 	for _, other := range l.accounts {
 		if other.owner.Namespace == owner.Namespace {

@@ -229,6 +229,7 @@ func (t *taskRunner) run(ctx context.Context) {
 				return // the next agent stores the rest of its files, and reports the shutdown
 			}
 		}
+		t.env.Hooks.Disk.Account(t.Spec().Alloc.ID).RememberViews()
 		t.hooks.AfterExit()
 		v := t.conclude(end, last)
 		t.variables.remove()

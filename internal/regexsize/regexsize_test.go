@@ -8,7 +8,9 @@ func TestOf(t *testing.T) {
 			t.Errorf("Of(%q) = %d, %v; want %d", pattern, got, err, want)
 		}
 	}
-	if _, err := Of("("); err == nil {
-		t.Error("an invalid pattern has a size")
+	for _, pattern := range []string{"(", "(?i)[a-é]", `(?si:[a-\x{100}])`} {
+		if _, err := Of(pattern); err == nil {
+			t.Errorf("Of(%q) has succeeded, want an error", pattern)
+		}
 	}
 }

@@ -3,7 +3,10 @@
 package smallyaml
 
 import (
+	"bytes"
+	"errors"
 	"fmt"
+	"unicode/utf8"
 
 	"go.yaml.in/yaml/v3"
 )
@@ -16,6 +19,10 @@ const (
 
 // Unmarshal is like yaml.Unmarshal, but refuses a document beyond the limits. The caller must limit the size of text.
 func Unmarshal(text []byte, into any) error {
+	if !utf8.Valid(text) || bytes.Contains(text, []byte("%TAG")) {
+		return errors.New("expected YAML in UTF-8, without %TAG directives")
+	}
+
 	var document yaml.Node
 	if err := yaml.Unmarshal(text, &document); err != nil {
 		return err

@@ -15,6 +15,8 @@ func TestUnmarshal(t *testing.T) {
 	for name, tc := range map[string]struct{ text, want string }{
 		"empty":        {"", "map[]"},
 		"an alias":     {"a: &x {b: 1}\nc: *x", "map[a:map[b:1] c:map[b:1]]"},
+		"a directive":  {"%TAG ! x\n---\na: 1", "expected YAML in UTF-8, without %TAG directives"},
+		"UTF-16":       {"\xff\xfe{\x00}\x00", "expected YAML in UTF-8, without %TAG directives"},
 		"repeated key": {"a: 1\na: 2", `line 2: the key "a" is repeated`},
 		"many keys":    {manyKeys.String(), "line 1: more than 2000 keys"},
 		"many values":  {"a: &x [" + strings.Repeat("1,", maxNodes/2) + "]\nb: *x", "line 1: more than 100000 values"},

@@ -77,7 +77,8 @@ func (s *scope) userJob(o apitype.JobOptions, prefix string) (jobFile, error) {
 		func(set *cluster.CheckpointSet) bool { return len(set.Stored) > 0 })
 	if taken && s.purpose != ToPrint {
 		return f, cluster.Errorf(cluster.CodeConflict,
-			"job %q or its files exist: choose another name, and add --resume %[1]s to continue it", f.Name)
+			"job %q or its files exist: choose another name, and add --resume %[1]s to continue it; to delete it "+
+				"instead, run `rxvision job stop --purge %[1]s` and `rxvision checkpoint delete --all %[1]s`", f.Name)
 	}
 	return f, s.checkSecrets(o.Secrets)
 }

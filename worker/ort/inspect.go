@@ -56,7 +56,7 @@ func Inspect(path string) error {
 var otherFormats = []struct{ magic, kind string }{
 	{"version https://git-lfs", "a Git LFS pointer: run git lfs pull to fetch the file"},
 	{"\x1f\x8b", "gzip-compressed: decompress it"},
-	{"PK\x03\x04", "a zip archive, possibly from PyTorch: export the model to ONNX, or unpack the archive"},
+	{"PK\x03\x04", "a zip archive, possibly from PyTorch or Keras: export the model to ONNX, or unpack the archive"},
 	{"\x80", "a Python pickle: export the model to ONNX"},
 	{"\x89HDF", "HDF5, possibly from Keras: export the model to ONNX"},
 	{"ftrt", "a TensorRT plan: serve the original ONNX model"},

@@ -315,7 +315,7 @@ func TestBadFiles(t *testing.T) {
 		},
 		{
 			"zip", []byte("PK\x03\x04aaaaaaaaaaaaaaaaaaaaaa"), ErrNotModel,
-			`model.onnx: not an ONNX model: it is a zip archive, possibly from PyTorch: export the model to ONNX, ` +
+			`model.onnx: not an ONNX model: it is a zip archive, possibly from PyTorch or Keras: export the model to ONNX, ` +
 				`or unpack the archive`,
 		},
 		{

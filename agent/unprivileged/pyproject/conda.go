@@ -12,7 +12,6 @@ import (
 
 	"github.com/rxvision/rxvision/agent/helper"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/smallyaml"
 )
 
 const maxCondaSpecs = 2000
@@ -35,7 +34,7 @@ func (c Code) readConda(p *helper.Project, text []byte, python string) error {
 	if len(text) > maxSettingsBytes {
 		return fmt.Errorf("it has more than %d bytes", maxSettingsBytes)
 	}
-	if err := smallyaml.Unmarshal(text, &file); err != nil {
+	if err := yaml.Unmarshal(text, &file); err != nil {
 		return err
 	}
 	if len(file.Dependencies) == 0 || len(file.Dependencies) > maxCondaSpecs {

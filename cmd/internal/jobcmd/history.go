@@ -23,7 +23,7 @@ func newJobDeleteHistory() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "delete-history JOB",
-		Short: "Delete the stored results and logs of a batch job",
+		Short: "Delete the recorded outcome and logs of a batch job, but not its files",
 		Long: `Deletes all runs of a job from the history and from its backup, before their 30 days are over.
 The job itself stays until it is purged or garbage collected. Its files stay until "rxvision checkpoint delete".`,
 		Args: cobra.ExactArgs(1),

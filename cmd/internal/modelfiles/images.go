@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"net/url"
 	"slices"
 	"strconv"
@@ -188,6 +189,9 @@ func (i *ImageFlags) Parameters() (map[string]string, error) {
 	}
 	if i.labels != "" {
 		labels, err := readLabels(i.labels)
+		if errors.Is(err, fs.ErrNotExist) && strings.HasPrefix(i.labels, "job/") {
+			err = fmt.Errorf("%w; it must be a local file, so get it with `rxvision job download`", err)
+		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("--labels: %w", err))
 		} else {

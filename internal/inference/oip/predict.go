@@ -202,7 +202,7 @@ func (c *column) base64() {
 }
 
 // maxPredictionsOverhead limits PredictionsOverhead.
-const maxPredictionsOverhead = 256 << 20
+const maxPredictionsOverhead = 16 << 20
 
 // PredictionsOverhead returns about how many bytes of brackets and names EncodePredictions writes. They can far exceed
 // the data, because even an empty tensor may have any number of rows.

@@ -1,6 +1,7 @@
 package query
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -78,7 +79,10 @@ func (c *filterCost) check(expression any, bound []string) error {
 			if !descends(e.Selector, bound) {
 				return fmt.Errorf("%s does not depend on the loop's variable: match it outside the loop", e.Selector)
 			}
-			size, _ := regexsize.Of(e.Value.Raw) // the evaluation reports an invalid pattern
+			size, err := regexsize.Of(e.Value.Raw)
+			if errors.Is(err, regexsize.ErrWideFold) { // the evaluation reports an invalid pattern
+				return err
+			}
 			c.patterns += size
 		}
 	}
