@@ -58,10 +58,11 @@ func init() {
 	}
 }
 
-// Main must be the first call in main and TestMain of every program that uses Start. Normally it only records that it
-// was called. In a process that Start launched as a supervisor, it runs the supervisor and exits.
+// Main must be the first call in main and TestMain of every program that uses Start. In a process that Start launched
+// as a supervisor, it runs the supervisor and exits.
 func Main() {
 	mainCalled.Store(true)
+	closeJournalSocket()
 	if len(os.Args) < 2 {
 		return
 	}

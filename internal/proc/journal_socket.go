@@ -1,6 +1,4 @@
-//go:build !laptop
-
-package main
+package proc
 
 import (
 	"os"
@@ -9,10 +7,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Package journal of go-systemd, which raft-wal imports but never calls, opens an abstract datagram socket when it is
-// initialized. A task in the host's network could send deleted files there, and they would stay on the disk until this
-// process exits. So the socket is closed. Its number stays taken, because that package still holds it.
-func init() {
+// closeJournalSocket closes the abstract datagram socket that go-systemd opens at startup; raft-wal imports that
+// library but never calls it. A task in the host's network could send deleted files there, and they would stay on
+// the disk until this process exits. The descriptor's number stays taken, because the library still holds it.
+func closeJournalSocket() {
 	const earlyDescriptors = 64
 	for fd := 3; fd < earlyDescriptors; fd++ {
 		if !isOwnDatagramSocket(fd) {
