@@ -172,7 +172,7 @@ func TestNothingOutlastsAnExceededDisk(t *testing.T) {
 	n.start("delayed", 4, "echo started; sleep 2; fallocate -l 8M f", func(j *cluster.Job, _ *cluster.Allocation) {
 		j.TaskGroups[0].ShutdownDelay = new(time.Hour)
 	})
-	n.start("graceful", 4, "trap '' INT TERM; echo started; sleep 2; fallocate -l 8M f",
+	n.start("graceful", 4, "trap 'fallocate -l 8M f' TERM; echo started; while :; do sleep .1; done",
 		func(j *cluster.Job, _ *cluster.Allocation) {
 			task := j.TaskGroups[0].Tasks[0]
 			task.KillSignal = "SIGTERM"

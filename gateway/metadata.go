@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -28,11 +29,12 @@ import (
 
 // Limits on metadata queries to replicas.
 const (
-	maxQueries    = 64 // concurrent queries across all callers
-	queryTimeout  = 2 * time.Second
-	maxQueryBytes = 4 << 20          // per response
-	maxDescribed  = 256 << 10        // bytes of metadata from a tenant's own server, which grow when they are decoded
-	executionTTL  = 10 * time.Second // how long a replica's execution details are cached
+	maxQueries      = 64 // concurrent queries across all callers
+	queryTimeout    = 2 * time.Second
+	maxQueryBytes   = 4 << 20          // per response
+	maxQueryObjects = 10_000           // per response; an empty one takes a hundred times its size once it is decoded
+	maxDescribed    = 256 << 10        // bytes of metadata from a tenant's own server, which grow when they are decoded
+	executionTTL    = 10 * time.Second // how long a replica's execution details are cached
 )
 
 // queryLimiter limits the concurrent queries. A namespace gets a quarter, because its own servers may be slow.
@@ -70,6 +72,9 @@ func (g *Gateway) queryReplica(ctx context.Context, e *routing.Replica, path str
 	reply, err := g.attempts.Get(ctx, e, path, maxQueryBytes)
 	if err == nil && reply.Status != http.StatusOK {
 		return (&wire.Response{Reply: reply}).AsError()
+	}
+	if err == nil && bytes.Count(reply.Body, []byte("{")) > maxQueryObjects {
+		err = fmt.Errorf("its response has more than %d objects", maxQueryObjects)
 	}
 	if err == nil {
 		err = json.Unmarshal(reply.Body, into)

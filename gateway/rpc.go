@@ -1,7 +1,6 @@
 package gateway
 
 import (
-	"bytes"
 	"context"
 	"math"
 	"net/http"
@@ -215,19 +214,12 @@ func (r *metadataService) ModelMetadata(
 		})
 }
 
-// maxConfigObjects limits a configuration from a tenant's server. Each object takes far more memory once it is decoded.
-const maxConfigObjects = 10_000
-
 func (r *metadataService) ModelConfig(ctx context.Context, q *pb.ModelConfigRequest) (*pb.ModelConfigResponse, error) {
 	return rpcCall(r.gateway, r.gateway.beginRPC(ctx, route.Config, q.Name, q.Version),
 		func(c *call) (*pb.ModelConfigResponse, error) {
 			text, err := r.gateway.configuration(c)
 			if err != nil {
 				return nil, err
-			}
-			if bytes.Count(text, []byte("{")) > maxConfigObjects {
-				return nil, oip.Errorf(http.StatusBadGateway, "the model's configuration has more than %d objects",
-					maxConfigObjects)
 			}
 			config, err := oip.Proto(text, new(pb.ModelConfig))
 			return &pb.ModelConfigResponse{Config: config}, err

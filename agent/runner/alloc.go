@@ -361,7 +361,10 @@ func (r *Alloc) shutDown(ctx context.Context, deadline time.Time) {
 		}
 		for name, t := range r.tasks {
 			if spec := g.Task(name); spec != nil && stopOrder(spec) == step {
-				<-t.done
+				select {
+				case <-t.done:
+				case <-r.overfull: // a sidecar must not go on writing while another task's files are stored
+				}
 			}
 		}
 	}

@@ -8,9 +8,9 @@ import (
 )
 
 // ErrWideFold is returned for a pattern whose cost Of cannot estimate cheaply.
-var ErrWideFold = errors.New("with (?i), a range must stay within ASCII")
+var ErrWideFold = errors.New("with (?i), a range must end at a literal character below U+0530")
 
-var wideFold = regexp.MustCompile(`(?s)\(\?[a-zA-Z]*i.*\[.*-([^[:ascii:]]|\\x\{)`)
+var wideFold = regexp.MustCompile(`(?s)\(\?[a-zA-Z]*i.*\[.*-([^\x00-\x{52f}]|\\x\{)`)
 
 // Of counts the operators and characters of a pattern, with x{3} written out as xxx. The memory of the compiled pattern
 // and its time for each matched byte grow with that number. The error is ErrWideFold, or that of regexp.Compile.

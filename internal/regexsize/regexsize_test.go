@@ -8,7 +8,7 @@ func TestOf(t *testing.T) {
 			t.Errorf("Of(%q) = %d, %v; want %d", pattern, got, err, want)
 		}
 	}
-	for _, pattern := range []string{"(", "(?i)[a-é]", `(?si:[a-\x{100}])`} {
+	for _, pattern := range []string{"(", "(?i)[a-\u0531]", `(?si:[a-\x{100}])`} {
 		if _, err := Of(pattern); err == nil {
 			t.Errorf("Of(%q) has succeeded, want an error", pattern)
 		}

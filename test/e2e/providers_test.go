@@ -112,7 +112,8 @@ func TestGPUModelNeedsItsProvider(t *testing.T) {
 	doctor("--http-addr", p.addrs["agent-http-addr"]).matches(t, `ok +port .* is in use by rxvision`)
 }
 
-// TestCUDARuntime runs isolated workers on what "rxvision runtime install cuda" has installed; see tools/test/cuda/get.sh.
+// TestCUDARuntime runs isolated workers on what "rxvision runtime install cuda" has installed; see
+// tools/test/cuda/get.sh.
 func TestCUDARuntime(t *testing.T) {
 	rxtest.Require(t, rxtest.Part("cuda"), rxtest.Root)
 	library := func(dir string) string { return filepath.Join(rxtest.Path(dir), "libonnxruntime.so.1") }

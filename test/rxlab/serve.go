@@ -105,7 +105,8 @@ The client runs on the same machine, so its CPU time is reported too.`,
 	f.DurationVar(&s.Each, "each", 2*time.Second,
 		"duration of each measurement, plus 20 % for warm-up; extended for slow requests")
 	f.BoolVar(&s.quick, "quick", false, "use shorter defaults: two models, 1 and 32 clients, 1 s per measurement")
-	f.StringVar(&s.ocr, "ocr", "out/ocr", `directory of the cls and rec models, installed by "tools/install/npm.sh models/ocr"`)
+	f.StringVar(&s.ocr, "ocr", "out/ocr",
+		`directory of the cls and rec models, installed by "tools/install/npm.sh models/ocr"`)
 	f.StringVar(&s.peers, "peers", "out/peers",
 		`directory of the Node.js server's dependencies, installed by "tools/install/npm.sh peers/node"`)
 	return cmd

@@ -54,7 +54,8 @@ chooses its batch size at startup. The result is each server's median rate and t
 	f.IntVar(&g.runs, "runs", 10, "number of runs per server")
 	f.IntVar(&g.clients, "concurrency", 32, "number of concurrent clients")
 	f.DurationVar(&g.Each, "each", 2*time.Second, "duration of each run, plus 20 % for warm-up")
-	f.StringVar(&g.ocr, "ocr", "out/ocr", `directory of the cls and rec models, installed by "tools/install/npm.sh models/ocr"`)
+	f.StringVar(&g.ocr, "ocr", "out/ocr",
+		`directory of the cls and rec models, installed by "tools/install/npm.sh models/ocr"`)
 	return cmd
 }
 
