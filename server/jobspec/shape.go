@@ -36,7 +36,8 @@ func (s *shape) check(field string, v reflect.Value) error {
 		return s.checkList(field, v)
 	case reflect.String:
 		if v.Len() > maxShortBytes && shortField.MatchString(field) {
-			return fmt.Errorf("the %s %s has more than %d bytes", field, quote(v.String()), maxShortBytes)
+			return fmt.Errorf("the %s %s is %d bytes long; no such field may exceed %d, and a job's ID and name "+
+				"may have at most %d", field, quote(v.String()), v.Len(), maxShortBytes, maxJobID)
 		}
 	}
 	return nil
