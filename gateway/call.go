@@ -107,7 +107,20 @@ func (g *Gateway) admit(c *call, header admission.Header) (err error) {
 func (g *Gateway) visibleModels(c *call, header admission.Header, anyOf ...acl.Capability) ([]*routing.Model, error) {
 	models, grant, err := g.admitter.VisibleModels(c.ctx, c.forAdmission(), header, anyOf...)
 	c.grant = grant
-	return models, err
+	if err != nil {
+		return nil, err
+	}
+	return models, c.reservation.ChargeTo(grant.Tenant)
+}
+
+// reserveAnswer counts the bytes of an answer, which a slow client keeps in memory. A small answer is free, so that
+// health checks pass while the memory is in use.
+func (c *call) reserveAnswer(bytes int) error {
+	const small = 16 << 10
+	if bytes <= small {
+		return nil
+	}
+	return c.reservation.Reserve(int64(bytes))
 }
 
 // finish counts and logs a completed call.

@@ -34,6 +34,23 @@ func (a jsonAnswer) deliver(to responder) (int, error) {
 	return http.StatusOK, respondJSON(to, http.StatusOK, a.value)
 }
 
+// reserve encodes the value, and counts the text toward the call's memory.
+func (a jsonAnswer) reserve(c *call) (answer, error) {
+	text, err := json.Marshal(a.value)
+	if err != nil {
+		return nil, oip.Errorf(http.StatusInternalServerError, "cannot encode the response as JSON")
+	}
+	return jsonText(text), c.reserveAnswer(len(text))
+}
+
+// jsonText is an answer that is already encoded as JSON.
+type jsonText []byte
+
+func (a jsonText) deliver(to responder) (int, error) {
+	to.SetHeader("Content-Type", "application/json")
+	return http.StatusOK, to.Respond(http.StatusOK, a)
+}
+
 func respondJSON(to responder, status int, v any) error {
 	b, err := json.Marshal(v)
 	if err != nil {

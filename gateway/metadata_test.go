@@ -17,8 +17,10 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/gateway/auth"
@@ -26,6 +28,7 @@ import (
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
 	oippb "github.com/rxvision/rxvision/internal/inference/oip/pb"
+	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/worker"
 	"github.com/rxvision/rxvision/worker/ort/onnxtest"
 )
@@ -281,5 +284,58 @@ func TestMetadataOfOtherServersIsBounded(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%d inputs: got the error %v, want %s", inputs, err, want)
 		}
+	}
+}
+
+func TestAnswersOfReplicasHaveFewObjects(t *testing.T) {
+	r := startRegion(t)
+	g, front := startGateway(t, r, func(*Config) {})
+	addr, _ := fakeWorker(t, func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"input":[{}`+strings.Repeat(",{}", maxQueryObjects)+"]}")
+	})
+	r.send(routesFor(nil, addr))
+	awaitRoutes(t, g, ready(1))
+
+	resp, err := http.Get(front.URL + "/v2/models/m/config")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	if body, _ := io.ReadAll(resp.Body); !strings.Contains(string(body), "more than 10000 objects") {
+		t.Errorf("got %d %.200s, want a refusal", resp.StatusCode, body)
+	}
+}
+
+func TestMetadataAnswersTakeMemory(t *testing.T) {
+	for size, want := range map[int]struct {
+		rest int
+		grpc codes.Code
+	}{
+		20 << 10: {http.StatusOK, codes.OK},
+		2 << 20:  {http.StatusTooManyRequests, codes.ResourceExhausted},
+	} {
+		r := startRegion(t)
+		g, front := startGateway(t, r, func(c *Config) { c.MaxBodies = 1 << 20 })
+		addr, _ := fakeWorker(t, func(w http.ResponseWriter, _ *http.Request) {
+			_, _ = fmt.Fprintf(w, `{"name":%q}`, strings.Repeat("m", size))
+		})
+		r.send(routesFor(nil, addr))
+		awaitRoutes(t, g, ready(1))
+
+		resp, err := http.Get(front.URL + "/v2/models/m/config")
+		rxtest.Must(t, err)
+		resp.Body.Close()
+		if resp.StatusCode != want.rest {
+			t.Errorf("%d bytes over REST: got status %d", size, resp.StatusCode)
+		}
+
+		conn, err := grpc.NewClient(front.RPC, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		rxtest.Must(t, err)
+		t.Cleanup(func() { conn.Close() })
+		_, err = oippb.NewGRPCInferenceServiceClient(conn).ModelConfig(t.Context(), &oippb.ModelConfigRequest{Name: "m"})
+		if status.Code(err) != want.grpc {
+			t.Errorf("%d bytes over gRPC: got the error %v, want %s", size, err, want.grpc)
+		}
+		rxtest.Await(t, "all memory to be free", func() bool { return g.capacity.MemoryUsed() == 0 })
 	}
 }

@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"context"
+	"encoding/json"
 	"math"
 	"net/http"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/rxvision/rxvision/gateway/admission"
 	"github.com/rxvision/rxvision/gateway/wire"
@@ -129,6 +131,21 @@ func rpcCall[T any](g *Gateway, c *call, f func(*call) (T, error)) (T, error) {
 	return out, err
 }
 
+// protoAnswer is like oip.Proto. The message counts toward the memory limit until the client has read it.
+func protoAnswer[M proto.Message](c *call, from any, to M) (M, error) {
+	const growth = 16 // a number in a list takes two bytes as JSON, and the decoded list is copied as it grows
+	text, err := json.Marshal(from)
+	if err != nil {
+		return to, err
+	}
+
+	grpcserver.OnRelease(c.ctx, c.reservation.Release)
+	if err := c.reserveAnswer(growth * len(text)); err != nil {
+		return to, err
+	}
+	return oip.Proto(json.RawMessage(text), to)
+}
+
 // ModelInfer implements oip.InferServer.
 func (g inferService) ModelInfer(ctx context.Context, in *oip.InferCall) (response *oip.Response, err error) {
 	c := g.beginRPC(ctx, route.Infer, in.Model, in.Version)
@@ -210,7 +227,7 @@ func (r *metadataService) ModelMetadata(
 			if err != nil {
 				return nil, err
 			}
-			return oip.Proto(m, new(pb.ModelMetadataResponse))
+			return protoAnswer(c, m, new(pb.ModelMetadataResponse))
 		})
 }
 
@@ -221,7 +238,7 @@ func (r *metadataService) ModelConfig(ctx context.Context, q *pb.ModelConfigRequ
 			if err != nil {
 				return nil, err
 			}
-			config, err := oip.Proto(text, new(pb.ModelConfig))
+			config, err := protoAnswer(c, text, new(pb.ModelConfig))
 			return &pb.ModelConfigResponse{Config: config}, err
 		})
 }
@@ -238,7 +255,7 @@ func (r *metadataService) ModelStatistics(
 		if err != nil {
 			return nil, err
 		}
-		return oip.Proto(s, new(pb.ModelStatisticsResponse))
+		return protoAnswer(c, s, new(pb.ModelStatisticsResponse))
 	})
 }
 
@@ -251,7 +268,7 @@ func (r *metadataService) RepositoryIndex(
 		if err != nil {
 			return nil, err
 		}
-		return oip.Proto(map[string]any{"models": index(models, q.Ready)}, new(pb.RepositoryIndexResponse))
+		return protoAnswer(c, map[string]any{"models": index(models, q.Ready)}, new(pb.RepositoryIndexResponse))
 	})
 }
 

@@ -305,5 +305,12 @@ func (p *proxy) statistics(w http.ResponseWriter, r *http.Request) {
 			sum.Add(&all.Models[i])
 		}
 	}
+
+	// A gateway concatenates the memory usage of all replicas.
+	const maxMemoryUsage = 16 << 10
+	if text, _ := json.Marshal(sum.Memory); len(text) > maxMemoryUsage {
+		p.fail(w, fmt.Errorf("memory_usage in the model server's statistics has more than %d bytes", maxMemoryUsage))
+		return
+	}
 	respond(w, http.StatusOK, oip.StatisticsResponse{Models: []oip.ModelStatistics{sum}})
 }

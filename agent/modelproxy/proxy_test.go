@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"reflect"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -277,5 +278,17 @@ func TestMissingValuesPass(t *testing.T) {
 	rxtest.Must(t, err)
 	if y := response.Outputs[0]; fmt.Sprint(y.Shape, y.ElementText(0)) != "[2]NaN" {
 		t.Errorf("got %+v, want two elements, of which the first is NaN", y)
+	}
+}
+
+func TestMemoryUsageInStatisticsIsBounded(t *testing.T) {
+	for devices, want := range map[int]string{8: `"byte_size":7`, 1000: "more than 16384 bytes"} {
+		f := start(t, cluster.ProtocolOIP, func(w http.ResponseWriter, _ *http.Request) {
+			usage := slices.Repeat([]oip.MemoryUsage{{Type: "GPU", ByteSize: 7}}, devices)
+			respond(w, http.StatusOK, oip.StatisticsResponse{Models: []oip.ModelStatistics{{Name: "inner", Memory: usage}}})
+		})
+		if got := f.answer("GET /v2/models/stats", ""); !strings.Contains(got, want) {
+			t.Errorf("%d devices: got %.200s, want %s", devices, got, want)
+		}
 	}
 }

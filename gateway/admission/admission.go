@@ -211,6 +211,7 @@ func (a *Admitter) VisibleModels(
 	if list == nil && err != nil {
 		return nil, g, err
 	}
+	g.Tenant = a.tenant(a.table(), nil, r.identity(g.Caller))
 	g.usage, err = a.clients.enter(r.identity(g.Caller), r.Arrived)
 	return list, g, err
 }

@@ -13,6 +13,10 @@ func TestEnsembleErrors(t *testing.T) {
 			`platform: "ensemble"` + ports + `ensemble_scheduling { step { model_name: "m" input_map { key: "x" value: ` +
 				`"a" } output_map { key: "y" value: "z" } } }`, "",
 		},
+		{ // the steps themselves must not be examined
+			ports + "ensemble_scheduling {" + strings.Repeat("step {}", maxSteps+1) + "}",
+			"ensemble_scheduling.step: expected 1 to 256 steps, got 257",
+		},
 		{`platform: "ensemble"`, `platform: expected onnxruntime_onnx, got "ensemble"`},
 		{
 			`instance_group [ { count: 3 }, { gpus: 1 } ] ensemble_scheduling { }`,

@@ -47,6 +47,7 @@ type call struct {
 	requestDone    bool       // the client has ended its side of the stream
 	reserved       int        // memory in bytes
 	holder         Holder     // from Config.Admit; nil until then
+	onRelease      func()     // from OnRelease, or nil
 	users          int        // the call is released when its stream, its handler and its response are all done
 	receivingSince time.Time  // zero unless a message is due
 	sendingSince   time.Time  // zero unless a response is waiting to be sent
@@ -123,7 +124,19 @@ func (c *call) leave() {
 		c.freeLocked(c.reserved)
 		delete(c.conn.calls, c.head.stream)
 		c.conn.server.calls.Add(-1)
+		if c.onRelease != nil {
+			c.onRelease()
+		}
 	}
+}
+
+// OnRelease arranges for f to run once the response of the call in ctx has been sent or discarded. A handler may call
+// it once, with its own context. The function must not block.
+func OnRelease(ctx context.Context, f func()) {
+	c := ctx.Value(callKey{}).(*call)
+	c.conn.mu.Lock()
+	defer c.conn.mu.Unlock()
+	c.onRelease = f
 }
 
 // reserve counts n bytes against the memory limits until they are freed or the call is released.
