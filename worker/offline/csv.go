@@ -2,7 +2,6 @@ package offline
 
 import (
 	"bufio"
-	"encoding/csv"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -16,20 +15,72 @@ import (
 )
 
 // separators holds the separator of cells for each extension of a CSV file.
-var separators = map[string]rune{".csv": ',', ".tsv": '\t'}
+var separators = map[string]byte{".csv": ',', ".tsv": '\t'}
 
-// readCSV visits each row after the header. Like Python's reader, it skips empty lines and accepts stray quotes.
-func (m *model) readCSV(f io.Reader, separator rune, defaults record, visit rowVisitor) error {
+// readRow returns the cells of the next row that is not empty, or io.EOF. It treats stray quotes as Python's csv module
+// does. Go's encoding/csv either refuses them, or joins a cell such as `"Jaws" is great` with the rows after it.
+func readRow(text *bufio.Reader, separator byte) (cells []string, _ error) {
+	var cell []byte
+	atStart := true // of the cell
+	for {
+		b, err := text.ReadByte()
+		emptyRow := atStart && len(cells) == 0
+		switch {
+		case errors.Is(err, io.EOF) && !emptyRow:
+			return append(cells, string(cell)), nil
+		case err != nil:
+			return nil, err
+		case b == '\n' || b == '\r':
+			if !emptyRow {
+				return append(cells, string(cell)), nil
+			}
+		case b == separator:
+			cells = append(cells, string(cell))
+			cell = cell[:0]
+			atStart = true
+		case b == '"' && atStart:
+			if cell, err = readQuoted(text); err != nil {
+				return nil, err
+			}
+			atStart = false
+		default:
+			cell = append(cell, b)
+			atStart = false
+		}
+	}
+}
+
+// readQuoted returns the text up to the closing quote. Two quotes in a row stand for one.
+func readQuoted(text *bufio.Reader) (cell []byte, _ error) {
+	for {
+		part, err := text.ReadBytes('"')
+		cell = append(cell, part...)
+		if errors.Is(err, io.EOF) {
+			return nil, fmt.Errorf("the quote before %.40q is never closed: check the file's quotes", cell)
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		next, err := text.Peek(1)
+		if err != nil && !errors.Is(err, io.EOF) {
+			return nil, err
+		}
+		if string(next) != `"` {
+			return cell[:len(cell)-1], nil
+		}
+		_, _ = text.Discard(1) // it is in the buffer
+	}
+}
+
+// readCSV visits each row after the header.
+func (m *model) readCSV(f io.Reader, separator byte, defaults record, visit rowVisitor) error {
 	limited := &io.LimitedReader{R: f, N: maxInput}
 	text := bufio.NewReader(limited)
 	if first, _, _ := text.ReadRune(); first != '\uFEFF' {
 		_ = text.UnreadRune() // fails only if nothing was read
 	}
-	rows := csv.NewReader(text)
-	rows.Comma = separator
-	rows.LazyQuotes = true
-	rows.FieldsPerRecord = -1
-	header, err := rows.Read()
+	header, err := readRow(text, separator)
 	if errors.Is(err, io.EOF) { // as Spark writes an empty partition
 		return nil
 	}
@@ -45,7 +96,7 @@ func (m *model) readCSV(f io.Reader, separator rune, defaults record, visit rowV
 
 	for {
 		limited.N = maxInput
-		cells, err := rows.Read()
+		cells, err := readRow(text, separator)
 		if limited.N == 0 {
 			return fmt.Errorf("a row has more than %d bytes: check its quotes", maxInput)
 		}
