@@ -24,7 +24,8 @@ type Resumed struct {
 // permanent.
 func (w *Writer) Start(ctx context.Context, to tree.Target) (*Resumed, error) {
 	if w.State.Boot != "" && !w.State.Stored {
-		if err := w.Finish(ctx, Announcement{}, Exit{Outcome: Failed, At: time.Now()}); err != nil {
+		err := w.Finish(ctx, Announcement{}, Exit{Outcome: Failed, At: time.Now()})
+		if err != nil && !errors.Is(err, ErrRebooted) { // those files are stored, but for download only
 			return nil, fmt.Errorf("store the files of the previous run: %w", err)
 		}
 	}

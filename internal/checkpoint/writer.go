@@ -51,9 +51,10 @@ type State struct {
 	Timeline string `json:",omitempty"` // of the servers that got the uploads
 	Restores int    `json:",omitempty"` // how often that has changed
 
-	Exit   Exit `json:",omitzero"`
-	Synced bool `json:",omitempty"` // the files were flushed to the disk after the exit
-	Stored bool `json:",omitempty"` // the servers have the files as the exit left them
+	Exit     Exit `json:",omitzero"`
+	Synced   bool `json:",omitempty"` // the files were flushed to the disk after the exit
+	Rebooted bool `json:",omitempty"` // the node went down before the last saves were flushed or stored
+	Stored   bool `json:",omitempty"` // the servers have the files as the exit left them
 }
 
 // Config configures a Writer.
@@ -420,18 +421,20 @@ func (w *Writer) finish(ctx context.Context, announced Announcement) error {
 
 	exit := w.State.Exit
 	newSaves := s.versions.Saves != w.State.Uploaded.Saves
-	rebooted := newSaves && w.State.Boot != w.Boot && !w.State.Synced
+	if newSaves && w.State.Boot != w.Boot && !w.State.Synced {
+		w.State.Rebooted = true // saved with the upload, after which the saves are no longer new
+	}
 	doubt := ending{
 		outcome:    exit.Outcome,
 		newSaves:   newSaves && !w.onlyPrepared(s),
-		rebooted:   rebooted,
+		rebooted:   w.State.Rebooted,
 		unfinished: s.unfinished,
 		paused:     s.declared() || exit.At.Sub(time.Unix(0, s.saved)) >= w.Settle,
 	}.doubt()
 
 	var incomplete error
 	switch {
-	case rebooted:
+	case w.State.Rebooted:
 		incomplete = ErrRebooted
 	case s.skipped != nil:
 		incomplete = cluster.Errorf(cluster.CodeInvalid, "%s", s.skippedText())

@@ -543,6 +543,19 @@ func TestFaults(t *testing.T) {
 		k.Want("step-1=1")
 	})
 
+	t.Run("a success stays doubtful after a reboot", func(t *testing.T) {
+		_, ranks := start(t, 1)
+		k := ranks[0]
+		k.Save("step-1", "")
+		k.Writer.State.Boot = "earlier"
+		for call := range 2 {
+			if err := k.Finish(checkpoint.Succeeded); !errors.Is(err, checkpoint.ErrRebooted) {
+				t.Errorf("call %d: got the error %v, want %v", call, err, checkpoint.ErrRebooted)
+			}
+		}
+		k.Start()
+	})
+
 	t.Run("damage", func(t *testing.T) {
 		r, ranks := start(t, 1)
 		for _, name := range []string{"step-1", "step-2"} {
