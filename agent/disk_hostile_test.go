@@ -160,14 +160,17 @@ func TestHiddenFilesCountTowardTheLimit(t *testing.T) {
 func TestNothingOutlastsAnExceededDisk(t *testing.T) {
 	rxtest.Require(t, rxtest.Root)
 	n := newDiskNode(t, "-t", "tmpfs", "-o", "size=256m", "none")
-	n.start("poststop", 4, "fallocate -l 8M f", func(j *cluster.Job, alloc *cluster.Allocation) {
+	withPoststop := func(j *cluster.Job, alloc *cluster.Allocation) {
+		j.Type = cluster.JobTypeBatch
 		g := j.TaskGroups[0]
 		last := *g.Tasks[0]
 		last.Name = "last"
 		last.Lifecycle = &cluster.TaskLifecycle{Hook: cluster.HookPoststop}
 		g.Tasks = append(g.Tasks, &last)
 		alloc.AllocatedResources.Tasks[last.Name] = alloc.AllocatedResources.Tasks[g.Tasks[0].Name]
-	})
+	}
+	n.start("poststop", 4, "fallocate -l 8M f", withPoststop)
+	n.start("late", 4, `[ $NOMAD_TASK_NAME = last ] || exit 0; fallocate -l 8M f`, withPoststop)
 
 	n.start("delayed", 4, "echo started; sleep 2; fallocate -l 8M f", func(j *cluster.Job, _ *cluster.Allocation) {
 		j.TaskGroups[0].ShutdownDelay = new(time.Hour)
@@ -183,7 +186,7 @@ func TestNothingOutlastsAnExceededDisk(t *testing.T) {
 		n.edit(id, func(alloc *cluster.Allocation) { alloc.DesiredStatus = cluster.AllocDesiredStop })
 	}
 
-	for _, id := range []string{"poststop", "delayed", "graceful"} {
+	for _, id := range []string{"poststop", "late", "delayed", "graceful"} {
 		n.awaitFailure(id, "its ephemeral_disk is 4 MiB")
 		rxtest.Await(t, id+" has ended", func() bool { return n.agent.ledger.Account(id) == nil })
 	}

@@ -59,6 +59,15 @@ type stopState struct {
 	cutOff       bool            // the servers have been unreachable for longer than the disconnect timeout
 }
 
+// fails reports whether a task fails by being killed in this state, which means that a limit has cut its work short.
+// Sidecars are always killed in the end, and only an exceeded disk kills poststop tasks.
+func (s stopState) fails(task *cluster.Task) bool {
+	if task.Lifecycle.Is(cluster.HookPoststop) {
+		return s.diskExceeded
+	}
+	return s.overLimit && (task.Lifecycle == nil || task.Lifecycle.Once())
+}
+
 // A taskRunner starts, stops and restarts one task, and calls its hooks along the way.
 type taskRunner struct {
 	env   *environment
@@ -318,7 +327,8 @@ func (t *taskRunner) conclude(end ending, last *cluster.TaskEvent) (v decision) 
 	cause, result := end.stop, end.result
 	spec := t.Spec()
 	policy := cmp.Or(spec.Task.RestartPolicy, spec.Group.RestartPolicy)
-	overrun := t.owner.stopState().overLimit
+	stop := t.owner.stopState()
+	overrun := stop.overLimit
 	stopping := t.kill.Err() != nil || t.cutOff() || t.noRestart.Load()
 	if stopping || overrun && result != succeeded {
 		cause = killed
@@ -343,7 +353,7 @@ func (t *taskRunner) conclude(end ending, last *cluster.TaskEvent) (v decision) 
 		switch cause {
 		case killed:
 			addEvent(s, driver.NewEvent(driver.EventKilled, "Task successfully killed"))
-			v.failed = l.Failing || overrun && spec.Task.Lifecycle == nil
+			v.failed = l.Failing || stop.fails(spec.Task)
 		case restarted:
 			v = decision{restart: true}
 		case lost:
