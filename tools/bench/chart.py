@@ -39,18 +39,19 @@ text("← worse", TIE - 8, 28, "end", "loss")
 text("rxvision is better → (ratio, logarithmic)", TIE + 8, 28, kind="win")
 text("Command", WIDTH - 10, 28, "end", "dim")
 
-for i, (measurement, peer, ratio, _, command, _) in enumerate(rows):
+for i, (measurement, peer, ratio, spread, _, command, _) in enumerate(rows):
     y = TOP + ROW * i
     length = DOUBLING * math.log2(float(ratio))
+    kind, label = "win" if length >= 0 else "loss", ratio
+    if "tie" in spread:
+        kind, label = "dim", f"{ratio}, a tie"
+
     if i % 2 == 0:
         rect("stripe", 0, y, WIDTH, ROW)
-    rect("win" if length >= 0 else "loss", TIE + min(length, 0), y + 4, abs(length), ROW - 8)
+    rect(kind, TIE + min(length, 0), y + 4, abs(length), ROW - 8)
     text(measurement, 10, y + 16)
     text(peer, 300, y + 16)
-    if length >= 0:
-        text(ratio, TIE + length + 6, y + 16)
-    else:
-        text(ratio, TIE + length - 6, y + 16, "end", "loss")
+    text(label, TIE + max(length, 0) + 6, y + 16, kind=kind)
     text(command, WIDTH - 10, y + 16, "end", "dim")
 
 rect("dim", TIE, TOP, 1, ROW * len(rows))
