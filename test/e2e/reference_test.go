@@ -394,7 +394,7 @@ func (a *architecture) checkAccess() {
 		deployer + "rxvision model require products champion --remove": "denied",
 
 		// The refusal must get through the load balancer, although the body is still being sent.
-		deployer + "for i in {1..8}; do rxvision model push other ../fashion/*.onnx; done": `^(.*denied\n?){8}$`,
+		deployer + "for i in {1..8}; do rxvision model push other ../fashion/*.onnx; done": `^(.*denied.*\n?){8}$`,
 
 		`curl -s --cacert $CDN_CA -w '%{http_code}' -d x $CDN:9443/v1/models/products/classify`: "403$",
 
