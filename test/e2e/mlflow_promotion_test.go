@@ -131,8 +131,9 @@ result = 4 * len(mlflow.artifacts.list_artifacts(uri))`)
 
 	// 4. The task, which may not restart, goes on in a new run and registers its result.
 	p.eventually("true", logs)
+	west.awaitReport("the backup has 1 of 1 checkpoint") // after a promotion, its directory is stored as it is
 	rxtest.Must(t, os.WriteFile(filepath.Join(state, "finish"), nil, 0o600))
 	p.eventually(`["FINISHED", "FINISHED"]`, "[r.info.status for r in "+runsOf("train")+"]")
 	p.py.expect("true", `client.get_model_version("linear", 4).run_id == `+runsOf("train")+`[0].info.run_id`)
-	west.awaitReport("the backup has 1 of 1 checkpoint")
+	west.awaitReport("the backup has 2 of 2 checkpoints")
 }
