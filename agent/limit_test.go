@@ -41,6 +41,21 @@ func TestRunTimeLimit(t *testing.T) {
 	waitLog(t, s, "after", "after\n")
 }
 
+// The scheduler would run the main task again if it did not learn why the allocation has failed.
+func TestRunTimeLimitAfterTheMainTask(t *testing.T) {
+	s := newFleetServer(t)
+	stopTasksOnCleanup(t, s, startAgent(t, testConfig(t, s)))
+	slow := shell("slow", "touch $NOMAD_ALLOC_DIR/started; sleep 600")
+	slow.Lifecycle = &cluster.TaskLifecycle{Hook: cluster.HookPoststart}
+	j, alloc := service(t, shell("t", "until [ -e $NOMAD_ALLOC_DIR/started ]; do sleep 0.02; done"), slow)
+	j.Type = cluster.JobTypeBatch
+	j.TaskGroups[0].MaxRunDuration = time.Second
+	s.run(j, alloc)
+	if got := s.waitStatus(t, allocID, cluster.AllocClientFailed); !got.OverLimit() {
+		t.Errorf("got the events %s, want one for the limit", eventTypes(got, "slow"))
+	}
+}
+
 // TestRunTimeLimitCountsFromTheFirstStart checks that neither task restarts nor agent restarts extend the limit.
 func TestRunTimeLimitCountsFromTheFirstStart(t *testing.T) {
 	s := newFleetServer(t)

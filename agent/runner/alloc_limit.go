@@ -48,7 +48,8 @@ func (r *Alloc) watchLimit(now time.Time) time.Duration {
 	r.update(func() {
 		r.local.Overrun = true
 		for name, t := range r.local.Tasks {
-			if spec := g.Task(name); t.State.State != cluster.TaskStateDead && spec != nil && spec.Lifecycle == nil {
+			spec := g.Task(name)
+			if t.State.State != cluster.TaskStateDead && spec != nil && (stopState{overLimit: true}).fails(spec) {
 				addEvent(t.State, driver.MessageEvent(cluster.EventRunLimit, text))
 			}
 		}

@@ -171,3 +171,24 @@ func TestTerminatedEvent(t *testing.T) {
 		t.Errorf("%d events, last %s", n, state.Events[n-1].DisplayMessage)
 	}
 }
+
+func TestStopStateFails(t *testing.T) {
+	stops := [3]stopState{{requested: true}, {overLimit: true}, {overLimit: true, diskExceeded: true}}
+	for _, c := range []struct {
+		lifecycle *cluster.TaskLifecycle
+		want      [3]bool // for each of stops
+	}{
+		{nil, [3]bool{false, true, true}},
+		{&cluster.TaskLifecycle{Hook: cluster.HookPrestart}, [3]bool{false, true, true}},
+		{&cluster.TaskLifecycle{Hook: cluster.HookPoststart}, [3]bool{false, true, true}},
+		{&cluster.TaskLifecycle{Hook: cluster.HookPoststop}, [3]bool{false, false, true}},
+		{&cluster.TaskLifecycle{Hook: cluster.HookPrestart, Sidecar: true}, [3]bool{}},
+		{&cluster.TaskLifecycle{Hook: cluster.HookPoststart, Sidecar: true}, [3]bool{}},
+	} {
+		for i, stop := range stops {
+			if got := stop.fails(&cluster.Task{Lifecycle: c.lifecycle}); got != c.want[i] {
+				t.Errorf("lifecycle %+v, stop %+v: got %v, want %v", c.lifecycle, stop, got, c.want[i])
+			}
+		}
+	}
+}
