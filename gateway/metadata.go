@@ -293,6 +293,9 @@ func (g *Gateway) executions(ctx context.Context, v *routing.Version) []oip.Repl
 	all.SetLimit(maxQueries)
 	for i, e := range v.Ready {
 		list[i].Alloc = e.Alloc
+		if v.Described != nil { // a tenant's own server has no such details, and could fill the cache with false ones
+			continue
+		}
 		if last := e.Execution.Load(); last != nil && time.Since(last.Fetched) < executionTTL {
 			list[i].Execution = last.Execution
 			continue

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -23,7 +24,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/gateway/admission"
 	"github.com/rxvision/rxvision/gateway/auth"
+	"github.com/rxvision/rxvision/gateway/routing"
+	"github.com/rxvision/rxvision/gateway/share"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/fleet/pb"
 	"github.com/rxvision/rxvision/internal/inference/oip"
@@ -337,5 +341,41 @@ func TestMetadataAnswersTakeMemory(t *testing.T) {
 			t.Errorf("%d bytes over gRPC: got the error %v, want %s", size, err, want.grpc)
 		}
 		rxtest.Await(t, "all memory to be free", func() bool { return g.capacity.MemoryUsed() == 0 })
+	}
+}
+
+func TestExecutionOfOtherServersIsIgnored(t *testing.T) {
+	r := startRegion(t)
+	g, _ := startGateway(t, r, func(*Config) {})
+	addr, _ := fakeWorker(t, func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"execution":{"provider":"cpu"}}`)
+	})
+	r.send(routesFor(nil, addr))
+	awaitRoutes(t, g, ready(1))
+
+	ours := g.router.Table().Models["m"].All[0]
+	if g.executions(t.Context(), ours)[0].Execution == nil {
+		t.Error("got no details of a worker")
+	}
+	other := &routing.Version{Ready: ours.Ready, Described: new(atomic.Pointer[oip.ModelMetadata])}
+	if got := g.executions(t.Context(), other)[0].Execution; got != nil {
+		t.Errorf("got the details %+v of another server", got)
+	}
+}
+
+func TestListingsAreChargedToTheCaller(t *testing.T) {
+	table := &routing.Table{Shared: true, Models: map[string]*routing.Model{"m": {Tenant: "team"}}}
+	g := &Gateway{admitter: admission.New(admission.Config{Table: func() *routing.Table { return table }})}
+	for busy, wantRefusal := range map[string]bool{"caller 10.0.0.1": true, "caller 10.0.0.2": false, "team": false} {
+		capacity := admission.NewCapacity(1, 1<<20)
+		held := capacity.For(share.Tenant{Name: busy})
+		rxtest.Must(t, held.Reserve(768<<10)) // a whole share
+
+		c := &call{ctx: t.Context(), client: "10.0.0.1:1234", reservation: capacity.For(share.Tenant{})}
+		_, err := g.visibleModels(c, func(string) string { return "" }, acl.ModelRead)
+		rxtest.Must(t, err)
+		if err := c.reserveAnswer(32 << 10); (err != nil) != wantRefusal {
+			t.Errorf("%s has used its share: got the error %v, want a refusal: %v", busy, err, wantRefusal)
+		}
 	}
 }

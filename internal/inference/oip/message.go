@@ -322,8 +322,11 @@ type ModelStatistics struct {
 	Memory         []MemoryUsage                 `json:"memory_usage"`
 }
 
+// maxBatchSizes limits the entries of merged statistics, because a tenant's own server can report any batch sizes.
+const maxBatchSizes = 1024
+
 // Add merges in the statistics of another replica of the same version. It ignores Responses, because our workers send
-// only one response per request.
+// only one response per request. Batches lists the first 1,024 sizes seen; the totals include all batches.
 func (s *ModelStatistics) Add(o *ModelStatistics) {
 	s.LastInference = max(s.LastInference, o.LastInference)
 	s.InferenceCount += o.InferenceCount
@@ -343,6 +346,9 @@ func (s *ModelStatistics) Add(o *ModelStatistics) {
 			return cmp.Compare(a.BatchSize, size)
 		})
 		if !known {
+			if len(s.Batches) >= maxBatchSizes {
+				continue
+			}
 			s.Batches = slices.Insert(s.Batches, i, BatchStatistics{BatchSize: b.BatchSize})
 		}
 		s.Batches[i].ComputeInput.add(b.ComputeInput)
