@@ -25,18 +25,13 @@ type answer interface {
 	deliver(to responder) (status int, err error)
 }
 
-// jsonAnswer is a value that is sent as JSON.
-type jsonAnswer struct{ value any }
-
-func asJSON[T any](value T, err error) (answer, error) { return jsonAnswer{value}, err }
-
-func (a jsonAnswer) deliver(to responder) (int, error) {
-	return http.StatusOK, respondJSON(to, http.StatusOK, a.value)
-}
-
-// reserve encodes the value, and counts the text toward the call's memory.
-func (a jsonAnswer) reserve(c *call) (answer, error) {
-	text, err := json.Marshal(a.value)
+// asJSON encodes a value as the call's answer, and counts the text toward the call's memory. It returns err if that is
+// not nil.
+func (c *call) asJSON(value any, err error) (answer, error) {
+	if err != nil {
+		return nil, err
+	}
+	text, err := json.Marshal(value)
 	if err != nil {
 		return nil, oip.Errorf(http.StatusInternalServerError, "cannot encode the response as JSON")
 	}

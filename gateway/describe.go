@@ -12,24 +12,24 @@ import (
 
 // The handlers in this file describe the gateway and its models over REST.
 
-func (g *Gateway) serveServer(*http1.Exchange, *call) (answer, error) {
-	return jsonAnswer{g.describeServer()}, nil
+func (g *Gateway) serveServer(_ *http1.Exchange, c *call) (answer, error) {
+	return c.asJSON(g.describeServer(), nil)
 }
 
 func (*Gateway) serveLive(_ *http1.Exchange, c *call) (answer, error) {
 	if c.path == "/" {
-		return jsonAnswer{oip.AliveResponse}, nil
+		return c.asJSON(oip.AliveResponse, nil)
 	}
-	return jsonAnswer{oip.LiveResponse{Live: true}}, nil
+	return c.asJSON(oip.LiveResponse{Live: true}, nil)
 }
 
-func (g *Gateway) serveReady(*http1.Exchange, *call) (answer, error) {
-	return jsonAnswer{oip.ReadyResponse{Ready: true}}, g.Ready()
+func (g *Gateway) serveReady(_ *http1.Exchange, c *call) (answer, error) {
+	return c.asJSON(oip.ReadyResponse{Ready: true}, g.Ready())
 }
 
 func (g *Gateway) serveModels(x *http1.Exchange, c *call) (answer, error) {
 	models, err := g.visibleModels(c, x.Header, acl.ModelRead, acl.ModelInfer)
-	return jsonAnswer{listModels(models)}, err
+	return c.asJSON(listModels(models), err)
 }
 
 func (g *Gateway) serveIndex(x *http1.Exchange, c *call) (answer, error) {
@@ -45,11 +45,11 @@ func (g *Gateway) serveIndex(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil || (len(body) > 0 && json.Unmarshal(body, &request) != nil) {
 		return nil, oip.Errorf(400, "expected {\"ready\": true} or no body, got %s", errtext.Clip(string(body)))
 	}
-	return jsonAnswer{index(models, request.Ready)}, nil
+	return c.asJSON(index(models, request.Ready), nil)
 }
 
 func (g *Gateway) serveStatistics(x *http1.Exchange, c *call) (answer, error) {
-	return asJSON(g.statistics(c, x.Header))
+	return c.asJSON(g.statistics(c, x.Header))
 }
 
 func (g *Gateway) serveMetadata(_ *http1.Exchange, c *call) (answer, error) {
@@ -57,11 +57,11 @@ func (g *Gateway) serveMetadata(_ *http1.Exchange, c *call) (answer, error) {
 	if err == nil {
 		m.Replicas = g.executions(c.ctx, v)
 	}
-	return jsonAnswer{m}, err
+	return c.asJSON(m, err)
 }
 
 func (g *Gateway) serveConfig(_ *http1.Exchange, c *call) (answer, error) {
-	return asJSON(g.configuration(c))
+	return c.asJSON(g.configuration(c))
 }
 
 // serveModelReady also answers OpenAI's GET /v1/models/ID, which succeeds without replicas.
@@ -69,12 +69,12 @@ func (g *Gateway) serveModelReady(_ *http1.Exchange, c *call) (answer, error) {
 	err := g.modelReady(c)
 	ready := oip.ReadyResponse{Name: c.model, Ready: err == nil}
 	if m := g.retrievedModel(c.method, c.path); m != nil {
-		return jsonAnswer{struct {
+		return c.asJSON(struct {
 			oip.ReadyResponse
 			*openai.Model
-		}{ready, describeForOpenAI(m)}}, nil
+		}{ready, describeForOpenAI(m)}, nil)
 	}
-	return jsonAnswer{ready}, err
+	return c.asJSON(ready, err)
 }
 
 func (*Gateway) serveControl(*http1.Exchange, *call) (answer, error) { return nil, errControl }

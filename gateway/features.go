@@ -138,7 +138,7 @@ func (g *Gateway) featureCatalog(x *http1.Exchange, c *call) (answer, error) {
 			}
 		}
 	}
-	return jsonAnswer{catalog}, err
+	return c.asJSON(catalog, err)
 }
 
 // featureUsers returns the model versions that jobs serve with features, as sorted NAME:VERSION by project and service.

@@ -37,5 +37,5 @@ func (g *Gateway) photo(x *http1.Exchange, c *call) (answer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return asJSON(vision.NewResponse(response))
+	return c.asJSON(vision.NewResponse(response))
 }

@@ -126,9 +126,6 @@ func (g *Gateway) serve(x *http1.Exchange) {
 		defer cancel()
 		a, err = g.handle(x, c)
 	}
-	if value, ok := a.(jsonAnswer); ok && err == nil {
-		a, err = value.reserve(c)
-	}
 	c.reservation.Leave() // free the in-flight slot first, because the client may read the response slowly
 	if err != nil {
 		a = g.failure(c, err)

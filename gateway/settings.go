@@ -29,5 +29,5 @@ func (g *Gateway) serveSettings(x *http1.Exchange, c *call) (answer, error) {
 		return nil, err
 	}
 	settings, _ := oip.ParseSettingsPath(c.path)
-	return asJSON(g.settings().Serve(c.ctx, settings, body))
+	return c.asJSON(g.settings().Serve(c.ctx, settings, body))
 }
