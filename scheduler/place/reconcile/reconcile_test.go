@@ -134,3 +134,35 @@ func TestResubmittingAfterUpgradeDoesNotRestart(t *testing.T) {
 		t.Error("another splay does not restart the task")
 	}
 }
+
+func TestGangAttemptsAreIndexedOnce(t *testing.T) {
+	job := &cluster.Job{}
+	for _, name := range []string{"a", "b"} {
+		job.TaskGroups = append(job.TaskGroups, &cluster.TaskGroup{
+			Name: name, Gang: &cluster.Gang{}, Checkpoints: &cluster.CheckpointPolicy{},
+			Meta: map[string]string{cluster.MetaRequeue: "true"},
+		})
+	}
+	member := func(group string, index uint64) *cluster.Allocation {
+		return &cluster.Allocation{
+			TaskGroup: group, CreateIndex: index, NextAllocation: "next",
+			ClientStatus: cluster.AllocClientFailed, Cause: cluster.CauseExit,
+		}
+	}
+	all := []*cluster.Allocation{member("a", 1), member("a", 1), member("a", 1), member("a", 2), member("b", 1)}
+	all[1].Cause = cluster.CauseHost
+	all[2].ClientStatus = cluster.AllocClientLost
+
+	r := New(nil, Input{Job: job, Allocs: all})
+	for i, want := range []bool{true, true, true, false, false} {
+		requeued := r.RequeueCause(all[i]) == cluster.CauseHost
+		lostPeer := r.lostPeer(&Group{Spec: job.Group(all[i].TaskGroup)}, all[i])
+		if requeued != want || lostPeer != want {
+			t.Errorf("member %d: requeued = %v, lost a peer = %v, want %v", i, requeued, lostPeer, want)
+		}
+
+		// Another search of the job, or of the gang, would find nothing.
+		r.in.Allocs = nil
+		all[2].ClientStatus = cluster.AllocClientFailed
+	}
+}
