@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -456,7 +457,8 @@ func (a *architecture) processes(pattern string) map[int]string {
 	return found
 }
 
-// soak compares the memory and open files of our processes at the end of the duration with those after a sixth of it.
+// soak reports the memory, in KiB, and the open files of our processes at the start and at the end of the duration.
+// It measures their growth from a sixth of the duration on, when the caches are warm.
 func (a *architecture) soak() {
 	start := time.Now()
 	a.count(&shopJournal{}, "soak")
@@ -482,12 +484,16 @@ func (a *architecture) soak() {
 		return means
 	}
 
-	early := sample(*referenceDuration / 6)
+	first := sample(0)
+	warm := sample(*referenceDuration / 6)
 	worst := map[string]float64{}
-	for g, late := range sample(*referenceDuration) {
-		if early[g] > 0 {
-			a.t.Logf("%s, process %d: from %.0f to %.0f", g.name, g.pid, early[g], late)
-			worst[g.name] = max(worst[g.name], late/early[g])
+	late := sample(*referenceDuration)
+	byName := func(a, b gauge) int { return cmp.Or(cmp.Compare(a.name, b.name), cmp.Compare(a.pid, b.pid)) }
+	for _, g := range slices.SortedFunc(maps.Keys(late), byName) {
+		if warm[g] > 0 {
+			a.t.Logf("MEASURED %s, process %d: %.0f at the start, %.0f when warm, %.0f at the end",
+				g.name, g.pid, first[g], warm[g], late[g])
+			worst[g.name] = max(worst[g.name], late[g]/warm[g])
 		}
 	}
 	for _, role := range []string{"server", "gateway", "agent", "worker"} {
