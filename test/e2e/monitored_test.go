@@ -308,8 +308,11 @@ func (p *monitoredProcess) answers() bool {
 	return err == nil && status == http.StatusOK
 }
 
-// unmountBelow removes the mounts that a killed agent has left in a directory.
-func unmountBelow(t *testing.T, dir string) {
+// removeTasks removes the processes and mounts that a killed agent has left in its data directory.
+func removeTasks(t *testing.T, dir string) {
+	for pid := range (&platform{data: dir + "/"}).processes() {
+		_ = syscall.Kill(pid, syscall.SIGKILL) // it may have exited
+	}
 	for _, field := range slices.Backward(strings.Fields(readGuideFile(t, "/proc/self/mounts"))) {
 		if strings.HasPrefix(field, dir+"/") {
 			_ = syscall.Unmount(field, syscall.MNT_DETACH) // if it fails, so does the removal of the directory
@@ -320,10 +323,7 @@ func unmountBelow(t *testing.T, dir string) {
 // cleanUp stops the process, and removes the tasks and mounts that a killed agent has left.
 func (p *monitoredProcess) cleanUp(t *testing.T) {
 	p.stop(syscall.SIGTERM)
-	for pid := range (&platform{data: p.data + "/"}).processes() {
-		_ = syscall.Kill(pid, syscall.SIGKILL)
-	}
-	unmountBelow(t, p.data)
+	removeTasks(t, p.data)
 	text := p.out.String()
 	if strings.Contains(text, "DATA RACE") || strings.Contains(text, "panic:") {
 		t.Errorf("%s crashed or raced:\n%s", p.name, text)

@@ -76,7 +76,7 @@ func newBucketRegion(t *testing.T, withTLS bool, server string, agents ...string
 	rxtest.Must(t, err)
 	for i, program := range agents {
 		name := fmt.Sprint("node", i)
-		t.Cleanup(func() { unmountBelow(t, r.path(name)) })
+		t.Cleanup(func() { removeTasks(t, r.path(name)) })
 		intro := strings.Fields(r.run("node", "intro", "--role", "node"))
 		env := []string{"RXVISION_INTRO_TOKEN=" + intro[len(intro)-1], "AWS_ACCESS_KEY_ID=", "AWS_SECRET_ACCESS_KEY="}
 		agent, _ := r.spawnOn(-1, program, env, "agent", "--name", name, "--data-dir", r.path(name), "--tls-ca", "ca.pem",

@@ -454,7 +454,7 @@ func newRunRegion(t *testing.T, serverFlags ...string) *runRegion {
 }
 
 func (r *runRegion) addNode(t *testing.T, name string, flags ...string) *os.Process {
-	t.Cleanup(func() { unmountBelow(t, r.path(name)) })
+	t.Cleanup(func() { removeTasks(t, r.path(name)) })
 	intro := strings.Fields(r.run("node", "intro", "--role", "node"))
 	agent, _ := r.spawnOn(-1, binary, append(r.agentEnv, "RXVISION_INTRO_TOKEN="+intro[len(intro)-1]), slices.Concat(
 		[]string{"agent", "--name", name, "--data-dir", r.path(name), "--tls-ca", "ca.pem", "--stop-tasks-on-exit"},

@@ -35,7 +35,7 @@ func TestTrainingOrdinaryScripts(t *testing.T) {
 					[]string{"--http-addr", freeAddr(t), "--raw-exec", "--stop-tasks-on-exit"}, flags, r.rpcServers())...)
 				return agent
 			}
-			t.Cleanup(func() { unmountBelow(t, r.path("first")) })
+			t.Cleanup(func() { removeTasks(t, r.path("first")) })
 			first := addNode("first")
 
 			dir := t.TempDir()
