@@ -45,7 +45,7 @@ func TestRunTimeLimit(t *testing.T) {
 func TestRunTimeLimitAfterTheMainTask(t *testing.T) {
 	s := newFleetServer(t)
 	stopTasksOnCleanup(t, s, startAgent(t, testConfig(t, s)))
-	slow := shell("slow", "touch $NOMAD_ALLOC_DIR/started; sleep 600")
+	slow := shell("slow", "touch $NOMAD_ALLOC_DIR/started; exec sleep 600")
 	slow.Lifecycle = &cluster.TaskLifecycle{Hook: cluster.HookPoststart}
 	j, alloc := service(t, shell("t", "until [ -e $NOMAD_ALLOC_DIR/started ]; do sleep 0.02; done"), slow)
 	j.Type = cluster.JobTypeBatch
