@@ -448,8 +448,11 @@ http { access_log off; server {
 	}
 	var ours, theirs float64
 	for range rounds {
-		ours += spend(gateway.addr, gateway.Pid)
-		theirs += spend(addr, nginx.Pid)
+		byGateway := spend(gateway.addr, gateway.Pid)
+		byNginx := spend(addr, nginx.Pid)
+		b.t.Logf("MEASURED a round of the relay: %.3f CPU seconds, and %.3f in nginx", byGateway, byNginx)
+		ours += byGateway
+		theirs += byNginx
 	}
 	figures["tokens_per_cpu_second"] = rounds * streams * tokens / ours
 	figures["nginx_tokens_per_cpu_second"] = rounds * streams * tokens / theirs

@@ -73,6 +73,7 @@ func benchOptimize(t *testing.T, figures map[string]float64) {
 			}
 		}
 		for i, side := range []string{"before", "after", "triton"} {
+			t.Logf("MEASURED rounds of %s_rate_%s: %.1f", name, side, rates[i][1:])
 			figures[name+"_rate_"+side] = slices.Sorted(slices.Values(rates[i][1:]))[2]
 		}
 		figures[name+"_rate_ratio"] = figures[name+"_rate_after"] / figures[name+"_rate_before"]

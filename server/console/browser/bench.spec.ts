@@ -73,6 +73,7 @@ async function compare(browser: Browser, ...pages: [url: string, selector: strin
   const runs = pages.map(() => [] as { ms: number; bytes: number }[]);
   for (let i = 0; i < 2 * +(process.env.CONSOLE_LOADS ?? 5); i++)
     runs[i % 2].push(await load(browser, ...pages[i % 2]));
+  runs.forEach((all, i) => console.log(`loads of ${pages[i][0]}: ${all.map((r) => Math.round(r.ms))} ms`));
   return runs.map((all) => ({ ms: median(all.map((r) => r.ms)), bytes: median(all.map((r) => r.bytes)) }));
 }
 
@@ -130,6 +131,7 @@ with tensorboardX.SummaryWriter("events", max_queue=10_000) as writer:
     const { url } = await startTensorBoard(own, dir, runs, 99_999);
     loaded.push(Date.now() - start);
     shown.push(loaded[round] + (await load(browser, url, "scalar-card line-chart :is(canvas, path)")).ms);
+    console.log(`round ${round + 1}: ${Math.round(first[round])} ms, and ${Math.round(shown[round])} in TensorBoard`);
     await own.kill("tensorboard", "SIGTERM");
     fs.rmSync(dir, { recursive: true });
   }

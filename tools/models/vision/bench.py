@@ -60,6 +60,8 @@ def in_turns(run, repeats, binary, folder, *request, **options):
             python.append(time.process_time() - start)
             got = server.photo(*request, **options)
             ours.append(tree_time(server.process.pid) - before)
+    print(f"{folder}: CPU ms of each round, ours / Python's:",
+          ", ".join(f"{a * 1000:.0f} / {b * 1000:.0f}" for a, b in zip(ours, python, strict=True)))
     return (statistics.median(python), want), (statistics.median(ours), got)
 
 
