@@ -52,11 +52,12 @@ def write_label_studio(form, dog=""):
 
 
 def write_datumaro(form, label=None):
-    """Writes two subsets, whose photos have the same name and different sizes."""
+    """Writes two subsets, whose photos have different sizes, and the same name if the format allows it."""
     def item(subset, width):
         photo = datumaro.Image.from_numpy(np.zeros((100, width, 3), np.uint8), ext=".png")
         annotations = [label or datumaro.Bbox(*BOX, label=1)]
-        return datumaro.DatasetItem("frame_000000", subset=subset, media=photo, annotations=annotations)
+        name = subset if form == "voc" else "frame_000000"  # VOC has one folder, where either photo would be lost
+        return datumaro.DatasetItem(name, subset=subset, media=photo, annotations=annotations)
 
     items = [item("train", 300), item("val", 200)]
     datumaro.Dataset.from_iterable(items, categories=CLASSES).export("DATA", form, save_media=True)
