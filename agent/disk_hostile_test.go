@@ -157,20 +157,29 @@ func TestHiddenFilesCountTowardTheLimit(t *testing.T) {
 	n.waitStatus(t, "memory", cluster.AllocClientRunning)
 }
 
+// withSecondTask makes a job a batch job, and copies its task.
+func withSecondTask(lifecycle cluster.TaskLifecycle) func(*cluster.Job, *cluster.Allocation) {
+	return func(j *cluster.Job, alloc *cluster.Allocation) {
+		j.Type = cluster.JobTypeBatch
+		g := j.TaskGroups[0]
+		second := *g.Tasks[0]
+		second.Name = "second"
+		second.Lifecycle = &lifecycle
+		g.Tasks = append(g.Tasks, &second)
+		alloc.AllocatedResources.Tasks[second.Name] = alloc.AllocatedResources.Tasks[g.Tasks[0].Name]
+	}
+}
+
 func TestNothingOutlastsAnExceededDisk(t *testing.T) {
 	rxtest.Require(t, rxtest.Root)
 	n := newDiskNode(t, "-t", "tmpfs", "-o", "size=256m", "none")
-	withPoststop := func(j *cluster.Job, alloc *cluster.Allocation) {
-		j.Type = cluster.JobTypeBatch
-		g := j.TaskGroups[0]
-		last := *g.Tasks[0]
-		last.Name = "last"
-		last.Lifecycle = &cluster.TaskLifecycle{Hook: cluster.HookPoststop}
-		g.Tasks = append(g.Tasks, &last)
-		alloc.AllocatedResources.Tasks[last.Name] = alloc.AllocatedResources.Tasks[g.Tasks[0].Name]
-	}
+	withPoststop := withSecondTask(cluster.TaskLifecycle{Hook: cluster.HookPoststop})
 	n.start("poststop", 4, "fallocate -l 8M f", withPoststop)
-	n.start("late", 4, `[ $NOMAD_TASK_NAME = last ] || exit 0; fallocate -l 8M f`, withPoststop)
+	n.start("late", 4, `[ $NOMAD_TASK_NAME = second ] || exit 0; fallocate -l 8M f`, withPoststop)
+
+	n.start("sidecar", 4, `[ $NOMAD_TASK_NAME = second ] || { trap '' TERM; fallocate -l 8M f; }`,
+		withSecondTask(cluster.TaskLifecycle{Hook: cluster.HookPrestart, Sidecar: true}),
+		func(j *cluster.Job, _ *cluster.Allocation) { j.TaskGroups[0].Tasks[0].KillSignal = "SIGTERM" })
 
 	n.start("delayed", 4, "echo started; sleep 2; fallocate -l 8M f", func(j *cluster.Job, _ *cluster.Allocation) {
 		j.TaskGroups[0].ShutdownDelay = new(time.Hour)
@@ -186,9 +195,19 @@ func TestNothingOutlastsAnExceededDisk(t *testing.T) {
 		n.edit(id, func(alloc *cluster.Allocation) { alloc.DesiredStatus = cluster.AllocDesiredStop })
 	}
 
-	for _, id := range []string{"poststop", "late", "delayed", "graceful"} {
+	for _, id := range []string{"poststop", "late", "sidecar", "delayed", "graceful"} {
 		n.awaitFailure(id, "its ephemeral_disk is 4 MiB")
 		rxtest.Await(t, id+" has ended", func() bool { return n.agent.ledger.Account(id) == nil })
+	}
+
+	var main, sidecar cluster.Time
+	rxtest.Await(t, "the report that both tasks have ended", func() bool {
+		states := n.waitStatus(t, "sidecar", cluster.AllocClientFailed).TaskStates
+		main, sidecar = states["t"].FinishedAt, states["second"].FinishedAt
+		return main != 0 && sidecar != 0
+	})
+	if sidecar >= main {
+		t.Error("the sidecar could go on writing while the main task ignored its signal")
 	}
 }
 
