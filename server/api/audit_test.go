@@ -171,6 +171,19 @@ func sampleRequest(r api.Route, param string) (method, path string) {
 	return r.Method, routeParam.ReplaceAllLiteralString(r.Pattern, param)
 }
 
+// The namespace in the log is also the one whose share of the server's limits the request uses.
+func TestModelRequestsBelongToTheOwner(t *testing.T) {
+	t.Parallel()
+	g := newAuditedServer(t, t.TempDir())
+	g.decode(g.request("PUT", "/v1/models/owned?namespace=dev", "weights", g.managementToken()), new(any))
+
+	_, id := g.call("PUT", "/v1/models/owned/retention?namespace=default", "{}", "X-Nomad-Token", g.managementToken())
+
+	if got := completed(t, "the request", g.finish()[id]).Payload.Request.Namespace.ID; got != "dev" {
+		t.Errorf("the request belongs to the namespace %q, want dev", got)
+	}
+}
+
 func TestAuditCoversEveryRoute(t *testing.T) {
 	t.Parallel()
 	g := newAuditedServer(t, t.TempDir())
