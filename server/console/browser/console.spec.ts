@@ -131,6 +131,7 @@ with tensorboardX.SummaryWriter("logs") as writer:
         writer.add_scalar("loss", 9 / (rate * step + 9) + random.random() / 20, step)
         writer.add_scalar("__proto__", float("nan") if step == 9 else 3e38, step)
 print("epoch  0%\r\x1b[Kepoch 50%\nbatch 1\x1b[A\repoch 99%\n\n\x1b[31mred\x1b[0m ${marker}\x1b[2000000000b")
+print("\x1b]8;;https://example.com\a\x1b[1mlink\x1b[0m\x1b]8;;\a e" + chr(0x301) * 40)
 while rate == 1 and not os.path.exists(sys.argv[0] + ".end"):
     time.sleep(0.1)`;
   const chart = (name: RegExp) => card(page, "Curves").getByRole("img", { name });
@@ -142,8 +143,11 @@ while rate == 1 and not os.path.exists(sys.argv[0] + ".end"):
     await page.goto(`${region.url}/ui/jobs/fit@default`);
     await expect(chart(/^loss: .* at step 99$/)).toBeVisible();
     await expect(chart(/^GPU use/)).toBeVisible();
-    await expect(page.getByRole("log")).toHaveJSProperty("textContent", `epoch 99%\nbatch 1\nred ${marker}`);
-    await expect(page.getByRole("log").getByText("red", { exact: true })).toHaveCSS("color", "rgb(176, 32, 28)");
+    const log = page.getByRole("log");
+    const accented = "e".padEnd(32, "\u0301"); // further marks are dropped
+    await expect(log).toHaveJSProperty("textContent", `epoch 99%\nbatch 1\nred ${marker}\nlink ${accented}`);
+    await expect(log.getByText("red", { exact: true })).toHaveCSS("color", "rgb(176, 32, 28)");
+    await expect(log.getByText("link", { exact: true })).toHaveCSS("text-decoration-line", "none");
 
     const [first] = await region.api("GET", "/v1/job/fit/allocations");
     await expect.poll(async () => JSON.stringify(await region.api("GET", "/v1/checkpoints"))).toContain("logs");
