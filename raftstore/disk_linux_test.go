@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -106,15 +107,20 @@ func TestFullDiskLogFirst(t *testing.T) {
 	if err := fillDisk(t, s, map[string]uint64{}); cluster.CodeOf(err) != cluster.CodeUnavailable {
 		t.Fatal(err)
 	}
+
+	const retries = 20
+	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // the garbage collector would close leaked files
 	before := openFiles(t, disk)
-	for range 20 {
+	for range retries {
 		if s.disk.Spare() == math.MaxInt64 { // Spare also tries to make the log writable again
 			t.Fatal("the log is ready on a full disk")
 		}
 	}
-	if after := openFiles(t, disk); after > before {
-		t.Errorf("%d files are open after the retries, want at most %d", after, before)
+	// The store also retries by itself every second, so either count can be off by a few. A leak grows with each retry.
+	if after := openFiles(t, disk); after-before >= retries/2 {
+		t.Errorf("%d files are open after %d retries, want about %d", after, retries, before)
 	}
+
 	var once sync.Once
 	s.fsm.spare = func() int64 {
 		defer once.Do(func() { _ = os.Remove(ballast) }) // enough for the snapshot or the log, not both
