@@ -102,10 +102,16 @@ func withAlloc(t *testing.T) *testServer {
 	return w
 }
 
+// withoutHeartbeats removes the empty frames from a stream. Whether it has any depends on how long the response takes.
+func withoutHeartbeats(r reply) reply {
+	r.body = strings.ReplaceAll(r.body, "{}", "") // the data is in base64, which has no braces
+	return r
+}
+
 func TestLogs(t *testing.T) {
 	w := withAlloc(t)
 	path := "/v1/client/fs/logs/" + allocID(1) + "?task=t&type=stdout"
-	r := w.get(path)
+	r := withoutHeartbeats(w.get(path))
 	w.expect("frames", r, 200, `{"Offset":8,"Data":"b25lCnR3bwo=","File":"alloc/logs/t.stdout.0"}`)
 	if r.header.Get("Content-Type") != "application/json" {
 		t.Errorf("unexpected headers: %v", r.header)
@@ -140,7 +146,10 @@ func TestFollowedLogSendsHeartbeats(t *testing.T) {
 	defer res.Body.Close()
 	dec := json.NewDecoder(res.Body)
 	var f nomad.StreamFrame
-	if err := dec.Decode(&f); err != nil || string(f.Data) != "one\ntwo\n" {
+	for err == nil && f.IsHeartbeat() {
+		err = dec.Decode(&f)
+	}
+	if err != nil || string(f.Data) != "one\ntwo\n" {
 		t.Fatalf("unexpected first frame: %+v, %v", f, err)
 	}
 	f = nomad.StreamFrame{}
@@ -153,7 +162,8 @@ func TestLargeFramesAreSplit(t *testing.T) {
 	w := withAlloc(t)
 	text := strings.Repeat("0123456789abcdef", 10_000) // 160,000 bytes
 	w.nodes.write(t, "alloc/logs/t.stdout.0", text)
-	dec := json.NewDecoder(strings.NewReader(w.get("/v1/client/fs/logs/" + allocID(1) + "?task=t&type=stdout").body))
+	r := withoutHeartbeats(w.get("/v1/client/fs/logs/" + allocID(1) + "?task=t&type=stdout"))
+	dec := json.NewDecoder(strings.NewReader(r.body))
 	var got strings.Builder
 	for {
 		var f nomad.StreamFrame
@@ -202,7 +212,7 @@ func TestFiles(t *testing.T) {
 	if r := at("cat", "path=data"); r.header.Get("Content-Type") != "application/octet-stream" {
 		t.Errorf("unexpected headers: %v", r.header)
 	}
-	w.expect("stream", at("stream", "path=alloc/logs/t.stdout.0&offset=4&follow=false"), 200,
+	w.expect("stream", withoutHeartbeats(at("stream", "path=alloc/logs/t.stdout.0&offset=4&follow=false")), 200,
 		`{"Offset":8,"Data":"dHdvCg==","File":"alloc/logs/t.stdout.0"}`)
 }
 

@@ -554,6 +554,9 @@ func badFiles(t *testing.T, p *platform) {
 			target := fmt.Sprintf("%s/v1/client/fs/%s/%s?offset=0&limit=100&path=%s", p.http(), op, allocs[0].ID,
 				url.QueryEscape(path))
 			code, text, err := send("GET", target, nil, nil)
+			if op == "stream" && errors.Is(err, io.ErrUnexpectedEOF) && text != "" && strings.Trim(text, "{}") == "" {
+				continue // the node refused after the first heartbeat, so the server could only abort the response
+			}
 			rejected := code == 404 || code == 400 || code == 403
 			if err != nil || !rejected || strings.Contains(text, "secret") {
 				t.Errorf("%s %.60q: %d %.200s %v", op, path, code, text, err)
