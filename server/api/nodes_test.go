@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	nomad "github.com/hashicorp/nomad/api"
 
@@ -139,7 +140,8 @@ func TestLogs(t *testing.T) {
 // In follow mode, a log stream sends heartbeats and stops when the client disconnects.
 func TestFollowedLogSendsHeartbeats(t *testing.T) {
 	w := withAlloc(t)
-	res, err := http.Get(w.url + "/v1/client/fs/logs/" + allocID(1) + "?task=t&type=stdout&follow=true")
+	client := http.Client{Timeout: time.Minute}
+	res, err := client.Get(w.url + "/v1/client/fs/logs/" + allocID(1) + "?task=t&type=stdout&follow=true")
 	if err != nil {
 		t.Fatal(err)
 	}
