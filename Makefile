@@ -25,8 +25,8 @@ QUICK ?= $(if $(filter bench%,$(MAKECMDGOALS)),,$(CURDIR)/tools/build/quick.sh)
 RX := out/bin/rxvision
 PY := out/tools/python/bin/python -B
 # The tests upgrade from this release.
-PREVIOUS := out/tools/rxvision-0.3.0
-PREVIOUS_COMMIT := d956203c
+PREVIOUS := out/tools/rxvision-0.4.0
+PREVIOUS_COMMIT := 1cf00ed5
 NO_DWARF := -gcflags=all=-dwarf=false -gcflags=std= -ldflags=-w
 MODELS := tools/models/vision/run.sh reference out/models
 # $(call debs,SETS) returns the packages of sets in tools/install/debian-packages.txt, and $(call apt,SETS) installs them.
@@ -410,8 +410,9 @@ out/bench/wheels: tools/peers/workflows/wheels.txt # for the Python that isolate
 out/bench/rapidocr: # only for its models
 	@python3 -m pip install --quiet --no-deps --no-compile --target $@ rapidocr==3.10.0
 out/tools/rxvision-0.2.0: RELEASE_COMMIT = 92fb2898
+out/tools/rxvision-0.3.0: RELEASE_COMMIT = d956203c
 $(PREVIOUS): RELEASE_COMMIT = $(PREVIOUS_COMMIT)
-out/tools/rxvision-0.2.0 out/tools/rxvision-0.3.0:
+out/tools/rxvision-0.2.0 out/tools/rxvision-0.3.0 $(PREVIOUS):
 	@mkdir -p $@.source && git archive $(RELEASE_COMMIT) | tar -x -C $@.source
 	@cd $@.source && go build -ldflags=-w -o ../$(@F) ./cmd/rxvision
 	@rm -r $@.source

@@ -35,8 +35,11 @@ const (
 	// fifthRules is the version of 0.4.0. It binds decisions to the records that were checked.
 	fifthRules = 5
 
+	// sixthRules is the version of 0.5.0. It limits what one team can take from the others.
+	sixthRules = 6
+
 	// CurrentRules is the newest version of the rules that this program knows.
-	CurrentRules = fifthRules
+	CurrentRules = sixthRules
 
 	// OldestRules is the version of the oldest release that can share a region with this program, or be upgraded to it.
 	OldestRules = thirdRules

@@ -6,7 +6,7 @@ import (
 )
 
 // Version is the program's version. It ends in -dev between releases, and `make release` then appends the commit.
-var Version = "0.4.0"
+var Version = "0.5.0-dev"
 
 // commit is the source revision. `make release` sets it with the linker; other builds get it from the go command.
 var commit = "unknown"

@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -50,6 +51,9 @@ const (
 	maxPriority = "50" // that of a job by default, so that a new team cannot preempt the ordinary jobs of another
 	maxTeamName = 64   // leaves room in the names of policies and models
 )
+
+// teamDefaults holds the settings of a namespace that keep a team from harming the others.
+var teamDefaults = map[string]string{}
 
 var roles = []string{apitype.RoleViewer, apitype.RoleMember}
 
@@ -115,7 +119,8 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 	}
 
 	var commands []state.Command
-	fresh := &cluster.Namespace{Name: name, Meta: map[string]string{cluster.MetaMaxPriority: maxPriority}}
+	fresh := &cluster.Namespace{Name: name, Meta: maps.Clone(teamDefaults)}
+	fresh.Meta[cluster.MetaMaxPriority] = maxPriority
 	namespace := cluster.Clone(cmp.Or(snap.Namespace(nil, name), fresh))
 	quota := snap.Quota(nil, namespace.Quota)
 	if r.GPUs != nil {
