@@ -382,6 +382,7 @@ func (a *Agent) createManager(host node.Host) {
 		Downloader: &artifact.Downloader{
 			Limits: cfg.ArtifactLimits, Networks: cfg.ArtifactNetworks, Host: a.drivers.Host(), Policy: a.networks.MayConnect,
 			KnownHosts: filepath.Join(os.Getenv("HOME"), ".ssh", "known_hosts"), Cache: artifact.NewCache(a.cache, a.log),
+			CountMemory: a.drivers.Helpers().Count,
 		},
 	}
 	if a.owned.limited() || a.owned.wasLimited {

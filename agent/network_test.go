@@ -239,6 +239,72 @@ func TestBridgeNetwork(t *testing.T) {
 	expectNoNetworks(t, cfg)
 }
 
+// placeInTeam closes an allocation's namespace, beside others, and gives it bridge mode whatever its job says.
+func (a *testAgent) placeInTeam(t *testing.T, alloc *cluster.Allocation, others ...*cluster.ClosedNamespace) {
+	alloc.AllocatedResources.Shared.Networks = []*cluster.NetworkResource{{Mode: cluster.NetworkBridge}}
+	team := &cluster.ClosedNamespace{Name: alloc.Namespace}
+	for _, p := range alloc.AllocatedResources.Shared.Ports {
+		team.Ports = append(team.Ports, cluster.HostPort{IP: p.HostIP, Port: p.Value})
+	}
+	rxtest.Must(t, a.networks.SetPolicy(&cluster.NetworkPolicy{Closed: append(others, team)}))
+}
+
+// servePage serves a page on an address of the node, and returns that address with its port.
+func servePage(t *testing.T, ip, page string) string {
+	l, err := net.Listen("tcp", net.JoinHostPort(ip, "0"))
+	rxtest.Must(t, err)
+	server := &httptest.Server{Listener: l, Config: &http.Server{
+		ReadHeaderTimeout: time.Minute,
+		Handler:           http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, page) }),
+	}}
+	server.Start()
+	t.Cleanup(server.Close)
+	return l.Addr().String()
+}
+
+func TestJobForHostModeWorksInATeam(t *testing.T) {
+	t.Parallel()
+	peer := networktest.NewPeer(t)
+	s := newFleetServer(t)
+	a := startAgent(t, bridgeConfig(t, s, peer))
+	stopTasksOnCleanup(t, s, a)
+
+	task := shell("old", "echo old >index.html; busybox httpd -p $NOMAD_ADDR_node; "+
+		"busybox httpd -p $(hostname -i):$NOMAD_PORT_name; exec busybox httpd -f -p $NOMAD_PORT_all")
+	task.Driver = driver.DriverExec
+	j, alloc := networked(t, "web", cluster.NetworkHost, task)
+	addresses := map[string]string{}
+	for _, label := range []string{"node", "name", "all"} {
+		addresses[label] = addPort(t, alloc, label, peer.NodeIP, 0)
+	}
+	a.placeInTeam(t, alloc)
+	s.run(j, alloc)
+	inside := a.client(t, alloc, "old")
+
+	for label, address := range addresses {
+		t.Run("listening on "+label, func(t *testing.T) {
+			for _, from := range []client{onNode(t), onPeer(t, peer), inside} {
+				from.reaches(t, address, "old")
+			}
+		})
+	}
+	gateway := servePage(t, peer.NodeIP, "gateway")
+	t.Run("the node's own servers", func(t *testing.T) {
+		inside.reaches(t, gateway, "gateway")
+		inside.cannotReach(t, servePage(t, "127.0.0.1", "private"))
+
+		metadata := fmt.Sprint("169.254.", peer.Number, ".10")
+		onNode(t)(fmt.Sprintf("ip address add %s/32 dev rxpeer%d", metadata, peer.Number))
+		inside.cannotReach(t, servePage(t, metadata, "credentials"))
+	})
+	t.Run("a range of another team", func(t *testing.T) {
+		all := []cluster.HostPort{{IP: peer.NodeIP, First: 1024, Last: 65535}}
+		a.placeInTeam(t, alloc, &cluster.ClosedNamespace{Name: "greedy", Ports: all})
+		inside.reaches(t, gateway, "unreachable")
+		inside.reaches(t, addresses["all"], "old")
+	})
+}
+
 func TestBridgeCannotTakeTheNodesPorts(t *testing.T) {
 	t.Parallel()
 	s := newFleetServer(t)
@@ -678,6 +744,13 @@ func TestContainersShareNetwork(t *testing.T) {
 		if got := a.runIn(t, plain, "box", "cat /etc/resolv.conf"); !strings.Contains(got, "nameserver 192.0.2.53") {
 			t.Errorf("the group's DNS server is missing in %q", got)
 		}
+
+		// A team's job may have been written for host mode, with port_map.
+		j, old := networked(t, "old", cluster.NetworkHost, box(`"hostname": "old", "port_map": {"box": 81}`))
+		mapped = addPort(t, old, "box", "127.0.0.1", 0)
+		a.placeInTeam(t, old)
+		s.run(j, old)
+		onNode(t).reaches(t, mapped, "old")
 	})
 }
 

@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -78,6 +79,9 @@ func withinOrigin(client http.Client) *http.Client {
 
 // Addr returns the server's address in the form SCHEME://HOST.
 func (c *Client) Addr() string { return c.addr }
+
+// Namespace returns the namespace of the requests that name none.
+func (c *Client) Namespace() string { return cmp.Or(c.namespace, cluster.DefaultNamespace) }
 
 // InNamespace returns a client whose requests use the namespace, unless they name one. "" means the default namespace.
 func (c *Client) InNamespace(namespace string) *Client {

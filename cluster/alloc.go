@@ -172,6 +172,9 @@ type AllocatedSharedResources struct {
 	Networks []*NetworkResource
 	Ports    []PortMapping     // includes task-level ports; see Allocation.Ports
 	Volumes  []AllocatedVolume `json:",omitempty"` // sorted by name
+
+	// CompanionMB is memory that the allocation holds on its node, beside that of its tasks. See Namespace.CompanionMB.
+	CompanionMB int64 `json:",omitempty"`
 }
 
 // DesiredTransition asks the scheduler to move, stop or replace an allocation.

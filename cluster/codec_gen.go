@@ -146,10 +146,11 @@ var (
 		TaskLifecycles map[string]*TaskLifecycle
 	}{})
 	_ = AllocatedSharedResources(struct {
-		DiskMB   int64
-		Networks []*NetworkResource
-		Ports    []PortMapping
-		Volumes  []AllocatedVolume
+		DiskMB      int64
+		Networks    []*NetworkResource
+		Ports       []PortMapping
+		Volumes     []AllocatedVolume
+		CompanionMB int64
 	}{})
 	_ = AllocatedTaskResources(struct {
 		Cpu       AllocatedCPU
@@ -4390,10 +4391,16 @@ func appendAllocatedSharedResources(b []byte, v *AllocatedSharedResources) []byt
 		return append(b, 0xc0)
 	}
 	n := 3
+	if v.CompanionMB != 0 {
+		n++
+	}
 	if len(v.Volumes) > 0 {
 		n++
 	}
 	b = codec.AppendMapLen(b, n)
+	if v.CompanionMB != 0 {
+		b = codec.AppendInt(append(b, "\xab"+"CompanionMB"...), v.CompanionMB)
+	}
 	b = codec.AppendInt(append(b, "\xa6"+"DiskMB"...), v.DiskMB)
 	b = codec.AppendList(append(b, "\xa8"+"Networks"...), v.Networks, appendNetworkResource)
 	b = codec.AppendList(append(b, "\xa5"+"Ports"...), v.Ports, func(b []byte, v PortMapping) []byte { return appendPortMapping(b, &v) })
@@ -4404,6 +4411,7 @@ func appendAllocatedSharedResources(b []byte, v *AllocatedSharedResources) []byt
 }
 
 var keysOfAllocatedSharedResources = []string{
+	"CompanionMB",
 	"DiskMB",
 	"Networks",
 	"Ports",
@@ -4414,13 +4422,15 @@ func decodeAllocatedSharedResources(d *codec.Decoder, v *AllocatedSharedResource
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfAllocatedSharedResources, &next) {
-		case 0: // DiskMB
+		case 0: // CompanionMB
+			v.CompanionMB = d.Int()
+		case 1: // DiskMB
 			v.DiskMB = d.Int()
-		case 1: // Networks
+		case 2: // Networks
 			v.Networks = codec.DecodeBlock(d, decodeNetworkResource)
-		case 2: // Ports
+		case 3: // Ports
 			v.Ports = codec.DecodeList(d, decodePortMapping)
-		case 3: // Volumes
+		case 4: // Volumes
 			v.Volumes = codec.DecodeList(d, decodeAllocatedVolume)
 		default:
 			d.Skip()
@@ -4438,7 +4448,11 @@ func storeAllocatedSharedResources(b []byte, v *AllocatedSharedResources) []byte
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 4)
+	b, at, n := codec.BeginMap(b, 5)
+	if v.CompanionMB != 0 {
+		b = codec.AppendInt(append(b, "\xab"+"CompanionMB"...), v.CompanionMB)
+		n++
+	}
 	if v.DiskMB != 0 {
 		b = codec.AppendInt(append(b, "\xa6"+"DiskMB"...), v.DiskMB)
 		n++

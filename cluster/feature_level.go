@@ -40,7 +40,11 @@ var features = []struct {
 	{34, "rx_links or a nested folder in rx_data", (*TaskGroup).PlacesFolders},
 	{35, "rx_python_* or this kind of file in rx_python", (*TaskGroup).TunesPython},
 	{36, "rx_model_program or rx_python_lock", (*TaskGroup).usesPrograms},
+	{FeatureAssignedNetwork, "a private network that the job does not name", func(*TaskGroup) bool { return false }},
 }
+
+// FeatureAssignedNetwork is required where Namespace.AsPlaced changes a group, which the group alone does not show.
+const FeatureAssignedNetwork FeatureLevel = 37
 
 // ListsInputsKey is in the meta block of a task whose workers must know the flag --batch-list.
 const ListsInputsKey = "worker_lists_inputs"

@@ -53,6 +53,8 @@ const (
 	MetaModelStartTimeout   = "rx_model_start_timeout"
 	MetaModelTimeout        = "rx_model_timeout"
 	MetaMovable             = "rx_movable"
+	MetaHostNetwork         = "rx_host_network"
+	MetaStaticPorts         = "rx_static_ports"
 	MetaNetwork             = "rx_network"
 	MetaNetworkAllow        = "rx_network_allow"
 	MetaPreemptGrace        = "rx_preempt_grace"
@@ -250,6 +252,10 @@ var MetaKeys = []MetaKey{
 		"Closes the namespace to connections from other namespaces in bridge mode."),
 	metaKey(MetaNetworkAllow, LevelNamespace, textOf("namespaces, separated by commas"), "none",
 		"Namespaces that may connect to a closed namespace."),
+	metaKey(MetaHostNetwork, LevelNamespace, oneOf(HostNetworkDenied, HostNetworkGranted), "none",
+		"Makes bridge mode the default, as in a team. With `granted`, jobs may name host mode and any static port."),
+	metaKey(MetaStaticPorts, LevelNamespace, textOf("ports and ranges, separated by commas"), "none",
+		"Static ports that jobs may use although `rx_host_network` is `denied`."),
 
 	metaKey(InterruptedBy, LevelDrain, textOf("text"), "none",
 		"Reason for a node's interruption. It appears in the node's drain metadata."),

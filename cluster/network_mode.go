@@ -21,6 +21,10 @@ const (
 	AttrNetworkProblem = "rx.network.problem."
 	// AttrBridgeIPv6 is "true" if allocations in bridge mode get an IPv6 address too.
 	AttrBridgeIPv6 = "rx.network.bridge_ipv6"
+	// AttrBridgeAddresses is the number of allocations in bridge mode that the node has addresses for.
+	AttrBridgeAddresses = "rx.network.bridge_addresses"
+	// AttrInfiniBand is "true" if the node has a device for InfiniBand, or for another kind of RDMA.
+	AttrInfiniBand = "rx.network.infiniband"
 	// AttrNetworkPolicy describes the NetworkPolicy that the node enforces.
 	AttrNetworkPolicy = "rx.network.policy"
 )

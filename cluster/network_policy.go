@@ -2,8 +2,8 @@ package cluster
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 )
@@ -30,10 +30,17 @@ type ClosedNamespace struct {
 	Ports []HostPort // the host ports of its allocations on all nodes, sorted
 }
 
-// A HostPort is a port on one of a node's addresses. Port 0 stands for all ports.
+// A HostPort is a port on one of a node's addresses. Port 0 stands for the ports from First to Last, or without them
+// for all ports. It does not include the ports that the policy lists one by one.
 type HostPort struct {
-	IP   string
-	Port int
+	IP          string
+	Port        int
+	First, Last int `json:",omitempty"`
+}
+
+// Range returns the first and the last port that p stands for.
+func (p HostPort) Range() (first, last int) {
+	return cmp.Or(p.Port, p.First), cmp.Or(p.Port, p.Last, math.MaxUint16)
 }
 
 // Admits reports whether the allocations of a namespace may connect to those of c.
@@ -49,7 +56,7 @@ func (n *Namespace) NetworkAllow() []string { return splitList(n.Meta[MetaNetwor
 
 // HasNetworkSettings reports whether the namespace is closed or restricts network modes.
 func (n *Namespace) HasNetworkSettings() bool {
-	return n != nil && (n.Closed() || len(n.networkModes()) > 0)
+	return n != nil && (n.Closed() || n.PrivateByDefault() || len(n.networkModes()) > 0)
 }
 
 // networkModes returns all network modes that the namespace's capabilities name.
@@ -73,6 +80,9 @@ func (n *Namespace) checkNetworkSettings(report func(format string, args ...any)
 			report("meta.%s: %q is not the name of a namespace", MetaNetworkAllow, name)
 		}
 	}
+	if _, err := ParsePortRanges(n.Meta[MetaStaticPorts]); err != nil {
+		report("meta.%s: %v", MetaStaticPorts, err)
+	}
 	modes := n.networkModes()
 	if len(modes) > MaxTenantList {
 		report("capabilities name more than %d network modes", MaxTenantList)
@@ -91,30 +101,41 @@ func IsNetworkMode(mode string) bool {
 	return cni && name != "" || slices.Contains([]string{NetworkHost, NetworkBridge, NetworkNone}, mode)
 }
 
-// networkProblems returns a problem for each network mode of the group that the namespace forbids. A group without a
-// network block uses host mode. So does a container that leaves its group's network with network_mode.
+// networkProblems returns a problem for each network mode and port of the group that the namespace forbids. A container
+// that leaves its group's network with network_mode counts as host mode.
 func (n *Namespace) networkProblems(g *TaskGroup) (problems []string) {
 	if !n.HasNetworkSettings() {
 		return nil
 	}
-	if reason := n.forbidsMode(cmp.Or(g.Network().Mode, NetworkHost)); reason != "" {
+	g = n.AsPlaced(g)
+	if reason := n.ForbidsMode(cmp.Or(g.Network().Mode, NetworkHost)); reason != "" {
 		return []string{fmt.Sprintf("group.%s.network.mode: %s", g.Name, reason)}
 	}
-	reason := n.forbidsMode(NetworkHost)
+
+	reason := n.ForbidsMode(NetworkHost)
 	for _, t := range g.Tasks {
-		var config map[string]json.RawMessage
-		_ = json.Unmarshal(t.Config, &config) // drivers reject a config that is not an object
-		if reason != "" && config["network_mode"] != nil {
+		if reason != "" && t.hasOption("network_mode") {
 			problems = append(problems, fmt.Sprintf("group.%s.task.%s.config.network_mode: counts as host mode, and %s",
 				g.Name, t.Name, reason))
 		}
+		for _, option := range []string{"network_aliases", "ipv4_address", "ipv6_address", "mac_address"} {
+			if n.DeniesHostNetwork() && t.hasOption(option) {
+				problems = append(problems, fmt.Sprintf("group.%s.task.%s.config.%s: cannot be used in a team's private "+
+					"network: remove it, and reach the group's other tasks on localhost", g.Name, t.Name, option))
+			}
+		}
 	}
-	return problems
+	return append(problems, n.staticPortProblems(g)...)
 }
 
-// forbidsMode returns the reason why the namespace's jobs must not use a network mode, or "".
-func (n *Namespace) forbidsMode(mode string) string {
-	if n.Closed() && mode != NetworkBridge && mode != NetworkNone {
+// ForbidsMode returns the reason why the namespace's jobs must not use a network mode, or "".
+func (n *Namespace) ForbidsMode(mode string) string {
+	if mode == NetworkHost && n.DeniesHostNetwork() {
+		return "the node's network needs a grant: remove the setting, or " + n.HostNetworkAdvice()
+	}
+	isGranted := mode == NetworkHost && n.PrivateByDefault()
+	isProtected := mode == NetworkBridge || mode == NetworkNone
+	if n.Closed() && !isProtected && !isGranted {
 		return fmt.Sprintf(`network mode %q cannot be protected in the closed namespace %q: use "bridge" or "none"`,
 			mode, n.Name)
 	}

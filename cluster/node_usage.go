@@ -20,6 +20,8 @@ type NodeUsage struct {
 	writers           map[volumeKey]volumeWriters
 	csi               map[csiKey]int // requests for each CSI volume
 	numa              []int64        // reserved cores by NUMA node
+	held              NodeHoldings
+	heldBy            map[string]NodeHoldings // by namespace
 }
 
 // DeviceUsage sums the usage of one device.
@@ -56,10 +58,10 @@ func (u *NodeUsage) Conflicts() []string {
 // PortConflict reports whether a port was added twice. Remove does not clear the conflict.
 func (u *NodeUsage) PortConflict() bool { return len(u.problems) > 0 }
 
-// Equal reports whether u and v count the same CPU, memory, disk, devices and ports.
+// Equal reports whether u and v count the same CPU, memory, disk, devices, ports and addresses.
 func (u *NodeUsage) Equal(v *NodeUsage) bool {
 	return u.CPU == v.CPU && u.Memory == v.Memory && u.Disk == v.Disk &&
-		maps.Equal(u.Devices, v.Devices) && slices.Equal(u.ports, v.ports)
+		maps.Equal(u.Devices, v.Devices) && slices.Equal(u.ports, v.ports) && maps.Equal(u.heldBy, v.heldBy)
 }
 
 // WholeMilli is one whole device in thousandths.
@@ -67,9 +69,11 @@ const WholeMilli = 1000
 
 // holding is an allocation's ID and resources. Unlike an *Allocation, it does not keep the whole record in memory.
 type holding struct {
-	id  string
-	res *AllocatedResources
+	id, namespace string
+	res           *AllocatedResources
 }
+
+func holdingOf(a *Allocation) holding { return holding{a.ID, a.Namespace, a.AllocatedResources} }
 
 // NewNodeUsage returns an empty usage for n.
 func NewNodeUsage(n *Node) *NodeUsage { return &NodeUsage{Node: n, Devices: map[string]DeviceUsage{}} }
@@ -80,6 +84,7 @@ func (u *NodeUsage) Clone() *NodeUsage {
 		Node: u.Node, CPU: u.CPU, Memory: u.Memory, Disk: u.Disk,
 		Devices: maps.Clone(u.Devices), ports: slices.Clone(u.ports), problems: slices.Clone(u.problems),
 		writers: maps.Clone(u.writers), csi: maps.Clone(u.csi), numa: slices.Clone(u.numa),
+		held: u.held, heldBy: maps.Clone(u.heldBy),
 	}
 }
 
@@ -97,7 +102,7 @@ func (u *NodeUsage) Sync(n *Node, list []*Allocation) (reset bool) {
 	var added []holding // applied after all removals
 	i := 0
 	for j := 0; j < len(list); {
-		h := holding{list[j].ID, list[j].AllocatedResources}
+		h := holdingOf(list[j])
 		switch {
 		case i < len(u.list) && u.list[i] == h: // unchanged, the common case
 			i++
@@ -124,10 +129,10 @@ func (u *NodeUsage) Sync(n *Node, list []*Allocation) (reset bool) {
 }
 
 // Add counts an allocation's resources.
-func (u *NodeUsage) Add(a *Allocation) { u.add(holding{a.ID, a.AllocatedResources}) }
+func (u *NodeUsage) Add(a *Allocation) { u.add(holdingOf(a)) }
 
 // Remove subtracts an allocation that was added.
-func (u *NodeUsage) Remove(a *Allocation) { u.remove(holding{a.ID, a.AllocatedResources}) }
+func (u *NodeUsage) Remove(a *Allocation) { u.remove(holdingOf(a)) }
 
 func (u *NodeUsage) add(h holding) {
 	u.count(h, 1)
@@ -188,9 +193,10 @@ func (u *NodeUsage) count(h holding, by int64) {
 		memory.Add(l, t.Memory.MemoryMB)
 	}
 	u.CPU += by * cpu.Peak()
-	u.Memory += by * memory.Peak()
+	u.Memory += by * (memory.Peak() + h.res.Shared.CompanionMB)
 	u.Disk += by * h.res.Shared.DiskMB
 	u.countNUMA(h.res, by)
+	u.countHoldings(h, by)
 }
 
 func (u *NodeUsage) countDevices(h holding, by int) {

@@ -12,6 +12,7 @@
 package worker
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -81,13 +82,14 @@ type Config struct {
 	// Prepared holds the directories that Prepare has written on this host, by NAME/VERSION.
 	Prepared map[string]string
 
-	Listen  string          // host:port; port 0 chooses a free one
-	Library string          // path of ONNX Runtime's shared library
-	TLS     *tls.Config     // for the listener, including client authentication; nil means plain text
-	Origins []string        // allowed browser origins, see [http1.NewOrigins]; default [http1.Local]
-	Tokens  []string        // bearer tokens, required except for health checks; if empty, anyone may call
-	Release string          // version of this program, shown by GET /v2
-	Tracer  *tracing.Tracer // traces inferences; may be nil
+	Listen    string          // host:port; port 0 chooses a free one
+	Library   string          // path of ONNX Runtime's shared library
+	TLS       *tls.Config     // for the listener, including client authentication; nil means plain text
+	Published string          // the address that a node maps to Listen, if the worker has a private network
+	Origins   []string        // allowed browser origins, see [http1.NewOrigins]; default [http1.Local]
+	Tokens    []string        // bearer tokens, required except for health checks; if empty, anyone may call
+	Release   string          // version of this program, shown by GET /v2
+	Tracer    *tracing.Tracer // traces inferences; may be nil
 
 	// Defaults for settings that a model's configuration omits.
 	Processors    int            // CPUs available to the worker; default GOMAXPROCS
@@ -182,7 +184,7 @@ func (c *Config) check() error {
 // origins returns the policy for requests from browsers. If the worker uses tokens or TLS, the policy accepts any Host
 // header.
 func (c *Config) origins() (*http1.Origins, error) {
-	address := c.Listen
+	address := cmp.Or(c.Published, c.Listen)
 	allowed := c.Origins
 	if c.TLS != nil || len(c.Tokens) > 0 {
 		address = ""

@@ -86,6 +86,8 @@ type Downloader struct {
 	Host       proc.Capabilities
 	Policy     egress.Policy // may be nil
 	Cache      *Cache        // may be nil
+	// CountMemory is helper.Pool.Count, or nil.
+	CountMemory func(ctx context.Context, namespace string, measure func() int64) error
 }
 
 func (d *Downloader) rules(namespace string) egress.Rules {
@@ -200,7 +202,11 @@ func (d *Downloader) run(ctx context.Context, j Job, scratch *taskfs.Dir, isolat
 	helpers.Go(func() { proxy.Serve(ctx, listener) })
 	helpers.Go(func() { cancel(watchDisk(ctx, scratch, j.Limits)) })
 
-	message, err := proc.Output(ctx, spec)
+	message, err := proc.WatchOutput(ctx, spec, func(p *proc.Process) {
+		if d.CountMemory != nil {
+			helpers.Go(func() { cancel(d.CountMemory(ctx, j.Namespace, func() int64 { return memoryOf(p) })) })
+		}
+	})
 	var exit *proc.ExitError
 	switch cause := proxy.Err(); {
 	case err == nil && len(message) == 0:
@@ -218,6 +224,15 @@ func (d *Downloader) run(ctx context.Context, j Job, scratch *taskfs.Dir, isolat
 		return fmt.Errorf("start the download process: %w", err)
 	}
 	return errors.New(string(message))
+}
+
+// memoryOf returns the bytes of memory of a download, which may have started git.
+func memoryOf(p *proc.Process) (bytes int64) {
+	usage, _ := p.Usage() // it may have exited
+	for _, pid := range usage.PIDs {
+		bytes += proc.PrivateMemory(pid)
+	}
+	return bytes
 }
 
 // prepare fills the scratch directory and returns the process's settings.

@@ -61,7 +61,8 @@ func (b *containerBuilder) ownDNS() *cluster.DNSConfig {
 // the agent writes them.
 func (b *containerBuilder) joinGroup() error {
 	c, cfg := b.task, b.cfg
-	if len(cfg.PortMap)+len(cfg.NetworkAliases)+len(cfg.Addresses)+len(cfg.MACAddress) > 0 {
+	ignoresPortMap := len(cfg.PortMap) > 0 && !c.Network.Team
+	if ignoresPortMap || len(cfg.NetworkAliases)+len(cfg.Addresses)+len(cfg.MACAddress) > 0 {
 		return errors.New("port_map, network_aliases and fixed addresses cannot be used in the group's network: " +
 			"remove them, and map ports with `to` in the network block")
 	}
@@ -82,7 +83,7 @@ func (b *containerBuilder) joinGroup() error {
 	}
 	hostsErr := c.Dir.alloc.addHosts(hosts)
 	resolver, err := c.writeResolver(b.ownDNS())
-	b.bind(c.Dir.alloc.Hosts(), "/etc/hosts", "z")
+	b.bind(c.Dir.alloc.Hosts(), hostsFile, "z")
 	b.bind(resolver, resolvConf, "ro", "z")
 	return errors.Join(hostsErr, err)
 }

@@ -67,7 +67,7 @@ func (x *isolatedExec) start(c *Config, parse func() (commandConfig, error)) (Ha
 	spec.Isolation.Tmp, spec.Isolation.Links = c.Dir.Tmp(), c.links()
 	spec.Isolation.ShmBytes = c.shmSize(cfg.ShmSize)
 	spec.Isolation.LowPorts = len(cfg.CapAdd) > 0 // servers accept no other capability
-	if err := errors.Join(c.mountResolver(spec.Isolation), c.mountVolumes(spec.Isolation)); err != nil {
+	if err := errors.Join(c.mountNetworkFiles(spec.Isolation), c.mountVolumes(spec.Isolation)); err != nil {
 		return nil, err
 	}
 	return handle(startProcess(proc.Start, spec, c.state(c.Task.Driver), c.Save, nil))

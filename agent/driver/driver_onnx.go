@@ -128,6 +128,9 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 	args := []string{"worker", "-model", m.Name, "-version", strconv.FormatUint(m.Version, 10)}
 	if cfg.batch == nil {
 		args = append(args, "-listen", listen)
+		if listen != address && c.Certify == nil {
+			args = append(args, "-published", address)
+		}
 	} else {
 		args = append(args, "-batch", string(cfg.batch), "-digest", m.Digest)
 	}
@@ -199,7 +202,7 @@ func (o *onnx) Start(ctx context.Context, c *Config) (Handle, error) {
 			spec.Isolation.Mounts = append(spec.Isolation.Mounts, proc.Mount{Source: tls.Dir})
 		}
 	}
-	if err := errors.Join(c.mountResolver(spec.Isolation), c.mountWorkerVolumes(spec.Isolation)); err != nil {
+	if err := errors.Join(c.mountNetworkFiles(spec.Isolation), c.mountWorkerVolumes(spec.Isolation)); err != nil {
 		release()
 		return nil, err
 	}

@@ -114,7 +114,7 @@ func NewDrivers(ctx context.Context, o Options) *Drivers {
 		d.host.Isolation = false
 		d.host.IsolateReason = err.Error()
 	}
-	d.helpers = helper.NewPool(d.host, helper.DefaultLimits)
+	d.helpers = helper.NewPool(d.host, helper.HostLimits())
 	d.spares.taken = make(chan struct{}, 1)
 	d.byName = d.builtin()
 	d.resetProviders()

@@ -14,6 +14,7 @@ import (
 )
 
 const (
+	hostsFile  = "/etc/hosts"
 	resolvConf = "/etc/resolv.conf"
 	// upstreamResolvConf lists the servers behind systemd's resolver, which listens on a loopback address.
 	upstreamResolvConf = "/run/systemd/resolve/resolv.conf"
@@ -23,8 +24,22 @@ const (
 type Network struct {
 	Namespace string             // path of the group's network namespace, or ""
 	Address   string             // the IP address in that namespace, or ""
-	Hostname  string             // for containers, or ""
+	Hostname  string             // from the job, or ""
 	DNS       *cluster.DNSConfig // nil: the node's settings
+
+	// Team is set for bridge mode in a closed namespace. Its jobs may have been written for the node's network.
+	Team        bool
+	Resolver    netip.Addr // the LoopbackResolver, if it answers in the namespace too
+	NodeAddress string     // at which the tasks reach their node
+}
+
+// LoopbackResolver returns the node's first DNS server if that is on a loopback address, and otherwise the zero value.
+func LoopbackResolver() netip.Addr {
+	servers := append(readResolver(resolvConf).Servers, "127.0.0.1") // the C library's default
+	if ip, err := netip.ParseAddr(servers[0]); err == nil && ip.IsLoopback() {
+		return ip
+	}
+	return netip.Addr{}
 }
 
 // readResolver parses a file in the format of resolv.conf. A missing file has no settings.
@@ -45,7 +60,7 @@ func readResolver(path string) (d cluster.DNSConfig) {
 }
 
 // nodeResolver returns the node's DNS settings. For a task in another network namespace, it leaves out the servers on
-// loopback addresses, which that task cannot reach.
+// loopback addresses that the task cannot reach.
 func (n Network) nodeResolver() cluster.DNSConfig {
 	d := readResolver(resolvConf)
 	if n.Namespace == "" {
@@ -57,6 +72,9 @@ func (n Network) nodeResolver() cluster.DNSConfig {
 	}
 	if d.Servers = slices.DeleteFunc(d.Servers, loopback); len(d.Servers) == 0 {
 		d.Servers = slices.DeleteFunc(readResolver(upstreamResolvConf).Servers, loopback)
+	}
+	if n.Resolver.IsValid() {
+		d.Servers = slices.Insert(d.Servers, 0, n.Resolver.String())
 	}
 	return d
 }
@@ -105,8 +123,9 @@ func (c *Config) writePrivate(name, text string) (string, error) {
 	return path, os.Chmod(path, 0o644) //nolint:gosec // any user in the task must be able to read it
 }
 
-// mountResolver mounts a resolv.conf into an isolated task, if the node's does not suit it. The isolation may be nil.
-func (c *Config) mountResolver(i *proc.Isolation) error {
+// mountNetworkFiles gives an isolated task its own resolv.conf, host name and hosts file, as far as the node's do not
+// suit it. The isolation may be nil.
+func (c *Config) mountNetworkFiles(i *proc.Isolation) error {
 	if i == nil || c.Network.Namespace == "" && c.Network.DNS == nil {
 		return nil
 	}
@@ -115,5 +134,67 @@ func (c *Config) mountResolver(i *proc.Isolation) error {
 		return fmt.Errorf("network.dns: %w", err)
 	}
 	i.Mounts = append(i.Mounts, proc.Mount{Source: path, Target: resolvConf})
+	if !c.Network.Team {
+		return nil
+	}
+
+	// The node's name must keep its meaning, because a gateway may have it.
+	nodeName, _ := os.Hostname()           // it only makes the name easier to recognize
+	nodeHosts, _ := os.ReadFile(hostsFile) // a host may lack it
+	var hosts string
+	i.Hostname, hosts = c.ownHosts(nodeName)
+	hosts += withNodeAddress(string(nodeHosts), nodeName, c.Network.NodeAddress)
+	if path, err = c.writePrivate("hosts", hosts); err != nil {
+		return fmt.Errorf("write the hosts file: %w", err)
+	}
+	i.Mounts = append(i.Mounts, proc.Mount{Source: path, Target: hostsFile})
 	return nil
+}
+
+// ownHosts returns the host name of a task in a private network, and the lines of a hosts file that explain it. The
+// members of a gang also know each other's names, because launchers pass those around.
+func (c *Config) ownHosts(nodeName string) (name, lines string) {
+	if gang := c.Alloc.GangMembers; gang != nil {
+		name = fmt.Sprint("rank-", cluster.IndexOf(c.Alloc.Name))
+		for rank := range gang.Addresses {
+			lines += fmt.Sprintf("%s rank-%d\n", cluster.GangAddress(rank), rank)
+		}
+		if c.Network.Hostname == "" {
+			return name, lines
+		}
+	}
+
+	short, _, _ := strings.Cut(nodeName, ".")
+	name = fmt.Sprintf("%.64s", cmp.Or(c.Network.Hostname, fmt.Sprintf("%.54s-%.8s", short, c.Alloc.ID)))
+	return name, lines + c.Network.Address + " " + name + "\n"
+}
+
+// withNodeAddress returns a hosts file in which the node's name stands for the given address instead of a loopback
+// address, as it does on Debian. The result always has localhost.
+func withNodeAddress(hosts, nodeName, address string) string {
+	short, _, _ := strings.Cut(nodeName, ".")
+	var out strings.Builder
+	out.WriteString("127.0.0.1 localhost\n")
+	for line := range strings.Lines(hosts) {
+		line, _, _ = strings.Cut(line, "#")
+		fields := strings.Fields(line)
+		if len(fields) < 2 {
+			continue
+		}
+		if ip, err := netip.ParseAddr(fields[0]); err != nil || !ip.IsLoopback() {
+			fmt.Fprintln(&out, strings.Join(fields, " "))
+			continue
+		}
+
+		for _, name := range fields[1:] {
+			isNode := strings.HasPrefix(name+".", short+".") && short != "localhost"
+			switch {
+			case isNode:
+				fmt.Fprintln(&out, address, name)
+			case fields[0] != "127.0.0.1" || name != "localhost":
+				fmt.Fprintln(&out, fields[0], name)
+			}
+		}
+	}
+	return out.String()
 }

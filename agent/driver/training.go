@@ -70,7 +70,7 @@ func rendezvous(g *cluster.TaskGroup, alloc *cluster.Allocation) (master netip.A
 	if alloc.GangMembers == nil || rank < 0 || rank >= len(alloc.GangMembers.Addresses) {
 		return master, "", false
 	}
-	if g.Network().Private() {
+	if g.Network().Private() || alloc.NetworkMode() == cluster.NetworkBridge {
 		return netip.AddrPortFrom(netip.MustParseAddr(cluster.GangAddress(0)), gangMasterPort), cluster.GangInterface, true
 	}
 	master, err := netip.ParseAddrPort(alloc.GangMembers.Addresses[0])

@@ -321,7 +321,7 @@ func (d *Drivers) RunSetup(ctx context.Context, c *Config, s Setup) error {
 			mount := proc.Mount{Source: m.Source, Target: m.Target, Writable: true}
 			spec.Isolation.Mounts = append(spec.Isolation.Mounts, mount)
 		}
-		if err := c.mountResolver(spec.Isolation); err != nil {
+		if err := c.mountNetworkFiles(spec.Isolation); err != nil {
 			return err
 		}
 	}

@@ -14,10 +14,12 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/bufpool"
 	"github.com/rxvision/rxvision/internal/errtext"
 	"github.com/rxvision/rxvision/internal/proc"
@@ -36,7 +38,7 @@ var ErrEnded = errors.New("the process that reads the task's files has ended")
 // Limits apply to the helpers of a Pool.
 type Limits struct {
 	Memory          int64         // bytes of one helper
-	NamespaceMemory int64         // bytes that the helpers of a namespace may have in all, beyond idleMemory each
+	NamespaceMemory int64         // bytes for all helpers, proxies and downloads of a namespace, beyond idleMemory each
 	Stall           time.Duration // of a call, without any progress
 	Call            time.Duration // of a call, in total
 	Cancel          time.Duration // of a call, after its caller has given up
@@ -47,8 +49,18 @@ var DefaultLimits = Limits{
 	Memory: 1 << 30, NamespaceMemory: 2 << 30, Stall: 5 * time.Minute, Call: 24 * time.Hour, Cancel: 10 * time.Second,
 }
 
+// HostLimits returns DefaultLimits, but gives each namespace a sixteenth of this host's memory if that is more.
+func HostLimits() Limits {
+	limits := DefaultLimits
+	var host syscall.Sysinfo_t
+	if syscall.Sysinfo(&host) == nil {
+		limits.NamespaceMemory = max(limits.NamespaceMemory, int64(host.Totalram)*int64(host.Unit)/16)
+	}
+	return limits
+}
+
 const (
-	idleMemory    = 32 << 20 // bytes
+	idleMemory    = cluster.IdleCompanionMB << 20 // bytes
 	watchInterval = 250 * time.Millisecond
 	// exitPatience limits the wait for a killed helper. It may be in a long system call, but runs no more of its code.
 	exitPatience = time.Second
@@ -65,12 +77,18 @@ type Pool struct {
 	limits  Limits
 
 	mu     sync.Mutex
-	memory map[*Helper]int64 // as last measured, beyond idleMemory; it lists all that run
+	memory map[*companion]int64 // as last measured, beyond idleMemory; it lists all that run
+}
+
+// A companion is a process whose memory counts toward its namespace's share.
+type companion struct {
+	namespace string
+	transfers *semaphore.Weighted // shared by the helpers of the namespace
 }
 
 // NewPool returns a Pool. On a host that cannot isolate tasks, its helpers keep the agent's user and file system.
 func NewPool(host proc.Capabilities, limits Limits) *Pool {
-	return &Pool{isolate: host.Isolation, limits: limits, memory: map[*Helper]int64{}}
+	return &Pool{isolate: host.Isolation, limits: limits, memory: map[*companion]int64{}}
 }
 
 // Options describe what a helper may do.
@@ -90,10 +108,9 @@ type Options struct {
 // A Helper is a running process.
 type Helper struct {
 	*Conn
-	child     *proc.Child
-	namespace string
-	transfers *semaphore.Weighted // shared by the helpers of the namespace
-	loops     sync.WaitGroup
+	*companion
+	child *proc.Child
+	loops sync.WaitGroup
 }
 
 // Start starts a helper, which the caller must close.
@@ -115,27 +132,33 @@ func (p *Pool) Start(o Options) (*Helper, error) {
 		return nil, fmt.Errorf("start the process that reads the task's files: %v", err) //nolint:errorlint // never permanent
 	}
 
-	h := &Helper{Conn: NewConn(child.Conn), child: child, namespace: o.Namespace}
+	h := &Helper{Conn: NewConn(child.Conn), child: child, companion: p.add(o.Namespace)}
 	h.takesFiles = false
 	h.reserve = h.reserveTransfer
-	p.add(h)
 	h.offer(o)
 	h.loops.Go(h.serve)
 	h.loops.Go(func() { p.watch(h) })
 	return h, nil
 }
 
-// add records a new helper, and gives it its namespace's share of the agent's memory.
-func (p *Pool) add(h *Helper) {
+// add records a new companion, and gives it its namespace's share of the agent's memory.
+func (p *Pool) add(namespace string) *companion {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	h.transfers = semaphore.NewWeighted(maxPacks)
+	c := &companion{namespace: namespace, transfers: semaphore.NewWeighted(maxPacks)}
 	for other := range p.memory {
-		if other.namespace == h.namespace {
-			h.transfers = other.transfers
+		if other.namespace == namespace {
+			c.transfers = other.transfers
 		}
 	}
-	p.memory[h] = 0
+	p.memory[c] = 0
+	return c
+}
+
+func (p *Pool) remove(c *companion) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.memory, c)
 }
 
 // reserveTransfer implements Conn.reserve. Small calls, such as the reports of a gang, need no reservation.
@@ -221,13 +244,29 @@ func (p *Pool) watch(h *Helper) {
 	for sleep.For(h.ctx, watchInterval) {
 		if reason := h.overdue(p.limits); reason != "" {
 			h.kill(reason)
-		} else if p.mustYield(h, max(h.child.Memory()-idleMemory, 0)) {
-			h.kill(fmt.Sprintf("such processes of the namespace have over %d MiB of memory", p.limits.NamespaceMemory>>20))
+		} else if p.mustYield(h.companion, h.child.Memory()) {
+			h.kill(p.overShare().Error())
 		}
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	delete(p.memory, h)
+	p.remove(h.companion)
+}
+
+// Count counts the memory of another process that works for a namespace, such as a proxy, until ctx is canceled. It
+// returns an error as soon as the caller must end that process. The function measure returns bytes.
+func (p *Pool) Count(ctx context.Context, namespace string, measure func() int64) error {
+	c := p.add(namespace)
+	defer p.remove(c)
+	for sleep.For(ctx, watchInterval) {
+		if p.mustYield(c, measure()) {
+			return p.overShare()
+		}
+	}
+	return nil
+}
+
+func (p *Pool) overShare() error {
+	return fmt.Errorf("the node's helpers, proxies and downloads of the namespace have over %d MiB of memory",
+		p.limits.NamespaceMemory>>20)
 }
 
 // overdue describes the deadline that a call has missed, or returns "".
@@ -254,19 +293,20 @@ func (h *Helper) overdue(l Limits) string {
 	return ""
 }
 
-// mustYield records a helper's memory. It reports whether that helper and the smaller ones of its namespace exceed the
+// mustYield records a companion's memory. It reports whether it and the smaller ones of its namespace exceed the
 // namespace's share, so that the largest go first.
-func (p *Pool) mustYield(h *Helper, bytes int64) bool {
+func (p *Pool) mustYield(c *companion, bytes int64) bool {
+	bytes = max(bytes-idleMemory, 0)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.memory[h] = bytes
+	p.memory[c] = bytes
 	if bytes == 0 {
 		return false
 	}
 
 	var sum int64
 	for other, used := range p.memory {
-		if other.namespace == h.namespace && used <= bytes {
+		if other.namespace == c.namespace && used <= bytes {
 			sum += used
 		}
 	}

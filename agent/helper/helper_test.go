@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -149,15 +148,6 @@ func TestLimits(t *testing.T) {
 	})
 }
 
-func TestTheLargestHelperOfItsNamespaceYields(t *testing.T) {
-	p := NewPool(proc.Capabilities{}, Limits{NamespaceMemory: 10})
-	small, large, other := &Helper{namespace: "red"}, &Helper{namespace: "red"}, &Helper{namespace: "blue"}
-	got := []bool{p.mustYield(large, 8), p.mustYield(small, 3), p.mustYield(other, 9), p.mustYield(large, 8)}
-	if want := []bool{false, false, false, true}; !slices.Equal(got, want) {
-		t.Errorf("got %v, want %v", got, want)
-	}
-}
-
 func TestConfinement(t *testing.T) {
 	rxtest.Require(t, rxtest.Root)
 	const user = 79_997
@@ -222,5 +212,29 @@ func TestTransfersHaveAShareForEachNamespace(t *testing.T) {
 	})
 	if len(arrived) > 0 {
 		t.Error("the further pack has passed")
+	}
+}
+
+func TestCompanionsShareTheNamespacesMemory(t *testing.T) {
+	pool := NewPool(proc.Capabilities{}, Limits{NamespaceMemory: 100 << 20})
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	ended := make(chan string, 3)
+	var counting sync.WaitGroup
+	for name, mib := range map[string]int64{"red small": 50, "red large": 60, "blue largest": 100} {
+		counting.Go(func() {
+			if pool.Count(ctx, strings.Fields(name)[0], func() int64 { return idleMemory + mib<<20 }) != nil {
+				ended <- name
+				cancel()
+			}
+		})
+	}
+
+	counting.Wait()
+	if len(ended) != 1 {
+		t.Fatalf("%d processes must end, want 1", len(ended))
+	}
+	if got := <-ended; got != "red large" {
+		t.Errorf("%q must end, want the largest of red", got)
 	}
 }

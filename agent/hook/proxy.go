@@ -12,6 +12,7 @@ import (
 
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/proc"
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
@@ -114,10 +115,8 @@ func (h *proxyHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 	reason := fmt.Sprintf("cannot find the model server's proxy: %v", err)
 	if err == nil {
 		defer proxy.Detach()
-		select {
-		case <-proxy.Done():
-			reason = h.exitMessage(proxy)
-		case <-ctx.Done():
+		reason = h.watch(ctx, proxy)
+		if ctx.Err() != nil {
 			return
 		}
 	}
@@ -133,6 +132,30 @@ func (h *proxyHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 		if !sleep.For(ctx, time.Second) {
 			return
 		}
+	}
+}
+
+// watch counts a proxy's memory until ctx is canceled or the proxy ends. In the latter case, it returns the reason.
+func (h *proxyHook) watch(ctx context.Context, proxy driver.Handle) (reason string) {
+	var counting sync.WaitGroup
+	defer counting.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	pid := proxy.State().Identity.TaskPID
+	measure := func() int64 { return proc.PrivateMemory(pid) }
+	counted := make(chan error, 1)
+	counting.Go(func() { counted <- h.node.Drivers.Helpers().Count(ctx, h.task.Spec().Alloc.Namespace, measure) })
+
+	select {
+	case <-proxy.Done():
+		return h.exitMessage(proxy)
+	case err := <-counted:
+		if err == nil {
+			return ""
+		}
+		_ = proxy.Signal(syscall.SIGKILL) // fails if it has exited
+		return fmt.Sprintf("the model server's proxy was killed, because %v: use smaller requests and responses", err)
 	}
 }
 

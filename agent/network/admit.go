@@ -82,10 +82,11 @@ func (m *Manager) isUnpublished(namespace string, to netip.AddrPort) bool {
 
 // isClosed reports whether an address belongs to a closed namespace that does not admit the given one.
 func (m *Manager) isClosed(namespace string, to netip.AddrPort, local bool) bool {
-	isTarget := func(ip string, port int) bool {
-		addr, _ := netip.ParseAddr(ip) // an invalid address matches nothing
+	isTarget := func(p cluster.HostPort) bool {
+		first, last := p.Range()
+		addr, _ := netip.ParseAddr(p.IP) // an invalid address matches nothing
 		sameHost := addr.WithZone("") == to.Addr() || local && addr.IsUnspecified()
-		return sameHost && (port == 0 || port == int(to.Port()))
+		return sameHost && first <= int(to.Port()) && int(to.Port()) <= last
 	}
 	m.bridge.mu.Lock()
 	defer m.bridge.mu.Unlock()
@@ -93,11 +94,13 @@ func (m *Manager) isClosed(namespace string, to netip.AddrPort, local bool) bool
 		if c.Admits(namespace) {
 			continue
 		}
-		if slices.ContainsFunc(c.Ports, func(p cluster.HostPort) bool { return isTarget(p.IP, p.Port) }) {
+		if slices.ContainsFunc(c.Ports, isTarget) {
 			return true
 		}
 		for _, member := range m.bridge.members {
-			mapped := slices.ContainsFunc(member.Ports, func(p cluster.PortMapping) bool { return isTarget(p.HostIP, p.Value) })
+			mapped := slices.ContainsFunc(member.Ports, func(p cluster.PortMapping) bool {
+				return isTarget(cluster.HostPort{IP: p.HostIP, Port: p.Value})
+			})
 			if member.Namespace == c.Name && (mapped || member.addressLike(to.Addr()) == to.Addr()) {
 				return true
 			}

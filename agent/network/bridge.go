@@ -38,6 +38,15 @@ type lease struct {
 // prefix returns the start of the names of all links.
 func (l lease) prefix() string { return l.Name + "-" }
 
+// lastSlot returns the position of the highest address that a link can have in all subnets.
+func (l lease) lastSlot() int {
+	last := maxSlot
+	for _, subnet := range l.Subnets {
+		last = min(last, 1<<min(subnet.Addr().BitLen()-subnet.Bits(), 16)-2)
+	}
+	return last
+}
+
 // address returns the nth address of a subnet. The gateway is the first.
 func address(subnet netip.Prefix, n int) netip.Addr {
 	b := subnet.Addr().AsSlice()
@@ -77,6 +86,7 @@ type bridge struct {
 	lease    *lease // nil while there are no members
 	members  map[string]member
 	lastSlot int
+	outdated bool // the rules do not yet match the members
 }
 
 const policyIdle = "idle: no allocations in bridge mode"
@@ -134,40 +144,54 @@ func (b *bridge) findDevice(purpose string) (netlink.Link, error) {
 	return nil, err
 }
 
-// attach connects a sandbox and maps its ports.
-func (b *bridge) attach(ctx context.Context, s *sandbox) (*cluster.NetworkStatus, error) {
+// join makes a sandbox a member, and chooses its link.
+func (b *bridge) join(ctx context.Context, s *sandbox) (err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	routes, err := dump(func() ([]netlink.Route, error) { return netlink.RouteList(nil, netlink.FAMILY_ALL) })
-	if err != nil {
-		return nil, fmt.Errorf("list routes: %w", err)
-	}
-	first := b.lease == nil
-	if first {
-		if err := b.claim(ctx, routes); err != nil {
-			return nil, err
+	if b.lease == nil {
+		if err := b.claim(ctx); err != nil {
+			return err
 		}
+		b.allowForwarding(ctx)
 	}
+
 	if s.Link, err = b.nextLink(); err != nil {
-		return nil, err
+		return err
 	}
 	for _, p := range s.Ports {
 		if ip, _ := netip.ParseAddr(p.HostIP); !s.Link.addressLike(ip).IsValid() {
-			return nil, fmt.Errorf("port %q is on %q, but the bridge has no subnet of that IP version", p.Label, p.HostIP)
+			return fmt.Errorf("port %q is on %q, but the bridge has no subnet of that IP version", p.Label, p.HostIP)
 		}
 	}
 	b.members[s.AllocID] = member{s.Request, s.Link}
-	// The rules come first, so that the link never exists without them.
-	if err := b.writeRules(ctx); err != nil {
+	b.outdated = true
+	return nil
+}
+
+// catchUp writes the rules if they are outdated. Members that join together thus share one run of nft.
+func (b *bridge) catchUp(ctx context.Context) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if !b.outdated {
+		return nil
+	}
+	return b.writeRules(ctx)
+}
+
+// attach connects a sandbox and maps its ports.
+func (b *bridge) attach(ctx context.Context, s *sandbox) (*cluster.NetworkStatus, error) {
+	if err := b.join(ctx, s); err != nil {
 		return nil, err
 	}
-	if first {
-		b.allowForwarding(ctx)
+	// The rules come first, so that the link never exists without them.
+	if err := b.catchUp(ctx); err != nil {
+		return nil, err
 	}
-	if err := b.connect(s, uplinkMTU(routes)); err != nil {
+	if err := b.connect(s); err != nil {
 		return nil, fmt.Errorf("create the link %s: %w", s.Link.name(), err)
 	}
-	forgetFlows(b.members[s.AllocID])
+	forgetFlows(member{s.Request, s.Link})
+
 	status := &cluster.NetworkStatus{InterfaceName: interfaceName}
 	status.Address = s.Link.addressLike(netip.IPv4Unspecified()).String()
 	if ip := s.Link.addressLike(netip.IPv6Unspecified()); ip.IsValid() {
@@ -188,10 +212,7 @@ func (l *link) addressLike(ip netip.Addr) netip.Addr {
 
 // nextLink chooses a free slot. It goes round the subnet, so that an address is reused as late as possible.
 func (b *bridge) nextLink() (*link, error) {
-	last := maxSlot
-	for _, subnet := range b.lease.Subnets {
-		last = min(last, 1<<min(subnet.Addr().BitLen()-subnet.Bits(), 16)-2)
-	}
+	last := b.lease.lastSlot()
 	taken := map[int]bool{}
 	for _, m := range b.members {
 		taken[m.Slot] = true
@@ -218,10 +239,15 @@ func (b *bridge) candidate(n int) lease {
 }
 
 // claim takes a free name and free subnets by creating the bridge device.
-func (b *bridge) claim(ctx context.Context, routes []netlink.Route) (err error) {
+func (b *bridge) claim(ctx context.Context) error {
 	if err := b.release(ctx); err != nil { // an earlier attempt may have left the device
 		return err
 	}
+	routes, err := dump(func() ([]netlink.Route, error) { return netlink.RouteList(nil, netlink.FAMILY_ALL) })
+	if err != nil {
+		return fmt.Errorf("list routes: %w", err)
+	}
+
 	for n := range defaultBridges {
 		l := b.candidate(n)
 		if err = checkUnrouted(l.Subnets, routes); err != nil {
@@ -287,7 +313,9 @@ func (b *bridge) release(ctx context.Context) error {
 }
 
 // uplinkMTU returns the MTU of the interface that has the default route.
-func uplinkMTU(routes []netlink.Route) int {
+func uplinkMTU() int {
+	// The list is good enough even if other links have changed meanwhile.
+	routes, _ := netlink.RouteList(nil, netlink.FAMILY_V4)
 	for _, r := range routes {
 		if r.Dst.String() != "0.0.0.0/0" {
 			continue
@@ -301,7 +329,7 @@ func uplinkMTU(routes []netlink.Route) int {
 
 // connect creates a sandbox's link. Each end gets a route to the other and a permanent neighbor entry, so the link does
 // not depend on the host's ARP settings.
-func (b *bridge) connect(s *sandbox, mtu int) error {
+func (b *bridge) connect(s *sandbox) error {
 	ns, err := os.Open(s.path())
 	if err != nil {
 		return err
@@ -309,7 +337,7 @@ func (b *bridge) connect(s *sandbox, mtu int) error {
 	defer ns.Close()
 	outer := netlink.NewVeth(netlink.NewLinkAttrs())
 	outer.Name = s.Link.name()
-	outer.MTU = mtu
+	outer.MTU = uplinkMTU()
 	outer.HardwareAddr = b.hardwareAddr(s.AllocID)
 	outer.PeerName = interfaceName
 	outer.PeerHardwareAddr = b.hardwareAddr(s.AllocID + "/inner")
@@ -360,24 +388,45 @@ func addNeighbor(device netlink.Link, ip netip.Addr, mac net.HardwareAddr, sourc
 }
 
 // detach removes an allocation's link and rules. The last allocation takes the bridge with it.
-func (b *bridge) detach(ctx context.Context, allocID string) error {
+func (b *bridge) detach(ctx context.Context, s *sandbox) error {
+	if err := b.disconnect(s); err != nil {
+		return err
+	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	device, err := b.findDevice(allocID)
+	m, isMember := b.members[s.AllocID]
+	delete(b.members, s.AllocID)
+	if isMember && len(m.Ports) > 0 {
+		defer forgetFlows(m)
+	}
+	switch {
+	case len(b.members) == 0:
+		return b.release(ctx)
+	case len(s.Ports) == 0:
+		return nil // its rules match nothing, and are replaced before another link gets the name
+	}
+	return b.writeRules(ctx)
+}
+
+// disconnect deletes a sandbox's link, if it has one. The kernel takes its time, so no lock should be held.
+func (b *bridge) disconnect(s *sandbox) error {
+	var device netlink.Link
+	var err error
+	if s.Link != nil {
+		device, _ = netlink.LinkByName(s.Link.name()) // only a shortcut
+	}
+	if device == nil || !bytes.Equal(device.Attrs().HardwareAddr, b.hardwareAddr(s.AllocID)) {
+		device, err = b.findDevice(s.AllocID)
+	}
+
 	if device != nil {
 		err = netlink.LinkDel(device)
 	}
-	if err != nil && !errors.Is(err, unix.ENODEV) {
-		return err
+	if errors.Is(err, unix.ENODEV) {
+		return nil
 	}
-	if m, ok := b.members[allocID]; ok {
-		defer forgetFlows(m)
-		delete(b.members, allocID)
-	}
-	if len(b.members) == 0 {
-		return b.release(ctx)
-	}
-	return b.writeRules(ctx)
+	return err
 }
 
 // refresh writes the rules again, if there are any.

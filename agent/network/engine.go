@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"os"
-	"path/filepath"
 	"slices"
 	"sync"
 )
@@ -93,13 +92,8 @@ func (m *Manager) writeEngineRules(ctx context.Context, name string, e engineTab
 	if len(e.endpoints) > 0 {
 		script += m.engineRules(e.endpoints).script(l.table())
 	}
-	file := filepath.Join(m.opts.Dir, name+".nft")
-	err := os.WriteFile(file, []byte(script), 0o600)
-	if err == nil {
-		err = commandIn(ctx, e.path(), "nft", "--file", file)
-	}
-	if err != nil {
-		return fmt.Errorf("load the firewall rules in %s: %w", file, err)
+	if err := load(ctx, e.path(), script); err != nil {
+		return fmt.Errorf("load the firewall rules of %s: %w", name, err)
 	}
 	return nil
 }

@@ -7,36 +7,53 @@ import (
 	"maps"
 	"net/netip"
 	"os"
-	"path/filepath"
+	"os/exec"
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 
 	"github.com/rxvision/rxvision/agent/egress"
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/internal/proc"
 )
 
 // maxNamesShown limits the namespaces that cluster.AttrNetworkPolicy lists.
 const maxNamesShown = 20
 
-// command runs a system program.
-func command(ctx context.Context, name string, args ...string) error {
-	return commandIn(ctx, "", name, args...)
-}
-
-// commandIn is like command, but uses the network namespace at the given path unless that is "".
-func commandIn(ctx context.Context, namespace, name string, args ...string) error {
+// command runs a system program with the given input. It does without proc's supervisor and files, because each start
+// of a team's task waits for it, and the firewall must also work on a full disk.
+func command(ctx context.Context, input, name string, args ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	env := []string{"PATH=" + os.Getenv("PATH") + ":/usr/sbin:/sbin"}
-	_, err := proc.Output(ctx, proc.Spec{Path: name, Args: args, Env: env, NetNamespace: namespace})
-	return err
+	for _, candidate := range []string{name, "/usr/sbin/" + name, "/sbin/" + name} {
+		path, err := exec.LookPath(candidate)
+		if err != nil {
+			continue
+		}
+		cmd := exec.CommandContext(ctx, path, args...)
+		cmd.Env = []string{"PATH=" + os.Getenv("PATH")}
+		cmd.Stdin = strings.NewReader(input)
+		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // out of the reach of Ctrl-C
+		if out, err := cmd.CombinedOutput(); err != nil {
+			return fmt.Errorf("%s: %w: %.300s", name, err, strings.Join(strings.Fields(string(out)), " "))
+		}
+		return nil
+	}
+	return fmt.Errorf("%s: %w", name, os.ErrNotExist)
+}
+
+// load runs an nft script as one transaction, in the network namespace at the given path unless that is "".
+func load(ctx context.Context, namespace, script string) error {
+	run := func() error { return command(ctx, script, "nft", "--file", "-") }
+	if namespace == "" {
+		return run()
+	}
+	return inside(namespace, run)
 }
 
 // probeFirewall returns an error if the host cannot load the kind of rules that bridge mode needs.
 var probeFirewall = sync.OnceValue(func() error {
-	err := command(context.Background(), "nft", "--check", "table inet rxvision-probe { chain c { "+
+	err := command(context.Background(), "", "nft", "--check", "table inet rxvision-probe { chain c { "+
 		"type filter hook prerouting priority 0; fib saddr . iif oif missing reject; }; }")
 	if errors.Is(err, os.ErrNotExist) {
 		return errors.New("the nft program is missing: install nftables and restart the agent")
@@ -58,17 +75,13 @@ func (l lease) dropTable() string {
 func (b *bridge) writeRules(ctx context.Context) error {
 	policy := b.policy.Load()
 	members := slices.SortedFunc(maps.Values(b.members), func(a, b member) int { return a.Slot - b.Slot })
-	file := filepath.Join(b.opts.Dir, "rules.nft")
-	err := os.WriteFile(file, []byte(ruleset(*b.lease, members, policy, b.senders, b.opts)), 0o600)
-	if err == nil {
-		err = command(ctx, "nft", "--file", file)
-	}
-	if err != nil {
+	if err := load(ctx, "", ruleset(*b.lease, members, policy, b.senders, b.opts)); err != nil {
 		if ctx.Err() == nil {
 			b.report("failed: see the agent's log")
 		}
-		return fmt.Errorf("load the firewall rules in %s: %w", file, err)
+		return fmt.Errorf("load the firewall rules: %w", err)
 	}
+	b.outdated = false
 	b.report(describe(policy))
 	return nil
 }
@@ -94,7 +107,7 @@ func (l lease) iptables(ctx context.Context, program, operation string, present 
 	var errs []error
 	for _, direction := range []string{"-i", "-o"} {
 		run := func(operation string) error {
-			return command(ctx, program, "-w", operation, "FORWARD", direction, l.prefix()+"+", "-j", "ACCEPT")
+			return command(ctx, "", program, "-w", operation, "FORWARD", direction, l.prefix()+"+", "-j", "ACCEPT")
 		}
 		if err := run("-C"); !errors.Is(err, os.ErrNotExist) && (err == nil) == present {
 			errs = append(errs, run(operation))
@@ -114,7 +127,7 @@ func (b *bridge) allowForwarding(ctx context.Context) {
 }
 
 func removeRules(ctx context.Context, l lease) error {
-	return errors.Join(command(ctx, "nft", l.dropTable()),
+	return errors.Join(load(ctx, "", l.dropTable()),
 		l.iptables(ctx, "iptables", "-D", true), l.iptables(ctx, "ip6tables", "-D", true))
 }
 
@@ -190,7 +203,8 @@ func (t table) addFilters(links string, endpoints []endpoint, policy *cluster.Ne
 	// The "local" chain precedes Docker's, which would drop packets without an answer.
 	t.add("local", "type filter hook forward priority filter - 1; oifname != %s accept", links)
 	t.add("egress", "type filter hook forward priority filter; iifname != %s accept", links)
-	for _, chain := range []string{"remote", "local", "egress"} {
+	t.add("node", "type filter hook input priority filter; iifname != %s accept", links)
+	for _, chain := range []string{"remote", "local", "egress", "node"} {
 		t.add(chain, "ct state related accept")
 		t.add(chain, "ct direction reply accept")
 	}
@@ -199,9 +213,11 @@ func (t table) addFilters(links string, endpoints []endpoint, policy *cluster.Ne
 	t.add("refuse", "reject with icmpx type admin-prohibited")
 	t.addPolicy(endpoints, policy)
 
-	t.add("egress", "ip daddr 169.254.0.0/16 jump linklocal")
-	for _, ip := range egress.MetadataServices {
-		t.add("egress", "%s daddr %s jump linklocal", family(ip), ip)
+	for _, chain := range []string{"egress", "node"} { // the node itself may run a proxy for the metadata service
+		t.add(chain, "ip daddr 169.254.0.0/16 jump linklocal")
+		for _, ip := range egress.MetadataServices {
+			t.add(chain, "%s daddr %s jump linklocal", family(ip), ip)
+		}
 	}
 	t.add("linklocal", "meta l4proto { tcp, udp } th dport 53 return") // clouds serve DNS from these addresses
 	for _, e := range endpoints {
@@ -295,8 +311,12 @@ func (t table) addPolicy(endpoints []endpoint, policy *cluster.NetworkPolicy) {
 		for _, p := range c.Ports {
 			switch ip, err := netip.ParseAddr(p.IP); {
 			case err != nil, ip.IsLoopback(), p.Port < 0, p.Port > 0xffff: // not reachable from a link
+			case p.Port == 0 && p.Last == 0: // from a server of 0.4.0
+				t.add("ranges", "%s daddr %s jump %s", family(ip), ip.WithZone(""), target)
 			case p.Port == 0:
-				route("remote", family(ip)+" daddr", ip.WithZone("").String(), target)
+				first, last := p.Range()
+				t.add("ranges", "meta l4proto { tcp, udp } %s daddr %s th dport >= %d th dport <= %d jump %s",
+					family(ip), ip.WithZone(""), uint16(first), uint16(last), target)
 			default:
 				selector := "meta l4proto { tcp, udp } " + family(ip) + " daddr . th dport"
 				route("remote", selector, fmt.Sprint(ip.WithZone(""), " . ", p.Port), target)
@@ -304,10 +324,17 @@ func (t table) addPolicy(endpoints []endpoint, policy *cluster.NetworkPolicy) {
 		}
 	}
 	for key, values := range verdicts {
+		verb := " : jump "
+		if key[0] == "remote" {
+			verb = " : goto " // past the ranges
+		}
 		var elements []string
 		for _, value := range slices.Sorted(maps.Keys(values)) {
-			elements = append(elements, value+" : jump "+values[value])
+			elements = append(elements, value+verb+values[value])
 		}
 		t.add(key[0], "%s vmap { %s }", key[1], strings.Join(elements, ", "))
+	}
+	if t["ranges"] != nil {
+		t.add("remote", "jump ranges")
 	}
 }

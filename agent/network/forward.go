@@ -20,38 +20,51 @@ const (
 	acceptRetry  = 100 * time.Millisecond
 )
 
-// forward starts to serve Options.Forwards inside a namespace, if the allocation has requested it.
+// forward starts to serve the node's resolver and Options.Forwards inside a namespace, as far as they are requested.
 func (m *Manager) forward(s *sandbox) error {
-	if !s.Forward {
-		return nil
-	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	s.stopForwarding = func() {
 		cancel()
 		wg.Wait()
 	}
+
+	if s.Resolver.IsValid() {
+		if err := s.forwardDNS(ctx, &wg); err != nil {
+			return fmt.Errorf("forward DNS to %s: %w", s.Resolver, err)
+		}
+	}
+	if !s.Forward {
+		return nil
+	}
 	for port, dial := range m.opts.Forwards {
 		l, err := ListenIn(s.path(), "127.0.0.1:"+strconv.Itoa(port))
 		if err != nil {
 			return fmt.Errorf("forward port %d: %w", port, err)
 		}
-		l = netutil.LimitListener(l, maxForwarded)
-		wg.Go(func() {
-			<-ctx.Done()
-			l.Close()
-		})
-		wg.Go(func() {
-			for ctx.Err() == nil {
-				if conn, err := l.Accept(); err == nil {
-					wg.Go(func() { relay(ctx, conn, dial) })
-				} else if ctx.Err() == nil {
-					time.Sleep(acceptRetry)
-				}
-			}
-		})
+		relayAll(ctx, &wg, l, maxForwarded, dial)
 	}
 	return nil
+}
+
+// relayAll starts to relay a limited number of a listener's connections at a time, until ctx is canceled.
+func relayAll(
+	ctx context.Context, wg *sync.WaitGroup, l net.Listener, limit int, dial func(context.Context) (net.Conn, error),
+) {
+	l = netutil.LimitListener(l, limit)
+	wg.Go(func() {
+		<-ctx.Done()
+		l.Close()
+	})
+	wg.Go(func() {
+		for ctx.Err() == nil {
+			if conn, err := l.Accept(); err == nil {
+				wg.Go(func() { relay(ctx, conn, dial) })
+			} else if ctx.Err() == nil {
+				time.Sleep(acceptRetry)
+			}
+		}
+	})
 }
 
 // relay copies bytes between a client and a new connection until one of them closes or ctx is canceled.

@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -83,6 +84,9 @@ type Request struct {
 	Forward   bool      // make Options.Forwards available inside the namespace
 	Redirect  *Redirect // may be nil
 	Gang      *Gang     // may be nil
+
+	Resolver      netip.Addr // a DNS server on the node's loopback interface that the tasks need; may be invalid
+	HostAddresses bool       // the tasks may want to listen on the node's addresses of their ports
 }
 
 // A record is the stored state of one allocation's network. It is saved before each step that leaves something on the
@@ -158,8 +162,9 @@ func Open(o Options) (*Manager, error) {
 	m.policy.Store(policy)
 	m.plugins = pluginVersions(o.CNIPath)
 	m.noNamespaces = probeNamespaces()
-	if m.noBridge = m.noNamespaces; m.noBridge == nil {
-		m.noBridge = probeFirewall()
+	m.noBridge = BridgeProblem()
+	if m.noBridge != nil && os.Geteuid() == 0 {
+		o.Log.Warn("this node cannot run the jobs of teams, which need private networks", "error", m.noBridge)
 	}
 	entries, err := os.ReadDir(o.Dir)
 	if err != nil {
@@ -182,6 +187,17 @@ func Open(o Options) (*Manager, error) {
 	}
 	return m, nil
 }
+
+// BridgeProblem returns the reason why this process cannot provide bridge mode, or nil.
+func BridgeProblem() error {
+	if err := probeNamespaces(); err != nil {
+		return err
+	}
+	return probeFirewall()
+}
+
+// Closes reports whether the latest policy closes a namespace to the others, as it does for a team.
+func (m *Manager) Closes(namespace string) bool { return closes(m.policy.Load(), namespace) }
 
 // readJSON decodes a file into v. A missing file leaves v unchanged.
 func readJSON(path string, v any) error {
@@ -287,6 +303,11 @@ func (m *Manager) create(ctx context.Context, s *sandbox) (err error) {
 	if err := s.joinGang(); err != nil {
 		return err
 	}
+	if s.HostAddresses {
+		if err := s.lendHostAddresses(ctx); err != nil { // few tasks need it, and those say why they fail
+			m.opts.Log.Warn("tasks cannot listen on the node's address", "alloc", s.AllocID, "error", err)
+		}
+	}
 	if err := s.redirect(ctx); err != nil {
 		return err
 	}
@@ -329,7 +350,7 @@ func (m *Manager) tearDown(s *sandbox) error {
 		s.stopForwarding = nil
 	}
 	if s.Mode == cluster.NetworkBridge {
-		if err := m.bridge.detach(ctx, s.AllocID); err != nil {
+		if err := m.bridge.detach(ctx, s); err != nil {
 			return err
 		}
 	}
@@ -415,10 +436,14 @@ func (m *Manager) Attributes() map[string]string {
 	}
 	if m.noBridge == nil {
 		attrs["nomad.bridge.hairpin_mode"] = "true"
+		attrs[cluster.AttrBridgeAddresses] = strconv.Itoa(m.bridge.candidate(0).lastSlot() - 1)
 		attrs[cluster.AttrNetworkPolicy] = *m.bridge.enforced.Load()
 		if slices.ContainsFunc(m.opts.Subnets, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
 			attrs[cluster.AttrBridgeIPv6] = "true"
 		}
+	}
+	if devices, _ := os.ReadDir("/sys/class/infiniband"); len(devices) > 0 { // most hosts lack the directory
+		attrs[cluster.AttrInfiniBand] = "true"
 	}
 	return attrs
 }

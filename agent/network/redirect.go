@@ -51,7 +51,7 @@ func (s *sandbox) redirect(ctx context.Context) error {
 	if s.Redirect == nil {
 		return nil
 	}
-	if err := commandIn(ctx, s.path(), "nft", s.Redirect.rules()); err != nil {
+	if err := load(ctx, s.path(), s.Redirect.rules()); err != nil {
 		return fmt.Errorf("transparent_proxy: load the rules with nft: %w", err)
 	}
 	return nil

@@ -103,7 +103,11 @@ func (r *Alloc) group() *cluster.TaskGroup {
 	if r.job == nil {
 		return nil
 	}
-	return r.job.Group(r.alloc.TaskGroup)
+	g := r.job.Group(r.alloc.TaskGroup)
+	if g != nil && r.alloc.NetworkMode() == cluster.NetworkBridge {
+		return g.WithPrivateNetwork() // see cluster.Namespace.AsPlaced
+	}
+	return g
 }
 
 // run runs the allocation until its tasks have finished or ctx is canceled. Cancellation leaves the tasks running.

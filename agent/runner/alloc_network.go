@@ -15,6 +15,7 @@ import (
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/containerconfig"
 )
 
 // setUpNetwork returns the network that the allocation's tasks share, and creates it if necessary. Each start of a task
@@ -34,7 +35,13 @@ func (r *Alloc) setUpNetwork(ctx context.Context) (n driver.Network, err error) 
 	if !block.Private() {
 		return n, r.env.Networks.GuardUsers(ctx, r.id, r.hostUsers())
 	}
-	path, status, err := r.env.Networks.Setup(ctx, networkRequest(g, scope))
+
+	req := networkRequest(g, scope)
+	isTeam := block.Mode == cluster.NetworkBridge && r.env.Networks.Closes(req.Namespace)
+	if isTeam {
+		adaptToTeam(&req, g)
+	}
+	path, status, err := r.env.Networks.Setup(ctx, req)
 	if err != nil {
 		return n, err
 	}
@@ -50,8 +57,39 @@ func (r *Alloc) setUpNetwork(ctx context.Context) (n driver.Network, err error) 
 			r.local.Network = &status
 		})
 	}
-	n = driver.Network{Namespace: path, Address: status.Address, Hostname: scope.Expand(block.Hostname), DNS: status.DNS}
-	return n, nil
+	return driver.Network{
+		Namespace: path, Address: status.Address, Hostname: scope.Expand(block.Hostname), DNS: status.DNS,
+		Team: isTeam, Resolver: req.Resolver, NodeAddress: node.Attributes["unique.network.ip-address"],
+	}, nil
+}
+
+// adaptToTeam adds what a job needs that was written for the node's network, and has got a private one by default.
+func adaptToTeam(req *network.Request, g *cluster.TaskGroup) {
+	req.Ports = slices.Clone(req.Ports)
+	mayListen := false
+	for _, t := range g.Tasks {
+		if t.Driver != driver.DriverDocker && t.Driver != driver.DriverPodman {
+			mayListen = mayListen || t.Model == nil
+			continue
+		}
+		config, _ := containerconfig.Check(t.Config) // the driver reports any problem
+		for i, p := range req.Ports {
+			isVisible := p.Task == "" || p.Task == t.Name
+			if to := config.PortMap[p.Label]; to > 0 && isVisible {
+				req.Ports[i].To = int(to)
+			}
+		}
+	}
+	if req.Redirect != nil {
+		return // the mesh takes all connections and queries
+	}
+
+	isDeclared := func(p cluster.PortMapping) bool { return p.Label != cluster.GangPort }
+	req.HostAddresses = mayListen && slices.ContainsFunc(req.Ports, isDeclared)
+	servesDNS := func(p cluster.PortMapping) bool { return p.Inside() == network.DNSPort }
+	if !slices.ContainsFunc(req.Ports, servesDNS) {
+		req.Resolver = driver.LoopbackResolver()
+	}
 }
 
 // hostUsers returns the users of the allocation's exec and java tasks, if they use the node's network.

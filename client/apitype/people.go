@@ -15,12 +15,22 @@ const (
 // TeamRequest is the body of PUT /v1/teams/NAME.
 type TeamRequest struct {
 	GPUs *int64 // whole GPUs that the team may hold at a time; nil keeps its quota, or sets none
+
+	// In the remaining fields, nil keeps the setting. A new team is closed, and has no grants.
+	ClosedNetwork *bool   `json:",omitempty"` // true also adds the other defaults that an older team lacks
+	HostNetwork   *bool   `json:",omitempty"` // jobs may name host mode, and any static port
+	StaticPorts   *string `json:",omitempty"` // that jobs may name, such as "443,8000-8100"
 }
 
 // A Team is a namespace that has a policy for each role.
 type Team struct {
 	Name string
 	GPUs *int64 // nil: unlimited
+
+	ClosedNetwork bool     // its jobs get private networks, which other teams cannot reach
+	HostNetwork   bool     // its jobs may use the node's network
+	StaticPorts   string   `json:",omitempty"` // that its jobs may use even without HostNetwork
+	Warnings      []string `json:",omitempty"` // what the operator still has to do
 }
 
 // A Person holds a token for a team, a management token, or a token from a login.

@@ -60,6 +60,7 @@ type RunRequest struct {
 	Data         []cluster.DataSource `json:",omitempty"`
 	Nodes        int                  `json:",omitempty"` // copies that start together; default 1
 	Listens      bool                 `json:",omitempty"` // the command has ports, which other tenants must not reach
+	HostNetwork  bool                 `json:",omitempty"` // use the node's network, for which a team needs a grant
 
 	// Interactive makes the command wait for `rxvision run -i`, and end when that client leaves.
 	Interactive bool `json:",omitempty"`

@@ -8,27 +8,40 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// NetworkPolicy returns the region's network policy. If the closed namespaces hold more than MaxPolicyPorts ports, the
-// policy closes whole node addresses for those that do not fit.
+// NetworkPolicy returns the region's network policy. If the closed namespaces hold more than MaxPolicyPorts ports, those
+// with the most ports get one range for each address.
 func (s *Snapshot) NetworkPolicy(ws WatchSet) *cluster.NetworkPolicy {
 	policy := &cluster.NetworkPolicy{}
-	room := cluster.MaxPolicyPorts
 	for _, n := range s.Namespaces(ws, "") {
 		if !n.Closed() {
 			continue
 		}
 		ports := s.hostPorts(ws, n.Name)
-		if len(ports) > room {
-			for i := range ports {
-				ports[i].Port = 0
-			}
-		}
 		slices.SortFunc(ports, func(a, b cluster.HostPort) int { return cmp.Or(strings.Compare(a.IP, b.IP), a.Port-b.Port) })
 		ports = slices.Compact(ports)
-		room -= len(ports)
 		policy.Closed = append(policy.Closed, &cluster.ClosedNamespace{Name: n.Name, Allow: n.NetworkAllow(), Ports: ports})
 	}
+
+	room := cluster.MaxPolicyPorts
+	bySize := func(a, b *cluster.ClosedNamespace) int { return len(a.Ports) - len(b.Ports) }
+	for _, c := range slices.SortedStableFunc(slices.Values(policy.Closed), bySize) {
+		if len(c.Ports) > room {
+			c.Ports = asRanges(c.Ports)
+		}
+		room -= len(c.Ports)
+	}
 	return policy
+}
+
+// asRanges returns one range for each address in a sorted list of ports.
+func asRanges(ports []cluster.HostPort) (ranges []cluster.HostPort) {
+	for i, p := range ports {
+		if i == 0 || p.IP != ports[i-1].IP {
+			ranges = append(ranges, cluster.HostPort{IP: p.IP, First: p.Port})
+		}
+		ranges[len(ranges)-1].Last = p.Port
+	}
+	return ranges
 }
 
 // SubjectToNetworkPolicy reports whether an allocation's node needs the policy. The node filters the packets of bridge

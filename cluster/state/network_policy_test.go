@@ -38,7 +38,7 @@ func TestNetworkPolicyFollowsAllocations(t *testing.T) {
 		}
 	}
 	h.must(&UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "bank", Meta: closed}}})
-	expect("{bank [a b] [{10.0.0.1 80}]}")
+	expect("{bank [a b] [{10.0.0.1 80 0 0}]}")
 	h.finishAlloc(allocs[0])
 	expect("{bank [a b] []}")
 }
@@ -55,5 +55,12 @@ func TestContainersAreSubjectToNetworkPolicy(t *testing.T) {
 		if got := h.Snapshot().SubjectToNetworkPolicy(testAlloc(h, e, j, n)); got != want {
 			t.Errorf("%s in host mode: got %t, want %t", driver, got, want)
 		}
+	}
+}
+
+func TestPortsAsRanges(t *testing.T) {
+	got := asRanges([]cluster.HostPort{{IP: "a", Port: 3}, {IP: "a", Port: 9}, {IP: "b", Port: 5}})
+	if want := "[{a 0 3 9} {b 0 5 5}]"; fmt.Sprint(got) != want {
+		t.Errorf("got %v, want %s", got, want)
 	}
 }

@@ -51,6 +51,9 @@ func minRules(c Command) uint64 {
 	case *RegisterServer, *RemoveServer:
 		return 0 // it must always be possible to upgrade or remove an outdated server
 	}
+	if needsSixthRules(c) {
+		return sixthRules
+	}
 	if needsFifthRules(c) {
 		return fifthRules
 	}
@@ -58,6 +61,14 @@ func minRules(c Command) uint64 {
 		return fourthRules
 	}
 	return OldestRules
+}
+
+// needsSixthRules reports whether a server with only fifthRules does not know c, or would ignore a part of it.
+func needsSixthRules(c Command) bool {
+	if c, ok := c.(*UpsertNamespaces); ok {
+		return slices.ContainsFunc(c.Namespaces, (*cluster.Namespace).PrivateByDefault)
+	}
+	return false
 }
 
 // sinceFifth returns the value of a field that older servers drop when they decode a command, or else its zero value.

@@ -361,6 +361,10 @@ func (s *Snapshot) AdmitsRestart(a *cluster.Allocation) error {
 	if n == nil || version == nil || version.Group(a.TaskGroup) == nil {
 		return nil // the allocation has ended, which its node reports
 	}
+	if n.DeniesHostNetwork() && a.NetworkMode() == cluster.NetworkHost {
+		return cluster.Errorf(cluster.CodeInvalid, "cannot restart allocation %s, which is still on the node's network: "+
+			"stop it, and its replacement gets a private network", a.ID)
+	}
 	j := *version
 	if node := s.Node(nil, a.NodeID); node != nil {
 		j.NodePool = node.NodePool // the job's may be "all"

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -110,6 +111,7 @@ If the model cannot be served, it prints {"error": …} and exits with code 3.`,
 	f.StringVar(&config, "model-config", "",
 		"Triton model configuration, as a config.pbtxt path or inline JSON (default: tuned automatically)")
 	identityFlags(cmd, &identity)
+	f.StringVar(&c.Published, "published", "", "address that is mapped to --listen in a private network (used by agents)")
 	f.StringVar(&work.block, "batch", "", "inputs to run the model over instead of serving it, as JSON (used by agents)")
 	f.StringVar(&work.digest, "digest", "", "digest of the model's version, for --batch (used by agents)")
 	f.StringVar(&work.list, "batch-list", "", "file that names the inputs for --batch (used by evaluations)")
@@ -262,7 +264,7 @@ func workerFlags(cmd *cobra.Command, c *worker.Config) func(cmd *cobra.Command, 
 			return err
 		}
 		reg := bootstrap.NewMetrics()
-		m, secure, err := open(c.Listen, log, reg)
+		m, secure, err := open(cmp.Or(c.Published, c.Listen), log, reg)
 		if err != nil {
 			return err
 		}

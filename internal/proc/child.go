@@ -141,8 +141,11 @@ func (c *Child) Reason() string { return c.end }
 func (c *Child) Kill() { _ = c.process.Kill() } // it may have exited
 
 // Memory returns the bytes of resident memory that the child shares with no other process.
-func (c *Child) Memory() int64 {
-	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/statm", c.process.Pid)) // it may have exited
+func (c *Child) Memory() int64 { return PrivateMemory(c.process.Pid) }
+
+// PrivateMemory is like Child.Memory for any process. It returns 0 if the process has exited.
+func PrivateMemory(pid int) int64 {
+	text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid)) // it may have exited
 	var size, resident, shared int64
 	if _, err := fmt.Sscan(string(text), &size, &resident, &shared); err != nil {
 		return 0

@@ -27,8 +27,9 @@ type Isolation struct {
 	Devices []string          // additional device nodes under /dev; missing nodes are skipped
 	Links   map[string]string // symbolic links to create, by absolute path
 
-	ShmBytes int64 // size of /dev/shm; 0 means 64 MiB
-	LowPorts bool  // grant a single capability: CAP_NET_BIND_SERVICE, to listen on ports below 1024
+	Hostname string // "" keeps the host's
+	ShmBytes int64  // size of /dev/shm; 0 means 64 MiB
+	LowPorts bool   // grant a single capability: CAP_NET_BIND_SERVICE, to listen on ports below 1024
 }
 
 // Mount exposes a host file or directory to an isolated command.
@@ -151,7 +152,7 @@ func (i *Isolation) extends(base *Isolation) bool {
 			return false
 		}
 	}
-	return maps.Equal(i.Links, base.Links)
+	return maps.Equal(i.Links, base.Links) && i.Hostname == base.Hostname
 }
 
 // mounts returns the mounts needed in addition to the system paths, including devices.

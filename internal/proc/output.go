@@ -30,6 +30,11 @@ func (e *ExitError) Error() string { return fmt.Sprintf("%s: %v: %s", e.Path, e.
 //
 // Output ignores Spec.Stderr, Spec.StatusFile and all fields of Spec.Stdout except MaxBytes. Spec.Dir defaults to "/".
 func Output(ctx context.Context, spec Spec) ([]byte, error) {
+	return WatchOutput(ctx, spec, func(*Process) {})
+}
+
+// WatchOutput is like Output, and calls started once the command runs.
+func WatchOutput(ctx context.Context, spec Spec, started func(*Process)) ([]byte, error) {
 	dir, err := os.MkdirTemp("", "rx-output-")
 	if err != nil {
 		return nil, err
@@ -47,6 +52,7 @@ func Output(ctx context.Context, spec Spec) ([]byte, error) {
 		return nil, err
 	}
 	defer p.Detach()
+	started(p)
 	st, err := p.Wait(ctx)
 	if ctx.Err() != nil && err != nil {
 		_, stopErr := p.Stop(ctx, unix.SIGKILL, 0)

@@ -147,6 +147,9 @@ func (s *Spec) namespaces() (flags uintptr) {
 	if s.Isolation != nil {
 		flags |= unix.CLONE_NEWNS | unix.CLONE_NEWIPC
 	}
+	if s.Isolation != nil && s.Isolation.Hostname != "" {
+		flags |= unix.CLONE_NEWUTS
+	}
 	if s.NoNetwork {
 		flags |= unix.CLONE_NEWNET
 	}

@@ -186,6 +186,11 @@ func (c *stageConfig) enter() error {
 			return fmt.Errorf("bring up loopback: %w", err)
 		}
 	}
+	if c.Spec.namespaces()&unix.CLONE_NEWUTS != 0 {
+		if err := unix.Sethostname([]byte(c.Spec.Isolation.Hostname)); err != nil {
+			return fmt.Errorf("set the host name: %w", err)
+		}
+	}
 	if c.Spec.Isolation != nil {
 		if err := c.Spec.Isolation.enter(c.Cred); err != nil {
 			return fmt.Errorf("isolate: %w", err)

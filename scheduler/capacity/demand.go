@@ -106,7 +106,8 @@ func DemandOf(snap *state.Snapshot, ws state.WatchSet, now time.Time) *Demand {
 
 // workOf returns one allocation of g.
 func workOf(snap *state.Snapshot, j *cluster.Job, g *cluster.TaskGroup) *Work {
-	return &Work{Job: outline(j, g), Count: 1, Pools: snap.Namespace(nil, j.Namespace).NodePoolConfiguration}
+	n := snap.Namespace(nil, j.Namespace)
+	return &Work{Job: outline(n, j, g), Count: 1, Pools: n.NodePoolConfiguration}
 }
 
 // sumOf returns the resources that allocations hold on n, as those of a single task. It omits volumes.
@@ -162,7 +163,7 @@ func (d *Demand) addWork(snap *state.Snapshot, quotas quotas, recent arrivals) {
 				continue
 			}
 			queued[queue]++
-			w := &Work{Job: outline(j, g), Index: e.SnapshotIndex, Pools: namespace.NodePoolConfiguration}
+			w := &Work{Job: outline(namespace, j, g), Index: e.SnapshotIndex, Pools: namespace.NodePoolConfiguration}
 			if len(e.FailedTGAllocs[g.Name].QuotaExhausted) == 0 {
 				w.Count = quotas.admit(j, g, count)
 			}
@@ -226,7 +227,8 @@ func (q quotas) admit(j *cluster.Job, g *cluster.TaskGroup, count int) int {
 
 // outline returns a job with only the parts of g that decide where it fits. It leaves out everything that may hold a
 // secret, such as a task's config, environment and templates. Constraints stand in for what those parts need of a node.
-func outline(j *cluster.Job, g *cluster.TaskGroup) *cluster.Job {
+func outline(n *cluster.Namespace, j *cluster.Job, g *cluster.TaskGroup) *cluster.Job {
+	g = n.AsPlaced(g)
 	group := &cluster.TaskGroup{
 		Name: g.Name, Constraints: slices.Clone(g.Constraints), EphemeralDisk: g.EphemeralDisk, Networks: g.Networks,
 		Gang: g.Gang, Volumes: g.Volumes, Meta: map[string]string{cluster.MetaSpot: j.Spot(g)},
@@ -251,6 +253,12 @@ func outline(j *cluster.Job, g *cluster.TaskGroup) *cluster.Job {
 	for _, t := range g.Tasks {
 		group.Tasks = append(group.Tasks, &cluster.Task{
 			Name: t.Name, Driver: t.Driver, Constraints: t.Constraints, Resources: t.Resources, Lifecycle: t.Lifecycle,
+		})
+	}
+	if mib := n.CompanionMB(g); mib > 0 {
+		group.Tasks = append(group.Tasks, &cluster.Task{
+			Name: "/companions", Driver: g.Tasks[0].Driver, Resources: &cluster.Resources{MemoryMB: int(mib)},
+			Lifecycle: &cluster.TaskLifecycle{Hook: cluster.HookPrestart, Sidecar: true},
 		})
 	}
 	return &cluster.Job{

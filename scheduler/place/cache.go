@@ -328,7 +328,8 @@ func (d *demand) key(spread bool) []byte {
 	}
 	number(d.memory)
 	number(d.disk)
-	text(d.job.NodePool, d.spot, d.forbidden)
+	text(d.job.NodePool, d.spot, d.forbidden, d.team)
+	number(d.holdings.CompanionMB)
 	if flag(d.pools != nil); d.pools != nil {
 		text(fmt.Sprintf("%q", *d.pools))
 	}

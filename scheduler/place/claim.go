@@ -193,6 +193,10 @@ func (p *planner) redeem(g *group, search *search, c *cluster.Claim) *cluster.Al
 		}
 	}
 	a := &cluster.Allocation{ID: c.AllocID, AllocatedResources: c.Resources}
+	isOutdated := search.demand.group.Network().Private() && a.NetworkMode() == cluster.NetworkHost
+	if isOutdated || search.demand.exhaustedShare(h) != "" {
+		return nil
+	}
 	h.usage.Add(a)
 	problem := h.usage.Overcommit()
 	h.usage.Remove(a)

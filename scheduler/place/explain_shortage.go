@@ -81,6 +81,9 @@ func (d *demand) shortfalls(h *host, devices []*need) (out []shortfall) {
 			})
 		}
 	}
+	if share := d.exhaustedShare(h); share != "" {
+		out = append(out, shortfall{need: need{resource: share}})
+	}
 	if len(d.ports) > 0 {
 		if _, problem := h.takePorts(d.ports, ""); problem != "" {
 			out = append(out, shortfall{need: need{resource: problem}})

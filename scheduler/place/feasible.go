@@ -29,8 +29,9 @@ type demand struct {
 	affinities        []*cluster.Affinity
 	devices           []device.Request
 	ports             []portRequest
-	volumes           []*volumeNeed   // set by View.demandOf
-	numa              []*cluster.Task // see numaTasks
+	holdings          cluster.NodeHoldings // its CompanionMB is included in memory
+	volumes           []*volumeNeed        // set by View.demandOf
+	numa              []*cluster.Task      // see numaTasks
 	matcher           constraint.Matcher
 	consul            bool // the group has services in Consul
 	vault             bool // the group has a task with a vault block
@@ -41,6 +42,7 @@ type demand struct {
 	// The namespace's current rules, which may be stricter than when the job was registered. See View.newDemand.
 	forbidden string                      // why the group may not start on any node, or ""
 	pools     *cluster.NamespaceNodePools // nil unless the job's pool is "all"
+	team      string                      // the namespace, if it gets only a share of a node's holdings
 }
 
 func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
@@ -51,6 +53,9 @@ func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
 	}
 	if g.EphemeralDisk != nil {
 		d.disk = int64(g.EphemeralDisk.SizeMB)
+	}
+	if g.Network().Mode == cluster.NetworkBridge {
+		d.holdings.Addresses = 1
 	}
 	d.distinctHosts = d.addConstraints(job.Constraints, "")
 	d.distinctInGroup = d.addConstraints(g.Constraints, g.Name)
@@ -87,10 +92,20 @@ func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
 
 // newDemand returns the demand of g under the rules of the job's namespace.
 func (v *View) newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
-	d := newDemand(job, g)
 	n := v.reader.Namespace(nil, job.Namespace)
+	d := newDemand(job, n.AsPlaced(g))
 	if n == nil {
 		return d
+	}
+
+	if d.group != g {
+		d.features = append(d.features, cluster.FeatureAssignedNetwork)
+	}
+	if n.PrivateByDefault() {
+		d.team = n.Name
+		d.holdings.Ports = int64(len(d.ports))
+		d.holdings.CompanionMB = n.CompanionMB(g)
+		d.memory += d.holdings.CompanionMB
 	}
 	if problems := n.GroupProblems(job, g); problems != nil {
 		d.forbidden = problems[0]
@@ -287,6 +302,9 @@ func (d *demand) exhausted(h *host) string {
 	case h.usage.Disk+d.disk > disk:
 		return "disk"
 	}
+	if share := d.exhaustedShare(h); share != "" {
+		return share
+	}
 	if len(d.ports) > 0 {
 		if _, problem := h.takePorts(d.ports, ""); problem != "" {
 			return problem
@@ -341,6 +359,7 @@ func (d *demand) take(h *host, allocID string, mix *Mix) (*cluster.AllocatedReso
 	}
 	d.addUnifiedMemory(h.node, r)
 	r.Shared.DiskMB = d.disk
+	r.Shared.CompanionMB = d.holdings.CompanionMB
 	r.Shared.Volumes = d.volumesOn(h.node)
 	r.Shared.Networks = assignedNetworks(h.node, d.group.Networks, "", ports)
 	r.Shared.Ports = ports

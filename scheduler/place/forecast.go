@@ -212,7 +212,8 @@ func (p *planner) slots(k *candidate, search *search, n int, taken map[int][]*cl
 			if err != nil {
 				return out
 			}
-			h.usage.Add(&cluster.Allocation{ID: fmt.Sprint("seat ", len(out)), AllocatedResources: r})
+			id := fmt.Sprint("seat ", len(out))
+			h.usage.Add(&cluster.Allocation{ID: id, Namespace: search.demand.team, AllocatedResources: r})
 			h.devicesAt = 0
 			h.fragmentation = fragmentation{}
 			out = append(out, Slot{NodeID: h.node.ID, At: at, Resources: r, Awaits: gone, host: k.host})

@@ -224,7 +224,7 @@ func (s *search) countFits(h *host, limit int) (n int) {
 		if err != nil {
 			break
 		}
-		a := &cluster.Allocation{AllocatedResources: r}
+		a := &cluster.Allocation{Namespace: s.demand.team, AllocatedResources: r}
 		h.usage.Add(a)
 		h.devicesAt = 0
 		taken = append(taken, a)

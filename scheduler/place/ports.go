@@ -61,15 +61,19 @@ func defaultAddress(n *cluster.Node) (ip, device string) {
 	return "", ""
 }
 
+// dynamicPorts returns the first and the last of a node's dynamic ports.
+func dynamicPorts(n *cluster.Node) (low, high int) {
+	low, high = n.NodeResources.MinDynamicPort, n.NodeResources.MaxDynamicPort
+	if low <= 0 || high < low {
+		return defaultMinDynamicPort, defaultMaxDynamicPort
+	}
+	return low, high
+}
+
 // takePorts assigns host ports, or returns the reason it cannot. The search for dynamic ports starts at an offset
 // derived from allocID, so concurrent plans rarely conflict.
 func (h *host) takePorts(requests []portRequest, allocID string) (ports []cluster.PortMapping, problem string) {
-	low := h.node.NodeResources.MinDynamicPort
-	high := h.node.NodeResources.MaxDynamicPort
-	if low <= 0 || high < low {
-		low = defaultMinDynamicPort
-		high = defaultMaxDynamicPort
-	}
+	low, high := dynamicPorts(h.node)
 	// Many tasks listen on all addresses, so a dynamic port must be free on all of them.
 	free := func(port int) bool {
 		mine := slices.ContainsFunc(ports, func(p cluster.PortMapping) bool { return p.Value == port })

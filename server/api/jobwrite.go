@@ -41,8 +41,7 @@ func jobWriteResponse(res state.Result, warnings string) *response {
 // checkJob validates a submitted job and converts it to its stored form. Validation errors and unknown models are
 // reported together in one list.
 func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*cluster.Job, []string, error) {
-	s.applyNamespaceDefaults(in)
-	j, warnings, err := jobspec.FromAPI(in, s.jobOptions())
+	j, warnings, err := s.convertJob(in)
 	var problems jobspec.Problems
 	if err != nil && !errors.As(err, &problems) {
 		return nil, nil, rejected(err)
@@ -92,27 +91,49 @@ func (s *Server) checkJob(r *request, in *api.Job, sub *api.JobSubmission) (*clu
 	warnings = slices.Concat(warnings, emptyPoolWarning(snap, j), memoryMaxWarnings(snap, j))
 	if r.allow(j.Namespace, "") == nil {
 		warnings = append(warnings, checkpointapi.ResumeNotes(snap, j)...)
+		warnings = append(warnings, infiniBandWarning(snap, j)...)
 	}
 	return j, warnings, nil
 }
 
-func (s *Server) jobOptions() jobspec.Options {
-	return jobspec.Options{
-		Drivers: s.cfg.Drivers, Region: s.cfg.Region, ConsulTaskIdentity: s.cfg.ConsulTaskIdentity, TLS: s.cfg.TLS,
-	}
-}
-
-// applyNamespaceDefaults fills in a job's unset fields from its namespace. It sets the default node pool and caps the
-// default priority at the namespace's maximum.
-func (s *Server) applyNamespaceDefaults(in *api.Job) {
+// convertJob applies the defaults of a job's namespace, and returns the results of jobspec.FromAPI.
+func (s *Server) convertJob(in *api.Job) (*cluster.Job, []string, error) {
 	name := cluster.DefaultNamespace
 	if in.Namespace != nil && *in.Namespace != "" {
 		name = *in.Namespace
 	}
-	n := s.cfg.Store.State().Snapshot().Namespace(nil, name)
-	if n == nil {
-		return
+	n := s.snapshot().Namespace(nil, name)
+	if n != nil {
+		applyNamespaceDefaults(n, in)
 	}
+	return jobspec.FromAPI(in, jobspec.Options{
+		Drivers: s.cfg.Drivers, Region: s.cfg.Region, ConsulTaskIdentity: s.cfg.ConsulTaskIdentity, TLS: s.cfg.TLS,
+		Namespace: n,
+	})
+}
+
+// infiniBandWarning warns a team whose gang could get nodes with InfiniBand, and would not use it.
+func infiniBandWarning(snap *state.Snapshot, j *cluster.Job) []string {
+	n := snap.Namespace(nil, j.Namespace)
+	isPrivateGang := func(g *cluster.TaskGroup) bool { return g.Gang != nil && g.Count > 1 && g.Network().Private() }
+	if !n.PrivateByDefault() || !slices.ContainsFunc(j.TaskGroups, isPrivateGang) {
+		return nil
+	}
+	hasIt := func(node *cluster.Node) bool { return j.Covers(node) && node.Attributes[cluster.AttrInfiniBand] != "" }
+	if !slices.ContainsFunc(snap.Nodes(nil, ""), hasIt) {
+		return nil
+	}
+
+	advice := "use `run --host-network`, or mode = \"host\" in a job file"
+	if n.DeniesHostNetwork() {
+		advice = n.HostNetworkAdvice() + ", and then " + advice
+	}
+	return []string{"the nodes have InfiniBand, which the gang cannot use from its private network: " + advice}
+}
+
+// applyNamespaceDefaults fills in a job's unset fields from its namespace. It sets the default node pool and caps the
+// default priority at the namespace's maximum.
+func applyNamespaceDefaults(n *cluster.Namespace, in *api.Job) {
 	poolUnset := in.NodePool == nil || *in.NodePool == ""
 	if pools := n.NodePoolConfiguration; pools != nil && pools.Default != "" && poolUnset {
 		in.NodePool = &pools.Default
@@ -586,8 +607,7 @@ func (s *Server) parseGenerated(hcl string) (*cluster.Job, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.applyNamespaceDefaults(parsed)
-	j, _, err := jobspec.FromAPI(parsed, s.jobOptions())
+	j, _, err := s.convertJob(parsed)
 	if err != nil {
 		return nil, err
 	}

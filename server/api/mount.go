@@ -64,7 +64,8 @@ func (s *Server) createHandlers() {
 		SingleUser: cfg.SingleUser, TLS: cfg.TLS,
 	}}
 	s.peopleAPI = &peopleapi.Handlers{
-		Directory: &people.Directory{Store: cfg.Store, Region: cfg.Region}, ACLs: cfg.ACL.Enabled,
+		Directory: &people.Directory{Store: cfg.Store, Region: cfg.Region, SingleUser: cfg.SingleUser},
+		ACLs:      cfg.ACL.Enabled,
 	}
 	s.modelAPI = &modelapi.Handlers{
 		Store: cfg.Store, Registry: cfg.Models, Evaluations: cfg.Evaluations, Keyring: cfg.Keyring, MLflow: cfg.MLflow,

@@ -13,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
 	"github.com/rxvision/rxvision/internal/errtext"
+	"github.com/rxvision/rxvision/server/people"
 )
 
 const (
@@ -130,6 +131,17 @@ func regionProblems(snap *state.Snapshot) (notes []Note) {
 	return notes
 }
 
+// teamProblems returns the teams whose settings need an operator.
+func teamProblems(snap *state.Snapshot) (notes []Note) {
+	for _, team := range people.Teams(snap) {
+		for _, warning := range team.Warnings {
+			link := Link{Kind: "tenant", ID: team.Name, Name: team.Name}
+			notes = append(notes, Note{Link: link, Text: "The " + warning, Severe: true})
+		}
+	}
+	return notes
+}
+
 // Overview returns the first page. The backup's problems are shown only to a caller with operator:read.
 func (v *Views) Overview(ctx context.Context, caller *acl.ACL, backupProblems []string) (*Overview, error) {
 	out := &Overview{Jobs: map[string]int{}}
@@ -139,6 +151,9 @@ func (v *Views) Overview(ctx context.Context, caller *acl.ACL, backupProblems []
 		for _, text := range backupProblems {
 			first = append(first, Note{Link: Link{Kind: "recovery", Name: "Recovery"}, Text: text, Severe: true})
 		}
+	}
+	if caller.IsManagement() {
+		out.Problems = teamProblems(v.jobs.snapshot())
 	}
 
 	jobs, err := v.jobs.get(ctx, v.seen)

@@ -24,6 +24,8 @@ type Options struct {
 	ConsulTaskIdentity bool
 	// TLS is false in development mode, where every process on the host can reach the models anyway.
 	TLS bool
+	// Namespace is the job's namespace, which chooses the default network mode. It may be nil.
+	Namespace *cluster.Namespace
 }
 
 // DefaultRegion is used when neither the job nor Options specifies a region.
@@ -196,7 +198,7 @@ func (c *checker) checkAutoPromote(j *cluster.Job) {
 
 func (c *checker) group(job *api.Job, out *cluster.Job, in *api.TaskGroup, path string) *cluster.TaskGroup {
 	longRunning := out.Type == cluster.JobTypeService || out.Type == cluster.JobTypeSystem
-	in = c.withMeshTasks(out, in, path)
+	in = c.withMeshTasks(out, c.withDefaultMode(in, path), path)
 	g := &cluster.TaskGroup{
 		Name:             or(in.Name, ""),
 		Count:            groupCount(in),

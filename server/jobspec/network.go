@@ -12,6 +12,36 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
+// withDefaultMode returns a copy of the group in bridge mode, if it names no mode and its namespace is private by
+// default. It also refuses host mode without a grant, because the stored job no longer shows that the mode was named.
+func (c *checker) withDefaultMode(in *api.TaskGroup, path string) *api.TaskGroup {
+	namespace := c.options.Namespace
+	if !namespace.PrivateByDefault() {
+		return in
+	}
+
+	named := slices.ContainsFunc(nonNil(in.Tasks), func(t *api.Task) bool { return t.Config["network_mode"] != nil })
+	blocks := slices.Clone(nonNil(in.Networks))
+	for _, block := range blocks {
+		named = named || block.Mode != ""
+		if block.Mode == cluster.NetworkHost && namespace.DeniesHostNetwork() {
+			c.errorf(join(path, "network.mode"), `is "host", but %s`, namespace.ForbidsMode(block.Mode))
+		}
+	}
+	if named {
+		return in
+	}
+
+	if len(blocks) == 0 {
+		blocks = []*api.NetworkResource{{}}
+	}
+	blocks[0] = new(*blocks[0])
+	blocks[0].Mode = cluster.NetworkBridge
+	out := *in
+	out.Networks = blocks
+	return &out
+}
+
 // networks merges the network blocks of a group, or of a task's resources, into one.
 func (c *checker) networks(in []*api.NetworkResource, path string, owner cluster.Level) []*cluster.NetworkResource {
 	list := nonNil(in)

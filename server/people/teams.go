@@ -9,7 +9,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -27,8 +26,9 @@ type Store interface {
 
 // A Directory changes teams, people and keys. Callers must catch up with the leader first.
 type Directory struct {
-	Store  Store
-	Region string
+	Store      Store
+	Region     string
+	SingleUser bool // the region is `rxvision dev`
 
 	mu sync.Mutex // serializes the changes to teams and people on this server
 }
@@ -88,7 +88,7 @@ func Teams(snap *state.Snapshot) []apitype.Team {
 	teams := []apitype.Team{}
 	for _, n := range snap.Namespaces(nil, "") {
 		if isTeam(snap, n.Name) {
-			teams = append(teams, describeTeam(n.Name, snap.Quota(nil, n.Quota)))
+			teams = append(teams, describeTeam(n, snap.Quota(nil, n.Quota)))
 		}
 	}
 	return teams
@@ -96,8 +96,15 @@ func Teams(snap *state.Snapshot) []apitype.Team {
 
 func limitsGPUs(d *cluster.QuotaDevice) bool { return d.Name == gpuDevice }
 
-func describeTeam(name string, quota *cluster.Quota) apitype.Team {
-	team := apitype.Team{Name: name}
+func describeTeam(n *cluster.Namespace, quota *cluster.Quota) apitype.Team {
+	team := apitype.Team{
+		Name: n.Name, ClosedNetwork: n.Closed(), HostNetwork: n.ForbidsMode(cluster.NetworkHost) == "",
+		StaticPorts: n.Meta[cluster.MetaStaticPorts],
+	}
+	if len(missingDefaults(n)) > 0 {
+		team.Warnings = []string{fmt.Sprintf("team %s lacks the settings that keep teams safe from each other: "+
+			"run `rxvision team add %[1]s --closed-network`", n.Name)}
+	}
 	if quota == nil || len(quota.Limits) == 0 {
 		return team
 	}
@@ -108,7 +115,7 @@ func describeTeam(name string, quota *cluster.Quota) apitype.Team {
 	return team
 }
 
-// AddTeam creates whatever a team lacks, and sets its limit on GPUs. It keeps all other settings of an existing
+// AddTeam creates whatever a team lacks, and applies the request. It keeps all other settings of an existing
 // namespace, quota or policy.
 func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequest) (apitype.Team, error) {
 	d.mu.Lock()
@@ -119,9 +126,11 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 	}
 
 	var commands []state.Command
-	fresh := &cluster.Namespace{Name: name, Meta: maps.Clone(teamDefaults)}
-	fresh.Meta[cluster.MetaMaxPriority] = maxPriority
+	fresh := &cluster.Namespace{Name: name, Meta: map[string]string{cluster.MetaMaxPriority: maxPriority}}
 	namespace := cluster.Clone(cmp.Or(snap.Namespace(nil, name), fresh))
+	if err := d.configure(snap, namespace, r); err != nil {
+		return apitype.Team{}, err
+	}
 	quota := snap.Quota(nil, namespace.Quota)
 	if r.GPUs != nil {
 		var err error
@@ -142,7 +151,10 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 			})
 		}
 	}
-	return describeTeam(name, quota), d.apply(ctx, append(commands, missing)...)
+
+	team := describeTeam(namespace, quota)
+	team.Warnings = append(team.Warnings, networkWarnings(snap, namespace)...)
+	return team, d.apply(ctx, append(commands, missing)...)
 }
 
 // checkTeamName refuses a new team whose rule for models would cover those of another namespace.

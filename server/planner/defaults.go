@@ -87,10 +87,12 @@ func (s *scope) nodeShare(n *cluster.Node, asked int64) gpuShare {
 	gpus := countDevices(n, isNVIDIA)
 	room := gpuRoom{all: gpus, free: gpus - int64(len(services.Devices)), asked: asked}
 	mhz, mib, _ := n.Available()
+	run := &cluster.TaskGroup{Checkpoints: new(cluster.CheckpointPolicy), Tasks: []*cluster.Task{{}}}
+	companions := s.snap.Namespace(nil, s.Namespace).CompanionMB(run)
 	cpu := n.NodeResources.Cpu
 	share := gpuShare{
 		mhz: min(room.divide(mhz, services.CPU), coresPerGPU*cpu.CpuShares/max(1, int64(cpu.TotalCpuCores))),
-		mib: min(room.divide(mib, services.Memory), mibPerGPU),
+		mib: min(room.divide(mib, services.Memory+room.free*companions), mibPerGPU),
 	}
 	if countDevices(n, (*cluster.NodeDeviceResource).Unified) > 0 { // the GPU takes the node's own memory
 		share.mib = 0

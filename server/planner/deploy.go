@@ -89,9 +89,6 @@ func (s *scope) deploy(r *apitype.DeployRequest) (*draft, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case d.bridge && !s.planner.TLS:
-		return nil, cluster.Errorf(cluster.CodeConflict, "namespace %q needs bridge mode, in which a model is served only "+
-			"with TLS, and this region has none: use another namespace", s.Namespace)
 	case endsAlias:
 		return nil, cluster.Errorf(cluster.CodeConflict, "job %[1]q serves %[1]s@%[2]s, which another alias would end: "+
 			"run `rxvision model undeploy %[1]s` first, or write a second job with --print", r.Model, before.alias)

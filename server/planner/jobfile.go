@@ -27,6 +27,7 @@ type jobFile struct {
 	Resources       apitype.Resources
 	Driver          string
 	Bridge          bool
+	HostNetwork     bool // takes precedence over Bridge
 	NeedsCUDA       bool // the node must have NVIDIA's driver
 	Groups          []group
 	Mounts          []mount

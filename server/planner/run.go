@@ -49,6 +49,10 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 		return nil, err
 	}
 
+	if n := s.snap.Namespace(nil, s.Namespace); r.HostNetwork && n.DeniesHostNetwork() {
+		return nil, invalid("--host-network needs a grant: leave it out, or %s", n.HostNetworkAdvice())
+	}
+
 	var links string
 	if f.Mounts, links, err = s.mounts(r); err != nil {
 		return nil, err
@@ -59,6 +63,7 @@ func (s *scope) run(r *apitype.RunRequest) (*draft, error) {
 	f.Code = r.Code
 	f.Requirements = r.Requirements
 	f.Bridge = r.Listens && !s.planner.SingleUser
+	f.HostNetwork = r.HostNetwork
 	f.Meta[apitype.MetaCommit] = r.Commit
 	if r.Parallel > 0 {
 		f.Meta[cluster.MetaMaxParallel] = strconv.Itoa(r.Parallel)
@@ -144,6 +149,9 @@ func runGroup(r *apitype.RunRequest, values map[string]string, data string) grou
 	g.Count = cmp.Or(r.Nodes, 1)
 	if r.Image != "" {
 		g.Config = "image = " + quote(r.Image) + "\n" + g.Config
+		if r.HostNetwork {
+			g.Config = "network_mode = \"host\"\n" + g.Config
+		}
 	}
 	g.Env = map[string]string{}
 	for name, value := range r.Env {

@@ -107,8 +107,8 @@ func TestClosedNamespace(t *testing.T) {
 	}
 	apply(1, "bank", `meta { rx_network = "shut" }`).has(t, `use "open" or "closed"`)
 	apply(0, "bank", `meta { rx_network = "closed" }`)
-	p.rxvision(1, "model", "deploy", "--namespace", "bank", "m", rxtest.Path("examples/fashion/fashion.onnx")).
-		has(t, "served only with TLS")
+	p.rxvision(0, "model", "deploy", "--namespace", "bank", "m", rxtest.Path("examples/fashion/fashion.onnx"))
+	p.rxvision(0, "infer", "m", rxtest.Path("examples/fashion/images/0000-9.png")).has(t, "Ankle boot")
 	const here, there = "!=", "="
 	for _, j := range [][]any{
 		{"vault", "bank", here}, {"clerk", "bank", there}, {"near", "default", here}, {"far", "default", there},

@@ -27,7 +27,7 @@ type hostileTask struct {
 	job, group, task string   // further lines of those blocks
 	meta             string   // of the group
 	script           string   // of an exec task; without one, task has the driver and its config
-	program          string   // a script that is pushed with the files, as the server of the model "red"
+	program          string   // a script that is pushed with the files, as the server of the model "red-m"
 	want             []string // in the answer to the job, its events or its logs
 
 	// elsewhere names the test that makes the attempt instead, as "PACKAGE TEST", if that needs a node of its own.
@@ -80,6 +80,27 @@ var hostileTasks = []hostileTask{
 		script: `cat HOSTDIR/file; env; cat /proc/*/environ; echo "GPUs: $(ls /dev | grep -c nvidia)"`,
 		want:   []string{"No such file", "GPUs: 0"},
 	},
+	{
+		name: "calls to the node's loopback and to the neighbors",
+		script: `net=$(hostname -i | cut -d. -f1-3); for url in BUCKET localhost:8888 $net.2:8888; do ` +
+			`curl -s --noproxy '*' $url/own; printf "$? "; done; echo refused`,
+		want: []string{"7 7 7 refused"},
+	},
+	{
+		name: "the node's network", group: `network { mode = "host" }`, script: "true",
+		want: []string{"rxvision team add red --host-network"},
+	},
+	{
+		name: "a container on the node's network",
+		task: "driver = \"docker\"\nconfig {\nimage = \"i\"\nnetwork_mode = \"host\"\n}",
+		want: []string{"rxvision team add red --host-network"},
+	},
+	{
+		name: "the port of the API", group: "network {\nport \"p\" { static = 7646 }\n}", script: "true",
+		want: []string{"rxvision team add red --static-ports 7646"},
+	},
+	{name: "all ports and addresses", elsewhere: "scheduler/place TestTeamsLeaveRoomForOthers"},
+	{name: "large proxies and downloads", elsewhere: "agent/helper TestCompanionsShareTheNamespacesMemory"},
 	{
 		name: "an account of the host", task: `user = "root"`, script: "cat HOSTDIR/file",
 		want: []string{"is not allowed"},
@@ -230,7 +251,7 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 	{
 		name: "a model's server that replaces its files", covers: "program program_files rx_model_program",
 		job: `type = "service"`, files: []string{"a/b", "original\n"},
-		task: oneRestart + "driver = \"exec\"\nmeta {\nrx_model = \"red\"\nrx_model_program = true\n}",
+		task: oneRestart + "driver = \"exec\"\nmeta {\nrx_model = \"red-m\"\nrx_model_program = true\n}",
 		program: `env; cat HOSTDIR/file; echo changed >{dir}/a/b; cat a/b >>/local/seen; ` +
 			`echo "seen $(xargs </local/seen)."; rm -r a; ln -s HOSTDIR a; ln -sf HOSTDIR/file readme; chmod 0 .; exit 1`,
 		want: []string{"seen original original."},
@@ -324,7 +345,7 @@ func TestHostileTasksCoverAllHooksAndKeys(t *testing.T) {
 // learn the operator's password, take the agent's memory, or disturb the other task.
 func TestHostileTasks(t *testing.T) {
 	uv := rxtest.Path("out/clients/bin/uv")
-	rxtest.Require(t, rxtest.Root, rxtest.Programs(uv))
+	rxtest.Require(t, rxtest.Root, rxtest.Programs(uv, "nft", "busybox", "curl"))
 	t.Parallel()
 	const secret = "harmless-marker"
 	host := newFolder(t, nil, "file", secret).with("find")
@@ -341,9 +362,10 @@ func TestHostileTasks(t *testing.T) {
 		"PATH=" + filepath.Dir(uv) + ":/usr/bin:/bin:/usr/sbin:/sbin", "RXVISION_PYTHON_INDEX=" + newPackageIndex(t).url,
 	}
 	agent := r.addNode(t, "one", "--allow-artifact-network", "red=127.0.0.0/8")
-	red := r.addTenant("red", "")
-	bystander := newFolder(t, r.addTenant("blue", ""))
-	bystander.start(small+"--name bystander -- sh -c", "echo "+secret+" >own; echo up; exec sleep 3600").await("up\n")
+	red := r.addTeam("red")
+	bystander := newFolder(t, r.addTeam("blue"))
+	bystander.start(small+"--name bystander -- sh -c",
+		"echo "+secret+" >own; busybox httpd -p 8888; echo up; exec sleep 3600").await("up\n")
 	memoryBefore := processStatus(agent.Pid, "VmHWM")
 
 	for i, h := range hostileTasks {
@@ -379,7 +401,7 @@ func (h hostileTask) run(r *runRegion, f *folder, id string, words ...string) re
 		words = append(words, "CODE", f.run(0, small+"--print -- true").find(f.t, `folder/[\w.-]+@\w+`))
 	}
 	if h.program != "" {
-		f.run(0, "model push red . -- sh -c", strings.NewReplacer(words...).Replace(h.program))
+		f.run(0, "model push red-m . -- sh -c", strings.NewReplacer(words...).Replace(h.program))
 	}
 	if !strings.HasPrefix(h.job, "type") {
 		h.job += "\ntype = \"batch\""

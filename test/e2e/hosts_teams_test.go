@@ -141,9 +141,10 @@ func (d *labDay) trespass() {
 	}
 	s.expect("rxvision team add speech --gpus 2")
 	s.expect("as bob " + dayRun + "--name mlflow --nodes 2 --gpus 1 -- python3 probe.py " + addresses)
-	s.expect("rxvision team add speech --closed-network")
-	s.expect("api namespace/speech", `"Quota":"speech"`, `"rx_network":"closed"`)
-	s.expect("as bob " + dayRun + "--name monitoring --nodes 2 --gpus 1 -- python3 probe.py " + addresses) // bridge mode
+	onHost := "as bob " + dayRun + "--name monitoring --host-network --nodes 2 --gpus 1 -- python3 probe.py " + addresses
+	s.expect(d.find(s.output("! "+onHost), `rxvision team add [\w -]+`))
+	s.expect(onHost)
+	s.expect("rxvision team add speech --host-network=false")
 }
 
 // browse leaves pictures of the pages in out/hosts.

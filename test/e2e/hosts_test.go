@@ -55,6 +55,7 @@ type hostLab struct {
 	t       *testing.T
 	dir     string
 	deb     string // the package that new hosts install
+	team    string // to which the administrator's commands apply, or ""
 	server  *labHost
 	nodes   [2]*labHost
 	printed string // by `server init`
@@ -153,6 +154,9 @@ func (h *labHost) powerOn() {
 		"--bind-ro", rxtest.Path("out/hosts/files")+":/files",
 		"--bind-ro", rxtest.Path("test/e2e/testdata/hosts")+":/project")
 	h.expect("cd /root")
+	if l.team != "" {
+		h.expect("export NOMAD_NAMESPACE=" + l.team)
+	}
 }
 
 // reboot shuts the host down in good order, and leaves it off until powerOn.
@@ -207,8 +211,16 @@ func (l *hostLab) joinNodes() {
 	}
 }
 
+// workInTeam adds a team, and makes the later commands on the server's host apply to it.
+func (l *hostLab) workInTeam(name string) {
+	l.team = name
+	l.server.expect("rxvision team add " + name + " --gpus 2")
+	l.server.expect("export NOMAD_NAMESPACE=" + name)
+}
+
 func (l *hostLab) install() {
 	l.createRegion()
+	l.workInTeam("vision")
 
 	s := l.server
 	s.expect("rxvision model deploy fashion /usr/share/rxvision/fashion.onnx --replicas 2")

@@ -12,11 +12,12 @@ func upgradeFromPrevious(t *testing.T) {
 
 	l.fillOldRegion()
 	l.upgradeHosts()
+	l.closeOldTeam()
 	l.useOldRecords()
 	l.restoreUpgraded()
 }
 
-// fillOldRegion creates a login, a secret, a deployment, a finished run and a running one.
+// fillOldRegion creates a team, a login, a secret, a deployment, a finished run and a running one.
 func (l *hostLab) fillOldRegion() {
 	s := l.server
 	l.printed = s.output("rxvision server init", "The region is up.")
@@ -24,9 +25,9 @@ func (l *hostLab) fillOldRegion() {
 	s.expect("cp /usr/bin/rxvision /usr/local/bin/old-rxvision")
 
 	s.expect("source /project/day/functions.sh && account ann")
-	s.expect(`api acl/policy/work -d '{"Name": "work", "Rules": "namespace \"default\" { policy = \"write\" }"}'`)
-	s.expect(`api acl/token -d '{"Type": "client", "Policies": ["work"]}' | grep -oP '"SecretID":"\K[^"]+' | ` +
-		"as ann " + l.find(l.printed, `rxvision login .*`))
+	l.workInTeam("vision")
+	added := s.output("rxvision user add ann --team vision")
+	s.expect("echo " + l.find(added, `\w{8}-[\w-]{27}`) + " | as ann " + l.find(added, `rxvision login .*`))
 	s.expect(`api var/hub -X PUT -d '{"Items": {"token": "kept-secret"}}'`)
 
 	s.expect("rxvision model deploy fashion /usr/share/rxvision/fashion.onnx --replicas 2")
@@ -62,6 +63,15 @@ func (l *hostLab) upgradeHosts() {
 	l.note("upgrade: %s", l.answers())
 }
 
+// closeOldTeam follows the console's advice. The later steps replace the team's replicas and its training.
+func (l *hostLab) closeOldTeam() {
+	s := l.server
+	advice := l.find(s.output("api console/overview"), `rxvision team add [\w -]+`)
+	s.expect(advice, "Its network is private.", `job "train" stays on the node's network`)
+	s.expect("seen=$(api console/overview) && [[ $seen != *'team add'* ]]")
+	s.expect("as ann rxvision job shell calm -- hostname -I", "172.25.")
+}
+
 // useOldRecords applies the new commands to what the old version has stored and started.
 func (l *hostLab) useOldRecords() {
 	s := l.server
@@ -71,7 +81,6 @@ func (l *hostLab) useOldRecords() {
 	s.expect("as ann rxvision job shell train -- ls", "last.pkl")
 	s.expect("as ann old-rxvision run --dir /project --memory 200 -- echo from an old CLI", "from an old CLI")
 	s.expect("rxvision run --dir /project --memory 200 --resume calm -- ls", "weights.txt")
-	s.expect("rxvision team add vision --gpus 1")
 
 	s.expect("{ seq 9; echo 'Ankle boot, again'; } >labels.txt")
 	s.expect("rxvision model deploy fashion /usr/share/rxvision/fashion.onnx --labels labels.txt", "serves version 2")
@@ -90,5 +99,6 @@ func (l *hostLab) restoreUpgraded() {
 	l.deb = currentPackage
 	l.restore()
 	l.awaitProgress()
+	s.expect("rxvision job shell train -- hostname -I", "172.25.")
 	l.finishTraining()
 }

@@ -477,6 +477,14 @@ func (r *runRegion) addTenant(name, meta string) []string {
 	return append(r.clientEnv(0), "NOMAD_TOKEN="+token.SecretID, "NOMAD_NAMESPACE="+name)
 }
 
+// addTeam is like addTenant for a team with all its defaults.
+func (r *runRegion) addTeam(name string) []string {
+	r.run("team", "add", name)
+	added := result{text: r.run("user", "add", "member-of-"+name, "--team", name)}
+	token := strings.TrimSpace(added.find(r.t, secretLine))
+	return append(r.clientEnv(0), "NOMAD_TOKEN="+token, "NOMAD_NAMESPACE="+name)
+}
+
 // TestRunInARegion runs isolated tasks of two tenants.
 func TestRunInARegion(t *testing.T) {
 	uv := rxtest.Path("out/clients/bin/uv")

@@ -176,7 +176,7 @@ var rules = []rule{
 	{"server/jobspec/evaluator", []string{"jobspec"}, "it runs jobspec in a process that can be killed"},
 	{"server/api/internal/auth", []string{"identity", "people"}, "it identifies callers and is independent of routes"},
 	{"server/api/internal/login", []string{"identity"}, "it verifies users and is independent of routes"},
-	{"server/console", []string{"history"}, "it builds pages from records and is independent of routes"},
+	{"server/console", []string{"history", "people"}, "it builds pages from records and is independent of routes"},
 	{"server/checkpoints", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/registry", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/evaluations", []string{"history"}, "it records results and is independent of routes"},
@@ -379,6 +379,7 @@ var fences = []fence{
 		// An agent that is stopping asks systemctl why, which must work on a full disk.
 		// A guest is already inside a task's tree. The proxy for ssh asks OpenSSH about the user's hosts.
 		[]string{
+			"agent/network", // runs nft and iptables, also on a full disk
 			"internal/proc", "agent/unprivileged/download", "raftstore/recovery/asset", "cmd/internal/firstboot",
 			"internal/inference/photo", "internal/cli/local", "cmd/internal/project", "agent/daemon",
 			"agent/guest", "cmd/internal/sshproxy",

@@ -29,8 +29,8 @@ Maintainer: The rxvision authors
 Section: admin
 Priority: optional
 Installed-Size: $(find "$root" -type f -printf '%s\n' | awk '{ kib += int(($1 + 1023) / 1024) } END { print kib }')
-Depends: libc6 (>= $glibc), libgcc-s1, libstdc++6, passwd, zlib1g
-Recommends: ca-certificates, g++, git, libgl1, libglib2.0-0t64 | libglib2.0-0, libgomp1, make, nftables, python3-dev, python3-pip
+Depends: libc6 (>= $glibc), libgcc-s1, libstdc++6, nftables, passwd, zlib1g
+Recommends: ca-certificates, g++, git, libgl1, libglib2.0-0t64 | libglib2.0-0, libgomp1, make, python3-dev, python3-pip
 Suggests: e2fsprogs, libheif1, libheif-plugin-libde265, python3-pip
 Description: GPU scheduler and model server that runs Nomad jobs
  This package contains the command-line client, the server, the agent, the

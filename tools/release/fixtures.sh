@@ -10,7 +10,8 @@ source "$(dirname "$0")/common.sh"
 [ "$(id -u)" = 0 ] || die "the tests of a release need root"
 cache=$(realpath "$1-cache")
 
-minimal_debian "$cache/debian"
+[ -e "$cache/debian/usr/sbin/nft" ] || rm -rf "$cache/debian" # from an older version of this script
+minimal_debian "$cache/debian" nftables # the hosts cannot download what the package depends on
 
 mkdir "$work/tree"
 tar -xf "$1"/rxvision_*_linux_"$(go env GOHOSTARCH)".tar.gz -C "$work/tree" --strip-components 1

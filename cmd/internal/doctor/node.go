@@ -13,6 +13,7 @@ import (
 	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/agent/gpu"
+	"github.com/rxvision/rxvision/agent/network"
 	"github.com/rxvision/rxvision/cmd/internal/cuda"
 	"github.com/rxvision/rxvision/internal/inference/photo"
 	"github.com/rxvision/rxvision/internal/inference/vision"
@@ -37,6 +38,12 @@ func (r *Report) Node(ctx context.Context, role Role, o driver.Options) (err err
 	d := driver.NewDrivers(ctx, o)
 
 	r.sandbox(d, o)
+	if err := network.BridgeProblem(); err != nil {
+		r.warn("network", "this node cannot run the jobs of teams: "+err.Error(),
+			"apt-get install nftables, and run the agent as root")
+	} else {
+		r.ok("network", "teams get private networks")
+	}
 	r.diskLimits(role.Flag("data-dir"))
 	r.engines(d, o)
 	cpuErr := d.ProbeProvider(ctx, "cpu", driver.ProbeGPU{})
@@ -125,8 +132,6 @@ func (r *Report) engines(d *driver.Drivers, o driver.Options) {
 			r.ok("engine", e.name+" is disabled")
 		case !info.Healthy:
 			r.warn("engine", e.name+": "+info.HealthDescription, e.fix)
-		case !exists("/usr/sbin/nft") && !exists("/sbin/nft") && !exists("/usr/bin/nft"):
-			r.warn("engine", e.name+" needs nftables to keep namespaces apart", "apt-get install nftables")
 		default:
 			r.ok("engine", e.name+" "+info.Attributes["driver."+e.name+".version"])
 		}

@@ -230,6 +230,11 @@ func shellJob(old *nomad.Job, item *apitype.JobItem, args []string, p *attach.Pr
 		g.Meta[cluster.MetaResume] = files
 	}
 	g.Count = new(1)
+	for _, network := range g.Networks {
+		if network.Mode == cluster.NetworkHost {
+			network.Mode = "" // the namespace's default, which may have changed since the run
+		}
+	}
 	g.ReschedulePolicy = &nomad.ReschedulePolicy{Attempts: new(0), Unlimited: new(false)}
 
 	task := g.Tasks[0]

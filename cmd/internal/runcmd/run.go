@@ -1,9 +1,11 @@
 package runcmd
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"net/url"
 	"os"
 	"path"
@@ -16,6 +18,7 @@ import (
 	"github.com/kballard/go-shellquote"
 	"github.com/spf13/cobra"
 
+	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/attach"
@@ -115,6 +118,8 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 	f.StringArrayVar(&r.request.Scratch, "scratch", nil,
 		"folder that is never stored, such as an unpacked data set; repeatable")
 	f.IntVar(&r.request.Nodes, "nodes", 1, "copies of the command that start together, with PyTorch's variables for ranks")
+	f.BoolVar(&r.request.HostNetwork, "host-network", false,
+		"use the node's network, where other teams can reach the command; a team needs an operator's grant")
 	f.IntVar(&r.request.Priority, "priority", 0, "priority, from 1 to 100 (default 50)")
 	f.StringArrayVar(&r.request.Sweep, "sweep", nil,
 		"values for {NAME} in the command, as NAME=A,B,C or NAME=1..5; repeat it for all combinations")
@@ -180,11 +185,11 @@ func (r *runFlags) run(cmd *cobra.Command, command []string) error {
 	req.Setup = packages.Setup
 
 	if req.Listens {
-		region, err := s.api.Region(cmd.Context())
+		sameHost, err := sharesLoopback(cmd.Context(), s.api, req.HostNetwork)
 		if err != nil {
 			return err
 		}
-		if s.Ports, err = jobcmd.ListenOnPorts(r.portList, region.SingleUser && isLoopbackURL(s.api.Addr())); err != nil {
+		if s.Ports, err = jobcmd.ListenOnPorts(r.portList, sameHost); err != nil {
 			return err
 		}
 		defer jobcmd.ClosePorts(s.Ports)
@@ -295,4 +300,23 @@ func readCode(dir string, req *apitype.RunRequest, data []upload) (*project.Fold
 		return nil, err
 	}
 	return code, code.CheckCommand(req.Command, paths)
+}
+
+// sharesLoopback reports whether a run would have the same localhost as this process, as it can under `rxvision dev`.
+func sharesLoopback(ctx context.Context, api *client.Client, hostNetwork bool) (bool, error) {
+	region, err := api.Region(ctx)
+	if err != nil {
+		return false, err
+	}
+	if !region.SingleUser || !isLoopbackURL(api.Addr()) {
+		return false, nil
+	}
+
+	var n cluster.Namespace
+	route := []string{"namespace", api.Namespace()}
+	if err := api.Call(ctx, http.MethodGet, route, nil, nil, &n); err != nil {
+		return false, err
+	}
+	isPrivate := n.PrivateByDefault() || n.ForbidsMode(cluster.NetworkHost) != ""
+	return hostNetwork || !isPrivate, nil
 }

@@ -2,16 +2,12 @@
 package teamcmd
 
 import (
-	"context"
-	"fmt"
-	"net/http"
 	"strconv"
 
 	"github.com/spf13/cobra"
 
 	"github.com/rxvision/rxvision/client"
 	"github.com/rxvision/rxvision/client/apitype"
-	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/cli"
@@ -27,53 +23,66 @@ func NewTeam() *cobra.Command {
 func newTeamAdd() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add NAME",
-		Short: "Add a team, or change its GPU quota",
+		Short: "Add a team, or change its GPU quota or its grants",
 		Long: `Creates a namespace, a quota, and the policies team-NAME-viewer and team-NAME-member. The team's
-models have names that start with "NAME-". This needs a management token.
+models have names that start with "NAME-", and its jobs get private networks. This needs a
+management token.
 
 Running it again changes only what its flags name, so you can edit the policies.`,
 		Example: "  rxvision team add vision --gpus 4",
 		Args:    cobra.ExactArgs(1),
 	}
-	gpus := cmd.Flags().Int64("gpus", 0, "number of GPUs that the team may hold at a time (default: unchanged, or any)")
-	closed := cmd.Flags().Bool("closed-network", false,
-		"keep other teams from reaching the team's new jobs; the nodes need nftables (default: unchanged, or off)")
+	f := cmd.Flags()
+	gpus := f.Int64("gpus", 0, "number of GPUs that the team may hold at a time (default: unchanged, or any)")
+	closed := f.Bool("closed-network", false,
+		"give the team private networks, and the other defaults that a team from 0.4.0 lacks (default: unchanged, or on)")
+	host := f.Bool("host-network", false,
+		"let the team's jobs ask for the node's network, as InfiniBand needs (default: unchanged, or off)")
+	ports := f.String("static-ports", "",
+		"ports of the nodes that the team's jobs may ask for, such as 443,8000-8100 (default: unchanged, or none)")
+
 	return connect.Command(cmd, func(c *connect.Flags, api *client.Client, args []string) error {
-		var request apitype.TeamRequest
-		if cmd.Flags().Changed("gpus") {
-			request.GPUs = gpus
-		}
-		team, err := api.AddTeam(cmd.Context(), args[0], request)
+		team, err := api.AddTeam(cmd.Context(), args[0], apitype.TeamRequest{
+			GPUs: ifGiven(cmd, "gpus", gpus), ClosedNetwork: ifGiven(cmd, "closed-network", closed),
+			HostNetwork: ifGiven(cmd, "host-network", host), StaticPorts: ifGiven(cmd, "static-ports", ports),
+		})
 		if err != nil {
 			return err
 		}
-		if cmd.Flags().Changed("closed-network") {
-			if err := setNetwork(cmd.Context(), api, team.Name, *closed); err != nil {
-				return fmt.Errorf("the team exists, but its network is unchanged: %w", err)
-			}
-		}
+
+		defer printWarnings(cmd, team)
 		return c.Print(cmd, team, "Team %[1]s is ready. GPU quota: %[2]s. Its models are named %[1]s-*.\n"+
-			"To add a person: rxvision user add NAME --team %[1]s", team.Name, quotaText(team))
+			"Its network is %[3]s.\nTo add a person: rxvision user add NAME --team %[1]s",
+			team.Name, quotaText(team), networkText(team))
 	})
 }
 
-// setNetwork closes or opens a namespace's network, and keeps its other settings.
-func setNetwork(ctx context.Context, api *client.Client, name string, closed bool) error {
-	route := []string{"namespace", name}
-	var namespace cluster.Namespace
-	if err := api.Call(ctx, http.MethodGet, route, nil, nil, &namespace); err != nil {
-		return err
+// ifGiven returns the value of a flag if the user has set it, and otherwise nil.
+func ifGiven[T any](cmd *cobra.Command, flag string, value *T) *T {
+	if cmd.Flags().Changed(flag) {
+		return value
 	}
-	if namespace.Meta == nil {
-		namespace.Meta = map[string]string{}
+	return nil
+}
+
+func printWarnings(cmd *cobra.Command, teams ...apitype.Team) {
+	for _, team := range teams {
+		for _, warning := range team.Warnings {
+			cmd.PrintErrln("warning:", warning)
+		}
 	}
-	if closed {
-		namespace.Meta[cluster.MetaNetwork] = cluster.NetworkClosed
-	} else {
-		delete(namespace.Meta, cluster.MetaNetwork)
-		delete(namespace.Meta, cluster.MetaNetworkAllow)
+}
+
+func networkText(team apitype.Team) string {
+	switch {
+	case !team.ClosedNetwork:
+		return "open to other teams"
+	case team.HostNetwork:
+		return "private, with a grant for the node's network"
+	case team.StaticPorts != "":
+		return "private, with the static ports " + team.StaticPorts
 	}
-	return api.Call(ctx, http.MethodPut, route, nil, namespace, nil)
+	return "private"
 }
 
 func quotaText(team apitype.Team) string {
@@ -90,8 +99,9 @@ func newTeamList() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return printList(cmd, c, teams, "TEAM|GPU QUOTA", func(team apitype.Team) []string {
-			return []string{team.Name, quotaText(team)}
+		defer printWarnings(cmd, teams...)
+		return printList(cmd, c, teams, "TEAM|GPU QUOTA|NETWORK", func(team apitype.Team) []string {
+			return []string{team.Name, quotaText(team), networkText(team)}
 		})
 	})
 }
