@@ -49,17 +49,17 @@ func (d *labDay) train() {
 func (d *labDay) enter() {
 	s := d.server
 	s.expect("as ann rxvision job ssh-setup")
-	s.expect(`as ann ssh fit 'python -c "import tensorboardX" && ls fit.py && echo $CUDA_VISIBLE_DEVICES'`,
+	s.expect(`as ann ssh fit.rx 'python -c "import tensorboardX" && ls fit.py && echo $CUDA_VISIBLE_DEVICES'`,
 		"fit.py", "GPU-")
-	s.expect("as ann ssh fit 'test $(id -u) != 0 && ! test -e /srv/shared'")
-	s.expect("as ann scp /usr/share/rxvision/fashion.onnx fit:model.onnx")
+	s.expect("as ann ssh fit.rx 'test $(id -u) != 0 && ! test -e /srv/shared'")
+	s.expect("as ann scp /usr/share/rxvision/fashion.onnx fit.rx:model.onnx")
 
 	s.expect("as bob rxvision job ssh-setup")
 	s.expect("! as bob ssh fit.rx true")
 	s.expect("! as bob env NOMAD_NAMESPACE=vision ssh fit.rx true")
 	s.expect("! as bob rxvision job shell fit --namespace vision -- true", dayDenied)
 
-	s.eval("as ann ssh fit touch done") // the run may end before the session
+	s.eval("as ann ssh fit.rx touch done") // the run may end before the session
 	s.expect("as ann rxvision job wait fit", "has succeeded")
 	s.expect("as ann rxvision job shell fit -- ls", "model.onnx")
 }

@@ -100,7 +100,7 @@ func (v visit) checkAll() {
 	} {
 		v.t.Run(name, func(t *testing.T) { check(v.in(t)) })
 	}
-	idle := v.open("ssh", "-v", "-N", "web")
+	idle := v.open("ssh", "-v", "-N", "web.rx")
 	idle.await("Entering interactive session")
 	v.run(0, "job stop web")
 	idle.end(255)
@@ -110,11 +110,11 @@ func (v visit) checkAll() {
 }
 
 func (v visit) commands() {
-	v.open("ssh", "web", "echo $MARK $(cat page); exit 7").end(7).has(v.t, "kept served")
+	v.open("ssh", "web.rx", "echo $MARK $(cat page); exit 7").end(7).has(v.t, "kept served")
 	v.open("ssh", "web+0.rx", "mkdir ~/.vscode-server && ! test -e .vscode-server && $SHELL -c true").end(0)
-	v.open("ssh", "web+1", "true").end(255).has(v.t, `no item or rank "1"`)
-	v.open("ssh", "-o", "ExitOnForwardFailure=yes", "-R", "0:localhost:22", "web", "true").end(255)
-	v.with("ssh-agent").run(0, "ssh -A -F "+v.config, "web", `test -z "$SSH_AUTH_SOCK"`)
+	v.open("ssh", "web+1.rx", "true").end(255).has(v.t, `no item or rank "1"`)
+	v.open("ssh", "-o", "ExitOnForwardFailure=yes", "-R", "0:localhost:22", "web.rx", "true").end(255)
+	v.with("ssh-agent").run(0, "ssh -A -F "+v.config, "web.rx", `test -z "$SSH_AUTH_SOCK"`)
 	v.run(3, "job shell --json web -- sh -c", "echo $MARK; exit 3").has(v.t, "kept", `"ExitCode": 3`)
 }
 
@@ -123,7 +123,7 @@ func (v visit) files() {
 	rand.Read(data)
 	v.write("up/a b", string(data))
 	v.open("scp", "-rp", "up", "web.rx:").end(0)
-	v.open("sftp", "-b", write(v.t, "batch", "rename up moved\nls -l moved\n"), "web").end(0).has(v.t, "5242880")
+	v.open("sftp", "-b", write(v.t, "batch", "rename up moved\nls -l moved\n"), "web.rx").end(0).has(v.t, "5242880")
 	v.open("scp", "web.rx:moved/a*", "back").end(0)
 	v.with("cmp").run(0, "back", "up/a b")
 	v.open("scp", "web.rx:missing", ".").end(1)
@@ -136,7 +136,7 @@ func (v visit) files() {
 
 func (v visit) forwarding() {
 	local, socks := freeAddr(v.t), freeAddr(v.t)
-	v.open("ssh", "-L", local+":localhost:"+v.port, "-D", socks, "web", "echo ready; sleep 600").await("ready")
+	v.open("ssh", "-L", local+":localhost:"+v.port, "-D", socks, "web.rx", "echo ready; sleep 600").await("ready")
 	curl := v.with("curl", "no_proxy=", "NO_PROXY=")
 	curl.run(0, "-sS --noproxy * http://"+local+"/page").has(v.t, "served")
 	for _, host := range []string{"127.0.0.1", "127.0.0.2"} { // the second needs the guest
@@ -145,12 +145,12 @@ func (v visit) forwarding() {
 }
 
 func (v visit) terminals() {
-	v.with("ssh").atTerminal("-F", v.config, "web").useShell()
+	v.with("ssh").atTerminal("-F", v.config, "web.rx").useShell()
 	v.atTerminal("job shell web").useShell()
 }
 
 func (v visit) finished() {
-	v.open("ssh", "web").end(255).has(v.t, "rxvision job shell web")
+	v.open("ssh", "web.rx").end(255).has(v.t, "rxvision job shell web")
 	out := v.run(0, "job shell web -- sh -c", "rm -r moved && echo ${MARK}")
 	out.has(v.t, "kept")
 	out.lacks(v.t, "has succeeded")
@@ -229,8 +229,8 @@ func TestShellInARegion(t *testing.T) {
 
 	t.Run("sandbox", func(t *testing.T) {
 		v := v.in(t)
-		v.open("ssh", "web", "echo $CUDA_VISIBLE_DEVICES $USER").end(0).matches(t, `GPU-\S+ rx-\d+`)
-		v.open("ssh", "web", `test "$(bash -lc 'echo $PATH')" = "$PATH"`).end(0)
+		v.open("ssh", "web.rx", "echo $CUDA_VISIBLE_DEVICES $USER").end(0).matches(t, `GPU-\S+ rx-\d+`)
+		v.open("ssh", "web.rx", `test "$(bash -lc 'echo $PATH')" = "$PATH"`).end(0)
 		v.open("scp", "web.rx:"+r.path("ca.pem"), "stolen").end(1)
 		v.open("scp", "web.rx:/etc/shadow", "stolen").end(1)
 	})
@@ -246,7 +246,7 @@ func TestShellInARegion(t *testing.T) {
 	}
 	t.Run("rights", func(t *testing.T) {
 		v, _ := withPolicy(t, `capabilities = ["read-job", "submit-job"]`)
-		v.open("ssh", "-N", "web").end(255).has(t, "Permission denied")
+		v.open("ssh", "-N", "web.rx").end(255).has(t, "Permission denied")
 		v.run(1, "job shell web").has(t, "Permission denied")
 		v.run(1, small+"-it -- true").has(t, "alloc-exec")
 
@@ -256,7 +256,7 @@ func TestShellInARegion(t *testing.T) {
 
 	t.Run("revocation", func(t *testing.T) {
 		guest, accessor := withPolicy(t, `policy = "write"`)
-		idle := guest.open("ssh", "-v", "-N", "web")
+		idle := guest.open("ssh", "-v", "-N", "web.rx")
 		idle.await("Entering interactive session")
 		typed := guest.start(small+"-it --name revoked -- sh -c", "echo ready; exec sleep 600")
 		typed.await("ready")
@@ -271,10 +271,10 @@ func TestShellInARegion(t *testing.T) {
 		c := v.atTerminal(small+"-it --name moving -- sh -c", `test -e saved && echo again && read x && exit $x
 trap 'echo 1 >saved; exit 143' TERM; echo ready; while :; do sleep 0.1; done`)
 		c.await("ready")
-		alloc := v.open("ssh", "moving", "echo $NOMAD_ALLOC_ID").end(0).find(t, `[0-9a-f-]{36}`)
+		alloc := v.open("ssh", "moving.rx", "echo $NOMAD_ALLOC_ID").end(0).find(t, `[0-9a-f-]{36}`)
 		r.nomad(0, 0, "alloc", "stop", "-namespace", "red", "-detach", alloc)
 		c.await("again\r\n")
-		v.open("ssh", "moving", "echo $NOMAD_ALLOC_ID").end(0).lacks(t, alloc)
+		v.open("ssh", "moving.rx", "echo $NOMAD_ALLOC_ID").end(0).lacks(t, alloc)
 		c.ask("0\n", "has succeeded")
 		c.end(0)
 	})

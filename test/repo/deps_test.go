@@ -377,11 +377,11 @@ var fences = []fence{
 		// The download process, which proc starts, runs git. Commands, but not servers, run PostgreSQL's programs.
 		// First boot runs systemctl and formats a volume. The dev command installs MLflow with pip. A run asks git.
 		// An agent that is stopping asks systemctl why, which must work on a full disk.
-		// A guest is already inside a task's tree. The proxy for ssh asks OpenSSH about the user's hosts.
+		// A guest is already inside a task's tree.
 		[]string{
 			"internal/proc", "agent/unprivileged/download", "raftstore/recovery/asset", "cmd/internal/firstboot",
 			"internal/inference/photo", "internal/cli/local", "cmd/internal/project", "agent/daemon",
-			"agent/guest", "cmd/internal/sshproxy",
+			"agent/guest",
 		},
 		"only proc starts process trees, so that each can be limited, recovered and stopped",
 	},

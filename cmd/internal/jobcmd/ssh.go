@@ -1,23 +1,17 @@
 package jobcmd
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/sshproxy"
-	"github.com/rxvision/rxvision/internal/cli"
 )
-
-// matchTimeout limits how long an unreachable region delays ssh for a name that is unknown.
-const matchTimeout = 5 * time.Second
 
 // sshFlags holds the flags that ssh-setup passes on to ssh-proxy.
 type sshFlags struct {
@@ -68,12 +62,12 @@ func newJobSSHSetup() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ssh-setup",
 		Short: "Let ssh, scp, rsync and editors reach runs by their names",
-		Long: `Adds one line to OpenSSH's configuration. After that, "ssh RUN" enters any run that is running.
-A real host with the same name comes first; RUN.rx always means the run. RUN+ITEM and RUN+RANK select a part.
+		Long: `Adds one line to OpenSSH's configuration. After that, "ssh RUN.rx" enters any run that is running.
+RUN+ITEM.rx and RUN+RANK.rx select a part.
 
 Connections go through the API, and need the same rights as "rxvision job shell". They use the login that is
 current then, unless you give --address or --namespace here. No token is written.`,
-		Example: "  rxvision job ssh-setup\n  ssh train nvidia-smi\n  scp train:runs/best.pt .",
+		Example: "  rxvision job ssh-setup\n  ssh train.rx nvidia-smi\n  scp train.rx:runs/best.pt .",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config, err := s.configFile()
@@ -95,7 +89,7 @@ current then, unless you give --address or --namespace here. No token is written
 			if err := config.Install(proxy); err != nil {
 				return err
 			}
-			return s.Print(cmd, result, "added the runs to %s; enter one with: ssh RUN", config)
+			return s.Print(cmd, result, "added the runs to %s; enter one with: ssh RUN.rx", config)
 		},
 	}
 	s.add(cmd)
@@ -104,10 +98,7 @@ current then, unless you give --address or --namespace here. No token is written
 }
 
 func newJobSSHProxy() *cobra.Command {
-	var (
-		s     sshFlags
-		match bool
-	)
+	var s sshFlags
 	cmd := &cobra.Command{
 		Use: "ssh-proxy HOST", Short: "Connect ssh to a run, as its ProxyCommand", Hidden: true, Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -115,35 +106,16 @@ func newJobSSHProxy() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if match {
-				return s.match(cmd.Context(), config, args[0])
-			}
 			return s.serve(cmd, config, args[0])
 		},
 	}
 	s.add(cmd)
-	cmd.Flags().BoolVar(&match, "match", false, "only report in the exit code whether the name means a run")
 	return cmd
 }
 
 // runOfHost returns the run that a host's name stands for. A slash would make scp take the name for a file.
 func runOfHost(host string) string {
 	return strings.ReplaceAll(strings.TrimSuffix(host, sshproxy.Suffix), "+", "/")
-}
-
-// match returns nil if a host's name means a run. The servers never see the names of the user's other hosts.
-func (s *sshFlags) match(ctx context.Context, config sshproxy.Config, host string) error {
-	if config.IsOtherHost(ctx, host) {
-		return cli.ExitCode(cli.ExitError)
-	}
-	api, err := s.ClientIn(s.namespace)
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(ctx, matchTimeout)
-	defer cancel()
-	_, _, err = findRun(ctx, api, runOfHost(host))
-	return err
 }
 
 func (s *sshFlags) serve(cmd *cobra.Command, config sshproxy.Config, host string) error {
@@ -171,9 +143,6 @@ func (s *sshFlags) serve(cmd *cobra.Command, config sshproxy.Config, host string
 			runOfHost(host))
 	} else if err != nil {
 		return err
-	}
-	if !strings.HasSuffix(host, sshproxy.Suffix) && cli.IsTerminal(server.Log) { // the user may have meant a real host
-		fmt.Fprintf(server.Log, "rxvision: entering the run %q\n", *job.ID)
 	}
 	return server.Serve(ctx, cmd.InOrStdin(), cmd.OutOrStdout())
 }

@@ -1,37 +1,30 @@
 package sshproxy
 
 import (
-	"context"
 	"crypto/ed25519"
 	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
-	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
-	"time"
 
 	"golang.org/x/crypto/ssh"
 
 	"github.com/rxvision/rxvision/internal/pki"
 )
 
-// Suffix marks a host's name as that of a run.
+// Suffix marks a host's name as that of a run. Without it, a teammate could capture the connections to a real host, by
+// giving its name to a run.
 const Suffix = ".rx"
 
-// configText takes the proxy's command and the options. OpenSSH pastes the host's name into a shell command, and that
-// name may come from a stranger, as in a Git submodule. It is therefore quoted, and names with a quote never match.
+// configText takes the proxy's command and the file of known hosts. OpenSSH pastes the host's name into a shell
+// command, and that name may come from a stranger, as in a Git submodule. It is therefore quoted, and names with a
+// quote never match.
 const configText = `# Written by "rxvision job ssh-setup", which replaces any changes.
 Match originalhost "*` + Suffix + `,!*'*"
-%[2]s
-Match originalhost "*,!*.*,!*:*,!*'*,!localhost" exec "%[1]s --match -- '%%n' 2>/dev/null"
-%[2]s`
-
-// optionsText takes the proxy's command and the file of known hosts.
-const optionsText = `  ProxyCommand %s -- '%%n'
+  ProxyCommand %s -- '%%n'
   HostKeyAlias rxvision
   UserKnownHostsFile "%s"
   StrictHostKeyChecking yes
@@ -49,8 +42,7 @@ func (c Config) file(name string) string {
 
 func (c Config) includeLine() string { return `Include "` + c.file("config") + "\"\n" }
 
-// Install makes ssh start a command for runs. The command gets the host's name, after --match if it must only decide
-// whether that is a run. Install may be repeated.
+// Install makes ssh start a command for runs. The command gets the host's name. Install may be repeated.
 func (c Config) Install(proxy []string) error {
 	for _, word := range append([]string{string(c)}, proxy...) {
 		if strings.ContainsAny(word, "'\"\\%$\r\n") {
@@ -70,7 +62,7 @@ func (c Config) Install(proxy []string) error {
 	command := "'" + strings.Join(proxy, "' '") + "'"
 	for name, text := range map[string]string{
 		"known_hosts": "rxvision " + string(ssh.MarshalAuthorizedKey(key.PublicKey())),
-		"config":      fmt.Sprintf(configText, command, fmt.Sprintf(optionsText, command, c.file("known_hosts"))),
+		"config":      fmt.Sprintf(configText, command, c.file("known_hosts")),
 	} {
 		if err := pki.Replace(c.file(name), []byte(text), pki.ModeKey); err != nil {
 			return err
@@ -141,45 +133,4 @@ func (c Config) newHostKey() (ssh.Signer, error) {
 		return nil, err
 	}
 	return ssh.NewSignerFromKey(key)
-}
-
-// askingVariable is set while IsOtherHost asks ssh, which then starts this program again.
-const askingVariable = "RX_SSH_ASKING"
-
-// IsOtherHost reports whether a name may mean a real host: the user has configured it or has been there, or it has an
-// address. Otherwise a colleague could capture the connections to a host, by giving its name to a run.
-func (c Config) IsOtherHost(ctx context.Context, name string) bool {
-	if os.Getenv(askingVariable) != "" {
-		return true
-	}
-	ask := exec.CommandContext(ctx, "ssh", "-G", "-F", string(c), "--", name)
-	ask.Env = append(os.Environ(), askingVariable+"=1")
-	text, err := ask.Output()
-	if err != nil {
-		return true
-	}
-	options := map[string]string{}
-	for line := range strings.Lines(string(text)) {
-		key, value, _ := strings.Cut(strings.TrimSpace(line), " ")
-		options[key] = value
-	}
-	redirected := options["proxycommand"]+options["proxyjump"]+options["hostkeyalias"] != ""
-	if redirected || !strings.EqualFold(options["hostname"], name) {
-		return true
-	}
-
-	entry := options["hostname"]
-	if options["port"] != "22" {
-		entry = "[" + entry + "]:" + options["port"]
-	}
-	for file := range strings.FieldsSeq(options["userknownhostsfile"] + " " + options["globalknownhostsfile"]) {
-		if exec.CommandContext(ctx, "ssh-keygen", "-F", entry, "-f", file).Run() == nil {
-			return true
-		}
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
-	defer cancel()
-	_, err = net.DefaultResolver.LookupHost(ctx, name)
-	return err == nil
 }
