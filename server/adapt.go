@@ -100,13 +100,13 @@ type leaderQuery struct {
 func leaderQueryHandler(
 	sched *scheduler.Scheduler, shipper *recovery.Shipper, syncer *setupsync.Syncer, serverID string,
 ) raftstore.QueryHandler {
-	return func(_ context.Context, request []byte) ([]byte, error) {
+	return func(ctx context.Context, request []byte) ([]byte, error) {
 		var q leaderQuery
 		if err := json.Unmarshal(request, &q); err != nil {
 			return nil, cluster.Errorf(cluster.CodeInvalid, "invalid leader query: %v", err)
 		}
 		if q.Setup != nil {
-			return syncer.Answer(q.Setup)
+			return syncer.Answer(ctx, q.Setup)
 		}
 		if q.Shipping != nil {
 			if shipper == nil {

@@ -16,7 +16,7 @@ import (
 func (a *active) newSyncer() *setupsync.Syncer {
 	conf := setupsync.Config{
 		ID: a.store.ID(), Name: a.conf.Name, File: a.conf.SetupFile,
-		Received: filepath.Join(a.conf.DataDir, setupsync.ReceivedFile), CheckStore: a.checkStore,
+		Received: filepath.Join(a.conf.DataDir, setupsync.ReceivedFile), CheckStore: a.checkStore, Voters: a.voters,
 		Ask: func(ctx context.Context, report []byte) ([]byte, error) {
 			query, err := json.Marshal(leaderQuery{Setup: report})
 			if err != nil {
@@ -29,6 +29,21 @@ func (a *active) newSyncer() *setupsync.Syncer {
 		conf.CheckBackup = a.checkBackup
 	}
 	return setupsync.New(conf)
+}
+
+// voters implements setupsync.Config.Voters.
+func (a *active) voters(ctx context.Context) map[string]bool {
+	health, err := a.store.Health(ctx)
+	if err != nil {
+		return nil
+	}
+	healthy := map[string]bool{}
+	for _, s := range health.Servers {
+		if s.Voter {
+			healthy[s.ID] = s.Healthy
+		}
+	}
+	return healthy
 }
 
 // checkStore implements setupsync.Config.CheckStore.

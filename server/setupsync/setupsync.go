@@ -25,6 +25,8 @@ import (
 const (
 	// ReceivedFile is the file in a server's data directory that holds a setup from another server.
 	ReceivedFile = "setup.received"
+	// PendingSuffix, appended to Config.File, names a file that exists while the server may have to restart for it.
+	PendingSuffix = ".pending"
 	// BackupObject is the key of the setup in the backup's bucket.
 	BackupObject = "setup/region"
 	// VersionBytes is the length of the text at the start of a setup. A newer setup has a greater text.
@@ -36,10 +38,12 @@ const (
 	reportLife     = 10 * time.Second
 	// probeInterval is the time between two checks of the storage that succeed, and the time limit of each.
 	probeInterval = 10 * time.Second
-	// handOutInterval keeps servers from restarting together.
+	// handOutInterval lets the leader notice a restart before it hands a setup to the next server.
 	handOutInterval = 10 * time.Second
 	// applyTimeout is how long a host may take to apply a setup.
 	applyTimeout = 30 * time.Second
+	// turnTimeout is how long a server may wait for a setup before that is a problem.
+	turnTimeout = 2 * time.Minute
 	// claimTimeout is how long a server may take to see the claim of a new store.
 	claimTimeout = 5 * time.Second
 )
@@ -58,6 +62,8 @@ type Config struct {
 
 	// Ask calls Answer on the leader.
 	Ask func(context.Context, []byte) ([]byte, error)
+	// Voters returns whether each voter is healthy, by ID. It is called on the leader, and returns nil if it cannot tell.
+	Voters func(context.Context) map[string]bool
 	// CheckStore reports whether a state has claimed the store of models.
 	CheckStore func(context.Context) (claimed bool, err error)
 	// CheckBackup returns an error if the backup is unusable. It may copy the setup, which may be empty, to the backup.
@@ -73,6 +79,7 @@ type report struct {
 	Problems []string
 	Version  string // of the newest setup that the sender has; "" for none
 	Accepts  bool   // the server's host applies setups
+	Applying bool   // the server has a setup for which it may still restart
 	Setup    []byte // nil unless the receiver lacks it
 
 	at time.Time
@@ -90,9 +97,10 @@ type Syncer struct {
 	reports   map[string]report
 	newest    []byte
 	handedOut time.Time
+	applying  map[string]bool // Applying of each server's last report; unlike the report, it never expires
 
 	// These fields belong to Run.
-	unapplied, unclaimed condition
+	unreceived, unapplied, unclaimed condition
 }
 
 // A condition measures how long something has been true.
@@ -107,7 +115,7 @@ func (c *condition) lasts(holds bool, limit time.Duration) bool {
 
 // New returns a Syncer.
 func New(cfg Config) *Syncer {
-	return &Syncer{cfg: cfg, reports: map[string]report{}, storage: report{at: time.Now()}}
+	return &Syncer{cfg: cfg, reports: map[string]report{}, applying: map[string]bool{}, storage: report{at: time.Now()}}
 }
 
 // Problems describes the servers of the site that need an operator.
@@ -173,6 +181,10 @@ func (s *Syncer) describe() report {
 		ID: s.cfg.ID, Backup: s.cfg.CheckBackup != nil, Claimed: storage.Claimed, Problems: slices.Clone(storage.Problems),
 		Version: max(Version(applied), Version(received)), Accepts: s.cfg.File != "",
 	}
+	if r.Accepts {
+		_, err := os.Stat(s.cfg.File + PendingSuffix) // after the setup, which the host writes second
+		r.Applying = err == nil || r.Version > Version(applied)
+	}
 	if Version(applied) > site.Version {
 		r.Setup = applied
 	}
@@ -185,7 +197,10 @@ func (s *Syncer) describe() report {
 	if site.Backup && !r.Backup {
 		problem("has no backup, which therefore stops while it leads: " + fix)
 	}
-	if s.unapplied.lasts(r.Accepts && r.Version > Version(applied), applyTimeout) {
+	if s.unreceived.lasts(r.Accepts && r.Version < site.Version, turnTimeout) {
+		problem("is waiting for the region's settings, because it cannot restart safely: repair the other servers")
+	}
+	if s.unapplied.lasts(r.Applying, applyTimeout) {
 		problem("has not applied the region's settings: run `rxvision server init` on it")
 	}
 	if s.unclaimed.lasts(site.Claimed && !r.Claimed && storage.Problems == nil, claimTimeout) {
@@ -226,11 +241,12 @@ func (s *Syncer) exchange(ctx context.Context) error {
 }
 
 // Answer handles a server's report on the leader.
-func (s *Syncer) Answer(query []byte) ([]byte, error) {
+func (s *Syncer) Answer(ctx context.Context, query []byte) ([]byte, error) {
 	r := report{at: time.Now()}
 	if json.Unmarshal(query, &r) != nil || len(r.Setup) > MaxBytes {
 		return nil, errors.New("invalid report on a server's setup")
 	}
+	voters := s.cfg.Voters(ctx)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -238,6 +254,7 @@ func (s *Syncer) Answer(query []byte) ([]byte, error) {
 		s.newest = r.Setup
 	}
 	s.reports[r.ID] = r
+	s.applying[r.ID] = r.Applying
 	maps.DeleteFunc(s.reports, func(_ string, old report) bool { return time.Since(old.at) > reportLife })
 
 	site := report{Version: Version(s.newest)}
@@ -247,9 +264,33 @@ func (s *Syncer) Answer(query []byte) ([]byte, error) {
 		site.Problems = append(site.Problems, server.Problems...)
 	}
 	slices.Sort(site.Problems)
-	if lacks := r.Accepts && r.Version < site.Version; lacks && time.Since(s.handedOut) > handOutInterval {
+	if lacks := r.Accepts && r.Version < site.Version; lacks && s.mayRestart(r.ID, voters) {
+		s.applying[r.ID] = true
 		s.handedOut = time.Now()
 		site.Setup = s.newest
 	}
 	return json.Marshal(site)
+}
+
+// mayRestart reports whether the previous server is back, and the region can spare the given one. A region with fewer
+// than three voters never can, so there it is enough that all are healthy. The caller must hold mu.
+func (s *Syncer) mayRestart(id string, voters map[string]bool) bool {
+	if len(voters) == 0 || time.Since(s.handedOut) <= handOutInterval {
+		return false
+	}
+
+	others, ready := 0, 0
+	for other, healthy := range voters {
+		if other == id {
+			continue
+		}
+		if s.applying[other] {
+			return false
+		}
+		others++
+		if _, reports := s.reports[other]; reports && healthy {
+			ready++
+		}
+	}
+	return ready == others || ready > len(voters)/2
 }

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net"
 	"net/http"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -56,6 +57,11 @@ func (h *host) runServer(ctx context.Context) error {
 	defer h.http.CloseIdleConnections()
 	if err := h.startService(ctx, RoleServer, h.serverSettings()); err != nil {
 		return err
+	}
+	if !h.Renew { // the server has its new settings, so the next server may restart
+		if err := os.RemoveAll(h.file(pendingFile)); err != nil {
+			return err
+		}
 	}
 	if err := h.startPlatform(ctx); err != nil {
 		return err

@@ -23,7 +23,8 @@ import (
 
 const (
 	setupFile    = "setup.sealed" // in the server's settings
-	setupKeyFile = "setup.key"    // in secretDir
+	pendingFile  = setupFile + setupsync.PendingSuffix
+	setupKeyFile = "setup.key" // in secretDir
 	operatorFile = "operator.json"
 	// copyPrefix starts the name of the secret that holds the file of one of fileSettings.
 	copyPrefix = "setting."
@@ -280,6 +281,9 @@ func (h *host) adopt(ctx context.Context) error {
 		return err
 	}
 	if err := h.writeSecrets(old.Secrets, s.Secrets); err != nil {
+		return err
+	}
+	if err := writeFile(h.file(pendingFile), "", modePrivate); err != nil {
 		return err
 	}
 	return h.writeSetup(ctx, s)
