@@ -60,10 +60,12 @@ type Allocation struct {
 	// Checkpoints holds each task's latest checkpoint. Until a task reports one, the map holds the checkpoint that the
 	// task resumed from.
 	Checkpoints map[string]*Checkpoint `json:",omitempty"`
-	// GangMembers and StopBy are set only in the copy that a node receives. StopBy is the deadline of the node's drain
-	// or reclamation, if the allocation must stop.
-	GangMembers *GangMembers `json:",omitempty"`
-	StopBy      Time         `json:",omitempty"`
+	// The next four fields are set only in the copy that a node receives. StopBy is the deadline of the node's drain
+	// or reclamation, if the allocation must stop. MaxStopTime is the namespace's limit, and Purged refers to the job.
+	GangMembers *GangMembers  `json:",omitempty"`
+	StopBy      Time          `json:",omitempty"`
+	MaxStopTime time.Duration `json:",omitempty"`
+	Purged      bool          `json:",omitempty"`
 	// NetworkStatus is nil until the node reports that it has set up the allocation's own network.
 	NetworkStatus *NetworkStatus `json:",omitempty"`
 	// Serving describes the model that an onnx task serves. The agent fills in the address and readiness.
@@ -86,6 +88,8 @@ type Allocation struct {
 	ClientReason  Reason `json:",omitempty"`
 	// Progress holds the last report of the group's LeadTask, or nil.
 	Progress *Progress `json:",omitempty"`
+	// StopIndex is the log index of the request to stop, once AllocModifyIndex has moved on. Read it with StoppedAt.
+	StopIndex uint64 `json:",omitempty"`
 
 	packedStates  string `stored:"PackedStates"` // packed TaskStates; see Unpacked
 	packedMetrics string `stored:"PackedMetrics"`

@@ -199,6 +199,8 @@ var (
 		Checkpoints           map[string]*Checkpoint
 		GangMembers           *GangMembers
 		StopBy                Time
+		MaxStopTime           time.Duration
+		Purged                bool
 		NetworkStatus         *NetworkStatus
 		Serving               *Serving
 		UnknownSince          Time
@@ -213,6 +215,7 @@ var (
 		DesiredReason         Reason
 		ClientReason          Reason
 		Progress              *Progress
+		StopIndex             uint64
 		packedStates          string
 		packedMetrics         string
 	}{})
@@ -4685,13 +4688,22 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	if v.GangMembers != nil {
 		n++
 	}
+	if v.MaxStopTime != 0 {
+		n++
+	}
 	if v.NetworkStatus != nil {
 		n++
 	}
 	if v.Progress != nil {
 		n++
 	}
+	if v.Purged {
+		n++
+	}
 	if v.StopBy != 0 {
+		n++
+	}
+	if v.StopIndex != 0 {
 		n++
 	}
 	b = codec.AppendMapLen(b, n)
@@ -4728,6 +4740,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	b = codec.AppendUint(append(b, "\xae"+"JobCreateIndex"...), v.JobCreateIndex)
 	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
 	b = codec.AppendUint(append(b, "\xaa"+"JobVersion"...), v.JobVersion)
+	if v.MaxStopTime != 0 {
+		b = codec.AppendInt(append(b, "\xab"+"MaxStopTime"...), int64(v.MaxStopTime))
+	}
 	b = appendAllocMetric(append(b, "\xa7"+"Metrics"...), v.Metrics)
 	b = codec.AppendUint(append(b, "\xab"+"ModifyIndex"...), v.ModifyIndex)
 	b = codec.AppendInt(append(b, "\xaa"+"ModifyTime"...), v.ModifyTime)
@@ -4745,11 +4760,17 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	if v.Progress != nil {
 		b = appendProgress(append(b, "\xa8"+"Progress"...), v.Progress)
 	}
+	if v.Purged {
+		b = codec.AppendBool(append(b, "\xa6"+"Purged"...), v.Purged)
+	}
 	b = appendRescheduleTracker(append(b, "\xb1"+"RescheduleTracker"...), v.RescheduleTracker)
 	b = codec.AppendUint(append(b, "\xa8"+"Revision"...), v.Revision)
 	b = appendServing(append(b, "\xa7"+"Serving"...), v.Serving)
 	if v.StopBy != 0 {
 		b = codec.AppendInt(append(b, "\xa6"+"StopBy"...), int64(v.StopBy))
+	}
+	if v.StopIndex != 0 {
+		b = codec.AppendUint(append(b, "\xa9"+"StopIndex"...), v.StopIndex)
 	}
 	b = codec.AppendStr(append(b, "\xa9"+"TaskGroup"...), v.TaskGroup)
 	b = codec.AppendMap(append(b, "\xaa"+"TaskStates"...), v.TaskStates, appendTaskState)
@@ -4781,6 +4802,7 @@ var keysOfAllocation = []string{
 	"JobCreateIndex",
 	"JobID",
 	"JobVersion",
+	"MaxStopTime",
 	"Metrics",
 	"ModifyIndex",
 	"ModifyTime",
@@ -4796,10 +4818,12 @@ var keysOfAllocation = []string{
 	"PreemptedByAllocation",
 	"PreviousAllocation",
 	"Progress",
+	"Purged",
 	"RescheduleTracker",
 	"Revision",
 	"Serving",
 	"StopBy",
+	"StopIndex",
 	"TaskGroup",
 	"TaskStates",
 	"UnknownSince",
@@ -4855,49 +4879,55 @@ func decodeAllocation(d *codec.Decoder, v *Allocation) {
 			v.JobID = d.Str()
 		case 22: // JobVersion
 			v.JobVersion = d.Uint()
-		case 23: // Metrics
+		case 23: // MaxStopTime
+			v.MaxStopTime = time.Duration(d.Int())
+		case 24: // Metrics
 			v.Metrics = codec.DecodePtr(d, decodeAllocMetric)
-		case 24: // ModifyIndex
+		case 25: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 25: // ModifyTime
+		case 26: // ModifyTime
 			v.ModifyTime = d.Int()
-		case 26: // Name
+		case 27: // Name
 			v.Name = d.Text()
-		case 27: // Namespace
+		case 28: // Namespace
 			v.Namespace = d.Str()
-		case 28: // NetworkStatus
+		case 29: // NetworkStatus
 			v.NetworkStatus = codec.DecodePtr(d, decodeNetworkStatus)
-		case 29: // NextAllocation
+		case 30: // NextAllocation
 			v.NextAllocation = d.Str()
-		case 30: // NodeID
+		case 31: // NodeID
 			v.NodeID = d.Str()
-		case 31: // NodeName
+		case 32: // NodeName
 			v.NodeName = d.Str()
-		case 32: // PackedMetrics
+		case 33: // PackedMetrics
 			v.packedMetrics = d.Packed(&packedMetricsShape, dictionary)
-		case 33: // PackedStates
+		case 34: // PackedStates
 			v.packedStates = d.Packed(&packedStatesShape, dictionary)
-		case 34: // PreemptedAllocations
+		case 35: // PreemptedAllocations
 			v.PreemptedAllocations = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
-		case 35: // PreemptedByAllocation
+		case 36: // PreemptedByAllocation
 			v.PreemptedByAllocation = d.Str()
-		case 36: // PreviousAllocation
+		case 37: // PreviousAllocation
 			v.PreviousAllocation = d.Str()
-		case 37: // Progress
+		case 38: // Progress
 			v.Progress = codec.DecodePtr(d, decodeProgress)
-		case 38: // RescheduleTracker
+		case 39: // Purged
+			v.Purged = d.Bool()
+		case 40: // RescheduleTracker
 			v.RescheduleTracker = codec.DecodePtr(d, decodeRescheduleTracker)
-		case 39: // Revision
+		case 41: // Revision
 			v.Revision = d.Uint()
-		case 40: // Serving
+		case 42: // Serving
 			v.Serving = codec.DecodePtr(d, decodeServing)
-		case 41: // StopBy
+		case 43: // StopBy
 			v.StopBy = Time(d.Int())
-		case 42: // TaskGroup
+		case 44: // StopIndex
+			v.StopIndex = d.Uint()
+		case 45: // TaskGroup
 			v.TaskGroup = d.Str()
-		case 43: // TaskStates
+		case 46: // TaskStates
 			v.TaskStates = codec.DecodeMap(d, func(d *codec.Decoder, v **TaskState) { *v = codec.DecodePtr(d, decodeTaskState) })
-		case 44: // UnknownSince
+		case 47: // UnknownSince
 			v.UnknownSince = Time(d.Int())
 		default:
 			d.Skip()
@@ -4924,7 +4954,7 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 45)
+	b, at, n := codec.BeginMap(b, 48)
 	if v.AllocModifyIndex != 0 {
 		b = codec.AppendUint(append(b, "\xb0"+"AllocModifyIndex"...), v.AllocModifyIndex)
 		n++
@@ -5017,6 +5047,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 		b = codec.AppendUint(append(b, "\xaa"+"JobVersion"...), v.JobVersion)
 		n++
 	}
+	if v.MaxStopTime != 0 {
+		b = codec.AppendInt(append(b, "\xab"+"MaxStopTime"...), int64(v.MaxStopTime))
+		n++
+	}
 	if v.Metrics != nil {
 		b = appendAllocMetric(append(b, "\xa7"+"Metrics"...), v.Metrics)
 		n++
@@ -5077,6 +5111,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 		b = storeProgress(append(b, "\xa8"+"Progress"...), v.Progress)
 		n++
 	}
+	if v.Purged {
+		b = codec.AppendBool(append(b, "\xa6"+"Purged"...), v.Purged)
+		n++
+	}
 	if v.RescheduleTracker != nil {
 		b = storeRescheduleTracker(append(b, "\xb1"+"RescheduleTracker"...), v.RescheduleTracker)
 		n++
@@ -5091,6 +5129,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	}
 	if v.StopBy != 0 {
 		b = codec.AppendInt(append(b, "\xa6"+"StopBy"...), int64(v.StopBy))
+		n++
+	}
+	if v.StopIndex != 0 {
+		b = codec.AppendUint(append(b, "\xa9"+"StopIndex"...), v.StopIndex)
 		n++
 	}
 	if v.TaskGroup != "" {

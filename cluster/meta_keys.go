@@ -37,6 +37,7 @@ const (
 	MetaMaxPriority         = "rx_max_priority"
 	MetaMaxRunDuration      = "rx_max_run_duration"
 	MetaMaxStateMB          = "rx_max_state_mb"
+	MetaMaxStopTime         = "rx_max_stop_time"
 	MetaMinRuntime          = "rx_min_runtime"
 	MetaModel               = "rx_model"
 	MetaModelDrain          = "rx_model_drain"
@@ -246,6 +247,8 @@ var MetaKeys = []MetaKey{
 		"Highest job priority allowed in the namespace."),
 	metaKey(MetaMaxStateMB, LevelNamespace, integer(1, maxStateLimit), literal(DefaultMaxStateMB),
 		"Most MiB of records about the namespace's jobs, variables, volumes and models."),
+	metaKey(MetaMaxStopTime, LevelNamespace, duration(MaxRunLimit), "no limit; `10m` for a team",
+		"Longest time that an allocation may take to stop, including delays, grace periods and poststop tasks."),
 	metaKey(MetaNetwork, LevelNamespace, textOf("`open` or `closed`"), "`open`",
 		"Closes the namespace to connections from other namespaces in bridge mode."),
 	metaKey(MetaNetworkAllow, LevelNamespace, textOf("namespaces, separated by commas"), "none",

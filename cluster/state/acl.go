@@ -44,6 +44,11 @@ type UpsertACLTokens struct {
 	Stamp
 	Tokens  []*cluster.ACLToken
 	Secrets []*cluster.SealedSecret `json:",omitempty"` // optional; the secrets of new tokens
+
+	// Unchanged holds the ModifyIndex that tokens must still have, by accessor ID. Otherwise the command is rejected.
+	Unchanged map[string]uint64 `json:",omitempty"`
+	// Delete holds the accessor IDs of tokens to delete afterward, in the same transaction.
+	Delete []string `json:",omitempty"`
 }
 
 // DeleteACLTokens removes tokens. With OnlyExpired, it skips tokens that are unknown or still valid at the command's
@@ -196,6 +201,13 @@ func (t *tx) deleteACLPolicies(c *DeleteACLPolicies) {
 }
 
 func (t *tx) upsertACLTokens(c *UpsertACLTokens) *cluster.Error {
+	for id, index := range c.Unchanged { // order does not matter
+		if token := t.ACLToken(nil, id); token == nil || token.ModifyIndex != index {
+			return cluster.Errorf(cluster.CodeConflict,
+				"another request has just changed the same token, so this one had no effect: try again")
+		}
+	}
+
 	for i, token := range c.Tokens {
 		var rejected *cluster.Error
 		switch {
@@ -217,7 +229,7 @@ func (t *tx) upsertACLTokens(c *UpsertACLTokens) *cluster.Error {
 			}
 		}
 	}
-	return nil
+	return t.deleteACLTokens(&DeleteACLTokens{AccessorIDs: c.Delete})
 }
 
 func (t *tx) createACLToken(i int, token *cluster.ACLToken) *cluster.Error {

@@ -184,8 +184,14 @@ func (t *tx) putAlloc(a, old *cluster.Allocation, desired bool) {
 	if desired {
 		a.AllocModifyIndex = t.index
 	}
+	if desired && old != nil && t.stamp.Rules >= sixthRules {
+		a.StopIndex = old.StoppedAt()
+	}
 	t.put(TableAllocs, a)
 	if old != nil && old.Occupies() && !a.Occupies() {
+		if t.stamp.Rules >= sixthRules {
+			t.touch(TableSummaries) // a purged job has no summary, but may leave JobsWithStopping now
+		}
 		t.touch(IndexCapacity)
 		t.releaseGPUs(old)
 	}

@@ -482,8 +482,10 @@ var (
 	}{})
 	_ = UpsertACLTokens(struct {
 		Stamp
-		Tokens  []*cluster.ACLToken
-		Secrets []*cluster.SealedSecret
+		Tokens    []*cluster.ACLToken
+		Secrets   []*cluster.SealedSecret
+		Unchanged map[string]uint64
+		Delete    []string
 	}{})
 	_ = UpsertAuthMethod(struct {
 		Stamp
@@ -5033,10 +5035,19 @@ func appendUpsertACLTokens(b []byte, v *UpsertACLTokens) []byte {
 		return append(b, 0xc0)
 	}
 	n := 4
+	if len(v.Delete) > 0 {
+		n++
+	}
 	if len(v.Secrets) > 0 {
 		n++
 	}
+	if len(v.Unchanged) > 0 {
+		n++
+	}
 	b = codec.AppendMapLen(b, n)
+	if len(v.Delete) > 0 {
+		b = codec.AppendList(append(b, "\xa6"+"Delete"...), v.Delete, codec.AppendStr)
+	}
 	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
 	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
 	if len(v.Secrets) > 0 {
@@ -5044,31 +5055,40 @@ func appendUpsertACLTokens(b []byte, v *UpsertACLTokens) []byte {
 	}
 	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
 	b = codec.AppendList(append(b, "\xa6"+"Tokens"...), v.Tokens, appendACLToken)
+	if len(v.Unchanged) > 0 {
+		b = codec.AppendMap(append(b, "\xa9"+"Unchanged"...), v.Unchanged, codec.AppendUint)
+	}
 	return b
 }
 
 var keysOfUpsertACLTokens = []string{
+	"Delete",
 	"RequestID",
 	"Rules",
 	"Secrets",
 	"Time",
 	"Tokens",
+	"Unchanged",
 }
 
 func decodeUpsertACLTokens(d *codec.Decoder, v *UpsertACLTokens) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfUpsertACLTokens, &next) {
-		case 0: // RequestID
+		case 0: // Delete
+			v.Delete = codec.DecodeList(d, func(d *codec.Decoder, v *string) { *v = d.Str() })
+		case 1: // RequestID
 			v.RequestID = d.Text()
-		case 1: // Rules
+		case 2: // Rules
 			v.Rules = d.Uint()
-		case 2: // Secrets
+		case 3: // Secrets
 			v.Secrets = codec.DecodeEach(d, decodeSealedSecret)
-		case 3: // Time
+		case 4: // Time
 			v.Time = d.Int()
-		case 4: // Tokens
+		case 5: // Tokens
 			v.Tokens = codec.DecodeEach(d, decodeACLToken)
+		case 6: // Unchanged
+			v.Unchanged = codec.DecodeMap(d, func(d *codec.Decoder, v *uint64) { *v = d.Uint() })
 		default:
 			d.Skip()
 		}
@@ -5076,8 +5096,10 @@ func decodeUpsertACLTokens(d *codec.Decoder, v *UpsertACLTokens) {
 }
 
 func copyUpsertACLTokens(v *UpsertACLTokens) {
+	v.Delete = codec.CopyList(v.Delete, nil)
 	v.Secrets = codec.CopyList(v.Secrets, func(v **cluster.SealedSecret) { *v = codec.CopyPtr(*v, copySealedSecret) })
 	v.Tokens = codec.CopyList(v.Tokens, func(v **cluster.ACLToken) { *v = codec.CopyPtr(*v, copyACLToken) })
+	v.Unchanged = codec.CopyMap(v.Unchanged, nil)
 }
 
 func appendUpsertAuthMethod(b []byte, v *UpsertAuthMethod) []byte {

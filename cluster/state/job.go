@@ -350,6 +350,7 @@ func (t *tx) deregisterJob(c *DeregisterJob) Result {
 	if c.Purge {
 		j.ModifyIndex = t.index
 		j.JobModifyIndex = t.index
+		t.stopPurged(key)
 		t.purgeJob(old)
 	} else {
 		j = t.putJob(j, old)

@@ -363,6 +363,7 @@ func (t *tx) updateDrain(c *UpdateDrain) *cluster.Error {
 			details = map[string]string{"reason": cluster.Printable(fmt.Sprintf("%.200s", c.Meta["message"]))}
 		}
 		t.nodeEvent(&n, "Node drain strategy set", details)
+		t.resendStopping(n.ID)
 	case !old.Drain:
 		if c.MarkEligible && old.SchedulingEligibility != cluster.NodeEligible {
 			n.SchedulingEligibility = cluster.NodeEligible
@@ -425,6 +426,7 @@ func (t *tx) interrupt(n *cluster.Node, reason string, at cluster.Time, meta map
 		details["at"] = at.Std().UTC().Format(time.RFC3339)
 	}
 	t.nodeEvent(n, "Node is to be interrupted: "+reason, details)
+	t.resendStopping(n.ID)
 }
 
 // applyInterruption handles a change in the node's interruption notice and reports whether the node's jobs need

@@ -51,6 +51,9 @@ func minRules(c Command) uint64 {
 	case *RegisterServer, *RemoveServer:
 		return 0 // it must always be possible to upgrade or remove an outdated server
 	}
+	if needsSixthRules(c) {
+		return sixthRules
+	}
 	if needsFifthRules(c) {
 		return fifthRules
 	}
@@ -58,6 +61,19 @@ func minRules(c Command) uint64 {
 		return fourthRules
 	}
 	return OldestRules
+}
+
+// needsSixthRules reports whether a server with only fifthRules does not know c, or would ignore a part of it.
+func needsSixthRules(c Command) bool {
+	switch c := c.(type) {
+	case *UpsertNamespaces:
+		return slices.ContainsFunc(c.Namespaces, func(n *cluster.Namespace) bool {
+			return n != nil && n.Meta[cluster.MetaMaxStopTime] != ""
+		})
+	case *UpsertACLTokens:
+		return len(c.Unchanged)+len(c.Delete) > 0
+	}
+	return false
 }
 
 // sinceFifth returns the value of a field that older servers drop when they decode a command, or else its zero value.

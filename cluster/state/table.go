@@ -232,6 +232,12 @@ var Tables = []*Table{
 				}
 				return ""
 			},
+			"stopping": func(v any) string {
+				if a := v.(*cluster.Allocation); a.Occupies() && a.ServerTerminal() {
+					return a.ID
+				}
+				return ""
+			},
 			"eval":       func(v any) string { return v.(*cluster.Allocation).EvalID },
 			"deployment": func(v any) string { return v.(*cluster.Allocation).DeploymentID },
 			"serving": func(v any) string {

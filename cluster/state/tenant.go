@@ -155,6 +155,9 @@ func (t *tx) upsertNamespaces(c *UpsertNamespaces) *cluster.Error {
 		case old != nil:
 			n.CreateIndex = old.CreateIndex
 			t.evalAllowed(old, n)
+			if n.MaxStopTime() != old.MaxStopTime() {
+				t.resend(t.UnfinishedAllocs(n.Name)...)
+			}
 		case t.batch.rows(namespaceTable).Len() >= cluster.MaxNamespaces:
 			return cluster.Errorf(cluster.CodeTooLarge, "limit of %d namespaces reached", cluster.MaxNamespaces)
 		}
