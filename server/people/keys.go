@@ -67,13 +67,12 @@ func liveKeys(keys []*cluster.ACLToken) []*cluster.ACLToken {
 	return slices.DeleteFunc(keys, func(key *cluster.ACLToken) bool { return key.Expired(now) })
 }
 
-func handOver(keys []*cluster.ACLToken, heir *cluster.ACLToken) *state.UpsertACLTokens {
-	cmd := new(state.UpsertACLTokens)
+func handOver(keys []*cluster.ACLToken, heir *cluster.ACLToken) (updates []*cluster.ACLToken) {
 	for _, key := range keys {
 		update := &cluster.ACLToken{AccessorID: key.AccessorID, Key: &cluster.APIKey{Creator: heir.AccessorID}}
-		cmd.Tokens = append(cmd.Tokens, update)
+		updates = append(updates, update)
 	}
-	return cmd
+	return updates
 }
 
 // keysFor returns the keys that a caller may see and revoke. The caller is nil if it has no ACL token.

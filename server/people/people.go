@@ -133,23 +133,31 @@ func (d *Directory) AddPerson(ctx context.Context, name string, r apitype.Person
 	if old == nil || r.NewToken {
 		added.Secret = issue(token)
 	}
-	if err := d.apply(ctx, &state.UpsertACLTokens{Tokens: []*cluster.ACLToken{token}}); err != nil {
-		return nil, err
+	change := &state.UpsertACLTokens{Tokens: []*cluster.ACLToken{token}}
+	if old == nil {
+		return added, d.apply(ctx, change)
 	}
-	if old != nil && r.NewToken {
-		return added, d.retire(ctx, old, token)
+	if r.NewToken {
+		change.Tokens = append(change.Tokens, handOver(liveKeys(snap.KeysOf(nil, old.AccessorID)), token)...)
+		change.Delete = []string{old.AccessorID}
 	}
-	return added, nil
+	return added, d.changeTokens(ctx, change, old)
+}
+
+// changeTokens applies a change in one step. It fails if the tokens that it is based on have changed meanwhile.
+func (d *Directory) changeTokens(ctx context.Context, change *state.UpsertACLTokens, basis ...*cluster.ACLToken) error {
+	change.Unchanged = map[string]uint64{}
+	for _, t := range basis {
+		change.Unchanged[t.AccessorID] = t.ModifyIndex
+	}
+	if d.Store.State().Snapshot().Supports(change) != nil { // revoking access cannot wait for the end of an upgrade
+		return d.apply(ctx, &state.UpsertACLTokens{Tokens: change.Tokens}, &state.DeleteACLTokens{AccessorIDs: change.Delete})
+	}
+	return d.apply(ctx, change)
 }
 
 func errThroughRole(name, team string) error {
 	return invalid("%s is in team %s through an ACL role: change that role, or remove the person entirely", name, team)
-}
-
-// retire deletes a token after it has handed its keys to a successor.
-func (d *Directory) retire(ctx context.Context, old, successor *cluster.ACLToken) error {
-	keys := liveKeys(d.Store.State().Snapshot().KeysOf(nil, old.AccessorID))
-	return d.apply(ctx, handOver(keys, successor), &state.DeleteACLTokens{AccessorIDs: []string{old.AccessorID}})
 }
 
 // RetireFirstTokens deletes the tokens of earlier ACL bootstraps. The new one gets their keys.
@@ -158,7 +166,9 @@ func (d *Directory) RetireFirstTokens(ctx context.Context, successor *cluster.AC
 		if t.Type != cluster.ACLTokenManagement || t.AccessorID == successor.AccessorID {
 			continue
 		}
-		if err := d.retire(ctx, t, successor); err != nil {
+		keys := liveKeys(d.Store.State().Snapshot().KeysOf(nil, t.AccessorID))
+		change := &state.UpsertACLTokens{Tokens: handOver(keys, successor), Delete: []string{t.AccessorID}}
+		if err := d.changeTokens(ctx, change); err != nil {
 			return err
 		}
 	}
@@ -184,18 +194,19 @@ func (d *Directory) RemovePerson(ctx context.Context, r Removal) (*apitype.Perso
 	}
 
 	removed := &apitype.PersonRemoved{Jobs: r.jobs(snap)}
-	var updated, deleted, keys []*cluster.ACLToken
+	change := new(state.UpsertACLTokens)
+	var keys []*cluster.ACLToken
 	for _, t := range tokens {
 		removed.AuthMethod = cmp.Or(removed.AuthMethod, t.AuthMethod)
 		own := liveKeys(snap.KeysOf(nil, t.AccessorID))
 		rest := withoutTeam(t, r.Team)
 		switch {
 		case r.Team == "", t.AuthMethod != "", len(rest.Policies)+len(rest.Roles) == 0:
-			deleted = append(deleted, t)
+			change.Delete = append(change.Delete, t.AccessorID)
 		case rolesOf(snap, rest)[r.Team] != "":
 			return nil, errThroughRole(r.Person, r.Team)
 		default:
-			updated = append(updated, rest)
+			change.Tokens = append(change.Tokens, rest)
 			own = slices.DeleteFunc(own, func(key *cluster.ACLToken) bool { return deniedTo(snap, rest, key) == nil })
 		}
 		keys = append(keys, own...)
@@ -207,17 +218,17 @@ func (d *Directory) RemovePerson(ctx context.Context, r Removal) (*apitype.Perso
 	}
 	slices.Sort(names)
 
-	update := &state.UpsertACLTokens{Tokens: updated}
 	if r.KeysTo != "" {
 		heir, err := r.heir(snap, keys)
 		if err != nil {
 			return nil, err
 		}
 		removed.HandedKeys = names
-		return removed, d.apply(ctx, handOver(keys, heir), update, deletion(deleted))
+		change.Tokens = append(change.Tokens, handOver(keys, heir)...)
+		return removed, d.changeTokens(ctx, change, tokens...)
 	}
 
-	if err := d.apply(ctx, update, deletion(deleted)); err != nil {
+	if err := d.changeTokens(ctx, change, tokens...); err != nil {
 		return nil, err
 	}
 	removed.RevokedKeys = names
@@ -236,14 +247,6 @@ func (d *Directory) revokeRemaining(ctx context.Context, keys []*cluster.ACLToke
 		}
 	}
 	return nil
-}
-
-func deletion(tokens []*cluster.ACLToken) *state.DeleteACLTokens {
-	cmd := new(state.DeleteACLTokens)
-	for _, t := range tokens {
-		cmd.AccessorIDs = append(cmd.AccessorIDs, t.AccessorID)
-	}
-	return cmd
 }
 
 // tokens returns the tokens that the removal affects.
@@ -282,13 +285,13 @@ func (r Removal) heir(snap *state.Snapshot, keys []*cluster.ACLToken) (*cluster.
 	return heir, nil
 }
 
-// jobs returns the person's jobs that have not ended.
+// jobs returns the person's jobs that have not ended, including stopped and purged jobs whose tasks still run.
 func (r Removal) jobs(snap *state.Snapshot) (keys []cluster.JobKey) {
 	runsTheirVersion := func(a *cluster.Allocation) bool {
 		version := snap.JobOf(a)
 		return !a.ClientTerminal() && version != nil && version.Submitter == r.Person
 	}
-	for _, j := range snap.Jobs(nil, cmp.Or(r.Team, cluster.AllNamespaces), "") {
+	for _, j := range snap.JobsWithStopping(cmp.Or(r.Team, cluster.AllNamespaces)) {
 		if j.Status == cluster.JobStatusDead {
 			continue
 		}

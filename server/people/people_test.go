@@ -235,7 +235,7 @@ func TestOwnerCannotBlockAHandover(t *testing.T) {
 	l.key("bob", "same", "red-m")
 	keys := []*cluster.ACLToken{l.key("ann", "same", "red-m"), l.key("ann", "gone", "red-m")}
 	rxtest.Must(t, l.RevokeKey(t.Context(), l.token("ann"), keys[1].AccessorID))
-	l.must(handOver(keys, l.token("bob")))
+	l.must(&state.UpsertACLTokens{Tokens: handOver(keys, l.token("bob"))})
 	l.equal("keys", l.keys(), []string{"bob/same", "bob/same"})
 }
 

@@ -153,5 +153,6 @@ func describeRemoval(name, team, heir string, r *apitype.PersonRemoved) string {
 		}
 		lines = append(lines, "  "+show.Printable(show.ShellWords(append(words, job.ID))))
 	}
+	lines = append(lines, "A stopped job is listed until its tasks have ended. With --purge, they end within 30 seconds.")
 	return strings.Join(lines, "\n")
 }
