@@ -53,9 +53,10 @@ func (c *Client) StopJob(ctx context.Context, id string, purge bool) (*Registere
 }
 
 // Jobs lists the jobs in the client's namespace whose IDs start with prefix.
+// A dead or purged job has cluster.JobStatusStopping until its tasks have ended.
 func (c *Client) Jobs(ctx context.Context, prefix string) ([]*nomad.JobListStub, error) {
 	var out []*nomad.JobListStub
-	return out, c.get(ctx, []string{"jobs"}, url.Values{"prefix": {prefix}}, &out)
+	return out, c.get(ctx, []string{"jobs"}, url.Values{"prefix": {prefix}, "stopping": {"true"}}, &out)
 }
 
 // Job returns the current version of a job.

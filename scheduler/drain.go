@@ -15,6 +15,9 @@ import (
 // maxTransitions is the maximum number of allocations that one command marks for migration.
 const maxTransitions = 1000
 
+// shortestStop is the time that a node allows for a stop even after the deadline: a notice, and then the kill signal.
+const shortestStop = 10 * time.Second
+
 // watchDrains empties draining nodes. It migrates each group as fast as its migrate block allows. At the deadline, it
 // migrates all remaining allocations. It completes a drain once the node is empty.
 func (s *Scheduler) watchDrains(ctx context.Context) error {
@@ -89,7 +92,7 @@ func (d *drain) scanNode(n *cluster.Node) (empty bool) {
 		leaves := force
 		switch {
 		case force:
-		case moves && d.snap.Movable(a), d.mustSaveNow(s, a, j.Group(a.TaskGroup)):
+		case moves && d.snap.Movable(a), d.mustStopNow(s, a, j.Group(a.TaskGroup)):
 			leaves = true
 		case j.Finite():
 			leaves = s.Interrupted // let it finish, unless the node is about to disappear
@@ -109,13 +112,20 @@ func (d *drain) scanNode(n *cluster.Node) (empty bool) {
 	return others+len(system) == 0 && (force || !d.sendsData(n))
 }
 
-// mustSaveNow reports whether an allocation that saves its work has only enough time left before the deadline for its
-// grace period and the upload of its last checkpoint.
-func (d *drain) mustSaveNow(s *cluster.DrainStrategy, a *cluster.Allocation, g *cluster.TaskGroup) bool {
-	if g == nil || !g.SavesOnStop() || s.ForceDeadline == 0 {
+// mustStopNow reports whether an allocation has only enough time left before the deadline to save its work, or, if its
+// namespace limits stops, to end. Other allocations are stopped at the deadline, as in Nomad.
+func (d *drain) mustStopNow(s *cluster.DrainStrategy, a *cluster.Allocation, g *cluster.TaskGroup) bool {
+	if g == nil || s.ForceDeadline == 0 {
 		return false
 	}
-	at := s.ForceDeadline.Add(-g.PreemptGrace() - d.uploadTime(a, g))
+	at := s.ForceDeadline
+	if g.SavesOnStop() {
+		at = at.Add(-g.PreemptGrace() - d.uploadTime(a, g))
+	}
+	if n := d.snap.Namespace(d.ws, a.Namespace); n != nil && n.MaxStopTime() > 0 {
+		at = min(at, s.StopBy().Add(-shortestStop))
+	}
+
 	if at > d.now {
 		d.next = earliest(d.next, at)
 	}

@@ -34,6 +34,15 @@ type Spec struct {
 
 	Urgent  bool // the allocation must stop without time to save its work, for example because it fills the disk
 	NoDelay bool // shutdown delays are skipped
+
+	SignalBy cluster.Time // when the deadline of a stop ends all waiting, or 0
+}
+
+// loginsEnded reports whether the task may get no more credentials for other systems, which cannot tell that it is
+// stopping. In a namespace that does not limit stops, only a purge has this effect, so that poststop tasks work as in
+// Nomad.
+func (s Spec) loginsEnded() bool {
+	return s.Alloc.Purged || (s.Alloc.ServerTerminal() && s.Alloc.MaxStopTime > 0)
 }
 
 // Sandbox returns the task's sandbox, for the steps that get no driver.Config.

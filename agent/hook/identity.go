@@ -3,6 +3,7 @@ package hook
 import (
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"time"
 
@@ -19,6 +20,9 @@ const (
 	// tokenPatience is how long attempts may fail before the task gets an event. It hides brief reconnects.
 	tokenPatience = time.Second
 )
+
+var errLoginsEnded = errors.New("the allocation is stopping, so its tasks get no new Vault token or named identity: " +
+	"pass what a poststop task needs in a variable, or in the allocation's directory")
 
 // identityHook passes workload identity tokens to a task and renews them. It ignores identities that the task neither
 // receives nor reacts to, so most tasks start without a request to the servers.
@@ -61,6 +65,11 @@ func (h *identityHook) report(w *cluster.WorkloadIdentity, format string, args .
 }
 
 func (h *identityHook) BeforeStart(ctx context.Context, c *driver.Config) error {
+	logsIn := c.Task.Vault != nil || len(c.Task.Identities) > 0
+	if logsIn && h.task.Spec().loginsEnded() {
+		return errLoginsEnded
+	}
+
 	used := h.identities()
 	if len(used) == 0 {
 		return nil
@@ -125,6 +134,9 @@ func (h *identityHook) WhileRunning(ctx context.Context, run driver.Handle) {
 	for {
 		pause := keyCheckInterval
 		for _, w := range h.identities() {
+			if w.Name != "default" && h.task.Spec().loginsEnded() {
+				continue
+			}
 			t, err := h.renew(ctx, run, w)
 			if ctx.Err() != nil {
 				return

@@ -12,8 +12,8 @@ import (
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
-// minNotice is the grace period that remains if the node's deadline is near or has passed.
-const minNotice = 5 * time.Second
+// MinNotice is the grace period that remains if the node's deadline is near or has passed.
+const MinNotice = 5 * time.Second
 
 // noticeHook signals a task and allows it a grace period to save its work. That happens at every stop if the group
 // saves its work, and otherwise only at an eviction. The task is notified once and is not restarted. After an agent
@@ -77,8 +77,8 @@ func (h *noticeHook) record(spec Spec, now time.Time) {
 		}
 		h.state.Sent = h.state.Sent.Add(delay)
 	}
-	if by := spec.Alloc.StopBy; by != 0 {
-		grace = min(grace, max(by.Std().Sub(h.state.Sent.Std()).Round(time.Second), minNotice))
+	if by := spec.SignalBy; by != 0 {
+		grace = min(grace, max(by.Std().Sub(h.state.Sent.Std()).Round(time.Second), MinNotice))
 	}
 	h.state.Until = h.state.Sent.Add(grace)
 

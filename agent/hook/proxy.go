@@ -188,8 +188,8 @@ func drainLimit(s Spec, began time.Time) time.Duration {
 	if s.Alloc.DesiredStatus == cluster.AllocDesiredEvict {
 		limit = min(limit, s.Group.PreemptGrace())
 	}
-	if by := s.Alloc.StopBy; by != 0 {
-		limit = min(limit, max(by.Std().Sub(began), minNotice))
+	if by := s.SignalBy; by != 0 {
+		limit = min(limit, max(by.Std().Sub(began), MinNotice))
 	}
 	return limit
 }

@@ -29,6 +29,7 @@ func newSources(t Task, node *Services) *source.Set {
 		Identity: func(ctx context.Context) (string, error) {
 			return node.IdentityToken(ctx, spec.Alloc.ID, spec.Task.Name, "default")
 		},
+		Stopping:  func() bool { return t.Spec().Alloc.ServerTerminal() },
 		ReadFile:  func(path string) ([]byte, error) { return readFile(t.Dir(), path, render.MaxBytes) },
 		LeaseFile: filepath.Join(t.PrivateDir(), leaseFile),
 	}

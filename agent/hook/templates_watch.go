@@ -61,6 +61,10 @@ func (h *templatesHook) WhileRunning(ctx context.Context, run driver.Handle) {
 // refresh renders a template if its data has changed and its wait block allows it. It reports whether it has replaced
 // the file. If due is not zero, refresh must be called again by then.
 func (h *templatesHook) refresh(ctx context.Context, b *templateBlock) (wrote bool, due time.Time) {
+	if h.task.Spec().Alloc.ServerTerminal() { // a stopping task gets no new secret
+		return false, due
+	}
+
 	in := h.input(b)
 	data := h.sources.Current(b.seen)
 	if _, pending := data.Pending(); pending {

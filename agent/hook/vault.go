@@ -129,6 +129,9 @@ type loginRejected struct{ error }
 // login replaces the task's token.
 func (h *vaultHook) login(ctx context.Context) error {
 	spec := h.task.Spec()
+	if spec.loginsEnded() {
+		return loginRejected{errLoginsEnded}
+	}
 	target := h.client.LoginTarget(h.block.Role)
 	jwt, err := h.node.IdentityToken(ctx, spec.Alloc.ID, spec.Task.Name, "vault_"+h.block.Cluster)
 	if err != nil {

@@ -45,8 +45,10 @@ type Alloc struct {
 	changed  chan struct{} // wakes the run loop after a state change; capacity 1
 	stop     chan struct{} // closed when the allocation must stop
 	stopOnce sync.Once
-	overfull chan struct{} // closed when its files force it to stop, which may happen during an ordinary stop
 	done     chan struct{} // closed when all tasks have finished or the agent has detached from them
+	// hurried is canceled when a stop may wait no longer, because of its deadline or because the disk is exceeded.
+	hurried context.Context
+	hurry   context.CancelFunc
 	// admitted is set once the tasks are allowed to use the allocated resources. Manager.claim sets it while holding
 	// Manager.mu.
 	admitted atomic.Bool
@@ -61,8 +63,8 @@ func newAlloc(env *environment, p peers, alloc *cluster.Allocation, job *cluster
 		log:   env.Log.With("alloc", alloc.ID, "job", alloc.JobID),
 		alloc: alloc, job: job, local: local, tasks: map[string]*taskRunner{},
 		changed: make(chan struct{}, 1), stop: make(chan struct{}), done: make(chan struct{}),
-		overfull: make(chan struct{}),
 	}
+	r.hurried, r.hurry = context.WithCancel(context.Background())
 	r.services = discovery.NewSet(env.Services, r.id, serviceView{r}, r.log)
 	if r.local == nil {
 		r.local = &store.Alloc{ClientStatus: cluster.AllocClientPending, ClientDescription: describePending}
@@ -120,8 +122,9 @@ func (r *Alloc) run(ctx context.Context) {
 	if !r.inheritData(ctx) || !r.confine(ctx, account) {
 		return
 	}
-	// Check the disconnect timeout before any task can start, because it may have expired while the agent was down.
+	// Check the timeouts before any task can start, because they may have expired while the agent was down.
 	r.watchContact(time.Now())
+	r.watchDeadline(time.Now())
 	for _, t := range r.tasks {
 		r.wg.Go(func() { t.run(ctx) })
 	}
@@ -139,7 +142,7 @@ func (r *Alloc) run(ctx context.Context) {
 	defer stopWatching()
 	for {
 		r.services.Sync()
-		var timer, limit, disconnect <-chan time.Time
+		var timer, limit, disconnect, overdue <-chan time.Time
 		if wait := r.evaluate(time.Now()); wait > 0 {
 			timer = time.After(wait)
 		}
@@ -149,13 +152,18 @@ func (r *Alloc) run(ctx context.Context) {
 		if left := r.watchContact(time.Now()); left > 0 {
 			disconnect = time.After(left)
 		}
+		if left := r.watchDeadline(time.Now()); left > 0 {
+			overdue = time.After(left)
+		}
 		select {
 		case <-r.changed:
+		case <-overdue:
 		case <-timer:
 		case <-limit:
 		case <-disconnect:
 		case <-stop:
 			stop = nil
+			r.watchDeadline(time.Now()) // the hooks announce the time that is left
 			// Drain on this goroutine. Otherwise r.evaluate could kill a task before the task's hooks have been
 			// notified.
 			deadline := r.drain()
@@ -349,21 +357,21 @@ func (r *Alloc) shutDown(ctx context.Context, deadline time.Time) {
 	}
 	select {
 	case <-time.After(delay):
-	case <-r.overfull:
+	case <-r.hurried.Done():
 	case <-ctx.Done():
 		return
 	}
-	for step := range stopSteps {
+	for step := range cluster.StopSteps {
 		for name, t := range r.tasks {
-			if spec := g.Task(name); spec != nil && stopOrder(spec) == step {
+			if spec := g.Task(name); spec != nil && spec.StopStep() == step {
 				t.requestKill(nil)
 			}
 		}
 		for name, t := range r.tasks {
-			if spec := g.Task(name); spec != nil && stopOrder(spec) == step {
+			if spec := g.Task(name); spec != nil && spec.StopStep() == step {
 				select {
 				case <-t.done:
-				case <-r.overfull: // a sidecar must not go on writing while another task's files are stored
+				case <-r.hurried.Done(): // a sidecar must not go on writing while another task's files are stored
 				}
 			}
 		}
@@ -402,7 +410,7 @@ func (r *Alloc) awaitExit(ctx context.Context, deadline time.Time) {
 	for _, t := range r.tasks {
 		select {
 		case <-t.done:
-		case <-r.overfull:
+		case <-r.hurried.Done():
 		case <-ctx.Done():
 			return
 		}
@@ -413,7 +421,7 @@ func (r *Alloc) awaitExit(ctx context.Context, deadline time.Time) {
 func (r *Alloc) noDelay() bool {
 	skip := r.alloc.DesiredTransition.NoShutdownDelay
 	waived := skip != nil && *skip
-	return r.local.Gone || r.local.DiskExceeded || waived
+	return r.local.Gone || r.local.DiskExceeded || r.hurried.Err() != nil || waived
 }
 
 // replace applies new desired state from the servers. It ignores state from an older epoch.

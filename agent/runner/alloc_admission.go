@@ -80,7 +80,7 @@ func (r *Alloc) maxStopTime() time.Duration {
 		return limit
 	}
 	if g.UsesConsul() {
-		limit += (1 + stopSteps) * discovery.FlushTimeout
+		limit += (1 + cluster.StopSteps) * discovery.FlushTimeout
 	}
 	if g.ShutdownDelay != nil {
 		limit += *g.ShutdownDelay

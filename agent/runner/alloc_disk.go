@@ -22,7 +22,7 @@ func (r *Alloc) openAccount() *disk.Account {
 	owner.Namespace = r.alloc.Namespace
 	owner.Volumes = len(r.group().Volumes) > 0
 	if r.local.DiskExceeded { // recorded by a previous agent
-		close(r.overfull) // without a Request, the account never calls failDiskLimit
+		r.hurry() // without a Request, the account never calls failDiskLimit
 		r.requestStop()
 	} else if r.alloc.AllocatedResources != nil {
 		owner.Request = r.alloc.AllocatedResources.Shared.DiskMB << 20
@@ -70,6 +70,6 @@ func (r *Alloc) failDiskLimit(text string) {
 			}
 		}
 	})
-	close(r.overfull)
+	r.hurry()
 	r.requestStop()
 }

@@ -90,19 +90,3 @@ func (r *Alloc) endsOnItsOwn() bool {
 	oneShotLeader := func(t *cluster.Task) bool { return t.Leader && t.Lifecycle.Once() }
 	return !g.HasMainTask() || slices.ContainsFunc(g.Tasks, oneShotLeader)
 }
-
-// stopOrder returns the step in which a task is stopped: the leader first, then the other main tasks, then tasks with
-// a lifecycle block. It returns -1 for poststop tasks, which start after the others stop.
-func stopOrder(t *cluster.Task) int {
-	switch {
-	case t.Lifecycle.Is(cluster.HookPoststop):
-		return -1
-	case t.Lifecycle != nil:
-		return 2
-	case t.Leader:
-		return 0
-	}
-	return 1
-}
-
-const stopSteps = 3

@@ -137,6 +137,7 @@ func (r *Alloc) spec(name string) hook.Spec {
 	return hook.Spec{
 		Alloc: r.withNetwork(), Job: r.job, Group: g, Task: g.Task(name),
 		Urgent: r.local.DiskExceeded || r.local.Displaced || r.local.CutOff, NoDelay: r.noDelay(),
+		SignalBy: r.local.SignalBy,
 	}
 }
 
@@ -173,11 +174,10 @@ func (r *Alloc) stopState() stopState {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := stopState{
-		noDelay:      r.noDelay(),
-		overLimit:    r.local.OverLimit(),
-		diskExceeded: r.local.DiskExceeded,
-		cutOff:       r.local.CutOff,
-		overfull:     r.overfull,
+		noDelay:   r.noDelay(),
+		overLimit: r.local.OverLimit(),
+		cutOff:    r.local.CutOff,
+		hurried:   r.hurried,
 	}
 	select {
 	case <-r.stop:

@@ -23,11 +23,8 @@ import (
 	"github.com/rxvision/rxvision/internal/sleep"
 )
 
-// Default and maximum of kill_timeout, the time between a task's kill signal and SIGKILL.
-const (
-	DefaultKillTimeout = 5 * time.Second
-	MaxKillTimeout     = 10 * time.Minute
-)
+// MaxKillTimeout limits kill_timeout, the time between a task's kill signal and SIGKILL.
+const MaxKillTimeout = 10 * time.Minute
 
 // taskOwner provides the Alloc methods that a task needs. A task accesses its own state through these methods, because
 // the allocation stores the state of all its tasks in one record.
@@ -51,19 +48,18 @@ type taskOwner interface {
 
 // stopState describes whether and why an allocation is stopping.
 type stopState struct {
-	requested    bool
-	noDelay      bool // shutdown delays are skipped
-	overLimit    bool // the allocation exceeded its run time, its disk limit or the agent's share
-	diskExceeded bool
-	overfull     <-chan struct{} // closed if the disk is exceeded, now or later
-	cutOff       bool            // the servers have been unreachable for longer than the disconnect timeout
+	requested bool
+	noDelay   bool            // shutdown delays are skipped
+	overLimit bool            // the allocation exceeded its run time, its disk limit or the agent's share
+	hurried   context.Context // see Alloc.hurried
+	cutOff    bool            // the servers have been unreachable for longer than the disconnect timeout
 }
 
 // fails reports whether a task fails by being killed in this state, which means that a limit has cut its work short.
-// Sidecars are always killed in the end, and only an exceeded disk kills poststop tasks.
+// Sidecars are always killed in the end, and only a deadline or an exceeded disk kills poststop tasks.
 func (s stopState) fails(task *cluster.Task) bool {
 	if task.Lifecycle.Is(cluster.HookPoststop) {
-		return s.diskExceeded
+		return s.hurried != nil && s.hurried.Err() != nil
 	}
 	return s.overLimit && (task.Lifecycle == nil || task.Lifecycle.Once())
 }
@@ -608,12 +604,11 @@ func (t *taskRunner) watch(ctx context.Context, h driver.Handle) (cause stopCaus
 	return cause
 }
 
-// notifySuspended lets a task that stops with the agent save its work, as it could at any other stop. It returns false
-// if ctx is canceled first.
-func (t *taskRunner) notifySuspended(ctx context.Context, h driver.Handle) bool {
+// notifySuspended lets a task that stops with the agent save its work, as it could at any other stop.
+func (t *taskRunner) notifySuspended(ctx context.Context, h driver.Handle) {
 	spec := t.Spec()
 	if !spec.Group.SavesOnStop() || spec.Task.Lifecycle != nil || spec.Task.Server != nil {
-		return true
+		return
 	}
 	grace := min(spec.Group.PreemptGrace(), MaxKillTimeout)
 	t.Emit(driver.MessageEvent(driver.EventSignaling,
@@ -632,34 +627,39 @@ func (t *taskRunner) notifySuspended(ctx context.Context, h driver.Handle) bool 
 	case <-h.Done():
 	case <-saving.Done():
 	}
-	return ctx.Err() == nil
 }
 
 // terminate stops the process. It removes the task's services, runs the hooks, waits for the shutdown delay, sends the
 // kill signal, and sends SIGKILL after the kill timeout. It returns false if ctx is canceled first.
 func (t *taskRunner) terminate(ctx context.Context, h driver.Handle, cause stopCause, groupRestarts bool) bool {
 	t.terminating.Store(true)
+	hurried := t.owner.stopState().hurried
+	waiting, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(hurried, cancel)()
+
 	delay := t.announceDelay(cause, groupRestarts)
-	t.owner.flushServices(ctx)
-	t.beforeKill(ctx, cause)
+	t.owner.flushServices(waiting)
+	t.beforeKill(waiting, cause)
 	if ctx.Err() != nil || !t.awaitDelay(ctx, h, delay) {
 		return ctx.Err() == nil
 	}
-
-	spec := t.Spec().Task
-	if cause == suspended && !t.notifySuspended(ctx, h) {
+	if cause == suspended {
+		t.notifySuspended(waiting, h)
+	}
+	if ctx.Err() != nil {
 		return false
 	}
-	stop := t.owner.stopState()
+
+	spec := t.Spec().Task
 	sig, err := driver.StopSignal(spec, h.State())
 	if err != nil {
 		t.log.Warn("invalid kill_signal; using SIGTERM", "error", err)
 		sig = syscall.SIGTERM
 	}
 	grace := killGrace(spec)
-	// Shorten the grace period if the disk limit was exceeded, because the task may still be filling the disk.
-	if stop.diskExceeded {
-		grace = min(grace, DefaultKillTimeout)
+	if hurried.Err() != nil {
+		grace = min(grace, cluster.DefaultKillTimeout)
 	}
 	switch cause {
 	case killed:
@@ -671,15 +671,15 @@ func (t *taskRunner) terminate(ctx context.Context, h driver.Handle, cause stopC
 	release := context.AfterFunc(ctx, h.Detach)
 	defer release()
 
-	// The task may also begin to fill the disk during its grace period.
+	// The stop may also become urgent during the grace period.
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	patient, kill := context.WithCancel(context.WithoutCancel(ctx))
 	defer kill()
 	watching.Go(func() {
 		select {
-		case <-stop.overfull:
-			sleep.For(patient, DefaultKillTimeout)
+		case <-hurried.Done():
+			sleep.For(patient, cluster.DefaultKillTimeout)
 			kill()
 		case <-patient.Done():
 		}
@@ -707,7 +707,7 @@ func (t *taskRunner) terminate(ctx context.Context, h driver.Handle, cause stopC
 // killGrace returns the time between a task's kill signal and SIGKILL.
 func killGrace(spec *cluster.Task) time.Duration {
 	if spec.KillTimeout <= 0 {
-		return DefaultKillTimeout
+		return cluster.DefaultKillTimeout
 	}
 	return min(spec.KillTimeout, MaxKillTimeout)
 }

@@ -1,6 +1,7 @@
 package runner
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -173,7 +174,9 @@ func TestTerminatedEvent(t *testing.T) {
 }
 
 func TestStopStateFails(t *testing.T) {
-	stops := [3]stopState{{requested: true}, {overLimit: true}, {overLimit: true, diskExceeded: true}}
+	hurried, hurry := context.WithCancel(t.Context())
+	hurry()
+	stops := [3]stopState{{requested: true}, {overLimit: true}, {overLimit: true, hurried: hurried}}
 	for _, c := range []struct {
 		lifecycle *cluster.TaskLifecycle
 		want      [3]bool // for each of stops

@@ -62,17 +62,31 @@ type query struct {
 type subscriber struct {
 	task   Task
 	report func(*Response, error)
+	late   bool // it subscribed after the request to stop, and so shares no identity
+	served bool // it has had a result
+}
+
+// deliver reports a result. A stopping task keeps the result from before its stop. The caller must hold Node.mu.
+func (s *subscriber) deliver(result State) {
+	if s.served && !s.late && s.task.stopping() {
+		return
+	}
+	s.served = true
+	s.report(result.Response, result.Err)
 }
 
 // subscribe passes the results of a request to report until ctx is canceled.
 func (n *Node) subscribe(ctx context.Context, t Task, r Request, report func(*Response, error)) {
+	sub := &subscriber{task: t, report: report, late: t.stopping()}
 	key := queryKey{request: r}
 	if r.Backend == Servers {
 		key.scope = t.Scope
+		if sub.late {
+			key.scope += t.AllocID // it must not read with the identity of its replacement
+		}
 	} else if t.ConsulToken != nil {
 		key.scope = t.Scope + t.AllocID // the token ends with the task's run
 	}
-	sub := &subscriber{t, report}
 
 	n.mu.Lock()
 	q := n.queries[key]
@@ -87,7 +101,7 @@ func (n *Node) subscribe(ctx context.Context, t Task, r Request, report func(*Re
 	}
 	q.subscribers[sub] = true
 	if !q.latest.Pending() {
-		report(q.latest.Response, q.latest.Err)
+		sub.deliver(q.latest)
 	}
 	n.mu.Unlock()
 
@@ -153,13 +167,17 @@ func (n *Node) run(ctx context.Context, q *query) {
 	}
 }
 
-func (n *Node) anySubscriber(q *query) *subscriber {
+// anySubscriber returns a subscriber whose identity can serve the query, or nil. It avoids stopping tasks.
+func (n *Node) anySubscriber(q *query) (found *subscriber) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for sub := range q.subscribers {
-		return sub
+		if !sub.task.stopping() {
+			return sub
+		}
+		found = sub
 	}
-	return nil
+	return found
 }
 
 func (n *Node) publish(q *query, resp *Response, err error) {
@@ -167,7 +185,7 @@ func (n *Node) publish(q *query, resp *Response, err error) {
 	defer n.mu.Unlock()
 	q.latest = State{Response: resp, Err: err}
 	for sub := range q.subscribers {
-		sub.report(resp, err)
+		sub.deliver(q.latest)
 	}
 }
 
@@ -266,6 +284,8 @@ func authorize(req *http.Request, params url.Values, t Task) error {
 func statusError(t Task, r Request, status int, body []byte) error {
 	text := errtext.Clip(strings.TrimSpace(string(body)))
 	switch {
+	case status == http.StatusForbidden && t.stopping():
+		return rejectf("cannot read %s: %s", r, text)
 	case status == http.StatusForbidden && r.Backend == Servers:
 		return rejectf("permission denied for %s: a task may read the variables at nomad/jobs/JOB/GROUP/TASK and its "+
 			"parents; grant more with `nomad acl policy apply -job`", r)

@@ -37,6 +37,8 @@ type Task struct {
 	Namespace string
 	// Scope is equal for tasks whose identities have the same permissions.
 	Scope string
+	// Stopping reports whether the task has been asked to stop, which reduces its permissions. It may be nil.
+	Stopping func() bool
 	// Identity returns the task's token for the servers' API.
 	Identity func(context.Context) (string, error)
 	// ConsulToken returns the task's own token for Consul, or "" for the node's. It is nil if the task never has one.
@@ -46,6 +48,8 @@ type Task struct {
 	// LeaseFile is where the task's leased secrets are stored for the next agent. No task may be able to read it.
 	LeaseFile string
 }
+
+func (t Task) stopping() bool { return t.Stopping != nil && t.Stopping() }
 
 // A Set watches the requests of one task. It is safe for concurrent use.
 type Set struct {

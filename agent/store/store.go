@@ -75,6 +75,8 @@ type Alloc struct {
 	StartedEmpty      bool         `json:",omitempty"` // gave up on the previous allocation's data
 	DataGone          bool         `json:",omitempty"` // has no data to pass on to a replacement
 
+	SignalBy cluster.Time `json:",omitempty"` // when a stop ends all waiting, and sends the kill signal; 0: never
+
 	ClientReason cluster.Reason `json:",omitempty"` // the code of ClientDescription
 
 	Cause   cluster.Cause          `json:",omitempty"` // goes with Failure, unless the allocation is over a limit

@@ -31,9 +31,10 @@ func (s *Server) pinInputs(r *request, j *cluster.Job) (problems jobspec.Problem
 	}
 	for _, g := range j.TaskGroups {
 		applyNamespaceLimits(n, j, g)
+		problems = append(problems, checkStopTime(n, g)...)
 	}
 	if !namesOthers || !r.may(acl.SubmitJob, j.Namespace, "") { // validation must not reveal what exists
-		return nil, nil
+		return problems, nil
 	}
 
 	if err := snap.PinData(j); err != nil {
@@ -76,6 +77,19 @@ func applyNamespaceLimits(n *cluster.Namespace, j *cluster.Job, g *cluster.TaskG
 		}
 		g.Watchdog.MaxGPUIdle = limit
 	}
+}
+
+// checkStopTime refuses a group that asks for a longer stop than its namespace allows. Jobs that are already stored
+// are not checked, so that they can still be scaled and moved. Their nodes enforce the limit.
+func checkStopTime(n *cluster.Namespace, g *cluster.TaskGroup) jobspec.Problems {
+	limit := n.MaxStopTime()
+	if limit == 0 || g.RequestedStopTime() <= limit {
+		return nil
+	}
+	text := fmt.Sprintf("may take %s to stop, but namespace %q allows at most %s: "+
+		"lower shutdown_delay, kill_timeout, %s or %s, or ask an operator to raise %s",
+		g.RequestedStopTime(), n.Name, limit, cluster.MetaPreemptGrace, cluster.MetaModelDrain, cluster.MetaMaxStopTime)
+	return jobspec.Problems{{Path: "group." + g.Name, Text: text}}
 }
 
 // checkAfter returns why j cannot wait for the job with the given ID, or "". It removes the ID from j.After if only the

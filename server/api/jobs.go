@@ -72,7 +72,15 @@ func (s *Server) listJobs(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	stopping, err := query.Bool(r.query, "stopping")
+	if err != nil {
+		return nil, err
+	}
 	return s.read(r, func(snap *state.Snapshot, ws state.WatchSet) query.Result {
+		if stopping {
+			hasPrefix := func(j *cluster.Job) bool { return strings.HasPrefix(j.ID, r.opts.Prefix) }
+			return s.jobPage(r, snap, ws, filter(snap.JobsWithStopping(r.namespace), hasPrefix), meta)
+		}
 		return s.jobPage(r, snap, ws, snap.Jobs(ws, r.namespace, r.opts.Prefix), meta)
 	})
 }

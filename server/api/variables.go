@@ -86,9 +86,18 @@ func (s *Server) readVariable(r *request) (any, error) {
 		}
 		out := r.showVariable(v, "")
 		var err error
-		out.Items, err = s.cfg.Keyring.Decrypt(snap, v)
+		out.Items, err = s.itemsFor(r, snap, v)
 		return query.Result{Body: out, Index: v.ModifyIndex, Err: err}
 	})
+}
+
+// itemsFor decrypts a variable, unless the caller is a task that was asked to stop before the variable was written.
+func (s *Server) itemsFor(r *request, snap *state.Snapshot, v *cluster.Variable) (map[string]string, error) {
+	if task := r.caller.Task; task != nil && snap.StoppedBefore(task.AllocID, v.ModifyIndex) {
+		return nil, cluster.Errorf(cluster.CodeForbidden,
+			"Permission denied: variable %q has changed since this task was asked to stop", v.Path)
+	}
+	return s.cfg.Keyring.Decrypt(snap, v)
 }
 
 // checkIndex returns the request's cas parameter, or nil.
@@ -250,7 +259,7 @@ func (s *Server) variableConflict(r *request, namespace string, err error) (any,
 	if v := snap.Variable(nil, namespace, out.Path); v != nil {
 		out = r.showVariable(v, "")
 		if r.may(acl.VariablesRead, namespace, v.Path) {
-			out.Items, _ = s.cfg.Keyring.Decrypt(snap, v) // the conflict matters more than the items
+			out.Items, _ = s.itemsFor(r, snap, v) // the conflict matters more than the items
 		}
 	}
 	return &response{status: http.StatusConflict, body: out, index: nonzeroIndex(snap, state.TableVariables)}, nil

@@ -24,6 +24,7 @@ const (
 	jobScheduled = "scheduled" // only its children run
 	jobComplete  = "complete"
 	jobFailed    = "failed"
+	jobStopping  = "stopping"
 	jobStopped   = "stopped"
 )
 
@@ -73,6 +74,8 @@ func jobRow(snap *state.Snapshot, j *cluster.Job) JobRow {
 
 	dead := j.Status == cluster.JobStatusDead
 	switch {
+	case j.Status == cluster.JobStatusStopping:
+		row.State = jobStopping
 	case j.Stop:
 		row.State = jobStopped
 	case j.ParentID == "" && (j.Periodic != nil || j.Parameterized()):
@@ -116,16 +119,20 @@ func newerJob(a, b *JobRow) int {
 
 // updateRows sets the rows of x. It reuses each previous row whose job and summary are still the same records.
 func (x *jobIndex) updateRows(snap *state.Snapshot, previous *jobIndex) {
-	jobs := snap.Jobs(nil, cluster.AllNamespaces, "")
+	jobs := snap.JobsWithStopping(cluster.AllNamespaces)
 	summaries := snap.Summaries(nil)
 	old := previous.byKey
 	outdated := map[*JobRow]bool{}
 	var fresh []*JobRow
 	x.byKey = make([]*JobRow, len(jobs))
 	for i, j := range jobs {
+		var summary *cluster.JobSummary // a purged job has none
+		if len(summaries) > 0 && summaries[0].JobID == j.ID && summaries[0].Namespace == j.Namespace {
+			summary, summaries = summaries[0], summaries[1:]
+		}
 		for ; len(old) > 0 && x.byKey[i] == nil; old = old[1:] {
 			row := old[0]
-			if row.job == j && i < len(summaries) && row.summary == summaries[i] {
+			if row.job == j && row.summary == summary {
 				x.byKey[i] = row
 				continue
 			}

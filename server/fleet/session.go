@@ -445,7 +445,11 @@ func forNode(snap *state.Snapshot, a *cluster.Allocation) *cluster.Allocation {
 	if _, gang := a.LookupPort("", cluster.GangPort); gang && !a.ClientTerminal() {
 		sent.GangMembers = snap.GangMembers(a)
 	}
+	if n := snap.Namespace(nil, a.Namespace); n != nil {
+		sent.MaxStopTime = n.MaxStopTime()
+	}
 	if a.ServerTerminal() {
+		sent.Purged = snap.Purged(a)
 		if n := snap.Node(nil, a.NodeID); n != nil && n.Drain && n.DrainStrategy != nil {
 			sent.StopBy = n.DrainStrategy.StopBy()
 		}

@@ -332,7 +332,7 @@ func (c *checker) task(
 		Resources:     c.resources(in.Resources, join(path, "resources")),
 		RestartPolicy: copyOf(g.RestartPolicy),
 		Meta:          c.meta(in.Meta, join(path, "meta"), cluster.LevelTask),
-		KillTimeout:   or(in.KillTimeout, 5*time.Second),
+		KillTimeout:   or(in.KillTimeout, cluster.DefaultKillTimeout),
 		KillSignal:    c.signal(in.KillSignal, join(path, "kill_signal")),
 		LogConfig:     c.logs(in.LogConfig, join(path, "logs")),
 		Leader:        in.Leader,

@@ -101,7 +101,7 @@ type listedJob struct {
 
 func (j listedJob) row() []string {
 	result := j.Result
-	if result == "" && j.Stop {
+	if result == "" && j.Stop && j.Status != cluster.JobStatusStopping {
 		result = apitype.ResultStopped
 	}
 	return []string{j.ID, j.Type, strconv.Itoa(j.Priority), withResult(j.Status, result), show.Time(j.SubmitTime)}
