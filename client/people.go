@@ -20,6 +20,11 @@ func (c *Client) AddTeam(ctx context.Context, name string, r apitype.TeamRequest
 	return team, err
 }
 
+// RemoveTeam deletes a team. It fails while the team has work or data.
+func (c *Client) RemoveTeam(ctx context.Context, name string) error {
+	return c.call(ctx, http.MethodDelete, []string{"teams", name}, nil, nil)
+}
+
 // People returns the people who have access, by name.
 func (c *Client) People(ctx context.Context) (people []apitype.Person, err error) {
 	err = c.get(ctx, []string{"people"}, nil, &people)

@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"context"
 	"log/slog"
 
 	"github.com/rxvision/rxvision/cluster"
@@ -65,6 +66,9 @@ func (s *Server) createHandlers() {
 	}}
 	s.peopleAPI = &peopleapi.Handlers{
 		Directory: &people.Directory{Store: cfg.Store, Region: cfg.Region}, ACLs: cfg.ACL.Enabled,
+		HeldElsewhere: func(ctx context.Context, namespace string) bool {
+			return cfg.Logs != nil || cfg.MLflow.MayHaveWorkspace(ctx, namespace)
+		},
 	}
 	s.modelAPI = &modelapi.Handlers{
 		Store: cfg.Store, Registry: cfg.Models, Evaluations: cfg.Evaluations, Keyring: cfg.Keyring, MLflow: cfg.MLflow,

@@ -65,6 +65,7 @@ var operations = map[string]operation{
 
 	"GET /v1/teams":             {"", nil, []apitype.Team{}},
 	"PUT /v1/teams/:name":       {"", apitype.TeamRequest{}, apitype.Team{}},
+	"DELETE /v1/teams/:name":    {"", nil, nil},
 	"GET /v1/people":            {"", nil, []apitype.Person{}},
 	"PUT /v1/people/:name":      {"", apitype.PersonRequest{}, apitype.PersonAdded{}},
 	"DELETE /v1/people/:name":   {"team keys_to", nil, apitype.PersonRemoved{}},

@@ -56,6 +56,7 @@ const (
 	minPollPause = 200 * time.Millisecond
 
 	workspaceHeader = "X-Mlflow-Workspace"
+	workspacesPath  = "/api/3.0/mlflow/workspaces"
 )
 
 // Upstream locates an MLflow server. The files are read whenever they are needed, so they may be replaced.
@@ -408,11 +409,10 @@ func (b *Bridge) ensureWorkspace(ctx context.Context, namespace string) error {
 	if _, known := b.workspaces.Load(namespace); known || namespace == cluster.DefaultNamespace {
 		return nil
 	}
-	const path = "/api/3.0/mlflow/workspaces"
 	name := Workspace(namespace)
-	err := b.call(ctx, cluster.DefaultNamespace, http.MethodGet, path+"/"+name, nil, nil)
+	err := b.call(ctx, cluster.DefaultNamespace, http.MethodGet, workspacesPath+"/"+name, nil, nil)
 	if hasCode(err, codeMissing) {
-		err = b.call(ctx, cluster.DefaultNamespace, http.MethodPost, path, object{"name": name}, nil)
+		err = b.call(ctx, cluster.DefaultNamespace, http.MethodPost, workspacesPath, object{"name": name}, nil)
 	}
 	if hasCode(err, "FEATURE_DISABLED") {
 		return cluster.Errorf(cluster.CodeUnsupported,

@@ -53,7 +53,9 @@ const (
 )
 
 // teamDefaults holds the settings of a namespace that keep a team from harming the others.
-var teamDefaults = map[string]string{}
+var teamDefaults = map[string]string{
+	cluster.MetaMaxStopTime: "10m",
+}
 
 var roles = []string{apitype.RoleViewer, apitype.RoleMember}
 
@@ -156,6 +158,11 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 	}
 	if isTeam(snap, name) {
 		return nil
+	}
+
+	if snap.ACLPolicy(nil, retiredMark(name)) != nil {
+		return invalid("MLflow or the log store may hold data of an earlier team %s: choose another name, "+
+			"or delete that data and then the ACL policy %s", name, retiredMark(name))
 	}
 
 	prefix := name + "-"

@@ -19,8 +19,8 @@ import (
 
 // NewTeam returns the command "team".
 func NewTeam() *cobra.Command {
-	cmd := &cobra.Command{Use: "team", Short: "Add and list teams, and set their GPU quotas"}
-	cmd.AddCommand(newTeamAdd(), newTeamList())
+	cmd := &cobra.Command{Use: "team", Short: "Add, list and remove teams, and set their GPU quotas"}
+	cmd.AddCommand(newTeamAdd(), newTeamList(), newTeamRemove())
 	return cmd
 }
 

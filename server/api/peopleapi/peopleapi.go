@@ -2,6 +2,8 @@
 package peopleapi
 
 import (
+	"context"
+
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
@@ -14,6 +16,8 @@ import (
 type Handlers struct {
 	Directory *people.Directory
 	ACLs      bool // access control is enabled
+	// HeldElsewhere reports whether MLflow or the log store may hold data under a namespace's name.
+	HeldElsewhere func(ctx context.Context, namespace string) bool
 }
 
 var management = access.Need(access.Region, acl.Management)
@@ -22,6 +26,7 @@ var management = access.Need(access.Region, acl.Management)
 var Routes = []endpoint.Route[*Handlers]{
 	endpoint.Get("/v1/teams", current((*Handlers).listTeams), management),
 	endpoint.Put("/v1/teams/:name", current((*Handlers).addTeam), management),
+	endpoint.Delete("/v1/teams/:name", current((*Handlers).removeTeam), management),
 	endpoint.Get("/v1/people", withACLs((*Handlers).listPeople), management),
 	endpoint.Put("/v1/people/:name", withACLs((*Handlers).addPerson), management),
 	endpoint.Delete("/v1/people/:name", withACLs((*Handlers).removePerson), management),
@@ -61,6 +66,11 @@ func (h *Handlers) addTeam(r *endpoint.Request) (any, error) {
 		return nil, err
 	}
 	return h.Directory.AddTeam(r.Context(), r.Params["name"], req)
+}
+
+func (h *Handlers) removeTeam(r *endpoint.Request) (any, error) {
+	name := r.Params["name"]
+	return nil, h.Directory.RemoveTeam(r.Context(), name, h.HeldElsewhere(r.Context(), name))
 }
 
 func (h *Handlers) listPeople(*endpoint.Request) (any, error) {
