@@ -65,8 +65,13 @@ func minRules(c Command) uint64 {
 
 // needsSixthRules reports whether a server with only fifthRules does not know c, or would ignore a part of it.
 func needsSixthRules(c Command) bool {
-	if c, ok := c.(*UpsertNamespaces); ok {
-		return slices.ContainsFunc(c.Namespaces, (*cluster.Namespace).PrivateByDefault)
+	switch c := c.(type) {
+	case *UpsertNamespaces:
+		return slices.ContainsFunc(c.Namespaces, func(n *cluster.Namespace) bool {
+			return n != nil && (n.Meta[cluster.MetaMaxStopTime] != "" || n.PrivateByDefault())
+		})
+	case *UpsertACLTokens:
+		return len(c.Unchanged)+len(c.Delete) > 0
 	}
 	return false
 }
