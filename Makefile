@@ -316,6 +316,11 @@ RUN_PEERS = $(call in_part,Ray,workflows) $(call in_part,rclone,out/tools/versit
 bench-run: build ort $(RUN_PEERS) #: `rxvision run`; PART=Ray, rclone, environments or bucket
 	@$(call in_part,rclone,tools/install/debian.sh rclone)
 	@$(call long,BenchRun$$/$(PART),-timeout 1h ./test/e2e)
+bench-teams: build ort $(PREVIOUS) #: a team's private networks against the node's network in 0.4.0; requires root
+	@$(call apt,hosts)
+	@tools/release/hosts.sh out/hosts $(PREVIOUS) $(PREVIOUS_COMMIT)
+	@tools/install/conda.sh 'pytorch=2.13.0=cpu_generic*' out/hosts/files/torch
+	@$(call long,BenchTeams$$/$(PART))
 bench-batch: build ort quality-data resnet18 out/tools/rxvision-0.3.0 #: `rxvision batch` against Ray Data; PART=photos, memory, optimize or evaluate
 	@$(TRITON) >/dev/null
 	@test -d out/embeddings/models/all-MiniLM-L6-v2 || $(TEXT_MODELS)

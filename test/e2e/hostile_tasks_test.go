@@ -362,8 +362,8 @@ func TestHostileTasks(t *testing.T) {
 		"PATH=" + filepath.Dir(uv) + ":/usr/bin:/bin:/usr/sbin:/sbin", "RXVISION_PYTHON_INDEX=" + newPackageIndex(t).url,
 	}
 	agent := r.addNode(t, "one", "--allow-artifact-network", "red=127.0.0.0/8")
-	red := r.addTeam("red")
-	bystander := newFolder(t, r.addTeam("blue"))
+	red := r.addTeam(t, "red")
+	bystander := newFolder(t, r.addTeam(t, "blue"))
 	bystander.start(small+"--name bystander -- sh -c",
 		"echo "+secret+" >own; busybox httpd -p 8888; echo up; exec sleep 3600").await("up\n")
 	memoryBefore := processStatus(agent.Pid, "VmHWM")

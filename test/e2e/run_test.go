@@ -478,10 +478,10 @@ func (r *runRegion) addTenant(name, meta string) []string {
 }
 
 // addTeam is like addTenant for a team with all its defaults.
-func (r *runRegion) addTeam(name string) []string {
+func (r *runRegion) addTeam(t *testing.T, name string) []string {
 	r.run("team", "add", name)
 	added := result{text: r.run("user", "add", "member-of-"+name, "--team", name)}
-	token := strings.TrimSpace(added.find(r.t, secretLine))
+	token := strings.TrimSpace(added.find(t, secretLine))
 	return append(r.clientEnv(0), "NOMAD_TOKEN="+token, "NOMAD_NAMESPACE="+name)
 }
 
