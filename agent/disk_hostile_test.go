@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/addon"
 	"github.com/rxvision/rxvision/internal/rxtest"
 )
 
@@ -30,6 +31,11 @@ func hoardMain(way, size string) int {
 }
 
 func hoard(way string, bytes int64) error {
+	for way == "empty" { // it also takes the inodes that the agent frees
+		if hoard("sent", 0) != nil {
+			time.Sleep(10 * time.Millisecond)
+		}
+	}
 	if way == "thread" {
 		runtime.LockOSThread() // the goroutine then gets another thread
 		done := make(chan error)
@@ -45,6 +51,10 @@ func hoard(way string, bytes int64) error {
 	}
 
 	fd, err := unix.Open(".", unix.O_TMPFILE|unix.O_RDWR, 0o600)
+	if way == "unlinked" {
+		fd, err = unix.Open("f", unix.O_CREAT|unix.O_RDWR, 0o600)
+		_ = unix.Unlink("f") // it exists unless err is set
+	}
 	if err != nil {
 		return err
 	}
@@ -52,7 +62,7 @@ func hoard(way string, bytes int64) error {
 	case "mapped":
 		defer unix.Close(fd)
 		_, err = unix.Mmap(fd, 0, 1, unix.PROT_READ, unix.MAP_PRIVATE)
-	case "sent":
+	case "sent", "unlinked":
 		defer unix.Close(fd)
 		pair, _ := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM, 0) // Sendmsg then fails
 		err = unix.Sendmsg(pair[0], []byte{0}, unix.UnixRights(fd), nil, 0)
@@ -234,6 +244,52 @@ func TestOnlyWhoeverFillsTheDiskPays(t *testing.T) {
 		t.Errorf("the agent has stopped %d allocations, want 2", got)
 	}
 	n.waitStatus(t, "bystander", cluster.AllocClientRunning)
+}
+
+func TestFilesThatNoProcessShowsCount(t *testing.T) {
+	rxtest.Require(t, rxtest.Root)
+	n := newDiskNode(t, "-t", "tmpfs", "-o", "size=500m,nr_inodes=1000", "none")
+	n.start("bystander", cluster.DefaultDiskMB, "hoard sent 1")
+	n.awaitOutput("bystander", "hoarded: <nil>")
+
+	const bytes, inodes = "The allocation's files use", "files and directories"
+	for _, c := range []struct{ id, script, want string }{
+		{"sent", "hoard sent 470", bytes},
+		{"unlinked", "cd /tmp; hoard unlinked 470", bytes},
+		{"empty", "hoard empty 0", inodes},
+	} {
+		n.start(c.id, cluster.DefaultDiskMB, c.script)
+		n.awaitFailure(c.id, c.want)
+		n.awaitLowDisk(false)
+	}
+
+	// The host's own deleted file stops nobody.
+	host, err := os.OpenFile(filepath.Dir(n.agent.cfg.DataDir), unix.O_TMPFILE|os.O_RDWR, 0o600)
+	rxtest.Must(t, err)
+	defer host.Close()
+	rxtest.Must(t, unix.Fallocate(int(host.Fd()), 0, 0, 470<<20))
+	n.awaitLowDisk(true)
+	for range 10 {
+		n.agent.ledger.Relieve(t.Context())
+	}
+	if got := n.agent.log.count("exceeds its ephemeral_disk"); got != 4 {
+		t.Errorf("the agent has stopped %d allocations, want 4", got)
+	}
+}
+
+func TestFullDiskSparesAddons(t *testing.T) {
+	rxtest.Require(t, rxtest.Root)
+	n := newDiskNode(t, "-t", "tmpfs", "-o", "size=900m", "none")
+	n.start(addon.MLflow.Name, cluster.DefaultDiskMB, "mkdir -p $(seq -s / 300); fallocate -l 500M f; echo serving",
+		func(j *cluster.Job, alloc *cluster.Allocation) {
+			j.Namespace = addon.Namespace
+			alloc.Namespace = addon.Namespace
+		})
+	n.awaitOutput(addon.MLflow.Name, "serving")
+
+	n.start("filler", cluster.DefaultDiskMB, "hoard open 375")
+	n.awaitFailure("filler", "The node's disk is nearly full")
+	n.waitStatus(t, addon.MLflow.Name, cluster.AllocClientRunning)
 }
 
 func TestDiskQuotas(t *testing.T) {

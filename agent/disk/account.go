@@ -56,6 +56,11 @@ type Account struct {
 	// turn is held while measuring. The accounts of a namespace share it, which limits their cost to the agent.
 	turn chan struct{}
 
+	nameless       namelessSet
+	tooManyDeleted atomic.Bool  // nameless has overflowed
+	untracked      atomic.Bool  // nameless may lack files for another reason, such as a restart of the agent
+	queued         atomic.Int64 // measurements in a row that found descriptors in its sockets
+
 	// Ledger.mu guards the following fields.
 	charges  map[string]int64 // see Charge
 	confined map[string]bool  // the directories with a project
@@ -75,14 +80,22 @@ type mark struct{ used, free Amount }
 type usage struct {
 	own     Amount        // counts toward the limit
 	outside Amount        // counts only when the disk is nearly full
+	hidden  Amount        // deleted files that no process shows; they count like outside
 	cost    time.Duration // of measuring
+
+	deleted map[uint64]bool // the inodes of the deleted files that its processes show
+	queued  bool            // one of its sockets holds descriptors
 }
 
 // Close removes the account from its ledger.
 func (a *Account) Close() {
 	a.ledger.mu.Lock()
-	defer a.ledger.mu.Unlock()
 	delete(a.ledger.accounts, a.owner.ID)
+	a.ledger.mu.Unlock()
+
+	for _, h := range a.nameless.handles() { // it may have passed them to another allocation
+		a.ledger.addOwnerless(h)
+	}
 }
 
 // Charge counts bytes toward the allocation's limit that it needs, but for which the node's cache has no room. It
@@ -206,6 +219,17 @@ func (a *Account) measure(ctx context.Context, pids []int) (u usage, err error) 
 	footprint.Dirs = append(slices.Clip(footprint.Dirs), a.owner.Dir)
 	footprint.PIDs = slices.Compact(slices.Sorted(slices.Values(slices.Concat(footprint.PIDs, pids))))
 	u, err = deletedFiles(ctx, a.owner, footprint, maxReferences)
+	if u.queued {
+		a.queued.Add(1)
+	} else {
+		a.queued.Store(0)
+	}
+
+	// The other deleted files do not count toward the limit: the agent itself may hold one, such as for an upload.
+	u.hidden = a.nameless.measure(a.ledger.notifier, u.deleted)
+	if a.tooManyDeleted.Load() {
+		err = errors.Join(err, errTooManyDeleted)
+	}
 
 	// Files that are also linked elsewhere belong to a cache or to the host.
 	for _, dir := range footprint.Dirs {
@@ -231,6 +255,7 @@ func (a *Account) measure(ctx context.Context, pids []int) (u usage, err error) 
 func (a *Account) total(u usage) Amount {
 	u.outside[Bytes] = max(u.outside[Bytes], a.charged()) // downloads are part of both
 	u.own.add(u.outside)
+	u.own.add(u.hidden)
 	return u.own
 }
 
@@ -284,7 +309,7 @@ func (a *Account) violation(own int64, err error) string {
 // evasion describes an error of a measurement that the allocation has caused, and that could hide files. For other
 // errors, it returns "".
 func evasion(err error) string {
-	for _, cause := range []error{taskfs.ErrTooDeep, errTooManyReferences} {
+	for _, cause := range []error{taskfs.ErrTooDeep, errTooManyReferences, errTooManyDeleted} {
 		if errors.Is(err, cause) {
 			return "Cannot measure the allocation's disk usage: " + cause.Error()
 		}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"iter"
 	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -29,7 +30,6 @@ type search struct {
 	paths   []string        // at which its processes see its directories
 	devices map[uint64]bool // that stand for the disk
 	former  map[uint64]bool // see Footprint.formerViews
-	counted map[uint64]bool // by inode
 	budget  int             // references that may still be read
 }
 
@@ -38,7 +38,8 @@ type search struct {
 func deletedFiles(ctx context.Context, owner Owner, f Footprint, budget int) (usage, error) {
 	s := search{
 		owner: owner, paths: slices.Concat(f.Dirs, f.Seen), budget: budget,
-		devices: devicesOf(slices.Concat(f.Dirs, f.Views)), former: f.formerViews, counted: map[uint64]bool{},
+		devices: devicesOf(slices.Concat(f.Dirs, f.Views)), former: f.formerViews,
+		usage: usage{deleted: map[uint64]bool{}},
 	}
 	for _, pid := range f.PIDs {
 		s.addProcess(ctx, pid)
@@ -114,16 +115,22 @@ func (s *search) addLinks(ctx context.Context, dir string) (found bool) {
 func (s *search) addFile(link string) {
 	var stat unix.Statx_t
 	const flags = unix.AT_STATX_DONT_SYNC // the server of a volume may hang
-	if unix.Statx(unix.AT_FDCWD, link, flags, unix.STATX_BASIC_STATS, &stat) != nil || stat.Nlink > 0 {
+	if unix.Statx(unix.AT_FDCWD, link, flags, unix.STATX_BASIC_STATS, &stat) != nil {
 		return
 	}
-	if s.counted[stat.Ino] || !s.isOnDisk(link, unix.Mkdev(stat.Dev_major, stat.Dev_minor)) {
+	if stat.Mode&unix.S_IFMT == unix.S_IFSOCK && !s.queued {
+		s.queued = holdsDescriptors(link)
+	}
+	if stat.Nlink > 0 {
+		return
+	}
+	if s.deleted[stat.Ino] || !s.isOnDisk(link, unix.Mkdev(stat.Dev_major, stat.Dev_minor)) {
 		return
 	}
 
 	path, _ := os.Readlink(link) // fails for a very long path
-	wasInside := slices.ContainsFunc(s.paths, func(dir string) bool { return strings.HasPrefix(path, dir+"/") })
-	created := s.owner.User != 0 && (int(stat.Uid) == s.owner.User || int(stat.Gid) == s.owner.User)
+	wasInside := isBelow(path, s.paths...)
+	created := s.owner.created(stat.Uid, stat.Gid)
 	size := Amount{taskfs.FileBytes(int64(stat.Blocks)), 1}
 	switch {
 	case wasInside, created && !s.owner.Volumes:
@@ -134,9 +141,28 @@ func (s *search) addFile(link string) {
 		return
 	}
 
-	if len(s.counted) < maxDeletedFiles {
-		s.counted[stat.Ino] = true
+	if len(s.deleted) < maxDeletedFiles {
+		s.deleted[stat.Ino] = true
 	}
+}
+
+var queuedDescriptors = regexp.MustCompile(`(?m)^scm_fds: [1-9]`)
+
+// holdsDescriptors reports whether descriptors have been sent to a socket, and not yet received.
+func holdsDescriptors(link string) bool {
+	dir, fd, ok := strings.Cut(link, "/fd/")
+	if !ok {
+		return false
+	}
+	info, err := os.Open(dir + "/fdinfo/" + fd)
+	if err != nil {
+		return false
+	}
+	defer info.Close()
+
+	var text [512]byte // the descriptor may by now be of a kind with a long text
+	n, _ := info.Read(text[:])
+	return queuedDescriptors.Match(text[:n])
 }
 
 func isOpenForWriting(link string) bool {

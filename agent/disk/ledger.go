@@ -4,6 +4,7 @@
 package disk
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -66,8 +67,14 @@ type Ledger struct {
 	Reserve Amount // what must stay free
 
 	dir    string
+	parent string  // of dir, without symbolic links
 	quotas *quotas // nil if the file system has none
 	log    *slog.Logger
+
+	notifier  *notifier   // nil if the kernel cannot report deleted files
+	ownerless namelessSet // deleted files of the caches, and of allocations that have ended
+	cancel    context.CancelFunc
+	watching  sync.WaitGroup
 
 	mu       sync.Mutex
 	accounts map[string]*Account // by Owner.ID
@@ -80,6 +87,10 @@ func Open(dir string, reserve int64, log *slog.Logger) (*Ledger, error) {
 	if err != nil {
 		return nil, err
 	}
+	parent, err := filepath.EvalSymlinks(filepath.Dir(dir))
+	if err != nil {
+		return nil, err
+	}
 	if reserve <= 0 {
 		reserve = min(defaultReserve, space.Size[Bytes]/reserveShare)
 	}
@@ -87,16 +98,28 @@ func Open(dir string, reserve int64, log *slog.Logger) (*Ledger, error) {
 	l := &Ledger{
 		Trash:   OpenTrash(filepath.Join(dir, TrashName), log),
 		Reserve: Amount{reserve, space.Size[Inodes] / inodeReserveShare},
-		dir:     dir, log: log, accounts: map[string]*Account{}, capacity: space.Free,
+		dir:     dir, parent: parent, log: log, accounts: map[string]*Account{}, capacity: space.Free,
 	}
 	if l.quotas, err = openQuotas(dir); err != nil {
 		log.Debug("disk limits are enforced by measuring only", "reason", err)
+	}
+
+	ctx, cancel := context.WithCancel(context.Background())
+	l.cancel = cancel
+	if l.notifier, err = openNotifier(dir); err != nil {
+		log.Debug("deleted files count only while they are open or mapped", "reason", err)
+	} else {
+		l.watching.Go(func() { l.notifier.run(ctx, l.attribute, l.loseTrack) })
 	}
 	return l, nil
 }
 
 // Close ends the background work.
-func (l *Ledger) Close() { l.Trash.Close() }
+func (l *Ledger) Close() {
+	l.cancel()
+	l.watching.Wait()
+	l.Trash.Close()
+}
 
 // Shortage describes the lack of space or inodes, if any, and returns how much to free. If the previous check found a
 // shortage (wasLow), 25% more must be free. This prevents flapping.
@@ -132,6 +155,7 @@ func (l *Ledger) Add(owner Owner) *Account {
 		owner: owner, ledger: l, turn: make(chan struct{}, 1), charges: map[string]int64{}, confined: map[string]bool{},
 		included: map[string]bool{}, overlays: map[uint64]bool{},
 	}
+	a.untracked.Store(owner.Recovered || l.notifier == nil)
 	for _, other := range l.accounts {
 		if other.owner.Namespace == owner.Namespace {
 			a.turn = other.turn

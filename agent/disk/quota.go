@@ -237,7 +237,9 @@ func (a *Account) raiseToQuotas(u *usage) {
 			part = &u.own
 		}
 		for r := range resources {
-			part[r] = max(part[r], used[r])
+			missed := max(used[r]-part[r], 0)
+			part[r] += missed
+			u.hidden[r] = max(u.hidden[r]-missed, 0) // they must not count twice
 		}
 	}
 }

@@ -15,6 +15,9 @@ const (
 	surveyTimeout = 30 * time.Second
 	// stopPatience is how long Relieve waits for a stopped allocation to free its files, before it looks at the others.
 	stopPatience = time.Minute
+	// maxQueued is how many measurements in a row may find descriptors in an allocation's sockets. Programs such as
+	// PyTorch pass descriptors all the time, but receive them at once.
+	maxQueued = 4
 )
 
 // A suspect holds an allocation's numbers for the resource that is short.
@@ -72,7 +75,7 @@ func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (
 	l.mu.Unlock()
 	s, found := blame(suspects, capacity, space.Free[r], l.Reserve[r])
 	if !found {
-		return slices.ContainsFunc(suspects, func(s suspect) bool { return s.incomplete })
+		return l.stopUntracked(accounts, r) || slices.ContainsFunc(suspects, func(s suspect) bool { return s.incomplete })
 	}
 
 	text := s.account.describe(s.used)
@@ -81,6 +84,25 @@ func (l *Ledger) relieve(ctx context.Context, accounts []*Account, r Resource) (
 	}
 	s.account.stop("The node's disk is nearly full. " + text)
 	return true
+}
+
+// stopUntracked stops an allocation that keeps descriptors in its sockets, if those may be of deleted files that no
+// account has. It reports whether there may be such an allocation.
+func (l *Ledger) stopUntracked(accounts []*Account, r Resource) (suspected bool) {
+	passedOn := l.ownerless.measure(l.notifier, nil)[r] > l.Reserve[r]/4
+	for _, a := range accounts {
+		if !passedOn && !a.untracked.Load() {
+			continue
+		}
+		queued := a.queued.Load()
+		if queued > maxQueued {
+			a.stop("The node's disk is nearly full. Cannot measure the allocation's disk usage: " +
+				"it keeps open files in a Unix socket without receiving them")
+			return true
+		}
+		suspected = suspected || queued > 0
+	}
+	return suspected
 }
 
 // survey measures the accounts. A request covers the same part of the disk's inodes as of its bytes.

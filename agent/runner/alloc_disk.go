@@ -7,10 +7,11 @@ import (
 	"github.com/rxvision/rxvision/agent/disk"
 	"github.com/rxvision/rxvision/agent/driver"
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/internal/addon"
 )
 
 // openAccount starts to count the allocation's disk usage. The default ephemeral_disk is a limit only if the operator
-// has limited the agent's share of the disk.
+// has limited the agent's share of the disk. An add-on is never stopped: tenants choose its files, and it limits them.
 func (r *Alloc) openAccount() *disk.Account {
 	owner := disk.Owner{
 		ID: r.id, Dir: string(r.dir), Scratch: r.env.statusDir(r.id), User: r.User(), Recovered: !r.untouched(),
@@ -24,7 +25,7 @@ func (r *Alloc) openAccount() *disk.Account {
 	if r.local.DiskExceeded { // recorded by a previous agent
 		close(r.overfull) // without a Request, the account never calls failDiskLimit
 		r.requestStop()
-	} else if r.alloc.AllocatedResources != nil {
+	} else if r.alloc.AllocatedResources != nil && !addon.IsJob(r.alloc.JobKey()) {
 		owner.Request = r.alloc.AllocatedResources.Shared.DiskMB << 20
 	}
 	owner.Limited = owner.Request != cluster.DefaultDiskMB<<20 || r.env.Share.Disk

@@ -21,3 +21,6 @@ var (
 
 // Job returns the key of the add-on's job.
 func (a Addon) Job() cluster.JobKey { return cluster.JobKey{Namespace: Namespace, ID: a.Name} }
+
+// IsJob reports whether a job is that of an add-on.
+func IsJob(job cluster.JobKey) bool { return job == MLflow.Job() || job == Monitoring.Job() }
