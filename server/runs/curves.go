@@ -2,11 +2,8 @@ package runs
 
 import (
 	"context"
-	"maps"
 	"math"
-	"path"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,8 +16,7 @@ import (
 
 const (
 	maxResponsePoints = 100_000
-	maxMetrics        = 32 // of an item
-	readers           = 2  // of a request
+	readers           = 2 // of a request
 )
 
 // each calls work for the numbers below n, from several goroutines.
@@ -57,6 +53,17 @@ func (s *Service) Curves(
 			Item: item.Name, Values: history.Values(item.Group), MoreTags: more, Restarts: item.restarts(),
 			Warning: found.warning,
 		}
+
+		left := budget(maxNameBytes / len(items))
+		if !left.spend(curves[i].Values) {
+			curves[i].Values = nil
+		}
+		if n := slices.IndexFunc(keys, func(k curveKey) bool { return !left.spend(k.folder + k.tag) }); n >= 0 {
+			keys = keys[:n]
+			curves[i].MoreTags = true
+			curves[i].Warning = "some curves are missing, because their names are too long: filter the tags"
+		}
+
 		for _, key := range keys {
 			points := tfevents.Sample(found.curves[key], maxResponsePoints/len(items)/len(keys))
 			curves[i].Curves = append(curves[i].Curves, curveOf(key, points))
@@ -94,89 +101,4 @@ func curveOf(key curveKey, points []tfevents.Point) apitype.Curve {
 		}
 	}
 	return c
-}
-
-// Metrics returns the last values of the curves in each set of items. Where the items of a set differ, the value is a
-// range. A set whose files are not read to their end yet has no values, and loading is then true.
-func (s *Service) Metrics(ctx context.Context, sets [][]Item) (metrics []map[string]string, loading bool) {
-	items := slices.Concat(sets...)
-	last := make([]map[string]float32, len(items))
-	s.each(ctx, len(items), func(ctx context.Context, r *reader, i int) { last[i] = r.lastValuesOf(ctx, &items[i]) })
-
-	metrics = make([]map[string]string, len(sets))
-	for i, set := range sets {
-		values := last[:len(set)]
-		last = last[len(set):]
-		if slices.ContainsFunc(values, func(m map[string]float32) bool { return m == nil }) {
-			loading = true
-		} else {
-			metrics[i] = ranges(values)
-		}
-	}
-	return metrics, loading
-}
-
-// lastValuesOf returns nil if the time is up. The values of a stored state outlast its curves in the cache.
-func (r *reader) lastValuesOf(ctx context.Context, item *Item) map[string]float32 {
-	key := cacheKey{item.key.Namespace, "last", (&storedDirectory{item: item}).id()}
-	isStored := item.running() == nil
-	if values, ok := r.cached(key).(map[string]float32); ok && isStored {
-		return values
-	}
-	found := r.scalarsOf(ctx, item)
-	if !found.complete {
-		return nil
-	}
-
-	values := found.lastValues()
-	if isStored && found.warning == "" {
-		r.remember(key, values, len(values)*2*tfevents.MaxTagBytes)
-	}
-	return values
-}
-
-// lastValues returns the newest value of each tag. A folder that began after another one ended continues it, as after a
-// restart. Folders that were written side by side, such as train and validation, become part of the names.
-func (s *scalars) lastValues() map[string]float32 {
-	last := func(key curveKey) tfevents.Point { return s.curves[key][len(s.curves[key])-1] }
-	began := map[string]int64{} // by tag: when its newest curve began
-	for key, curve := range s.curves {
-		began[key.tag] = max(began[key.tag], curve[0].Time)
-	}
-	current := slices.DeleteFunc(s.sortedKeys(), func(key curveKey) bool {
-		return max(last(key).Time, s.curves[key][0].Time) < began[key.tag]
-	})
-	folders := map[string]int{} // by tag
-	for _, key := range current {
-		folders[key.tag]++
-	}
-
-	values := map[string]float32{}
-	for _, key := range current[:min(len(current), maxMetrics)] {
-		name := key.tag
-		if folders[key.tag] > 1 {
-			name = path.Base(key.folder) + "/" + name
-		}
-		values[name] = last(key).Value
-	}
-	return values
-}
-
-// ranges formats the lowest and the highest value of each name.
-func ranges(items []map[string]float32) map[string]string {
-	byName := map[string][]float32{}
-	for _, values := range items {
-		for name, v := range values {
-			byName[name] = append(byName[name], v)
-		}
-	}
-
-	format := func(v float32) string { return strconv.FormatFloat(float64(v), 'g', 5, 32) }
-	texts := map[string]string{}
-	for _, name := range slices.Sorted(maps.Keys(byName))[:min(len(byName), maxMetrics)] {
-		values := slices.Sorted(slices.Values(byName[name])) // NaN comes first
-		ends := []string{format(values[0]), format(values[len(values)-1])}
-		texts[name] = strings.Join(slices.Compact(ends), " to ")
-	}
-	return texts
 }

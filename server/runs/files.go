@@ -148,8 +148,14 @@ func (s *Service) List(ctx context.Context, item *Item, folder string) (out apit
 		}
 		return 1
 	})
-	out.Omitted = max(0, len(out.Files)-maxListed)
-	out.Files = out.Files[:len(out.Files)-out.Omitted]
+
+	left := budget(maxNameBytes)
+	listed := 0
+	for listed < min(len(out.Files), maxListed) && left.spend(out.Files[listed].Name) {
+		listed++
+	}
+	out.Omitted = len(out.Files) - listed
+	out.Files = out.Files[:listed]
 	return out, err
 }
 

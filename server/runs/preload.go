@@ -44,12 +44,24 @@ func (s *Service) Preload(ctx context.Context, snapshot func() *state.Snapshot) 
 
 // succeededSince returns the directories that have changed after a log index, and have a final state.
 func succeededSince(snap *state.Snapshot, index uint64) (items []Item) {
+	succeeded := map[cluster.CheckpointKey]bool{}
+	jobs := map[cluster.JobKey]bool{}
 	for _, set := range snap.CheckpointSets(nil, cluster.AllNamespaces) {
 		if set.ModifyIndex <= index || len(set.Stored) == 0 {
 			continue
 		}
 		if c := set.Stored[len(set.Stored)-1]; c.Kind == cluster.KindFinal {
-			items = append(items, Item{key: set.Key, stored: c})
+			succeeded[set.Key] = true
+			jobs[cluster.JobKey{Namespace: set.Key.Namespace, ID: set.Key.JobID}] = true
+		}
+	}
+
+	for job := range jobs {
+		for _, item := range ItemsForMetrics(snap, job) {
+			if succeeded[item.key] {
+				item.ended = true
+				items = append(items, item)
+			}
 		}
 	}
 	return items

@@ -104,10 +104,11 @@ type Item struct {
 	key    cluster.CheckpointKey
 	allocs []*cluster.Allocation     // oldest first; of a gang, only rank 0
 	stored *cluster.StoredCheckpoint // the newest state, or nil
+	ended  bool                      // stored is final, even if the allocation has yet to report its end
 }
 
-// Items returns the working directories of a job, given its allocations.
-func Items(snap *state.Snapshot, j *cluster.Job, allocs []*cluster.Allocation) (items []Item) {
+// allocsByKey returns Item.allocs for each working directory.
+func allocsByKey(j *cluster.Job, allocs []*cluster.Allocation) map[cluster.CheckpointKey][]*cluster.Allocation {
 	byKey := map[cluster.CheckpointKey][]*cluster.Allocation{}
 	for _, a := range slices.SortedFunc(slices.Values(allocs), oldestFirst) {
 		if g := j.Group(a.TaskGroup); g != nil {
@@ -116,7 +117,12 @@ func Items(snap *state.Snapshot, j *cluster.Job, allocs []*cluster.Allocation) (
 			}
 		}
 	}
+	return byKey
+}
 
+// Items returns the working directories of a job, given its allocations.
+func Items(snap *state.Snapshot, j *cluster.Job, allocs []*cluster.Allocation) (items []Item) {
+	byKey := allocsByKey(j, allocs)
 	for _, g := range j.TaskGroups {
 		if g.CheckpointTask() == nil {
 			continue
@@ -170,18 +176,26 @@ func newestState(snap *state.Snapshot, j *cluster.Job, key cluster.CheckpointKey
 // running returns the allocation that is writing the directory, or nil.
 func (item *Item) running() *cluster.Allocation {
 	for _, a := range slices.Backward(item.allocs) {
-		if a.ClientStatus == cluster.AllocClientRunning {
+		if a.ClientStatus == cluster.AllocClientRunning && !item.ended {
 			return a
 		}
 	}
 	return nil
 }
 
-// restarts returns the times at which the task started again, in Unix milliseconds.
-func (item *Item) restarts() []int64 {
-	var starts []int64
+// starts returns the times at which the task has started, in Unix milliseconds.
+func (item *Item) starts() (starts []int64) {
+	if item.Group == nil || item.Group.CheckpointTask() == nil {
+		return nil
+	}
 	for _, a := range item.allocs {
 		starts = append(starts, history.Starts(a, item.Group.CheckpointTask().Name)...)
 	}
+	return starts
+}
+
+// restarts returns all starts but the first.
+func (item *Item) restarts() []int64 {
+	starts := item.starts()
 	return starts[min(1, len(starts)):]
 }

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -21,6 +22,7 @@ import (
 	"github.com/rxvision/rxvision/internal/fleet/workdir"
 	"github.com/rxvision/rxvision/internal/rxtest"
 	"github.com/rxvision/rxvision/server/checkpoints/checkpointtest"
+	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/runs/tfevents"
 )
 
@@ -172,14 +174,95 @@ func TestLastValues(t *testing.T) {
 	during := func(from, to int64, last float32) []tfevents.Point {
 		return []tfevents.Point{{Time: from}, {Time: to, Value: last}}
 	}
-	s := scalars{curves: map[curveKey][]tfevents.Point{
-		{"version_9", "loss"}: during(1, 2, 9), {"version_10", "loss"}: during(3, 4, 0.5),
-		{"logs/train", "top1"}: during(1, 3, 0.9), {"logs/validation", "top1"}: during(2, 4, 0.8),
-	}}
-	got := fmt.Sprint(ranges([]map[string]float32{s.lastValues(), {"loss": 0.25}}))
-	if want := "map[loss:0.25 to 0.5 train/top1:0.9 validation/top1:0.8]"; got != want {
-		t.Errorf("got %s, want %s", got, want)
+	type curves = map[curveKey][]tfevents.Point
+	early, late := during(10, 20, 1), during(30, 40, 2)
+	for name, c := range map[string]struct {
+		curves curves
+		starts []int64
+		want   string
+	}{
+		"restart": {curves{{"version_9", "loss"}: early, {"version_10", "loss"}: late}, []int64{5, 25}, "map[loss:2]"},
+		"one epoch": {
+			curves{{"logs/train", "loss"}: early, {"logs/validation", "loss"}: late}, []int64{5},
+			"map[train/loss:1 validation/loss:2]",
+		},
+		"folds": {
+			curves{{"logs/fold0/val", "loss"}: early, {"logs/fold1/val", "loss"}: early, {"logs/test", "loss"}: early}, nil,
+			"map[fold0/val/loss:1 fold1/val/loss:1 test/loss:1]",
+		},
+		"tag like a path": {
+			curves{{".", "a/loss"}: late, {"a", "loss"}: early, {"b", "loss"}: early}, nil,
+			"map[./a/loss:2 a/loss:1 b/loss:1]",
+		},
+		"equal paths": {
+			curves{{"a", "b/c"}: late, {"a/b", "c"}: early, {"d", "c"}: early}, nil, "map[b/c (a):2 c (a/b):1 d/c:1]",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := scalars{curves: c.curves}
+			if got := fmt.Sprint(s.lastValues(func() []int64 { return c.starts })); got != c.want {
+				t.Errorf("got %s, want %s", got, c.want)
+			}
+		})
 	}
+}
+
+func TestStartsOfARunInTheHistory(t *testing.T) {
+	past := runningItem()
+	job := &cluster.Job{ID: "train", TaskGroups: []*cluster.TaskGroup{past.Group}}
+	alloc := &cluster.Allocation{
+		JobID: job.ID, TaskStates: map[string]*cluster.TaskState{"main": {StartedAt: cluster.Time(5 * time.Second)}},
+	}
+	key, _, _ := cluster.CheckpointKeyOf(alloc, past.Group)
+	r := reader{
+		Service: New(Config{History: new(history.Service)}),
+		run:     &history.Run{Job: job, Allocs: []*cluster.Allocation{alloc}},
+	}
+
+	got, err := r.startsOf(t.Context(), &Item{key: key})
+	rxtest.Must(t, err)
+	if want := []int64{5000}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestLongNamesStayWithinTheBudget(t *testing.T) {
+	long := strings.Repeat("\x01", 250)
+	events := recordedFiles(t)["resumed/events.out.tfevents.0"]
+	n := &node{files: map[string][]byte{}}
+	for i := range 20 {
+		n.files[fmt.Sprint(i, strings.Repeat("/"+long, 3), "/tfevents")] = events
+	}
+	s, item := New(Config{Node: n.answer}), runningItem()
+	curvesOf(t, s, item)
+	expectWithin := func(t *testing.T, answer any, limit int) {
+		if text, _ := json.Marshal(answer); len(text) > limit+limit/4 {
+			t.Errorf("got %d bytes, want about %d at most", len(text), limit)
+		}
+	}
+
+	t.Run("curves", func(t *testing.T) {
+		curves, _ := s.Curves(t.Context(), slices.Repeat([]Item{item}, MaxItems), "", maxCurves)
+		expectWithin(t, curves, maxNameBytes)
+		if !curves[0].MoreTags {
+			t.Error("the response does not say that curves are missing")
+		}
+	})
+	t.Run("metrics", func(t *testing.T) {
+		metrics, _ := s.Metrics(t.Context(), [][]Item{{item}})
+		expectWithin(t, metrics, maxMetricNameBytes)
+	})
+	t.Run("files", func(t *testing.T) {
+		for i := range 2000 {
+			n.files[fmt.Sprint(long, i)] = nil
+		}
+		folder, err := s.List(t.Context(), &item, ".")
+		rxtest.Must(t, err)
+		expectWithin(t, folder, maxNameBytes)
+		if got := len(folder.Files) + folder.Omitted; got != len(n.files) {
+			t.Errorf("%d files are listed or omitted, want %d", got, len(n.files))
+		}
+	})
 }
 
 func TestNamespaceCannotEmptyTheCache(t *testing.T) {

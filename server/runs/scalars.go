@@ -14,6 +14,7 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/internal/fleet/workdir"
+	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/runs/tfevents"
 )
 
@@ -22,6 +23,9 @@ const (
 	maxCurves     = tfevents.MaxTags
 	maxEventBytes = 4 << 30
 )
+
+// entryBytes estimates the memory of an entry in a map, without its strings.
+const entryBytes = 100
 
 type curveKey struct{ folder, tag string }
 
@@ -97,12 +101,12 @@ func (s *scalars) sortedKeys() []curveKey {
 
 // size estimates the bytes of memory.
 func (s *scalars) size() (n int) {
-	const perEntry, perPoint = 100, 24
+	const perPoint = 24
 	for name := range s.files {
-		n += perEntry + len(name)
+		n += entryBytes + len(name)
 	}
 	for key, curve := range s.curves {
-		n += perEntry + len(key.folder) + len(key.tag) + perPoint*len(curve)
+		n += entryBytes + len(key.folder) + len(key.tag) + perPoint*len(curve)
 	}
 	return n
 }
@@ -114,6 +118,7 @@ type reader struct {
 	namespace string    // whose files the parser has seen
 	parser    tfevents.Parser
 	buffer    bytes.Buffer
+	run       *history.Run // the last that startsOf has read
 }
 
 // scalarsOf returns the scalars of an item, as far as the time allows. A failure becomes the result's warning.

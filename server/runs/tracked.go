@@ -46,7 +46,7 @@ func (s *Service) trackedOf(ctx context.Context, run *apitype.Run) map[string]st
 
 	m.expires = time.Now().Add(trackedLifetime)
 	if byGroup, err := s.cfg.Tracked(ctx, cluster.JobKey{Namespace: run.Namespace, ID: run.ID}); err == nil {
-		m.values = ranges(parseTracked(byGroup))
+		m.values = parseTracked(byGroup).format()
 		if run.Finished != 0 {
 			m.expires = time.Now().Add(endedTrackedLifetime)
 		}
@@ -55,7 +55,8 @@ func (s *Service) trackedOf(ctx context.Context, run *apitype.Run) map[string]st
 	return m.values
 }
 
-func parseTracked(byGroup map[string]map[string]string) (items []map[string]float32) {
+func parseTracked(byGroup map[string]map[string]string) ranges {
+	found := ranges{}
 	for _, texts := range byGroup {
 		values := map[string]float32{}
 		for name, text := range texts {
@@ -63,7 +64,7 @@ func parseTracked(byGroup map[string]map[string]string) (items []map[string]floa
 				values[name] = float32(v)
 			}
 		}
-		items = append(items, values)
+		found.add(values)
 	}
-	return items
+	return found
 }
