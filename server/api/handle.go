@@ -277,6 +277,9 @@ func writeBody(w *recorder, r *request, status int, body any) error {
 		shared = &endpoint.SharedBody{Value: body}
 	}
 	out, compressed, err := shared.Encode(r.Request, r.query.Has("pretty"))
+	if errors.Is(err, endpoint.ErrLongList) {
+		return shared.Stream(w, r.Request, status, r.query.Has("pretty"))
+	}
 	if err != nil {
 		return fmt.Errorf("encode response: %w", err)
 	}

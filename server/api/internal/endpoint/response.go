@@ -3,7 +3,6 @@ package endpoint
 import (
 	"bytes"
 	"compress/gzip"
-	"encoding/json"
 	"errors"
 	"io"
 	"net/http"
@@ -42,23 +41,19 @@ type SharedBody struct {
 
 	mu         sync.Mutex
 	json, gzip []byte
+	err        error // of encoding
 }
 
 // Encode returns the body as JSON, and compresses it if the client accepts that and the body is large enough.
+// It may return ErrLongList.
 func (b *SharedBody) Encode(r *http.Request, pretty bool) (out []byte, compressed bool, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	switch {
-	case b.json != nil || b.Value == nil:
-	case pretty:
-		if b.json, err = json.MarshalIndent(b.Value, "", "    "); err == nil {
-			b.json = append(b.json, '\n')
-		}
-	default:
-		b.json, err = json.Marshal(b.Value)
+	if b.json == nil && b.err == nil && b.Value != nil {
+		b.json, b.err = marshalBounded(b.Value, pretty)
 	}
-	if err != nil || len(b.json) < minGzip || !AcceptsGzip(r) {
-		return b.json, false, err
+	if b.err != nil || len(b.json) < minGzip || !AcceptsGzip(r) {
+		return b.json, false, b.err
 	}
 	if b.gzip == nil {
 		b.gzip, err = compress(b.json)
