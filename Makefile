@@ -134,6 +134,7 @@ test-embeddings: build ort python #: text models against their libraries
 	@$(call long,Published,./internal/inference/tokenizer ./worker)
 test-training: build ort python out/fashion-mnist #: PyTorch and MLflow, with preemption
 	@$(call long,Training)
+	$(PY) jobs/addons/test_shares.py
 test-run: build ort python clients workflows out/tools/licences out/tools/versitygw out/tools/rxvision-0.3.0 #: `rxvision run` with S3, uv, conda, Lightning, Ray, Jupyter and Airflow
 	@$(call long,RealRun)
 test-batch: build ort out/tools/versitygw #: `rxvision batch` through faults

@@ -12,5 +12,5 @@ var Files embed.FS
 
 // Addons holds the jobs of the add-ons and their programs, likewise.
 //
-//go:embed addons/*.nomad.hcl addons/run_*.py addons/supervise.py
+//go:embed addons/*.nomad.hcl addons/run_*.py addons/mlflow_shares.py addons/supervise.py
 var Addons embed.FS

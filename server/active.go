@@ -150,6 +150,7 @@ func (a *active) assemble() (err error) {
 	}
 
 	a.mlflow = a.newBridge()
+	a.metrics.MustRegister(a.mlflow)
 	a.nodes.OfferMLflow(a.mlflow.Enabled())
 	a.diag.SetMetrics(a.readMetrics)
 	if a.prometheus, err = a.newPrometheus(); err != nil {

@@ -12,6 +12,11 @@ variable "memory" {
   default     = 1024
 }
 
+variable "team_share" {
+  description = "part of MLflow's space that one namespace may use, in percent"
+  default     = 33
+}
+
 locals {
   packages = <<-EOF
     aiohappyeyeballs==2.7.1
@@ -137,7 +142,7 @@ job "mlflow" {
       }
 
       dynamic "template" {
-        for_each = ["supervise.py", "run_mlflow.py"]
+        for_each = ["supervise.py", "run_mlflow.py", "mlflow_shares.py"]
         content {
           destination = "local/${template.value}"
           data        = file(template.value)
@@ -150,6 +155,7 @@ job "mlflow" {
       }
 
       env {
+        TEAM_SHARE                         = var.team_share
         MLFLOW_TRACKING_URI                = "http://127.0.0.1:5000"
         MLFLOW_DISABLE_TELEMETRY           = "true"
         MLFLOW_MODEL_CATALOG_URI           = ""

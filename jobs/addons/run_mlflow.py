@@ -14,11 +14,25 @@ from pathlib import Path
 
 from supervise import building, running, supervise
 
+PORT = 5000
 SAVE_INTERVAL = 10  # seconds
 IDLE_INTERVAL = 1800  # seconds between saves without a change; they keep RxvisionCheckpointOverdue quiet
 SETTLE_TIME = 3  # seconds; a node does not resume from files that a task wrote just before it failed
 LARGE_FILE = 32 << 20  # bytes
 UPLOADING = ".artifact.uploading."  # MLflow's prefix for unfinished files
+SAVE_SUCCEEDED = "save-succeeded"  # a file in the folder live; removing it works even on a full disk
+
+
+def walk(root, skip=None):
+    """Yield the entry and the status of each file and folder below root, but do not enter the folder skip."""
+    folders = [root]  # os.walk is recursive, and tenants choose the depth
+    while folders:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(folders.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir() and entry.path != skip:
+                    folders.append(entry.path)
+                with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                    yield entry, entry.stat()
 
 
 def archive_of(name, size, salt):
@@ -43,6 +57,10 @@ class Store:
         if not self.data.exists():
             with building(self.data, self.scratch / "new") as draft:
                 self.restore(draft)
+            (self.scratch / SAVE_SUCCEEDED).touch()
+        for entry, _ in walk(self.data / "artifacts"):
+            if entry.is_file() and entry.name.startswith(UPLOADING):  # left by a crash
+                os.unlink(entry.path)
 
         # Without a salt, a tenant could steer its files into one archive, which each change would rewrite.
         salt = self.saved / "salt"
@@ -73,18 +91,10 @@ class Store:
         """Return the size and the modification time of each artifact, by its archive and then by its path."""
         archives = collections.defaultdict(dict)
         root = self.data / "artifacts"
-        folders = [root]  # os.walk is recursive, and tenants choose the depth
-        while folders:
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError), os.scandir(folders.pop()) as entries:
-                for entry in entries:
-                    if entry.is_dir():
-                        folders.append(entry.path)
-                    elif not entry.name.startswith(UPLOADING):
-                        with contextlib.suppress(FileNotFoundError):
-                            status = entry.stat()
-                            name = entry.path.removeprefix(f"{root}/")
-                            archive = archive_of(name, status.st_size, self.salt)
-                            archives[archive][name] = status.st_size, status.st_mtime_ns
+        for entry, status in walk(root):
+            if not entry.is_dir() and not entry.name.startswith(UPLOADING):
+                name = entry.path.removeprefix(f"{root}/")
+                archives[archive_of(name, status.st_size, self.salt)][name] = status.st_size, status.st_mtime_ns
         return archives
 
     def write_archive(self, name, files):
@@ -103,7 +113,16 @@ class Store:
         self.archived[name] = files
 
     def save(self):
-        """Update the saved copy. The database comes first, so that it is saved even if an artifact is not."""
+        """Update the saved copy, and record whether that has worked. A partial save also makes a new checkpoint."""
+        try:
+            self.save_database()  # first, so that it is saved even if an artifact is not
+            self.save_artifacts()
+        except Exception:
+            (self.scratch / SAVE_SUCCEEDED).unlink(missing_ok=True)
+            raise
+        (self.scratch / SAVE_SUCCEEDED).touch()
+
+    def save_database(self):
         version = self.database.execute("PRAGMA data_version").fetchone(), time.time() // IDLE_INTERVAL
         if version != self.saved_version:
             draft = self.scratch / "draft.db"
@@ -112,6 +131,7 @@ class Store:
             draft.replace(self.saved / "mlflow.db")
             self.saved_version = version
 
+    def save_artifacts(self):
         archives = self.scan()
         present = {path for files in archives.values() for path in files}
         self.delete_archives([name for name, files in self.archived.items() if present.isdisjoint(files)])
@@ -130,16 +150,28 @@ class Store:
             del self.archived[name]
 
 
+def install_shares(folder):
+    """Make mlflow_shares.py known to MLflow, which finds applications by their packages' entry points."""
+    package = folder / "shares-0.dist-info"
+    package.mkdir(parents=True, exist_ok=True)
+    (package / "METADATA").write_text("Name: shares\nVersion: 0\n")
+    (package / "entry_points.txt").write_text("[mlflow.app]\nshares = mlflow_shares:create_app\n")
+    paths = [str(folder), str(Path(__file__).resolve().parent), os.environ.get("PYTHONPATH")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+
+
 def main():
     sys.setrecursionlimit(10_000)  # a restore creates folders recursively, and a path can have 2,048 of them
     store = Store(Path(os.environ["RX_CHECKPOINT_DIR"]))
+    install_shares(store.scratch / "plugins")
     database = f"sqlite:///{store.data}/mlflow.db"
     command = [
         "mlflow",
         "server",
         "--host=127.0.0.1",
-        "--port=5000",
+        f"--port={PORT}",
         "--workers=1",
+        "--app-name=shares",
         "--enable-workspaces",
         f"--backend-store-uri={database}",
         f"--artifacts-destination={store.data}/artifacts",

@@ -51,7 +51,7 @@ def supervise(processes, save, interval):
         if (start := time.monotonic()) >= due:
             try:
                 save()
-            except Exception:  # keep serving; RxvisionCheckpointOverdue reports a lasting failure
+            except Exception:  # keep serving; an alert reports a lasting failure
                 traceback.print_exc()
             due = time.monotonic() + max(interval, 4 * (time.monotonic() - start))
         time.sleep(0.2)

@@ -6,7 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from run_mlflow import UPLOADING, Store
+from run_mlflow import SAVE_SUCCEEDED, UPLOADING, Store
 
 
 class StoreTest(unittest.TestCase):
@@ -62,6 +62,17 @@ class StoreTest(unittest.TestCase):
         (self.store.scratch / "draft.zip").mkdir()
         self.assertRaises(OSError, self.store.save)
         self.assertTrue((self.store.saved / "mlflow.db").exists())
+
+    def test_failed_save_is_reported_until_one_succeeds(self):
+        marker = self.store.scratch / SAVE_SUCCEEDED
+        self.write("model", "weights")
+        (self.store.scratch / "draft.zip").mkdir()
+        self.assertRaises(OSError, self.store.save)
+        self.assertFalse(marker.exists())
+
+        (self.store.scratch / "draft.zip").rmdir()
+        self.store.save()
+        self.assertTrue(marker.exists())
 
     def test_restart_keeps_unsaved_data(self):
         self.store.save()

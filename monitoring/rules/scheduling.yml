@@ -52,6 +52,15 @@ groups:
           summary: Job {{ $labels.job }} in namespace {{ $labels.namespace }} is running, but stores no checkpoints.
           runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionCheckpointOverdue.md
 
+      - alert: RxvisionMLflowUnsaved
+        expr: max(max_over_time(rxvision_mlflow_save_failed[30s])) == 1
+        for: 2m
+        labels:
+          severity: ticket
+        annotations:
+          summary: MLflow cannot save its database or its artifacts.
+          runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionMLflowUnsaved.md
+
       # The agents export this one. A task that asks to be restarted is not stuck for long enough.
       - alert: RxvisionTaskStuck
         expr: max by (namespace, job) (rxvision_agent_stuck_tasks) > 0

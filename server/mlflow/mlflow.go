@@ -25,6 +25,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
@@ -151,6 +152,8 @@ type Bridge struct {
 	opens   *budget // tasks that open their job's run; each holds a response with that run
 
 	workspaces sync.Map // names that are known to exist; at most one for each namespace
+
+	addon atomic.Pointer[addonStatus] // nil except on the leader
 }
 
 // New returns a Bridge. It does not connect.
@@ -230,6 +233,12 @@ func (b *Bridge) Run(ctx context.Context) error {
 		}
 	})
 
+	wg.Go(func() {
+		for b.cfg.Job != nil && sleep.For(ctx, addonInterval) {
+			b.readAddon(ctx)
+		}
+	})
+
 	p := newPoller(b, &wg)
 	for sleep.For(ctx, minPollPause) {
 		select {
@@ -285,6 +294,7 @@ const (
 	codeMissing = "RESOURCE_DOES_NOT_EXIST"
 	codeExists  = "RESOURCE_ALREADY_EXISTS"
 	codeInvalid = "INVALID_PARAMETER_VALUE"
+	codeNoRoom  = "BAD_REQUEST" // from the add-on, if a workspace has used its share
 )
 
 // errUnreachable marks a request that MLflow has certainly not processed.

@@ -85,7 +85,12 @@ func (b *Bridge) Serve(w http.ResponseWriter, r Request) error {
 		return unavailable(err)
 	}
 	if r.Caller.Alloc != nil && body != nil && body.fields != nil {
-		if done, err := b.serveTask(w, r, body.fields); done || err != nil {
+		done, err := b.serveTask(w, r, body.fields)
+		if refusal, ok := errors.AsType[*apiError](err); ok {
+			w.WriteHeader(refusal.Status)
+			return json.NewEncoder(w).Encode(refusal)
+		}
+		if done || err != nil {
 			return unavailable(err)
 		}
 	}

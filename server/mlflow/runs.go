@@ -93,10 +93,6 @@ func (b *Bridge) serveTask(w http.ResponseWriter, r Request, body object) (done 
 		}
 		defer release()
 		run, err := b.jobRun(r.Context(), request)
-		if refusal, ok := errors.AsType[*apiError](err); ok {
-			w.WriteHeader(refusal.Status)
-			return true, json.NewEncoder(w).Encode(refusal)
-		}
 		if err != nil || run == nil {
 			return false, err
 		}
@@ -123,6 +119,9 @@ func (b *Bridge) setReported(ctx context.Context, run *cluster.MLflowRun, status
 	body := object{"run_id": run.RunID, "key": tagReported, "value": status}
 	err := b.call(ctx, run.Namespace, http.MethodPost, "runs/set-tag", body, nil)
 	if hasCode(err, codeMissing, codeInvalid) { // the run is lost or deleted, which the script's own call reports
+		return nil
+	}
+	if hasCode(err, codeNoRoom) { // this must not fail a script that has finished
 		return nil
 	}
 	return err

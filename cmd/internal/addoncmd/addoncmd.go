@@ -57,6 +57,8 @@ It needs a management token. Repeat it to change a setting, or after an upgrade 
 			return s.report(cmd, fmt.Sprintf("MLflow is up at %s. In a browser, your token is the password.", address))
 		},
 	}
+	start.Flags().IntVar(&s.teamShare, "team-share", 0,
+		"part of MLflow's space that one team may use, in percent (default: unchanged, at first 33)")
 	return s.group("Run MLflow in the region", start)
 }
 

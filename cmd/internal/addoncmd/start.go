@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -42,6 +43,7 @@ type starter struct {
 	flags      connect.Flags
 	nodePool   string
 	memory     int // MiB
+	teamShare  int // percent; only for MLflow
 
 	// plan sets the following fields.
 	api     *client.Client
@@ -57,6 +59,9 @@ type starter struct {
 func (s *starter) plan(ctx context.Context) error {
 	if s.memory != 0 && s.memory < minMemory {
 		return fmt.Errorf("--memory %d: use at least %d MiB", s.memory, minMemory)
+	}
+	if s.teamShare < 0 || s.teamShare > 100 {
+		return fmt.Errorf("--team-share %d: use a percentage from 1 to 100", s.teamShare)
 	}
 	api, err := s.flags.Client()
 	if err != nil {
@@ -74,6 +79,8 @@ func (s *starter) plan(ctx context.Context) error {
 		s.isNew = *old.Stop
 		s.nodePool = cmp.Or(s.nodePool, *old.NodePool)
 		s.memory = cmp.Or(s.memory, *old.TaskGroups[0].Tasks[0].Resources.MemoryMB)
+		oldShare, _ := strconv.Atoi(old.TaskGroups[0].Tasks[0].Env["TEAM_SHARE"]) // 0 if the job has none
+		s.teamShare = cmp.Or(s.teamShare, oldShare)
 	}
 
 	var variables []string
@@ -85,6 +92,9 @@ func (s *starter) plan(ctx context.Context) error {
 	}
 	if s.memory != 0 {
 		variables = append(variables, fmt.Sprint("memory=", s.memory))
+	}
+	if s.teamShare != 0 {
+		variables = append(variables, fmt.Sprint("team_share=", s.teamShare))
 	}
 	if s.job, err = parseJob(ctx, s.Addon, variables); err != nil {
 		return err

@@ -74,6 +74,21 @@ tests:
               summary: Job stuck in namespace ml is running, but stores no checkpoints.
               runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionCheckpointOverdue.md
 
+  - name: MLflow fails one save, and later all
+    interval: 10s
+    input_series:
+      - series: rxvision_mlflow_save_failed{instance="s1"}
+        values: 1 0x17 1x30
+    alert_rule_test:
+      - {alertname: RxvisionMLflowUnsaved, eval_time: 150s}
+      - alertname: RxvisionMLflowUnsaved
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: ticket}
+            exp_annotations:
+              summary: MLflow cannot save its database or its artifacts.
+              runbook_url: https://github.com/rxvision/rxvision/blob/main/monitoring/runbooks/RxvisionMLflowUnsaved.md
+
   - name: a task that is stuck, and one that was restarted
     interval: 10s
     input_series:
