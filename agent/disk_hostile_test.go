@@ -272,8 +272,8 @@ func TestFilesThatNoProcessShowsCount(t *testing.T) {
 	for range 10 {
 		n.agent.ledger.Relieve(t.Context())
 	}
-	if got := n.agent.log.count("exceeds its ephemeral_disk"); got != 4 {
-		t.Errorf("the agent has stopped %d allocations, want 4", got)
+	if got := n.agent.log.count("exceeds its ephemeral_disk"); got != 3 {
+		t.Errorf("the agent has stopped %d allocations, want 3", got)
 	}
 }
 

@@ -48,7 +48,7 @@ func (s *namelessSet) handles() []handle {
 	return slices.Collect(maps.Keys(s.files))
 }
 
-// measure returns the size of the files, except for the inodes that are already counted. It forgets those that are gone.
+// measure returns the size of the files, except for the counted inodes. It forgets those that are gone.
 func (s *namelessSet) measure(n *notifier, counted map[uint64]bool) (sum Amount) {
 	count := func(_ int, stat *unix.Stat_t) {
 		if !counted[stat.Ino] {
