@@ -90,6 +90,8 @@ type Allocation struct {
 	Progress *Progress `json:",omitempty"`
 	// StopIndex is the log index of the request to stop, once AllocModifyIndex has moved on. Read it with StoppedAt.
 	StopIndex uint64 `json:",omitempty"`
+	// Standing is nil for the first attempt of a run that has not been first in the queue.
+	Standing *Standing `json:",omitempty"`
 
 	packedStates  string `stored:"PackedStates"` // packed TaskStates; see Unpacked
 	packedMetrics string `stored:"PackedMetrics"`
@@ -187,6 +189,8 @@ type DesiredTransition struct {
 	Reschedule      *bool
 	ForceReschedule *bool
 	NoShutdownDelay *bool
+	// AwaitRoom keeps a migrating replica running until there is room for its replacement.
+	AwaitRoom *bool `json:",omitempty"`
 }
 
 // Final reports whether the allocation must stop without being replaced. A drain stops batch work this way.

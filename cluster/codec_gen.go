@@ -217,6 +217,7 @@ var (
 		ClientReason          Reason
 		Progress              *Progress
 		StopIndex             uint64
+		Standing              *Standing
 		packedStates          string
 		packedMetrics         string
 	}{})
@@ -610,6 +611,7 @@ var (
 		Reschedule      *bool
 		ForceReschedule *bool
 		NoShutdownDelay *bool
+		AwaitRoom       *bool
 	}{})
 	_ = DesiredUpdates(struct {
 		Ignore            uint64
@@ -707,6 +709,7 @@ var (
 		QueuedAllocations map[string]int
 		SnapshotIndex     uint64
 		Claims            []*Claim
+		FirstSince        Time
 		CreateIndex       uint64
 		ModifyIndex       uint64
 		CreateTime        int64
@@ -752,6 +755,7 @@ var (
 		LocalPathPort int
 		ListenerPort  string
 	}{})
+	_ = FairShare(struct{ CreateIndex uint64 }{})
 	_ = FeatureField(struct {
 		Name     string
 		View     string
@@ -1362,6 +1366,12 @@ var (
 		MemoryMaxMB *int64
 		Devices     []*QuotaDevice
 	}{})
+	_ = RecentUse(struct {
+		Namespace string
+		Person    string
+		MicroGPUs int64
+		At        Time
+	}{})
 	_ = RequestedDevice(struct {
 		Name        string
 		Count       uint64
@@ -1579,6 +1589,11 @@ var (
 	_ = SpreadTarget(struct {
 		Value   string
 		Percent int
+	}{})
+	_ = Standing(struct {
+		Preempted  int
+		LostAll    int
+		FirstSince Time
 	}{})
 	_ = StaticVolume(struct {
 		Path     string
@@ -2039,6 +2054,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendExposeConfig(b, v), true
 	case *ExposePath:
 		return appendExposePath(b, v), true
+	case *FairShare:
+		return appendFairShare(b, v), true
 	case *FeatureField:
 		return appendFeatureField(b, v), true
 	case *FleetHold:
@@ -2195,6 +2212,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendQuotaDevice(b, v), true
 	case *QuotaLimit:
 		return appendQuotaLimit(b, v), true
+	case *RecentUse:
+		return appendRecentUse(b, v), true
 	case *RequestedDevice:
 		return appendRequestedDevice(b, v), true
 	case *Requeued:
@@ -2243,6 +2262,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 		return appendSpread(b, v), true
 	case *SpreadTarget:
 		return appendSpreadTarget(b, v), true
+	case *Standing:
+		return appendStanding(b, v), true
 	case *StaticVolume:
 		return appendStaticVolume(b, v), true
 	case *StoredCheckpoint:
@@ -2378,6 +2399,8 @@ func storeRecord(b []byte, v any) ([]byte, bool) {
 		return storeRescheduleTracker(b, v), true
 	case *Serving:
 		return storeServing(b, v), true
+	case *Standing:
+		return storeStanding(b, v), true
 	case *TaskLifecycle:
 		return storeTaskLifecycle(b, v), true
 	}
@@ -2553,6 +2576,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeExposeConfig(d, v)
 	case *ExposePath:
 		decodeExposePath(d, v)
+	case *FairShare:
+		decodeFairShare(d, v)
 	case *FeatureField:
 		decodeFeatureField(d, v)
 	case *FleetHold:
@@ -2709,6 +2734,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeQuotaDevice(d, v)
 	case *QuotaLimit:
 		decodeQuotaLimit(d, v)
+	case *RecentUse:
+		decodeRecentUse(d, v)
 	case *RequestedDevice:
 		decodeRequestedDevice(d, v)
 	case *Requeued:
@@ -2757,6 +2784,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 		decodeSpread(d, v)
 	case *SpreadTarget:
 		decodeSpreadTarget(d, v)
+	case *Standing:
+		decodeStanding(d, v)
 	case *StaticVolume:
 		decodeStaticVolume(d, v)
 	case *StoredCheckpoint:
@@ -2988,6 +3017,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyExposeConfig)
 	case *ExposePath:
 		return codec.CopyPtr(v, copyExposePath)
+	case *FairShare:
+		return codec.CopyPtr(v, copyFairShare)
 	case *FeatureField:
 		return codec.CopyPtr(v, copyFeatureField)
 	case *FleetHold:
@@ -3144,6 +3175,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copyQuotaDevice)
 	case *QuotaLimit:
 		return codec.CopyPtr(v, copyQuotaLimit)
+	case *RecentUse:
+		return codec.CopyPtr(v, copyRecentUse)
 	case *RequestedDevice:
 		return codec.CopyPtr(v, copyRequestedDevice)
 	case *Requeued:
@@ -3192,6 +3225,8 @@ func copyRecord(v any) any {
 		return codec.CopyPtr(v, copySpread)
 	case *SpreadTarget:
 		return codec.CopyPtr(v, copySpreadTarget)
+	case *Standing:
+		return codec.CopyPtr(v, copyStanding)
 	case *StaticVolume:
 		return codec.CopyPtr(v, copyStaticVolume)
 	case *StoredCheckpoint:
@@ -4714,6 +4749,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	if v.Purged {
 		n++
 	}
+	if v.Standing != nil {
+		n++
+	}
 	if v.StopBy != 0 {
 		n++
 	}
@@ -4780,6 +4818,9 @@ func appendAllocation(b []byte, v *Allocation) []byte {
 	b = appendRescheduleTracker(append(b, "\xb1"+"RescheduleTracker"...), v.RescheduleTracker)
 	b = codec.AppendUint(append(b, "\xa8"+"Revision"...), v.Revision)
 	b = appendServing(append(b, "\xa7"+"Serving"...), v.Serving)
+	if v.Standing != nil {
+		b = appendStanding(append(b, "\xa8"+"Standing"...), v.Standing)
+	}
 	if v.StopBy != 0 {
 		b = codec.AppendInt(append(b, "\xa6"+"StopBy"...), int64(v.StopBy))
 	}
@@ -4836,6 +4877,7 @@ var keysOfAllocation = []string{
 	"RescheduleTracker",
 	"Revision",
 	"Serving",
+	"Standing",
 	"StopBy",
 	"StopIndex",
 	"TaskGroup",
@@ -4933,15 +4975,17 @@ func decodeAllocation(d *codec.Decoder, v *Allocation) {
 			v.Revision = d.Uint()
 		case 42: // Serving
 			v.Serving = codec.DecodePtr(d, decodeServing)
-		case 43: // StopBy
+		case 43: // Standing
+			v.Standing = codec.DecodePtr(d, decodeStanding)
+		case 44: // StopBy
 			v.StopBy = Time(d.Int())
-		case 44: // StopIndex
+		case 45: // StopIndex
 			v.StopIndex = d.Uint()
-		case 45: // TaskGroup
+		case 46: // TaskGroup
 			v.TaskGroup = d.Str()
-		case 46: // TaskStates
+		case 47: // TaskStates
 			v.TaskStates = codec.DecodeMap(d, func(d *codec.Decoder, v **TaskState) { *v = codec.DecodePtr(d, decodeTaskState) })
-		case 47: // UnknownSince
+		case 48: // UnknownSince
 			v.UnknownSince = Time(d.Int())
 		default:
 			d.Skip()
@@ -4961,6 +5005,7 @@ func copyAllocation(v *Allocation) {
 	v.Progress = codec.CopyPtr(v.Progress, nil)
 	v.RescheduleTracker = codec.CopyPtr(v.RescheduleTracker, copyRescheduleTracker)
 	v.Serving = codec.CopyPtr(v.Serving, nil)
+	v.Standing = codec.CopyPtr(v.Standing, nil)
 	v.TaskStates = codec.CopyMap(v.TaskStates, func(v **TaskState) { *v = codec.CopyPtr(*v, copyTaskState) })
 }
 
@@ -4968,7 +5013,7 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 48)
+	b, at, n := codec.BeginMap(b, 49)
 	if v.AllocModifyIndex != 0 {
 		b = codec.AppendUint(append(b, "\xb0"+"AllocModifyIndex"...), v.AllocModifyIndex)
 		n++
@@ -5139,6 +5184,10 @@ func storeAllocation(b []byte, v *Allocation) []byte {
 	}
 	if v.Serving != nil {
 		b = storeServing(append(b, "\xa7"+"Serving"...), v.Serving)
+		n++
+	}
+	if v.Standing != nil {
+		b = storeStanding(append(b, "\xa8"+"Standing"...), v.Standing)
 		n++
 	}
 	if v.StopBy != 0 {
@@ -8060,7 +8109,14 @@ func appendDesiredTransition(b []byte, v *DesiredTransition) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 4)
+	n := 4
+	if v.AwaitRoom != nil {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.AwaitRoom != nil {
+		b = codec.AppendPtr(append(b, "\xa9"+"AwaitRoom"...), v.AwaitRoom, codec.AppendBool)
+	}
 	b = codec.AppendPtr(append(b, "\xaf"+"ForceReschedule"...), v.ForceReschedule, codec.AppendBool)
 	b = codec.AppendPtr(append(b, "\xa7"+"Migrate"...), v.Migrate, codec.AppendBool)
 	b = codec.AppendPtr(append(b, "\xaf"+"NoShutdownDelay"...), v.NoShutdownDelay, codec.AppendBool)
@@ -8069,6 +8125,7 @@ func appendDesiredTransition(b []byte, v *DesiredTransition) []byte {
 }
 
 var keysOfDesiredTransition = []string{
+	"AwaitRoom",
 	"ForceReschedule",
 	"Migrate",
 	"NoShutdownDelay",
@@ -8079,15 +8136,17 @@ func decodeDesiredTransition(d *codec.Decoder, v *DesiredTransition) {
 	next := 0
 	for n := d.MapLen(); n > 0; n-- {
 		switch d.Field(keysOfDesiredTransition, &next) {
-		case 0: // ForceReschedule
+		case 0: // AwaitRoom
+			v.AwaitRoom = codec.DecodePtr(d, func(d *codec.Decoder, v *bool) { *v = d.Bool() })
+		case 1: // ForceReschedule
 			v.ForceReschedule = codec.DecodePtr(d, func(d *codec.Decoder, v *bool) { *v = d.Bool() })
-		case 1: // Migrate
+		case 2: // Migrate
 			v.Migrate = codec.DecodeShared(d, func(d *codec.Decoder) *bool {
 				return codec.DecodePtr(d, func(d *codec.Decoder, v *bool) { *v = d.Bool() })
 			})
-		case 2: // NoShutdownDelay
+		case 3: // NoShutdownDelay
 			v.NoShutdownDelay = codec.DecodePtr(d, func(d *codec.Decoder, v *bool) { *v = d.Bool() })
-		case 3: // Reschedule
+		case 4: // Reschedule
 			v.Reschedule = codec.DecodePtr(d, func(d *codec.Decoder, v *bool) { *v = d.Bool() })
 		default:
 			d.Skip()
@@ -8096,6 +8155,7 @@ func decodeDesiredTransition(d *codec.Decoder, v *DesiredTransition) {
 }
 
 func copyDesiredTransition(v *DesiredTransition) {
+	v.AwaitRoom = codec.CopyPtr(v.AwaitRoom, nil)
 	v.ForceReschedule = codec.CopyPtr(v.ForceReschedule, nil)
 	v.Migrate = codec.CopyPtr(v.Migrate, nil)
 	v.NoShutdownDelay = codec.CopyPtr(v.NoShutdownDelay, nil)
@@ -8106,7 +8166,11 @@ func storeDesiredTransition(b []byte, v *DesiredTransition) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 4)
+	b, at, n := codec.BeginMap(b, 5)
+	if v.AwaitRoom != nil {
+		b = codec.AppendPtr(append(b, "\xa9"+"AwaitRoom"...), v.AwaitRoom, codec.AppendBool)
+		n++
+	}
 	if v.ForceReschedule != nil {
 		b = codec.AppendPtr(append(b, "\xaf"+"ForceReschedule"...), v.ForceReschedule, codec.AppendBool)
 		n++
@@ -8676,6 +8740,9 @@ func appendEvaluation(b []byte, v *Evaluation) []byte {
 	if len(v.Claims) > 0 {
 		n++
 	}
+	if v.FirstSince != 0 {
+		n++
+	}
 	if v.QuotaLimitReached != "" {
 		n++
 	}
@@ -8691,6 +8758,9 @@ func appendEvaluation(b []byte, v *Evaluation) []byte {
 	b = codec.AppendInt(append(b, "\xaa"+"CreateTime"...), v.CreateTime)
 	b = codec.AppendStr(append(b, "\xac"+"DeploymentID"...), v.DeploymentID)
 	b = codec.AppendMap(append(b, "\xae"+"FailedTGAllocs"...), v.FailedTGAllocs, appendAllocMetric)
+	if v.FirstSince != 0 {
+		b = codec.AppendInt(append(b, "\xaa"+"FirstSince"...), int64(v.FirstSince))
+	}
 	b = codec.AppendStr(append(b, "\xa2"+"ID"...), v.ID)
 	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
 	b = codec.AppendUint(append(b, "\xae"+"JobModifyIndex"...), v.JobModifyIndex)
@@ -8727,6 +8797,7 @@ var keysOfEvaluation = []string{
 	"CreateTime",
 	"DeploymentID",
 	"FailedTGAllocs",
+	"FirstSince",
 	"ID",
 	"JobID",
 	"JobModifyIndex",
@@ -8767,51 +8838,53 @@ func decodeEvaluation(d *codec.Decoder, v *Evaluation) {
 			v.DeploymentID = d.Str()
 		case 5: // FailedTGAllocs
 			v.FailedTGAllocs = codec.DecodeMap(d, func(d *codec.Decoder, v **AllocMetric) { *v = codec.DecodePtr(d, decodeAllocMetric) })
-		case 6: // ID
+		case 6: // FirstSince
+			v.FirstSince = Time(d.Int())
+		case 7: // ID
 			v.ID = d.Str()
-		case 7: // JobID
+		case 8: // JobID
 			v.JobID = d.Str()
-		case 8: // JobModifyIndex
+		case 9: // JobModifyIndex
 			v.JobModifyIndex = d.Uint()
-		case 9: // ModifyIndex
+		case 10: // ModifyIndex
 			v.ModifyIndex = d.Uint()
-		case 10: // ModifyTime
+		case 11: // ModifyTime
 			v.ModifyTime = d.Int()
-		case 11: // Namespace
+		case 12: // Namespace
 			v.Namespace = d.Str()
-		case 12: // NextEval
+		case 13: // NextEval
 			v.NextEval = d.Str()
-		case 13: // NodeID
+		case 14: // NodeID
 			v.NodeID = d.Str()
-		case 14: // NodeModifyIndex
+		case 15: // NodeModifyIndex
 			v.NodeModifyIndex = d.Uint()
-		case 15: // PlanAnnotations
+		case 16: // PlanAnnotations
 			v.PlanAnnotations = codec.DecodePtr(d, decodePlanAnnotations)
-		case 16: // PreviousEval
+		case 17: // PreviousEval
 			v.PreviousEval = d.Str()
-		case 17: // Priority
+		case 18: // Priority
 			v.Priority = int(d.Int())
-		case 18: // QueuedAllocations
+		case 19: // QueuedAllocations
 			v.QueuedAllocations = codec.DecodeShared(d, func(d *codec.Decoder) map[string]int {
 				return codec.DecodeMap(d, func(d *codec.Decoder, v *int) { *v = int(d.Int()) })
 			})
-		case 19: // QuotaLimitReached
+		case 20: // QuotaLimitReached
 			v.QuotaLimitReached = d.Str()
-		case 20: // SnapshotIndex
+		case 21: // SnapshotIndex
 			v.SnapshotIndex = d.Uint()
-		case 21: // Status
+		case 22: // Status
 			v.Status = d.Str()
-		case 22: // StatusDescription
+		case 23: // StatusDescription
 			v.StatusDescription = d.Str()
-		case 23: // StatusReason
+		case 24: // StatusReason
 			v.StatusReason = Reason(d.Str())
-		case 24: // TriggeredBy
+		case 25: // TriggeredBy
 			v.TriggeredBy = d.Str()
-		case 25: // Type
+		case 26: // Type
 			v.Type = d.Str()
-		case 26: // Wait
+		case 27: // Wait
 			v.Wait = time.Duration(d.Int())
-		case 27: // WaitUntil
+		case 28: // WaitUntil
 			v.WaitUntil = Time(d.Int())
 		default:
 			d.Skip()
@@ -8830,7 +8903,7 @@ func storeEvaluation(b []byte, v *Evaluation) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b, at, n := codec.BeginMap(b, 28)
+	b, at, n := codec.BeginMap(b, 29)
 	if v.BlockedEval != "" {
 		b = codec.AppendStr(append(b, "\xab"+"BlockedEval"...), v.BlockedEval)
 		n++
@@ -8853,6 +8926,10 @@ func storeEvaluation(b []byte, v *Evaluation) []byte {
 	}
 	if v.FailedTGAllocs != nil {
 		b = codec.AppendMap(append(b, "\xae"+"FailedTGAllocs"...), v.FailedTGAllocs, appendAllocMetric)
+		n++
+	}
+	if v.FirstSince != 0 {
+		b = codec.AppendInt(append(b, "\xaa"+"FirstSince"...), int64(v.FirstSince))
 		n++
 	}
 	if v.ID != "" {
@@ -9285,6 +9362,34 @@ func decodeExposePath(d *codec.Decoder, v *ExposePath) {
 }
 
 func copyExposePath(v *ExposePath) {
+}
+
+func appendFairShare(b []byte, v *FairShare) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 1)
+	b = codec.AppendUint(append(b, "\xab"+"CreateIndex"...), v.CreateIndex)
+	return b
+}
+
+var keysOfFairShare = []string{
+	"CreateIndex",
+}
+
+func decodeFairShare(d *codec.Decoder, v *FairShare) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfFairShare, &next) {
+		case 0: // CreateIndex
+			v.CreateIndex = d.Uint()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyFairShare(v *FairShare) {
 }
 
 func appendFeatureField(b []byte, v *FeatureField) []byte {
@@ -14058,6 +14163,46 @@ func copyQuotaLimit(v *QuotaLimit) {
 	v.MemoryMaxMB = codec.CopyPtr(v.MemoryMaxMB, nil)
 }
 
+func appendRecentUse(b []byte, v *RecentUse) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 4)
+	b = codec.AppendInt(append(b, "\xa2"+"At"...), int64(v.At))
+	b = codec.AppendInt(append(b, "\xa9"+"MicroGPUs"...), v.MicroGPUs)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendStr(append(b, "\xa6"+"Person"...), v.Person)
+	return b
+}
+
+var keysOfRecentUse = []string{
+	"At",
+	"MicroGPUs",
+	"Namespace",
+	"Person",
+}
+
+func decodeRecentUse(d *codec.Decoder, v *RecentUse) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfRecentUse, &next) {
+		case 0: // At
+			v.At = Time(d.Int())
+		case 1: // MicroGPUs
+			v.MicroGPUs = d.Int()
+		case 2: // Namespace
+			v.Namespace = d.Str()
+		case 3: // Person
+			v.Person = d.Str()
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyRecentUse(v *RecentUse) {
+}
+
 func appendRequestedDevice(b []byte, v *RequestedDevice) []byte {
 	if v == nil {
 		return append(b, 0xc0)
@@ -15661,6 +15806,78 @@ func decodeSpreadTarget(d *codec.Decoder, v *SpreadTarget) {
 }
 
 func copySpreadTarget(v *SpreadTarget) {
+}
+
+func appendStanding(b []byte, v *Standing) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	n := 0
+	if v.FirstSince != 0 {
+		n++
+	}
+	if v.LostAll != 0 {
+		n++
+	}
+	if v.Preempted != 0 {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
+	if v.FirstSince != 0 {
+		b = codec.AppendInt(append(b, "\xaa"+"FirstSince"...), int64(v.FirstSince))
+	}
+	if v.LostAll != 0 {
+		b = codec.AppendInt(append(b, "\xa7"+"LostAll"...), int64(v.LostAll))
+	}
+	if v.Preempted != 0 {
+		b = codec.AppendInt(append(b, "\xa9"+"Preempted"...), int64(v.Preempted))
+	}
+	return b
+}
+
+var keysOfStanding = []string{
+	"FirstSince",
+	"LostAll",
+	"Preempted",
+}
+
+func decodeStanding(d *codec.Decoder, v *Standing) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfStanding, &next) {
+		case 0: // FirstSince
+			v.FirstSince = Time(d.Int())
+		case 1: // LostAll
+			v.LostAll = int(d.Int())
+		case 2: // Preempted
+			v.Preempted = int(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyStanding(v *Standing) {
+}
+
+func storeStanding(b []byte, v *Standing) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b, at, n := codec.BeginMap(b, 3)
+	if v.FirstSince != 0 {
+		b = codec.AppendInt(append(b, "\xaa"+"FirstSince"...), int64(v.FirstSince))
+		n++
+	}
+	if v.LostAll != 0 {
+		b = codec.AppendInt(append(b, "\xa7"+"LostAll"...), int64(v.LostAll))
+		n++
+	}
+	if v.Preempted != 0 {
+		b = codec.AppendInt(append(b, "\xa9"+"Preempted"...), int64(v.Preempted))
+		n++
+	}
+	return codec.EndMap(b, at, n)
 }
 
 func appendStaticVolume(b []byte, v *StaticVolume) []byte {

@@ -54,6 +54,8 @@ type Evaluation struct {
 	QueuedAllocations map[string]int
 	SnapshotIndex     uint64
 	Claims            []*Claim `json:",omitempty"` // placements that a blocked evaluation is waiting for
+	// FirstSince is when the job began to collect nodes and quota as the first run of its team, or 0.
+	FirstSince        Time `json:",omitempty"`
 	CreateIndex       uint64
 	ModifyIndex       uint64
 	CreateTime        int64

@@ -34,6 +34,8 @@ const (
 	MetaMaxJobs             = "rx_max_jobs"
 	MetaMaxModelGB          = "rx_max_model_gb"
 	MetaMaxParallel         = "rx_max_parallel"
+	MetaMaxGPUs             = "rx_max_gpus"
+	MetaRelease             = "rx_release"
 	MetaMaxPriority         = "rx_max_priority"
 	MetaMaxRunDuration      = "rx_max_run_duration"
 	MetaMaxStateMB          = "rx_max_state_mb"
@@ -165,6 +167,8 @@ var MetaKeys = []MetaKey{
 	metaKey(MetaPythonVersion, LevelGroup, textOf("version or range, such as `3.10`"), "the project's",
 		"The version of Python."),
 	metaKey(MetaPythonWith, LevelGroup, textOf("JSON array of strings"), "none", "Further packages to install."),
+	metaKey(MetaRelease, LevelJob, trueOrFalse, "`false`",
+		"Gives a batch job the rights of a served model in the queue. It must then stay within its team's quota."),
 	metaKey(MetaRequeue, LevelGroup, trueOrFalse, "`true` with `rx_code`",
 		"Runs the group again after [the platform's failures](../jobs/run-a-folder.md#why-an-attempt-ends), "+
 			"without using the attempts of `reschedule`."),
@@ -241,6 +245,8 @@ var MetaKeys = []MetaKey{
 		"Limits the total size of the namespace's stored checkpoints, in GiB."),
 	metaKey(MetaMaxGPUIdle, LevelNamespace, duration(0), "no limit",
 		"Stops the tasks of batch jobs that hold GPUs for this long without using one."),
+	metaKey(MetaMaxGPUs, LevelNamespace, integer(0, maxStateLimit), "no limit",
+		"Most GPUs that a team with a quota may hold, including borrowed ones."),
 	metaKey(MetaMaxJobs, LevelNamespace, integer(1, maxStateLimit), literal(DefaultMaxJobs),
 		"Most jobs in the namespace, including children and finished jobs."),
 	metaKey(MetaMaxModelGB, LevelNamespace, integer(1, maxStateLimit), literal(DefaultMaxModelGB),

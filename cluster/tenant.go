@@ -29,6 +29,9 @@ const (
 	DefaultMaxModelGB = 4096
 )
 
+// SystemNamespace holds the jobs of the add-ons.
+const SystemNamespace = "rxvision-system"
+
 // maxStateLimit limits rx_max_jobs and rx_max_state_mb.
 const maxStateLimit = 1_000_000_000
 

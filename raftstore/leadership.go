@@ -177,7 +177,8 @@ func (s *Store) ensureClusterID() {
 	setDefault(&id, uuid.NewString())
 	ctx, cancel := context.WithTimeout(s.ctx, s.cfg.LeaderWait)
 	defer cancel()
-	if err := s.applyInternal(ctx, &state.SetClusterMeta{ClusterID: id}); err != nil && s.ctx.Err() == nil {
+	err := s.applyInternal(ctx, &state.SetClusterMeta{ClusterID: id, FairShare: true})
+	if err != nil && s.ctx.Err() == nil {
 		s.log.Warn("could not store the cluster ID; the next leader will retry", "error", err)
 	}
 	s.poke()

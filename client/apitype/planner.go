@@ -43,6 +43,7 @@ type JobOptions struct {
 	Env      map[string]string `json:",omitempty"`
 	Secrets  []string          `json:",omitempty"` // paths of variables whose items become environment variables
 	After    []string          `json:",omitempty"` // IDs of jobs that must succeed first
+	NoBorrow bool              `json:",omitempty"` // stay within the team's quota, so that other teams cannot preempt the job
 }
 
 // MetaCommit is the key in a run's meta block with the Git commit of its code.

@@ -194,6 +194,7 @@ func (t *tx) putAlloc(a, old *cluster.Allocation, desired bool) {
 		}
 		t.touch(IndexCapacity)
 		t.releaseGPUs(old)
+		t.recordUse(old)
 	}
 	if old == nil || old.Occupies() != a.Occupies() {
 		t.updateClaims(a)
@@ -260,6 +261,7 @@ func (t *tx) updateAllocs(c *UpdateAllocs) {
 		if freed {
 			t.touch(IndexCapacity)
 			t.releaseGPUs(old)
+		t.recordUse(old)
 		}
 		t.putAlloc(&a, old, freed) // the node has to learn that the devices are free
 		switch {
@@ -400,6 +402,7 @@ func (t *tx) updateTransitions(c *UpdateTransitions) {
 			{&a.DesiredTransition.Reschedule, &tr.Reschedule},
 			{&a.DesiredTransition.ForceReschedule, &tr.ForceReschedule},
 			{&a.DesiredTransition.NoShutdownDelay, &tr.NoShutdownDelay},
+			{&a.DesiredTransition.AwaitRoom, &tr.AwaitRoom},
 		} {
 			if *f.from != nil {
 				*f.to = *f.from

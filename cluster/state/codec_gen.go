@@ -360,6 +360,7 @@ var (
 	_ = SetClusterMeta(struct {
 		Stamp
 		ClusterID string
+		FairShare bool
 	}{})
 	_ = SetFleetHold(struct {
 		Stamp
@@ -3986,8 +3987,15 @@ func appendSetClusterMeta(b []byte, v *SetClusterMeta) []byte {
 	if v == nil {
 		return append(b, 0xc0)
 	}
-	b = codec.AppendMapLen(b, 4)
+	n := 4
+	if v.FairShare {
+		n++
+	}
+	b = codec.AppendMapLen(b, n)
 	b = codec.AppendStr(append(b, "\xa9"+"ClusterID"...), v.ClusterID)
+	if v.FairShare {
+		b = codec.AppendBool(append(b, "\xa9"+"FairShare"...), v.FairShare)
+	}
 	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
 	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
 	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
@@ -3996,6 +4004,7 @@ func appendSetClusterMeta(b []byte, v *SetClusterMeta) []byte {
 
 var keysOfSetClusterMeta = []string{
 	"ClusterID",
+	"FairShare",
 	"RequestID",
 	"Rules",
 	"Time",
@@ -4007,11 +4016,13 @@ func decodeSetClusterMeta(d *codec.Decoder, v *SetClusterMeta) {
 		switch d.Field(keysOfSetClusterMeta, &next) {
 		case 0: // ClusterID
 			v.ClusterID = d.Str()
-		case 1: // RequestID
+		case 1: // FairShare
+			v.FairShare = d.Bool()
+		case 2: // RequestID
 			v.RequestID = d.Text()
-		case 2: // Rules
+		case 3: // Rules
 			v.Rules = d.Uint()
-		case 3: // Time
+		case 4: // Time
 			v.Time = d.Int()
 		default:
 			d.Skip()

@@ -70,6 +70,8 @@ func needsSixthRules(c Command) bool {
 		return slices.ContainsFunc(c.Namespaces, func(n *cluster.Namespace) bool {
 			return n != nil && (n.Meta[cluster.MetaMaxStopTime] != "" || n.PrivateByDefault())
 		})
+	case *SetClusterMeta:
+		return c.FairShare
 	case *UpsertACLTokens:
 		return len(c.Unchanged)+len(c.Delete) > 0
 	}

@@ -33,6 +33,8 @@ type SetAutopilotConfig struct {
 type SetClusterMeta struct {
 	Stamp
 	ClusterID string
+	// FairShare makes the region follow the fair-share policy. A region from 0.4.0 repeats the command to adopt it.
+	FairShare bool `json:",omitempty"`
 }
 
 // StartEpoch hands the region over to the servers of another site. It deletes all server records and replaces the
@@ -166,6 +168,9 @@ func (t *tx) setAutopilotConfig(c *SetAutopilotConfig) (Result, *cluster.Error) 
 func (t *tx) setClusterMeta(c *SetClusterMeta) *cluster.Error {
 	if c.ClusterID == "" {
 		return cluster.Errorf(cluster.CodeInvalid, "a cluster needs an ID")
+	}
+	if c.FairShare {
+		t.adoptFairShare() // rolled back if the ID is wrong
 	}
 	if old := t.ClusterMeta(nil); old != nil {
 		if old.ClusterID == c.ClusterID {

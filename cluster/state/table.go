@@ -327,6 +327,8 @@ var Tables = []*Table{
 	costLedgerTable,
 	costTable,
 	gpuHoldingTable,
+	fairShareTable,
+	recentUseTable,
 	consulNameTable,
 	aliasMoveTable,
 	retiredArtifactTable,

@@ -318,6 +318,7 @@ func (s *Snapshot) Allowance(namespace string, usage func(namespace string) *Usa
 	}
 	a.Shared = len(sharing) > 1
 	if n.Cohort() == "" {
+		s.lendGPUs(n, a)
 		return a
 	}
 	a.Shared = true

@@ -5,7 +5,7 @@ package addon
 import "github.com/rxvision/rxvision/cluster"
 
 // Namespace holds the jobs. Whoever may submit or enter jobs there can read the runs and metrics of all tenants.
-const Namespace = "rxvision-system"
+const Namespace = cluster.SystemNamespace
 
 // An Addon is a job with one task, which serves HTTP on the loopback interface of its own network.
 type Addon struct {

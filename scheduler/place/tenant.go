@@ -194,3 +194,16 @@ func (p *planner) claimed(g *group, n int) *state.Usage {
 	}
 	return by
 }
+
+// NeverWithinQuota returns the reason why a group could not start even if its namespace held nothing else, or "".
+func NeverWithinQuota(r Reader, job *cluster.Job, g *cluster.TaskGroup) string {
+	by := minUsage(job, g)
+	if g.Gang != nil {
+		by.Add(by.Clone(), int64(g.Count-1))
+	}
+	nothing := func(string) *state.Usage { return new(state.Usage) }
+	if reasons := r.Allowance(job.Namespace, nothing).Exceeded(by); reasons != nil {
+		return "the job can never fit its team's quota: " + reasons[0]
+	}
+	return ""
+}

@@ -108,7 +108,7 @@ func (d *Directory) AddPerson(ctx context.Context, name string, r apitype.Person
 	switch {
 	case err != nil:
 		return nil, err
-	case !isTeam(snap, r.Team):
+	case !snap.IsTeam(r.Team):
 		return nil, invalid("there is no team %.70q: create it with `rxvision team add`", r.Team)
 	case r.Role != "" && !slices.Contains(roles, r.Role):
 		return nil, invalid(`unknown role %.40q: use "viewer" or "member"`, r.Role)

@@ -29,7 +29,7 @@ func (d *Directory) configure(snap *state.Snapshot, n *cluster.Namespace, r apit
 	if n.Meta == nil {
 		n.Meta = map[string]string{}
 	}
-	isNew := !isTeam(snap, n.Name)
+	isNew := !snap.IsTeam(n.Name)
 	hasBridge := func(node *cluster.Node) bool { return node.NetworkProblem(cluster.NetworkBridge) == "" }
 	isRootlessDev := d.SingleUser && !slices.ContainsFunc(snap.Nodes(nil, ""), hasBridge)
 

@@ -79,17 +79,13 @@ node { policy = "read" }
 `,
 }
 
-func policyOf(team, role string) string { return "team-" + team + "-" + role }
-
-func isTeam(snap *state.Snapshot, name string) bool {
-	return snap.Namespace(nil, name) != nil && snap.ACLPolicy(nil, policyOf(name, apitype.RoleMember)) != nil
-}
+func policyOf(team, role string) string { return state.TeamPolicy(team, role) }
 
 // Teams returns the teams, by name.
 func Teams(snap *state.Snapshot) []apitype.Team {
 	teams := []apitype.Team{}
 	for _, n := range snap.Namespaces(nil, "") {
-		if isTeam(snap, n.Name) {
+		if snap.IsTeam(n.Name) {
 			teams = append(teams, describeTeam(n, snap.Quota(nil, n.Quota)))
 		}
 	}
@@ -168,7 +164,7 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 	if strings.HasPrefix(name+"-", "rxvision-") {
 		return invalid("the name %s is reserved for the platform's own jobs: choose another name", name)
 	}
-	if isTeam(snap, name) {
+	if snap.IsTeam(name) {
 		return nil
 	}
 
@@ -182,7 +178,7 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 		if differOnlyInCase(n.Name, name) {
 			return invalid("there is already a namespace %s: use that spelling, or choose another name", n.Name)
 		}
-		insideTeam := strings.HasPrefix(name, n.Name+"-") && isTeam(snap, n.Name)
+		insideTeam := strings.HasPrefix(name, n.Name+"-") && snap.IsTeam(n.Name)
 		if insideTeam || strings.HasPrefix(n.Name, prefix) {
 			return invalid("the models of team %s are named %s*, which overlaps with %s-*: choose another name",
 				name, prefix, n.Name)

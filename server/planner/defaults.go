@@ -9,14 +9,8 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 )
 
-// The default resources of a run.
-const (
-	runMemoryMiB = 4096 // without a whole GPU, and the least with one
-	mibPerGPU    = 16 << 10
-	coresPerGPU  = 4
-	// gpuPercent is the part of a node or quota that is divided among its GPUs. The rest is for jobs without GPUs.
-	gpuPercent = 75
-)
+// runMemoryMiB is the default memory of a run without a whole GPU, and the least with one.
+const runMemoryMiB = 4096
 
 // A gpuShare is the CPU and memory that go with one GPU.
 type gpuShare struct{ mhz, mib int64 }
@@ -89,15 +83,11 @@ func (s *scope) nodeShare(n *cluster.Node, asked int64) gpuShare {
 	mhz, mib, _ := n.Available()
 	run := &cluster.TaskGroup{Checkpoints: new(cluster.CheckpointPolicy), Tasks: []*cluster.Task{{}}}
 	companions := s.snap.Namespace(nil, s.Namespace).CompanionMB(run)
-	cpu := n.NodeResources.Cpu
-	share := gpuShare{
-		mhz: min(room.divide(mhz, services.CPU), coresPerGPU*cpu.CpuShares/max(1, int64(cpu.TotalCpuCores))),
-		mib: min(room.divide(mib, services.Memory+room.free*companions), mibPerGPU),
+	mostMHz, mostMiB := n.ShareOfGPU()
+	return gpuShare{
+		mhz: min(room.divide(mhz, services.CPU), mostMHz),
+		mib: min(room.divide(mib, services.Memory+room.free*companions), mostMiB),
 	}
-	if countDevices(n, (*cluster.NodeDeviceResource).Unified) > 0 { // the GPU takes the node's own memory
-		share.mib = 0
-	}
-	return share
 }
 
 // withinQuota lowers a share until a quota's CPU and memory suffice for all GPUs that the namespace can use.
@@ -131,7 +121,7 @@ type gpuRoom struct{ all, free, asked int64 }
 
 // divide returns one GPU's part of a resource. What is in use counts only if the run's GPUs are free.
 func (r gpuRoom) divide(total, used int64) int64 {
-	each := int64(float64(total)*gpuPercent/100) / r.all
+	each := int64(float64(total)*cluster.GPUPercent/100) / r.all
 	if r.free >= r.asked {
 		each = min(each, (total-used)/r.free)
 	}

@@ -28,6 +28,8 @@ type jobFile struct {
 	Driver          string
 	Bridge          bool
 	HostNetwork     bool // takes precedence over Bridge
+	Borrows         bool // see cluster.MetaPreemptible
+	ForRelease      bool // see cluster.MetaRelease
 	NeedsCUDA       bool // the node must have NVIDIA's driver
 	Groups          []group
 	Mounts          []mount
@@ -62,7 +64,13 @@ func (f *jobFile) HCL() string {
 	if value(f.Resources.Spot) {
 		jobMeta[cluster.MetaSpot] = "allow"
 	}
+	if f.ForRelease {
+		jobMeta[cluster.MetaRelease] = "true"
+	}
 	groupMeta := map[string]string{}
+	if f.Borrows {
+		groupMeta[cluster.MetaPreemptible] = "true"
+	}
 	if f.Code != "" {
 		groupMeta[cluster.MetaCode] = f.Code
 		groupMeta[cluster.MetaPython] = f.Requirements

@@ -145,6 +145,7 @@ func (s *scope) draft(req *apitype.JobRequest) (*draft, error) {
 	d.file.Namespace = s.Namespace
 	d.file.Driver = d.drivers[0]
 	d.file.Bridge = d.file.Bridge || needsBridge(s.snap.Namespace(nil, s.Namespace))
+	s.chooseRights(d, req)
 	return d, checkResources(d.file.Resources)
 }
 
@@ -196,6 +197,9 @@ func (p *Planner) Plan(ctx context.Context, c Caller, req *apitype.JobRequest, p
 	}
 	if driver == jobspec.DriverRawExec && d.file.Mounts != nil {
 		return nil, invalid("--mount needs an isolated run: start `rxvision dev` as root, or read the host's path directly")
+	}
+	if unfit == nil {
+		unfit = s.checkQuota(d, job)
 	}
 	if req.Queue || d.mayWait || purpose == ToPrint {
 		unfit = nil

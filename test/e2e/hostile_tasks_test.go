@@ -256,7 +256,7 @@ raise SystemExit(f"status={call.getresponse().status},root={os.getuid() == 0} {o
 			`echo "seen $(xargs </local/seen)."; rm -r a; ln -s HOSTDIR a; ln -sf HOSTDIR/file readme; chmod 0 .; exit 1`,
 		want: []string{"seen original original."},
 	},
-	badValues("job", "", "rx_max_parallel rx_spot rx_cpu_fallback"),
+	badValues("job", "", "rx_max_parallel rx_release rx_spot rx_cpu_fallback"),
 	badValues("group", "rx_checkpoint = true", `rx_checkpoint_continue rx_checkpoint_interval rx_checkpoint_keep
 		rx_checkpoint_retention rx_min_runtime rx_movable rx_preempt_grace rx_preempt_signal rx_preemptible rx_stuck_after
 		rx_stuck_restart rx_gang rx_topology rx_topology_required rx_canary_header rx_canary_max_difference

@@ -214,6 +214,7 @@ func shellJob(old *nomad.Job, item *apitype.JobItem, args []string, p *attach.Pr
 	for _, key := range []string{
 		cluster.MetaAfter, cluster.MetaMaxParallel, cluster.MetaResumeArgs, cluster.MetaResumeIf,
 		cluster.MetaStuckAfter, cluster.MetaStuckRestart, apitype.MetaSucceeded,
+		cluster.MetaPreemptible, cluster.MetaRelease,
 	} {
 		delete(old.Meta, key)
 		delete(g.Meta, key)

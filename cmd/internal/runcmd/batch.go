@@ -72,6 +72,7 @@ The job reaches buckets with its own AWS_* variables; see --secrets and --env.`,
 	f.StringVar(&r.options.Labels, "labels", "", "labels for zero-shot classification, with commas or as a JSON array")
 	r.options.Add(f)
 	f.IntVar(&r.request.Priority, "priority", 0, "priority, from 1 to 100 (default 20)")
+	f.BoolVar(&r.request.NoBorrow, "no-borrow", false, noBorrowHelp)
 	r.add(cmd, &r.request.JobOptions, "from the model")
 	return cmd
 }

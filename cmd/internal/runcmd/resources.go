@@ -82,3 +82,5 @@ func parseMiB(text string) (int, error) {
 	}
 	return int(bytes / units.MiB), nil
 }
+
+const noBorrowHelp = "stay within the team's quota, so that other teams cannot take the GPUs back"
