@@ -265,9 +265,9 @@ bench-recovery: lab nomad out/tools/versitygw #: the loss of a site, and a large
 bench-control bench-recovery:
 	@$(with_nomad); $(call rxlab,$(NOMAD))
 bench-place: lab #: GPU allocation on a production trace in TRACE
-bench-day: lab #: waits and preemption in a day of TRACE
-bench-place bench-day:
 	@$(call rxlab,$(DATA))
+bench-day: lab #: waits and preemption in a day of TRACE; PART=week for a lab's week
+	@$(call rxlab,$(if $(PART),--part "$(PART)") $(if $(filter week,$(PART)),,$(DATA)))
 bench-cost: lab #: the node autoscaler's GPU hours in a day of TRACE
 	@$(call rxlab,$(DATA) --plot out/bench/cost.svg)
 bench-calm: lab ort #: false alarms about nodes under load

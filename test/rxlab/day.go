@@ -20,8 +20,8 @@ import (
 
 type dayFlags struct {
 	*benchFlags
-	data, nodes, pods, list, json string
-	cfg                           sim.DayConfig
+	data, nodes, pods, list, json, part string
+	cfg                                 sim.DayConfig
 }
 
 func newBenchDay(b *benchFlags) *cobra.Command {
@@ -45,11 +45,15 @@ The day is run three times: with checkpoints, without checkpoints, and as a "pla
 The baseline has no tenants, quotas or preemption; it schedules by priority, then by age.
 A preempted job loses the work done since its last checkpoint. It saves nothing during the grace period.
 
-The files use the columns of Alibaba's cluster-trace-gpu-v2023.`,
+The files use the columns of Alibaba's cluster-trace-gpu-v2023.
+
+--part week needs no trace. It simulates a lab's week on 32 GPUs, with and without the fair-share policy,
+for five seeds from --seed.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runBenchDay(cmd.Context(), d, cmd.OutOrStdout()) },
 	}
 	f := cmd.Flags()
+	f.StringVar(&d.part, "part", "day", `workload: "day" or "week"`)
 	f.StringVar(&d.data, "data", "", "directory containing a node list and pod lists")
 	f.StringVar(&d.list, "list", "default", "name of the pod list in --data")
 	f.StringVar(&d.nodes, "nodes", "", "node list (CSV file)")
@@ -74,6 +78,10 @@ type dayRun struct {
 
 func runBenchDay(ctx context.Context, d dayFlags, out io.Writer) error {
 	switch {
+	case d.part == "week":
+		return runBenchWeek(ctx, d, out)
+	case d.part != "day":
+		return fmt.Errorf(`unknown --part %q: use "day" or "week"`, d.part)
 	case d.data == "" && (d.nodes == "" || d.pods == ""):
 		return errors.New("no trace specified: use --nodes FILE and --pods FILE, or --data DIR")
 	case d.data != "" && (d.nodes != "" || d.pods != ""):

@@ -436,6 +436,11 @@ func (d *day) step(ctx context.Context) error {
 	if err := d.schedule(); err != nil {
 		return err
 	}
+	return d.collect()
+}
+
+// collect runs the garbage collector if it is due.
+func (d *day) collect() error {
 	if d.now%int64(dayCollect/time.Second) == 0 {
 		for _, c := range d.steps.Collect(d.state.Snapshot(), d.clock()) {
 			if _, err := d.apply(c); err != nil && cluster.CodeOf(err) != cluster.CodeNotFound {
@@ -532,8 +537,11 @@ func (d *day) statusUpdates(j *dayJob, status string) (updates []*cluster.Alloca
 	return updates
 }
 
-// schedule runs the scheduler until it is idle.
-func (d *day) schedule() error {
+// schedule runs the scheduler, and carries out its plans.
+func (d *day) schedule() error { return d.plan(d.execute) }
+
+// plan runs the scheduler until it is idle, and calls committed after each batch.
+func (d *day) plan(committed func(*state.ApplyPlans) error) error {
 	for range dayRounds {
 		b, _ := d.steps.Plan(d.state.Snapshot(), d.clock(), dayBatch)
 		if b == nil {
@@ -550,7 +558,7 @@ func (d *day) schedule() error {
 				return err
 			}
 		}
-		if err := d.execute(cmd); err != nil {
+		if err := committed(cmd); err != nil {
 			return err
 		}
 	}
