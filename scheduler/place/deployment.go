@@ -47,9 +47,7 @@ func (p *planner) failStuckDeployment(groups []*group) bool {
 	d.StatusDescription = fmt.Sprintf("%s: group %q cannot be rescheduled", cluster.DeploymentDescFailedAllocs,
 		groups[i].Name)
 	p.deployment = &d
-	p.result.Plan.DeploymentUpdates = append(p.result.Plan.DeploymentUpdates, &cluster.DeploymentStatusUpdate{
-		DeploymentID: d.ID, Status: d.Status, StatusDescription: d.StatusDescription,
-	})
+	p.endDeployment(d.Status, d.StatusDescription)
 	next := p.newEval(cluster.TriggerDeploymentWatcher, descAfterFailure)
 	next.Status = cluster.EvalStatusPending
 	next.DeploymentID = d.ID
@@ -123,6 +121,104 @@ func (p *planner) updateLimit(g *group) int {
 		}
 	}
 	return max(limit, 0)
+}
+
+// rollPastWaiting continues a model's deployment that is held up only by replicas without room. It replaces the running
+// replicas one at a time, and then completes the deployment. It must be called after preemption has been tried.
+func (p *planner) rollPastWaiting(groups []*group) {
+	if !p.modelLacksRoom() {
+		return
+	}
+
+	complete := true
+	for _, g := range groups {
+		switch {
+		case p.deploymentOf(g) == "":
+			continue
+		case !p.settled(g):
+			complete = false
+		case len(g.Destructive)+g.Canaries > 0:
+			complete = false
+			p.replaceOne(g)
+		}
+	}
+	if complete {
+		p.endDeployment(cluster.DeploymentSuccessful, descSomeWait)
+	}
+}
+
+// Descriptions of deployments that lack room.
+const (
+	descSomeWait = "Deployment completed; some replicas still wait for capacity"
+	descNoCanary = "Restarted without a canary, for lack of capacity"
+)
+
+// modelLacksRoom reports whether the job is a model under the fair-share policy, whose running deployment has found no
+// room, and expects none.
+func (p *planner) modelLacksRoom() bool {
+	isRunning := p.deployment != nil && !reconcile.Halted(p.deployment)
+	if !isRunning || len(p.result.Failed) == 0 {
+		return false
+	}
+	expectsRoom := p.deferred || len(p.claims) > 0
+	isChanging := p.result.More || len(p.result.Plan.Place)+len(p.result.Plan.Stop) > 0
+	if expectsRoom || isChanging {
+		return false
+	}
+	policy, ok := p.reader.(interface{ TakesTurns(*cluster.Job) bool })
+	return ok && p.job.ServesModel() && policy.TakesTurns(p.job)
+}
+
+// settled reports whether g has running replicas, its new ones are healthy, and they make up for all that the
+// deployment has stopped. A release therefore never gives away the room of more than one replica.
+func (p *planner) settled(g *group) bool {
+	var healthy, stopped int
+	for _, a := range p.allocs {
+		isNew := a.DeploymentID == p.deployment.ID
+		switch s := a.DeploymentStatus; {
+		case a.TaskGroup != g.Name:
+			continue
+		case a.ServerTerminal() && a.Occupies():
+			return false
+		case a.StopReason() == cluster.ReasonUpdating && a.StoppedAt() > p.job.JobModifyIndex:
+			stopped++
+		case isNew && !a.Terminal():
+			if s == nil || s.Healthy == nil || !*s.Healthy {
+				return false
+			}
+			healthy++
+		}
+	}
+	isRunning := len(g.Kept) > 0 && !slices.ContainsFunc(g.Kept, (*cluster.Allocation).Terminal)
+	return isRunning && healthy >= stopped
+}
+
+// replaceOne stops an old replica of g, if the new version fits in its place. Only `model deploy` does without its
+// canary for that: a job file's canary is its author's decision.
+func (p *planner) replaceOne(g *group) {
+	hasCanary := len(p.deployment.TaskGroups[g.Name].PlacedCanaries) > 0
+	needsCanary := g.Canaries > 0 && (hasCanary || p.job.Request == "")
+	wasTried := g.Counts.DestructiveUpdate > 0
+	if needsCanary || wasTried || len(g.Destructive) == 0 {
+		return
+	}
+
+	old := g.Destructive[0]
+	p.place(g, p.job, p.groupSearch(g), reconcile.Want{Name: old.Name, Prev: old, Stop: cluster.ReasonUpdating})
+	if g.Canaries > 0 && p.deferred {
+		if p.result.Plan.Deployment == nil { // a plan cannot change a stored deployment's groups
+			p.endDeployment(cluster.DeploymentCancelled, descNoCanary)
+		}
+		g.Canaries = 0
+		p.deployment = nil
+		p.newDeployment(p.groups)
+	}
+}
+
+func (p *planner) endDeployment(status, description string) {
+	p.result.Plan.DeploymentUpdates = append(p.result.Plan.DeploymentUpdates, &cluster.DeploymentStatusUpdate{
+		DeploymentID: p.deployment.ID, Status: status, StatusDescription: description,
+	})
 }
 
 // OpenGaps returns, by name, the newest allocation of a service that still awaits its replacement. While a deployment

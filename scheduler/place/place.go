@@ -76,6 +76,7 @@ func (v *View) runPlanner(in Input) *planner {
 	p.newDeployment(groups)
 	p.planGroups(groups)
 	p.preemptForUnplaced()
+	p.rollPastWaiting(groups)
 	if in.Job != nil && in.Job.AllAtOnce && len(p.result.Failed) > 0 {
 		p.rollBack()
 	}

@@ -57,7 +57,7 @@ func (l *lab) work() (updates []*cluster.Allocation) {
 			}
 		case isLoaded && (lacksHealth || !a.ServingReady()):
 			u := l.update(snap, a, cluster.AllocClientRunning)
-			u.Serving = &cluster.Serving{Address: "10.0.0.1:20000", Ready: true}
+			u.Serving = &cluster.Serving{Version: a.Serving.Version, Address: "10.0.0.1:20000", Ready: true}
 			u.DeploymentStatus = &cluster.AllocDeploymentStatus{Healthy: new(true)}
 			updates = append(updates, u)
 		}
