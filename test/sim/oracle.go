@@ -10,7 +10,6 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/scheduler/place"
 )
 
 // Intervals between expensive checks, in log entries.
@@ -256,7 +255,7 @@ func (t *oracle) checkPlan(s *server, p *cluster.Plan, res state.PlanResult) {
 			t.w.coverage.Moved++
 			continue
 		}
-		if bothKnown && victim.Priority+place.PriorityGap > preemptor.Priority {
+		if bothKnown && !mayPreempt(snap, preemptor, victim) {
 			t.w.failf("job %s of priority %d has preempted %s of priority %d%s%s", preemptor.ID, preemptor.Priority, a.Name,
 				victim.Priority, dumpJob(snap, preemptor.Key()), dumpJob(snap, a.JobKey()))
 		}

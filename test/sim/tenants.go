@@ -1,11 +1,13 @@
 package sim
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/scheduler/place"
 )
 
 // tenancy makes a random change to namespaces or quotas. It may set, change or remove the default namespace's quota
@@ -40,6 +42,38 @@ func (u *user) tenancy(snap *state.Snapshot) state.Command {
 	return &state.UpsertQuotas{Quotas: []*cluster.Quota{{Name: name, Limits: []*cluster.QuotaLimit{{
 		Region: "global", CPU: &cpu, Devices: []*cluster.QuotaDevice{{Name: "nvidia/gpu", Count: gpus}},
 	}}}}}
+}
+
+// adoptFairShare returns the next step that makes the default namespace a team under the fair-share policy, or nil.
+// A third of the seeds take these steps, when some jobs already run.
+func (u *user) adoptFairShare(snap *state.Snapshot) state.Command {
+	w := u.w
+	adopts := !w.cfg.Benign && w.cfg.Seed%3 == 0
+	switch {
+	case !adopts || w.oracle.commands < w.cfg.Commands/5:
+		return nil
+	case !snap.FairShare():
+		meta := cmp.Or(snap.ClusterMeta(nil), &cluster.ClusterMeta{ClusterID: "cluster-0"})
+		return &state.SetClusterMeta{ClusterID: meta.ClusterID, FairShare: true}
+	case !snap.IsTeam(cluster.DefaultNamespace):
+		return &state.UpsertACLPolicies{Policies: []*cluster.ACLPolicy{
+			{Name: state.TeamPolicy(cluster.DefaultNamespace, "member"), Rules: `node { policy = "read" }`},
+		}}
+	}
+	return nil
+}
+
+// mayPreempt reports whether a job outranks another in the same namespace.
+func mayPreempt(snap *state.Snapshot, j, victim *cluster.Job) bool {
+	byGap := victim.Priority+place.PriorityGap <= j.Priority
+	switch {
+	case !snap.TakesTurns(j):
+		return byGap
+	case victim.ServesModel():
+		return byGap && !j.Finite()
+	}
+	// A preemptible job may have filled the gap before a larger run.
+	return j.ServesModel() || victim.Priority < j.Priority || victim.Preemptible()
 }
 
 // consulName claims a name in Consul for an allocation. It sometimes picks a reserved name, which is rejected.

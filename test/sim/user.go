@@ -111,7 +111,10 @@ func (u *user) act() {
 		if n -= a.weight; n >= 0 {
 			continue
 		}
-		cmd := a.do(u, s.state.Snapshot())
+		cmd := u.adoptFairShare(s.state.Snapshot())
+		if cmd == nil {
+			cmd = a.do(u, s.state.Snapshot())
+		}
 		if cmd == nil {
 			next()
 			return
