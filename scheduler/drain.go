@@ -10,6 +10,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/panics"
+	"github.com/rxvision/rxvision/scheduler/place"
 )
 
 // maxTransitions is the maximum number of allocations that one command marks for migration.
@@ -89,20 +90,26 @@ func (d *drain) scanNode(n *cluster.Node) (empty bool) {
 		if j == nil {
 			continue // the job was purged, so the allocation is already being stopped
 		}
-		leaves := force
+		var leaves, canWait bool
 		switch {
-		case force:
-		case moves && d.snap.Movable(a), d.mustStopNow(s, a, j.Group(a.TaskGroup)):
+		case force, s.Interrupted && place.AwaitsRoom(a), moves && d.snap.Movable(a),
+			d.mustStopNow(s, a, j.Group(a.TaskGroup)):
 			leaves = true
 		case j.Finite():
 			leaves = s.Interrupted // let it finish, unless the node is about to disappear
 		default:
 			leaves = stays(a) && d.spend(j, a)
+			canWait = !s.Interrupted && j.ServesModel() && d.snap.TakesTurns(j)
 		}
 		if !leaves {
 			continue
 		}
+
 		d.migrate(n, j, a)
+		if transition, found := d.move[a.ID]; found && canWait {
+			transition.AwaitRoom = ptr(true)
+			d.move[a.ID] = transition
+		}
 	}
 	if force || others == 0 {
 		for _, a := range system {
@@ -162,10 +169,14 @@ func stays(a *cluster.Allocation) bool { return !a.ServerTerminal() && !moving(a
 // migrates in two cases: the node is about to disappear (DrainStrategy.Interrupted), or a replacement can resume from a
 // checkpoint.
 func (d *drain) migrate(n *cluster.Node, j *cluster.Job, a *cluster.Allocation) {
-	if !stays(a) || len(d.move) >= maxTransitions {
+	isLeaving := !stays(a) && !place.AwaitsRoom(a)
+	if isLeaving || len(d.move) >= maxTransitions {
 		return
 	}
 	transition := cluster.DesiredTransition{Migrate: ptr(true)}
+	if place.AwaitsRoom(a) {
+		transition.AwaitRoom = ptr(false) // its time is up
+	}
 	if j.Finite() && !d.resumes(j, a) && !n.DrainStrategy.Interrupted {
 		transition.Reschedule = ptr(false)
 	}

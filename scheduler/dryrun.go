@@ -36,10 +36,11 @@ func (r *DryRuns) DryRun(
 	}
 	j.Periodic = nil
 	j.ParameterizedJob = nil
-	res := r.view(snap).Plan(place.Input{
-		Job: j, Eval: dryEval(j), Now: now, NewID: dryIDs(), Canceled: canceledFunc(ctx),
-	})
-	return res, ctx.Err()
+	in := place.Input{Job: j, Eval: dryEval(j), Now: now, NewID: dryIDs(), Canceled: canceledFunc(ctx)}
+	if snap.TakesTurns(j) {
+		return r.dryRound(snap, in).Result(0), ctx.Err()
+	}
+	return r.view(snap).Plan(in), ctx.Err()
 }
 
 // canceledFunc adapts ctx for use as place.Input.Canceled.

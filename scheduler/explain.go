@@ -74,7 +74,14 @@ func (r *DryRuns) WhatIf(
 func (r *DryRuns) explain(
 	ctx context.Context, snap *state.Snapshot, job *cluster.Job, eval *cluster.Evaluation, now cluster.Time,
 ) *cluster.Explanation {
-	x := r.view(snap).Explain(place.Input{Job: job, Eval: eval, Now: now, NewID: dryIDs(), Canceled: canceledFunc(ctx)})
+	in := place.Input{Job: job, Eval: eval, Now: now, NewID: dryIDs(), Canceled: canceledFunc(ctx)}
+	var x *cluster.Explanation
+	if snap.TakesTurns(job) {
+		x = r.dryRound(snap, in).Explain(0)
+	} else {
+		x = r.view(snap).Explain(in)
+	}
+
 	if old := snap.Job(nil, job.Key()); old != nil {
 		x.Status = old.Status
 	}
@@ -94,7 +101,13 @@ func (s *Scheduler) Position(key cluster.JobKey) (*cluster.QueuePosition, error)
 	if q == nil {
 		return nil, cluster.Errorf(cluster.CodeNoLeader, "this server is not running the scheduler")
 	}
-	return q.position(s.store.State().Snapshot(), key), nil
+
+	snap := s.store.State().Snapshot()
+	p := q.position(snap, key)
+	if job := snap.Job(nil, key); p != nil && snap.TakesTurns(job) {
+		positionInTurns(p, snap, job, now())
+	}
+	return p, nil
 }
 
 // position ranks a job among all waiting jobs. Most waiting jobs are blocked on capacity, so the ranking is the order

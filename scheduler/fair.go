@@ -89,6 +89,7 @@ func (c *class) goesBefore(o *class) bool {
 func (q *queue) updateShares(snap *state.Snapshot, now cluster.Time) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	q.snap = snap
 	f := &q.fair
 	f.job = func(k cluster.JobKey) *cluster.Job { return snap.Job(nil, k) }
 	first := f.ticked == 0

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/rxvision/rxvision/cluster"
+	"github.com/rxvision/rxvision/cluster/state"
 )
 
 // queue orders the open evaluations. Each evaluation is either waiting (delayed until a given time), blocked (until
@@ -26,6 +27,10 @@ type queue struct {
 	fair     fair
 	waiting  indexedHeap[*item] // ordered by item.until
 	blocked  indexedHeap[*item] // ordered by item.tried
+	turns    indexedHeap[*item] // those that are planned in rounds, ordered by item.triedAt; see round.go
+	inRound  int                // number of items that the current round holds
+	hadRound bool               // the last batch was a round, so the other jobs are next
+	snap     *state.Snapshot    // from the last call to updateShares, or nil
 	released []*item            // released by workers; the next sync requeues them
 	inFlight int                // number of items held by workers
 
@@ -58,6 +63,7 @@ type item struct {
 	tried    uint64              // if blocked, the log index of the last failed placement attempt
 	in       *indexedHeap[*item] // containing heap; nil if in flight or just released
 	inFlight bool                // held by a worker; the eval field does not change until release
+	inRound  bool                // it is in flight as part of a round
 	fresh    *cluster.Evaluation // newer record seen while the item was in flight, or nil
 	sweep    uint64              // last sweep that saw it
 	cost     float64             // share charged to its tenant while in flight
@@ -121,6 +127,7 @@ func newQueue() *queue {
 		fair:    fair{tenants: map[string]*tenant{}},
 		waiting: indexedHeap[*item]{before: func(a, b *item) bool { return a.until < b.until }},
 		blocked: indexedHeap[*item]{before: func(a, b *item) bool { return a.tried < b.tried }},
+		turns:   indexedHeap[*item]{before: func(a, b *item) bool { return a.triedAt() < b.triedAt() }},
 		changed: make(chan struct{}), returned: make(chan struct{}), urgent: make(chan struct{}, 1),
 	}
 }
@@ -157,10 +164,15 @@ func (q *queue) sync(
 	if at := q.swept.Add(sweepEvery); mayBeStale && (next == 0 || at < next) {
 		next = at
 	}
-	if q.ready.Len() > 0 {
+	if q.ready.Len() > 0 || q.roundIsDue() {
 		q.wake()
 	}
 	c.waiting, c.blocked = q.waiting.Len(), q.blocked.Len()
+	for _, i := range q.turns.list {
+		if i.triedAt() >= q.capacity {
+			c.blocked++
+		}
+	}
 	c.ready = len(q.items) - q.inFlight - c.waiting - c.blocked
 	return next, c
 }
@@ -227,19 +239,17 @@ func (i *item) set(e *cluster.Evaluation) {
 	}
 }
 
-// add inserts an item into the blocked heap, the waiting heap or its job's queue.
+// add inserts an item into the blocked heap, the waiting heap, the heap of turns or its job's queue.
 func (q *queue) add(i *item) {
 	switch {
+	case i.until <= q.now && q.takesTurns(i.eval):
+		i.in = &q.turns
 	case i.eval.Status == cluster.EvalStatusBlocked && i.tried >= q.capacity:
 		i.in = &q.blocked
 	case i.until > q.now:
 		i.in = &q.waiting
 	default:
-		l := q.jobs[i.eval.JobKey()]
-		if l == nil {
-			l = newJobQueue(i.eval.JobKey())
-			q.jobs[l.job] = l
-		}
+		l := q.jobQueue(i.eval.JobKey())
 		i.in = &l.indexedHeap
 		heap.Push(i.in, i)
 		q.reposition(l)
@@ -248,13 +258,21 @@ func (q *queue) add(i *item) {
 	heap.Push(i.in, i)
 }
 
+// jobQueue returns a job's queue, and creates it if necessary.
+func (q *queue) jobQueue(job cluster.JobKey) *jobQueue {
+	if q.jobs[job] == nil {
+		q.jobs[job] = newJobQueue(job)
+	}
+	return q.jobs[job]
+}
+
 // remove takes an item out of its heap, if any.
 func (q *queue) remove(i *item) {
 	if i.in == nil {
 		return
 	}
 	heap.Remove(i.in, i.at)
-	if i.in != &q.waiting && i.in != &q.blocked {
+	if i.in != &q.waiting && i.in != &q.blocked && i.in != &q.turns {
 		q.reposition(q.jobs[i.eval.JobKey()])
 	}
 	i.in = nil
@@ -342,8 +360,8 @@ func (q *queue) wake() {
 	q.changed = make(chan struct{})
 }
 
-// take waits for ready evaluations and returns up to max of them, at most one per job. The caller must release each
-// with finish, block, yield or retry.
+// take waits for ready evaluations and returns up to max of them, at most one per job, or else a whole round.
+// The caller must release each with finish, block, yield or retry.
 func (q *queue) take(ctx context.Context, max int) ([]*item, error) {
 	for {
 		q.mu.Lock()
@@ -365,10 +383,18 @@ func (q *queue) take(ctx context.Context, max int) ([]*item, error) {
 func (q *queue) hasReady() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return !q.paused && q.ready.Len() > 0
+	return !q.paused && (q.ready.Len() > 0 || q.roundIsDue())
 }
 
 func (q *queue) takeReady(max int) (batch []*item) {
+	if !q.paused && q.roundIsDue() && (!q.hadRound || q.ready.Len() == 0) {
+		batch = q.takeRound()
+	}
+	q.hadRound = len(batch) > 0
+	if q.hadRound {
+		return batch
+	}
+
 	for !q.paused && q.ready.Len() > 0 && len(batch) < max {
 		l := q.ready.list[0].jobs.list[0]
 		q.leave(l)
@@ -433,6 +459,13 @@ func (q *queue) release(i *item, change func(), ended bool) {
 	change()
 	i.inFlight = false
 	q.inFlight--
+	if i.inRound {
+		i.inRound = false
+		q.inRound--
+	}
+	if q.roundIsDue() {
+		q.wake()
+	}
 	l := q.jobs[i.eval.JobKey()]
 	q.fair.tenant(l.job.Namespace).settled += i.cost
 	if l.inFlight = false; l.Len() > 0 {

@@ -60,11 +60,19 @@ func (s *Steps) Plan(snap *state.Snapshot, now cluster.Time, max int) (b *Batch,
 		s.cache.Expect(mixOf(snap, &s.tally))
 	}
 	s.plans++
-	view := s.cache.View(snap)
+	var view *place.View
 	for len(b.items) == 0 {
 		taken := s.queue.takeReady(max)
 		if len(taken) == 0 {
 			return nil, next
+		}
+
+		var round roundResults
+		if taken[0].inRound {
+			view = nil // a round needs a view of its own
+			round = planRound(s.cache.View(snap), snap, taken, place.Input{Now: now, NewID: s.newID, MaxBytes: planBytes}, nil)
+		} else if view == nil {
+			view = s.cache.View(snap)
 		}
 		for _, i := range taken {
 			eval := snap.Eval(nil, i.eval.ID)
@@ -72,9 +80,12 @@ func (s *Steps) Plan(snap *state.Snapshot, now cluster.Time, max int) (b *Batch,
 				s.queue.finish(i)
 				continue
 			}
-			r := planOne(view, snap, eval, now, s.newID, 1)
-			if unchanged(eval, r) {
-				s.queue.block(i, r.Eval.SnapshotIndex)
+			r := round.byEval[eval.ID]
+			if !i.inRound {
+				r = planOne(view, snap, eval, now, s.newID, 1)
+			}
+			if r == nil || unchanged(eval, r) {
+				s.queue.keepBlocked(i, snap, round)
 				continue
 			}
 			b.items = append(b.items, i)

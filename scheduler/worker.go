@@ -102,6 +102,14 @@ func (w *worker) process(ctx context.Context, batch []*item) error {
 		}
 		return nil
 	}
+
+	var round roundResults
+	if batch[0].inRound {
+		if round = w.planRound(ctx, snap, batch); round.byEval == nil {
+			return w.abandonRound(ctx, batch, round.broken)
+		}
+	}
+
 	var view *place.View // created on first use
 	var items []*item
 	var results []*place.Result
@@ -116,8 +124,12 @@ func (w *worker) process(ctx context.Context, batch []*item) error {
 			w.queue.finish(i)
 			continue
 		}
-		var r *place.Result
-		planned := w.panics.Do("plans", eval.JobKey(), func() {
+		r := round.byEval[eval.ID]
+		if r == nil && i.inRound {
+			w.queue.keepBlocked(i, snap, round)
+			continue
+		}
+		planned := r != nil || w.panics.Do("plans", eval.JobKey(), func() {
 			if view == nil {
 				w.cache.Expect(w.mix.Load())
 				view = w.cache.View(snap)
@@ -137,7 +149,7 @@ func (w *worker) process(ctx context.Context, batch []*item) error {
 		}
 		parts = max(parts-len(r.Earlier), 1)
 		if unchanged(eval, r) {
-			w.queue.block(i, r.Eval.SnapshotIndex)
+			w.queue.keepBlocked(i, snap, round)
 			continue
 		}
 		items = append(items, i)
@@ -171,6 +183,39 @@ func (w *worker) process(ctx context.Context, batch []*item) error {
 		}
 	}
 	return nil
+}
+
+// planRound plans a batch as a round. After a panic, it returns no results.
+func (w *worker) planRound(ctx context.Context, snap *state.Snapshot, batch []*item) (round roundResults) {
+	start := time.Now()
+	template := place.Input{
+		Now: cluster.TimeOf(start), NewID: uuid.NewString, MaxBytes: planBytes, MaxParts: stepParts,
+		Canceled: canceledFunc(ctx),
+	}
+	w.panics.Do("rounds", nil, func() {
+		w.cache.Expect(w.mix.Load())
+		round = planRound(w.cache.View(snap), snap, batch, template, func(job cluster.JobKey, work func()) bool {
+			return w.panics.Do("plans", job, work)
+		})
+	})
+	w.metrics.planned.Observe(time.Since(start).Seconds())
+	return round
+}
+
+// abandonRound fails the evaluation of the job that has caused a panic, if that is known, and retries the others.
+func (w *worker) abandonRound(ctx context.Context, batch []*item, broken *cluster.JobKey) (err error) {
+	w.cache = place.Cache{} // it may be half updated
+	for _, i := range batch {
+		switch {
+		case broken == nil:
+			w.queue.retry(i, i.attempts, now().Add(maxBackoff))
+		case *broken == i.eval.JobKey():
+			err = w.fail(ctx, i, panics.ErrSetAside.Error())
+		default:
+			w.queue.retry(i, i.attempts, 0)
+		}
+	}
+	return err
 }
 
 // yields reports whether a step with the given number of parts should end early because other jobs are waiting.
@@ -276,7 +321,7 @@ func unchanged(eval *cluster.Evaluation, r *place.Result) bool {
 	if !r.Empty() || len(r.Plan.Evals) != 1 {
 		return false
 	}
-	return slices.Equal(eval.Claims, r.Eval.Claims) &&
+	return slices.Equal(eval.Claims, r.Eval.Claims) && eval.FirstSince == r.Eval.FirstSince &&
 		maps.Equal(eval.QueuedAllocations, r.Queued) && maps.EqualFunc(eval.FailedTGAllocs, r.Failed, sameReasons)
 }
 

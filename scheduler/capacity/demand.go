@@ -211,10 +211,11 @@ func (q quotas) admit(j *cluster.Job, g *cluster.TaskGroup, count int) int {
 		return count
 	}
 	each := place.MinUsage(j, g)
+	mayBorrow := q.snap.TakesTurns(j) && j.Preemptible() && len(each.Total.Devices) > 0 // but only idle GPUs
 	allowed := sort.Search(count, func(more int) bool {
 		all := each.Clone()
 		all.Add(each, int64(more))
-		return allowance.Exceeded(all) != nil
+		return allowance.Exceeded(all) != nil || (mayBorrow && !allowance.WithinQuota(all))
 	})
 	if g.Gang != nil && allowed < count {
 		return 0

@@ -309,6 +309,10 @@ func (d *demand) key(spread bool) []byte {
 		}
 	}
 	flag(spread)
+	flag(d.shareRule.applies)
+	flag(d.shareRule.borrows)
+	flag(d.shareRule.urgent)
+	number(d.shareRule.spare)
 	flag(d.oversubscribe)
 	flag(d.distinctHosts)
 	flag(d.distinctInGroup)

@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/cluster/state"
 )
 
 // A claimSet holds one evaluation's claims or reservations on one host. For reservations, see reserve.go.
@@ -52,10 +51,10 @@ func addClaim(list []*claimSet, s claimSet, c *cluster.Claim) []*claimSet {
 }
 
 // applyClaims makes claimed and reserved capacity unavailable to in.Eval. A claim applies if it belongs to another
-// job with equal or higher priority.
+// job with equal or higher priority. In a round, all other jobs' claims apply.
 func (v *View) applyClaims(in Input) {
 	for _, s := range v.claimSets {
-		v.countClaims(s, s.job != in.Eval.JobKey() && s.priority >= in.Eval.Priority)
+		v.countClaims(s, s.job != in.Eval.JobKey() && (s.priority >= in.Eval.Priority || v.round != nil))
 	}
 	v.applyReservations(in, runsUntil(in))
 }
@@ -155,9 +154,13 @@ func (p *planner) claimKey(name, nodeID string) string {
 }
 
 // waiting reports whether c is still waiting for an allocation to exit.
-func (p *planner) waiting(c *cluster.Claim) bool {
+func (p *planner) waiting(c *cluster.Claim) bool { return p.awaitsExits(c) || p.turn.awaitsQuota(c) }
+
+// awaitsExits is like waiting for the allocations on the claim's node. In a round, it ignores those that are not stopping
+// after all, because the plan that preempted them was rejected.
+func (p *planner) awaitsExits(c *cluster.Claim) bool {
 	return slices.ContainsFunc(p.reader.AllocsHolding(nil, c.NodeID), func(a *cluster.Allocation) bool {
-		return slices.Contains(c.Awaits, a.ID)
+		return slices.Contains(c.Awaits, a.ID) && (p.round == nil || a.ServerTerminal())
 	})
 }
 
@@ -166,14 +169,21 @@ func (p *planner) keepClaims(g *group, claims ...*cluster.Claim) {
 	for _, c := range claims {
 		p.counts.addPlanned(c.NodeID, g.Name)
 	}
+	p.addClaims(claims)
+}
+
+func (p *planner) addClaims(claims []*cluster.Claim) {
 	p.claims = append(p.claims, claims...)
+	if t := p.turn; t != nil {
+		t.round.countClaimed(p.job, t.standing, claims)
+	}
 }
 
 // redeem turns a claim into an allocation. It returns nil if the claimed resources are not free or the job's
 // constraints no longer allow the node.
 func (p *planner) redeem(g *group, search *search, c *cluster.Claim) *cluster.Allocation {
 	h := p.byID[c.NodeID]
-	if search.at[h.index] < 0 || p.excess(state.NewUsage(p.job.Namespace, c.Resources, p.job.Preemptible())) != nil {
+	if search.at[h.index] < 0 || p.excessOn(h, c.Resources) != nil {
 		return nil
 	}
 	p.counts.flush()

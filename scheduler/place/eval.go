@@ -49,6 +49,7 @@ func (p *planner) finish() {
 	e.Status = cluster.EvalStatusComplete
 	note{}.writeTo(&e)
 	e.Claims = nil
+	e.FirstSince = 0
 	evals := []*cluster.Evaluation{&e}
 	blocked := &e
 	trigger := cluster.TriggerQueuedAllocs
@@ -90,6 +91,7 @@ func (p *planner) finish() {
 	}
 	if blocked.Status == cluster.EvalStatusBlocked {
 		blocked.QuotaLimitReached = p.quota
+		blocked.FirstSince = p.firstSince
 	}
 	r.Eval = &e
 	if r.More {

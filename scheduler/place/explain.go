@@ -22,12 +22,13 @@ type explainer struct{ *planner }
 
 // Explain plans an evaluation like Plan and returns the reasons for the outcome. in.Job must not be nil. The caller
 // adds the evaluations, queue position and quota status. Explain returns early if in.Canceled returns true.
-func (v *View) Explain(in Input) *cluster.Explanation {
-	p := explainer{v.runPlanner(in)}
-	j := in.Job
+func (v *View) Explain(in Input) *cluster.Explanation { return explainer{v.runPlanner(in)}.explain() }
+
+func (p explainer) explain() *cluster.Explanation {
+	j := p.job
 	e := &cluster.Explanation{
 		Namespace: j.Namespace, JobID: j.ID, Type: j.Type, Version: j.Version, Priority: j.Priority, Stop: j.Stop,
-		Index: v.index, Time: in.Now,
+		Index: p.index, Time: p.in.Now,
 	}
 	switch {
 	case j.Periodic != nil:
@@ -91,7 +92,7 @@ func (p explainer) groupStatus(g *group) *cluster.GroupStatus {
 	p.findHolders(s, search)
 	s.Start = p.startOf(g, s, search)
 	for _, m := range p.missed {
-		if m.group == g {
+		if m.group == g && p.round == nil { // the verdict describes Nomad's rule
 			s.Preempt = p.verdict(m)
 			break
 		}

@@ -105,6 +105,9 @@ func (d *demand) shortfalls(h *host, devices []*need) (out []shortfall) {
 	if !short && len(devices) > 0 && !d.assigner.Fits(h.node, h.freeDevices()) {
 		out = append(out, shortfall{need: need{resource: "devices: not all at once"}})
 	}
+	if out == nil && d.strandsGPUs(h) {
+		out = append(out, shortfall{need: need{resource: exhaustedGPUShare}})
+	}
 	return out
 }
 

@@ -43,6 +43,9 @@ type demand struct {
 	forbidden string                      // why the group may not start on any node, or ""
 	pools     *cluster.NamespaceNodePools // nil unless the job's pool is "all"
 	team      string                      // the namespace, if it gets only a share of a node's holdings
+
+	shareRule shareRule // set in a round
+	confined  bool      // see turn.confineShares
 }
 
 func newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
@@ -98,6 +101,9 @@ func (v *View) newDemand(job *cluster.Job, g *cluster.TaskGroup) *demand {
 		return d
 	}
 
+	if v.round != nil {
+		d.shareRule = v.round.shareRuleOf(job)
+	}
 	if d.group != g {
 		d.features = append(d.features, cluster.FeatureAssignedNetwork)
 	}
@@ -312,6 +318,9 @@ func (d *demand) exhausted(h *host) string {
 	}
 	if len(d.devices) > 0 && !d.assigner.Fits(h.node, h.freeDevices()) {
 		return exhaustedDevices
+	}
+	if d.strandsGPUs(h) {
+		return exhaustedGPUShare
 	}
 	if d.missesNUMA(h) {
 		return exhaustedNUMA

@@ -27,7 +27,7 @@ type searchKey struct {
 func (f *filler) fill(w reconcile.Want) {
 	p := f.planner
 	g := f.group
-	if p.wait.reason != "" || p.full() {
+	if g.wait.reason != "" || p.full() {
 		p.result.Queued[g.Name]++
 		return
 	}
@@ -40,16 +40,23 @@ func (f *filler) fill(w reconcile.Want) {
 		}
 		return
 	}
+	defer p.turn.setAside(w)()
 	job := p.reconciler.JobFor(g.Group, w)
 	spec := job.Group(g.Name)
 	key := searchKey{job.Version, w.Prev == nil && job.MovesWithCheckpoints(spec)}
-	if f.searches[key] == nil || spec.HasOwnVolumes() || claimsRestrictively(spec) {
+	if f.searches[key] == nil || spec.HasOwnVolumes() || claimsRestrictively(spec) || p.turn.sharesGPUs() {
 		d := p.demandOf(job, spec, w.Name)
 		d.movesLater = key.movable && len(d.devices) > 0 && !d.dependsOnSiblings()
+		if p.turn.sharesGPUs() && p.held[w.Name] == nil {
+			p.turn.confineShares(d)
+		}
 		f.searches[key] = p.searchFor(d)
 	}
 	search := f.searches[key]
 	if c := p.held[w.Name]; c != nil && job == p.job {
+		if p.turn != nil && w.Stop != "" && !p.awaitsExits(c) && p.turn.lacksQuotaNow(c) {
+			p.stop(w.Prev, w.StopPrev()) // the room is ready, and the quota cannot hold both
+		}
 		if p.waiting(c) {
 			p.result.Queued[g.Name]++
 			p.keepClaims(g, c)
@@ -96,7 +103,7 @@ func (f *filler) fillUnnamed() {
 	p := f.planner
 	g := f.group
 	for n, i := range g.Unnamed {
-		if f.stuck || p.wait.reason != "" || p.full() {
+		if f.stuck || g.wait.reason != "" || p.full() {
 			left := len(g.Unnamed) - n
 			p.result.Queued[g.Name] += left
 			if f.stuck {

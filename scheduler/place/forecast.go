@@ -126,6 +126,16 @@ func (p *planner) forecastGroup(g *group, n int, taken map[int][]*cluster.Alloca
 	if e := p.excess(by); e != nil {
 		return nil, "quota " + e.allowance.Quota + " is exhausted"
 	}
+
+	slots, why = p.earliestSlots(g, n, taken)
+	for i := range slots {
+		slots[i].TaskGroup, slots[i].Name, slots[i].Awaits = g.Name, g.Wants[i].Name, nil
+	}
+	return slots, why
+}
+
+// earliestSlots is like forecastGroup, but ignores the quota. Each slot awaits only the allocations that it has to.
+func (p *planner) earliestSlots(g *group, n int, taken map[int][]*cluster.Allocation) (slots []Slot, why string) {
 	search := p.groupSearch(g)
 	search.catchUp()
 	if len(search.list) == 0 {
@@ -144,9 +154,6 @@ func (p *planner) forecastGroup(g *group, n int, taken map[int][]*cluster.Alloca
 	})
 	if slots = p.choose(g, search, p.sameDomain(g, all, n), n); slots == nil {
 		return nil, WhyUndeclared
-	}
-	for i := range slots {
-		slots[i].TaskGroup, slots[i].Name, slots[i].Awaits = g.Name, g.Wants[i].Name, nil
 	}
 	return slots, ""
 }
@@ -193,6 +200,9 @@ func (p *planner) choose(g *group, search *search, all []Slot, n int) (chosen []
 // slots returns the first n slots that become free on k, each with the allocations that must finish first.
 func (p *planner) slots(k *candidate, search *search, n int, taken map[int][]*cluster.Allocation) (out []Slot) {
 	leaving := p.departures(k.host, p.in.Now)
+	if p.turn != nil {
+		leaving = p.turn.departuresFor(k.host, leaving)
+	}
 	if k.exhausted != "" && len(leaving) == 0 {
 		return nil
 	}

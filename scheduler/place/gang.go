@@ -249,7 +249,7 @@ func (s *search) outside(host int) bool {
 func (p *planner) failGang(g *group, search *search, metric *cluster.AllocMetric) {
 	p.result.Queued[g.Name] += len(g.Wants)
 	metric.CoalescedFailures += len(g.Wants) - 1
-	if len(metric.QuotaExhausted) > 0 { // preemption cannot help
+	if len(metric.QuotaExhausted) > 0 && p.turn == nil { // preemption cannot help
 		p.result.Failed[g.Name] = metric
 		return
 	}

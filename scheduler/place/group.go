@@ -18,6 +18,7 @@ type group struct {
 	// fit.
 	omitted int
 
+	wait   note    // why it may not start yet
 	search *search // system jobs only
 }
 

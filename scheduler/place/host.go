@@ -16,6 +16,7 @@ type host struct {
 	ports         []reservedPorts
 	parsed        bool                  // the ports field is set
 	planned       []*cluster.Allocation // this view's placements, and placeholders for claimed capacity
+	services      room                  // what long-running jobs hold, as of the last round
 	reach         reach
 	prices        []int64 // per thousandth of a device, by device group; see Cache.price
 	fragmentation fragmentation

@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/rxvision/rxvision/cluster"
-	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/scheduler/place/reconcile"
 )
 
@@ -55,6 +54,12 @@ type planner struct {
 	failure    note   // why the job can never start
 	followups  []*cluster.Evaluation
 	result     *Result
+
+	hasStarted     bool         // it counts toward its parent's limit on parallel children
+	tried          int          // number of the missed allocations for which preemption has been tried
+	protectedUntil cluster.Time // when the first minimum run time ends that has prevented a preemption
+	turn           *turn        // that the job is taking in a round, or nil
+	firstSince     cluster.Time // see cluster.Evaluation.FirstSince
 }
 
 // Plan processes one evaluation. Its placements count as in use for later plans from the same view.
@@ -65,25 +70,51 @@ func (v *View) runPlanner(in Input) *planner {
 	v.reserve(in.Now)
 	p := v.newPlanner(in)
 	p.applyClaims(in)
+	p.begin()
+	for _, g := range p.groups {
+		p.planAndCount(g)
+	}
+	p.preemptForUnplaced()
+	p.end()
+	return p
+}
+
+// begin determines the changes that the job needs.
+func (p *planner) begin() {
 	p.held = p.heldClaims()
 	p.loadDeployment()
-	groups := p.reconcile()
-	if p.failStuckDeployment(groups) {
-		groups = p.reconcile()
+	p.groups = p.reconcile()
+	if p.failStuckDeployment(p.groups) {
+		p.groups = p.reconcile()
 	}
-	p.groups = groups
+
 	p.wait, p.failure = p.checkTurn()
-	p.newDeployment(groups)
-	p.planGroups(groups)
-	p.preemptForUnplaced()
-	if in.Job != nil && in.Job.AllAtOnce && len(p.result.Failed) > 0 {
+	p.newDeployment(p.groups)
+	p.limitGroups()
+}
+
+// planAndCount plans a group, and adds its numbers to the annotations.
+func (p *planner) planAndCount(g *group) {
+	p.planGroup(g)
+	p.result.Annotations.DesiredTGUpdates[g.Name] = &g.Counts
+}
+
+// end completes the result, once all groups are planned.
+func (p *planner) end() {
+	for _, g := range p.groups {
+		if m := p.result.Failed[g.Name]; m != nil {
+			m.CoalescedFailures += g.omitted
+		}
+	}
+	p.retryPreemption(p.protectedUntil)
+	if p.job != nil && p.job.AllAtOnce && len(p.result.Failed) > 0 {
 		p.rollBack()
 	}
+
 	p.countChildStart()
 	p.finish()
 	p.updateReservation()
 	p.reportUnmatched()
-	return p
 }
 
 // newPlanner returns a planner initialized with the job's existing allocations.
@@ -160,7 +191,7 @@ func (p *planner) planGroup(g *group) {
 		return
 	}
 	if g.Spec.Gang != nil {
-		if p.wait.reason != "" || p.full() { // a gang is never split across plans
+		if g.wait.reason != "" || p.full() { // a gang is never split across plans
 			p.result.Queued[g.Name] = len(g.Wants)
 			return
 		}
@@ -219,7 +250,7 @@ func (p *planner) occupy(
 		panic(err) // unreachable: the search has just found that the demand fits
 	}
 	// Recheck the quota now that the devices are known.
-	if e := p.excess(state.NewUsage(p.job.Namespace, resources, p.job.Preemptible())); e != nil {
+	if e := p.excessOn(h, resources); e != nil {
 		return nil, e
 	}
 	return p.put(g, h, id, resources, metric), nil
@@ -240,6 +271,9 @@ func (p *planner) put(
 	p.plan(h, a)
 	p.counts.add(a, 1)
 	p.charge(a, 1)
+	if p.turn != nil {
+		p.turn.placed(a)
+	}
 	return a
 }
 
@@ -248,6 +282,9 @@ func (p *planner) release(a *cluster.Allocation) {
 	p.unplan(p.byID[a.NodeID], a)
 	p.counts.add(a, -1)
 	p.charge(a, -1)
+	if p.round != nil {
+		p.round.team(a.Namespace).remove(a.ID)
+	}
 }
 
 // inheritedCheckpoints returns the checkpoints for the replacement of prev. A member of a gang that has reported none
@@ -291,6 +328,10 @@ func (p *planner) finalize(g *group, job *cluster.Job, w reconcile.Want, a *clus
 	if w.Stop != "" {
 		p.left -= stopBytes
 		p.addStop(w.Prev, w.StopPrev())
+	}
+	if p.turn != nil {
+		a.Standing = p.turn.standingAfter(w.Prev)
+		p.turn.started(a)
 	}
 	p.add(a)
 }

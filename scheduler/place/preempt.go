@@ -1,6 +1,7 @@
 package place
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -57,10 +58,10 @@ func (p *planner) addUnplaced(g *group, search *search, wants []reconcile.Want, 
 // preemptForUnplaced tries consolidation and then preemption for the allocations that did not fit. It records the
 // remaining failures.
 func (p *planner) preemptForUnplaced() {
-	protectedUntil := cluster.Time(0)
 	claims := len(p.claims)
 	evictions := len(p.evictions)
-	for _, m := range p.missed {
+	for _, m := range p.missed[p.tried:] {
+		p.tried++
 		first := p.result.Failed[m.group.Name]
 		if first != nil {
 			first.CoalescedFailures++
@@ -68,32 +69,37 @@ func (p *planner) preemptForUnplaced() {
 		}
 		m.search.explainMissing(m.metric)
 		planOpen := p.job != nil && !p.canceled() && !p.result.More
-		if planOpen && p.mayPreempt() && !p.claimLimitReached(claims, evictions) {
-			if e := p.excessOfClaims(m.group, len(m.wants)); e != nil {
-				m.metric.QuotaExhausted = e.reasons
-				p.quota = e.allowance.Quota
-				p.result.Failed[m.group.Name] = m.metric
-				continue
-			}
-			if p.consolidate(m) {
-				continue
-			}
-			until, ok := p.preempt(m)
+		if planOpen && !p.claimLimitReached(claims, evictions) {
+			until, ok := p.makeRoom(m)
 			if ok {
 				continue
 			}
-			if until != 0 && (protectedUntil == 0 || until < protectedUntil) {
-				protectedUntil = until
+			if until != 0 {
+				p.protectedUntil = min(cmp.Or(p.protectedUntil, until), until)
 			}
 		}
 		p.result.Failed[m.group.Name] = m.metric
 	}
-	for _, g := range p.groups {
-		if m := p.result.Failed[g.Name]; m != nil {
-			m.CoalescedFailures += g.omitted
-		}
+}
+
+// makeRoom tries consolidation and then preemption, as far as the job may. Its results are those of preempt.
+func (p *planner) makeRoom(m unplaced) (retryAt cluster.Time, ok bool) {
+	if p.turn != nil {
+		return p.turn.makeRoom(m)
 	}
-	p.retryPreemption(protectedUntil)
+	if !p.mayPreempt() {
+		return 0, false
+	}
+
+	if e := p.excessOfClaims(m.group, len(m.wants)); e != nil {
+		m.metric.QuotaExhausted = e.reasons
+		p.quota = e.allowance.Quota
+		return 0, false
+	}
+	if p.consolidate(m) {
+		return 0, true
+	}
+	return p.preempt(m)
 }
 
 // retryPreemption creates an evaluation for the time at which a minimum run time expires, unless that time is 0.
@@ -194,7 +200,7 @@ func (p *planner) commit(pr *preemptor) {
 			p.evict(pr.group, a, c.AllocID)
 		}
 	}
-	p.claims = append(p.claims, pr.claims...)
+	p.addClaims(pr.claims)
 }
 
 // evict adds an eviction to the plan. The by argument is the ID of the allocation that will use the victim's
@@ -202,6 +208,7 @@ func (p *planner) commit(pr *preemptor) {
 func (p *planner) evict(g *group, a *cluster.Allocation, by string) {
 	g.Counts.Preemptions++
 	p.evictions[a.ID] = true
+	p.round.leave(a)
 	if h := p.byID[a.NodeID]; h != nil {
 		p.vacated[h.index] = true
 		if p.lowest != nil {

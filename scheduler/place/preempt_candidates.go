@@ -16,7 +16,7 @@ func (v *View) protection(in *Input, o *occupant, mayReclaim bool) (kind string,
 	switch {
 	case o.system:
 		return cluster.ObstacleSystem, 0
-	case o.policy.Never:
+	case o.policy.Never, lower && in.Job.Finite() && o.job != nil && urgent(o.job) && v.reader.TakesTurns(o.job):
 		return cluster.ObstacleNever, 0
 	case !lower && !v.reclaimable(o, mayReclaim):
 		return cluster.ObstaclePriority, 0
@@ -193,7 +193,7 @@ func (pr *preemptor) maxVictimPriority() int {
 	switch {
 	case !pr.mayEvict:
 		return math.MinInt
-	case pr.relax >= relaxPriority:
+	case pr.relax >= relaxPriority, pr.rights != nil:
 		return math.MaxInt
 	case pr.mayReclaim:
 		return pr.in.Job.Priority
@@ -217,6 +217,9 @@ func (pr *preemptor) minCost(k *candidate) (least cost, possible bool) {
 	evictable := projected.levelAt(pr.maxVictimPriority())
 	if evictable == nil || !evictable.covers(demand) {
 		return cost{}, false
+	}
+	if pr.rights != nil { // its tiers do not follow the priorities
+		return cost{priority: tierBorrower}, true
 	}
 
 	devices := projected.freeDevices()
@@ -285,6 +288,16 @@ func (pr *preemptor) preemptible(o *occupant) bool {
 	if pr.updated[o.ID] {
 		return false // o is stale: an earlier plan from this view updated it in place
 	}
+	if pr.rights != nil {
+		tier, _ := pr.rights.tierOf(o)
+		free := o.started.Add(o.policy.MinRuntime)
+		// A minimum run time protects against priorities, but cannot prolong a loan or delay a model.
+		if tier >= tierOutranked && !urgent(pr.in.Job) && o.policy.MinRuntime > 0 && free > pr.in.Now {
+			pr.noteProtection(free, o.NodeID)
+			return false
+		}
+		return tier != tierNone
+	}
 	if pr.mayReclaim && o.policy.Reclaim {
 		pr.dependsOn(o.Namespace)
 	}
@@ -340,19 +353,28 @@ func (pr *preemptor) selectVictims(on *host, units []*unit) []*unit {
 		h.devicesAt = 0
 		return pr.search.demand.exhausted(h) == ""
 	}
-	for n, u := range units {
+	var chosen []*unit
+	for _, u := range units {
+		if pr.rights != nil && !pr.rights.affords(u, slices.Concat(pr.victims, chosen)) {
+			continue
+		}
+		chosen = append(chosen, u)
 		if !fits(u, h.usage.Remove) {
 			continue
 		}
-		chosen := slices.Clone(units[:n+1])
-		for i := n - 1; i >= 0; i-- { // the last unit is always needed
-			if fits(units[i], h.usage.Add) {
+		for i := len(chosen) - 2; i >= 0; i-- { // the last unit is always needed
+			if fits(chosen[i], h.usage.Add) {
 				chosen = slices.Delete(chosen, i, i+1)
 			} else {
-				fits(units[i], h.usage.Remove)
+				fits(chosen[i], h.usage.Remove)
 			}
 		}
 		return chosen
+	}
+
+	// A borrower that did not help may have kept a later one from being taken.
+	if i := slices.IndexFunc(chosen, func(u *unit) bool { return u.lent }); i >= 0 && len(chosen) < len(units) {
+		return pr.selectVictims(on, slices.DeleteFunc(units, func(u *unit) bool { return u == chosen[i] }))
 	}
 	return nil
 }
@@ -363,7 +385,7 @@ func (pr *preemptor) victimCandidates(h *host) (units []*unit) {
 	occupants := pr.occupancyOf(h).occupants
 	for i := range occupants {
 		resident := &occupants[i]
-		outranks := resident.priority > pr.in.Job.Priority && pr.relax < relaxPriority
+		outranks := resident.priority > pr.in.Job.Priority && pr.relax < relaxPriority && pr.rights == nil
 		if resident.job == nil || outranks || !pr.inScope(resident) {
 			continue
 		}
@@ -415,6 +437,9 @@ func (pr *preemptor) unitOf(h *host, members ...*occupant) *unit {
 		if o.NodeID == h.node.ID {
 			u.size += o.milli
 		}
+	}
+	if pr.rights != nil {
+		pr.rights.weigh(u, members[0])
 	}
 	return u
 }

@@ -21,6 +21,7 @@ type preemptRequest struct {
 	abort      interface{ canceled() bool } // ends a long search early
 	mayEvict   bool                         // if false, only capacity that is already being freed is claimed
 	mayReclaim bool                         // borrowed capacity may be reclaimed from jobs of equal priority
+	rights     *rights                      // in a round, they replace priorities and mayReclaim
 }
 
 // A preemptor searches for the cheapest evictions that make room for unplaced allocations. It sees each host as it
@@ -141,6 +142,9 @@ func (pr *preemptor) runWithin(d *domain) bool {
 	pr.search.within = d
 	defer func() { pr.search.within = nil }()
 	pr.search.catchUp()
+	if pr.rights != nil && !pr.freeQuota() {
+		return false
+	}
 	for _, w := range pr.wants {
 		if pr.abort.canceled() || !pr.claimCheapest(w) {
 			pr.uncount()
@@ -159,6 +163,9 @@ func (pr *preemptor) runWithin(d *domain) bool {
 // unused quota from other namespaces. But if it evicts allocations to take back quota that they borrowed, it must stay
 // within its own namespace's quota.
 func (pr *preemptor) fitsQuota() bool {
+	if pr.rights != nil {
+		return pr.rights.claimsFit(pr.claims, pr.victims)
+	}
 	allowance := pr.allowance(pr.in.Job.Namespace)
 	if allowance == nil || !pr.mayEvict {
 		return true
@@ -236,11 +243,7 @@ func (pr *preemptor) claimCheapest(w reconcile.Want) bool {
 	}
 
 	for _, u := range best.victims {
-		pr.victims = append(pr.victims, u)
-		for _, a := range u.members {
-			pr.victimIDs[a.ID] = true
-			pr.markModified(pr.byID[a.NodeID])
-		}
+		pr.addVictim(u)
 	}
 	pr.markModified(best.host)
 
@@ -258,6 +261,14 @@ func (pr *preemptor) claimCheapest(w reconcile.Want) bool {
 	})
 	pr.markModified(best.host)
 	return true
+}
+
+func (pr *preemptor) addVictim(u *unit) {
+	pr.victims = append(pr.victims, u)
+	for _, a := range u.members {
+		pr.victimIDs[a.ID] = true
+		pr.markModified(pr.byID[a.NodeID])
+	}
 }
 
 // hostsFor returns the hosts that w may run on, cheapest first.
@@ -323,7 +334,12 @@ func (pr *preemptor) future(h *host) *cluster.NodeUsage {
 // spareVictims drops victims that turn out to be unnecessary, most expensive first.
 func (pr *preemptor) spareVictims() {
 	slices.SortStableFunc(pr.victims, func(a, b *unit) int { return b.cost().compare(a.cost()) })
+	all := slices.Clone(pr.victims)
 	pr.victims = slices.DeleteFunc(pr.victims, func(u *unit) bool {
+		isSpared := func(other *unit) bool { return other == u || !pr.victimIDs[other.members[0].ID] }
+		if pr.rights != nil && !pr.rights.claimsFit(pr.claims, slices.DeleteFunc(slices.Clone(all), isSpared)) {
+			return false
+		}
 		for _, a := range u.members {
 			delete(pr.victimIDs, a.ID)
 		}
@@ -344,11 +360,15 @@ func (pr *preemptor) spareVictims() {
 // A unit is a single allocation or a whole gang, which is preempted as one.
 type unit struct {
 	members  []*cluster.Allocation
-	priority int   // their job's priority
+	priority int   // their job's priority, or in a round their tier
 	borrowed bool  // all members run on borrowed quota
 	lost     int64 // work lost: seconds since the last checkpoint × thousandths of a device
 	devices  int64 // thousandths of devices held in total
 	size     int64 // thousandths of devices held on the host being examined
+
+	// These fields are set only in a round.
+	lent bool // see rights.tierOf
+	gpus []string
 }
 
 // cost is the cost of preempting a set of units. Fields are compared in order.

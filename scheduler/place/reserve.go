@@ -49,7 +49,7 @@ func (v *View) reserve(now cluster.Time) {
 
 // reserveFor makes a reservation for a job that cannot start now but whose start time can be predicted.
 func (v *View) reserveFor(in Input) {
-	if in.Job == nil {
+	if in.Job == nil || (v.round != nil && v.reader.TakesTurns(in.Job)) { // such a job collects instead
 		return
 	}
 	pool := nodePool(in.Job.NodePool)
@@ -107,7 +107,7 @@ func (v *View) applyReservations(in Input, until cluster.Time) {
 // updateReservation updates the job's reservation after planning. A fully placed job needs none.
 func (p *planner) updateReservation() {
 	r, key := &p.reservations, p.in.Eval.JobKey()
-	if r.off {
+	if r.off || p.round != nil {
 		return
 	}
 	mine := func(s *claimSet) bool { return s.job == key }

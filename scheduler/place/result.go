@@ -88,6 +88,9 @@ func (p *planner) stop(a *cluster.Allocation, order *cluster.AllocStop) {
 // addStop adds a stop to the plan without updating counts or the size budget.
 func (p *planner) addStop(a *cluster.Allocation, s *cluster.AllocStop) {
 	p.stopping[s.AllocID] = true
+	if !a.Terminal() {
+		p.round.leave(a)
+	}
 	p.touch(a)
 	p.result.Plan.Stop = append(p.result.Plan.Stop, s)
 }

@@ -195,6 +195,8 @@ func (w *world) Allowance(namespace string, usage func(string) *state.Usage) *st
 	return w.tenants.Snapshot().Allowance(namespace, usage)
 }
 
+func (w *world) TakesTurns(*cluster.Job) bool { return false }
+
 func (w *world) Borrowed(namespace string) []state.Borrowed {
 	return w.Allowance(namespace, nil).Borrowed()
 }

@@ -37,13 +37,30 @@ type excess struct {
 	allowance *state.Allowance
 	by        *state.Usage // the requested usage
 	reasons   []string
+	lasting   bool // it would remain after the stop of the allocation that is being replaced
 }
 
 // excess checks additional usage against the job's quota. It returns nil if the usage is allowed.
-func (p *planner) excess(by *state.Usage) *excess {
+func (p *planner) excess(by *state.Usage) *excess { return p.excessWith(by, nil) }
+
+// excessOn is like excess for resources that have been chosen on a host.
+func (p *planner) excessOn(h *host, res *cluster.AllocatedResources) *excess {
+	var gpus []string
+	if p.turn != nil {
+		gpus = gpuIDs(h.node.ID, res)
+	}
+	return p.excessWith(state.NewUsage(p.job.Namespace, res, p.job.Preemptible()), gpus)
+}
+
+func (p *planner) excessWith(by *state.Usage, gpus []string) *excess {
+	if p.turn != nil {
+		if e := p.turn.exceeds(by, gpus); e != nil {
+			return e
+		}
+	}
 	a := p.allowance(p.job.Namespace)
 	if reasons := a.Exceeded(by); reasons != nil {
-		return &excess{a, by, reasons}
+		return &excess{allowance: a, by: by, reasons: reasons}
 	}
 	return nil
 }
@@ -101,7 +118,7 @@ func minUsage(job *cluster.Job, g *cluster.TaskGroup) *state.Usage {
 // w waits for it to exit. Otherwise w.Prev keeps running.
 func (p *planner) holdBack(g *group, search *search, w reconcile.Want, e *excess) {
 	p.result.Queued[g.Name]++
-	if w.Prev != nil && !w.Prev.ClientTerminal() {
+	if w.Prev != nil && !w.Prev.ClientTerminal() && !AwaitsRoom(w.Prev) && !e.lasting {
 		was := p.reader.JobVersion(nil, w.Prev.JobKey(), w.Prev.JobVersion)
 		less := e.by.Clone()
 		less.Add(state.NewUsage(less.Namespace, w.Prev.AllocatedResources, was != nil && was.Preemptible()), -1)
@@ -118,12 +135,16 @@ func (p *planner) holdBack(g *group, search *search, w reconcile.Want, e *excess
 		p.adjustCount(w.Prev, 1)
 	}
 	p.quota = e.allowance.Quota
+	metric := search.metric
+	metric.QuotaExhausted = e.reasons
+	if p.turn != nil { // it may preempt its own team's runs
+		p.addUnplaced(g, search, []reconcile.Want{w}, &metric)
+		return
+	}
 	if first := p.result.Failed[g.Name]; first != nil {
 		first.CoalescedFailures++
 		return
 	}
-	metric := search.metric
-	metric.QuotaExhausted = e.reasons
 	p.result.Failed[g.Name] = &metric
 }
 
@@ -153,9 +174,10 @@ func (p *planner) hasQueued() bool {
 
 // countChildStart counts the job against its parent's parallelism limit if the plan places any allocation.
 func (p *planner) countChildStart() {
-	if p.job == nil || len(p.result.Plan.Place)+len(p.result.Earlier) == 0 {
+	if p.job == nil || p.hasStarted || len(p.result.Plan.Place)+len(p.result.Earlier) == 0 {
 		return
 	}
+	p.hasStarted = true
 	if limit, _ := p.reader.ParallelChildren(p.job); limit > 0 {
 		p.tenants.started[cluster.JobKey{Namespace: p.job.Namespace, ID: p.job.ParentID}]++
 	}

@@ -38,8 +38,8 @@ func (p *planner) checkTurn() (wait, failure note) {
 	return note{}, note{}
 }
 
-// planGroups plans each group. Beyond the job's limit on parallel groups, the later ones wait.
-func (p *planner) planGroups(groups []*group) {
+// limitGroups decides which groups must wait. Beyond the job's limit on parallel groups, the later ones do.
+func (p *planner) limitGroups() {
 	limit := 0
 	if p.job != nil {
 		limit = p.job.GroupLimit()
@@ -52,21 +52,19 @@ func (p *planner) planGroups(groups []*group) {
 	}
 
 	jobWait, groupWait := p.wait, note{}
-	for _, g := range groups {
+	for _, g := range p.groups {
 		if p.failure.reason != "" {
 			g.Wants = nil
 			g.Unnamed = nil
 		}
-		p.wait = jobWait
+		g.wait = jobWait
 		switch starts := len(g.Wants) > 0 && !running[g.Name]; {
 		case starts && limit > 0 && len(running) >= limit:
 			groupWait = notef(cluster.ReasonGroupLimit, ": limit %d (%s)", limit, cluster.MetaMaxParallel)
-			p.wait = cmp.Or(jobWait, groupWait)
+			g.wait = cmp.Or(jobWait, groupWait)
 		case starts:
 			running[g.Name] = true
 		}
-		p.planGroup(g)
-		p.result.Annotations.DesiredTGUpdates[g.Name] = &g.Counts
 	}
 	p.wait = cmp.Or(jobWait, groupWait)
 }

@@ -33,6 +33,7 @@ type Reader interface {
 	Usage(ws state.WatchSet, namespace string) *state.Usage
 	Allowance(namespace string, usage func(namespace string) *state.Usage) *state.Allowance
 	Borrowed(namespace string) []state.Borrowed
+	TakesTurns(j *cluster.Job) bool
 	ParallelChildren(child *cluster.Job) (limit, running int)
 	Prerequisites(j *cluster.Job) (waitsFor, failure string)
 	HostVolumesByName(namespace, name string) []*cluster.HostVolume
@@ -54,6 +55,7 @@ type View struct {
 	index     uint64
 
 	tenants tenants
+	round   *round // nil unless the view plans a round
 
 	claimSets    []*claimSet               // claims of all evaluations
 	reservations reservations              // backfill reservations

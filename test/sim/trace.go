@@ -468,6 +468,7 @@ func (e *engine) Usage(_ state.WatchSet, namespace string) *state.Usage {
 
 func (e *engine) Allowance(string, func(string) *state.Usage) *state.Allowance { return nil }
 
+func (e *engine) TakesTurns(*cluster.Job) bool                          { return false }
 func (e *engine) Borrowed(string) []state.Borrowed                      { return nil }
 func (e *engine) Prerequisites(*cluster.Job) (waitsFor, failure string) { return "", "" }
 
