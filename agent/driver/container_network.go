@@ -67,11 +67,17 @@ func (b *containerBuilder) joinGroup() error {
 			"remove them, and map ports with `to` in the network block")
 	}
 	b.host.NetworkMode = container.NetworkMode("ns:" + c.Network.Namespace) // for Docker, see throughAnchor
+
+	var rankName, teamHosts string
+	if c.Network.Team {
+		rankName, teamHosts = c.gangHosts()
+		teamHosts += c.Network.nodeHosts()
+	}
 	if !b.host.UTSMode.IsHost() {
-		b.config.Hostname = cmp.Or(cfg.Hostname, c.Network.Hostname, c.Alloc.ID[:min(8, len(c.Alloc.ID))])
+		b.config.Hostname = cmp.Or(cfg.Hostname, c.Network.Hostname, rankName, c.Alloc.ID[:min(8, len(c.Alloc.ID))])
 	}
 	hosts := "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n"
-	if b.config.Hostname != "" {
+	if b.config.Hostname != "" && b.config.Hostname != rankName {
 		hosts += cmp.Or(c.Network.Address, "127.0.0.1") + " " + b.config.Hostname + "\n"
 	}
 	for _, entry := range cfg.ExtraHosts {
@@ -81,7 +87,7 @@ func (b *containerBuilder) joinGroup() error {
 		}
 		hosts += ip + " " + name + "\n"
 	}
-	hostsErr := c.Dir.alloc.addHosts(hosts)
+	hostsErr := c.Dir.alloc.addHosts(hosts + teamHosts)
 	resolver, err := c.writeResolver(b.ownDNS())
 	b.bind(c.Dir.alloc.Hosts(), hostsFile, "z")
 	b.bind(resolver, resolvConf, "ro", "z")
@@ -102,7 +108,7 @@ func (a AllocDir) addHosts(lines string) error {
 	old, _ := root.ReadFile(hostsName, maxHostsBytes) // a missing or huge file gets all lines
 	missing := ""
 	for line := range strings.Lines(lines) {
-		if !strings.Contains("\n"+string(old)+"\n", "\n"+line) {
+		if !strings.Contains("\n"+string(old)+"\n"+missing, "\n"+line) {
 			missing += line
 		}
 	}

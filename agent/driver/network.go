@@ -139,11 +139,10 @@ func (c *Config) mountNetworkFiles(i *proc.Isolation) error {
 	}
 
 	// The node's name must keep its meaning, because a gateway may have it.
-	nodeName, _ := os.Hostname()           // it only makes the name easier to recognize
-	nodeHosts, _ := os.ReadFile(hostsFile) // a host may lack it
+	nodeName, _ := os.Hostname() // it only makes the name easier to recognize
 	var hosts string
 	i.Hostname, hosts = c.ownHosts(nodeName)
-	hosts += withNodeAddress(string(nodeHosts), nodeName, c.Network.NodeAddress)
+	hosts += c.Network.nodeHosts()
 	if path, err = c.writePrivate("hosts", hosts); err != nil {
 		return fmt.Errorf("write the hosts file: %w", err)
 	}
@@ -151,17 +150,31 @@ func (c *Config) mountNetworkFiles(i *proc.Isolation) error {
 	return nil
 }
 
-// ownHosts returns the host name of a task in a private network, and the lines of a hosts file that explain it. The
-// members of a gang also know each other's names, because launchers pass those around.
+// nodeHosts returns the node's hosts file, adapted to a team's private network.
+func (n Network) nodeHosts() string {
+	name, _ := os.Hostname()           // without it, no line is adapted
+	hosts, _ := os.ReadFile(hostsFile) // a host may lack it
+	return withNodeAddress(string(hosts), name, n.NodeAddress)
+}
+
+// gangHosts returns a member's host name, and a hosts file with all members of its gang, because launchers pass those
+// names around. Both are empty outside a gang.
+func (c *Config) gangHosts() (name, lines string) {
+	gang := c.Alloc.GangMembers
+	if gang == nil {
+		return "", ""
+	}
+	for rank := range gang.Addresses {
+		lines += fmt.Sprintf("%s rank-%d\n", cluster.GangAddress(rank), rank)
+	}
+	return fmt.Sprint("rank-", cluster.IndexOf(c.Alloc.Name)), lines
+}
+
+// ownHosts returns the host name of a task in a private network, and the lines of a hosts file that explain it.
 func (c *Config) ownHosts(nodeName string) (name, lines string) {
-	if gang := c.Alloc.GangMembers; gang != nil {
-		name = fmt.Sprint("rank-", cluster.IndexOf(c.Alloc.Name))
-		for rank := range gang.Addresses {
-			lines += fmt.Sprintf("%s rank-%d\n", cluster.GangAddress(rank), rank)
-		}
-		if c.Network.Hostname == "" {
-			return name, lines
-		}
+	name, lines = c.gangHosts()
+	if name != "" && c.Network.Hostname == "" {
+		return name, lines
 	}
 
 	short, _, _ := strings.Cut(nodeName, ".")
