@@ -123,17 +123,22 @@ func note[T any](l *leftovers, kind, remedy string, records []T, describe func(T
 }
 
 func (l *leftovers) addWorkAndData(snap *state.Snapshot, team string) {
-	note(l, "unfinished jobs", "use `rxvision job stop`, and wait until they end", snap.JobsWithStopping(team),
+	// Without the namespace, a command would destroy whatever has the same name in the operator's own.
+	use := func(command string) string { return "use `" + fmt.Sprintf(command, "--namespace "+team) + "`" }
+
+	note(l, "unfinished jobs", use("rxvision job stop %s NAME")+", and wait until they end", snap.JobsWithStopping(team),
 		func(j *cluster.Job) (string, bool) { return j.ID, j.Status != cluster.JobStatusDead })
-	note(l, "models", "use `rxvision model delete`, or `rxvision model share --owner`", snap.Models(nil),
+	note(l, "models", "use `rxvision model delete NAME --all`, or `rxvision model share --owner`", snap.Models(nil),
 		func(m *cluster.Model) (string, bool) { return m.Name, m.Owner() == team })
-	note(l, "stored files", "use `rxvision checkpoint delete NAME --all`", snap.CheckpointSets(nil, team),
+	note(l, "stored files", use("rxvision checkpoint delete %s NAME --all"), snap.CheckpointSets(nil, team),
 		func(set *cluster.CheckpointSet) (string, bool) { return set.Key.JobID, len(set.Stored) > 0 })
-	note(l, "secrets", "use `rxvision secret delete`, or `nomad var purge`", snap.Variables(nil, team, ""),
+	note(l, "secrets under the paths",
+		use("rxvision secret list %s --path PATH")+", then `secret delete` with the same flags",
+		snap.Variables(nil, team, ""),
 		func(v *cluster.Variable) (string, bool) { return v.Path, true })
-	note(l, "host volumes", "use `nomad volume delete`", snap.HostVolumes(nil, team),
+	note(l, "host volumes", use("nomad volume delete %s -type host ID"), snap.HostVolumes(nil, team),
 		func(v *cluster.HostVolume) (string, bool) { return v.Name, true })
-	note(l, "CSI volumes", "use `nomad volume deregister`", snap.CSIVolumes(nil, team),
+	note(l, "CSI volumes", use("nomad volume deregister %s ID"), snap.CSIVolumes(nil, team),
 		func(v *cluster.CSIVolume) (string, bool) { return v.ID, true })
 }
 

@@ -24,7 +24,9 @@ func TestRemoveTeamNamesWhatIsLeft(t *testing.T) {
 	l.must(&state.UpsertACLPolicies{Policies: []*cluster.ACLPolicy{guests}})
 
 	before := l.index
-	for _, want := range []string{"unfinished jobs: web", "models: red-m", "policies: guests"} {
+	for _, want := range []string{
+		"unfinished jobs: web", "job stop --namespace red NAME", "models: red-m", "policies: guests",
+	} {
 		l.refused(l.RemoveTeam(t.Context(), "red", false), want)
 	}
 	l.equal("log index", l.index, before)
