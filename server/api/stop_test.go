@@ -71,4 +71,7 @@ func TestPurgedJobIsListedWhileItRuns(t *testing.T) {
 			t.Errorf("%s: got %s, want a stopping job: %t", path, r.body, want)
 		}
 	}
+	if r := g.request("GET", "/v1/console/job/web", "", admin); !strings.Contains(r.body, "still stopping") {
+		t.Errorf("its page: got %s, want a note that it is still stopping", r.body)
+	}
 }

@@ -138,6 +138,12 @@ func (h *Handlers) showJob(r *endpoint.Request, f filter) (any, error) {
 	if j != nil {
 		return console.JobPage(snap, r.Caller.ACL, j, f.Filter), nil
 	}
+	for _, a := range snap.AllocsByJob(nil, jobKey(r)) {
+		if a.Occupies() { // the list of jobs still links here
+			return nil, endpoint.NotFound("job %q was purged, but is still stopping on node %q", a.JobID, a.NodeName)
+		}
+	}
+
 	run, err := h.storedRun(r)
 	if cluster.CodeOf(err) == cluster.CodeNotFound {
 		return nil, endpoint.NotFound("job %q not found in namespace %q",
