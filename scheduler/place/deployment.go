@@ -125,24 +125,23 @@ func (p *planner) updateLimit(g *group) int {
 
 // rollPastWaiting continues a model's deployment that is held up only by replicas without room. It replaces the running
 // replicas one at a time, and then completes the deployment. It must be called after preemption has been tried.
-func (p *planner) rollPastWaiting(groups []*group) {
-	if !p.modelLacksRoom() {
+func (p *planner) rollPastWaiting(g *group) {
+	if !p.modelLacksRoom() || p.deploymentOf(g) == "" || !p.settled(g) {
 		return
 	}
 
-	complete := true
-	for _, g := range groups {
-		switch {
-		case p.deploymentOf(g) == "":
-			continue
-		case !p.settled(g):
-			complete = false
-		case len(g.Destructive)+g.Canaries > 0:
-			complete = false
-			p.replaceOne(g)
+	isUnfinished := func(other *group) bool {
+		s := p.deployment.TaskGroups[other.Name]
+		if s == nil {
+			return false
 		}
+		isFull := s.HealthyAllocs >= s.DesiredTotal
+		onlyWaits := p.result.Failed[other.Name] != nil && len(other.Destructive) == 0 && p.settled(other)
+		return s.Unpromoted() || (!isFull && !onlyWaits)
 	}
-	if complete {
+	if len(g.Destructive) > 0 {
+		p.replaceOne(g)
+	} else if !slices.ContainsFunc(p.groups, isUnfinished) {
 		p.endDeployment(cluster.DeploymentSuccessful, descSomeWait)
 	}
 }
@@ -165,8 +164,7 @@ func (p *planner) modelLacksRoom() bool {
 	if expectsRoom || isChanging {
 		return false
 	}
-	policy, ok := p.reader.(interface{ TakesTurns(*cluster.Job) bool })
-	return ok && p.job.ServesModel() && policy.TakesTurns(p.job)
+	return p.job.ServesModel() && p.reader.TakesTurns(p.job)
 }
 
 // settled reports whether g has running replicas, its new ones are healthy, and they make up for all that the
@@ -199,12 +197,15 @@ func (p *planner) replaceOne(g *group) {
 	hasCanary := len(p.deployment.TaskGroups[g.Name].PlacedCanaries) > 0
 	needsCanary := g.Canaries > 0 && (hasCanary || p.job.Request == "")
 	wasTried := g.Counts.DestructiveUpdate > 0
-	if needsCanary || wasTried || len(g.Destructive) == 0 {
+	if needsCanary || wasTried {
 		return
 	}
 
 	old := g.Destructive[0]
-	p.place(g, p.job, p.groupSearch(g), reconcile.Want{Name: old.Name, Prev: old, Stop: cluster.ReasonUpdating})
+	w := reconcile.Want{Name: old.Name, Prev: old, Stop: cluster.ReasonUpdating}
+	defer p.turn.setAside(w)()
+	p.place(g, p.job, p.groupSearch(g), w)
+
 	if g.Canaries > 0 && p.deferred {
 		if p.result.Plan.Deployment == nil { // a plan cannot change a stored deployment's groups
 			p.endDeployment(cluster.DeploymentCancelled, descNoCanary)
