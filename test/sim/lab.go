@@ -10,7 +10,6 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/acl"
-	"github.com/rxvision/rxvision/scheduler"
 	"github.com/rxvision/rxvision/server/jobspec"
 	"github.com/rxvision/rxvision/server/people"
 	"github.com/rxvision/rxvision/server/planner"
@@ -128,9 +127,9 @@ func (l *lab) Apply(_ context.Context, cmd state.Command) (state.Result, error) 
 // State implements planner.Store.
 func (l *lab) State() *state.State { return l.state }
 
-// WhatIf implements planner.Scheduler.
-func (l *lab) WhatIf(ctx context.Context, snap *state.Snapshot, j *cluster.Job) (*cluster.Explanation, error) {
-	return new(scheduler.DryRuns).WhatIf(ctx, snap, j, l.clock())
+// WhatIf implements planner.Scheduler. It predicts nothing, because every request is queued anyway.
+func (*lab) WhatIf(context.Context, *state.Snapshot, *cluster.Job) (*cluster.Explanation, error) {
+	return new(cluster.Explanation), nil
 }
 
 func (l *lab) applyAll(commands ...state.Command) error {

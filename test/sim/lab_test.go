@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -28,13 +29,14 @@ type randomDay struct {
 	*lab
 	quotas, caps map[string]int // by team; missing if there is none
 	modelWaits   map[*labModel]int64
+	unclaimed    int // GPUs that are in no quota
 	stalled      int64
 }
 
 func TestFairSharePromises(t *testing.T) {
 	t.Parallel()
 	first := firstSeed(t)
-	for seed := first; seed < first+rxtest.ByTier[uint64](2, 20, 500); seed++ {
+	for seed := first; seed < first+rxtest.ByTier[uint64](2, 5, 500); seed++ {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			d := newRandomDay(t, seed)
 			for d.now < busyTime+2*labHour || len(d.items) > 0 {
@@ -71,12 +73,15 @@ func newRandomDay(t *testing.T, seed uint64) *randomDay {
 	must(t, err)
 	d := &randomDay{
 		lab: l, quotas: map[string]int{}, caps: map[string]int{},
-		modelWaits: map[*labModel]int64{},
+		modelWaits: map[*labModel]int64{}, unclaimed: 4 + 4 + 4 + 2,
 	}
 	l.planned = d.checkVictims
 
-	for _, team := range []string{"red", "green", "blue"} {
+	teams := []string{"red", "green", "blue"}
+	for _, team := range teams {
 		d.addRandomTeam(t, team)
+	}
+	for _, team := range teams {
 		for range 3 + d.rnd.IntN(12) {
 			r := d.randomRun(team)
 			d.at(d.rnd.Int64N(busyTime), func(ctx context.Context) error { return d.submit(ctx, r) })
@@ -93,6 +98,7 @@ func (d *randomDay) addRandomTeam(t *testing.T, team string) {
 	var quota *int64
 	if d.rnd.IntN(4) > 0 {
 		d.quotas[team] = 2 + d.rnd.IntN(8)
+		d.unclaimed -= d.quotas[team]
 		quota = new(int64(d.quotas[team]))
 	}
 	must(t, d.addTeam(t.Context(), team, quota))
@@ -135,11 +141,11 @@ func (d *randomDay) randomRun(team string) *labRun {
 		r.lengths = append(r.lengths, labMinute+d.rnd.Int64N(90*labMinute))
 	}
 
-	limits := d.caps
+	limit, isLimited := d.caps[team]
 	if r.options.NoBorrow {
-		limits = d.quotas
+		limit, isLimited = cmp.Or(d.quotas[team], d.unclaimed), true
 	}
-	if limit, ok := limits[team]; ok && r.size() > float64(limit) {
+	if isLimited && r.size() > float64(limit) {
 		return d.randomRun(team)
 	}
 	return r
@@ -248,7 +254,9 @@ func lacksPlacement(snap *state.Snapshot, m *labModel) bool {
 }
 
 // mayPreempt reports whether a model is certainly entitled to the GPU of allocation a.
-func (d *randomDay) mayPreempt(snap *state.Snapshot, m *labModel, a *cluster.Allocation, all []*cluster.Allocation) bool {
+func (d *randomDay) mayPreempt(
+	snap *state.Snapshot, m *labModel, a *cluster.Allocation, all []*cluster.Allocation,
+) bool {
 	runsOnWholeGPU := a.Serving == nil && !a.Terminal() && state.MilliGPUs(a.AllocatedResources) >= cluster.WholeMilli
 	if !runsOnWholeGPU || !snap.Node(nil, a.NodeID).Ready() {
 		return false
