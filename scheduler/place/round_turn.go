@@ -240,10 +240,10 @@ func (t *turn) reason() string {
 		return "the team's quota is in use"
 	case !t.canEverStart():
 		return "no node can hold it"
+	case t.heldBack:
+		return "room is kept for an earlier run"
 	case t.since != 0:
 		return "first in its team; collecting room"
-	case failure.DimensionExhausted[exhaustedDevices] > 0 && t.heldBack:
-		return "free GPUs are kept for an earlier run"
 	case t.gpus > 0 && !t.seesFreeGPU():
 		return "no free GPU"
 	}

@@ -36,8 +36,8 @@ func (s *scope) chooseRights(d *draft, req *apitype.JobRequest) {
 func (s *scope) checkQuota(d *draft, job *cluster.Job) *apitype.UnfitError {
 	g := job.TaskGroups[0]
 	if problem := place.NeverWithinQuota(s.snap, job, g); problem != "" {
-		return &apitype.UnfitError{Text: fmt.Sprintf("%s: change %s, ask an operator for more, or add --queue to wait for that",
-			problem, resourceFlags)}
+		text := problem + ": ask for less, or ask an operator for more, and add --queue to wait for that"
+		return &apitype.UnfitError{Text: text, Explanation: new(cluster.Explanation)}
 	}
 
 	gpus := value(d.file.Resources.GPUs)
