@@ -463,9 +463,6 @@ func (q *queue) release(i *item, change func(), ended bool) {
 		i.inRound = false
 		q.inRound--
 	}
-	if q.roundIsDue() {
-		q.wake()
-	}
 	l := q.jobs[i.eval.JobKey()]
 	q.fair.tenant(l.job.Namespace).settled += i.cost
 	if l.inFlight = false; l.Len() > 0 {
@@ -473,6 +470,9 @@ func (q *queue) release(i *item, change func(), ended bool) {
 		q.wake()
 	} else {
 		delete(q.jobs, l.job)
+	}
+	if q.roundIsDue() {
+		q.wake()
 	}
 	// Drop a finished evaluation, unless a sync saw it as open while the worker held it (i.fresh is set). Such an
 	// evaluation may really be open again, because restoring a snapshot can reopen it. Keep it queued so that a worker

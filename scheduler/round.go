@@ -35,7 +35,14 @@ func (i *item) triedAt() uint64 {
 
 // roundIsDue reports whether a worker should start a round. Only one runs at a time. The caller must hold mu.
 func (q *queue) roundIsDue() bool {
-	return q.inRound == 0 && q.turns.Len() > 0 && q.turns.list[0].triedAt() < max(q.capacity, 1)
+	if q.inRound > 0 || q.turns.Len() == 0 {
+		return false
+	}
+	first := q.turns.list[0]
+	if l := q.jobs[first.eval.JobKey()]; l != nil && l.inFlight {
+		return false // the job is being planned outside a round, so the evaluation would stay due after every round
+	}
+	return first.triedAt() < max(q.capacity, 1)
 }
 
 // takeRound dequeues one evaluation of each job that takes turns, whether or not it is blocked. The caller must hold mu.

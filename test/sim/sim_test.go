@@ -67,6 +67,13 @@ func TestRegressions(t *testing.T) {
 	}
 }
 
+// TestAdoptsFairShare runs a seed in which the scheduler once repeated a round forever.
+func TestAdoptsFairShare(t *testing.T) {
+	t.Parallel()
+	_, err := Run(Config{Seed: 6, Commands: 1200})
+	must(t, err)
+}
+
 // TestReplay checks that the same seed produces identical events and that a different seed does not.
 func TestReplay(t *testing.T) {
 	t.Parallel()
