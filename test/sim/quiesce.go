@@ -208,7 +208,7 @@ func (w *world) satisfied(s *server, snap *state.Snapshot, j *cluster.Job) error
 			TriggeredBy: cluster.TriggerJobRegister,
 		},
 	}
-	if r := place.NewView(snap).Plan(probe); !r.Empty() && !preemptsOnly(r.Plan) {
+	if r := planProbe(snap, probe); !r.Empty() && !preemptsOnly(r.Plan) {
 		return fmt.Errorf("job %s has settled, but a fresh evaluation would place %d, stop %d, "+
 			"and create the deployment %+v%s",
 			j.ID, len(r.Plan.Place), len(r.Plan.Stop), r.Plan.Deployment, dumpJob(snap, j.Key()))
@@ -266,6 +266,21 @@ func (w *world) satisfied(s *server, snap *state.Snapshot, j *cluster.Job) error
 		}
 	}
 	return nil
+}
+
+// planProbe plans an evaluation. A job that takes turns must leave room for the waiting jobs before it.
+func planProbe(snap *state.Snapshot, probe place.Input) *place.Result {
+	if !snap.TakesTurns(probe.Job) {
+		return place.NewView(snap).Plan(probe)
+	}
+	inputs := []place.Input{probe}
+	for _, j := range snap.Jobs(nil, cluster.AllNamespaces, "") {
+		isRival := j.Key() != probe.Job.Key() && snap.TakesTurns(j)
+		if e := blocked(snap, j.Key()); isRival && e != nil {
+			inputs = append(inputs, place.Input{Job: j, Eval: e, Now: probe.Now, NewID: probe.NewID})
+		}
+	}
+	return place.NewView(snap).PlanRound(snap, probe.Now, inputs, nil).Result(0)
 }
 
 // preemptsOnly reports whether a plan does nothing but preempt. A settled job may have such a plan. When a running
