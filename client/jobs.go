@@ -127,6 +127,18 @@ func (c *Client) Explain(ctx context.Context, namespace, id string) (*cluster.Ex
 	return out, c.get(ctx, []string{"job", id, "explain"}, query, out)
 }
 
+// Queue returns the use of the region's GPUs, and the waiting jobs that the caller may read. A team without a name is
+// the sum of the namespaces that the caller may not know of.
+func (c *Client) Queue(ctx context.Context) (*cluster.Queue, error) {
+	out := new(cluster.Queue)
+	return out, c.get(ctx, []string{"queue"}, nil, out)
+}
+
+// AdoptFairShare makes a region from 0.4.0 follow the fair-share policy. It fails until all servers are upgraded.
+func (c *Client) AdoptFairShare(ctx context.Context) error {
+	return c.Call(ctx, http.MethodPut, []string{"queue", "policy"}, nil, nil, nil)
+}
+
 // WhatIf predicts how a job would be scheduled without registering it.
 func (c *Client) WhatIf(ctx context.Context, namespace string, job *nomad.Job) (*apitype.WhatIf, error) {
 	if namespace != "" && job.Namespace == nil {

@@ -40,6 +40,9 @@ func decay(value int64, age time.Duration) int64 {
 	return (value >> (age / UseHalfLife)) * (one - slope*fraction/one) / one
 }
 
+// Uncapped is the ceiling of a team that may borrow any number of GPUs, in thousandths.
+const Uncapped = 1 << 50
+
 // MaxGPUs returns the hard cap on the GPUs that a team holds, including borrowed ones.
 func (n *Namespace) MaxGPUs() (gpus int64, capped bool) {
 	gpus, err := strconv.ParseInt(n.Meta[MetaMaxGPUs], 10, 64)

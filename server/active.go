@@ -28,6 +28,7 @@ import (
 	"github.com/rxvision/rxvision/server/history"
 	"github.com/rxvision/rxvision/server/identity"
 	"github.com/rxvision/rxvision/server/mlflow"
+	"github.com/rxvision/rxvision/server/notify"
 	"github.com/rxvision/rxvision/server/ownership"
 	"github.com/rxvision/rxvision/server/planner"
 	"github.com/rxvision/rxvision/server/registry"
@@ -244,6 +245,10 @@ func (a *active) startParts(ctx context.Context, g *errgroup.Group) {
 	loop("costs", a.meter.Run)
 	loop("checkpoints", func(ctx context.Context) error { return a.saves.Run(ctx, a.mayDelete) })
 	loop("evaluations", a.evaluations.Run)
+	notifier := &notify.Notifier{
+		Store: a.store, Decrypt: a.keyring.Decrypt, Logger: a.log.With("part", "webhooks"), Panics: a.panics,
+	}
+	loop("webhooks", notifier.Run)
 	loop("keyring", a.keyring.Run)
 	loop("events", func(ctx context.Context) error { return api.KeepEvents(ctx, a.store) })
 	if a.blobs != nil {

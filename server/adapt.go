@@ -51,6 +51,10 @@ func (p dryRuns) WhatIf(ctx context.Context, snap *state.Snapshot, job *cluster.
 	return p.runs.WhatIf(ctx, snap, job, cluster.TimeOf(time.Now()))
 }
 
+func (p dryRuns) Queue(ctx context.Context, snap *state.Snapshot) (*cluster.Queue, error) {
+	return p.runs.Queue(ctx, snap, cluster.TimeOf(time.Now()))
+}
+
 func (p dryRuns) Explain(
 	ctx context.Context, snap *state.Snapshot, key cluster.JobKey,
 ) (*cluster.Explanation, error) {

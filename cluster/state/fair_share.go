@@ -52,9 +52,6 @@ func (s *Snapshot) TakesTurns(j *cluster.Job) bool {
 // wholeGPUs is the dimension of the quota that `team add` sets.
 var wholeGPUs = deviceDimension("nvidia/gpu")
 
-// Uncapped is the ceiling of a team that may borrow any number of GPUs, in thousandths.
-const Uncapped = 1 << 50
-
 // GPULimits returns the whole GPUs in a namespace's quota, and the most that it may hold with borrowed ones. Each is nil
 // if there is no such limit.
 func (s *Snapshot) GPULimits(namespace string) (quota, most *int64) {
@@ -67,7 +64,7 @@ func (s *Snapshot) GPULimits(namespace string) (quota, most *int64) {
 			continue
 		}
 		quota = new((l.limit + cluster.WholeMilli - 1) / cluster.WholeMilli)
-		if l.ceiling != Uncapped {
+		if l.ceiling != cluster.Uncapped {
 			most = new((l.ceiling + cluster.WholeMilli - 1) / cluster.WholeMilli)
 		}
 	}
@@ -89,7 +86,7 @@ func (s *Snapshot) lendGPUs(n *cluster.Namespace, a *Allowance) {
 			l.ceiling = most * cluster.WholeMilli
 			l.limit = min(l.limit, l.ceiling)
 		} else if l.limit > 0 {
-			l.ceiling = Uncapped
+			l.ceiling = cluster.Uncapped
 		}
 	}
 }

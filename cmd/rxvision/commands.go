@@ -43,7 +43,7 @@ func runAsChild() {
 func addCommands(root *cobra.Command) {
 	addGroup(root, "Get started", newDev(), newServe(), newLogin(), newLogout())
 	addGroup(root, "Work with jobs and models",
-		runcmd.New(), jobcmd.New(), jobcmd.NewCheckpoint(), modelcmd.New(), newFeature(),
+		runcmd.New(), jobcmd.NewQueue(), jobcmd.New(), jobcmd.NewCheckpoint(), modelcmd.New(), newFeature(),
 		infercmd.New(), runcmd.NewBatch(), jobcmd.NewLogs(), infercmd.NewBench())
 	addGroup(root, "Work in a team", teamcmd.NewTeam(), teamcmd.NewUser(), teamcmd.NewKey(), teamcmd.NewSecret())
 	addGroup(root, "Run a cluster",

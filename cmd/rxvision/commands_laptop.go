@@ -20,7 +20,7 @@ func addCommands(root *cobra.Command) {
 "rxvision login". The servers, the agents and "rxvision dev" are in the packages for Linux.`
 	addGroup(root, "Get started", newLogin(), newLogout())
 	addGroup(root, "Work with jobs and models",
-		runcmd.New(), jobcmd.New(), jobcmd.NewCheckpoint(), modelcmd.New(),
+		runcmd.New(), jobcmd.NewQueue(), jobcmd.New(), jobcmd.NewCheckpoint(), modelcmd.New(),
 		infercmd.New(), runcmd.NewBatch(), jobcmd.NewLogs(), newCost())
 	addGroup(root, "Work in a team", teamcmd.NewTeam(), teamcmd.NewUser(), teamcmd.NewKey(), teamcmd.NewSecret())
 	root.AddCommand(newVersion())

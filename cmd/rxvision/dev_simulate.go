@@ -9,7 +9,6 @@ import (
 	"io"
 	"io/fs"
 	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -70,7 +69,7 @@ func (s *simulation) children(dataDir, agentAddr string, agentArgs []string) (ch
 	return children
 }
 
-// await waits until the simulated nodes are ready, and lets urgent jobs preempt training.
+// await waits until the simulated nodes are ready.
 func (s *simulation) await(ctx context.Context, api *client.Client, out io.Writer) error {
 	if s.nodes == 0 {
 		return nil
@@ -92,16 +91,8 @@ func (s *simulation) await(ctx context.Context, api *client.Client, out io.Write
 		return err
 	}
 
-	path := []string{"operator", "scheduler", "configuration"}
-	var current struct{ SchedulerConfig map[string]any }
-	if err := api.Call(ctx, http.MethodGet, path, nil, nil, &current); err != nil {
-		return err
-	}
-	if preemption, ok := current.SchedulerConfig["PreemptionConfig"].(map[string]any); ok {
-		preemption["BatchSchedulerEnabled"] = true
-	}
-	fmt.Fprintf(out, "simulating %s GPUs, which compute nothing; batch jobs may now preempt others\n", s)
-	return api.Call(ctx, http.MethodPut, path, nil, current.SchedulerConfig, nil)
+	_, err = fmt.Fprintf(out, "simulating %s GPUs, which compute nothing\n", s)
+	return err
 }
 
 func newDevFailGPU() *cobra.Command {

@@ -3,7 +3,11 @@
 package main
 
 import (
+	"context"
 	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
 	"io"
 	"maps"
 	"slices"
@@ -16,6 +20,7 @@ import (
 	"github.com/rxvision/rxvision/cmd/internal/connect"
 	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/cli"
+	"github.com/rxvision/rxvision/server/console"
 )
 
 func newNodeStatus() *cobra.Command {
@@ -48,6 +53,10 @@ func newNodeStatus() *cobra.Command {
 			if c.JSON {
 				return cli.PrintJSON(cmd.OutOrStdout(), nodes)
 			}
+			gpus, err := gpusByNode(cmd.Context(), api)
+			if err != nil {
+				return err
+			}
 			var rows [][]string
 			for _, n := range nodes {
 				var drivers []string
@@ -58,14 +67,32 @@ func newNodeStatus() *cobra.Command {
 				}
 				rows = append(rows, []string{
 					show.ShortID(n.ID), n.Name, n.NodePool, n.Datacenter, nodeState(n.Status, n.SchedulingEligibility, n.Drain),
-					show.Dash(strings.Join(drivers, ",")),
+					show.Dash(gpus[n.ID]), show.Dash(strings.Join(drivers, ",")),
 				})
 			}
-			return show.Table(cmd.OutOrStdout(), "ID|NAME|POOL|DATACENTER|STATUS|DRIVERS", rows)
+			return show.Table(cmd.OutOrStdout(), "ID|NAME|POOL|DATACENTER|STATUS|GPUS|DRIVERS", rows)
 		},
 	}
 	c.Add(cmd)
 	return cmd
+}
+
+// gpusByNode describes the GPUs of each node that has any, by ID.
+func gpusByNode(ctx context.Context, api *client.Client) (map[string]string, error) {
+	texts := map[string]string{}
+	for offset := 0; ; offset += console.MaxPage {
+		var page console.Page[console.NodeRow]
+		query := url.Values{"offset": {strconv.Itoa(offset)}}
+		if err := api.Call(ctx, http.MethodGet, []string{"console", "nodes"}, query, nil, &page); err != nil {
+			return nil, err
+		}
+		for _, n := range page.Rows {
+			texts[n.ID] = n.DescribeGPUs()
+		}
+		if offset+console.MaxPage >= page.Total {
+			return texts, nil
+		}
+	}
 }
 
 func nodeState(status, eligibility string, draining bool) string {

@@ -16,8 +16,8 @@ import (
 // maxSuggestionCandidates limits the job names considered for a "did you mean" hint.
 const maxSuggestionCandidates = 10_000
 
-// explain waits for a free slot (see Limits.Plans) and then calls the run function.
-func (s *Server) explain(r *request, run func() (*cluster.Explanation, error)) (*cluster.Explanation, error) {
+// withPlanner waits for a free slot (see Limits.Plans) and then calls the run function.
+func withPlanner[T any](s *Server, r *request, run func() (*T, error)) (*T, error) {
 	if s.cfg.Planner == nil {
 		return nil, notImplemented("this server cannot explain jobs: it runs without a scheduler")
 	}
@@ -41,7 +41,9 @@ func (s *Server) explainJob(r *request) (any, error) {
 		return nil, notFound("job %q not found in namespace %q%s",
 			errtext.Clip(key.ID), errtext.Clip(key.Namespace), suggestJob(r, snap, key))
 	}
-	x, err := s.explain(r, func() (*cluster.Explanation, error) { return s.cfg.Planner.Explain(r.Context(), snap, key) })
+	x, err := withPlanner(s, r, func() (*cluster.Explanation, error) {
+		return s.cfg.Planner.Explain(r.Context(), snap, key)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +97,9 @@ func (s *Server) whatIf(r *request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	x, err := s.explain(r, func() (*cluster.Explanation, error) { return s.cfg.Planner.WhatIf(r.Context(), snap, j) })
+	x, err := withPlanner(s, r, func() (*cluster.Explanation, error) {
+		return s.cfg.Planner.WhatIf(r.Context(), snap, j)
+	})
 	if err != nil {
 		return nil, rejected(err)
 	}

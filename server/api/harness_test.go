@@ -306,6 +306,10 @@ func (planner) WhatIf(ctx context.Context, snap *state.Snapshot, j *cluster.Job)
 	return new(scheduler.DryRuns).WhatIf(ctx, snap, j, cluster.TimeOf(time.Now()))
 }
 
+func (planner) Queue(ctx context.Context, snap *state.Snapshot) (*cluster.Queue, error) {
+	return new(scheduler.DryRuns).Queue(ctx, snap, cluster.TimeOf(time.Now()))
+}
+
 func (p planner) Explain(
 	ctx context.Context, snap *state.Snapshot, key cluster.JobKey,
 ) (*cluster.Explanation, error) {

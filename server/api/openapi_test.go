@@ -82,6 +82,8 @@ var operations = map[string]operation{
 	"PUT /v1/node/:id/interrupt":        {"", apitype.NodeInterruption{}, nodeChange{}},
 	"GET /v1/operator/recovery":         {"", nil, recovery.Status{}},
 	"PUT /v1/operator/recovery/promote": {"", apitype.PromoteRequest{}, recovery.Promotion{}},
+	"GET /v1/queue": {"", nil, cluster.Queue{}},
+	"PUT /v1/queue/policy": {"", nil, nil},
 	"GET /v1/operator/demand":           {"", nil, capacity.Demand{}},
 	"GET /v1/operator/metrics":          {"server_id node_id gateway", nil, binary{}},
 	"GET /v1/operator/metrics/targets":  {"", nil, []api.ScrapeTarget{}},

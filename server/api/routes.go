@@ -260,7 +260,7 @@ var nomadRoutes = []route{
 	enterprise("/v1/recommendation/*what", need(access.Request, acl.SubmitRecommendations)),
 }
 
-// operatorRoutes lists the routes for devices, recovery and costs, and the session of the console.
+// operatorRoutes lists the routes for devices, recovery, costs and the queue, and the session of the console.
 var operatorRoutes = []route{
 	get("/v1/node/:id/devices", (*Server).listDevices, need(access.Region, acl.NodeRead)),
 	put("/v1/node/:id/devices", (*Server).orderDevice, need(access.Region, acl.NodeWrite)),
@@ -268,6 +268,8 @@ var operatorRoutes = []route{
 	get("/v1/operator/recovery", (*Server).recoveryStatus, need(access.Region, acl.OperatorRead).OrBackupKey()),
 	put("/v1/operator/recovery/promote", (*Server).promoteSite, need(access.Region, acl.Management).OrBackupKey()),
 	get("/v1/costs", (*Server).readCosts, need(access.Anywhere, acl.ListJobs)),
+	get("/v1/queue", (*Server).readQueue, need(access.Anywhere, acl.ReadJob)),
+	put("/v1/queue/policy", (*Server).adoptFairShare, need(access.Region, acl.OperatorWrite)),
 	get("/v1/operator/demand", (*Server).readDemand, need(access.Region).OrAll(acl.OperatorRead, acl.NodeRead)),
 	get(scrapePath, (*Server).scrape, need(access.Region, acl.OperatorRead)),
 	get(scrapePath+"/targets", (*Server).listScrapeTargets, need(access.Region, acl.OperatorRead)),

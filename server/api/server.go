@@ -72,6 +72,8 @@ type Planner interface {
 	// Explain returns the status of a job in snap, including what the job is waiting for. The queue position comes from
 	// the leader.
 	Explain(ctx context.Context, snap *state.Snapshot, job cluster.JobKey) (*cluster.Explanation, error)
+	// Queue returns the use of the GPUs in snap, and the waiting jobs of all namespaces.
+	Queue(ctx context.Context, snap *state.Snapshot) (*cluster.Queue, error)
 }
 
 // Autoscaler reports the status of scaling policies.

@@ -3,6 +3,7 @@ package console
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -44,6 +45,18 @@ type NodeRow struct {
 }
 
 func (n *NodeRow) keys() (text, status string) { return n.text, n.State }
+
+// DescribeGPUs returns a text such as "4 x NVIDIA L4, 1 free, 1 broken", or "" for a node without GPUs.
+func (n *NodeRow) DescribeGPUs() string {
+	if n.GPUs == "" {
+		return ""
+	}
+	text := fmt.Sprintf("%d x %s, %d free", len(n.GPUs), n.GPUModel, strings.Count(n.GPUs, gpuFree[:1]))
+	if broken := strings.Count(n.GPUs, gpuBroken[:1]); broken > 0 {
+		text += fmt.Sprintf(", %d broken", broken)
+	}
+	return text
+}
 
 type nodeIndex struct {
 	rows              []*NodeRow // by name

@@ -133,7 +133,12 @@ func regionProblems(snap *state.Snapshot) (notes []Note) {
 
 // teamProblems returns the teams whose settings need an operator.
 func teamProblems(snap *state.Snapshot) (notes []Note) {
-	for _, team := range people.Teams(snap) {
+	teams := people.Teams(snap)
+	if len(teams) > 0 && !snap.FairShare() {
+		text := "Training can still displace models: run `rxvision queue --adopt-policy`"
+		notes = append(notes, Note{Link: Link{Kind: "queue", Name: "Queue"}, Text: text})
+	}
+	for _, team := range teams {
 		for _, warning := range team.Warnings {
 			link := Link{Kind: "tenant", ID: team.Name, Name: team.Name}
 			notes = append(notes, Note{Link: link, Text: "The " + warning, Severe: true})

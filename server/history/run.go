@@ -147,3 +147,16 @@ func FinalFiles(snap *state.Snapshot, j *cluster.Job) (cluster.CheckpointKey, *c
 	}
 	return key, c, nil
 }
+
+// Events returns the events of one type that an allocation's tasks still have.
+func Events(a *cluster.Allocation, eventType string) (events []*cluster.TaskEvent) {
+	states := taskStates(a)
+	for _, task := range slices.Sorted(maps.Keys(states)) {
+		for _, e := range states[task].Events {
+			if e.Type == eventType {
+				events = append(events, e)
+			}
+		}
+	}
+	return events
+}

@@ -579,7 +579,11 @@ func (t *explainer) quotaTable() {
 		if l.Whole {
 			text = func(n int64) string { return devicesText(n) }
 		}
-		rows = append(rows, []string{show.Truncate(l.Name, 30), text(l.Used), text(l.Limit), text(l.Ceiling)})
+		ceiling := text(l.Ceiling)
+		if l.Ceiling == cluster.Uncapped {
+			ceiling = "no limit"
+		}
+		rows = append(rows, []string{show.Truncate(l.Name, 30), text(l.Used), text(l.Limit), ceiling})
 	}
 	t.table("QUOTA "+strings.ToUpper(show.Truncate(q.Quota, 20))+"|USED|LIMIT|WITH BORROWING", rows)
 	rows = nil

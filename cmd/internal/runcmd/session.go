@@ -76,7 +76,7 @@ func locate(source string) (string, error) {
 // Check asks the planner whether it would accept a request. If the job fits on no node, the error has the details.
 func Check(ctx context.Context, api *client.Client, req *apitype.JobRequest) (*apitype.JobPlan, error) {
 	plan, err := api.CheckJob(ctx, req)
-	if unfit, ok := errors.AsType[*apitype.UnfitError](err); ok {
+	if unfit, ok := errors.AsType[*apitype.UnfitError](err); ok && whyUnfit(unfit) != "" {
 		return nil, fmt.Errorf("%w\n%s", err, whyUnfit(unfit))
 	}
 	return plan, err

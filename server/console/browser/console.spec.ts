@@ -643,7 +643,14 @@ test.describe("in a busy region", () => {
     await expect(card(page, "GPUs")).toContainText("broken");
     await inspect(page, "node");
 
-    const pages = { Models: "signs", Jobs: "pretrain-vit", Nodes: "lab-1", Tenants: "borrows 8", Recovery: "east" };
+    const pages = {
+      Models: "signs",
+      Queue: "vision",
+      Jobs: "pretrain-vit",
+      Nodes: "lab-1",
+      Tenants: "borrows 8",
+      Recovery: "east",
+    };
     for (const [name, text] of Object.entries(pages)) {
       await page.getByRole("navigation").getByRole("link", { name }).click();
       await expect(page.getByRole("main")).toContainText(text);
@@ -707,6 +714,7 @@ test.describe("in a busy region", () => {
       "jobs/fashion@default",
       "models",
       "models/fashion",
+      "queue",
       "tenants",
     ];
     for (const path of [...paths, ...nodes.Rows.map((n: { ID: string }) => `nodes/${n.ID}`)]) {

@@ -23,6 +23,7 @@ import { Model, Models } from "./pages/models";
 import { Node, Nodes } from "./pages/nodes";
 import { Access } from "./pages/access";
 import { Overview } from "./pages/overview";
+import { Queue } from "./pages/queue";
 import { Recovery } from "./pages/recovery";
 import { Runs } from "./pages/runs";
 import { Tenants } from "./pages/tenants";
@@ -37,6 +38,7 @@ const pages = [
   ["Overview", "", ""],
   ["Models", "models", "model:read"],
   ["Runs", "runs", "list-jobs"],
+  ["Queue", "queue", "list-jobs"],
   ["Jobs", "jobs", "list-jobs"],
   ["Nodes", "nodes", "node:read"],
   ["Tenants", "tenants", "list-jobs"],
@@ -61,6 +63,8 @@ function View({ address }: { address: URL }) {
       return name ? <Job {...job} /> : <Jobs />;
     case "runs":
       return <Runs />;
+    case "queue":
+      return <Queue />;
     case "run":
       return <Editor {...job} />;
     case "allocations":

@@ -161,7 +161,7 @@ export function Overview() {
             </div>
             {Models > 0 && <Traffic />}
             <div className="columns">
-              <Card title="Queues">
+              <Card title="Queues" aside={may(session, "list-jobs") && <Link to="/ui/queue">In order</Link>}>
                 <Table
                   rows={Queues}
                   empty={<Empty>No job waits.</Empty>}
