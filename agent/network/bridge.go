@@ -87,6 +87,8 @@ type bridge struct {
 	members  map[string]member
 	lastSlot int
 	outdated bool // the rules do not yet match the members
+
+	throttled []string // the namespaces that exceed their share of the flows, sorted
 }
 
 const policyIdle = "idle: no allocations in bridge mode"

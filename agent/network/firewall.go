@@ -75,7 +75,7 @@ func (l lease) dropTable() string {
 func (b *bridge) writeRules(ctx context.Context) error {
 	policy := b.policy.Load()
 	members := slices.SortedFunc(maps.Values(b.members), func(a, b member) int { return a.Slot - b.Slot })
-	if err := load(ctx, "", ruleset(*b.lease, members, policy, b.senders, b.opts)); err != nil {
+	if err := load(ctx, "", ruleset(*b.lease, members, b.throttled, policy, b.senders, b.opts)); err != nil {
 		if ctx.Err() == nil {
 			b.report("failed: see the agent's log")
 		}
@@ -148,7 +148,9 @@ func (t table) add(chain, format string, args ...any) {
 }
 
 // ruleset returns the nft script that replaces the agent's table.
-func ruleset(l lease, members []member, policy *cluster.NetworkPolicy, s *senders, o Options) string {
+func ruleset(
+	l lease, members []member, throttled []string, policy *cluster.NetworkPolicy, s *senders, o Options,
+) string {
 	t := table{"ports": nil}
 	links := fmt.Sprintf("%q", l.prefix()+"*")
 	var endpoints []endpoint
@@ -156,6 +158,7 @@ func ruleset(l lease, members []member, policy *cluster.NetworkPolicy, s *sender
 		endpoints = append(endpoints, endpoint{m.name(), m.Namespace})
 	}
 	t.addFilters(links, endpoints, policy, o.Config)
+	t.refuseNewFlows(endpoints, throttled)
 	if !slices.Contains(o.BridgePorts, cluster.AllNamespaces) {
 		t.addPortFilter(links, members, endpoints, s, o)
 	}

@@ -377,6 +377,12 @@ func (m *Manager) SetPolicy(p *cluster.NetworkPolicy) error {
 
 // Run keeps the firewall rules in place until ctx is canceled. It calls changed when the Attributes may have changed.
 func (m *Manager) Run(ctx context.Context, changed func()) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	if m.noBridge == nil {
+		wg.Go(func() { m.bridge.shareFlows(ctx) })
+	}
+
 	repair := time.NewTicker(repairInterval)
 	defer repair.Stop()
 	m.repair(ctx)
