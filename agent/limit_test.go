@@ -107,3 +107,17 @@ func TestRunTimeLimitCountsFromTheFirstStart(t *testing.T) {
 		}
 	}
 }
+
+func TestTeamsTimeLimitCoversPrestartTasks(t *testing.T) {
+	s := newFleetServer(t)
+	stopTasksOnCleanup(t, s, startAgent(t, testConfig(t, s)))
+	endless := shell("endless", "exec sleep 600")
+	endless.Lifecycle = &cluster.TaskLifecycle{Hook: cluster.HookPrestart}
+	j, alloc := service(t, shell("t", "true"), endless)
+	j.TaskGroups[0].MaxRunDuration = 50 * time.Millisecond
+	j.TaskGroups[0].TimesAllTasks = true
+	s.run(j, alloc)
+	if got := s.waitStatus(t, allocID, cluster.AllocClientFailed); !got.OverLimit() {
+		t.Errorf("got the events %s, want one for the limit", eventTypes(got, "endless"))
+	}
+}

@@ -73,3 +73,14 @@ func (c *Client) Region(ctx context.Context) (*apitype.Region, error) {
 	out := new(apitype.Region)
 	return out, c.get(ctx, []string{"status", "region"}, nil, out)
 }
+
+// AdjustJob changes a run without restarting it.
+func (c *Client) AdjustJob(ctx context.Context, id string, change apitype.JobAdjustment) error {
+	return c.Call(ctx, http.MethodPut, []string{"job", id, "adjust"}, nil, change, nil)
+}
+
+// StopOwnRuns stops the caller's unfinished runs in the client's namespace, and returns their IDs.
+func (c *Client) StopOwnRuns(ctx context.Context) (ids []string, err error) {
+	err = c.Call(ctx, http.MethodPut, []string{"jobs", "stop-mine"}, nil, nil, &ids)
+	return ids, err
+}

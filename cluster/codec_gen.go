@@ -887,6 +887,7 @@ var (
 		Request                  string
 		Output                   *JobOutput
 		Submitter                string
+		PriorityGranted          bool
 		Stop                     bool
 		Status                   string
 		StatusDescription        string
@@ -1705,6 +1706,8 @@ var (
 		Watchdog         *Watchdog
 		Trial            *CanaryAnalysis
 		Volumes          map[string]*VolumeRequest
+		TimesAllTasks    bool
+		Stopped          bool
 	}{})
 	_ = TaskGroupSummary(struct {
 		Queued   int
@@ -10172,6 +10175,9 @@ func appendJob(b []byte, v *Job) []byte {
 	if v.Periodic != nil {
 		n++
 	}
+	if v.PriorityGranted {
+		n++
+	}
 	if v.Request != "" {
 		n++
 	}
@@ -10227,6 +10233,9 @@ func appendJob(b []byte, v *Job) []byte {
 		b = appendPeriodicConfig(append(b, "\xa8"+"Periodic"...), v.Periodic)
 	}
 	b = codec.AppendInt(append(b, "\xa8"+"Priority"...), int64(v.Priority))
+	if v.PriorityGranted {
+		b = codec.AppendBool(append(b, "\xaf"+"PriorityGranted"...), v.PriorityGranted)
+	}
 	b = codec.AppendStr(append(b, "\xa6"+"Region"...), v.Region)
 	if v.Request != "" {
 		b = codec.AppendStr(append(b, "\xa7"+"Request"...), v.Request)
@@ -10276,6 +10285,7 @@ var keysOfJob = []string{
 	"Payload",
 	"Periodic",
 	"Priority",
+	"PriorityGranted",
 	"Region",
 	"Request",
 	"Spreads",
@@ -10342,33 +10352,35 @@ func decodeJob(d *codec.Decoder, v *Job) {
 			v.Periodic = codec.DecodePtr(d, decodePeriodicConfig)
 		case 20: // Priority
 			v.Priority = int(d.Int())
-		case 21: // Region
+		case 21: // PriorityGranted
+			v.PriorityGranted = d.Bool()
+		case 22: // Region
 			v.Region = d.Str()
-		case 22: // Request
+		case 23: // Request
 			v.Request = d.Str()
-		case 23: // Spreads
+		case 24: // Spreads
 			v.Spreads = codec.DecodeBlock(d, decodeSpread)
-		case 24: // Stable
+		case 25: // Stable
 			v.Stable = d.Bool()
-		case 25: // Status
+		case 26: // Status
 			v.Status = d.Str()
-		case 26: // StatusDescription
+		case 27: // StatusDescription
 			v.StatusDescription = d.Str()
-		case 27: // Stop
+		case 28: // Stop
 			v.Stop = d.Bool()
-		case 28: // SubmitTime
+		case 29: // SubmitTime
 			v.SubmitTime = d.Int()
-		case 29: // Submitter
+		case 30: // Submitter
 			v.Submitter = d.Str()
-		case 30: // TaskGroups
+		case 31: // TaskGroups
 			v.TaskGroups = codec.DecodeBlock(d, decodeTaskGroup)
-		case 31: // Type
+		case 32: // Type
 			v.Type = d.Str()
-		case 32: // UI
+		case 33: // UI
 			v.UI = codec.DecodePtr(d, decodeJobUI)
-		case 33: // Version
+		case 34: // Version
 			v.Version = d.Uint()
-		case 34: // VersionTag
+		case 35: // VersionTag
 			v.VersionTag = codec.DecodePtr(d, decodeJobVersionTag)
 		default:
 			d.Skip()
@@ -16583,6 +16595,12 @@ func appendTaskGroup(b []byte, v *TaskGroup) []byte {
 	if len(v.Spreads) > 0 {
 		n++
 	}
+	if v.Stopped {
+		n++
+	}
+	if v.TimesAllTasks {
+		n++
+	}
 	if v.Trial != nil {
 		n++
 	}
@@ -16631,7 +16649,13 @@ func appendTaskGroup(b []byte, v *TaskGroup) []byte {
 	if len(v.Spreads) > 0 {
 		b = codec.AppendList(append(b, "\xa7"+"Spreads"...), v.Spreads, appendSpread)
 	}
+	if v.Stopped {
+		b = codec.AppendBool(append(b, "\xa7"+"Stopped"...), v.Stopped)
+	}
 	b = codec.AppendList(append(b, "\xa5"+"Tasks"...), v.Tasks, appendTask)
+	if v.TimesAllTasks {
+		b = codec.AppendBool(append(b, "\xad"+"TimesAllTasks"...), v.TimesAllTasks)
+	}
 	if v.Trial != nil {
 		b = appendCanaryAnalysis(append(b, "\xa5"+"Trial"...), v.Trial)
 	}
@@ -16668,7 +16692,9 @@ var keysOfTaskGroup = []string{
 	"Services",
 	"ShutdownDelay",
 	"Spreads",
+	"Stopped",
 	"Tasks",
+	"TimesAllTasks",
 	"Trial",
 	"Update",
 	"Volumes",
@@ -16720,17 +16746,21 @@ func decodeTaskGroup(d *codec.Decoder, v *TaskGroup) {
 			v.ShutdownDelay = codec.DecodePtr(d, func(d *codec.Decoder, v *time.Duration) { *v = time.Duration(d.Int()) })
 		case 18: // Spreads
 			v.Spreads = codec.DecodeBlock(d, decodeSpread)
-		case 19: // Tasks
+		case 19: // Stopped
+			v.Stopped = d.Bool()
+		case 20: // Tasks
 			v.Tasks = codec.DecodeBlock(d, decodeTask)
-		case 20: // Trial
+		case 21: // TimesAllTasks
+			v.TimesAllTasks = d.Bool()
+		case 22: // Trial
 			v.Trial = codec.DecodePtr(d, decodeCanaryAnalysis)
-		case 21: // Update
+		case 23: // Update
 			v.Update = codec.DecodeShared(d, func(d *codec.Decoder) *UpdateStrategy { return codec.DecodePtr(d, decodeUpdateStrategy) })
-		case 22: // Volumes
+		case 24: // Volumes
 			v.Volumes = codec.DecodeMap(d, func(d *codec.Decoder, v **VolumeRequest) { *v = codec.DecodePtr(d, decodeVolumeRequest) })
-		case 23: // Watchdog
+		case 25: // Watchdog
 			v.Watchdog = codec.DecodePtr(d, decodeWatchdog)
-		case 24: // Workspace
+		case 26: // Workspace
 			v.Workspace = codec.DecodePtr(d, decodeWorkspace)
 		default:
 			d.Skip()

@@ -78,6 +78,8 @@ type Job struct {
 	// Submitter is the ACLToken.Holder who submitted this version, or "" without access control. It is not part of the
 	// specification. Stopping or scaling a job keeps it.
 	Submitter string `json:",omitempty"`
+	// PriorityGranted is true if an operator has given this version a priority above its team's maximum.
+	PriorityGranted bool `json:",omitempty"`
 
 	// The remaining fields are set when commands are applied.
 	Stop              bool
@@ -184,6 +186,11 @@ type TaskGroup struct {
 	Trial *CanaryAnalysis `json:",omitempty"`
 
 	Volumes map[string]*VolumeRequest `json:",omitempty"` // by name
+
+	// TimesAllTasks makes MaxRunDuration count from the start of any task, so that a prestart task cannot evade it.
+	TimesAllTasks bool `json:",omitempty"`
+	// Stopped is true if a user has stopped only this group. It keeps its Count, which a gang needs to save its files.
+	Stopped bool `json:",omitempty"`
 }
 
 // Task returns the task of that name, or nil.

@@ -26,6 +26,7 @@ const (
 	MetaCSIExternalIDs      = "rx_csi_external_ids"
 	MetaCSIOptions          = "rx_csi_options"
 	MetaData                = "rx_data"
+	MetaDefaultRunTime      = "rx_default_run_time"
 	MetaLinks               = "rx_links"
 	MetaGang                = "rx_gang"
 	MetaLendPercent         = "rx_lend_percent"
@@ -39,6 +40,7 @@ const (
 	MetaMaxPriority         = "rx_max_priority"
 	MetaMaxRunDuration      = "rx_max_run_duration"
 	MetaMaxStateMB          = "rx_max_state_mb"
+	MetaMaxRunTime          = "rx_max_run_time"
 	MetaMaxStopTime         = "rx_max_stop_time"
 	MetaMinRuntime          = "rx_min_runtime"
 	MetaModel               = "rx_model"
@@ -239,6 +241,8 @@ var MetaKeys = []MetaKey{
 	metaKey(MetaCSIOptions, LevelNamespace,
 		textOf("`PLUGIN:KEY` or `PLUGIN:KEY=VALUE` patterns, separated by commas"), "none",
 		"Parameters, context entries, secrets and mount flags that the namespace's users may pass to CSI plugins."),
+	metaKey(MetaDefaultRunTime, LevelNamespace, duration(MaxRunLimit), "`rx_max_run_time`",
+		"Time limit of the batch jobs that set no `rx_max_run_duration`."),
 	metaKey(MetaLendPercent, LevelNamespace, integer(0, 100), "`100`",
 		"Percentage of the namespace's quota that others may borrow."),
 	metaKey(MetaMaxCheckpointGB, LevelNamespace, integer(1, maxStateLimit), "`1024`",
@@ -252,7 +256,9 @@ var MetaKeys = []MetaKey{
 	metaKey(MetaMaxModelGB, LevelNamespace, integer(1, maxStateLimit), literal(DefaultMaxModelGB),
 		"Limits the files of the namespace's models and recent uploads, in GiB."),
 	metaKey(MetaMaxPriority, LevelNamespace, integer(1, MaxPriority), literal(MaxPriority),
-		"Highest job priority allowed in the namespace."),
+		"Highest job priority allowed in the namespace. In a team, a management token may exceed it."),
+	metaKey(MetaMaxRunTime, LevelNamespace, duration(MaxRunLimit), "no limit",
+		"Longest time limit that a batch job may have."),
 	metaKey(MetaMaxStateMB, LevelNamespace, integer(1, maxStateLimit), literal(DefaultMaxStateMB),
 		"Most MiB of records about the namespace's jobs, variables, volumes and models."),
 	metaKey(MetaMaxStopTime, LevelNamespace, duration(MaxRunLimit), "no limit; `10m` for a team",

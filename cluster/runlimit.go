@@ -1,6 +1,13 @@
 package cluster
 
-import "time"
+import (
+	"cmp"
+	"fmt"
+	"time"
+)
+
+// EventStopWarning is the task event type that announces a stop for a time limit or for idle GPUs.
+const EventStopWarning = "Stop Warning"
 
 // EventRunLimit is the task event type for an allocation that reached its group's MaxRunDuration. The allocation
 // fails and is not rescheduled automatically, because it would hit the limit again.
@@ -84,4 +91,48 @@ func (a *Allocation) OverLimit() bool {
 func (e *Evaluation) WaitsForCapacity() bool {
 	unplaced := e.Status == EvalStatusBlocked && len(e.FailedTGAllocs) > 0
 	return unplaced && e.QuotaLimitReached == "" && len(e.Claims) == 0
+}
+
+// DefaultRunTime returns the value of MetaDefaultRunTime, or 0.
+func (n *Namespace) DefaultRunTime() time.Duration {
+	limit, _ := time.ParseDuration(n.Meta[MetaDefaultRunTime]) // validated when it was set
+	return limit
+}
+
+// MaxRunTime returns the value of MetaMaxRunTime, or 0.
+func (n *Namespace) MaxRunTime() time.Duration {
+	limit, _ := time.ParseDuration(n.Meta[MetaMaxRunTime]) // validated when it was set
+	return limit
+}
+
+// RunTimeProblem returns why the namespace's batch jobs cannot have a time limit, or "".
+func (n *Namespace) RunTimeProblem(limit time.Duration) string {
+	most := n.MaxRunTime()
+	if most == 0 || limit <= most {
+		return ""
+	}
+	return fmt.Sprintf("is %s, but namespace %q allows at most %s: lower it, or ask an operator to extend the run",
+		limit, n.Name, most)
+}
+
+// LimitRunTime applies the namespace's default and maximum time limit to a group of a batch job.
+func (n *Namespace) LimitRunTime(g *TaskGroup) {
+	most := n.MaxRunTime()
+	g.MaxRunDuration = cmp.Or(g.MaxRunDuration, n.DefaultRunTime(), most)
+	if most > 0 {
+		g.MaxRunDuration = min(g.MaxRunDuration, most)
+		g.TimesAllTasks = g.anyTask(func(t *Task) bool { return t.Lifecycle != nil })
+	}
+}
+
+// LimitGPUIdle copies the namespace's limit on idle GPUs to a group of a batch job.
+func (n *Namespace) LimitGPUIdle(g *TaskGroup) {
+	if !g.anyTask(func(t *Task) bool { return t.GPUs() > 0 }) {
+		return
+	}
+	g.Watchdog = cmp.Or(g.Watchdog, new(Watchdog))
+	g.Watchdog.MaxGPUIdle = n.MaxGPUIdle()
+	if *g.Watchdog == (Watchdog{}) {
+		g.Watchdog = nil
+	}
 }

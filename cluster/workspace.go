@@ -127,7 +127,7 @@ func (w *Workspace) Inputs() (refs []string) {
 type Watchdog struct {
 	StuckAfter time.Duration // without output, saves or metrics
 	Restart    bool          // a stuck allocation is replaced, up to MaxStuckRestarts times
-	MaxGPUIdle time.Duration // as the namespace had it when the job was submitted
+	MaxGPUIdle time.Duration // a copy of the namespace's limit
 }
 
 // MaxStuckRestarts limits the replacements for Watchdog.Restart.

@@ -1,6 +1,7 @@
 package hook
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
@@ -20,29 +21,30 @@ type activity struct{ atomic.Int64 }
 
 func (a *activity) note() { a.Add(1) }
 
-// watchdogHook applies a group's cluster.Watchdog to its main tasks. Its clocks start again with each agent.
+// watchdogHook applies a group's cluster.Watchdog to its tasks. Its clocks start again with each agent.
 type watchdogHook struct{ base }
 
 func newWatchdog(b base) Hook { return &watchdogHook{b} }
 
 func (h *watchdogHook) WhileRunning(ctx context.Context, _ driver.Handle) {
 	spec := h.task.Spec()
-	w := spec.Group.Watchdog
-	if w == nil || spec.Task.Lifecycle != nil {
-		return
-	}
+	w := cmp.Or(spec.Group.Watchdog, new(cluster.Watchdog))
 	var watches []func(now time.Time) (ended bool)
 	pause := maxWatchdogPause
 	const looks = 20 // within a limit
 
 	// The other ranks of a gang are usually silent, and rank 0 cannot go on without them.
-	if _, rank, _ := cluster.CheckpointKeyOf(spec.Alloc, spec.Group); w.StuckAfter > 0 && rank == 0 {
+	_, rank, _ := cluster.CheckpointKeyOf(spec.Alloc, spec.Group)
+	showsProgress := rank == 0 && spec.Task.Lifecycle == nil
+	if w.StuckAfter > 0 && showsProgress {
 		defer h.node.Stuck.Delete(h)
 		watches = append(watches, h.watchProgress(spec, w))
 		pause = min(pause, w.StuckAfter/looks)
 	}
-	if gpus := driver.Devices(spec.Alloc, spec.Task.Name); w.MaxGPUIdle > 0 && gpus != nil {
-		watches = append(watches, h.watchGPUs(gpus, w.MaxGPUIdle))
+	if gpus := driver.Devices(spec.Alloc, spec.Task.Name); gpus != nil {
+		watches = append(watches, h.watchGPUs(gpus))
+	}
+	if w.MaxGPUIdle > 0 {
 		pause = min(pause, w.MaxGPUIdle/looks)
 	}
 
@@ -109,10 +111,18 @@ func (h *watchdogHook) progress(spec Spec) progressMark {
 }
 
 // watchGPUs returns a function that warns when the task's GPUs have been idle for most of the limit, and then stops it.
-func (h *watchdogHook) watchGPUs(gpus []string, limit time.Duration) func(time.Time) bool {
+// The limit may change while the task runs, which starts the clock again.
+func (h *watchdogHook) watchGPUs(gpus []string) func(time.Time) bool {
+	var limit time.Duration
 	since, warned := time.Now(), false
 	return func(now time.Time) bool {
-		if !h.node.GPUsIdle(gpus) {
+		previous := limit
+		limit = cmp.Or(h.task.Spec().Group.Watchdog, new(cluster.Watchdog)).MaxGPUIdle
+		if limit == 0 {
+			return false
+		}
+
+		if limit != previous || !h.node.GPUsIdle(gpus) {
 			since, warned = now, false
 		}
 		switch idle := now.Sub(since); {
@@ -123,7 +133,7 @@ func (h *watchdogHook) watchGPUs(gpus []string, limit time.Duration) func(time.T
 			return true
 		case idle >= limit/4*3 && !warned:
 			warned = true
-			h.task.Emit(driver.MessageEvent(cluster.EventIdleGPU, fmt.Sprintf(
+			h.task.Emit(driver.MessageEvent(cluster.EventStopWarning, fmt.Sprintf(
 				"The task does not use its GPUs. Unless it does within %s, it is stopped", limit/4)))
 		}
 		return false

@@ -64,6 +64,7 @@ type Alloc struct {
 	Unclaimed         bool         `json:",omitempty"` // is gone, but the servers may have lost it; its files stay
 	Began             cluster.Time `json:",omitempty"` // when the first main task started, or 0
 	Overrun           bool         `json:",omitempty"` // reached its run time limit
+	WarnedOf          cluster.Time `json:",omitempty"` // the end of its run time that was last announced
 	DiskExceeded      bool         `json:",omitempty"` // exceeded its ephemeral_disk
 	Interrupted       bool         `json:",omitempty"` // the servers stopped work that was meant to finish
 	Displaced         bool         `json:",omitempty"` // no longer fits in the agent's share of the host

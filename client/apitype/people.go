@@ -14,7 +14,10 @@ const (
 
 // TeamRequest is the body of PUT /v1/teams/NAME.
 type TeamRequest struct {
-	GPUs *int64 // whole GPUs that the team may hold at a time; nil keeps its quota, or sets none
+	GPUs *int64 // whole GPUs that the team is guaranteed; nil keeps its quota, or sets none
+	TeamLimits
+	// Unset names the limits to remove: gpus, max-gpus, cpu, memory, default-time, max-time or max-idle.
+	Unset []string `json:",omitempty"`
 
 	// In the remaining fields, nil keeps the setting. A new team is closed, and has no grants.
 	ClosedNetwork *bool   `json:",omitempty"` // true also adds the other defaults that an older team lacks
@@ -22,10 +25,21 @@ type TeamRequest struct {
 	StaticPorts   *string `json:",omitempty"` // that jobs may name, such as "443,8000-8100"
 }
 
+// TeamLimits holds a team's optional limits. Nil means no limit in a Team, and no change in a TeamRequest.
+type TeamLimits struct {
+	MaxGPUs     *int64         `json:",omitempty"` // including borrowed ones
+	CPU         *int64         `json:",omitempty"` // in MHz
+	MemoryMiB   *int64         `json:",omitempty"`
+	DefaultTime *time.Duration `json:",omitempty"` // of a run that names no time limit
+	MaxTime     *time.Duration `json:",omitempty"`
+	MaxIdle     *time.Duration `json:",omitempty"` // for which a run may hold GPUs without using them
+}
+
 // A Team is a namespace that has a policy for each role.
 type Team struct {
 	Name string
 	GPUs *int64 // nil: unlimited
+	TeamLimits
 
 	ClosedNetwork bool     // its jobs get private networks, which other teams cannot reach
 	HostNetwork   bool     // its jobs may use the node's network

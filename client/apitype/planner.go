@@ -44,6 +44,16 @@ type JobOptions struct {
 	Secrets  []string          `json:",omitempty"` // paths of variables whose items become environment variables
 	After    []string          `json:",omitempty"` // IDs of jobs that must succeed first
 	NoBorrow bool              `json:",omitempty"` // stay within the team's quota, so that other teams cannot preempt the job
+
+	TimeLimit time.Duration `json:",omitempty"` // of each item or worker, from its start; default: the team's
+}
+
+// A JobAdjustment is the body of PUT /v1/job/:job/adjust. It changes a run without a restart. A zero value keeps its
+// setting.
+type JobAdjustment struct {
+	Priority  int           `json:",omitempty"`
+	TimeLimit time.Duration `json:",omitempty"` // of each group, from its start
+	StopGroup string        `json:",omitempty"` // a group to stop, such as an item of a sweep
 }
 
 // MetaCommit is the key in a run's meta block with the Git commit of its code.

@@ -261,7 +261,7 @@ func (t *tx) updateAllocs(c *UpdateAllocs) {
 		if freed {
 			t.touch(IndexCapacity)
 			t.releaseGPUs(old)
-		t.recordUse(old)
+			t.recordUse(old)
 		}
 		t.putAlloc(&a, old, freed) // the node has to learn that the devices are free
 		switch {

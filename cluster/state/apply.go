@@ -240,6 +240,8 @@ func (t *tx) apply(cmd Command) (res Result, rejected *cluster.Error) {
 		t.updateTransitions(c)
 	case *UpdateDeployment:
 		res, rejected = t.updateDeployment(c)
+	case *AdjustJob:
+		res, rejected = t.adjustJob(c)
 	case *SetJobStability:
 		rejected = t.setJobStability(c)
 	case *CreateModelVersion:

@@ -608,6 +608,7 @@ func randomLog(h *harness, r *rand.Rand) (log [][]byte) {
 		case 15, 16:
 			do(randomTenants(r))
 		case 2:
+			do(&AdjustJob{Namespace: key.Namespace, JobID: key.ID, Priority: 10, TimeLimit: time.Hour})
 			do(&DeregisterJob{Namespace: key.Namespace, JobID: key.ID, Purge: r.IntN(2) == 0, EvalID: h.id()})
 		case 3, 4, 5:
 			for _, e := range snap.Evals(nil, "") {
@@ -803,6 +804,7 @@ func TestGoldenBytes(t *testing.T) {
 		&UpdateEligibility{NodeID: "n", Eligibility: cluster.NodeIneligible},
 		&UpdateDrain{NodeID: "n", Strategy: &cluster.DrainStrategy{Deadline: 1}},
 		&DeregisterNode{NodeID: "n"}, &RegisterJob{Job: job, EvalID: "e"},
+		&AdjustJob{Namespace: "default", JobID: "a", Priority: 60, TimeLimit: 1, StopGroup: "g", ByOperator: true},
 		&DeregisterJob{Namespace: "default", JobID: "a", EvalID: "e"},
 		&UpdateEvals{Evals: []*cluster.Evaluation{e}},
 		&ApplyPlans{

@@ -120,6 +120,7 @@ func (t *tx) dispatchJob(c *DispatchJob) (Result, *cluster.Error) {
 	child.DispatchIdempotencyToken = c.IdempotencyToken
 	if c.Priority != 0 {
 		child.Priority = c.Priority
+		child.PriorityGranted = parent.PriorityGranted && c.Priority == parent.Priority
 	}
 	if len(c.Meta) > 0 {
 		child.Meta = make(map[string]string, len(parent.Meta)+len(c.Meta))

@@ -5,6 +5,7 @@ package state
 import (
 	"encoding/json"
 	"github.com/rxvision/rxvision/cluster"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster/internal/codec"
 )
@@ -15,6 +16,16 @@ var (
 		Stamp
 		Key   *cluster.RootKey
 		First bool
+	}{})
+	_ = AdjustJob(struct {
+		Stamp
+		Namespace  string
+		JobID      string
+		Priority   int
+		TimeLimit  time.Duration
+		StopGroup  string
+		ByOperator bool
+		EvalID     string
 	}{})
 	_ = ApplyPlans(struct {
 		Stamp
@@ -538,6 +549,8 @@ func appendRecord(b []byte, v any) ([]byte, bool) {
 	switch v := v.(type) {
 	case *AddRootKey:
 		return appendAddRootKey(b, v), true
+	case *AdjustJob:
+		return appendAdjustJob(b, v), true
 	case *ApplyPlans:
 		return appendApplyPlans(b, v), true
 	case *BootstrapACL:
@@ -730,6 +743,8 @@ func decodeRecord(d *codec.Decoder, v any) bool {
 	switch v := v.(type) {
 	case *AddRootKey:
 		decodeAddRootKey(d, v)
+	case *AdjustJob:
+		decodeAdjustJob(d, v)
 	case *ApplyPlans:
 		decodeApplyPlans(d, v)
 	case *BootstrapACL:
@@ -913,6 +928,8 @@ func copyRecord(v any) any {
 	switch v := v.(type) {
 	case *AddRootKey:
 		return codec.CopyPtr(v, copyAddRootKey)
+	case *AdjustJob:
+		return codec.CopyPtr(v, copyAdjustJob)
 	case *ApplyPlans:
 		return codec.CopyPtr(v, copyApplyPlans)
 	case *BootstrapACL:
@@ -1132,6 +1149,70 @@ func decodeAddRootKey(d *codec.Decoder, v *AddRootKey) {
 
 func copyAddRootKey(v *AddRootKey) {
 	v.Key = codec.CopyPtr(v.Key, copyRootKey)
+}
+
+func appendAdjustJob(b []byte, v *AdjustJob) []byte {
+	if v == nil {
+		return append(b, 0xc0)
+	}
+	b = codec.AppendMapLen(b, 10)
+	b = codec.AppendBool(append(b, "\xaa"+"ByOperator"...), v.ByOperator)
+	b = codec.AppendStr(append(b, "\xa6"+"EvalID"...), v.EvalID)
+	b = codec.AppendStr(append(b, "\xa5"+"JobID"...), v.JobID)
+	b = codec.AppendStr(append(b, "\xa9"+"Namespace"...), v.Namespace)
+	b = codec.AppendInt(append(b, "\xa8"+"Priority"...), int64(v.Priority))
+	b = codec.AppendStr(append(b, "\xa9"+"RequestID"...), v.RequestID)
+	b = codec.AppendUint(append(b, "\xa5"+"Rules"...), v.Rules)
+	b = codec.AppendStr(append(b, "\xa9"+"StopGroup"...), v.StopGroup)
+	b = codec.AppendInt(append(b, "\xa4"+"Time"...), v.Time)
+	b = codec.AppendInt(append(b, "\xa9"+"TimeLimit"...), int64(v.TimeLimit))
+	return b
+}
+
+var keysOfAdjustJob = []string{
+	"ByOperator",
+	"EvalID",
+	"JobID",
+	"Namespace",
+	"Priority",
+	"RequestID",
+	"Rules",
+	"StopGroup",
+	"Time",
+	"TimeLimit",
+}
+
+func decodeAdjustJob(d *codec.Decoder, v *AdjustJob) {
+	next := 0
+	for n := d.MapLen(); n > 0; n-- {
+		switch d.Field(keysOfAdjustJob, &next) {
+		case 0: // ByOperator
+			v.ByOperator = d.Bool()
+		case 1: // EvalID
+			v.EvalID = d.Str()
+		case 2: // JobID
+			v.JobID = d.Str()
+		case 3: // Namespace
+			v.Namespace = d.Str()
+		case 4: // Priority
+			v.Priority = int(d.Int())
+		case 5: // RequestID
+			v.RequestID = d.Text()
+		case 6: // Rules
+			v.Rules = d.Uint()
+		case 7: // StopGroup
+			v.StopGroup = d.Str()
+		case 8: // Time
+			v.Time = d.Int()
+		case 9: // TimeLimit
+			v.TimeLimit = time.Duration(d.Int())
+		default:
+			d.Skip()
+		}
+	}
+}
+
+func copyAdjustJob(v *AdjustJob) {
 }
 
 func appendApplyPlans(b []byte, v *ApplyPlans) []byte {

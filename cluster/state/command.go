@@ -78,6 +78,8 @@ const (
 	KindSetAliasRequirement   Kind = 192
 	KindFinishJobOutput       Kind = 193
 
+	KindAdjustJob Kind = 210
+
 	KindReportCheckpoint  Kind = 170
 	KindDeleteCheckpoints Kind = 171
 	KindPutFolder         Kind = 172
@@ -158,6 +160,8 @@ func newCommand(k Kind) Command {
 		return new(UpdateTransitions)
 	case KindUpdateDeployment:
 		return new(UpdateDeployment)
+	case KindAdjustJob:
+		return new(AdjustJob)
 	case KindSetJobStability:
 		return new(SetJobStability)
 	case KindCreateModelVersion:

@@ -234,7 +234,7 @@ func (t *tx) evalJob(j *cluster.Job, trigger, id string, priority int) {
 		e.Priority = priority
 	}
 	if n := t.Namespace(nil, j.Namespace); n != nil {
-		e.Priority = min(e.Priority, n.MaxPriority())
+		e.Priority = min(e.Priority, maxPriority(n, j))
 	}
 	t.putEvals([]*cluster.Evaluation{e})
 }

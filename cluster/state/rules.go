@@ -68,8 +68,18 @@ func needsSixthRules(c Command) bool {
 	switch c := c.(type) {
 	case *UpsertNamespaces:
 		return slices.ContainsFunc(c.Namespaces, func(n *cluster.Namespace) bool {
-			return n != nil && (n.Meta[cluster.MetaMaxStopTime] != "" || n.PrivateByDefault())
+			if n == nil {
+				return false
+			}
+			limitsRuns := n.DefaultRunTime() > 0 || n.MaxRunTime() > 0
+			capsGPUs := n.Meta[cluster.MetaMaxGPUs] != ""
+			return limitsRuns || capsGPUs || n.Meta[cluster.MetaMaxStopTime] != "" || n.PrivateByDefault()
 		})
+	case *AdjustJob:
+		return true
+	case *RegisterJob:
+		isNew := func(g *cluster.TaskGroup) bool { return g != nil && (g.Stopped || g.TimesAllTasks) }
+		return c.Job != nil && (c.Job.PriorityGranted || slices.ContainsFunc(c.Job.TaskGroups, isNew))
 	case *SetClusterMeta:
 		return c.FairShare
 	case *UpsertACLTokens:

@@ -155,6 +155,7 @@ func (t *tx) upsertNamespaces(c *UpsertNamespaces) *cluster.Error {
 		case old != nil:
 			n.CreateIndex = old.CreateIndex
 			t.evalAllowed(old, n)
+			t.updateRunLimits(old, n)
 			if n.MaxStopTime() != old.MaxStopTime() {
 				t.resend(t.UnfinishedAllocs(n.Name)...)
 			}
@@ -201,7 +202,7 @@ func (t *tx) lowerPriorities(n *cluster.Namespace) {
 		return
 	}
 	for _, v := range list[cluster.Job](t.txn, nil, TableJobVersions, "id_prefix", n.Name, "") {
-		if v.Priority > limit {
+		if v.Priority > maxPriority(n, v) {
 			lower := *v
 			lower.Priority = limit
 			t.putVersion(&lower)
@@ -209,7 +210,7 @@ func (t *tx) lowerPriorities(n *cluster.Namespace) {
 	}
 	var lowered []*cluster.Evaluation
 	for _, e := range t.OpenEvals(nil) {
-		if e.Namespace == n.Name && e.Priority > limit {
+		if e.Namespace == n.Name && e.Priority > maxPriority(n, t.Job(nil, e.JobKey())) {
 			lower := *e
 			lower.Priority = limit
 			lowered = append(lowered, &lower)
@@ -350,7 +351,7 @@ func (s *Snapshot) checkTenant(j *cluster.Job) *cluster.Error {
 			"nonexistent namespace %q: create it first with `rxvision team add %s`",
 			j.Namespace, j.Namespace)
 	}
-	problems := slices.Concat(n.JobProblems(j), priorityProblems(n, j.Priority), s.forbiddenModels(j))
+	problems := slices.Concat(n.JobProblems(j), priorityProblems(n, j), s.forbiddenModels(j))
 	if problems != nil {
 		return cluster.Errorf(cluster.CodeInvalid, "%s", strings.Join(problems, "\n"))
 	}
@@ -387,17 +388,25 @@ func (t *tx) checkChild(j *cluster.Job) *cluster.Error {
 		return cmp.Or(t.checkTenant(j), t.checkFootprint(before, after, t.stamp.Rules))
 	}
 	n := t.Namespace(nil, j.Namespace)
-	if problems := append(priorityProblems(n, j.Priority), t.forbiddenModels(j)...); problems != nil {
+	if problems := append(priorityProblems(n, j), t.forbiddenModels(j)...); problems != nil {
 		return cluster.Errorf(cluster.CodeInvalid, "%s", strings.Join(problems, "\n"))
 	}
 	return nil
 }
 
-// priorityProblems returns a problem if priority exceeds the namespace's maximum.
-func priorityProblems(n *cluster.Namespace, priority int) []string {
-	if limit := n.MaxPriority(); priority > limit {
+// maxPriority returns the namespace's maximum, or the higher priority that an operator has given to j. j may be nil.
+func maxPriority(n *cluster.Namespace, j *cluster.Job) int {
+	if j != nil && j.PriorityGranted {
+		return max(j.Priority, n.MaxPriority())
+	}
+	return n.MaxPriority()
+}
+
+// priorityProblems returns a problem if the job's priority exceeds its maximum.
+func priorityProblems(n *cluster.Namespace, j *cluster.Job) []string {
+	if limit := maxPriority(n, j); j.Priority > limit {
 		return []string{
-			fmt.Sprintf("priority: is %d; namespace %q allows at most %d (%s)", priority, n.Name, limit,
+			fmt.Sprintf("priority: is %d; namespace %q allows at most %d (%s)", j.Priority, n.Name, limit,
 				cluster.MetaMaxPriority),
 		}
 	}

@@ -36,6 +36,9 @@ func (s *Server) dispatchJob(r *request) (any, error) {
 	if err := s.checkServeRegistered(r); err != nil {
 		return nil, err
 	}
+	if err := r.checkAddsWork(s.snapshot()); err != nil {
+		return nil, err
+	}
 	res, err := s.cfg.Store.Apply(r.Context(), &state.DispatchJob{
 		Namespace: r.namespace, JobID: r.params["job"], Payload: req.Payload, Meta: req.Meta, Priority: req.Priority,
 		IDPrefix: req.IdPrefixTemplate, IdempotencyToken: r.query.Get("idempotency_token"), EvalID: uuid.NewString(),
@@ -59,6 +62,9 @@ func (s *Server) dispatchJob(r *request) (any, error) {
 // running.
 func (s *Server) forceLaunch(r *request) (any, error) {
 	if err := s.checkServeRegistered(r); err != nil {
+		return nil, err
+	}
+	if err := r.checkAddsWork(s.snapshot()); err != nil {
 		return nil, err
 	}
 	res, err := s.cfg.Store.Apply(r.Context(), &state.LaunchJob{

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
@@ -29,9 +30,11 @@ func (s *Server) pinInputs(r *request, j *cluster.Job) (problems jobspec.Problem
 	if n == nil {
 		return nil, nil // the registration reports it
 	}
+	r.grantPriority(snap, j)
 	for _, g := range j.TaskGroups {
 		applyNamespaceLimits(n, j, g)
 		problems = append(problems, checkStopTime(n, g)...)
+		problems = append(problems, checkRunTime(n, j, g)...)
 	}
 	if !namesOthers || !r.may(acl.SubmitJob, j.Namespace, "") { // validation must not reveal what exists
 		return problems, nil
@@ -70,13 +73,21 @@ func applyNamespaceLimits(n *cluster.Namespace, j *cluster.Job, g *cluster.TaskG
 	if g.Workspace != nil {
 		g.Workspace.Tenant = n.CreateIndex
 	}
-	holdsGPUs := slices.ContainsFunc(g.Tasks, func(t *cluster.Task) bool { return t.GPUs() > 0 })
-	if limit := n.MaxGPUIdle(); limit > 0 && j.Finite() && holdsGPUs {
-		if g.Watchdog == nil {
-			g.Watchdog = new(cluster.Watchdog)
-		}
-		g.Watchdog.MaxGPUIdle = limit
+	if j.Finite() {
+		n.LimitRunTime(g)
+		n.LimitGPUIdle(g)
 	}
+}
+
+// checkRunTime refuses a group that asks for more time than its namespace allows. It reads the meta key, because
+// applyNamespaceLimits has capped MaxRunDuration.
+func checkRunTime(n *cluster.Namespace, j *cluster.Job, g *cluster.TaskGroup) jobspec.Problems {
+	asked, _ := time.ParseDuration(g.Meta[cluster.MetaMaxRunDuration]) // validated with the job
+	problem := n.RunTimeProblem(asked)
+	if problem == "" || !j.Finite() {
+		return nil
+	}
+	return jobspec.Problems{{Path: "group." + g.Name + ".meta." + cluster.MetaMaxRunDuration, Text: problem}}
 }
 
 // checkStopTime refuses a group that asks for a longer stop than its namespace allows. Jobs that are already stored

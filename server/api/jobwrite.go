@@ -493,6 +493,9 @@ func (s *Server) evaluateJob(r *request) (any, error) {
 	case j.Spawns():
 		return nil, rejected(badRequest("can't evaluate periodic job"))
 	}
+	if err := r.checkAddsWork(snap); err != nil && req.EvalOptions.ForceReschedule {
+		return nil, err
+	}
 	yes := true
 	cmd := &state.UpdateTransitions{
 		Transitions: map[string]cluster.DesiredTransition{},
@@ -566,6 +569,7 @@ func (s *Server) revertJob(r *request) (any, error) {
 	}
 	j := target.Untrusted()
 	j.Stop = false
+	r.grantPriority(snap, j)
 	j.Submitter = r.caller.Name
 	for _, g := range j.TaskGroups {
 		applyNamespaceLimits(snap.Namespace(nil, j.Namespace), j, g)

@@ -52,6 +52,8 @@ type nodeChange struct {
 // operations has a row for each route that the route table marks as an extension.
 var operations = map[string]operation{
 	"PUT /v1/jobs/what-if":     {"namespace", struct{ Job object }{}, apitype.WhatIf{}},
+	"PUT /v1/jobs/stop-mine":   {"namespace", nil, []string{}},
+	"PUT /v1/job/*job/adjust":  {"namespace", apitype.JobAdjustment{}, apitype.JobAdjustment{}},
 	"GET /v1/job/*job/explain": {"namespace", nil, cluster.Explanation{}},
 	"GET /v1/job/*job/items":   {"namespace metrics", nil, apitype.JobItems{}},
 	"GET /v1/logs":             {"namespace query since until limit follow", nil, lines{apitype.LogEvent{}}},

@@ -32,6 +32,9 @@ func (s *Server) scaleJob(r *request) (any, error) {
 		if err := s.checkServeRegistered(r); err != nil {
 			return nil, err
 		}
+		if err := r.checkAddsWork(s.snapshot()); err != nil {
+			return nil, err
+		}
 	}
 	cmd := &state.ScaleJob{
 		Namespace: r.namespace, JobID: r.params["job"], Group: req.Target["Group"], Count: req.Count,

@@ -47,6 +47,8 @@ func TestServingNeedsItsCapability(t *testing.T) {
 		"PUT /v1/jobs/statuses":                 {},
 		"PUT /v1/jobs/parse":                    {},
 		"PUT /v1/job/*job/evaluate":             {},
+		"PUT /v1/jobs/stop-mine":                {},
+		"PUT /v1/job/*job/adjust":               {},
 		"PUT /v1/job/*job/stable":               {},
 		"PUT /v1/job/*job/versions/:tag/tag":    {},
 		"DELETE /v1/job/*job/versions/:tag/tag": {},

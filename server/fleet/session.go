@@ -326,6 +326,12 @@ type jobVersion struct {
 type jobRef struct {
 	allocs int
 	sent   bool
+	index  uint64 // the ModifyIndex that was sent, or 0 if it is unknown
+}
+
+// lacks reports whether the node needs the job version. The limits of a batch job can change within a version.
+func (r *jobRef) lacks(job *cluster.Job) bool {
+	return !r.sent || (job.Finite() && r.index != job.ModifyIndex)
 }
 
 func versionOf(a *cluster.Allocation) jobVersion {
@@ -416,11 +422,10 @@ func (k *desired) diff(snap *state.Snapshot, allocs []*cluster.Allocation) *pb.D
 				continue
 			}
 		}
-		if !j.sent {
-			if job := snap.JobOf(a); job != nil {
-				d.Jobs = append(d.Jobs, cluster.Marshal(job))
-				j.sent = true
-			}
+		if job := snap.JobOf(a); job != nil && j.lacks(job) {
+			d.Jobs = append(d.Jobs, cluster.Marshal(job))
+			j.sent = true
+			j.index = job.ModifyIndex
 		}
 		d.Allocs = append(d.Allocs, cluster.Marshal(forNode(snap, a)))
 	}

@@ -51,7 +51,7 @@ func groupStatus(j *cluster.Job, g *cluster.TaskGroup, allocs []*cluster.Allocat
 	status, code = outcome(&alone, allocs)
 
 	// While the job goes on, only a task's own exit is final.
-	final := j.Status == cluster.JobStatusDead || g.Count == 0
+	final := j.Status == cluster.JobStatusDead || g.Count == 0 || g.Stopped
 	if !final && (status == apitype.ResultStopped || status == apitype.ResultFailed && awaitsReplacement(allocs[0])) {
 		return apitype.StatusWaiting, nil
 	}

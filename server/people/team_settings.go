@@ -46,6 +46,16 @@ func (d *Directory) configure(snap *state.Snapshot, n *cluster.Namespace, r apit
 		maps.Copy(n.Meta, missingDefaults(n))
 	}
 
+	if isNew && n.Meta[cluster.MetaMaxPriority] == "" {
+		n.Meta[cluster.MetaMaxPriority] = maxPriority
+	}
+
+	if err := checkLimits(r); err != nil {
+		return err
+	}
+	if err := setLimits(n, r); err != nil {
+		return err
+	}
 	if err := setGrants(n, r); err != nil {
 		return err
 	}

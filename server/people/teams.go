@@ -97,7 +97,7 @@ func limitsGPUs(d *cluster.QuotaDevice) bool { return d.Name == gpuDevice }
 func describeTeam(n *cluster.Namespace, quota *cluster.Quota) apitype.Team {
 	team := apitype.Team{
 		Name: n.Name, ClosedNetwork: n.Closed(), HostNetwork: n.ForbidsMode(cluster.NetworkHost) == "",
-		StaticPorts: n.Meta[cluster.MetaStaticPorts],
+		StaticPorts: n.Meta[cluster.MetaStaticPorts], TeamLimits: limitsOf(n),
 	}
 	if len(missingDefaults(n)) > 0 {
 		team.Warnings = []string{fmt.Sprintf("team %s lacks the settings that keep teams safe from each other: "+
@@ -106,6 +106,8 @@ func describeTeam(n *cluster.Namespace, quota *cluster.Quota) apitype.Team {
 	if quota == nil || len(quota.Limits) == 0 {
 		return team
 	}
+	team.CPU = quota.Limits[0].CPU
+	team.MemoryMiB = quota.Limits[0].MemoryMB
 	devices := quota.Limits[0].Devices
 	if i := slices.IndexFunc(devices, limitsGPUs); i >= 0 {
 		team.GPUs = new(devices[i].Count)
@@ -124,15 +126,17 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 	}
 
 	var commands []state.Command
-	fresh := &cluster.Namespace{Name: name, Meta: map[string]string{cluster.MetaMaxPriority: maxPriority}}
-	namespace := cluster.Clone(cmp.Or(snap.Namespace(nil, name), fresh))
+	namespace := cluster.Clone(cmp.Or(snap.Namespace(nil, name), &cluster.Namespace{Name: name}))
 	if err := d.configure(snap, namespace, r); err != nil {
 		return apitype.Team{}, err
 	}
 	quota := snap.Quota(nil, namespace.Quota)
-	if r.GPUs != nil {
+	if r.MaxGPUs != nil && describeTeam(namespace, quota).GPUs == nil {
+		r.GPUs = cmp.Or(r.GPUs, r.MaxGPUs) // a cap works only with a quota
+	}
+	if cmp.Or(r.GPUs, r.CPU, r.MemoryMiB) != nil || (quota != nil && unsetsQuota(r)) {
 		var err error
-		if quota, err = d.quotaWith(snap, namespace, *r.GPUs); err != nil {
+		if quota, err = d.quotaWith(snap, namespace, r); err != nil {
 			return apitype.Team{}, err
 		}
 		namespace.Quota = quota.Name
@@ -150,9 +154,16 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 		}
 	}
 
+	if err := d.apply(ctx, append(commands, missing)...); err != nil {
+		return apitype.Team{}, err
+	}
+
 	team := describeTeam(namespace, quota)
+	if r.GPUs != nil {
+		team.Warnings = append(team.Warnings, overbookingWarning(d.Store.State().Snapshot())...)
+	}
 	team.Warnings = append(team.Warnings, networkWarnings(snap, namespace)...)
-	return team, d.apply(ctx, append(commands, missing)...)
+	return team, nil
 }
 
 // checkTeamName refuses a new team whose rule for models would cover those of another namespace.
@@ -195,11 +206,10 @@ func checkTeamName(snap *state.Snapshot, name string) error {
 
 func differOnlyInCase(a, b string) bool { return a != b && strings.EqualFold(a, b) }
 
-// quotaWith returns the quota of a namespace with a new limit on GPUs.
-func (d *Directory) quotaWith(snap *state.Snapshot, n *cluster.Namespace, gpus int64) (*cluster.Quota, error) {
-	if gpus < 0 {
-		return nil, invalid("a team cannot have %d GPUs: use 0 or more", gpus)
-	}
+// quotaWith returns the quota of a namespace with the changes in a request.
+func (d *Directory) quotaWith(
+	snap *state.Snapshot, n *cluster.Namespace, r apitype.TeamRequest,
+) (*cluster.Quota, error) {
 	name := cmp.Or(n.Quota, n.Name)
 	for _, other := range snap.QuotaNamespaces(nil, name) {
 		if other.Name != n.Name {
@@ -211,8 +221,6 @@ func (d *Directory) quotaWith(snap *state.Snapshot, n *cluster.Namespace, gpus i
 	if len(quota.Limits) == 0 {
 		quota.Limits = []*cluster.QuotaLimit{{Region: d.Region}}
 	}
-	limit := quota.Limits[0]
-	limit.Devices = slices.DeleteFunc(limit.Devices, limitsGPUs)
-	limit.Devices = append(limit.Devices, &cluster.QuotaDevice{Name: gpuDevice, Count: gpus})
+	setQuota(quota.Limits[0], r)
 	return quota, nil
 }

@@ -59,7 +59,7 @@ var variableName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 // userJob returns a job file with the options of a run or a batch prediction. The prefix starts the default name.
 func (s *scope) userJob(o apitype.JobOptions, prefix string) (jobFile, error) {
 	f := jobFile{
-		Name: cmp.Or(o.Name, randomName(prefix)), Priority: o.Priority, Secrets: o.Secrets,
+		Name: cmp.Or(o.Name, randomName(prefix)), Priority: o.Priority, TimeLimit: o.TimeLimit, Secrets: o.Secrets,
 		Meta: map[string]string{cluster.MetaAfter: strings.Join(o.After, " ")},
 	}
 	for name := range o.Env {

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"text/template"
+	"time"
 
 	"github.com/hashicorp/hcl/v2/hclwrite"
 	"github.com/zclconf/go-cty/cty"
@@ -23,6 +24,7 @@ var jobTemplate string
 type jobFile struct {
 	Name, Namespace string
 	Priority        int
+	TimeLimit       time.Duration // of each group
 	Meta            map[string]string
 	Resources       apitype.Resources
 	Driver          string
@@ -68,6 +70,9 @@ func (f *jobFile) HCL() string {
 		jobMeta[cluster.MetaRelease] = "true"
 	}
 	groupMeta := map[string]string{}
+	if f.TimeLimit != 0 {
+		groupMeta[cluster.MetaMaxRunDuration] = f.TimeLimit.String()
+	}
 	if f.Borrows {
 		groupMeta[cluster.MetaPreemptible] = "true"
 	}

@@ -352,7 +352,7 @@ var flagOfField = map[string]string{
 	cluster.MetaPythonVersion: "--python", cluster.MetaPythonExtras: "--extra", cluster.MetaPythonWith: "--with",
 	cluster.MetaPythonSetup: "--setup",
 	cluster.MetaResumeArgs:  "--resume-args", cluster.MetaResumeIf: "--resume-if", cluster.MetaScratch: "--scratch",
-	cluster.MetaStuckAfter: "--stuck-after", cluster.MetaMaxParallel: "--parallel",
+	cluster.MetaStuckAfter: "--stuck-after", cluster.MetaMaxParallel: "--parallel", cluster.MetaMaxRunDuration: "--time",
 	cluster.MetaData: "data", cluster.MetaCode: "code",
 }
 

@@ -332,6 +332,13 @@ func (u *user) stability(snap *state.Snapshot) state.Command {
 	if j == nil {
 		return nil
 	}
+	if j.Type == cluster.JobTypeBatch { // such a job has no rollouts, so its stability does not matter
+		change := &state.AdjustJob{Namespace: j.Namespace, JobID: j.ID, Priority: 10, EvalID: u.w.newID()}
+		if u.w.chance(500) {
+			change.Priority = cluster.DefaultPriority
+		}
+		return change
+	}
 	return &state.SetJobStability{Namespace: j.Namespace, JobID: j.ID, Version: j.Version, Stable: u.w.chance(500)}
 }
 

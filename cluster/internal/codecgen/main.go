@@ -20,7 +20,7 @@ func main() {
 	dir := os.Args[1]
 	err := write(dir, "cluster", "encoding/json", "time")
 	if err == nil {
-		err = write(filepath.Join(dir, "state"), "state", "encoding/json", reflect.TypeFor[cluster.Job]().PkgPath())
+		err = write(filepath.Join(dir, "state"), "state", "encoding/json", reflect.TypeFor[cluster.Job]().PkgPath(), "time")
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "codecgen:", err)

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	nomad "github.com/hashicorp/nomad/api"
 	"github.com/spf13/cobra"
@@ -68,6 +69,8 @@ func newJobRetry() *cobra.Command {
 		w         Waiter
 		namespace string
 		detach    bool
+		priority  int
+		limit     time.Duration
 	)
 	cmd := &cobra.Command{
 		Use:   "retry JOB",
@@ -108,6 +111,15 @@ The command then follows the job as "rxvision job wait" does.`,
 				return fmt.Errorf("job %q has succeeded, so there is nothing to run again", id)
 			}
 
+			if priority != 0 {
+				ended.Job.Priority = &priority
+			}
+			if limit != 0 {
+				for _, g := range ended.Job.TaskGroups {
+					g.SetMeta(cluster.MetaMaxRunDuration, limit.String())
+				}
+			}
+
 			// A job that has ended runs again only after a stop.
 			ended.Job.Stop = new(false)
 			if _, err := api.WhatIf(ctx, "", ended.Job); err != nil {
@@ -129,6 +141,8 @@ The command then follows the job as "rxvision job wait" does.`,
 	w.Add(cmd)
 	connect.AddNamespace(cmd, &namespace)
 	cmd.Flags().BoolVar(&detach, "detach", false, "return as soon as the job is registered")
+	cmd.Flags().IntVar(&priority, "priority", 0, "priority from 1 to 100 (default: unchanged)")
+	cmd.Flags().DurationVar(&limit, "time", 0, "time limit of each task from its new start (default: as submitted)")
 	return cmd
 }
 

@@ -37,7 +37,7 @@ func New() *cobra.Command {
 	cmd := &cobra.Command{Use: "job", Short: "Run, watch and stop jobs"}
 	cmd.AddCommand(newJobRun(), newJobStatus(), newJobStop(), newJobStopPending(), newJobExplain(), newJobWhatIf(),
 		newJobLogs(), newJobWait(), newJobDownload(), newJobRetry(), newJobForward(), newJobDeleteHistory(),
-		newJobRuns(), newJobShell(), newJobSSHSetup(), newJobSSHProxy())
+		newJobUpdate(), newJobRuns(), newJobShell(), newJobSSHSetup(), newJobSSHProxy())
 	return cmd
 }
 
@@ -422,15 +422,27 @@ func newJobStop() *cobra.Command {
 	var (
 		c             connect.Flags
 		purge, detach bool
+		mine          bool
+		group         string
 		namespace     string
 	)
 	cmd := &cobra.Command{
-		Use: "stop JOB", Short: "Stop a job", Args: cobra.ExactArgs(1),
+		Use: "stop [JOB]", Short: "Stop a job, one item of a sweep, or all your runs", Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if named := len(args) == 1; named == mine {
+				return errors.New("either name a job, or use --mine to stop all your runs")
+			}
 			api, err := c.ClientIn(namespace)
 			if err != nil {
 				return err
 			}
+			if mine {
+				return stopOwnRuns(cmd, &c, api)
+			}
+			if cmd.Flags().Changed("group") {
+				return stopGroup(cmd, &c, api, args[0], group)
+			}
+
 			r, err := api.StopJob(cmd.Context(), args[0], purge)
 			if err != nil {
 				return err
@@ -466,6 +478,9 @@ func newJobStop() *cobra.Command {
 	connect.AddNamespace(cmd, &namespace)
 	cmd.Flags().BoolVar(&purge, "purge", false, "also delete the job and its versions; see also delete-history")
 	cmd.Flags().BoolVar(&detach, "detach", false, "return without waiting for the evaluation to complete")
+	cmd.Flags().StringVar(&group, "group", "", "the only group of a run to stop, such as an item of a sweep")
+	cmd.Flags().BoolVar(&mine, "mine", false, "stop all the runs that you have submitted in the namespace")
+	cmd.MarkFlagsMutuallyExclusive("purge", "group", "mine")
 	return cmd
 }
 

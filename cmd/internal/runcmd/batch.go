@@ -73,6 +73,7 @@ The job reaches buckets with its own AWS_* variables; see --secrets and --env.`,
 	r.options.Add(f)
 	f.IntVar(&r.request.Priority, "priority", 0, "priority, from 1 to 100 (default 20)")
 	f.BoolVar(&r.request.NoBorrow, "no-borrow", false, noBorrowHelp)
+	f.DurationVar(&r.request.TimeLimit, "time", 0, timeHelp)
 	r.add(cmd, &r.request.JobOptions, "from the model")
 	return cmd
 }

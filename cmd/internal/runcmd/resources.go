@@ -5,12 +5,11 @@ import (
 	"errors"
 	"math"
 	"strconv"
-	"strings"
 
-	"github.com/docker/go-units"
 	"github.com/spf13/pflag"
 
 	"github.com/rxvision/rxvision/client/apitype"
+	"github.com/rxvision/rxvision/cmd/internal/show"
 	"github.com/rxvision/rxvision/internal/cli"
 )
 
@@ -70,17 +69,15 @@ func parseCount(text string) (int, error) {
 	return int(n), nil
 }
 
-// parseMiB parses an amount of memory. Units are powers of 1024, as in Docker and Slurm. It returns 0 for "auto".
+// parseMiB parses an amount of memory. It returns 0 for "auto".
 func parseMiB(text string) (int, error) {
-	if n, err := parseCount(text); err == nil || text == "auto" {
-		return n, nil
-	}
-	bytes, err := units.RAMInBytes(strings.TrimSuffix(text, "i")) // Kubernetes writes 16Gi
-	hasUnit := strings.ContainsAny(text, "kKmMgGtT")
-	if err != nil || !hasUnit || bytes < units.MiB {
+	mib, ok := show.ParseMiB(text)
+	if !ok && text != "auto" {
 		return 0, errors.New(`use an amount such as 16G or 512M, a whole number of MiB, or "auto"`)
 	}
-	return int(bytes / units.MiB), nil
+	return int(mib), nil
 }
 
 const noBorrowHelp = "stay within the team's quota, so that other teams cannot take the GPUs back"
+
+const timeHelp = "time limit of each task from its start, such as 90m or 48h (default: the team's, or none)"

@@ -122,6 +122,7 @@ Ctrl-C asks whether to stop the run or to detach. See also "rxvision job": wait,
 		"use the node's network, where other teams can reach the command; a team needs an operator's grant")
 	f.IntVar(&r.request.Priority, "priority", 0, "priority, from 1 to 100 (default 50)")
 	f.BoolVar(&r.request.NoBorrow, "no-borrow", false, noBorrowHelp)
+	f.DurationVar(&r.request.TimeLimit, "time", 0, timeHelp)
 	f.StringArrayVar(&r.request.Sweep, "sweep", nil,
 		"values for {NAME} in the command, as NAME=A,B,C or NAME=1..5; repeat it for all combinations")
 	f.IntVar(&r.request.Parallel, "parallel", 0, "items of the sweep that run at a time (default: no limit)")

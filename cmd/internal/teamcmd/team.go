@@ -23,7 +23,7 @@ func NewTeam() *cobra.Command {
 func newTeamAdd() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add NAME",
-		Short: "Add a team, or change its GPU quota or its grants",
+		Short: "Add a team, or change its quotas, limits or grants",
 		Long: `Creates a namespace, a quota, and the policies team-NAME-viewer and team-NAME-member. The team's
 models have names that start with "NAME-", and its jobs get private networks. This needs a
 management token.
@@ -33,7 +33,9 @@ Running it again changes only what its flags name, so you can edit the policies.
 		Args:    cobra.ExactArgs(1),
 	}
 	f := cmd.Flags()
-	gpus := f.Int64("gpus", 0, "number of GPUs that the team may hold at a time (default: unchanged, or any)")
+	gpus := f.Int64("gpus", 0, "number of GPUs that the team is guaranteed (default: unchanged, or no quota)")
+	limits := addLimitFlags(cmd)
+	unset := f.StringSlice("unset", nil, "`flags` of the quotas and limits to remove, such as max-gpus,max-time")
 	closed := f.Bool("closed-network", false,
 		"give the team private networks, and the other defaults that a team from 0.4.0 lacks (default: unchanged, or on)")
 	host := f.Bool("host-network", false,
@@ -45,6 +47,7 @@ Running it again changes only what its flags name, so you can edit the policies.
 		team, err := api.AddTeam(cmd.Context(), args[0], apitype.TeamRequest{
 			GPUs: ifGiven(cmd, "gpus", gpus), ClosedNetwork: ifGiven(cmd, "closed-network", closed),
 			HostNetwork: ifGiven(cmd, "host-network", host), StaticPorts: ifGiven(cmd, "static-ports", ports),
+			TeamLimits: limits(), Unset: *unset,
 		})
 		if err != nil {
 			return err
@@ -52,8 +55,8 @@ Running it again changes only what its flags name, so you can edit the policies.
 
 		defer printWarnings(cmd, team)
 		return c.Print(cmd, team, "Team %[1]s is ready. GPU quota: %[2]s. Its models are named %[1]s-*.\n"+
-			"Its network is %[3]s.\nTo add a person: rxvision user add NAME --team %[1]s",
-			team.Name, quotaText(team), networkText(team))
+			"Its network is %[3]s.\nOther limits: %[4]s.\nTo add a person: rxvision user add NAME --team %[1]s",
+			team.Name, quotaText(team), networkText(team), limitsText(team.TeamLimits))
 	})
 }
 
@@ -93,15 +96,15 @@ func quotaText(team apitype.Team) string {
 }
 
 func newTeamList() *cobra.Command {
-	cmd := &cobra.Command{Use: "list", Short: "List the teams and their GPU quotas", Args: cobra.NoArgs}
+	cmd := &cobra.Command{Use: "list", Short: "List the teams with their quotas and limits", Args: cobra.NoArgs}
 	return connect.Command(cmd, func(c *connect.Flags, api *client.Client, _ []string) error {
 		teams, err := api.Teams(cmd.Context())
 		if err != nil {
 			return err
 		}
 		defer printWarnings(cmd, teams...)
-		return printList(cmd, c, teams, "TEAM|GPU QUOTA|NETWORK", func(team apitype.Team) []string {
-			return []string{team.Name, quotaText(team), networkText(team)}
+		return printList(cmd, c, teams, "TEAM|GPU QUOTA|NETWORK|OTHER LIMITS", func(team apitype.Team) []string {
+			return []string{team.Name, quotaText(team), networkText(team), limitsText(team.TeamLimits)}
 		})
 	})
 }

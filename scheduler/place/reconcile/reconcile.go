@@ -69,6 +69,10 @@ func (r *Reconciler) Groups() []*Group {
 	}
 	if r.in.Job != nil && !r.in.Job.Stop && !r.in.Job.Spawns() { // otherwise no group should run
 		for _, spec := range r.in.Job.TaskGroups {
+			if spec.Stopped {
+				spec = new(*spec)
+				spec.Count = 0
+			}
 			add(spec.Name, spec)
 		}
 	}
