@@ -99,6 +99,7 @@ func (t *turn) take() {
 	p.planAndCount(t.group)
 	p.countChildStart()
 	p.preemptForUnplaced()
+	p.rollPastWaiting(t.group)
 	if len(p.claims) > 0 {
 		p.setClaims(t.job.Key(), t.in.Eval.Priority, p.claims)
 	}
