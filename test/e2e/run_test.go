@@ -572,6 +572,19 @@ with open(os.environ["HF_HUB_CACHE"] + "/seen", "a+") as f: f.write("x"); f.seek
 		c.end(1)
 	})
 
+	t.Run("time limit and stopped items", func(t *testing.T) {
+		f := newFolder(t, red)
+		c := f.start(small+"--name timed --time 1h --parallel 1 --sweep n=1,2,3 -- sh -c", "echo up {n}; exec sleep 600")
+		c.await("up 1")
+		f.run(0, "job stop timed --group item-2")
+		f.run(0, "job stop timed --group item-1")
+		c.await("up 3")
+		f.run(0, "job update timed --time 20s --priority 10")
+		c.await("at its time limit of 20s")
+		c.await("Run time limit of 20s reached")
+		f.run(0, "job status timed").matches(t, `item-1 +1 +stopped`, `item-2 +2 +stopped`)
+	})
+
 	t.Run("idle GPU", func(t *testing.T) {
 		// Only the second GPU is idle.
 		f := newFolder(t, blue)
