@@ -23,7 +23,11 @@ type TeamRequest struct {
 	ClosedNetwork *bool   `json:",omitempty"` // true also adds the other defaults that an older team lacks
 	HostNetwork   *bool   `json:",omitempty"` // jobs may name host mode, and any static port
 	StaticPorts   *string `json:",omitempty"` // that jobs may name, such as "443,8000-8100"
+	Webhook       *string `json:",omitempty"` // URL that gets messages about the team's runs and models; "" removes it
 }
+
+// MaxWebhookBytes limits the URL of a webhook.
+const MaxWebhookBytes = 4096
 
 // TeamLimits holds a team's optional limits. Nil means no limit in a Team, and no change in a TeamRequest.
 type TeamLimits struct {
@@ -44,6 +48,7 @@ type Team struct {
 	ClosedNetwork bool     // its jobs get private networks, which other teams cannot reach
 	HostNetwork   bool     // its jobs may use the node's network
 	StaticPorts   string   `json:",omitempty"` // that its jobs may use even without HostNetwork
+	HasWebhook    bool     `json:",omitempty"`
 	Warnings      []string `json:",omitempty"` // what the operator still has to do
 }
 

@@ -7,6 +7,14 @@ import "github.com/rxvision/rxvision/cluster"
 // Namespace holds the jobs. Whoever may submit or enter jobs there can read the runs and metrics of all tenants.
 const Namespace = cluster.SystemNamespace
 
+// NewNamespace returns the first settings of Namespace.
+func NewNamespace() *cluster.Namespace {
+	return &cluster.Namespace{
+		Name: Namespace, Description: "MLflow, monitoring and webhooks; only for operators",
+		Meta: map[string]string{cluster.MetaMaxCheckpointGB: "8192"}, // each kept state counts in full
+	}
+}
+
 // An Addon is a job with one task, which serves HTTP on the loopback interface of its own network.
 type Addon struct {
 	Name string // of the job, of its task, and of the command that starts it

@@ -65,7 +65,7 @@ func (s *Server) createHandlers() {
 		SingleUser: cfg.SingleUser, TLS: cfg.TLS,
 	}}
 	s.peopleAPI = &peopleapi.Handlers{
-		Directory: &people.Directory{Store: cfg.Store, Region: cfg.Region, SingleUser: cfg.SingleUser},
+		Directory: &people.Directory{Store: cfg.Store, Keyring: cfg.Keyring, Region: cfg.Region, SingleUser: cfg.SingleUser},
 		ACLs:      cfg.ACL.Enabled,
 		HeldElsewhere: func(ctx context.Context, namespace string) bool {
 			return cfg.Logs != nil || cfg.MLflow.MayHaveWorkspace(ctx, namespace)

@@ -21,7 +21,7 @@ func (s *Server) readQueue(r *request) (any, error) {
 		return nil, err
 	}
 
-	readable := r.visibility(acl.ReadJob)
+	readable := r.visibility(acl.ListJobs)
 	q.Waiting = slices.DeleteFunc(q.Waiting, func(w cluster.Waiter) bool { return !readable(w.Namespace) })
 	q.Waiting = q.Waiting[:min(len(q.Waiting), maxWaiters)]
 	q.Teams = redactShares(snap, q.Teams, readable)

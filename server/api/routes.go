@@ -270,7 +270,7 @@ var operatorRoutes = []route{
 	get("/v1/operator/recovery", (*Server).recoveryStatus, need(access.Region, acl.OperatorRead).OrBackupKey()),
 	put("/v1/operator/recovery/promote", (*Server).promoteSite, need(access.Region, acl.Management).OrBackupKey()),
 	get("/v1/costs", (*Server).readCosts, need(access.Anywhere, acl.ListJobs)),
-	get("/v1/queue", (*Server).readQueue, need(access.Anywhere, acl.ReadJob)),
+	get("/v1/queue", (*Server).readQueue, need(access.Anywhere, acl.ListJobs)),
 	put("/v1/queue/policy", (*Server).adoptFairShare, need(access.Region, acl.OperatorWrite)),
 	get("/v1/operator/demand", (*Server).readDemand, need(access.Region).OrAll(acl.OperatorRead, acl.NodeRead)),
 	get(scrapePath, (*Server).scrape, need(access.Region, acl.OperatorRead)),

@@ -20,8 +20,8 @@ import (
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
-	"github.com/rxvision/rxvision/internal/sleep"
 	"github.com/rxvision/rxvision/internal/panics"
+	"github.com/rxvision/rxvision/internal/sleep"
 )
 
 // A team's webhook is the variable PathPrefix+TEAM in cluster.SystemNamespace, with the item URLItem.
@@ -45,10 +45,9 @@ type Notifier struct {
 		State() *state.State
 		IsLeader() bool
 	}
-	Decrypt   func(*state.Snapshot, *cluster.Variable) (map[string]string, error)
-	Transport http.RoundTripper // nil for the default
-	Logger    *slog.Logger
-	Panics    *panics.Guard // may be nil
+	Decrypt func(*state.Snapshot, *cluster.Variable) (map[string]string, error)
+	Logger  *slog.Logger
+	Panics  *panics.Guard // may be nil
 }
 
 // Run sends messages while this server leads, until ctx is done.
@@ -141,7 +140,7 @@ func (n *Notifier) post(ctx context.Context, snap *state.Snapshot, hook *cluster
 	req.Header.Set("Content-Type", "application/json")
 
 	client := http.Client{
-		Transport: n.Transport, Timeout: sendTimeout,
+		Timeout: sendTimeout,
 		// Following a redirect would drop the body, and reveal the URL as the referrer.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/rxvision/rxvision/client/apitype"
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
+	"github.com/rxvision/rxvision/server/identity"
 )
 
 // Store is the part of the replicated store that a Directory uses.
@@ -27,6 +28,7 @@ type Store interface {
 // A Directory changes teams, people and keys. Callers must catch up with the leader first.
 type Directory struct {
 	Store      Store
+	Keyring    *identity.Keyring // encrypts webhooks; may be nil
 	Region     string
 	SingleUser bool // the region is `rxvision dev`
 
@@ -86,7 +88,9 @@ func Teams(snap *state.Snapshot) []apitype.Team {
 	teams := []apitype.Team{}
 	for _, n := range snap.Namespaces(nil, "") {
 		if snap.IsTeam(n.Name) {
-			teams = append(teams, describeTeam(n, snap.Quota(nil, n.Quota)))
+			team := describeTeam(n, snap.Quota(nil, n.Quota))
+			team.HasWebhook = hasWebhook(snap, n.Name)
+			teams = append(teams, team)
 		}
 	}
 	return teams
@@ -154,11 +158,16 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 		}
 	}
 
-	if err := d.apply(ctx, append(commands, missing)...); err != nil {
+	webhook, err := d.setWebhook(ctx, snap, name, r.Webhook)
+	if err != nil {
+		return apitype.Team{}, err
+	}
+	if err := d.apply(ctx, slices.Concat(commands, []state.Command{missing}, webhook)...); err != nil {
 		return apitype.Team{}, err
 	}
 
 	team := describeTeam(namespace, quota)
+	team.HasWebhook = hasWebhook(d.Store.State().Snapshot(), name)
 	if r.GPUs != nil {
 		team.Warnings = append(team.Warnings, overbookingWarning(d.Store.State().Snapshot())...)
 	}

@@ -41,7 +41,7 @@ func (d *Directory) RemoveTeam(ctx context.Context, name string, retireName bool
 		return err
 	}
 
-	var commands []state.Command
+	commands := deleteWebhook(snap, name)
 	if retireName {
 		commands = append(commands, &state.UpsertACLPolicies{Policies: []*cluster.ACLPolicy{{
 			Name: retiredMark(name), Description: "Keeps a new team from getting the data of the removed team " + name,

@@ -38,7 +38,6 @@ func (d *labDay) train() {
 	s.await("as ann "+dayCurves, ",99]")
 	s.await("as ann rxvision checkpoint list fit", "step-60.pkl")
 
-	s.expect(`api operator/scheduler/configuration -X PUT -d '{"PreemptionConfig": {"BatchSchedulerEnabled": true}}'`)
 	s.expect(dayRun + "--name urgent --gpus 1 --priority 80 --detach -- sleep 3600")
 	s.expect(dayRun + "--gpus 1 --priority 80 -- true")
 	s.expect("rxvision job stop urgent")

@@ -68,7 +68,8 @@ func (l *hostLab) closeOldTeam() {
 	s := l.server
 	advice := l.find(s.output("api console/overview"), `rxvision team add [\w -]+`)
 	s.expect(advice, "Its network is private.", `job "train" stays on the node's network`)
-	s.expect("seen=$(api console/overview) && [[ $seen != *'team add'* ]]")
+	s.expect(l.find(s.output("api console/overview"), `rxvision queue [\w -]+`), "follows the fair-share policy")
+	s.expect("seen=$(api console/overview) && [[ $seen != *'team add'* && $seen != *'rxvision queue'* ]]")
 	s.expect("as ann rxvision job shell calm -- hostname -I", "172.25.")
 }
 

@@ -157,10 +157,7 @@ func ensureNamespace(ctx context.Context, api *client.Client) error {
 	if err := api.Call(ctx, http.MethodGet, path, nil, nil, nil); cluster.CodeOf(err) != cluster.CodeNotFound {
 		return err
 	}
-	return api.Call(ctx, http.MethodPut, path, nil, &nomad.Namespace{
-		Name: addon.Namespace, Description: "MLflow and monitoring; only for operators",
-		Meta: map[string]string{cluster.MetaMaxCheckpointGB: "8192"}, // each kept state counts in full
-	}, nil)
+	return api.Call(ctx, http.MethodPut, path, nil, addon.NewNamespace(), nil)
 }
 
 // await waits until the current version of the job answers or fails, and prints its progress.

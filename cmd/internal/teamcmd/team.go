@@ -35,7 +35,10 @@ Running it again changes only what its flags name, so you can edit the policies.
 	f := cmd.Flags()
 	gpus := f.Int64("gpus", 0, "number of GPUs that the team is guaranteed (default: unchanged, or no quota)")
 	limits := addLimitFlags(cmd)
-	unset := f.StringSlice("unset", nil, "`flags` of the quotas and limits to remove, such as max-gpus,max-time")
+	webhook := f.String("webhook", "",
+		"\"-\" reads the URL of a Slack or Mattermost webhook from standard input (default: unchanged, or none)")
+	_ = f.SetAnnotation("webhook", cli.NotFromEnv, []string{}) // `monitoring start` has a flag of the same name
+	unset := f.StringSlice("unset", nil, "`flags` of the settings to remove, such as max-time,webhook")
 	closed := f.Bool("closed-network", false,
 		"give the team private networks, and the other defaults that a team from 0.4.0 lacks (default: unchanged, or on)")
 	host := f.Bool("host-network", false,
@@ -44,19 +47,23 @@ Running it again changes only what its flags name, so you can edit the policies.
 		"ports of the nodes that the team's jobs may ask for, such as 443,8000-8100 (default: unchanged, or none)")
 
 	return connect.Command(cmd, func(c *connect.Flags, api *client.Client, args []string) error {
-		team, err := api.AddTeam(cmd.Context(), args[0], apitype.TeamRequest{
+		request := apitype.TeamRequest{
 			GPUs: ifGiven(cmd, "gpus", gpus), ClosedNetwork: ifGiven(cmd, "closed-network", closed),
 			HostNetwork: ifGiven(cmd, "host-network", host), StaticPorts: ifGiven(cmd, "static-ports", ports),
 			TeamLimits: limits(), Unset: *unset,
-		})
+		}
+		if err := readWebhook(cmd, *webhook, &request); err != nil {
+			return err
+		}
+		team, err := api.AddTeam(cmd.Context(), args[0], request)
 		if err != nil {
 			return err
 		}
 
 		defer printWarnings(cmd, team)
 		return c.Print(cmd, team, "Team %[1]s is ready. GPU quota: %[2]s. Its models are named %[1]s-*.\n"+
-			"Its network is %[3]s.\nOther limits: %[4]s.\nTo add a person: rxvision user add NAME --team %[1]s",
-			team.Name, quotaText(team), networkText(team), limitsText(team.TeamLimits))
+			"Its network is %[3]s.\nOther limits: %[4]s. Webhook: %[5]s.\nTo add a person: rxvision user add NAME --team %[1]s",
+			team.Name, quotaText(team), networkText(team), limitsText(team.TeamLimits), webhookText(team))
 	})
 }
 
@@ -103,8 +110,8 @@ func newTeamList() *cobra.Command {
 			return err
 		}
 		defer printWarnings(cmd, teams...)
-		return printList(cmd, c, teams, "TEAM|GPU QUOTA|NETWORK|OTHER LIMITS", func(team apitype.Team) []string {
-			return []string{team.Name, quotaText(team), networkText(team), limitsText(team.TeamLimits)}
+		return printList(cmd, c, teams, "TEAM|GPU QUOTA|NETWORK|OTHER LIMITS|WEBHOOK", func(team apitype.Team) []string {
+			return []string{team.Name, quotaText(team), networkText(team), limitsText(team.TeamLimits), webhookText(team)}
 		})
 	})
 }
