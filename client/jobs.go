@@ -131,7 +131,7 @@ func (c *Client) Explain(ctx context.Context, namespace, id string) (*cluster.Ex
 // the sum of the namespaces that the caller may not know of.
 func (c *Client) Queue(ctx context.Context) (*cluster.Queue, error) {
 	out := new(cluster.Queue)
-	return out, c.get(ctx, []string{"queue"}, nil, out)
+	return out, c.get(ctx, []string{"queue"}, url.Values{"namespace": {cluster.AllNamespaces}}, out)
 }
 
 // AdoptFairShare makes a region from 0.4.0 follow the fair-share policy. It fails until all servers are upgraded.

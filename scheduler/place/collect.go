@@ -286,7 +286,7 @@ func (r *round) keepGapsOf(job *cluster.Job, tried []reconcile.Want) {
 	for _, name := range slices.Sorted(maps.Keys(newest)) {
 		a := newest[name]
 		g, h := job.Group(a.TaskGroup), r.byID[a.NodeID]
-		isWanted := g != nil && cluster.IndexOf(name) < g.Count
+		isWanted := g != nil && !g.Stopped && cluster.IndexOf(name) < g.Count
 		if !isWanted || a.Occupies() || h == nil || !r.isFree(h, a) {
 			continue
 		}

@@ -84,7 +84,7 @@ var operations = map[string]operation{
 	"PUT /v1/node/:id/interrupt":        {"", apitype.NodeInterruption{}, nodeChange{}},
 	"GET /v1/operator/recovery":         {"", nil, recovery.Status{}},
 	"PUT /v1/operator/recovery/promote": {"", apitype.PromoteRequest{}, recovery.Promotion{}},
-	"GET /v1/queue":                     {"", nil, cluster.Queue{}},
+	"GET /v1/queue":                     {"namespace", nil, cluster.Queue{}},
 	"PUT /v1/queue/policy":              {"", nil, nil},
 	"GET /v1/operator/demand":           {"", nil, capacity.Demand{}},
 	"GET /v1/operator/metrics":          {"server_id node_id gateway", nil, binary{}},

@@ -12,6 +12,9 @@ import (
 const maxWaiters = 1000
 
 func (s *Server) readQueue(r *request) (any, error) {
+	if err := r.allowSomewhere(); err != nil { // unlike a list, the response is never empty
+		return nil, err
+	}
 	if err := s.catchUp(r); err != nil {
 		return nil, err
 	}
@@ -22,7 +25,10 @@ func (s *Server) readQueue(r *request) (any, error) {
 	}
 
 	readable := r.visibility(acl.ListJobs)
-	q.Waiting = slices.DeleteFunc(q.Waiting, func(w cluster.Waiter) bool { return !readable(w.Namespace) })
+	q.Waiting = slices.DeleteFunc(q.Waiting, func(w cluster.Waiter) bool {
+		isAsked := r.namespace == cluster.AllNamespaces || r.namespace == w.Namespace
+		return !isAsked || !readable(w.Namespace)
+	})
 	q.Waiting = q.Waiting[:min(len(q.Waiting), maxWaiters)]
 	q.Teams = redactShares(snap, q.Teams, readable)
 	return &response{body: q, index: snap.Index(nil), read: true}, nil

@@ -31,7 +31,7 @@ func TestMembersSeeOtherTeamsOnlyAsTotals(t *testing.T) {
 	want := func(text string) {
 		t.Helper()
 		var q cluster.Queue
-		rxtest.Must(t, json.Unmarshal([]byte(g.request("GET", "/v1/queue", "", ann.Secret).body), &q))
+		rxtest.Must(t, json.Unmarshal([]byte(g.request("GET", "/v1/queue?namespace=*", "", ann.Secret).body), &q))
 		got := []string{fmt.Sprint(q.FairShare)}
 		for _, team := range q.Teams {
 			got = append(got, fmt.Sprintf("%s=%d", team.Name, team.Waiting))
@@ -45,6 +45,9 @@ func TestMembersSeeOtherTeamsOnlyAsTotals(t *testing.T) {
 	}
 	if got := g.request("PUT", "/v1/queue/policy", "", ann.Secret); got.status != http.StatusForbidden {
 		t.Errorf("a member adopts the policy: got status %d, want 403", got.status)
+	}
+	if got := g.request("GET", "/v1/queue?namespace=*", "", ""); got.status != http.StatusForbidden {
+		t.Errorf("a stranger reads the queue: got status %d, want 403", got.status)
 	}
 	want("false blue=1 red=1 =1 of-red")
 	g.request("PUT", "/v1/queue/policy", "", operator)

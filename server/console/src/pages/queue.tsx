@@ -5,7 +5,7 @@ import { jobPath, Link } from "../router";
 
 export function Queue() {
   // Each read plans all waiting jobs, so the page polls and does not follow every change.
-  const queue = useRead<Schema["cluster.Queue"]>("/v1/queue", [], 5_000);
+  const queue = useRead<Schema["cluster.Queue"]>("/v1/queue?namespace=*", [], 5_000);
   return (
     <Page title="Queue" about={queue.data && `${number(queue.data.FreeGPUs)} of ${count(queue.data.GPUs, "GPU")} free`}>
       <Load from={queue}>
