@@ -183,15 +183,18 @@ func TestLastValues(t *testing.T) {
 	}{
 		"restart": {curves{{"version_9", "loss"}: early, {"version_10", "loss"}: late}, []int64{5, 25}, "map[loss:2]"},
 		"one epoch": {
-			curves{{"logs/train", "loss"}: early, {"logs/validation", "loss"}: late}, []int64{5},
+			curves{{"logs/train", "loss"}: early, {"logs/validation", "loss"}: late},
+			[]int64{5},
 			"map[train/loss:1 validation/loss:2]",
 		},
 		"folds": {
-			curves{{"logs/fold0/val", "loss"}: early, {"logs/fold1/val", "loss"}: early, {"logs/test", "loss"}: early}, nil,
+			curves{{"logs/fold0/val", "loss"}: early, {"logs/fold1/val", "loss"}: early, {"logs/test", "loss"}: early},
+			nil,
 			"map[fold0/val/loss:1 fold1/val/loss:1 test/loss:1]",
 		},
 		"tag like a path": {
-			curves{{".", "a/loss"}: late, {"a", "loss"}: early, {"b", "loss"}: early}, nil,
+			curves{{".", "a/loss"}: late, {"a", "loss"}: early, {"b", "loss"}: early},
+			nil,
 			"map[./a/loss:2 a/loss:1 b/loss:1]",
 		},
 		"equal paths": {

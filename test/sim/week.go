@@ -38,12 +38,28 @@ type distribution []struct{ quantile, seconds float64 }
 // The times from scheduling to deletion in Alibaba's openb_pod_list_default.csv, capped at three days.
 var (
 	openbAnyGPU = distribution{ // 6,203 pods
-		{0, 4}, {0.1, 67}, {0.25, 183}, {0.5, 655}, {0.75, 2303}, {0.9, 7389}, {0.95, 16994}, {0.98, 58148},
-		{0.99, 147608}, {0.992, weekLongest}, {1, weekLongest},
+		{0, 4},
+		{0.1, 67},
+		{0.25, 183},
+		{0.5, 655},
+		{0.75, 2303},
+		{0.9, 7389},
+		{0.95, 16994},
+		{0.98, 58148},
+		{0.99, 147608},
+		{0.992, weekLongest},
+		{1, weekLongest},
 	}
 	openbSeveralGPUs = distribution{ // 74 pods
-		{0, 22}, {0.1, 40}, {0.25, 171}, {0.5, 739}, {0.75, 6710}, {0.9, 68494}, {0.95, 209987},
-		{0.96, weekLongest}, {1, weekLongest},
+		{0, 22},
+		{0.1, 40},
+		{0.25, 171},
+		{0.5, 739},
+		{0.75, 6710},
+		{0.9, 68494},
+		{0.95, 209987},
+		{0.96, weekLongest},
+		{1, weekLongest},
 	}
 )
 
