@@ -85,7 +85,7 @@ func (t *turn) seesFreeGPU() bool {
 // started records that the turn has got an allocation. The heads that it has overtaken begin to collect.
 func (t *turn) started(a *cluster.Allocation) {
 	r := t.round
-	clear(r.failures)
+	r.forgetFailures()
 	t.resign()
 	for _, head := range r.heads {
 		competes := (head.gpus > 0) == (t.gpus > 0) && (head.lacksRoom || head.team == t.team)

@@ -40,6 +40,11 @@ func (f *filler) fill(w reconcile.Want) {
 		}
 		return
 	}
+	if failure := p.turn.siblingFailure(); failure != nil {
+		p.result.Queued[g.Name]++
+		p.result.Failed[g.Name] = new(*failure)
+		return
+	}
 	defer p.turn.setAside(w)()
 	job := p.reconciler.JobFor(g.Group, w)
 	spec := job.Group(g.Name)

@@ -316,7 +316,7 @@ func (r *round) leave(a *cluster.Allocation) {
 		t := r.team(a.Namespace)
 		t.remove(a.ID)
 		t.leaving++
-		clear(r.failures)
+		r.forgetFailures()
 	}
 }
 

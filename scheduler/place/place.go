@@ -162,7 +162,9 @@ func (p *planner) planGroup(g *group) {
 	}
 	p.scheduleRetries(g)
 	p.markUnknown(g)
-	g.minUsage = minUsage(p.job, g.Spec)
+	if g.minUsage == nil { // a turn has set it already
+		g.minUsage = minUsage(p.job, g.Spec)
+	}
 	if p.job.PerNode() {
 		p.planSystem(g)
 		return

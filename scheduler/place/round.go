@@ -25,6 +25,7 @@ type round struct {
 	behind   []*waiter // those that still wait, in the order of their turns
 	heads    []*turn   // the first runs of the teams; see collect.go
 	failures map[searchFailure]cluster.Time
+	changes  int     // number of starts and stops so far
 	broken   *waiter // whose planning has panicked
 }
 
@@ -37,6 +38,9 @@ type waiter struct {
 	pending []*turn // those left in the current phase
 	later   []*turn // those left for the next phase
 	waits   *turn   // the first that did not start, or nil
+
+	lastFailed *turn // the latest item that found no room, or nil
+	failedAt   int   // round.changes at that time
 }
 
 // A Guard calls work on behalf of a job, and reports whether it has returned without a panic.
@@ -105,6 +109,12 @@ func (r *round) do(w *waiter, work func()) {
 	case !r.guard(w.in.Eval.JobKey(), work):
 		r.broken = w
 	}
+}
+
+// forgetFailures lets all turns search again, because an allocation has started or is being stopped.
+func (r *round) forgetFailures() {
+	clear(r.failures)
+	r.changes++
 }
 
 // prepare reconciles the job, and plans the groups that need no capacity now. The others get a turn.

@@ -3,6 +3,7 @@ package place
 import (
 	"cmp"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -113,7 +114,45 @@ func (t *turn) take() {
 	}
 	if failure := p.result.Failed[t.group.Name]; failure != nil {
 		t.failed(failure)
+		t.lastFailed = t
+		t.failedAt = r.changes
 	}
+}
+
+// siblingFailure returns why an equal item of the same sweep has just found no room, or nil if the turn must search for
+// itself. t may be nil.
+func (t *turn) siblingFailure() *cluster.AllocMetric {
+	if t == nil || t.lastFailed == nil || t.failedAt != t.round.changes {
+		return nil
+	}
+	other := t.lastFailed
+	areItems := t.isPlainItem() && other.isPlainItem()
+	if !areItems || t.firm != other.firm || !sameNeeds(t.group.Spec, other.group.Spec) {
+		return nil
+	}
+	return t.result.Failed[other.group.Name]
+}
+
+// isPlainItem reports whether the turn is for one allocation of a command's run, with no claim or volume, and no
+// earlier attempt that still holds resources.
+func (t *turn) isPlainItem() bool {
+	g := t.group
+	isRun := t.job.Finite() && t.job.FromCommand()
+	isSingle := g.Spec.Count == 1 && len(g.Wants) == 1
+	if !isRun || !isSingle || len(g.Spec.Volumes) > 0 {
+		return false
+	}
+	w := g.Wants[0]
+	return t.held[w.Name] == nil && (w.Prev == nil || w.Prev.ClientTerminal())
+}
+
+// sameNeeds reports whether two items of a sweep have the same resources, constraints and time limit. The commands
+// write everything else that decides where an item fits from one template.
+func sameNeeds(a, b *cluster.TaskGroup) bool {
+	sameResources := slices.EqualFunc(a.Tasks, b.Tasks, func(x, y *cluster.Task) bool {
+		return reflect.DeepEqual(x.Resources, y.Resources)
+	})
+	return sameResources && a.MaxLifetime() == b.MaxLifetime() && reflect.DeepEqual(a.Constraints, b.Constraints)
 }
 
 // placed counts a tentative allocation of the turn.
