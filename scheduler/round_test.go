@@ -11,6 +11,7 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/internal/rxtest"
+	"github.com/rxvision/rxvision/scheduler/place"
 )
 
 // A lab is a world that follows the fair-share policy. Its jobs have names that are unique across teams.
@@ -99,6 +100,15 @@ func (l lab) finish(job string, count int) {
 		l.report(l.running(job)[0], cluster.AllocClientComplete, true)
 	}
 	l.agents()
+}
+
+// save reports a checkpoint of a job's oldest allocation.
+func (l lab) save(job, path string) {
+	a := l.running(job)[0]
+	l.must(&state.UpdateAllocs{NodeID: a.NodeID, Allocs: []*cluster.Allocation{{
+		ID: a.ID, Epoch: a.Epoch, ClientStatus: a.ClientStatus,
+		Checkpoints: map[string]*cluster.Checkpoint{"t": {Path: path, Time: now()}},
+	}}})
 }
 
 // want checks the number of allocations that each job runs, and of all that have been preempted so far.
@@ -325,6 +335,103 @@ func TestLargeRunCollects(t *testing.T) {
 	}
 }
 
+func TestLargeRunPausesOlderRuns(t *testing.T) {
+	for name, c := range map[string]struct {
+		team, checkpoint string
+		wait             time.Duration
+		want             string
+		preempted        int
+	}{
+		"saved work":               {"red", "last.pt", 3 * time.Hour, "cpu=1 large=1", 1},
+		"too early":                {"red", "last.pt", time.Hour, "cpu=1 old=1", 0},
+		"unsaved work":             {"red", "", 3 * time.Hour, "cpu=1 old=1", 0},
+		"another team's guarantee": {"blue", "last.pt", 3 * time.Hour, "cpu=1 old=1", 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inLab(t, []int{2}, 2, 2, func(l lab) {
+				l.submit(c.team, "old", 1)
+				l.submit("red", "large", 1, gpus(2))
+				time.Sleep(c.wait)
+				l.save("old", c.checkpoint)
+				l.submit("red", "cpu", 1, onlyMemory(10)) // starts a round
+				l.want(c.want, c.preempted)
+			})
+		})
+	}
+}
+
+func TestOverdueRunsCollect(t *testing.T) {
+	inLab(t, []int{2}, 2, 0, func(l lab) {
+		l.submit("red", "old", 1)
+		l.submit("red", "a", 1, gpus(2), submitter("ann"))
+		l.submit("red", "b", 1, gpus(2), submitter("bob"))
+		l.submit("red", "c", 1, gpus(2), submitter("bob"))
+		const collects, waits = " (1): first in its team; collecting room", " (1): not enough free GPUs"
+		l.wantQueue("a"+collects, "b"+waits, "c"+waits)
+		time.Sleep(7 * time.Hour)
+		l.wantQueue("a"+collects, "b"+collects, "c"+waits)
+	})
+}
+
+func TestTeamWithItsGPUsCausesNoLargeLoss(t *testing.T) {
+	inLab(t, []int{2}, 2, -1, func(l lab) {
+		l.submit("red", "old", 1)
+		l.submit("blue", "borrower", 1)
+		l.node("small", 1)
+		l.team("green", 1, nil)
+		l.submit("red", "large", 1, gpus(2))
+		l.submit("red", "filler", 1)
+		time.Sleep(3 * time.Hour)
+		l.save("old", "last.pt")
+		l.submit("red", "cpu", 1, onlyMemory(10)) // starts a round
+		l.want("borrower=1 cpu=1 filler=1 old=1", 0)
+
+		l.finish("filler", 1)
+		l.finish("old", 1)
+		l.want("borrower=1 cpu=1 large=1", 1)
+	})
+}
+
+func TestSmallerItemIsStillTried(t *testing.T) {
+	inLab(t, []int{1}, 4, 0, func(l lab) {
+		l.submit("red", "mixed", 1, func(j *cluster.Job) {
+			small := cluster.Clone(j.TaskGroups[0])
+			small.Name = "small"
+			j.TaskGroups[0].Tasks[0].Resources.Devices[0].Count = 2
+			j.TaskGroups = append(j.TaskGroups, small)
+		})
+		l.want("mixed=1", 0)
+	})
+}
+
+func TestNeverWithinUnclaimedGPUs(t *testing.T) {
+	for name, c := range map[string]struct {
+		installed                  int
+		borrows, autoscales, never bool
+	}{
+		"too few":     {installed: 4, never: true},
+		"enough":      {installed: 5},
+		"borrower":    {installed: 4, borrows: true},
+		"no GPUs yet": {},
+		"autoscaler":  {installed: 4, autoscales: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inLab(t, []int{c.installed}, 3, -1, func(l lab) {
+				if c.autoscales {
+					n := &cluster.Namespace{Name: place.AutoscalerNamespace}
+					l.must(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{n}})
+				}
+				j := service("run", 1, batch, gpus(2))
+				j.Namespace = "blue"
+				j.TaskGroups[0].Preempt = &cluster.PreemptPolicy{Reclaim: c.borrows}
+				if got := place.NeverWithinQuota(l.settle(), j, j.TaskGroups[0]); (got != "") != c.never {
+					l.t.Errorf("got the reason %q, want one: %t", got, c.never)
+				}
+			})
+		})
+	}
+}
+
 func TestVictimLosesTheLeast(t *testing.T) {
 	inLab(t, []int{3}, 2, 1, func(l lab) {
 		for _, name := range []string{"saves", "logs", "young"} {
@@ -332,11 +439,7 @@ func TestVictimLosesTheLeast(t *testing.T) {
 			time.Sleep(time.Minute)
 		}
 		for job, path := range map[string]string{"saves": "last.pt", "logs": ""} {
-			a := l.running(job)[0]
-			l.must(&state.UpdateAllocs{NodeID: a.NodeID, Allocs: []*cluster.Allocation{{
-				ID: a.ID, Epoch: a.Epoch, ClientStatus: a.ClientStatus,
-				Checkpoints: map[string]*cluster.Checkpoint{"t": {Path: path, Time: now()}},
-			}}})
+			l.save(job, path)
 		}
 		l.submit("blue", "first", 1)
 		l.want("first=1 logs=1 young=1", 1)

@@ -6,11 +6,12 @@ import (
 	"net/http"
 
 	"github.com/rxvision/rxvision/client"
+	"github.com/rxvision/rxvision/scheduler/place"
 )
 
 // Namespace holds the variables with the controller's lock, state and status. It is a namespace of its own, because
 // whoever can write those variables can steer the controller.
-const Namespace = "rxvision-autoscaler"
+const Namespace = place.AutoscalerNamespace
 
 // ACLPolicyName is the name of the ACL policy that the controller's token needs.
 const ACLPolicyName = "rxvision-autoscaler"

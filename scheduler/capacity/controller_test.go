@@ -201,17 +201,42 @@ func TestStalledWork(t *testing.T) {
 	})
 }
 
+// limitGPUs gives the default namespace a quota.
+func (r *region) limitGPUs(gpus int64) {
+	limit := &cluster.QuotaLimit{Region: "global", Devices: []*cluster.QuotaDevice{{Name: "nvidia/gpu", Count: gpus}}}
+	r.apply(&state.UpsertQuotas{Quotas: []*cluster.Quota{{Name: "q", Limits: []*cluster.QuotaLimit{limit}}}})
+	r.apply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "default", Quota: "q"}}})
+}
+
 func TestQuotaLimitsDemand(t *testing.T) {
 	inRegion(t, oneGroup(), func(r *region) {
-		limit := &cluster.QuotaLimit{Region: "global", Devices: []*cluster.QuotaDevice{{Name: "nvidia/gpu", Count: 3}}}
-		r.apply(&state.UpsertQuotas{Quotas: []*cluster.Quota{{Name: "q", Limits: []*cluster.QuotaLimit{limit}}}})
-		r.apply(&state.UpsertNamespaces{Namespaces: []*cluster.Namespace{{Name: "default", Quota: "q"}}})
+		r.limitGPUs(3)
 		r.control("a", new(link))
 		r.submit(spec{id: "web", count: 50, gpus: 1})
 		r.awaitCause("web", 47, capacity.CauseQuota, "")
 		r.awaitRunning("web", 3)
 		time.Sleep(time.Minute)
 		r.expectLaunches("small:3")
+	})
+}
+
+func TestBorrowersGetNoNodes(t *testing.T) {
+	inRegion(t, oneGroup(), func(r *region) {
+		r.apply(&state.SetClusterMeta{ClusterID: "c", FairShare: true})
+		r.limitGPUs(2)
+		member := &cluster.ACLPolicy{Name: state.TeamPolicy("default", "member"), Rules: "#"}
+		r.apply(&state.UpsertACLPolicies{Policies: []*cluster.ACLPolicy{member}})
+		r.control("a", new(link))
+
+		job := spec{id: "train", count: 10, gpus: 1, job: `type = "batch"`}.parse()
+		job.TaskGroups[0].Preempt = &cluster.PreemptPolicy{Reclaim: true}
+		r.apply(&state.RegisterJob{Job: job, EvalID: "train"})
+		if _, most := r.state.Snapshot().GPULimits("default"); most != nil {
+			r.Fatalf("got a cap of %d GPUs, want a team that may borrow", *most)
+		}
+		r.awaitRunning("train", 2)
+		time.Sleep(time.Minute)
+		r.expectLaunches("small:2")
 	})
 }
 

@@ -11,6 +11,9 @@ import (
 // removes once they are empty.
 const MetaInstance = "cloud.instance"
 
+// AutoscalerNamespace exists in the regions that are set up for the node autoscaler.
+const AutoscalerNamespace = "rxvision-autoscaler"
+
 // maxAgePenalty keeps the age score small enough for affinities and penalties to outweigh it.
 const maxAgePenalty = thousand / 4
 

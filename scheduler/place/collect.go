@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"time"
 
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
@@ -14,6 +15,14 @@ import (
 
 // someday is later than every known time.
 const someday cluster.Time = math.MaxInt64
+
+// Thresholds for runs with several GPUs. No timer watches them, so they take effect in the next round.
+const (
+	overdueAfter = 6 * time.Hour    // in the queue, until a run collects although it is not first in its team
+	pauseAfter   = 2 * time.Hour    // of collecting, until a head may preempt older runs that lose little
+	smallLoss    = 30 * time.Minute // of unsaved work
+	largeLoss    = 2 * time.Hour    // of unsaved work, times the run's GPUs
+)
 
 // A collection is the state of a head: a run that is first in its team, and does not fit.
 //
@@ -39,9 +48,14 @@ func (t *turn) failed(why *cluster.AllocMetric) {
 	}
 }
 
-// becomeHead makes the turn a head, unless an earlier one competes for the same resources in its team.
+// becomeHead makes the turn a head, unless an earlier one competes for the same resources in its team. An overdue
+// run defers only to its owner's heads of at least its size, so that one person's backlog cannot all collect.
 func (t *turn) becomeHead() {
+	isOverdue := t.isOverdue()
 	competes := func(head *turn) bool {
+		if isOverdue && (head.person != t.person || head.gpus < t.gpus) {
+			return false
+		}
 		sameKind := (head.gpus > 0) == (t.gpus > 0) && head.fitsQuota() == t.fitsQuota() && head.firm == t.firm
 		return head.team == t.team && head.job.NodePool == t.job.NodePool && sameKind
 	}
@@ -54,6 +68,12 @@ func (t *turn) becomeHead() {
 	}
 }
 
+// isOverdue reports whether the turn is for a single run with several GPUs that has waited long for its first start.
+func (t *turn) isOverdue() bool {
+	isLargeRun := t.gpus > 1 && len(t.job.TaskGroups) == 1
+	return isLargeRun && t.standing == nil && t.in.Now > cluster.Time(t.job.SubmitTime).Add(overdueAfter)
+}
+
 // fitsQuota reports whether the turn's GPUs fit into the team's quota, beside its services.
 func (t *turn) fitsQuota() bool {
 	return t.gpus == 0 || t.gpus+int64(len(t.team.servedGPUs)) <= t.team.firmLimit
@@ -61,7 +81,7 @@ func (t *turn) fitsQuota() bool {
 
 // canEverStart reports whether the turn would start if all runs had ended.
 func (t *turn) canEverStart() bool {
-	if NeverWithinQuota(t.reader, t.job, t.group.Spec) != "" {
+	if beyondQuota(t.reader, t.job, t.group.Spec) != "" {
 		return false
 	}
 	return t.fitsBeside(t.group.Spec, t.groupSearch(t.group), t.members, func(h *host) (services []*cluster.Allocation) {
@@ -111,6 +131,28 @@ func (t *turn) overtakenBy(h *holder) bool {
 		return s.FirstSince > t.since
 	}
 	return cluster.Time(h.alloc.CreateTime) >= t.since
+}
+
+// mayPause reports whether the turn has collected for so long that a smaller run with little unsaved work must give
+// way, even if that run started first. The caller must respect the guarantees of other teams.
+func (t *turn) mayPause(h *holder) bool {
+	hasWaited := t.since != 0 && t.in.Now > t.since.Add(pauseAfter)
+	isSmaller := h.size > 0 && h.size < t.gpus
+	mayYield := h.alloc != nil && !h.firm && !t.isOutrankedBy(h.job)
+	return hasWaited && isSmaller && mayYield && h.unsaved(t.in.Now) < smallLoss
+}
+
+// displaces reports whether a holder must give way to the turn because that is collecting.
+func (t *turn) displaces(h *holder) bool { return t.overtakenBy(h) || t.mayPause(h) }
+
+// unsaved returns for how long the holder has worked since its start or its last checkpoint.
+func (h *holder) unsaved(now cluster.Time) time.Duration {
+	a := h.alloc
+	if a == nil {
+		return 0
+	}
+	saved := lastSave(h.job.Group(a.TaskGroup), a.Checkpoints, now)
+	return time.Duration(now - max(saved, cluster.Time(a.CreateTime)))
 }
 
 // isOutrankedBy reports whether a job has a higher priority that counts against the turn.

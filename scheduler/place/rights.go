@@ -77,15 +77,21 @@ func (x *rights) reclaims(h *holder) bool {
 		return false
 	}
 	hasPrecedence := x.job.OperatorPriority() > h.job.OperatorPriority()
-	return hasPrecedence || x.isGuaranteed || (x.gpus > 0 && x.overtakenBy(h))
+	if hasPrecedence || (x.gpus > 0 && x.displaces(h)) {
+		return true
+	}
+
+	// A head can be guaranteed although other runs use its team's GPUs. That does not justify a large loss.
+	isOwed := x.team.used()+x.gpus <= max(x.team.Guaranteed, valueOr(x.team.Quota, 0))
+	return x.isGuaranteed && (isOwed || h.unsaved(x.in.Now) <= largeLoss/time.Duration(h.size))
 }
 
-// takesGapOf reports whether a holder has overtaken the turn, and is not protected by its own team's guarantee.
+// takesGapOf reports whether the turn displaces a holder that is not protected by its own team's guarantee.
 func (x *rights) takesGapOf(h *holder) bool {
-	if !x.overtakenBy(h) {
-		return false
-	}
 	isOwn := h.job.Namespace == x.team.Name
+	if !x.overtakenBy(h) {
+		return isOwn && x.mayPause(h)
+	}
 	return len(h.gpus) == 0 || x.isGuaranteed || (isOwn && x.gpus > 0)
 }
 

@@ -351,6 +351,7 @@ func (w *waiter) describe() cluster.Waiter {
 	}
 
 	if t := w.waits; t != nil {
+		t.applyClaims(t.in) // an earlier forecast may have left holds in place
 		row.Reason = t.reason()
 		row.Start = t.knownStart()
 	}

@@ -31,17 +31,8 @@ func (w *waiter) newTurn(g *group) *turn {
 	if g.Spec.Gang != nil {
 		t.members = g.Spec.Count
 	}
-	for _, task := range g.Spec.Tasks {
-		for _, r := range device.Requests(task) {
-			if state.DeviceNamed(r.Name).Type != "gpu" || r.SelectsSlices() {
-				continue
-			}
-			t.gpus += int64(r.Count) * int64(t.members)
-			if !r.Shared() {
-				t.wholeGPUs += int64(r.Count)
-			}
-		}
-	}
+	t.gpus, t.wholeGPUs = requestedGPUs(g.Spec)
+	t.gpus *= int64(t.members)
 
 	if len(g.Wants) > 0 {
 		t.standing = t.standingAfter(g.Wants[0].Prev)
@@ -49,6 +40,22 @@ func (w *waiter) newTurn(g *group) *turn {
 	t.firm = w.team.isFirm(w.job, t.standing, t.gpus)
 	g.minUsage = minUsage(w.job, g.Spec)
 	return t
+}
+
+// requestedGPUs returns the GPUs of one allocation, with and without those of which it needs only a share.
+func requestedGPUs(g *cluster.TaskGroup) (all, whole int64) {
+	for _, task := range g.Tasks {
+		for _, r := range device.Requests(task) {
+			if state.DeviceNamed(r.Name).Type != "gpu" || r.SelectsSlices() {
+				continue
+			}
+			all += int64(r.Count)
+			if !r.Shared() {
+				whole += int64(r.Count)
+			}
+		}
+	}
+	return all, whole
 }
 
 // standingAfter returns the standing of the attempt that follows prev. Both may be nil.
@@ -163,7 +170,7 @@ func (t *turn) placed(a *cluster.Allocation) {
 
 // guaranteed reports whether the turn's GPUs are within its team's guarantee, so that it may take them from borrowers.
 //
-// A run that collects does not count its team's runs that have overtaken it. If its team holds nothing else, it is also
+// A run that collects does not count its team's runs that it displaces. If its team holds nothing else, it is also
 // entitled to the whole stated quota. A run that exceeds a shrunken guarantee would otherwise never start.
 func (t *turn) guaranteed() bool {
 	team := t.team
@@ -176,8 +183,8 @@ func (t *turn) guaranteed() bool {
 		return false
 	}
 
-	held := team.gpusOf(func(h *holder) bool { return !t.overtakenBy(h) })
-	runs := team.gpusOf(func(h *holder) bool { return !t.overtakenBy(h) && h.job.Finite() })
+	held := team.gpusOf(func(h *holder) bool { return !t.displaces(h) })
+	runs := team.gpusOf(func(h *holder) bool { return !t.displaces(h) && h.job.Finite() })
 	return held+t.gpus <= team.Guaranteed || (runs == 0 && held+t.gpus <= valueOr(team.Quota, 0))
 }
 
@@ -274,7 +281,7 @@ func (t *turn) reason() string {
 		return "starts when other work has stopped"
 	case failure == nil:
 		return "its last attempt is still stopping"
-	case NeverWithinQuota(t.reader, t.job, t.group.Spec) != "" || (t.firm && t.gpus > t.team.firmLimit):
+	case beyondQuota(t.reader, t.job, t.group.Spec) != "" || (t.firm && t.gpus > t.team.firmLimit):
 		return "larger than the team's quota"
 	case len(failure.QuotaExhausted) > 0:
 		return "the team's quota is in use"

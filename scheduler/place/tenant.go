@@ -1,6 +1,8 @@
 package place
 
 import (
+	"fmt"
+
 	"github.com/rxvision/rxvision/cluster"
 	"github.com/rxvision/rxvision/cluster/state"
 	"github.com/rxvision/rxvision/scheduler/place/device"
@@ -218,7 +220,56 @@ func (p *planner) claimed(g *group, n int) *state.Usage {
 }
 
 // NeverWithinQuota returns the reason why a group could not start even if its namespace held nothing else, or "".
-func NeverWithinQuota(r Reader, job *cluster.Job, g *cluster.TaskGroup) string {
+func NeverWithinQuota(snap *state.Snapshot, job *cluster.Job, g *cluster.TaskGroup) string {
+	if reason := beyondQuota(snap, job, g); reason != "" {
+		return reason
+	}
+	return beyondUnclaimed(snap, job, g)
+}
+
+// beyondUnclaimed returns a reason if a group may use only the GPUs that no quota claims, and those are too few.
+func beyondUnclaimed(snap *state.Snapshot, job *cluster.Job, g *cluster.TaskGroup) string {
+	quota, _ := snap.GPULimits(job.Namespace)
+	lacksQuota := quota == nil && snap.TakesTurns(job) && snap.IsTeam(job.Namespace)
+	if !lacksQuota || job.Preemptible() || urgent(job) {
+		return ""
+	}
+
+	all, whole := requestedGPUs(g)
+	if g.Gang != nil {
+		whole *= int64(g.Count)
+	}
+	needed := max(whole, min(all, 1)) // shares may fit on one GPU
+
+	var stated int64
+	for _, n := range snap.Namespaces(nil, "") {
+		quota, _ := snap.GPULimits(n.Name)
+		stated += valueOr(quota, 0)
+	}
+	installed, mayGrow := installedGPUs(snap)
+	unclaimed := max(installed-stated, 0)
+	if mayGrow || stated == 0 || needed <= unclaimed {
+		return ""
+	}
+	return fmt.Sprintf("the job can never fit: it does not borrow, its team has no GPU quota, "+
+		"and other teams' quotas leave too few GPUs (%d needed > %d unclaimed)", needed, unclaimed)
+}
+
+// installedGPUs returns the number of the region's GPUs, including those out of service. It also reports whether more
+// can be expected, because there are none yet or the node autoscaler is in use.
+func installedGPUs(snap *state.Snapshot) (installed int64, mayGrow bool) {
+	for _, n := range snap.Nodes(nil, "") {
+		for _, g := range n.NodeResources.Devices {
+			if g.Type == "gpu" {
+				installed += int64(len(g.Instances))
+			}
+		}
+	}
+	return installed, installed == 0 || snap.Namespace(nil, AutoscalerNamespace) != nil
+}
+
+// beyondQuota returns a reason if a group alone exceeds its namespace's quota.
+func beyondQuota(r Reader, job *cluster.Job, g *cluster.TaskGroup) string {
 	by := minUsage(job, g)
 	if g.Gang != nil {
 		by.Add(by.Clone(), int64(g.Count-1))
