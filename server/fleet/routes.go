@@ -641,9 +641,12 @@ func replicasExpected(
 	snap *state.Snapshot, ws state.WatchSet, j *cluster.Job, g *cluster.TaskGroup, scaled bool,
 ) (expected bool, reason string) {
 	reason = reasonStopped
+	isForGroup := func(c *cluster.Claim) bool { return c.TaskGroup == g.Name }
 	for _, e := range snap.EvalsByJob(ws, j.Key()) {
 		switch {
 		case e.Terminal():
+		case slices.ContainsFunc(e.Claims, isForGroup): // it starts once the preempted work has stopped
+			return true, ""
 		case e.Status == cluster.EvalStatusBlocked && e.FailedTGAllocs[g.Name] == nil:
 		case e.WaitsForCapacity():
 			expected = scaled

@@ -366,8 +366,15 @@ func TestRoutesOfWaking(t *testing.T) {
 	})
 	check("waiting for capacity", true, reasonNoCapacity)
 	eval(func(e *cluster.Evaluation) {
-		e.Status = cluster.EvalStatusPending
 		e.FailedTGAllocs = nil
+		e.Claims = []*cluster.Claim{{
+			AllocID: "next", TaskGroup: "web", NodeID: nodeA, Resources: new(cluster.AllocatedResources),
+		}}
+	})
+	check("waiting for preempted work to stop", true, "")
+	eval(func(e *cluster.Evaluation) {
+		e.Status = cluster.EvalStatusPending
+		e.Claims = nil
 		e.TriggeredBy = cluster.TriggerAllocFailure
 		e.WaitUntil = 1
 	})
