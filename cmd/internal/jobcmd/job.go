@@ -146,6 +146,28 @@ func readJobFile(path string) ([]byte, error) {
 
 // WatchJob prints the progress of an evaluation and its deployment until both finish.
 func WatchJob(ctx context.Context, api *client.Client, evalID string, failures *explain.FailureLog) error {
+	return watchJob(ctx, api, evalID, failures, func() bool { return false })
+}
+
+// WatchModelUpdate is like WatchJob for a model that is being served. Under the fair-share policy, its deployment goes
+// on although some replicas wait, provided that one of them runs.
+func WatchModelUpdate(ctx context.Context, api *client.Client, job, evalID string, failures *explain.FailureLog) error {
+	return watchJob(ctx, api, evalID, failures, func() bool {
+		q, err := api.Queue(ctx)
+		if err != nil || !q.FairShare {
+			return false
+		}
+		allocs, err := api.JobAllocations(ctx, job)
+		return err == nil && slices.ContainsFunc(allocs, func(a *client.AllocationStub) bool {
+			return a.ClientStatus == cluster.AllocClientRunning
+		})
+	})
+}
+
+// watchJob ends early if some allocations are not placed, unless goesOn returns true.
+func watchJob(
+	ctx context.Context, api *client.Client, evalID string, failures *explain.FailureLog, goesOn func() bool,
+) error {
 	out := failures.Out
 	var jobID string
 	lastLine := ""
@@ -168,7 +190,7 @@ func WatchJob(ctx context.Context, api *client.Client, evalID string, failures *
 				m := e.FailedTGAllocs[group]
 				unplaced = true
 				report("group %s: %d not placed: %s", group, m.CoalescedFailures+1,
-					whyUnplaced(m.NodesEvaluated, m.ConstraintFiltered, m.DimensionExhausted))
+					whyUnplaced(m.NodesEvaluated, m.ConstraintFiltered, m.DimensionExhausted, m.QuotaExhausted))
 			}
 			deployment = e.DeploymentID
 			jobID = e.JobID
@@ -185,7 +207,9 @@ func WatchJob(ctx context.Context, api *client.Client, evalID string, failures *
 	}
 	if unplaced {
 		fmt.Fprintln(out, "the remaining allocations will be placed when capacity frees up")
-		return cli.ExitCode(exitUnplaced)
+		if !goesOn() {
+			return cli.ExitCode(exitUnplaced)
+		}
 	}
 	if deployment == "" {
 		report("placed")
@@ -218,8 +242,11 @@ func WatchJob(ctx context.Context, api *client.Client, evalID string, failures *
 	}
 }
 
-func whyUnplaced(nodes int, filtered, exhausted map[string]int) string {
+func whyUnplaced(nodes int, filtered, exhausted map[string]int, quota []string) string {
 	var why []string
+	for _, reason := range quota {
+		why = append(why, "quota: "+reason)
+	}
 	for _, m := range []map[string]int{filtered, exhausted} {
 		for _, k := range slices.Sorted(maps.Keys(m)) {
 			why = append(why, fmt.Sprintf("%s (%s)", k, errtext.Count(m[k], "node")))

@@ -261,7 +261,11 @@ func Deploy(
 		if repairs {
 			return nil
 		}
-		return jobcmd.WatchJob(ctx, api, r.EvalID, rolloutLog(ctx, api, out, name, plan.Version))
+		log := rolloutLog(ctx, api, out, name, plan.Version)
+		if replaces {
+			return jobcmd.WatchModelUpdate(ctx, api, name, r.EvalID, log)
+		}
+		return jobcmd.WatchJob(ctx, api, r.EvalID, log)
 	}
 	move := func() error {
 		if plan.Current == plan.Version {
