@@ -117,6 +117,16 @@ func setQuota(limit *cluster.QuotaLimit, r apitype.TeamRequest) {
 	}
 }
 
+// capWarning warns if a team's cap keeps it from using its quota.
+func capWarning(team apitype.Team) []string {
+	hasBoth := team.GPUs != nil && team.MaxGPUs != nil
+	if !hasBoth || *team.GPUs <= *team.MaxGPUs {
+		return nil
+	}
+	return []string{fmt.Sprintf("the GPU quota is %d, but the team can hold only %d: raise --max-gpus",
+		*team.GPUs, *team.MaxGPUs)}
+}
+
 // overbookingWarning warns if the teams' quotas exceed the healthy GPUs, unless no node has joined yet.
 func overbookingWarning(snap *state.Snapshot) []string {
 	var promised, healthy int64

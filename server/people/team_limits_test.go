@@ -32,3 +32,10 @@ func TestTeamLimits(t *testing.T) {
 	all := []string{"gpus", "max-gpus", "cpu", "memory", "default-time", "max-time", "max-idle"}
 	l.equal("unset", l.changeTeam("old", apitype.TeamRequest{Unset: all}), apitype.Team{Name: "old", ClosedNetwork: true})
 }
+
+func TestQuotaAboveTheCap(t *testing.T) {
+	l := newLab(t)
+	l.changeTeam("capped", apitype.TeamRequest{TeamLimits: apitype.TeamLimits{MaxGPUs: new(int64(2))}})
+	l.equal("warnings", l.changeTeam("capped", apitype.TeamRequest{GPUs: new(int64(3))}).Warnings,
+		[]string{"the GPU quota is 3, but the team can hold only 2: raise --max-gpus"})
+}

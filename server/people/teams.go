@@ -168,8 +168,8 @@ func (d *Directory) AddTeam(ctx context.Context, name string, r apitype.TeamRequ
 
 	team := describeTeam(namespace, quota)
 	team.HasWebhook = hasWebhook(d.Store.State().Snapshot(), name)
-	if r.GPUs != nil {
-		team.Warnings = append(team.Warnings, overbookingWarning(d.Store.State().Snapshot())...)
+	if cmp.Or(r.GPUs, r.MaxGPUs) != nil || slices.Contains(r.Unset, "max-gpus") {
+		team.Warnings = slices.Concat(team.Warnings, capWarning(team), overbookingWarning(d.Store.State().Snapshot()))
 	}
 	team.Warnings = append(team.Warnings, networkWarnings(snap, namespace)...)
 	return team, nil
