@@ -30,6 +30,7 @@ func (p *planner) reconcile() []*group {
 		Deployment: p.deployment,
 		EvalID:     p.in.Eval.ID,
 		Now:        p.in.Now,
+		TakesTurns: p.reader.TakesTurns(p.job),
 		FleetHold:  p.fleetHold != nil,
 		HasClaims:  len(p.held) > 0,
 	})

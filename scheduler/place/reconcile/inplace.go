@@ -35,7 +35,7 @@ func (r *Reconciler) sameStart(g *Group, a *cluster.Allocation) bool {
 	if !known {
 		old := r.cluster.JobVersion(a.JobKey(), a.JobVersion)
 		compatible := old != nil && old.Type == r.in.Job.Type && old.Group(g.Name) != nil
-		same = compatible &&
+		same = compatible && !r.stopsBorrowing(old) &&
 			sameStart(old, old.Group(g.Name), r.in.Job, g.Spec)
 		if g.same == nil {
 			g.same = map[uint64]bool{}
@@ -43,6 +43,13 @@ func (r *Reconciler) sameStart(g *Group, a *cluster.Allocation) bool {
 		g.same[a.JobVersion] = same
 	}
 	return same
+}
+
+// stopsBorrowing reports whether an old version of the job may borrow GPUs, and the current one may not. Its
+// allocations must then be placed again, or they would keep the borrowed GPUs for good.
+func (r *Reconciler) stopsBorrowing(old *cluster.Job) bool {
+	borrows := func(j *cluster.Job) bool { return j.Preemptible() && !j.ServesModel() && !j.ForRelease() }
+	return r.in.TakesTurns && borrows(old) && !borrows(r.in.Job)
 }
 
 // launchSpec holds the settings that cannot change without a restart. All others (counts, policies, kill timeout,

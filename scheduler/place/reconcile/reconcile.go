@@ -28,6 +28,7 @@ type Input struct {
 	Deployment *cluster.Deployment // the active, paused or failed deployment of the job's version, if any
 	EvalID     string
 	Now        cluster.Time
+	TakesTurns bool // the fair-share policy places the job
 	FleetHold  bool // allocations on disconnected nodes must not be replaced
 
 	// HasClaims is true if the job has claimed capacity for future allocations. A claim refers to its allocation by
