@@ -156,7 +156,7 @@ const maxLostAll = 2
 // isFirm reports whether an attempt of a run with the given number of GPUs must stay within the team's quota.
 func (t *team) isFirm(j *cluster.Job, s *cluster.Standing, gpus int64) bool {
 	isBurned := s != nil && s.LostAll >= maxLostAll && gpus <= t.firmLimit
-	return !j.Preemptible() || urgent(j) || isBurned
+	return !j.Preemptible() || urgent(j) || j.PerNode() || isBurned
 }
 
 // holderOf returns the holder for an allocation of a job, which need not exist yet.

@@ -44,6 +44,7 @@ type planner struct {
 	requeued   bool                // a preempted allocation or a gang must exit before it restarts
 	held       map[string]*cluster.Claim
 	claims     []*cluster.Claim // the job's claims after this plan
+	firmGPUs   *gpuLimit        // see systemLimit
 	missed     []unplaced
 	counts     allocCounts
 	left       int // bytes remaining in the current plan

@@ -18,7 +18,7 @@ func (v *View) protection(in *Input, o *occupant, mayReclaim bool) (kind string,
 		return cluster.ObstacleSystem, 0
 	case o.policy.Never, lower && in.Job.Finite() && o.job != nil && urgent(o.job) && v.reader.TakesTurns(o.job):
 		return cluster.ObstacleNever, 0
-	case !lower && !v.reclaimable(o, mayReclaim):
+	case !lower && !v.reclaimable(o, mayReclaim), v.mustSpare(in.Job, o):
 		return cluster.ObstaclePriority, 0
 	case o.policy.MinRuntime > 0:
 		if free := o.started.Add(o.policy.MinRuntime); free > in.Now {

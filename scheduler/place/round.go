@@ -13,7 +13,7 @@ import (
 // each placement changes whose turn is next. See "Teams take turns" in scheduler/DESIGN.md.
 type round struct {
 	*View
-	snap  *state.Snapshot
+	snap  Reader
 	now   cluster.Time
 	guard Guard
 

@@ -59,6 +59,8 @@ func TestScenarios(t *testing.T) {
 
 // world is a Reader backed by slices.
 type world struct {
+	teamReader // nil, because a world has no teams
+
 	nodes       []*cluster.Node
 	allocs      []*cluster.Allocation
 	versions    []*cluster.Job
@@ -196,6 +198,8 @@ func (w *world) Allowance(namespace string, usage func(string) *state.Usage) *st
 }
 
 func (w *world) TakesTurns(*cluster.Job) bool { return false }
+
+func (w *world) FairShare() bool { return false }
 
 func (w *world) Borrowed(namespace string) []state.Borrowed {
 	return w.Allowance(namespace, nil).Borrowed()

@@ -114,6 +114,7 @@ func (p *planner) preemptOnNodes(crowded []unplaced, batch *updateBatch) (rest [
 		hasRoom := len(pr.claims) < maxClaims && size < maxClaimBytes && !p.canceled()
 		isUpdate := m.wants[0].Stop == cluster.ReasonUpdating
 		hasRoom = hasRoom && (!isUpdate || batch.hasRoom())
+		hasRoom = hasRoom && (isUpdate || !p.wouldBorrow(m.group, len(p.claims)+len(pr.claims)+1))
 		if !hasRoom || p.excessOfClaims(m.group, len(pr.claims)+1) != nil || !pr.claimCheapest(m.wants[0]) {
 			rest = append(rest, m)
 		} else if isUpdate {

@@ -49,7 +49,11 @@ func (p *planner) excessOn(h *host, res *cluster.AllocatedResources) *excess {
 	if p.turn != nil {
 		gpus = gpuIDs(h.node.ID, res)
 	}
-	return p.excessWith(state.NewUsage(p.job.Namespace, res, p.job.Preemptible()), gpus)
+	by := state.NewUsage(p.job.Namespace, res, p.job.Preemptible())
+	if e := p.excessWith(by, gpus); e != nil || !p.isTeamsSystemJob(p.job) {
+		return e
+	}
+	return p.takeSystemGPUs(by, gpuIDs(h.node.ID, res))
 }
 
 func (p *planner) excessWith(by *state.Usage, gpus []string) *excess {

@@ -34,12 +34,24 @@ type Reader interface {
 	Allowance(namespace string, usage func(namespace string) *state.Usage) *state.Allowance
 	Borrowed(namespace string) []state.Borrowed
 	TakesTurns(j *cluster.Job) bool
+	FairShare() bool
+	teamReader
 	ParallelChildren(child *cluster.Job) (limit, running int)
 	Prerequisites(j *cluster.Job) (waitsFor, failure string)
 	HostVolumesByName(namespace, name string) []*cluster.HostVolume
 	CSIVolume(ws state.WatchSet, namespace, id string) *cluster.CSIVolume
 	CSIClaims(namespace, volumeID string) []cluster.CSIClaim
 	GroupVolumeClaims(k cluster.JobKey, group, source string) []*cluster.VolumeClaim
+}
+
+// teamReader is the part of a Reader that only the fair-share policy uses.
+type teamReader interface {
+	IsTeam(name string) bool
+	GPULimits(namespace string) (quota, most *int64)
+	Namespaces(ws state.WatchSet, prefix string) []*cluster.Namespace
+	RecentUses() []*cluster.RecentUse
+	OpenEvals(ws state.WatchSet) []*cluster.Evaluation
+	AllocsOf(j *cluster.Job) []*cluster.Allocation
 }
 
 // A View is a snapshot prepared for placement. Each plan sees the placements of earlier plans from the same view, so
