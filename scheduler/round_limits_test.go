@@ -30,3 +30,13 @@ func TestAnUpdateCannotKeepBorrowedGPUs(t *testing.T) {
 		l.want("hog=2 owner=2", 2)
 	})
 }
+
+func TestTakenSharesAddUpAcrossNodes(t *testing.T) {
+	inLab(t, []int{2, 2}, 2, 2, func(l lab) {
+		l.submit("red", "cpu", 2, onlyMemory(9950), noBorrow)
+		l.submit("blue", "gpu", 2)
+		l.want("cpu=1 gpu=2", 0)
+		l.finish("cpu", 1)
+		l.want("cpu=1 gpu=2", 0)
+	})
+}

@@ -26,10 +26,14 @@ func (r *round) shareRuleOf(job *cluster.Job) shareRule {
 	if job.OperatorPriority() > 0 || !r.snap.TakesTurns(job) {
 		return shareRule{}
 	}
-	return shareRule{
-		applies: true, borrows: job.Preemptible() && !urgent(job), urgent: urgent(job),
-		spare: r.team(job.Namespace).firmLimit,
+
+	team := r.team(job.Namespace)
+	rule := shareRule{applies: true, borrows: job.Preemptible() && !urgent(job), urgent: urgent(job)}
+	rule.spare = team.firmLimit
+	if !rule.urgent && rule.spare != unlimited {
+		rule.spare -= team.stranded
 	}
+	return rule
 }
 
 // sharesLeft returns for how many GPUs the host still has cluster.Node.ShareOfGPU, if the given room is taken.

@@ -24,6 +24,7 @@ type team struct {
 	servedGPUs     map[string]int     // the same for services
 	priorities     map[int]int        // number of holders that may borrow GPUs, by priority
 	usage          state.Usage
+	stranded       int64 // the sum of its holders'
 	leaving        int   // allocations that are stopping
 	use            int64 // the sum of its people's
 	people         map[string]*person
@@ -49,6 +50,8 @@ type holder struct {
 	milli  int64
 	use    int64 // see person.use
 	firm   bool  // it does not borrow
+
+	stranded int64 // GPUs whose cores and memory it takes, if it is firm and has no GPU
 }
 
 func (r *round) team(name string) *team {
@@ -96,6 +99,7 @@ func (t *team) remove(id string) *holder {
 
 func (t *team) count(h *holder, by int64) {
 	t.usage.Add(h.usage, by)
+	t.stranded += by * h.stranded
 	t.use += by * h.use
 	h.person.use += by * h.use
 	h.person.milli += by * h.milli
@@ -171,6 +175,10 @@ func (r *round) holderOf(job *cluster.Job, a *cluster.Allocation) *holder {
 		h.size *= int64(g.Count)
 	}
 	h.firm = t.isFirm(job, a.Standing, h.size)
+	isFirmOnCPU := h.firm && len(h.usage.Total.Devices) == 0
+	if on := r.byID[a.NodeID]; on != nil && isFirmOnCPU {
+		h.stranded = max(on.strandedBy(room{h.usage.Total.CPU, h.usage.Total.MemoryMB}, 0), 0)
+	}
 	h.use = h.milli * 1000
 	if h.milli == 0 {
 		h.use = r.dominantShare(&h.usage.Total) * max(r.gpus, 1)
