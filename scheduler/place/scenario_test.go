@@ -59,7 +59,7 @@ func TestScenarios(t *testing.T) {
 
 // world is a Reader backed by slices.
 type world struct {
-	teamReader // nil, because a world has no teams
+	TeamReader // nil, because a world has no teams
 
 	nodes       []*cluster.Node
 	allocs      []*cluster.Allocation

@@ -35,7 +35,7 @@ type Reader interface {
 	Borrowed(namespace string) []state.Borrowed
 	TakesTurns(j *cluster.Job) bool
 	FairShare() bool
-	teamReader
+	TeamReader
 	ParallelChildren(child *cluster.Job) (limit, running int)
 	Prerequisites(j *cluster.Job) (waitsFor, failure string)
 	HostVolumesByName(namespace, name string) []*cluster.HostVolume
@@ -44,8 +44,8 @@ type Reader interface {
 	GroupVolumeClaims(k cluster.JobKey, group, source string) []*cluster.VolumeClaim
 }
 
-// teamReader is the part of a Reader that only the fair-share policy uses.
-type teamReader interface {
+// TeamReader is the part of a Reader that only the fair-share policy uses.
+type TeamReader interface {
 	IsTeam(name string) bool
 	GPULimits(namespace string) (quota, most *int64)
 	Namespaces(ws state.WatchSet, prefix string) []*cluster.Namespace

@@ -337,6 +337,8 @@ type placer interface{ place(*TracePod) bool }
 
 // engine is a placer that uses the real scheduler's placement.
 type engine struct {
+	place.TeamReader // nil, because a trace has no teams
+
 	view   *place.View
 	trace  *Trace
 	nodes  []*cluster.Node
@@ -469,6 +471,7 @@ func (e *engine) Usage(_ state.WatchSet, namespace string) *state.Usage {
 func (e *engine) Allowance(string, func(string) *state.Usage) *state.Allowance { return nil }
 
 func (e *engine) TakesTurns(*cluster.Job) bool                          { return false }
+func (*engine) FairShare() bool                                         { return false }
 func (e *engine) Borrowed(string) []state.Borrowed                      { return nil }
 func (e *engine) Prerequisites(*cluster.Job) (waitsFor, failure string) { return "", "" }
 
