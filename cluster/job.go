@@ -501,6 +501,7 @@ func sameSpec(a, b *Job) bool {
 		a.Name == b.Name &&
 		a.Type == b.Type &&
 		a.Priority == b.Priority &&
+		a.PriorityGranted == b.PriorityGranted &&
 		a.AllAtOnce == b.AllAtOnce &&
 		a.NodePool == b.NodePool &&
 		a.Stop == b.Stop &&

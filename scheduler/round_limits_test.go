@@ -40,3 +40,13 @@ func TestTakenSharesAddUpAcrossNodes(t *testing.T) {
 		l.want("cpu=1 gpu=2", 0)
 	})
 }
+
+func TestModelsWithoutAQuotaLeaveTheGuarantees(t *testing.T) {
+	for quota, want := range map[int64]string{2: "m=2 owner=2", 4: "m=1 owner=3"} {
+		inLab(t, []int{4}, -1, quota, func(l lab) {
+			l.serve("red", "m", 4)
+			l.submit("blue", "owner", 4)
+			l.want(want, 0)
+		})
+	}
+}

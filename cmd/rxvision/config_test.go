@@ -63,7 +63,8 @@ func TestWrongArguments(t *testing.T) {
 		"job run": "rxvision: accepts 1 arg(s), received 0; usage: rxvision job run FILE",
 		"infer":   "usage: rxvision infer MODEL [IMAGE|FOLDER...]",
 		"job stat": `rxvision: unknown command "stat" for "rxvision job": use one of delete-history, download, ` +
-			`explain, forward, logs, retry, run, runs, shell, ssh-proxy, ssh-setup, status, stop, stop-pending, wait, what-if`,
+			`explain, forward, logs, retry, run, runs, shell, ssh-proxy, ssh-setup, status, stop, stop-pending, ` +
+			`update, wait, what-if`,
 		"log":           `unknown command "log" for "rxvision": did you mean job or login or logout or logs?`,
 		"node gpu off":  `unknown command "off" for "rxvision node gpu"`,
 		"serve a b":     "usage: rxvision serve [FILE.onnx|DIR|hf://ORG/MODEL]",

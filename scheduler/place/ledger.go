@@ -353,15 +353,19 @@ type gpuLimit struct {
 	name string
 }
 
-// limits returns the bounds that apply to a turn. A model of a team without a quota has none, because other teams'
-// quotas must not take it down while GPUs are idle.
+// limits returns the bounds that apply to a turn. A team without a quota can always serve on one GPU, because other
+// teams' quotas must not take its models down.
 func (t *turn) limits() (limits []gpuLimit) {
 	team := t.team
 	switch {
 	case t.firm && team.Quota != nil:
 		limits = append(limits, gpuLimit{team.firmGPUs, team.firmLimit, "limit for work that does not borrow"})
-	case t.firm && !urgent(t.job):
-		limits = append(limits, gpuLimit{team.firmGPUs, team.firmLimit, "that no other team's quota claims"})
+	case t.firm:
+		most := team.firmLimit
+		if urgent(t.job) {
+			most = max(most, 1)
+		}
+		limits = append(limits, gpuLimit{team.firmGPUs, most, "that no other team's quota claims"})
 	}
 	if team.Cap != nil {
 		limits = append(limits, gpuLimit{team.gpus, *team.Cap, "limit"})

@@ -286,11 +286,11 @@ func (t *turn) reason() string {
 	case len(failure.QuotaExhausted) > 0:
 		return "the team's quota is in use"
 	case !t.canEverStart():
-		return "no node can hold it"
+		return "would not fit even if all runs ended"
 	case t.heldBack:
 		return "room is kept for an earlier run"
 	case t.since != 0:
-		return "first in its team; collecting room"
+		return "collecting room"
 	case t.gpus > 0 && !t.seesFreeGPU():
 		return "no free GPU"
 	}

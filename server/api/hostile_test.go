@@ -40,6 +40,7 @@ var writeRoutes = map[string]struct{ path, body string }{
 	"/v1/job/*job/revert": {
 		"/v1/job/web/revert", `{"JobID":"web","JobVersion":3,"EnforcePriorVersion":4}`,
 	},
+	"/v1/queue/policy":    {"/v1/queue/policy", ""},
 	"/v1/jobs/stop-mine":  {"/v1/jobs/stop-mine", ""},
 	"/v1/job/*job/adjust": {"/v1/job/web/adjust", `{"Priority":10,"TimeLimit":1,"StopGroup":"g"}`},
 	"/v1/job/*job/stable": {"/v1/job/web/stable", `{"JobID":"web","JobVersion":0,"Stable":true}`},

@@ -12,9 +12,6 @@ import (
 const maxWaiters = 1000
 
 func (s *Server) readQueue(r *request) (any, error) {
-	if err := r.allowSomewhere(); err != nil { // unlike a list, the response is never empty
-		return nil, err
-	}
 	if err := s.catchUp(r); err != nil {
 		return nil, err
 	}
@@ -31,7 +28,7 @@ func (s *Server) readQueue(r *request) (any, error) {
 	})
 	q.Waiting = q.Waiting[:min(len(q.Waiting), maxWaiters)]
 	q.Teams = redactShares(snap, q.Teams, readable)
-	return &response{body: q, index: snap.Index(nil), read: true}, nil
+	return q, nil
 }
 
 // redactShares merges the namespaces that the caller may not know of into one entry without a name. Teams know of each

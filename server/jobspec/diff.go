@@ -146,7 +146,7 @@ var (
 	jobBlock = block{
 		skip: []string{
 			"ID", "Status", "StatusDescription", "Stable", "Version", "SubmitTime", "Submitter", "CreateIndex",
-			"ModifyIndex", "JobModifyIndex",
+			"ModifyIndex", "JobModifyIndex", "PriorityGranted",
 		},
 		children: []child{
 			{field: "Datacenters", name: "Datacenters"},
@@ -161,7 +161,7 @@ var (
 		},
 	}
 	groupBlock = block{
-		skip: []string{"Name", "Volumes", "MaxRunDuration"}, // MaxRunDuration already appears under Meta
+		skip: []string{"Name", "Volumes", "MaxRunDuration", "Stopped", "TimesAllTasks"}, // the limit appears under Meta
 		children: []child{
 			constraints,
 			affinities,

@@ -93,7 +93,7 @@ func (t *team) end(snap *state.Snapshot, j *cluster.Job) []event {
 		return []event{{key: key}}
 	}
 	run := history.Describe(snap, j)
-	if run == nil {
+	if run == nil || (j.ForRelease() && run.Result == apitype.ResultSucceeded) {
 		return nil
 	}
 

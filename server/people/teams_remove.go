@@ -137,7 +137,7 @@ func (l *leftovers) addWorkAndData(snap *state.Snapshot, team string) {
 		snap.Variables(nil, team, ""),
 		func(v *cluster.Variable) (string, bool) { return v.Path, true })
 	note(l, "host volumes", use("nomad volume delete %s -type host ID"), snap.HostVolumes(nil, team),
-		func(v *cluster.HostVolume) (string, bool) { return v.Name, true })
+		func(v *cluster.HostVolume) (string, bool) { return v.ID, true })
 	note(l, "CSI volumes", use("nomad volume deregister %s ID"), snap.CSIVolumes(nil, team),
 		func(v *cluster.CSIVolume) (string, bool) { return v.ID, true })
 }

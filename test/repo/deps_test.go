@@ -181,6 +181,8 @@ var rules = []rule{
 	{"server/registry", []string{"ownership"}, "it stores files and is independent of routes"},
 	{"server/evaluations", []string{"history"}, "it records results and is independent of routes"},
 	{"server/planner", []string{"history", "jobspec", "registry"}, "it writes jobs and is independent of routes"},
+	{"server/notify", []string{"history"}, "it writes messages from records and is independent of routes"},
+	{"server/people", []string{"identity", "notify"}, "it changes teams and is independent of routes"},
 	{"server/fleet", []string{"people"}, "it serves nodes and gateways, and is independent of routes"},
 	{"server/api/peopleapi", []string{
 		"api/internal/access", "api/internal/endpoint", "people",
@@ -214,7 +216,7 @@ var rules = []rule{
 	}, "it sees store, scheduler and fleet through interfaces that it declares"},
 	{"server", []string{
 		"api", "api/consoleapi", "audit", "checkpoints", "cost", "evaluations", "fleet", "history", "identity", "jobspec",
-		"jobspec/evaluator", "logsearch", "mlflow", "ownership", "planner", "registry", "setupsync",
+		"jobspec/evaluator", "logsearch", "mlflow", "notify", "ownership", "planner", "registry", "setupsync",
 	}, "it wires its parts together"},
 	{"server/drill", []string{"identity", "server"}, "it reads a backup as a restored server would"},
 
