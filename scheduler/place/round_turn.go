@@ -3,6 +3,7 @@ package place
 import (
 	"cmp"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -30,17 +31,8 @@ func (w *waiter) newTurn(g *group) *turn {
 	if g.Spec.Gang != nil {
 		t.members = g.Spec.Count
 	}
-	for _, task := range g.Spec.Tasks {
-		for _, r := range device.Requests(task) {
-			if state.DeviceNamed(r.Name).Type != "gpu" || r.SelectsSlices() {
-				continue
-			}
-			t.gpus += int64(r.Count) * int64(t.members)
-			if !r.Shared() {
-				t.wholeGPUs += int64(r.Count)
-			}
-		}
-	}
+	t.gpus, t.wholeGPUs = requestedGPUs(g.Spec)
+	t.gpus *= int64(t.members)
 
 	if len(g.Wants) > 0 {
 		t.standing = t.standingAfter(g.Wants[0].Prev)
@@ -48,6 +40,22 @@ func (w *waiter) newTurn(g *group) *turn {
 	t.firm = w.team.isFirm(w.job, t.standing, t.gpus)
 	g.minUsage = minUsage(w.job, g.Spec)
 	return t
+}
+
+// requestedGPUs returns the GPUs of one allocation, with and without those of which it needs only a share.
+func requestedGPUs(g *cluster.TaskGroup) (all, whole int64) {
+	for _, task := range g.Tasks {
+		for _, r := range device.Requests(task) {
+			if state.DeviceNamed(r.Name).Type != "gpu" || r.SelectsSlices() {
+				continue
+			}
+			all += int64(r.Count)
+			if !r.Shared() {
+				whole += int64(r.Count)
+			}
+		}
+	}
+	return all, whole
 }
 
 // standingAfter returns the standing of the attempt that follows prev. Both may be nil.
@@ -113,7 +121,45 @@ func (t *turn) take() {
 	}
 	if failure := p.result.Failed[t.group.Name]; failure != nil {
 		t.failed(failure)
+		t.lastFailed = t
+		t.failedAt = r.changes
 	}
+}
+
+// siblingFailure returns why an equal item of the same sweep has just found no room, or nil if the turn must search for
+// itself. t may be nil.
+func (t *turn) siblingFailure() *cluster.AllocMetric {
+	if t == nil || t.lastFailed == nil || t.failedAt != t.round.changes {
+		return nil
+	}
+	other := t.lastFailed
+	areItems := t.isPlainItem() && other.isPlainItem()
+	if !areItems || t.firm != other.firm || !sameNeeds(t.group.Spec, other.group.Spec) {
+		return nil
+	}
+	return t.result.Failed[other.group.Name]
+}
+
+// isPlainItem reports whether the turn is for one allocation of a command's run, with no claim or volume, and no
+// earlier attempt that still holds resources.
+func (t *turn) isPlainItem() bool {
+	g := t.group
+	isRun := t.job.Finite() && t.job.FromCommand()
+	isSingle := g.Spec.Count == 1 && len(g.Wants) == 1
+	if !isRun || !isSingle || len(g.Spec.Volumes) > 0 {
+		return false
+	}
+	w := g.Wants[0]
+	return t.held[w.Name] == nil && (w.Prev == nil || w.Prev.ClientTerminal())
+}
+
+// sameNeeds reports whether two items of a sweep have the same resources, constraints and time limit. The commands
+// write everything else that decides where an item fits from one template.
+func sameNeeds(a, b *cluster.TaskGroup) bool {
+	sameResources := slices.EqualFunc(a.Tasks, b.Tasks, func(x, y *cluster.Task) bool {
+		return reflect.DeepEqual(x.Resources, y.Resources)
+	})
+	return sameResources && a.MaxLifetime() == b.MaxLifetime() && reflect.DeepEqual(a.Constraints, b.Constraints)
 }
 
 // placed counts a tentative allocation of the turn.
@@ -124,7 +170,7 @@ func (t *turn) placed(a *cluster.Allocation) {
 
 // guaranteed reports whether the turn's GPUs are within its team's guarantee, so that it may take them from borrowers.
 //
-// A run that collects does not count its team's runs that have overtaken it. If its team holds nothing else, it is also
+// A run that collects does not count its team's runs that it displaces. If its team holds nothing else, it is also
 // entitled to the whole stated quota. A run that exceeds a shrunken guarantee would otherwise never start.
 func (t *turn) guaranteed() bool {
 	team := t.team
@@ -137,8 +183,8 @@ func (t *turn) guaranteed() bool {
 		return false
 	}
 
-	held := team.gpusOf(func(h *holder) bool { return !t.overtakenBy(h) })
-	runs := team.gpusOf(func(h *holder) bool { return !t.overtakenBy(h) && h.job.Finite() })
+	held := team.gpusOf(func(h *holder) bool { return !t.displaces(h) })
+	runs := team.gpusOf(func(h *holder) bool { return !t.displaces(h) && h.job.Finite() })
 	return held+t.gpus <= team.Guaranteed || (runs == 0 && held+t.gpus <= valueOr(team.Quota, 0))
 }
 
@@ -235,16 +281,16 @@ func (t *turn) reason() string {
 		return "starts when other work has stopped"
 	case failure == nil:
 		return "its last attempt is still stopping"
-	case NeverWithinQuota(t.reader, t.job, t.group.Spec) != "" || (t.firm && t.gpus > t.team.firmLimit):
+	case beyondQuota(t.reader, t.job, t.group.Spec) != "" || (t.firm && t.gpus > t.team.firmLimit):
 		return "larger than the team's quota"
 	case len(failure.QuotaExhausted) > 0:
 		return "the team's quota is in use"
 	case !t.canEverStart():
-		return "no node can hold it"
+		return "would not fit even if all runs ended"
 	case t.heldBack:
 		return "room is kept for an earlier run"
 	case t.since != 0:
-		return "first in its team; collecting room"
+		return "collecting room"
 	case t.gpus > 0 && !t.seesFreeGPU():
 		return "no free GPU"
 	}
