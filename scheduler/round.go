@@ -10,8 +10,8 @@ import (
 	"github.com/rxvision/rxvision/scheduler/place"
 )
 
-// maxBlockedPerPerson limits the blocked jobs of one person that a round plans, so that nobody can slow down all rounds.
-// Her other jobs move up as these start.
+// maxBlockedPerPerson limits the blocked jobs of one person that a round plans, so that nobody can slow down all
+// rounds. Her other jobs move up as these start.
 const maxBlockedPerPerson = 256
 
 // takesTurns reports whether an evaluation is planned in a round. The caller must hold mu.
@@ -45,7 +45,8 @@ func (q *queue) roundIsDue() bool {
 	return first.triedAt() < max(q.capacity, 1)
 }
 
-// takeRound dequeues one evaluation of each job that takes turns, whether or not it is blocked. The caller must hold mu.
+// takeRound dequeues one evaluation of each job that takes turns, whether or not it is blocked. The caller must hold
+// mu.
 func (q *queue) takeRound() (batch []*item) {
 	q.catchUp(nil) // the items of the last round
 	items := slices.SortedFunc(slices.Values(q.turns.list), func(a, b *item) int { return beforeInJob(a.eval, b.eval) })
@@ -84,8 +85,8 @@ func beforeInJob(a, b *cluster.Evaluation) int {
 	return before(a, b)
 }
 
-// withRivals returns the inputs, followed by one for each other waiting job that the filter selects. Those jobs keep their
-// places in a round, although their plans are not committed. They get the template's settings.
+// withRivals returns the inputs, followed by one for each other waiting job that the filter selects. Those jobs keep
+// their places in a round, although their plans are not committed. They get the template's settings.
 func withRivals(
 	snap *state.Snapshot, inputs []place.Input, template place.Input, selects func(*cluster.Job) bool,
 ) []place.Input {
@@ -191,8 +192,8 @@ func (r *DryRuns) dryRound(snap *state.Snapshot, in place.Input) place.Round {
 	return r.view(snap).PlanRound(snap, in.Now, inputs, nil)
 }
 
-// Queue returns the use of the region's GPUs, and all waiting jobs in order. It changes nothing and works on any server.
-// The places of jobs that the fair-share policy does not cover are estimates.
+// Queue returns the use of the region's GPUs, and all waiting jobs in order. It changes nothing and works on any
+// server. The places of jobs that the fair-share policy does not cover are estimates.
 func (r *DryRuns) Queue(ctx context.Context, snap *state.Snapshot, now cluster.Time) (*cluster.Queue, error) {
 	template := place.Input{Now: now, NewID: dryIDs(), Canceled: canceledFunc(ctx)}
 	inputs := withRivals(snap, nil, template, func(job *cluster.Job) bool { return !job.PerNode() })

@@ -311,7 +311,7 @@ func TestLargeRunCollects(t *testing.T) {
 			l.submit("red", "long", 1, noBorrow)
 			l.submit("red", "short", 1, noBorrow, limitedTo(time.Minute))
 			l.want("old=2 short=1", 0)
-			l.wantQueue("large (1): first in its team; collecting room", "long (1): room is kept for an earlier run")
+			l.wantQueue("large (1): collecting room", "long (1): room is kept for an earlier run")
 			if wait := time.Duration(l.queue().Waiting[0].Start - now()); wait.Round(10*time.Minute) != time.Hour {
 				t.Errorf("the run starts in %v, want an hour", wait)
 			}
@@ -366,7 +366,7 @@ func TestOverdueRunsCollect(t *testing.T) {
 		l.submit("red", "a", 1, gpus(2), submitter("ann"))
 		l.submit("red", "b", 1, gpus(2), submitter("bob"))
 		l.submit("red", "c", 1, gpus(2), submitter("bob"))
-		const collects, waits = " (1): first in its team; collecting room", " (1): not enough free GPUs"
+		const collects, waits = " (1): collecting room", " (1): not enough free GPUs"
 		l.wantQueue("a"+collects, "b"+waits, "c"+waits)
 		time.Sleep(7 * time.Hour)
 		l.wantQueue("a"+collects, "b"+collects, "c"+waits)

@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// lendHostAddresses lets a sandbox's tasks listen on the node's IPv4 address of each port, as a job that was written for
-// host mode does with NOMAD_ADDR. Connections that the tasks open to that address still lead to the node.
+// lendHostAddresses lets a sandbox's tasks listen on the node's IPv4 address of each port, as a job that was written
+// for host mode does with NOMAD_ADDR. Connections that the tasks open to that address still lead to the node.
 func (s *sandbox) lendHostAddresses(ctx context.Context) error {
 	t := table{}
 	t.add("inbound", "type nat hook prerouting priority dstnat")

@@ -43,7 +43,7 @@ type JobOptions struct {
 	Env      map[string]string `json:",omitempty"`
 	Secrets  []string          `json:",omitempty"` // paths of variables whose items become environment variables
 	After    []string          `json:",omitempty"` // IDs of jobs that must succeed first
-	NoBorrow bool              `json:",omitempty"` // stay within the team's quota, so that other teams cannot preempt the job
+	NoBorrow bool              `json:",omitempty"` // stay within the team's quota, so that no other team preempts it
 
 	TimeLimit time.Duration `json:",omitempty"` // of each item or worker, from its start; default: the team's
 }

@@ -52,8 +52,8 @@ func (s *Snapshot) TakesTurns(j *cluster.Job) bool {
 // wholeGPUs is the dimension of the quota that `team add` sets.
 var wholeGPUs = deviceDimension("nvidia/gpu")
 
-// GPULimits returns the whole GPUs in a namespace's quota, and the most that it may hold with borrowed ones. Each is nil
-// if there is no such limit.
+// GPULimits returns the whole GPUs in a namespace's quota, and the most that it may hold with borrowed ones. Each is
+// nil if there is no such limit.
 func (s *Snapshot) GPULimits(namespace string) (quota, most *int64) {
 	a := s.Allowance(namespace, nil)
 	if a == nil {

@@ -8,8 +8,8 @@ import (
 	"github.com/rxvision/rxvision/cluster"
 )
 
-// NetworkPolicy returns the region's network policy. If the closed namespaces hold more than MaxPolicyPorts ports, those
-// with the most ports get one range for each address.
+// NetworkPolicy returns the region's network policy. If the closed namespaces hold more than MaxPolicyPorts ports,
+// those with the most ports get one range for each address.
 func (s *Snapshot) NetworkPolicy(ws WatchSet) *cluster.NetworkPolicy {
 	policy := &cluster.NetworkPolicy{}
 	for _, n := range s.Namespaces(ws, "") {

@@ -156,8 +156,8 @@ func (p *planner) claimKey(name, nodeID string) string {
 // waiting reports whether c is still waiting for an allocation to exit.
 func (p *planner) waiting(c *cluster.Claim) bool { return p.awaitsExits(c) || p.turn.awaitsQuota(c) }
 
-// awaitsExits is like waiting for the allocations on the claim's node. In a round, it ignores those that are not stopping
-// after all, because the plan that preempted them was rejected.
+// awaitsExits is like waiting for the allocations on the claim's node. In a round, it ignores those that are not
+// stopping after all, because the plan that preempted them was rejected.
 func (p *planner) awaitsExits(c *cluster.Claim) bool {
 	return slices.ContainsFunc(p.reader.AllocsHolding(nil, c.NodeID), func(a *cluster.Allocation) bool {
 		return slices.Contains(c.Awaits, a.ID) && (p.round == nil || a.ServerTerminal())

@@ -121,8 +121,8 @@ func (t *turn) resign() {
 	t.round.heads = slices.DeleteFunc(t.round.heads, func(head *turn) bool { return head == t })
 }
 
-// overtakenBy reports whether a holder has filled the gap while the turn was collecting, and so must give way. A run that
-// has collected for longer is no such holder, so two heads never preempt each other in turn.
+// overtakenBy reports whether a holder has filled the gap while the turn was collecting, and so must give way. A run
+// that has collected for longer is no such holder, so two heads never preempt each other in turn.
 func (t *turn) overtakenBy(h *holder) bool {
 	if t.since == 0 || h.alloc == nil || h.firm || t.isOutrankedBy(h.job) {
 		return false
@@ -163,8 +163,8 @@ func (t *turn) isOutrankedBy(j *cluster.Job) bool {
 	return j.OperatorPriority() > t.job.OperatorPriority()
 }
 
-// applyHolds makes the capacity unavailable that is claimed, or that the heads keep from this turn. The returned function
-// releases the latter.
+// applyHolds makes the capacity unavailable that is claimed, or that the heads keep from this turn. The returned
+// function releases the latter.
 func (t *turn) applyHolds() (release func()) {
 	var ahead []*turn
 	for _, head := range t.round.heads {

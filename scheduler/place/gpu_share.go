@@ -14,7 +14,8 @@ func (r room) plus(other room) room { return room{r.mhz + other.mhz, r.mib + oth
 
 func (d *demand) roomOn(n *cluster.Node) room { return room{d.cpuOn(n), d.memoryOn(n)} }
 
-// A shareRule states how far a demand may use the CPU and memory that belong to free GPUs. The zero value sets no limit.
+// A shareRule states how far a demand may use the CPU and memory that belong to free GPUs. The zero value sets no
+// limit.
 type shareRule struct {
 	applies bool
 	borrows bool  // a job that needs the room can preempt it

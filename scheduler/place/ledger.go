@@ -13,8 +13,8 @@ import (
 // unlimited is a number of GPUs that no team reaches.
 const unlimited = math.MaxInt32
 
-// A team is a round's record of a namespace: what it is entitled to, and what it will hold once the allocations that are
-// stopping have exited. It counts GPUs by their IDs, so that a share counts as the whole GPU that it blocks.
+// A team is a round's record of a namespace: what it is entitled to, and what it will hold once the allocations that
+// are stopping have exited. It counts GPUs by their IDs, so that a share counts as the whole GPU that it blocks.
 type team struct {
 	cluster.TeamShare
 	firmLimit int64 // most GPUs of its firm holders

@@ -9,8 +9,8 @@ import (
 	"github.com/rxvision/rxvision/cluster/state"
 )
 
-// A round plans all waiting jobs that follow the fair-share policy, on one view. Each task group takes its own turn, and
-// each placement changes whose turn is next. See "Teams take turns" in scheduler/DESIGN.md.
+// A round plans all waiting jobs that follow the fair-share policy, on one view. Each task group takes its own turn,
+// and each placement changes whose turn is next. See "Teams take turns" in scheduler/DESIGN.md.
 type round struct {
 	*View
 	snap  Reader

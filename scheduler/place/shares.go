@@ -24,8 +24,8 @@ const (
 
 // exhaustedShare returns one of the reasons above, or "" if the demand fits.
 //
-// A team must leave as many ports and addresses free as it holds. One team therefore gets half of them, and however many
-// teams take all that they can, some remain for the next.
+// A team must leave as many ports and addresses free as it holds. One team therefore gets half of them, and however
+// many teams take all that they can, some remain for the next.
 func (d *demand) exhaustedShare(h *host) string {
 	if d.holdings == (cluster.NodeHoldings{}) {
 		return ""

@@ -221,7 +221,8 @@ func rollbacks(snap *state.Snapshot, team string) (events []event, covered map[j
 	return events, covered
 }
 
-// failedRollouts reports the failed deployments of a model that have moved no alias back, such as those of new settings.
+// failedRollouts reports the failed deployments of a model that have moved no alias back, such as those of new
+// settings.
 func failedRollouts(snap *state.Snapshot, j *cluster.Job, covered map[jobVersion]bool) (events []event) {
 	for _, d := range snap.DeploymentsByJob(nil, j.Key()) {
 		if d.Status == cluster.DeploymentFailed && !covered[jobVersion{j.Key(), d.JobVersion}] {

@@ -49,7 +49,8 @@ func TestGrants(t *testing.T) {
 	l := newLab(t)
 	l.equal("new team", l.changeTeam("new", apitype.TeamRequest{}), apitype.Team{Name: "new", ClosedNetwork: true})
 	l.wantWarning(l.changeTeam("new", apitype.TeamRequest{HostNetwork: new(true)}), "all teams can reach it")
-	l.equal("grant after closing again", l.changeTeam("new", apitype.TeamRequest{ClosedNetwork: new(true)}).HostNetwork, true)
+	closedAgain := l.changeTeam("new", apitype.TeamRequest{ClosedNetwork: new(true)})
+	l.equal("grant after closing again", closedAgain.HostNetwork, true)
 	l.equal("withdrawn grant", l.changeTeam("new", apitype.TeamRequest{HostNetwork: new(false)}).HostNetwork, false)
 
 	open := apitype.Team{Name: "new", HostNetwork: true}

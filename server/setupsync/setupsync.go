@@ -25,7 +25,7 @@ import (
 const (
 	// ReceivedFile is the file in a server's data directory that holds a setup from another server.
 	ReceivedFile = "setup.received"
-	// PendingSuffix, appended to Config.File, names a file that exists while the server may have to restart for it.
+	// PendingSuffix is appended to Config.File for a file that exists while the server may have to restart for it.
 	PendingSuffix = ".pending"
 	// BackupObject is the key of the setup in the backup's bucket.
 	BackupObject = "setup/region"
