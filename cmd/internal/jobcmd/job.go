@@ -146,27 +146,27 @@ func readJobFile(path string) ([]byte, error) {
 
 // WatchJob prints the progress of an evaluation and its deployment until both finish.
 func WatchJob(ctx context.Context, api *client.Client, evalID string, failures *explain.FailureLog) error {
-	return watchJob(ctx, api, evalID, failures, func() bool { return false })
+	return watchJob(ctx, api, evalID, failures, func(uint64) bool { return false })
 }
 
 // WatchModelUpdate is like WatchJob for a model that is being served. Under the fair-share policy, its deployment goes
-// on although some replicas wait, provided that one of them runs.
+// on although some replicas wait, provided that the evaluation has placed, updated or stopped another one.
 func WatchModelUpdate(ctx context.Context, api *client.Client, job, evalID string, failures *explain.FailureLog) error {
-	return watchJob(ctx, api, evalID, failures, func() bool {
+	return watchJob(ctx, api, evalID, failures, func(planned uint64) bool {
 		q, err := api.Queue(ctx)
 		if err != nil || !q.FairShare {
 			return false
 		}
 		allocs, err := api.JobAllocations(ctx, job)
 		return err == nil && slices.ContainsFunc(allocs, func(a *client.AllocationStub) bool {
-			return a.ClientStatus == cluster.AllocClientRunning
+			return a.ModifyIndex >= planned && a.ClientStatus != cluster.AllocClientLost
 		})
 	})
 }
 
-// watchJob ends early if some allocations are not placed, unless goesOn returns true.
+// watchJob ends early if some allocations are not placed, unless goesOn returns true for the plan's log index.
 func watchJob(
-	ctx context.Context, api *client.Client, evalID string, failures *explain.FailureLog, goesOn func() bool,
+	ctx context.Context, api *client.Client, evalID string, failures *explain.FailureLog, goesOn func(uint64) bool,
 ) error {
 	out := failures.Out
 	var jobID string
@@ -179,6 +179,7 @@ func watchJob(
 	}
 	deployment := ""
 	unplaced := false
+	var planned uint64
 	for {
 		e, err := api.Evaluation(ctx, evalID)
 		if err != nil {
@@ -194,6 +195,7 @@ func watchJob(
 			}
 			deployment = e.DeploymentID
 			jobID = e.JobID
+			planned = e.ModifyIndex
 			api = api.InNamespace(e.Namespace)
 		case "failed", "canceled":
 			return fmt.Errorf("evaluation %s: %s", e.Status, e.StatusDescription)
@@ -207,7 +209,7 @@ func watchJob(
 	}
 	if unplaced {
 		fmt.Fprintln(out, "the remaining allocations will be placed when capacity frees up")
-		if !goesOn() {
+		if !goesOn(planned) {
 			return cli.ExitCode(exitUnplaced)
 		}
 	}

@@ -17,19 +17,21 @@ func TestModelUpdateWhileAReplicaWaits(t *testing.T) {
 	for name, c := range map[string]struct {
 		fairShare bool
 		replica   string
+		changed   int
 		succeeds  bool
 	}{
-		"another replica runs": {true, "running", true},
-		"no replica runs":      {true, "lost", false},
-		"without the policy":   {false, "running", false},
+		"another replica runs":      {true, "running", 7, true},
+		"the new size fits nowhere": {true, "running", 6, false},
+		"no replica runs":           {true, "lost", 7, false},
+		"without the policy":        {false, "running", 7, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			answers := map[string]string{
-				"/v1/evaluation/e": `{"Status": "complete", "JobID": "m", "DeploymentID": "d",
+				"/v1/evaluation/e": `{"Status": "complete", "JobID": "m", "DeploymentID": "d", "ModifyIndex": 7,
 					"FailedTGAllocs": {"serve": {"NodesEvaluated": 1, "QuotaExhausted": ["no GPU"]}}}`,
 				"/v1/deployment/d":      `{"Status": "successful"}`,
 				"/v1/queue":             fmt.Sprintf(`{"FairShare": %t}`, c.fairShare),
-				"/v1/job/m/allocations": fmt.Sprintf(`[{"ClientStatus": %q}]`, c.replica),
+				"/v1/job/m/allocations": fmt.Sprintf(`[{"ClientStatus": %q, "ModifyIndex": %d}]`, c.replica, c.changed),
 			}
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				_, _ = io.WriteString(w, answers[r.URL.Path])
