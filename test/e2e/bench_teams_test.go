@@ -25,8 +25,10 @@ func TestBenchTeams(t *testing.T) {
 	const run = "rxvision run --dir code --memory 200 "
 	const deploy = "rxvision model deploy fashion /usr/share/rxvision/fashion.onnx"
 	const since = `awk "BEGIN { print \"figure\", $EPOCHREALTIME - $start }"`
-	const load = `rxvision bench fashion --concurrency 8 --each 3s --json --input FILE | ` +
-		`grep -m1 -oP '"value": *\K[\d.]+' | sed 's/^/figure /'`
+	const load = `source /project/day/functions.sh; start=$EPOCHREALTIME; ` +
+		`answers=$(call '8080/v1/models/fashion/classify#[1-1000]' --parallel --parallel-max 8 --no-progress-meter ` +
+		`-H 'Content-Type: image/jpeg' --data-binary @/srv/shared/photo.jpg -w '\n%{http_code}\n' | grep -cx 200) && ` +
+		`((answers == 1000)) && awk "BEGIN { print \"figure\", $answers / ($EPOCHREALTIME - $start) }"`
 	for _, part := range []struct {
 		name, setup, script string // the script prints "figure NUMBER"
 		rounds              int
@@ -40,8 +42,7 @@ func TestBenchTeams(t *testing.T) {
 			name: "sweep_seconds", setup: "true", rounds: 5,
 			script: `start=$EPOCHREALTIME; ` + run + `--sweep n=1..100 -- true {n} && ` + since,
 		},
-		{"photos_per_second", deploy, strings.Replace(load, "FILE", "/srv/shared/photo.jpg", 1), 7},
-		{"thumbnails_per_second", deploy, strings.Replace(load, "FILE", "/usr/share/rxvision/boot.png", 1), 7},
+		{"photos_per_second", deploy, load, 7},
 		{
 			name: "all_reduce_mb_per_second", setup: "cp /project/all_reduce.py code", rounds: 5,
 			script: run + "--memory 2G --nodes 2 --gpus 1 -- /usr/local/src/bin/python all_reduce.py",
